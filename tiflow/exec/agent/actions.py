@@ -1,6 +1,7 @@
 """The agent's input (assignments) and output (actions)."""
 
 from collections.abc import Callable, Iterable
+from enum import IntEnum
 from typing import TypeAlias, TypeGuard
 
 from msgspec import Raw, Struct
@@ -24,6 +25,17 @@ class Container(Struct, frozen=True):
     root: str  #: the directory with the files of the image
     env: dict[str, str] = {}  #: replaces the variables that the executor gives to other tasks
     mounts: tuple[Mount, ...] = ()
+
+
+class Template(Struct, eq=False):
+    """The code and the options that assignments have in common. It is decoded once per session."""
+
+    spec: GroupSpec
+    project: str
+    is_ready: bool  #: whether its tasks need no preparation
+    #: An earlier assignment after its preparation, without its arguments and secrets. Later assignments reuse that
+    #: preparation; see `tiflow.exec.prepare.pipeline`.
+    prepared: "Assignment | None" = None
 
 
 class Assignment(Struct, frozen=True):
@@ -54,6 +66,8 @@ class Assignment(Struct, frozen=True):
     container: Container | None = None  #: set by the preparation if `spec` has an image
     seat: int = 0  #: unless this is 0, the tasks of all assignments with this seat run one after another
     devices: tuple[int, ...] = ()  #: the leader's numbers for the GPUs of the tasks; see `devices`
+    template: Template | None = None
+    is_whole_job: bool = False  #: whether no other task of its job follows, except for another attempt
 
     def mask(self) -> Mask:
         return Mask(self.spec.secrets, self.secrets)
@@ -71,6 +85,14 @@ class Assignment(Struct, frozen=True):
         """The start directory of tasks within their copy of the client's files, or None if there is no copy."""
         files = self.spec.files
         return files.start if files is not None and files.has_directory else None
+
+
+class Stage(IntEnum):
+    """How far a worker process has come with its current task. The task begins only with its function."""
+
+    STARTING = 0  #: a new process starts its interpreter and enters its directory, within the task's time limit
+    LOADING = 1  #: it copies the files, imports the modules, calls `setup` and loads the arguments
+    RUNNING = 2
 
 
 class EndedAttempt(Struct, frozen=True):

@@ -7,7 +7,7 @@ from typing import Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import structlog
 
-from tiflow.exec.agent.actions import Action, Perform, Run
+from tiflow.exec.agent.actions import Action, Perform, Run, Stage
 from tiflow.exec.boxes.pool import Box
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout
@@ -102,6 +102,10 @@ class Driver(ABC, Generic[P]):
     def positions(self) -> dict[int, Position]:
         """Return the running task of each slot."""
 
+    def stages(self) -> dict[int, Stage]:
+        """Return the stage of each slot. By default, a task begins with its process."""
+        return {}
+
     def running_tasks(self) -> list[RunningTasks]:
         found = []
         for slot, (_, index, _) in self.positions().items():
@@ -134,8 +138,8 @@ class Driver(ABC, Generic[P]):
 
     # ---- for subclasses
 
-    def _variables(self, run: Run) -> dict[str, str]:
-        """Return the environment variables of a batch."""
+    def _variables(self, run: Run, env: dict[str, str] | None = None) -> dict[str, str]:
+        """Return the environment variables of a batch. `env` has the variables that its job sets."""
         assignment = run.assignment
         variables = self._context.cluster.variables | assignment.variables
         if assignment.spec.threads:
@@ -145,6 +149,8 @@ class Driver(ABC, Generic[P]):
             variables["RANK"] = str(run.start)
         if assignment.spec.cause:
             variables |= event_variables(assignment.spec.cause, assignment.job_key, assignment.project)
+        if env:
+            variables |= env
         return variables | self._gpu_variables(run) | identity_variables(run)
 
     def _gpu_variables(self, run: Run) -> dict[str, str]:

@@ -8,7 +8,18 @@ from typing import Any
 
 import structlog
 
-from tiflow.exec.agent.actions import Action, Assignment, Cancel, Kill, KillAll, Replicate, Run, Skip, Terminate
+from tiflow.exec.agent.actions import (
+    Action,
+    Assignment,
+    Cancel,
+    Kill,
+    KillAll,
+    Replicate,
+    Run,
+    Skip,
+    Stage,
+    Terminate,
+)
 from tiflow.exec.boxes.pool import Box
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data.shares import DiskShares
@@ -74,8 +85,14 @@ class Runner:
     def assign(self, assignments: Sequence[Assignment]) -> None:
         """Accept placements, and prepare those that are not ready."""
         self.shares.note(assignments)
-        unprepared = [one for one in assignments if not (one.is_ready or self._agent.has(one.placement))]
-        self.perform(self._agent.assign(assignments, now()))
+        accepted, unprepared = [], []
+        for assignment in assignments:
+            if not assignment.is_ready:
+                assignment = self.preparer.reuse(assignment)
+            if not (assignment.is_ready or self._agent.has(assignment.placement)):
+                unprepared.append(assignment)
+            accepted.append(assignment)
+        self.perform(self._agent.assign(accepted, now()))
         for assignment in unprepared:
             if self._agent.has(assignment.placement):
                 self.preparer.begin(assignment)
@@ -239,10 +256,12 @@ class Runner:
     def _tick(self) -> None:
         actions: list[Action] = []
         positions: dict[int, Position] = {}
+        stages: dict[int, Stage] = {}
         for driver in self._drivers:
             actions += driver.poll()
+            stages |= driver.stages()  # first, or a task that has just begun would have the time of its loading
             positions |= driver.positions()
-        self.perform(actions + self._agent.tick(positions, now()))
+        self.perform(actions + self._agent.tick(positions, now(), stages))
 
     # ---- state
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from tiflow.base.files import memory_file
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition
-from tiflow.exec.agent.actions import Assignment, Run
+from tiflow.exec.agent.actions import Assignment, Run, Stage
 from tiflow.exec.agent.devices import Share
 from tiflow.exec.agent.mask import Mask
 from tiflow.exec.context import ExecutorContext
@@ -30,7 +30,7 @@ from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.worker import functions, streams
 from tiflow.exec.worker import main as worker
 from tiflow.spec.failures import STOP_REASONS, cut, stop_reason_for_task
-from tiflow.spec.model import Python
+from tiflow.spec.model import KeptResult, Python
 from tiflow.spec.steps import REQUEST_BYTES_MAX
 from tiflow.views.attempts import STACK_S_MAX
 
@@ -67,6 +67,14 @@ def batch_of(run: Run, variables: dict[str, str]) -> functions.Batch:
     )
 
 
+def _have_files(ends: list[End]) -> bool:
+    """Whether some of these tasks have stored their result or exception outside the shared memory."""
+    for end in ends:  # noqa: SIM110  a generator is slower, and there may be thousands
+        if type(end.result or end.exception) is KeptResult:
+            return True
+    return False
+
+
 class WorkerProcess:
     """The socket, the shared memory, and the pipes of the tasks' output. `on_ends` is called when there may be new
     Ends to read."""
@@ -93,7 +101,7 @@ class WorkerProcess:
         #: ended in time: the signal may still be on its way, and would hit a task that nobody has stopped.
         self.stopping = False
         self.bound_job = 0  #: uid of the only job that it may serve; 0: all jobs of its program
-        self.has_job_ended = False  #: whether the job of its current batch has ended
+        self.has_job_ended = False  #: whether the job of its current batch has ended, or ends with that batch
         self.has_old_secret = False  #: whether one of its secrets was deleted or changed
         self.is_superseded = False  #: whether its app has another version now
         self.idle_until_s = 0.0  #: when it exits if it is still idle
@@ -148,7 +156,7 @@ class WorkerProcess:
     def note_job(self, assignment: Assignment) -> None:
         """Record the job of a new batch."""
         self.job_id, self.job_uid = assignment.job_id, assignment.job_uid
-        self.has_job_ended = False
+        self.has_job_ended = assignment.is_whole_job
         self._keep_warm_s = assignment.spec.keep_warm_ms / 1_000
         self.grace_s = min(max(self.grace_s, assignment.spec.grace_ms / 1_000), worker.EXIT_S_MAX)
         if assignment.secrets and not self._masks:
@@ -261,6 +269,11 @@ class WorkerProcess:
         """Whether the process has come far enough to run tasks."""
         return bool(self._words[worker.SERVING])
 
+    @property
+    def stage(self) -> Stage:
+        """The stage of the current task. In a shared process, it is the stage of the first call."""
+        return Stage(min(self._words[worker.STAGE], Stage.RUNNING))  # a task may have overwritten the word
+
     def position(self) -> tuple[int, float] | None:
         """Return the current or last task of the batch and its start time (s, CLOCK_BOOTTIME); None: no task has
         started. If a task has overwritten the memory, the index may be outside of the batch, and the time may be
@@ -297,8 +310,12 @@ class WorkerProcess:
 
         With `blocks`, wait for these moves. Raises worker.Damaged once, if the shared memory is invalid."""
         assert self.run is not None
-        first, ends = persist.task_of(self.run, self.next_index), self._read_ends()
-        if not self.run.assignment.spec.outputs:
+        ends = self._read_ends()
+        has_outputs = bool(self.run.assignment.spec.outputs)
+        if not (has_outputs or _have_files(ends)):
+            return ends
+        first = persist.task_of(self.run, self.next_index - len(ends))
+        if not has_outputs:
             return persist.store_ends(self.box.path, first, ends, has_outputs=False)
         if ends:
             self._persisting.append(
@@ -326,7 +343,7 @@ class WorkerProcess:
             raise
         if ends and is_durable and self._must_wait_for_room(self.run, ends[0]):
             return []
-        if ends and self._logged_index < self.run.start + self._ends + len(ends):
+        if ends and self._masks and self._logged_index < self.run.start + self._ends + len(ends):
             self._flush_masks()
         for index, end in enumerate(ends, self.next_index):
             if end.trace:  # not through the pipe, whose data a client prints even if it handles the exception
@@ -350,6 +367,8 @@ class WorkerProcess:
 
     def _must_wait_for_room(self, run: Run, end: End) -> bool:
         """Try to move a durable result out of the box. If the disk is full, call `on_ends` again later."""
+        if self._next_try is None and type(end.result) is not KeptResult:
+            return False
         has_waited = self.holds_back_end
         self._cancel_next_try()
         try:
@@ -422,6 +441,8 @@ class WorkerProcess:
         return self._last_line.text() if index == self._logged_index else ""
 
     def _close_logs(self) -> None:
+        if self._logged_index < 0:  # no task has written anything
+            return
         self._flush_masks()
         for stream in streams.NAMES:
             log = self._logs.get((self._logged_index, stream))

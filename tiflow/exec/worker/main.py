@@ -22,6 +22,7 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import TaskStopped
+from tiflow.exec.agent.actions import Stage
 from tiflow.exec.data import layout, outputs
 from tiflow.exec.data.results import NO_ROOM_PAUSE_S, DurableEnd, End, ResultTooLarge, ResultWriter, is_out_of_room
 from tiflow.exec.linux import procs
@@ -66,7 +67,7 @@ STACK_SIGNAL = signal.SIGURG
 
 #: words at the beginning of the shared memory
 POSITION = 0  #: batch number << 32 | index of the current or last task
-STARTED_NS = 1  #: start time of that task, CLOCK_BOOTTIME
+STARTED_NS = 1  #: when that task entered its stage, CLOCK_BOOTTIME
 FILLED = 2  #: number of the Ends << 32 | their size; updated by the worker after the data, reset to 0 by the agent
 DONE = 3  #: number of the last completed batch
 SKIP = 4  #: set by the agent: batches up to this number start no further tasks
@@ -88,7 +89,8 @@ SERVING = 18  #: set by the worker before its first task: its interpreter has st
 #: only when the process and all its descendants are gone, so that the work cannot overlap with the next attempt.
 FILLED_AT_EXIT = 19
 TOLD = 20  #: set by the worker after the data: a serial number << 32 | the size of the request at TOLD_AT, or 0
-WORDS = 21
+STAGE = 21  #: set by the worker: LOADING before STARTED_NS, and RUNNING after it; see `Stage`
+WORDS = 22
 ENDS_AT = WORDS * 8
 TOLD_AT = SHARED_BYTES // 2  #: see `running.Process.tell`; a workflow has only one End, which cannot reach this far
 
@@ -130,10 +132,12 @@ _NONE = _encode(None)
 _variables: dict[bytes, bytes] = os.environb._data  # type: ignore[attr-defined]
 
 
-def _set_variable(name: bytes, value: bytes) -> None:
-    """Set an environment variable. Doing so through `os.environ` takes as long as the rest of a short task."""
-    os.putenv(name, value)
-    _variables[name] = value
+def _set_variables(variables: dict[str, str]) -> None:
+    """Set environment variables. Setting one through `os.environ` takes as long as the rest of a short task."""
+    for name, value in variables.items():
+        encoded_name, encoded_value = name.encode(), value.encode()
+        os.putenv(encoded_name, encoded_value)
+        _variables[encoded_name] = encoded_value
 
 
 class _NoFiles(Exception):
@@ -426,13 +430,14 @@ class Worker:
                 self._check_left_threads()
             if count > 1:
                 self._restore_handler()
+            words[STAGE] = Stage.LOADING
             words[STARTED_NS] = boot_ns()
             words[POSITION] = number << 32 | index  # before SKIP is read, for `Agent.tick`
             if words[SKIP] >= number or at > SHARED_BYTES - END_BYTES_MAX:
                 break
-            _set_variable(b"TIFLOW_INDEX", b"%d" % index)
+            _set_variables({"TIFLOW_INDEX": str(index)})
             if has_item_keys:
-                _set_variable(b"TIFLOW_ITEM_KEY", item_key(batch.items[index - batch.start]).encode())
+                _set_variables({"TIFLOW_ITEM_KEY": item_key(batch.items[index - batch.start])})
             result = self._run_stoppable_task(batch, index)
             streams.flush()  # before the agent can read its End
             is_intact = streams.check()
@@ -529,6 +534,7 @@ class Worker:
             if batch.spec.files is not None:
                 self._sent = SentDirectory(self._settings.work_dir, batch.spec.files.start)
             self._work_dir = self._sent or WorkDirectory(self._settings.work_dir, batch.spec.directory)
+            self.words[STAGE] = Stage.LOADING
             if not self._settings.is_limited and (batch.spec.ulimits != _UNLIMITED or self._settings.lent):
                 apply_ulimits(batch.spec.ulimits, self._settings.cgroup, self._settings.lent)
             if batch.spec.packages is not None or batch.spec.files is not None:
@@ -547,8 +553,7 @@ class Worker:
         before, self._variables = self._variables, batch.variables | self._paths
         for name in before.keys() - self._variables.keys():  # variables of another job, such as TIFLOW_EVENT
             os.environ.pop(name, None)
-        for name, value in self._variables.items():
-            _set_variable(name.encode(), value.encode())
+        _set_variables(self._variables)
         if not before:
             time.tzset()  # the C library has read TZ when the guardian started
         return self._work_dir
@@ -622,6 +627,8 @@ class Worker:
         self.functions.note_imports()
         if self._kept_children is None:
             self._kept_children = unfinished.children()
+        self.words[STARTED_NS] = boot_ns()
+        self.words[STAGE] = Stage.RUNNING
         return found
 
     def _run_task(self, batch: Batch, index: int) -> End:
