@@ -1,6 +1,7 @@
 """The format of log entries and snapshots. A snapshot is a series of entries that add all rows to an empty state."""
 
 from collections.abc import Iterator
+from itertools import islice
 from struct import Struct
 from typing import Any
 
@@ -131,3 +132,12 @@ def decode_snapshot(data: bytes) -> Iterator[Entry]:
         start = position + _LENGTH.size
         position = start + int.from_bytes(view[position:start])
         yield decode_entry(view[start:position])
+
+
+def cluster_of(snapshot: bytes) -> cluster.Cluster:
+    """Return `State.cluster_row` without decoding the whole snapshot. Raises UnreadableEntry."""
+    state = State(cluster.Bounds())
+    for entry in islice(decode_snapshot(snapshot), 1):
+        head = Entry(entry.revision, entry.next_uid, entry.clock, entry.tables[:1])
+        state.cluster.load(changes_of(state, head).get("cluster", []))
+    return state.cluster_row

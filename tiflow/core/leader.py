@@ -29,10 +29,12 @@ TIMERS_MAX = 100
 #: Chores may write this many rows, plus a multiple of what the requests have written, so that they never fall behind.
 CHORE_WRITES_MIN, CHORE_WRITES_PER_WRITE = 300, 4
 ARCHIVE_EVERY_MS = 1_000
+ARCHIVE_PAUSE_MS = 100  #: how long archiving waits for the leader's disk before it asks again
 DEADLOCK_SLICE_EVERY_MS = 250
 #: A new leader counts only the time that the log has recorded against a rate, so an idle log must still advance.
 IDLE_MS_MAX = 10_000
 BUG_PAUSE_MS = 10_000  #: how long a timer, a chore or the planner is skipped after a bug, or a chore after a quota
+DISTRUST_PAUSE_MS = 100  #: how long a timer of the wall clock is put off while that clock is not trusted
 _PLANNER = "planner"
 
 
@@ -49,9 +51,22 @@ class Leader:
 
     Each entry is made from the state after the previous entry, so the first call must wait until the master has
     applied its whole log. If an entry is not committed, discard this object.
+
+    Args:
+        trusts_wall_clock: Returns whether delays, sleeps and schedules may end now. It is asked only if one is due.
+        may_archive: Returns whether the leader's disk can take more archived jobs now.
     """
 
-    def __init__(self, state: State, conditions: Conditions) -> None:
+    def __init__(
+        self,
+        state: State,
+        conditions: Conditions,
+        trusts_wall_clock: Callable[[], bool] = lambda: True,
+        may_archive: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self.is_granting = True  #: change it with `set_granting`
+        self._trusts_wall_clock = trusts_wall_clock
+        self._may_archive = may_archive
         self._state = state
         self._conditions = conditions
         self.planner = Planner(state, conditions)
@@ -60,6 +75,12 @@ class Leader:
         self._deadlock_cursor: deadlocks.Cursor = ()
         self._searched_revision = 0  #: the revision at which the newest search for deadlocks began
         self._paused_until_ms: dict[Hashable, Millis] = {}  #: by timer, by chore, or for `_PLANNER`
+
+    def set_granting(self, is_granting: bool) -> None:
+        """Pause or resume the planner. Requests, timers and chores continue during a pause."""
+        if is_granting and not self.is_granting:
+            self.planner = Planner(self._state, self._conditions)  # the old planner has missed transactions
+        self.is_granting = is_granting
 
     def next_entry(self, clock: Clock, requests: deque[Action]) -> Proposal:
         """Run the oldest requests, the timers that are due, the chores and the planner, and return their entry.
@@ -103,7 +124,7 @@ class Leader:
             if state.chores:
                 writes = len(state.journal) - before
                 self._run_chores(transaction, CHORE_WRITES_MIN + CHORE_WRITES_PER_WRITE * writes)
-            if _PLANNER not in self._paused_until_ms:
+            if self.is_granting and _PLANNER not in self._paused_until_ms:
                 self._plan(transaction)
             is_needed = bool(replies or state.journal or (state.starts and idle_ms >= IDLE_MS_MAX))
         finally:
@@ -111,6 +132,9 @@ class Leader:
         return Proposal(entry if is_needed else None, replies, transaction.bugs)
 
     def _archive(self, transaction: Transaction) -> None:
+        if not self._may_archive():
+            self._next_archive_ms = self._state.clock.now_ms + ARCHIVE_PAUSE_MS
+            return
         has_more = transaction.run(archive.archive_batch).value
         self._next_archive_ms = 0 if has_more else self._state.clock.now_ms + ARCHIVE_EVERY_MS
 
@@ -164,8 +188,13 @@ class Leader:
             alarm: Alarm | None = alarms.first()
             if alarm in self._paused_until_ms:
                 alarm = next((other for other in alarms if other not in self._paused_until_ms), None)
-            if alarm is not None and (first is None or alarm[0] - now_ms < first_wait_ms):
-                first, first_wait_ms = alarm, alarm[0] - now_ms
+            if alarm is None:
+                continue
+            wait_ms = alarm[0] - now_ms
+            if wait_ms <= 0 and alarms is index.wall_timers and not self._trusts_wall_clock():
+                wait_ms = DISTRUST_PAUSE_MS
+            if first is None or wait_ms < first_wait_ms:
+                first, first_wait_ms = alarm, wait_ms
         return first, first_wait_ms
 
     def _search_deadlocks(self, transaction: Transaction) -> None:
@@ -207,7 +236,7 @@ class Leader:
     def idle_ms(self, clock: Clock) -> Millis | None:
         """Return how long the leader may wait for a request before it calls `next_entry`; None means forever."""
         state = self._state
-        is_planning = _PLANNER not in self._paused_until_ms
+        is_planning = self.is_granting and _PLANNER not in self._paused_until_ms
         if (is_planning and self.planner.is_behind) or (state.chores and self._next_chore() is not None):
             return 0
         times_ms = list(self._paused_until_ms.values())

@@ -1,6 +1,8 @@
 """The state machine that every master runs. It stores the rows that the leader has sent, and decides nothing."""
 
 from collections.abc import Iterator
+from itertools import groupby
+from operator import itemgetter
 from typing import Any
 
 from msgspec import Struct
@@ -10,6 +12,8 @@ from tiflow.core.actions.recovery.code import code_of
 from tiflow.core.state.cluster import ArchiveChange, Bounds
 from tiflow.core.state.state import State
 from tiflow.core.state.table import Change
+
+_table_of_part, _key_of_part = itemgetter(1), itemgetter(2)
 
 
 class ArchiveUpdate(Struct, frozen=True):
@@ -83,6 +87,7 @@ def rows_of_job(state: State, uid: int) -> dict[str, list[Any]]:
         rows["maps"] = [state.maps[uid]]
     if uid in state.workflows:
         rows["workflows"] = [state.workflows[uid]]
-    for _, table, key in state.index.parts.with_prefix((uid,)):
-        rows.setdefault(table, []).append(state.tables[table][key])
+    # This runs while an entry is applied, and a job may have 50,000 parts, so no loop in Python visits them.
+    for name, parts in groupby(state.index.parts.with_prefix((uid,)), _table_of_part):
+        rows[name] = list(map(state.tables[name].__getitem__, map(_key_of_part, parts)))
     return rows | code_of(state, job)

@@ -182,3 +182,31 @@ def test_no_entry_is_too_large_for_raft_and_only_a_request_that_can_never_fit_is
     assert [isinstance(reply.error, ResourceExhausted) for reply in replies] == [False, False, True, False, False]
     assert len(cluster.running()) == 4
     assert max(map(len, cluster.entries)) <= ENTRY_BYTES_MAX
+
+
+def test_grants_can_be_paused_while_requests_continue() -> None:
+    cluster = Cluster()
+    cluster.function()
+    cluster.join()
+    cluster.leader.set_granting(False)
+    uid = cluster.start()
+    assert cluster[uid].phase is Phase.QUEUED
+
+    cluster.leader.set_granting(True)
+    cluster.settle()
+
+    assert cluster.state.index.fences == {cluster[uid].lease.fence: uid}
+
+
+def test_no_timer_of_the_wall_clock_fires_while_that_clock_is_not_trusted() -> None:
+    cluster, is_trusted = Cluster(), False
+    cluster.leader = Leader(cluster.state, cluster.conditions, lambda: is_trusted)
+    cluster.function()
+    uid = cluster.start(delay_ms=1_000)
+    cluster.advance(2_000)
+    assert cluster[uid].phase is Phase.DELAYED
+
+    is_trusted = True
+    cluster.advance(1)
+
+    assert cluster[uid].phase is Phase.QUEUED

@@ -11,6 +11,8 @@ from tiflow.core.actions import archive, jobs, retries, workflows
 from tiflow.core.actions.inputs import Source
 from tiflow.core.actions.lookup import key_of
 from tiflow.core.actions.recovery import takeover, unarchiving
+from tiflow.core.entries import cluster_of
+from tiflow.core.leader import ARCHIVE_PAUSE_MS, Leader
 from tiflow.core.machine import rows_of_job
 from tiflow.core.state.calls import Code, Outcome, Phase
 from tiflow.core.state.cluster import Template
@@ -152,6 +154,46 @@ def test_an_archived_call_that_was_waiting_gets_the_result_that_its_input_has_pr
 
     assert cluster[uid].phase is Phase.RUNNING
     assert cluster.state.inputs[uid, 0, 0].outcome.values == (b"pdf",)
+
+
+def test_the_state_counts_the_jobs_in_the_archive() -> None:
+    run = _archived_run()
+    cluster = run.cluster
+    assert cluster.state.cluster_row.archived == {"failed": 1}
+
+    _unarchive(cluster, run.uid)
+    assert cluster.state.cluster_row.archived == {}
+    job_id = cluster.id_of(run.uid)
+    cluster.advance(5_000)
+    cluster.run(archive.remove_archived, job_id, run.uid, "expire", "failed")
+
+    row = cluster_of(b"".join(cluster.machine.snapshot()))
+    assert (row.archived, row.archived_total, row.expired_total, row.archive_changes) == ({}, 2, 1, 3)
+
+
+def test_jobs_stay_in_the_state_while_the_disk_of_the_leader_is_behind() -> None:
+    cluster = cluster_with_workflow(ended_kept_ms=0)
+    has_room = False
+    cluster.leader = Leader(cluster.state, cluster.conditions, may_archive=lambda: has_room)
+    cluster.report(cluster.start())
+    cluster.advance(5_000)
+    assert not cluster.archive
+
+    has_room = True
+    cluster.advance(ARCHIVE_PAUSE_MS)
+    assert len(cluster.archive) == 1
+
+
+def test_a_workflow_is_archived_although_the_deletion_of_its_project_has_removed_its_release() -> None:
+    cluster = Cluster(checks=False, **SOON)
+    cluster.join()
+    cluster.deploy("v1", Template("app/w", is_workflow=True))
+    Run.start(cluster, "app/w").fail()
+    cluster.run(lambda state: state.releases.delete(("app", "v1")))
+
+    cluster.advance(3_000)
+
+    assert len(cluster.archive) == 1
 
 
 # ---- a lost cluster

@@ -170,7 +170,7 @@ def test_a_workflow_that_has_undone_its_work_continues_only_from_before_its_clea
     _undoing(run)
 
     for path in ((), (2,), (3,)):
-        with pytest.raises(FailedPrecondition, match="may have undone"):
+        with pytest.raises(FailedPrecondition, match="has begun to undo its work"):
             run.retry(*path)
     run.retry(1)
 
@@ -238,7 +238,7 @@ def test_each_child_of_a_retry_continues_in_the_way_that_suits_it() -> None:
     assert skipped.job.phase is Phase.RUNNING
 
 
-def test_a_retry_from_a_step_of_a_child_repeats_the_reactions_of_the_parent_with_their_old_keys() -> None:
+def test_a_retry_from_a_step_of_a_child_repeats_the_reactions_of_the_parent_with_new_keys() -> None:
     cluster = cluster_with_workflow()
     run = Run.start(cluster)
     child = run.child(1)
@@ -252,13 +252,10 @@ def test_a_retry_from_a_step_of_a_child_repeats_the_reactions_of_the_parent_with
     run.fail(needs=(1, 3))
 
     run.retry(1, 2)
-    assert (list(run.steps), run.read().renewals) == ([2], ())
+    assert (list(run.steps), run.read().renewals) == ([2], (Renewal("call/4", 0, 1), Renewal("job/5", 0, 1)))
     run.child(1)
-    run.child(5)
 
     assert (list(child.steps), child.read().renewals) == ([1], (Renewal("call/3", 0, 1),))
-    assert run.steps[5].outcome.values == (b"fee",)
-    assert finished.job.attempt == 1
 
 
 def test_steps_that_an_earlier_retry_has_repeated_count_as_reactions_to_the_failure_of_a_child() -> None:

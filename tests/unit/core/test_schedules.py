@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from tests.unit.core import invariants
 from tests.unit.core.support import WALL_MS, Cluster, own
-from tiflow.core.actions import jobs, retries, templates
+from tiflow.core.actions import archive, jobs, retries, templates
 from tiflow.core.actions.admin import cluster as cluster_actions
 from tiflow.core.actions.admin import projects
 from tiflow.core.actions.schedules import backfills, definitions, firing, history
@@ -316,6 +316,24 @@ def test_the_leader_supplies_the_items_of_each_run() -> None:
     cluster.advance(MINUTE_MS)
     supply(Items(error="permission denied"))
     assert cluster.alerts() == [Code.ITEMS_UNREADABLE]
+
+
+def test_a_schedule_lists_its_newest_runs_until_they_are_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history, "ENDED_RUNS_MAX", 2)
+    cluster = Scheduled(cron="@yearly")
+    uids = [cluster.trigger() for _ in range(4)]
+    cluster.report(uids[0], Code.RAISED)
+    cluster.drain_work()
+    failed, _, older, newer = uids
+    assert [run.uid for run in cluster.schedule.ended_runs] == [failed, older, newer]
+
+    cluster.run(archive.delete_job, cluster.id_of(older))
+    failed_id = cluster.id_of(failed)
+    cluster.advance(HOUR_MS)
+    cluster.run(archive.remove_archived, failed_id, failed, "expire", "failed")
+
+    assert not cluster.state.calls
+    assert [(run.uid, run.phase) for run in cluster.schedule.ended_runs] == [(newer, Phase.SUCCEEDED)]
 
 
 def test_a_schedule_keeps_its_templates() -> None:

@@ -76,7 +76,28 @@ def test_a_step_waits_for_the_futures_among_its_arguments_and_is_skipped_if_one_
     run.call(5, needs=(2,))
 
     assert run.codes() == {1: OK, 2: Code.RAISED} | dict.fromkeys((3, 4, 5), Code.INPUT_FAILED)
-    assert run.steps[4].outcome.values == (b"error",)
+    assert [(run.steps[number].cause, run.steps[number].outcome.values) for number in (3, 4, 5)] == [(2, ())] * 3
+
+
+def test_a_workflow_that_leaves_after_a_step_keeps_its_attempt_although_its_start_was_not_reported() -> None:
+    cluster = cluster_with_workflow()
+    run = Run.start(cluster)
+    run.ask(workflows.record_step, StepSpec(1, CALL), Outcome())
+
+    cluster.report(run.uid, Code.GIVEN_BACK)
+
+    assert cluster[run.uid].attempt == 2
+
+
+def test_a_parent_takes_the_value_that_its_child_has_recorded() -> None:
+    cluster = cluster_with_workflow()
+    run = Run.start(cluster)
+    child = run.child(1)
+    child.ask(workflows.record_step, StepSpec(1, END), Outcome(values=(b"blob",)))
+
+    cluster.report(child.uid, values=(b"file",))
+
+    assert run.steps[1].outcome.values == (b"blob",)
 
 
 def test_a_started_job_can_be_awaited_and_outlives_the_workflow() -> None:

@@ -1,22 +1,28 @@
 """Moves ended jobs from the state to the archive, which every master keeps on its disk."""
 
+from collections import Counter
+from collections.abc import Sequence
 from typing import Literal
 
 from msgspec.structs import replace
 
 from tiflow.core.actions import calls, jobs
-from tiflow.core.actions.lookup import find_job
+from tiflow.core.actions.lookup import find_job, template_of
 from tiflow.core.actions.quotas import is_short_of_memory
-from tiflow.core.state.calls import Call
+from tiflow.core.actions.schedules import runs
+from tiflow.core.state.calls import Call, Phase
 from tiflow.core.state.cluster import ArchiveChange, TakenId
 from tiflow.core.state.parts import Chore, Work
 from tiflow.core.state.state import State
+from tiflow.spec.model import NOTIFICATION
 from tiflow.spec.rules import is_generated_id
 
 BATCH_JOBS = 100
+BATCH_PARTS = 5_000  #: steps and pages after which a batch ends, because each master collects them in one turn
 #: How long the state remembers an archived id that a user has chosen. The leader looks for such an id in the archive
 #: before it starts a job, and must not wait this long between the search and the start.
 ID_KEPT_MS = 600_000
+_STATES = {Phase.SUCCEEDED: "succeeded", Phase.FAILED: "failed", Phase.SKIPPED: "failed", Phase.CANCELED: "canceled"}
 
 
 def archive_batch(state: State) -> bool:
@@ -29,30 +35,72 @@ def archive_batch(state: State) -> bool:
     excess = ended.size - state.bounds.ended_jobs_max
     if any(is_short_of_memory(state, project) for project in state.index.usage):
         excess = ended.size
-    archived = 0
+    uids: list[int] = []
+    counts, parts = Counter[str](), 0
+    is_full = False
     for number, (archive_at_ms, uid) in enumerate(ended.starting_at((0, 0), 2 * BATCH_JOBS)):
-        if archived == BATCH_JOBS or (archive_at_ms > state.clock.wall_ms and number >= excess):
+        if is_full or (archive_at_ms > state.clock.wall_ms and number >= excess):
             break
-        if uid not in state.index.chores_by_call:
-            _remove(state, state.calls[uid], "store")
-            archived += 1
-    return archived == BATCH_JOBS
+        if uid in state.index.chores_by_call:
+            continue
+        job = state.calls[uid]
+        if uid in state.workflows:
+            parts += state.workflows[uid].steps
+        elif uid in state.maps:
+            parts += state.maps[uid].pages
+        counts[counted_as(state, job)] += 1
+        calls.discard(state, job)
+        if not is_generated_id(job.request.id):
+            state.taken_ids.put(TakenId(job.request.id, uid, state.clock.now_ms + ID_KEPT_MS, job.request.project))
+        uids.append(uid)
+        is_full = len(uids) == BATCH_JOBS or parts >= BATCH_PARTS
+    if uids:
+        _add_changes(state, uids, "store")
+    for name, count in counts.items():
+        count_archived(state, name, count)
+    return is_full
+
+
+def counted_as(state: State, job: Call) -> str:
+    """Return the key of an ended job in `Cluster.archived`: the state that users see, or NOTIFICATION."""
+    if job.request.cause is not None:
+        template = template_of(state, job)
+        if template is not None and template.is_notification:
+            return NOTIFICATION
+    return _STATES[job.phase]
+
+
+def count_archived(state: State, name: str, amount: int) -> None:
+    counts = state.cluster_row.archived.copy()
+    counts[name] = counts.get(name, 0) + amount
+    if counts[name] <= 0:
+        del counts[name]
+    state.cluster.put(replace(state.cluster_row, archived=counts))
 
 
 def delete_job(state: State, job_id: str, uid: int = 0) -> None:
     """Delete a job that has ended and is still in the state. Raises NotFound or FailedPrecondition."""
     job = find_job(state, job_id, uid)
     jobs.check_settled(state, job, "delete")
-    _remove(state, job, "delete")
+    calls.discard(state, job)
+    runs.forget(state, job_id, job.uid)
+    _add_changes(state, [job.uid], "delete")
 
 
-def remove_archived(state: State, job_id: str, uid: int, action: Literal["expire", "delete"]) -> None:
-    """Remove a job that the leader has found in the archive, unless the job has returned to the state since."""
+def remove_archived(state: State, job_id: str, uid: int, action: Literal["expire", "delete"], name: str = "") -> None:
+    """Remove a job that the leader has found in the archive, unless the job has returned to the state since.
+
+    Args:
+        name: The result of `counted_as` for the job; "" if the job has expired, and is only in the metadata database.
+    """
     if uid in state.calls:
         return
     if uid in state.unarchivings:
         abandon_unarchiving(state, uid)
-    _add_change(state, uid, action)
+    runs.forget(state, job_id, uid)
+    _add_changes(state, [uid], action)
+    if name:
+        count_archived(state, name, -1)
     known = state.taken_ids.get(job_id)
     if known is not None and known.uid == uid:
         state.taken_ids.delete(job_id)
@@ -66,17 +114,15 @@ def abandon_unarchiving(state: State, uid: int) -> None:
     state.chores.put(Chore(uid, Work.PURGE))
 
 
-def _remove(state: State, job: Call, action: Literal["store", "delete"]) -> None:
-    calls.discard(state, job)
-    _add_change(state, job.uid, action)
-    if action == "store" and not is_generated_id(job.request.id):
-        state.taken_ids.put(TakenId(job.request.id, job.uid, state.clock.now_ms + ID_KEPT_MS, job.request.project))
-
-
-def _add_change(state: State, uid: int, action: Literal["store", "expire", "delete"]) -> None:
-    number = state.cluster_row.archive_changes + 1
-    state.cluster.put(replace(state.cluster_row, archive_changes=number))
-    state.archive_changes.put(ArchiveChange(number, uid, action))
+def _add_changes(state: State, uids: Sequence[int], action: Literal["store", "expire", "delete"]) -> None:
+    cluster = state.cluster_row
+    for number, uid in enumerate(uids, cluster.archive_changes + 1):
+        state.archive_changes.put(ArchiveChange(number, uid, action))
+    if action == "store":
+        cluster = replace(cluster, archived_total=cluster.archived_total + len(uids))
+    elif action == "expire":
+        cluster = replace(cluster, expired_total=cluster.expired_total + len(uids))
+    state.cluster.put(replace(cluster, archive_changes=cluster.archive_changes + len(uids)))
 
 
 def purge_slice(state: State, uid: int) -> None:

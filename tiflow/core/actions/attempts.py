@@ -86,7 +86,7 @@ def _record_beginning(state: State, call: Call, lease: Lease, items: int) -> Non
     state.calls.put(replace(call, lease=replace(lease, begun=lease.begun | items, begun_at_ms=begun_at_ms)))
 
 
-def set_blocked(state: State, uid: int, fence: int, items: int) -> None:
+def set_blocked(state: State, uid: int, fence: int, items: int, is_stalled: bool = False) -> None:
     """Set which items of a lease wait for other jobs. These items give up their slot, so that the other jobs can run.
 
     Raises:
@@ -96,12 +96,20 @@ def set_blocked(state: State, uid: int, fence: int, items: int) -> None:
     if call is None or call.lease is None:
         return
     lease = call.lease
+    if not may_block(state, lease, items):
+        raise ResourceExhausted("too many tasks of this executor wait for other jobs at the same time")
+    state.calls.put(replace(call, lease=replace(lease, blocked=items & lease.left, is_stalled=is_stalled)))
+
+
+def may_block(state: State, lease: Lease, items: int) -> bool:
+    """Whether these items of a lease may be its blocked items. Each blocked seat is a process that takes memory."""
     load = state.index.loads[lease.seat.executor]
-    blocked_before = load.blocked_seats
-    state.calls.put(replace(call, lease=replace(lease, blocked=items & lease.left)))
-    most = state.bounds.blocked_max + (load.executor.slots if load.executor else 0)
-    if state.index.loads[lease.seat.executor].blocked_seats > max(most, blocked_before):
-        raise ResourceExhausted(f"at most {most} tasks of this executor can wait for other jobs at the same time")
+    use = load.seats[lease.seat.id]
+    blocked = use.blocked - lease.blocked.bit_count() + (items & lease.left).bit_count()
+    if blocked < use.items or use.blocked == use.items:
+        return True
+    slots = 0 if load.executor is None else load.executor.slots
+    return load.blocked_seats < state.bounds.blocked_max + slots
 
 
 def _update_run_time(state: State, call: Call, lease: Lease, report: Report, code: Code) -> None:
@@ -159,7 +167,12 @@ def _share_of(outcome: Outcome, items: int, start: int, stop: int) -> Outcome:
 def _end_attempt(state: State, call: Call, lease: Lease, report: Report, outcome: Outcome) -> None:
     if outcome.code is Code.STOPPED and lease.stop not in (None, Code.GIVEN_BACK):
         outcome = replace(outcome, code=lease.stop)
-    if outcome.code is Code.GIVEN_BACK and not lease.begun & report.items:
+    if outcome.code is Code.PREEMPTED and lease.preemptor is not None:
+        outcome = replace(outcome, message=lease.preemptor[0], exit_code=lease.preemptor[1])
+    # A workflow may leave between two steps before its start is reported. Its next attempt must not be number 1
+    # again, because a first attempt does not read the recorded steps.
+    has_steps = call.kind is Kind.WORKFLOW and state.workflows[call.uid].order > 0
+    if outcome.code is Code.GIVEN_BACK and not (lease.begun & report.items or has_steps):
         call = _as_if_never_granted(call, lease)
     else:
         call = without_lease(state, call, _attempt_of(state, call, lease, report, outcome))
@@ -238,6 +251,8 @@ def retry_or_close(state: State, call: Call, outcome: Outcome) -> None:
         _retry_elsewhere(state, call, min(backoff_ms(call, options, 1), FAULT_BACKOFF_MS))
     elif code in _FAILURES:
         call = replace(call, failures=call.failures + 1)
+        if call.request.cause is not None and not call.failed_revision:  # users are warned of a failing notification
+            call = replace(call, failed_revision=state.revision + 1)
         if outcome.is_final or (is_limited and call.failures > options.retries):
             calls.close(state, call, outcome)
         else:

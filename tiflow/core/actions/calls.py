@@ -154,6 +154,7 @@ def end(state: State, call: Call, outcome: Outcome) -> Call:
         phase = Phase.CANCELED
     elif outcome.code is Code.INPUT_FAILED:
         phase = Phase.SKIPPED
+        call = replace(call, failed_revision=state.revision + 1)
     else:
         phase = Phase.FAILED
         call = replace(call, failed_revision=state.revision + 1)
@@ -197,7 +198,7 @@ def is_unsettled(state: State, call: Call) -> bool:
 
 
 def has_job_options(call: Call) -> bool:
-    """Whether options such as `deadline` and `on_failure` apply. A decorator may set them for any kind of call."""
+    """Whether options such as `deadline` and `max_failures` apply. A decorator may set them for any kind of call."""
     return bool(call.request.id) and call.kind is not Kind.SUBMISSIONS
 
 

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from tiflow.core.actions import attempts, calls, faults
 from tiflow.core.actions.attempts import Report
 from tiflow.core.state.calls import Call, Code, Outcome
-from tiflow.core.state.cluster import Drain, Executor
+from tiflow.core.state.cluster import Drain, Ending, Executor
 from tiflow.core.state.parts import Chore, Work
 from tiflow.core.state.state import State
 from tiflow.errors import AlreadyExists, NotFound, ResourceExhausted
@@ -30,10 +30,7 @@ def register(state: State, executor: Executor) -> Executor:
     if old is not None and old.boot_id == executor.boot_id:
         return old
     if old is not None and executor.location and old.location not in ("", executor.location):
-        raise AlreadyExists(
-            f"the executor at {executor.address} has the data directory of executor {old.name}, or a copy of it, "
-            f"which is alive at {old.address}; stop one of them, or start this one with an empty data directory"
-        )
+        raise copy_error(old, executor.address)
     holder = state.index.executors.get(executor.name, executor.uid)
     if holder != executor.uid:
         raise AlreadyExists(
@@ -42,7 +39,7 @@ def register(state: State, executor: Executor) -> Executor:
         )
     most = state.bounds.executors_max
     if old is not None:
-        faults.count_crash(state, old)
+        faults.count_crash(state, old, Ending.REPLACED)
     elif len(state.index.executors) >= most:
         raise ResourceExhausted(f"at most {most} executors can be alive; stop some")
     if len(state.executors) >= 2 * most:
@@ -52,17 +49,30 @@ def register(state: State, executor: Executor) -> Executor:
     return state.executors.put(replace(executor, incarnation=state.new_uid(), registered_at_ms=state.clock.wall_ms))
 
 
-def expire(state: State, uid: str, incarnation: int, *, has_shut_down: bool = False) -> None:
+def copy_error(alive: Executor, address: str) -> AlreadyExists:
+    """Return the error for an executor that registers with the uid of another live executor."""
+    return AlreadyExists(
+        f"the executor at {address} has the data directory of executor {alive.name}, or a copy of it, which is "
+        f"alive at {alive.address}; stop one of them, or start this one with an empty data directory"
+    )
+
+
+def expire(
+    state: State, uid: str, incarnation: int, *, has_shut_down: bool = False, has_agent_died: bool = False
+) -> None:
     """End an incarnation, so that its calls run elsewhere. Its processes must be certain to be dead."""
     executor = state.executors.get(uid)
     if executor is None or not executor.is_alive or executor.incarnation != incarnation:
         return
-    if not has_shut_down:
-        faults.count_crash(state, executor)
+    ending = Ending.AGENT_DIED if has_agent_died else Ending.LEASE_EXPIRED
+    if has_shut_down:
+        ending = Ending.SHUT_DOWN
+    else:
+        faults.count_crash(state, executor, ending)
+    executor = replace(executor, ending=ending, ended_revision=state.revision + 1)
     clock = state.clock
-    state.executors.put(
-        replace(executor, is_alive=False, ended_at_ms=clock.wall_ms, check_at_ms=clock.now_ms + DEAD_KEPT_MS)
-    )
+    ended = replace(executor, is_alive=False, ended_at_ms=clock.wall_ms, ended_before=state.next_uid)
+    state.executors.put(replace(ended, check_at_ms=clock.now_ms + DEAD_KEPT_MS))
     review_leases(state, uid)
 
 
@@ -73,7 +83,11 @@ def drain(state: State, name: str, deadline_ms: Millis | None = None) -> Drain:
     """
     row = state.drains.get(name)
     if row is None:
-        _check_known(state, name)
+        find_executor(state, name)
+        if len(state.drains) >= state.bounds.executors_max:
+            raise ResourceExhausted(
+                f"at most {state.bounds.executors_max} executors can be drained; undrain those that no longer exist"
+            )
         row = Drain(name, state.clock.wall_ms)
     if deadline_ms is not None and not row.is_overdue:
         deadline_at_ms = max(1, state.clock.now_ms + deadline_ms)
@@ -85,7 +99,7 @@ def undrain(state: State, name: str) -> None:
     if name in state.drains:
         state.drains.delete(name)
     else:
-        _check_known(state, name)
+        find_executor(state, name)
 
 
 def pass_drain_deadline(state: State, name: str) -> None:
@@ -94,9 +108,14 @@ def pass_drain_deadline(state: State, name: str) -> None:
         review_leases(state, state.index.executors[name])
 
 
-def _check_known(state: State, name: str) -> None:
-    if name not in state.index.executors and all(other.name != name for other in state.executors.values()):
+def find_executor(state: State, name: str) -> Executor:
+    """Return the executor that has this name now, or had it last. Raises NotFound."""
+    if name in state.index.executors:
+        return state.executors[state.index.executors[name]]
+    dead = [executor for executor in state.executors.values() if executor.name == name]
+    if not dead:
         raise NotFound(f"executor {name[:200]} not found; `tiflow executor list` lists the executors")
+    return max(dead, key=lambda executor: executor.incarnation)
 
 
 # ---- leases
@@ -123,7 +142,11 @@ def _review_lease(state: State, call: Call, executor: Executor | None) -> None:
     lease = call.lease
     assert lease is not None
     if executor is None or not executor.is_alive or executor.incarnation != lease.seat.incarnation:
-        attempts.end_items(state, call, Report(call.uid, lease.fence, Outcome(Code.LOST), lease.left))
+        ending = Ending.REPLACED
+        if executor is not None and executor.ending is not None:
+            ending = executor.ending
+        outcome = Outcome(Code.LOST, exit_code=ending.value)
+        attempts.end_items(state, call, Report(call.uid, lease.fence, outcome, lease.left))
         return
     row = state.drains.get(executor.name)
     if row is not None and row.is_overdue:

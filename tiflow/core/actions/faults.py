@@ -7,7 +7,7 @@ call which other executors have lost too.
 from msgspec.structs import replace
 
 from tiflow.core.state.calls import Call, Code, Outcome
-from tiflow.core.state.cluster import Executor, Faults
+from tiflow.core.state.cluster import Ending, Executor, Faults
 from tiflow.core.state.loads import SUSPECT_LOSSES
 from tiflow.core.state.state import State
 
@@ -17,7 +17,7 @@ KEPT_MS = 600_000  #: after this time without a fault, the earlier faults are fo
 UNSTARTED_FUNCTIONS = 3  #: an executor is faulty if it cannot start this many functions that have run elsewhere
 
 
-def count_crash(state: State, executor: Executor) -> None:
+def count_crash(state: State, executor: Executor, ending: Ending) -> None:
     """Count that an executor's process has died, or that its lease has run out."""
     if state.index.loads[executor.uid].suspects:
         for _, uid in state.index.leased.with_prefix((executor.uid,), state.bounds.slice_rows):
@@ -25,7 +25,7 @@ def count_crash(state: State, executor: Executor) -> None:
             if len(lost_on) >= SUSPECT_LOSSES and set(lost_on) != {executor.uid}:
                 return
     faults = state.faults.get(executor.name) or Faults(executor.name)
-    faults = replace(faults, count=faults.count + 1)
+    faults = replace(faults, count=faults.count + 1, ending=ending)
     excluded_ms = 0
     if faults.count > FREE_CRASHES:
         doublings = min(faults.count - FREE_CRASHES - 1, 30)

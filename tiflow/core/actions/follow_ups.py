@@ -1,11 +1,12 @@
 """Starts the call that `on_failure` or `on_success` names. Once started, a follow-up is an ordinary job."""
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from tiflow.core.actions import calls, jobs
 from tiflow.core.actions.lookup import key_of, options_of
 from tiflow.core.actions.quotas import Level
 from tiflow.core.state.calls import Call, Cause, Event, Outcome, Phase, Request
+from tiflow.core.state.options import FollowUp
 from tiflow.core.state.state import State
 from tiflow.errors import Rejected
 from tiflow.spec.follow_ups import DEPTH_MAX
@@ -30,22 +31,33 @@ def follow(state: State, job: Call) -> None:
     summary = Outcome(outcome.code, message=outcome.message, exit_code=outcome.exit_code)
     depth = 1 if request.cause is None else request.cause.depth + 1
     cause = Cause(
-        request.id, summary, request.schedule, job.submitted_at_ms, job.started_at_ms, job.ended_at_ms, depth
+        request.id,
+        summary,
+        request.schedule,
+        job.submitted_at_ms,
+        job.started_at_ms,
+        job.ended_at_ms,
+        depth,
+        job.kind,
     )
-    follow_up_request = Request(
-        follow_up.function,
-        follow_up.arguments,
-        project=request.project,
-        by=request.by,
-        key=derive_key(key_of(state, job), trigger, count),
-        cause=cause,
-        scheduled=request.scheduled,
-    )
+    follow_up_request = request_of(follow_up, request, derive_key(key_of(state, job), trigger, count), cause)
     started = start(state, follow_up_request, f"{request.id[:_NAME_CHARS_MAX]}.on-{trigger}")
     if started is None:
         state.calls.put(calls.with_note(state, job, Event.FOLLOW_UP_REFUSED))
     else:
         state.calls.put(calls.with_note(state, job, Event.FOLLOWED_UP, text=started.request.id))
+
+
+def request_of(follow_up: FollowUp, followed: Request, key: str, cause: Cause) -> Request:
+    """Return the request of a follow-up, without its id."""
+    return Request(
+        **asdict(follow_up),
+        project=followed.project,
+        by=followed.by,
+        key=key,
+        cause=cause,
+        scheduled=followed.scheduled,
+    )
 
 
 def start(state: State, request: Request, id_prefix: str) -> Call | None:

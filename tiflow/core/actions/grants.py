@@ -96,13 +96,18 @@ def grant(state: State, call: Call, count: int, seat: Seat, template: Template, 
     """Give a lease to the first `count` items of a queued call. Return the row of any other items."""
     wall_ms = state.clock.wall_ms
     rest = None
-    if count < call.count:
+    if count < call.count and call.is_batch:
+        rest = calls.wait(state, replace(call, position=call.position + count, count=call.count - count))
+        call = replace(call, uid=state.new_uid())
+    elif count < call.count:
         rest = calls.wait(state, _without_first(state, call, count))
 
     holds = call.holds
     is_first_holder = bool(options.limits) and not holds
     if is_first_holder:
         holds = limits.buckets_of(options, call.keys)
+        if call.keys:
+            limits.note_hidden_keys(state, options)
     if call.owner in state.maps:
         _mark_started(state, call.owner)
     lease = Lease(state.new_uid(), seat, wall_ms, left=(1 << count) - 1, is_first_holder=is_first_holder)
@@ -110,6 +115,7 @@ def grant(state: State, call: Call, count: int, seat: Seat, template: Template, 
         call,
         phase=Phase.RUNNING,
         count=count,
+        is_batch=False,
         lease=lease,
         attempt=call.attempt + 1,
         version=template.version,

@@ -199,8 +199,6 @@ def _kind_of(request: Request, template: Template, options: Options) -> Kind:
 
 def _owned_by(call: Call, owner: Call, position: int, template: Template) -> Call:
     call = replace(call, owner=owner.uid, position=position)
-    if owner.kind is not Kind.WORKFLOW:
-        return call
     overrides = call.request.overrides
     has_own_priority = call.priority != DEFAULT_PRIORITY or (overrides is not None and "priority" in overrides.names)
     if not has_own_priority:
@@ -270,7 +268,8 @@ def store_owner(state: State, call: Call) -> Call:
     state.maps.put(Map(call.uid, count))
     call = calls.wait(state, call)
     if count:
-        calls.wait(state, new_items(state, call, 0, count))
+        is_batch = call.owner in state.maps and not options_of(state, call).gang
+        calls.wait(state, replace(new_items(state, call, 0, count), is_batch=is_batch))
     return call
 
 

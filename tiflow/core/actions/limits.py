@@ -15,6 +15,7 @@ from struct import pack, unpack_from
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
+from tiflow.base.masking import is_secret_name
 from tiflow.core.actions.lookup import find_project
 from tiflow.core.state.calls import Call, Kind
 from tiflow.core.state.cluster import Limit, Starts, Template
@@ -192,6 +193,13 @@ def encode_keys(keys: Mapping[int | str, Sequence[str]]) -> bytes:
     return msgpack.encode([(argument, _column_of(values)) for argument, values in keys.items() if values])
 
 
+def decode_keys(data: bytes) -> dict[int | str, tuple[str, ...]]:
+    """Return the keys that `encode_keys` has encoded."""
+    if not data:
+        return {}
+    return {argument: tuple(map(column.key, range(column.count))) for argument, column in _decode_columns(data)}
+
+
 def keys_of(state: State, call: Call, template: Template, options: Options) -> tuple[str, ...] | None:
     """Return `Call.keys`; None if the arguments lack a key.
 
@@ -240,6 +248,19 @@ def buckets_of(options: Options, keys: tuple[str, ...]) -> tuple[Bucket, ...]:
     if not keys:
         return tuple((limit.name, "") for limit in options.limits)
     return tuple((limit.name, key) for limit, key in zip(options.limits, keys, strict=True))
+
+
+def is_key_hidden(options: Options, spec: LimitSpec) -> bool:
+    """Whether a call with these options takes its key for one of its limits from an argument that is masked."""
+    return bool(spec.key) and (not options.show_values or is_secret_name(spec.key))
+
+
+def note_hidden_keys(state: State, options: Options) -> None:
+    """Set `Limit.hides_keys` for a call that acquires its limits."""
+    for spec in options.limits:
+        limit = state.limits[spec.name]
+        if not limit.hides_keys and is_key_hidden(options, spec):
+            state.limits.put(replace(limit, hides_keys=True))
 
 
 def check_not_held(state: State, workflow: Call, buckets: tuple[Bucket, ...]) -> None:

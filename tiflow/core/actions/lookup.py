@@ -61,6 +61,11 @@ def newest_step(state: State, uid: int, below: int = 1 << 62) -> Step | None:
     return state.steps[part[2]]
 
 
+def call_with_fence(state: State, fence: int) -> Call | None:
+    """Return the call whose lease has this fencing token; None if the lease has ended."""
+    return state.calls.get(state.index.fences.get(fence, 0))
+
+
 def rows_of_items(state: State, uid: int, start: int, stop: int, most: int) -> list[Call]:
     """Return the rows of a map whose range overlaps the items [start, stop), ordered by their positions.
 

@@ -33,7 +33,7 @@ def count_ended(state: State, owner: Call, call: Call) -> None:
     page = results.append(state, owner, result)
     if outcome.code not in CANCELLATIONS:
         results.mark(state, owner, result, page)
-    progress = results.counted(state.maps[owner.uid], outcome, result.count)
+    progress = results.counted(state, state.maps[owner.uid], result)
     state.maps.put(replace(progress, attempt=max(progress.attempt, call.attempt)))
     for position in inputs.awaited_positions(state, owner.uid, start, stop):
         inputs.announce(state, owner.uid, position, results.outcome_of_item(result, position))
@@ -65,7 +65,7 @@ def _count_submitted(state: State, owner: Call, result: Result) -> None:
         oldest = (owner.uid, results.append(state, owner, result) - FAILURE_PAGES_KEPT)
         if oldest in state.pages:
             state.pages.delete(oldest)
-    state.maps.put(results.counted(state.maps[owner.uid], result.outcome, result.count))
+    state.maps.put(results.counted(state, state.maps[owner.uid], result))
 
 
 def end_if_done(state: State, owner: Call) -> None:

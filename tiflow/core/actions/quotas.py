@@ -64,6 +64,14 @@ def check_code_quota(state: State, name: str, memory_bytes: int) -> None:
         check_quota(state, name, Level.DONE, memory_bytes)
 
 
+def data_quota(state: State, name: str) -> int:
+    """Return a project's quota for blobs. Only the leader knows how much of it is used (`master.blobs`)."""
+    project = state.projects.get(name)
+    if project is None or not project.data_bytes_max:
+        return state.bounds.project_data_bytes
+    return project.data_bytes_max
+
+
 def is_short_of_memory(state: State, name: str) -> bool:
     """Whether a project uses more than half of its quota, and so should keep nothing that it does not need."""
     project = state.projects.get(name) or Project(name)

@@ -82,13 +82,23 @@ def _without_bits(data: bytes, items: int) -> bytes:
     return bitsets.to_bytes(bitsets.from_bytes(data) & ~items)
 
 
-def counted(progress: Map, outcome: Outcome, count: int) -> Map:
-    """Return the progress of a map with `count` more items that have this outcome."""
+def counted(state: State, progress: Map, result: Result) -> Map:
+    """Return the progress of a map with the items of one more result."""
+    outcome, count = result.outcome, result.count
+    for attempt in result.attempts:
+        progress = replace(
+            progress,
+            cpu_us=progress.cpu_us + attempt.cpu_us,
+            memory_bytes=max(progress.memory_bytes, attempt.memory_bytes),
+            version=attempt.version,
+            attempted=max(progress.attempted, result.position + count),
+        )
     if outcome.code is Code.SUCCEEDED:
         return replace(progress, succeeded=progress.succeeded + count)
     if outcome.code in CANCELLATIONS:
         return replace(progress, canceled=progress.canceled + count)
-    return replace(progress, failed=progress.failed + count, first_error=progress.first_error or outcome.message)
+    progress = replace(progress, failed=progress.failed + count, failed_revision=state.revision + 1)
+    return replace(progress, first_error=progress.first_error or outcome.message)
 
 
 def outcome_of_item(result: Result, position: int) -> Outcome:

@@ -12,7 +12,7 @@ from tiflow.core.actions.repairs import retrying
 from tiflow.core.actions.repairs.retrying import PLAIN_RETRY, WorkflowRetry
 from tiflow.core.actions.schedules import runs
 from tiflow.core.state import sizes
-from tiflow.core.state.calls import ENDED, Call, Event, Kind, Phase
+from tiflow.core.state.calls import ENDED, Call, Event, Kind, Note, Phase
 from tiflow.core.state.parts import Chore, Work
 from tiflow.core.state.state import State
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
@@ -66,7 +66,7 @@ def retry(
 
 
 def recompute(state: State, uid: int, ranges: Ranges, token: str = "", by: str = "") -> None:
-    """Run items of a map, or a submitted call, again, because their results were lost with an executor.
+    """Run a call, or items of a map, again, because their results were lost with an executor.
 
     A job that has ended runs again only for a user's request, which has a `token`. Merely reading its results never
     changes its outcome. For a submitted call or map, the job is the client's submissions, which cannot be reopened.
@@ -80,6 +80,11 @@ def recompute(state: State, uid: int, ranges: Ranges, token: str = "", by: str =
     owner = state.calls.get(call.owner)
     if owner is not None and owner.kind is Kind.SUBMISSIONS:
         _recompute_submitted(state, owner, replace(call, retry_token=token), ranges)
+        return
+    if call.kind is Kind.CALL and call.phase is Phase.SUCCEEDED and call.request.id and token:
+        retrying.check_is_root(state, call, "retry")
+        jobs.check_settled(state, call, "retry")
+        reopen(state, call, token, by)
         return
     if call.kind is not Kind.MAP or not call.request.id or (call.phase in ENDED and not token):
         return
@@ -183,6 +188,7 @@ def reopen(state: State, job: Call, token: str, by: str = "", text: str = "") ->
     check_quota(state, request.project, Level.NEW, 0, jobs=1)
     if request.schedule:
         runs.record_retry(state, job)
+    job = replace(job, notes=(*job.notes, Note(Event.ENDED, job.ended_at_ms, text=job.phase.name)))
     job = calls.with_note(state, job, Event.RETRIED, by, text)
     job = replace(
         job,

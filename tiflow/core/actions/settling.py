@@ -21,7 +21,7 @@ def settle(state: State, uid: int) -> None:
     if call.kind is Kind.WORKFLOW:
         for number in inputs.awaited_positions(state, uid, 0, 1 << 62):  # these steps will never end
             inputs.announce(state, uid, number, Outcome(Code.OWNER_ENDED))
-    if calls.has_job_options(call):
+    if call.request.id:
         follow_ups.follow(state, call)
     if call.request.schedule:
         runs.settle(state, state.calls[uid])

@@ -39,6 +39,8 @@ def blocker_of(state: State, conditions: Conditions, demand: Demand, obstacle: O
         return bucket
     if obstacle.reason is Reason.LIMIT_RESERVED:
         return Awaited.ROOM, obstacle.subject
+    if obstacle.reason is Reason.PROJECT_STALLED:  # it does not hold back every lane of the project
+        return Awaited.OTHER, lane
     if obstacle.reason not in fit.ROOM_REASONS:
         return Awaited.OTHER, (obstacle.reason, obstacle.subject)
 
@@ -50,7 +52,8 @@ def blocker_of(state: State, conditions: Conditions, demand: Demand, obstacle: O
     if is_capped or lane in conditions.reservations.by_lane or seats.count_shared(state, demand):
         return Awaited.ROOM, lane
     resources = tuple((name, _rounded(amount)) for name, amount in options.resources)
-    return Awaited.ROOM, (shape, resources, lane.avoided, options.preemptible, _rounded(options.timeout_ms))
+    avoided = lane.avoided, conditions.refusing.get(lane.function)
+    return Awaited.ROOM, (shape, resources, avoided, options.preemptible, _rounded(options.timeout_ms))
 
 
 def _rounded(amount: int) -> int:

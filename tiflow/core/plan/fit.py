@@ -35,6 +35,7 @@ class Reason(Enum):
 
     # These reasons hold on every executor.
     PROJECT_MEMORY = auto()  #: the project
+    PROJECT_STALLED = auto()  #: the project, many of whose tasks wait for room for their values
     PROJECT_SLOTS = auto()  #: the project
     SECRET = auto()  #: the name of a secret that is missing, or whose key the leader lacks
     LIMIT_PAUSED = auto()  #: a bucket
@@ -53,6 +54,7 @@ class Reason(Enum):
     RESOURCE = auto()  #: the name of the resource
     MAX_PER_EXECUTOR = auto()
     SHUNNED = auto()  #: the executor is excluded or has lost the call, and another executor suits the call
+    DISK = auto()  #: the project, whose files use too much of the executor's disk
     RESERVED = auto()  #: the uid of the call for which the room is held back
 
 
@@ -75,6 +77,9 @@ class Conditions(Struct, frozen=True):
     #: returns how many bytes of a call's data each executor already has, by uid
     local_bytes: Callable[[Call], Mapping[str, int]] = lambda call: {}
     reservations: Reservations = field(default_factory=Reservations)  #: only the planner changes them
+    #: By function, the executors that have had no room for its data. It uses them only as a last resort.
+    refusing: dict[str, frozenset[str]] = {}
+    full: dict[str, set[str]] = {}  #: by project, the executors on which its files use too much of the disk
 
 
 class Demand(Struct, frozen=True):
@@ -115,6 +120,9 @@ def lane_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obsta
     project = find_project(state, demand.lane.project)
     if state.index.usage[project.name].memory_bytes > memory_quota(state, project):
         return Obstacle(Reason.PROJECT_MEMORY, project.name, state.clock.now_ms + MEMORY_CHECK_MS)
+    stalled = state.index.usage[project.name].stalled
+    if stalled and stalled >= _stalled_max(state, demand.call):
+        return Obstacle(Reason.PROJECT_STALLED, project.name, state.clock.now_ms + MEMORY_CHECK_MS)
     for name in demand.options.secrets:
         if not conditions.is_secret_usable(name):
             return Obstacle(Reason.SECRET, name)
@@ -127,6 +135,16 @@ def lane_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obsta
         if obstacle is not None:
             return obstacle
     return None
+
+
+def _stalled_max(state: State, call: Call) -> int:
+    """Return at how many stalled tasks a call is held back. Each stalled task keeps a process on its executor.
+
+    A workflow that has started may hold the data whose room the others wait for, so it continues for longer.
+    """
+    if call.owner in state.workflows or (call.kind is Kind.WORKFLOW and call.started_at_ms):
+        return 4 * state.bounds.stalled_max
+    return state.bounds.stalled_max
 
 
 def queue_obstacle(state: State, demand: Demand) -> Obstacle | None:
@@ -244,6 +262,8 @@ def room_on(
     if obstacle is not None:
         return obstacle
     if executor.uid in shunned:
+        if executor.uid in conditions.full.get(demand.lane.project, ()):
+            return Obstacle(Reason.DISK, demand.lane.project)
         return Obstacle(Reason.SHUNNED)
     room = free_room(load, demand)
     if not isinstance(room, int) or executor.uid not in conditions.reservations.by_executor:
@@ -305,14 +325,15 @@ def shunned_executors(state: State, conditions: Conditions, demand: Demand) -> C
     call that was lost repeatedly avoids the other such calls. If it is lost again, the calls beside it succeed
     elsewhere.
     """
-    if not demand.lane.avoided and not state.faults:
-        return ()
-    shunned = set(demand.lane.avoided)
+    full = conditions.full.get(demand.lane.project, ())  # these are never used
+    if not demand.lane.avoided and not state.faults and not conditions.refusing:
+        return full
+    shunned = {*full, *demand.lane.avoided, *conditions.refusing.get(demand.lane.function, ())}
     for faults in state.faults.values():
         if faults.excluded_until_ms and faults.name in state.index.executors:
             shunned.add(state.index.executors[faults.name])
     if len(demand.lane.avoided) >= SUSPECT_LOSSES:
         shunned.update(uid for uid, load in state.index.loads.items() if load.suspects)
     if not shunned or not could_ever_fit(state, conditions, demand, shunned):
-        return ()
+        return full
     return shunned

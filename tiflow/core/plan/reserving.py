@@ -22,7 +22,7 @@ from tiflow.core.plan.fit import Conditions, Demand, Reason
 from tiflow.core.plan.placing import Blocked
 from tiflow.core.plan.reservations import PATIENCE_MS, Reservation
 from tiflow.core.plan.vacancies import Departure, Occupant, Vacancy, in_the_way, vacancies_on
-from tiflow.core.state.calls import Code, Phase, Seat
+from tiflow.core.state.calls import Call, Code, Phase, Seat
 from tiflow.core.state.loads import Load
 from tiflow.core.state.queues import Lane
 from tiflow.core.state.state import State
@@ -99,7 +99,7 @@ class _Search:
             leaving += in_the_way(state.index.loads[uid], demand, chosen)
         ends_by_ms = [occupant.ends_by_ms for occupant in leaving if occupant.departure is Departure.ENDING]
         if not ends_by_ms:
-            _preempt(state, leaving)
+            _preempt(state, leaving, demand.call)
 
         waited_ms = state.clock.now_ms - self._conditions.reservations.waiting_since_ms[demand.lane]
         return Reservation(
@@ -204,7 +204,13 @@ def _wanted_seats(state: State, demand: Demand) -> int:
     return min(wanted, fit.free_quota(state, demand.lane.project), PREEMPTED_SEATS_MAX)
 
 
-def _preempt(state: State, occupants: list[Occupant]) -> None:
+def _preempt(state: State, occupants: list[Occupant], waiting: Call) -> None:
+    job = waiting
+    while not job.request.id and job.owner in state.calls:
+        job = state.calls[job.owner]
     for occupant in occupants:
         for call in occupant.calls:
-            calls.interrupt(state, call, Code.PREEMPTED)
+            assert call.lease is not None
+            job_id = job.request.id if job.request.project == call.request.project else ""
+            lease = replace(call.lease, preemptor=(job_id, waiting.priority))
+            calls.interrupt(state, replace(call, lease=lease), Code.PREEMPTED)

@@ -5,8 +5,9 @@ from typing import Literal, TypeAlias
 from tiflow.spec.model import Millis
 from tiflow.spec.record import Record
 
-#: Why executors can no longer join without a token; "" if they still can.
-Closure: TypeAlias = Literal["", "expired", "secret-stored", "requested"]
+#: Why executors can no longer join without a token; "" if they still can. With "disallowed", a master has become the
+#: leader whose settings forbid it.
+Closure: TypeAlias = Literal["", "expired", "secret-stored", "requested", "restored", "disallowed"]
 
 
 class AccessToken(Record, frozen=True):
@@ -76,7 +77,7 @@ class OpenJoin(Record, frozen=True):
     until_ms: Millis = 0  #: 0 if joining was closed before it had opened
     log_until_ms: Millis = 0
     closed: Closure = ""  #: never changes once it is set
-    closed_by: str = ""
+    closed_by: str = ""  #: the user or the master that has closed it
     masters: tuple[str, ...] = ()  #: the addresses of the masters that have joined without a token
     executors: tuple[JoinedExecutor, ...] = ()
 

@@ -57,14 +57,14 @@ class Code(IntEnum):
     # The executor is probably to blame, so the first few of these attempts use up no retry.
     NOT_STARTED = 10
     EXECUTOR_FAULT = 11
-    LOST = 12
+    LOST = 12  #: the exit code is the `cluster.Ending` of the executor
 
     # The attempt was interrupted, and uses up no retry.
     GIVEN_BACK = 20  #: it had not begun
     RUN_ALONE = 21  #: its shared process died or hung, so the next attempt gets a process of its own
     STOPPED = 22  #: the executor stopped it; if the leader had asked for that, `Lease.stop` replaces this code
     DRAINED = 23
-    PREEMPTED = 24
+    PREEMPTED = 24  #: the message and the exit code of the attempt are the two parts of `Lease.preemptor`
     GANG_BROKEN = 25
 
     # The cluster has ended the call.
@@ -121,6 +121,7 @@ class Cause(Record, frozen=True):
     started_at_ms: Millis = 0
     ended_at_ms: Millis = 0
     depth: int = 1  #: the position of the follow-up in a chain of follow-ups
+    kind: Kind = Kind.CALL  #: of the job
 
 
 class Request(Record, frozen=True):
@@ -142,6 +143,7 @@ class Request(Record, frozen=True):
     start_at_ms: Millis = 0  #: wall clock; an alternative to `delay_ms`
     key: str = ""  #: the idempotency key; "" if `actions.lookup.key_of` derives it
     client: str = ""  #: for SUBMISSIONS, the connection whose lease keeps them alive
+    client_ttl_ms: Millis = 0  #: the duration of that lease
     cause: Cause | None = None
     schedule: str = ""  #: for a run of a schedule, the name of the schedule
     scheduled: ScheduledTime | None = None  #: also set in the steps, children and follow-ups of a run
@@ -181,8 +183,11 @@ class Lease(Record, frozen=True):
     begun_at_ms: Millis = 0  #: wall clock
     #: Why the executor must stop the attempt. GIVEN_BACK asks only for the items that have not begun.
     stop: Code | None = None
+    #: With PREEMPTED, the id and the priority of the job that needs the room. The id is "" in another project.
+    preemptor: tuple[str, int] | None = None
     is_first_holder: bool = False  #: whether this lease has acquired `Call.holds`, and so counts against their rates
     is_ready: bool = False  #: for a member of a gang, whether the executor has prepared it
+    is_stalled: bool = False  #: whether blocked items wait for room for their values, which suspends their timeout
 
 
 class Attempt(Record, frozen=True):
@@ -210,7 +215,10 @@ class Event(IntEnum):
     UPGRADED = 4
     RESTORED = 5
     FOLLOWED_UP = 6  #: the text is the id of the follow-up
+    STARTED = 10  #: an earlier start, which a restore has removed from the other fields
+    ENDED = 11  #: an earlier end, which a retry has removed from the other fields; the text is the name of its phase
     FOLLOW_UP_REFUSED = 7  #: the project had no memory left, or the follow-up's function no longer exists
+    BUILDING = 20  #: the text is the name of the executor that builds the job's environment
 
 
 class Note(Record, frozen=True):
@@ -251,6 +259,9 @@ class Call(Record, frozen=True):
     owner: int = 0
     position: int = 0  #: within the owner: the index of the first item, or the number of the submission or the step
     count: int = 1  #: the number of items
+    #: Set for the items of a submitted map until their first grant. Such a map is only a batch of a client's calls,
+    #: so its items wait in the lane of their function, and keep their place in its queue.
+    is_batch: bool = False
 
     #: The version of the app that runs the call; "" until the call is granted. A call that waits again loses its
     #: version, and so receives fixes, unless it is pinned. Started workflows and their steps are pinned.

@@ -3,6 +3,7 @@
 A row with the field `check_at_ms` is deleted when it is no longer used. The leader checks that at this log time.
 """
 
+from enum import IntEnum
 from typing import Literal, TypeAlias
 
 from msgspec import Struct
@@ -26,12 +27,31 @@ class Hold(Record, frozen=True):
     masters: tuple[str, ...] = ()  #: further addresses at which executors look for masters
 
 
+class History(Record, frozen=True):
+    """A period of a cluster, from its creation or from a restore until the next restore.
+
+    Executors and blob stores keep the data of each history separately (`exec.data.lineage`).
+    """
+
+    #: "" until the first leader names it. Two restores of one backup need different ids, but the masters of one
+    #: restore must agree.
+    id: str
+    after: int = 0  #: its jobs have greater uids than this
+    revision: int = 0  #: the last revision of the previous history that the restore has included
+    lacks_jobs: bool = False  #: whether the restore has left out archived jobs, whose data must stay
+    first_fence: int = 0  #: leases with lower fencing tokens were granted before the restore
+    named_at_ms: Millis = 0  #: log time
+
+
 class Cluster(Record, frozen=True):
     """The only row of its table."""
 
     key: int = 0
     origin: str = ""  #: the root of all idempotency keys, which survives a restore
     archive_changes: int = 0  #: how many `ArchiveChange` rows the log has contained
+    archived: dict[str, int] = {}  #: the number of jobs in the archive, by `actions.archive.counted_as`
+    archived_total: int = 0  #: how often a job has moved to the archive
+    expired_total: int = 0
     receipts_from_ms: Millis = 0  #: log time before which receipts may have been dropped to make room
     #: The format that all masters can read. An action that writes a newer row or value is rejected, so code that sets
     #: a new field without being asked to must check this format first.
@@ -39,6 +59,7 @@ class Cluster(Record, frozen=True):
     hold: Hold | None = None
     restored_from: str = ""  #: the id of the lost cluster whose jobs this cluster has taken over
     is_restoring: bool = False  #: whether more jobs of that cluster may follow
+    histories: tuple[History, ...] = ()  #: oldest first; empty if the cluster was never restored
 
 
 class Parameter(Record, frozen=True):
@@ -61,6 +82,7 @@ class Template(Record, frozen=True):
     blobs: tuple[Blob, ...] = ()
     parameters: tuple[Parameter, ...] = ()
     is_workflow: bool = False
+    is_notification: bool = False  #: whether it delivers an event to a URL if it runs as a follow-up
     timing: Timing | None = None  #: the schedule that a deployed function declares
     is_current: bool = True  #: whether new calls use it; at most one version of a name is current
     project: str = DEFAULT_PROJECT
@@ -106,6 +128,9 @@ class Limit(Record, frozen=True):
     set_concurrency: int | None = None  #: overrides the declared value; 0 means unlimited
     set_rate: Rate | None = None  #: overrides the declared value; `NO_RATE` means unlimited
     is_paused: bool = False
+    #: Whether a key has ever come from an argument that users must not see. The starts within a rate's window outlive
+    #: their calls, so this is never reset.
+    hides_keys: bool = False
     project: str = DEFAULT_PROJECT
     check_at_ms: Millis = 0
 
@@ -149,6 +174,15 @@ class Project(Record, frozen=True):
     memory_bytes_max: int = 0  #: 0 uses the masters' setting
 
 
+class Ending(IntEnum):
+    """How an incarnation of an executor has ended."""
+
+    LEASE_EXPIRED = 0
+    AGENT_DIED = 1
+    SHUT_DOWN = 2
+    REPLACED = 3  #: a new process has registered with its data directory
+
+
 class Executor(Record, frozen=True):
     """A process that runs calls. Each registration is a new incarnation, and ends the leases of the previous one."""
 
@@ -167,6 +201,9 @@ class Executor(Record, frozen=True):
     registered_at_ms: Millis = 0  #: wall clock
     ended_at_ms: Millis = 0  #: wall clock
     check_at_ms: Millis = 0
+    ended_before: int = 0  #: once it has ended, the lowest number that a later incarnation of any executor can have
+    ending: Ending | None = None  #: None while it is alive
+    ended_revision: int = 0  #: see `Acknowledgement`
 
 
 class Drain(Record, frozen=True):
@@ -185,6 +222,7 @@ class Faults(Record, frozen=True):
     count: int = 0
     unstarted: tuple[str, ...] = ()  #: functions that work elsewhere, but could not start here since the last success
     message: str = ""  #: the executor's error for the newest of these functions
+    ending: Ending | None = None  #: of the newest crash
     excluded_until_ms: Millis = 0  #: log time; 0 once it has passed
     check_at_ms: Millis = 0
 
@@ -256,6 +294,7 @@ class Bounds(Struct, frozen=True):
 
     memory_bytes_max: int = 4 << 30  #: of all projects together
     project_memory_bytes: int = 512 << 20  #: the default quota of each project except `default`
+    project_data_bytes: int = 8 << 30  #: the default quota of each project for blobs
     slice_rows: int = 100  #: rows that one slice of a chore handles
     ended_jobs_max: int = 10_000  #: with more ended jobs in the state, the oldest are archived early
     ended_kept_ms: Millis = 300_000  #: how long an ended job normally stays in the state
@@ -264,8 +303,9 @@ class Bounds(Struct, frozen=True):
     unused_kept_ms: Millis = 3_600_000  #: how long unused templates and limits are kept
     dependents_max: int = 100_000  #: inputs that wait for one source
     inputs_max: int = 20_000  #: of one call
-    executors_max: int = 10_000
+    executors_max: int = 10_000  #: that are alive, and that are drained
     blocked_max: int = 100  #: blocked seats of an executor, beyond one for each slot
+    stalled_max: int = 16  #: stalled tasks of a project at which it starts no more jobs; see `fit.lane_obstacle`
     apps_max: int = 100  #: per project
     versions_kept: int = 10  #: older versions of an app that stay although no call uses them
     limits_max: int = 10_000  #: per project

@@ -79,6 +79,7 @@ class Usage(Struct):
     jobs: int = 0  #: jobs that have not ended, without follow-ups
     waiting: int = 0  #: calls and items
     slots: int = 0
+    stalled: int = 0  #: tasks that wait for room for their values
     memory_bytes: int = 0
     code_bytes: int = 0  #: the part of `memory_bytes` that templates and releases take
     apps: int = 0
@@ -103,6 +104,7 @@ class Index:
         self.grown_bytes = 0  #: only increases; the leader estimates the size of a log entry from it
 
         self.lanes: dict[Lane, dict[tuple[str, ...], Queue]] = {}  #: no lane and no queue is empty
+        self.lane_items: defaultdict[Lane, int] = defaultdict(int)  #: the sum of `Queue.items` of each lane
         self.timers: SortedSet[Alarm] = SortedSet()  #: in log time
         self.wall_timers: SortedSet[Alarm] = SortedSet()
         self.receipts: SortedSet[Alarm] = SortedSet()  #: in log time; also tells which receipt is the oldest
@@ -127,6 +129,7 @@ class Index:
         self.loads: dict[str, Load] = {}  #: by the uid of the executor
         self.free: dict[str, Load] = {}  #: the loads of the live executors that have a free slot
         self.leased: SortedSet[tuple[str, int]] = SortedSet()  #: uid of the executor, uid of the call
+        self.fences: dict[int, int] = {}  #: by the fencing token of a lease, the uid of its call
         self.preemptible: SortedSet[tuple[int, str, int]] = SortedSet()  #: priority, then the columns of `leased`
         self.shared_seats: dict[bytes, dict[int, SeatUse]] = {}  #: by `sharing_key` and id
 
@@ -253,6 +256,7 @@ class Index:
         queue = queues.get(call.keys)
         if queue is None:
             queue = queues[call.keys] = Queue()
+        self.lane_items[lane] += sign * call.count
         if sign > 0:
             queue.add(call)
             return
@@ -260,7 +264,7 @@ class Index:
         if not queue.head:
             del queues[call.keys]
         if not queues:
-            del self.lanes[lane]
+            del self.lanes[lane], self.lane_items[lane]
 
     def _count_lease(self, call: Call, lease: Lease, sign: int) -> None:
         seat = lease.seat
@@ -270,7 +274,13 @@ class Index:
             load = self.loads[seat.executor] = Load()
         seats, slots = load.count_items(seat, items, sign * lease.begun.bit_count(), sign * lease.blocked.bit_count())
         self.usage[call.request.project].slots += slots
+        if lease.is_stalled:
+            self.usage[call.request.project].stalled += sign * lease.blocked.bit_count()
         self.leased.update((seat.executor, call.uid), sign)
+        if sign > 0:
+            self.fences[lease.fence] = call.uid
+        else:
+            self.fences.pop(lease.fence, None)
         if seat.is_preemptible:
             self.preemptible.update((call.priority, seat.executor, call.uid), sign)
         if call.owner:

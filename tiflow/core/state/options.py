@@ -15,10 +15,14 @@ UNLIMITED_RETRIES = -1
 
 
 class FollowUp(Record, frozen=True):
-    """The call that `on_failure` or `on_success` starts."""
+    """The job that `on_failure` or `on_success` starts. The fields are those of `Request`."""
 
-    function: str  #: the name of a template
+    function: str  #: the name of a template, which also lists the blobs of `arguments`
     arguments: bytes = b""
+    limit_keys: bytes = b""
+    items: int | None = None
+    delay_ms: Millis = 0
+    start_at_ms: Millis = 0
 
 
 class Options(Record, frozen=True):
@@ -35,6 +39,7 @@ class Options(Record, frozen=True):
     gang: bool = False
     preemptible: bool = False
     secrets: tuple[str, ...] = ()  #: the stored secrets without which no attempt can start
+    show_values: bool = True  #: whether users may see the arguments, and thus the keys of the limits
 
     retries: int = 0
     backoff_ms: Millis = 1_000
@@ -48,6 +53,11 @@ class Options(Record, frozen=True):
     labels: tuple[tuple[str, str], ...] = ()
     on_failure: FollowUp | None = None
     on_success: FollowUp | None = None
+
+    #: Those of `selectors` and `limits` that a caller cannot replace, such as the selectors of the function's app,
+    #: and the limit that its option `concurrency` has created.
+    fixed_selectors: tuple[Selector, ...] = ()
+    fixed_limits: tuple[LimitSpec, ...] = ()
 
 
 class Overrides(Record, frozen=True):
@@ -87,6 +97,11 @@ def overridden(options: Options, overrides: Overrides) -> Options:
         changes["resources"] = tuple(sorted((name, amount) for name, amount in amounts.items() if amount))
     if "secrets" in changes:
         changes["secrets"] = options.secrets + values.secrets
+    if "selectors" in changes:
+        changes["selectors"] = options.fixed_selectors + values.selectors
+    if "limits" in changes and options.fixed_limits:
+        by_name = {limit.name: limit for limit in values.limits + options.fixed_limits}  # none is acquired twice
+        changes["limits"] = tuple(by_name.values())
     return replace(options, **changes)
 
 

@@ -44,6 +44,13 @@ class Map(Record, frozen=True):
     first_error: str = ""
     acknowledged: int = 0  #: the client has received the answers to all submissions at lower positions
 
+    # These fields sum up the items that have ended, so that a view need not read all results.
+    cpu_us: int = 0
+    memory_bytes: int = 0  #: the peak of a single attempt
+    version: str = ""  #: of the newest attempt
+    attempted: int = 0  #: the position after the last item that has had an attempt
+    failed_revision: int = 0  #: the revision at which an item last failed; see `Acknowledgement`
+
     @property
     def unfinished(self) -> int:
         return self.count - self.succeeded - self.failed - self.canceled
@@ -118,6 +125,11 @@ class Workflow(Record, frozen=True):
     continues: int = 0  #: the step that begins the next round, until the steps of the old round are deleted
     crashed_step: int = 0  #: the step that the workflow's process was running when it died
     crash: Outcome | None = None  #: how that process has died
+    highest_attempt: int = 0  #: of all calls of its steps that have ended
+    #: The attempts of a step's call are numbered from above this number. Executors store logs and files under the
+    #: numbers of the step and the attempt, and the numbers of steps repeat after a retry and in each round.
+    attempt_floor: int = 0
+    uncompared: tuple[str, ...] = ()  #: the first classes in `StepSpec.uncompared` of its steps, for a warning
     renewals: tuple[Renewal, ...] = ()  #: the steps to which retries have given new keys
     #: Set while a chore deletes steps, and the function must not run. In a child that has ended, this is how the
     #: child will continue when its parent adopts it.
@@ -143,6 +155,9 @@ class Step(Record, frozen=True):
     job_id: str = ""
     signal: str = ""  #: the token of the signal that the step has received
     canceled_by: int = 0  #: the number of the step with which the function has canceled this step
+    #: If the step was skipped, the number of the step that has failed. Only that step has the exception, however many
+    #: steps depend on it.
+    cause: int = 0
     #: The highest number that a step had when this step ended. Only steps with higher numbers can be reactions of the
     #: function to the outcome. 0 if the step was recorded together with its outcome.
     newest_at_end: int = 0

@@ -69,7 +69,7 @@ def lane_of(call: Call) -> Lane:
     placement: tuple[Any, ...] = ()
     if request.overrides is not None:
         placement = placement_of(request.overrides)
-    map_uid = call.owner if call.kind is Kind.ITEMS else 0
+    map_uid = call.owner if call.kind is Kind.ITEMS and not call.is_batch else 0
     avoided = call.lost_on if call.avoid_until_ms else ()
     return Lane(
         call.priority,

@@ -3,7 +3,7 @@
 from enum import IntEnum
 from typing import Literal, TypeAlias
 
-from tiflow.core.state.calls import Outcome, Request
+from tiflow.core.state.calls import Outcome, Phase, Request
 from tiflow.spec.deployed.apps import Timing
 from tiflow.spec.model import DEFAULT_PROJECT, Millis
 from tiflow.spec.record import Record
@@ -24,6 +24,16 @@ class Firing(Record, frozen=True):
     blocker: str = ""  #: the id of the earlier run that had the turn at that time
     times_blocked: int = 0  #: how many consecutive times that run has blocked
     is_stuck: bool = False  #: whether that run has blocked for long enough to need attention, and has not ended
+
+
+class EndedRun(Record, frozen=True):
+    """What a schedule shows of a run that may have moved to the archive."""
+
+    uid: int
+    id: str
+    phase: Phase
+    submitted_at_ms: Millis
+    ended_at_ms: Millis
 
 
 class Schedule(Record, frozen=True):
@@ -47,7 +57,8 @@ class Schedule(Record, frozen=True):
     planned_at_ms: Millis = 0
     wants_items: bool = False  #: whether a run is due, and waits until the leader has read its items
     last_firing: Firing = Firing()
-    follow_up: int = 0  #: the uid of the newest `on_failure` job for a run that could not start
+    follow_up: str = ""  #: the id of the newest `on_failure` job for a run that could not start
+    ended_runs: tuple[EndedRun, ...] = ()  #: the newest few that are not deleted, in the order of their ends
 
     #: Sorted periods that do not overlap. The period of a run lasts from its time to the next time of the cron line,
     #: so that runs with the same state merge into one period. A time in the history never gets a regular run, which

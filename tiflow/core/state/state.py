@@ -16,6 +16,7 @@ from tiflow.core.state.cluster import (
     Drain,
     Executor,
     Faults,
+    History,
     Limit,
     Project,
     Receipt,
@@ -56,6 +57,8 @@ class State:
     Attributes:
         journal: The writes of the open transaction, oldest first. It is empty between two log entries, so all other
             code sees only committed rows.
+        is_expired: Whether the state contains only one job, which was read from the metadata database, and
+            therefore has no results and no steps.
     """
 
     def __init__(self, bounds: Bounds) -> None:
@@ -63,8 +66,12 @@ class State:
         self.revision = 0  #: the number of log entries that were applied
         self.next_uid = 1
         self.clock = Clock()
+        self.is_expired = False
         self.journal: list[Write] = []
         self.tables: dict[str, Table[Any, Any]] = {}
+
+        # This table comes first, so that `entries.cluster_of` finds its row at the beginning of a snapshot.
+        self.cluster: Table[int, Cluster] = self._table("cluster", Cluster, "key")
 
         self.calls: Table[int, Call] = self._table("calls", Call, "uid")
         self.maps: Table[int, Map] = self._table("maps", Map, "uid")
@@ -76,7 +83,6 @@ class State:
         self.signals: Table[tuple[int, str], Signal] = self._table("signals", Signal, "uid", "token")
         self.chores: Table[ChoreKey, Chore] = self._table("chores", Chore, "uid", "work", "position", "executor")
 
-        self.cluster: Table[int, Cluster] = self._table("cluster", Cluster, "key")
         self.templates: Table[tuple[str, str], Template] = self._table("templates", Template, "name", "version")
         self.releases: Table[tuple[str, str], Release] = self._table("releases", Release, "app", "version")
         self.apps: Table[str, App] = self._table("apps", App, "name")
@@ -155,6 +161,11 @@ class State:
     @property
     def access(self) -> Access:
         return self.access_rows.get(0, _NEW_ACCESS)
+
+    def lineage(self, cluster_id: str) -> tuple[History, ...]:
+        """Return the histories of the cluster. A cluster that was never restored has a single history."""
+        row = self.cluster_row
+        return row.histories or (History(row.restored_from or cluster_id),)
 
     def new_uid(self) -> int:
         """Return a number for a call, a lease or an incarnation that is higher than any earlier one."""

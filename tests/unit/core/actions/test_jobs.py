@@ -192,3 +192,15 @@ def test_a_chain_of_follow_ups_ends() -> None:
     cluster.start()
 
     assert len(cluster.drain_work()) == 4
+
+
+def test_a_call_whose_result_is_lost_runs_again_only_if_a_user_asks():
+    cluster = Cluster()
+    cluster.join()
+    uid = cluster.start(cluster.function())
+    cluster.report(uid)
+
+    cluster.run(retries.recompute, uid, [(0, 1)])
+    assert cluster[uid].phase is Phase.SUCCEEDED
+    cluster.run(retries.recompute, uid, [(0, 1)], "token")
+    assert (cluster[uid].phase, cluster[uid].attempt) == (Phase.RUNNING, 2)

@@ -15,6 +15,16 @@ def set_origin(state: State, origin: str) -> None:
         state.cluster.put(replace(state.cluster_row, origin=origin))
 
 
+def name_history(state: State) -> None:
+    """Give an id to the history that a restore has begun. This must happen before the first grant."""
+    histories = state.cluster_row.histories
+    if not histories or histories[-1].id:
+        return
+    clock = state.clock
+    named = replace(histories[-1], id=f"{clock.wall_ms:x}", first_fence=state.next_uid, named_at_ms=clock.now_ms)
+    state.cluster.put(replace(state.cluster_row, histories=(*histories[:-1], named)))
+
+
 def raise_format(state: State, format: int) -> None:
     """Allow rows up to this format, in a new cluster or to finalize an upgrade. A lower format is ignored.
 

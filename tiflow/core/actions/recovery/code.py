@@ -24,13 +24,20 @@ def code_of(state: State, job: Call) -> Rows:
     if template is None:
         return {}
     rows: Rows = {"templates": [template]}
-    if job.is_pinned and job.version:
-        release = state.releases[template.name.partition("/")[0], job.version]
+    release = None
+    if job.is_pinned:  # the release is missing while its project is being deleted
+        release = state.releases.get((template.name.partition("/")[0], job.version))
+    if release is not None:
         rows["releases"] = [release]
         rows["templates"] = [state.templates[function, job.version] for function in release.functions]
-    for follow_up in (options.on_failure, options.on_success):
-        if follow_up is not None and (follow_up.function, "") in state.templates:
-            rows["templates"].append(state.templates[follow_up.function, ""])
+    follow_ups = [options.on_failure, options.on_success]
+    for follow_up in follow_ups:  # the list grows, because a follow-up may have follow-ups
+        if follow_up is None:
+            continue
+        found = state.templates.get((follow_up.function, ""))
+        if found is not None and found not in rows["templates"]:
+            rows["templates"].append(found)
+            follow_ups += (found.options.on_failure, found.options.on_success)
     return rows
 
 

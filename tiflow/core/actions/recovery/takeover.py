@@ -13,8 +13,8 @@ from tiflow.core.actions import calls, inputs, jobs
 from tiflow.core.actions.lookup import options_of, template_of
 from tiflow.core.actions.recovery.code import Rows, restore_code
 from tiflow.core.actions.recovery.sources import restore_input
-from tiflow.core.state.calls import Call, Code, Event, Kind, Outcome
-from tiflow.core.state.cluster import Project, Receipt
+from tiflow.core.state.calls import Call, Code, Event, Kind, Note, Outcome
+from tiflow.core.state.cluster import History, Project, Receipt
 from tiflow.core.state.state import State
 from tiflow.errors import FailedPrecondition
 from tiflow.spec.keys import id_is_taken
@@ -34,10 +34,16 @@ def begin(state: State, cluster_id: str, origin: str, next_uid: int) -> None:
     cluster = state.cluster_row
     if cluster.restored_from == cluster_id:
         return
-    if cluster.restored_from or state.calls or cluster.archive_changes:
+    if cluster.restored_from or has_had_jobs(state):
         raise FailedPrecondition("this cluster has jobs; only an empty cluster can take over the jobs of another one")
-    state.cluster.put(replace(cluster, origin=origin, restored_from=cluster_id, is_restoring=True))
     state.next_uid = max(state.next_uid, next_uid)
+    histories = History(cluster_id), History("", after=state.next_uid - 1)
+    cluster = replace(cluster, origin=origin, restored_from=cluster_id, is_restoring=True, histories=histories)
+    state.cluster.put(cluster)
+
+
+def has_had_jobs(state: State) -> bool:
+    return bool(state.calls or state.cluster_row.archive_changes)
 
 
 def finish(state: State) -> None:
@@ -54,14 +60,15 @@ def restore_receipts(state: State, receipts: Iterable[Receipt]) -> None:
             state.receipts.put(replace(receipt, check_at_ms=check_at_ms))
 
 
-def restore_job(state: State, rows: Rows, *, lacks_data: bool = False) -> Call:
+def restore_job(state: State, rows: Rows, *, obstacle: str = "") -> Call:
     """Restore a job from its rows in the tables `calls`, `inputs` and `templates`, and return it.
 
     Restore jobs in the order of their uids, so that the source of an input comes first. A job is paused if it cannot
     simply continue: if it is a workflow, whose steps would all run again, or if its app must be deployed first.
 
     Args:
-        lacks_data: Whether the job is also paused, because blobs or secrets that it needs were lost.
+        obstacle: What the job needs that was lost, such as blobs or secrets. This pauses the job too, and becomes the
+            text of its note.
 
     Raises:
         AlreadyExists: Another job has the id.
@@ -77,7 +84,7 @@ def restore_job(state: State, rows: Rows, *, lacks_data: bool = False) -> Call:
         state.projects.put(Project(project))
 
     job = restore_code(state, _at_beginning(state, lost), rows.get("templates", ()), ())
-    if lacks_data or job.kind is Kind.WORKFLOW or template_of(state, job) is None:
+    if obstacle or job.kind is Kind.WORKFLOW or template_of(state, job) is None:
         job = replace(job, is_paused=True)
     if jobs.end_of_delay(job) > state.clock.wall_ms:
         job = replace(job, start_at_ms=jobs.end_of_delay(job))
@@ -87,7 +94,7 @@ def restore_job(state: State, rows: Rows, *, lacks_data: bool = False) -> Call:
         restore_input(state, row)
     job = jobs.with_inputs(state, job, sum(row.outcome is None for row in inputs.inputs_of(state, job.uid)))
 
-    job = calls.with_note(state, job, Event.RESTORED)
+    job = calls.with_note(state, job, Event.RESTORED, text=obstacle)
     if job.kind is Kind.CALL:
         return calls.wait(state, job)
     return jobs.store_owner(state, job)
@@ -102,6 +109,9 @@ def _at_beginning(state: State, lost: Call) -> Call:
         stop = Outcome(Code.CANCELED)
     if lost.kind is Kind.SUBMISSIONS:
         stop = Outcome(Code.CLIENT_GONE)
+    notes = lost.notes
+    if lost.started_at_ms:
+        notes += (Note(Event.STARTED, lost.started_at_ms),)
     return Call(
         lost.uid,
         request,
@@ -112,9 +122,10 @@ def _at_beginning(state: State, lost: Call) -> Call:
         owner=lost.owner,
         position=lost.position,
         count=lost.count,
+        attempt=lost.attempt,  # executors may still have the logs of these attempts
         is_paused=lost.is_paused,
         stop=stop,
-        notes=lost.notes,
+        notes=notes,
         reported_failures=lost.reported_failures,
         has_reported_success=lost.has_reported_success,
     )

@@ -15,6 +15,7 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.base.parts import in_parts
+from tiflow.core.actions import archive
 from tiflow.core.actions.quotas import Level, check_quota
 from tiflow.core.actions.recovery.code import Rows, restore_code
 from tiflow.core.actions.recovery.sources import restore_input
@@ -27,6 +28,7 @@ from tiflow.spec.keys import id_is_taken
 
 BATCH_BYTES, BATCH_ROWS = 512 << 10, 300
 ABANDONED_AFTER_MS = 60_000
+KEPT_MS_MIN = 2_000  #: a job that has returned stays at least this long, for the request that needs it
 _LAST_TABLES = ("calls", "maps", "templates", "releases")
 
 
@@ -100,6 +102,13 @@ def add_batch(state: State, ticket: int, batch: Batch) -> None:
     state.unarchivings.put(replace(progress, batches=batch.number + 1, check_at_ms=check_at_ms))
 
 
+def abandon(state: State, uid: int, ticket: int) -> None:
+    """Delete the batches that have arrived, because the request that needed the job was rejected."""
+    progress = state.unarchivings.get(uid)
+    if progress is not None and progress.ticket == ticket:
+        archive.abandon_unarchiving(state, uid)
+
+
 def _store_parts(state: State, rows: Rows) -> None:
     for table, parts in rows.items():
         for row in parts:
@@ -119,4 +128,6 @@ def _store_job(state: State, job: Call, rows: Rows) -> None:
     for progress in rows["maps"]:
         state.maps.put(progress)
     job = restore_code(state, job, rows["templates"], rows["releases"])
-    state.calls.put(replace(job, archive_at_ms=state.clock.wall_ms + state.bounds.ended_kept_ms))
+    archive.count_archived(state, archive.counted_as(state, job), -1)
+    kept_ms = max(KEPT_MS_MIN, state.bounds.ended_kept_ms)
+    state.calls.put(replace(job, archive_at_ms=state.clock.wall_ms + kept_ms))

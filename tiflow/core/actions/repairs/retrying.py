@@ -61,13 +61,7 @@ def plan(state: State, job: Call, how: WorkflowRetry) -> list[Move]:
     if version and not how.keeps_version:
         version = current_version(state, job)
 
-    moves = []
-    workflow = job
-    for number in how.path[:-1]:
-        step, child = _find_failed_child(state, workflow, number)
-        moves.append(Move(workflow, version, Rewind(_first_reaction(state, step), number)))
-        workflow, version = child, version_of_child(state, child, version)
-    moves.append(Move(workflow, version, _last_rewind(state, workflow, how.path)))
+    moves = moves_on_path(state, job, version, how.path)
     for move in moves:
         _check_may_continue(state, move)
 
@@ -76,6 +70,16 @@ def plan(state: State, job: Call, how: WorkflowRetry) -> list[Move]:
     if how.path or (root.version != job.version and state.workflows[job.uid].steps):
         moves[0] = replace(root, digest=digest_of(state, job, root.version, how.path))
     return moves
+
+
+def moves_on_path(state: State, job: Call, version: str, path: tuple[int, ...]) -> list[Move]:
+    """Return the moves from a workflow down to the child that has the last step of a path. See `plan`."""
+    moves = []
+    for number in path[:-1]:
+        step, child = _find_failed_child(state, job, number)
+        moves.append(Move(job, version, Rewind(_first_reaction(state, step), number)))
+        job, version = child, version_of_child(state, child, version)
+    return [*moves, Move(job, version, _last_rewind(state, job, path))]
 
 
 def prepare(state: State, job: Call, how: WorkflowRetry) -> Call:
@@ -131,8 +135,9 @@ def _check_may_continue(state: State, move: Move) -> None:
     first = state.steps.get((uid, rewind.from_step))
     if first is None or first.spec.is_cleanup or rewind.child_step:
         raise FailedPrecondition(
-            f"job {job_id} was canceled, and may have undone its work, for example in step {cleanup.number} "
-            f"({cleanup.spec.line}); start a new job, or use --from with the first step that was undone"
+            f"job {job_id} was canceled, and has begun to undo its work at step {cleanup.number} "
+            f"({cleanup.spec.line}); start a new job, or repeat the first undone step and all later steps with "
+            "--from STEP"
         )
 
 
@@ -145,10 +150,14 @@ def check_ids_are_free(state: State, job: Call, renewed: Iterable[Step]) -> None
     for step in renewed:
         is_taken = step.job_id in state.index.jobs or step.job_id in state.taken_ids
         if is_taken and bare(step.job_id) != step.spec.child_id(key):
-            raise FailedPrecondition(
-                f"step {step.number} of job {job.request.id} would start another job with the id {step.job_id}; "
-                "delete the old job first"
-            )
+            raise id_is_still_taken(job, step)
+
+
+def id_is_still_taken(job: Call, step: Step) -> FailedPrecondition:
+    return FailedPrecondition(
+        f"step {step.number} of job {job.request.id} would start another job with the id {step.job_id}; delete the "
+        "old one first"
+    )
 
 
 def version_of_child(state: State, child: Call, parent_version: str) -> str:

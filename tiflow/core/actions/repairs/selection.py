@@ -6,7 +6,8 @@ repeated steps keep their keys.
 
 A retry from a step also repeats that step and all later steps, and the earlier steps that these have canceled. Among
 the later steps, those that have succeeded get new keys. If the step is in a child, each ancestor repeats the steps
-that may have reacted to the failure of its child. The user has not chosen these steps, so they keep their keys.
+that may have reacted to the failure of its child. These get new keys in the same way, because the function may now
+take other steps in their place, which a service must not mistake for repeats.
 """
 
 from collections.abc import Iterable, Sequence
@@ -82,7 +83,7 @@ class Selection:
     def renews(self, step: Step) -> bool:
         """Whether a step that is repeated gets a new key. A call that has failed may still have had its effect, which
         must not be repeated, so such a call keeps its key."""
-        if self._rewind.child_step or not self.is_later(step.number):
+        if not self.is_later(step.number):
             return False
         return bool(step.job_id) or (step.spec.kind == CALL and _has_succeeded(step))
 

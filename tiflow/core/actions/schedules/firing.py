@@ -130,21 +130,14 @@ def _report(state: State, schedule: Schedule, run: Request, failure: Outcome) ->
     """Start `on_failure` for a run that could not start. Only one such job runs at a time, because no quota limits
     these jobs."""
     follow_up = _options_of(state, run).on_failure
-    previous = state.calls.get(schedule.follow_up)
+    previous = state.calls.get(state.index.jobs.get(schedule.follow_up, 0))
     if follow_up is None or (previous is not None and previous.outcome is None):
         return
-    request = Request(
-        follow_up.function,
-        follow_up.arguments,
-        project=run.project,
-        by=run.by,
-        key=derive_key(run.key, "not-started", 1),
-        cause=Cause(outcome=failure, schedule=schedule.name, ended_at_ms=state.clock.wall_ms),
-        scheduled=run.scheduled,
-    )
+    cause = Cause(outcome=failure, schedule=schedule.name, ended_at_ms=state.clock.wall_ms)
+    request = follow_ups.request_of(follow_up, run, derive_key(run.key, "not-started", 1), cause)
     started = follow_ups.start(state, request, f"{schedule.name}.on-failure")
     if started is not None:
-        state.schedules.put(replace(schedule, follow_up=started.uid))
+        state.schedules.put(replace(schedule, follow_up=started.request.id))
 
 
 def _options_of(state: State, request: Request) -> Options:

@@ -1,11 +1,16 @@
-"""Reads and changes `Schedule.history`, which outlives the runs. Nothing here writes to the state."""
+"""Reads and changes `Schedule.history` and `Schedule.ended_runs`, which outlive the runs.
+
+Nothing here writes to the state.
+"""
 
 from msgspec.structs import replace
 
-from tiflow.core.state.schedules import History, RunState, Schedule
+from tiflow.core.state.calls import Call, Phase
+from tiflow.core.state.schedules import EndedRun, History, RunState, Schedule
 from tiflow.spec.model import Millis, ScheduledTime
 
 PERIODS_MAX = 200  #: beyond this number, the oldest periods are merged into one with the state "unknown"
+ENDED_RUNS_MAX = 10  #: successes, and separately other runs, so that successes never displace a failure
 
 
 def state_at(schedule: Schedule, at_ms: Millis) -> RunState:
@@ -31,6 +36,19 @@ def with_state(schedule: Schedule, time: ScheduledTime, run_state: RunState) -> 
     while len(periods) > PERIODS_MAX:
         periods[:2] = [(periods[0][0], periods[1][1], "unknown")]
     return replace(schedule, history=tuple(periods))
+
+
+def with_ended_run(schedule: Schedule, run: Call) -> Schedule:
+    ended = EndedRun(run.uid, run.request.id, run.phase, run.submitted_at_ms, run.ended_at_ms)
+    runs = [*without_run(schedule, run.uid).ended_runs, ended]
+    alike = [other for other in runs if (other.phase is Phase.SUCCEEDED) == (run.phase is Phase.SUCCEEDED)]
+    if len(alike) > ENDED_RUNS_MAX:
+        runs.remove(alike[0])
+    return replace(schedule, ended_runs=tuple(runs))
+
+
+def without_run(schedule: Schedule, uid: int) -> Schedule:
+    return replace(schedule, ended_runs=tuple(run for run in schedule.ended_runs if run.uid != uid))
 
 
 def before(history: History, at_ms: Millis) -> History:

@@ -185,6 +185,8 @@ def settle(state: State, run: Call) -> None:
     name, has_succeeded = run.request.schedule, run.phase is Phase.SUCCEEDED
     _record(state, run, "succeeded" if has_succeeded else "failed")
     schedule = state.schedules.get(name)
+    if schedule is not None and cron.schedule_of(run.request.id) == name:  # `forget` finds the schedule by the id
+        schedule = state.schedules.put(history.with_ended_run(schedule, run))
     if schedule is not None and schedule.last_firing.blocker == run.request.id:
         firing = replace(schedule.last_firing, times_blocked=0, is_stuck=False)
         state.schedules.put(replace(schedule, last_firing=firing))
@@ -195,3 +197,10 @@ def settle(state: State, run: Call) -> None:
         end_backfill(state, name, BackfillStop.RUN_FAILED)
     state.calls.put(replace(run, role=Role.MANUAL, has_turn=False))
     pass_turn(state, name)
+
+
+def forget(state: State, job_id: str, uid: int) -> None:
+    """Remove a job that is deleted or has expired from `Schedule.ended_runs`, if it is listed there."""
+    schedule = state.schedules.get(cron.schedule_of(job_id))
+    if schedule is not None and any(run.uid == uid for run in schedule.ended_runs):
+        state.schedules.put(history.without_run(schedule, uid))

@@ -21,6 +21,7 @@ class Update(Struct, frozen=True):
     losses: int  #: how often the function was lost with its executor since its newest step began
     crashed_step: int  #: a step that has killed an earlier process, and is not recorded yet; otherwise 0
     crash: Outcome | None  #: how that process has died
+    attempt_floor: int  #: see `Workflow`
 
 
 def read(state: State, uid: int, fence: int, after: int) -> Update | None:
@@ -33,7 +34,7 @@ def read(state: State, uid: int, fence: int, after: int) -> Update | None:
     if workflow is None or workflow.lease is None or workflow.kind is not Kind.WORKFLOW:
         return None
     executor = state.executors[workflow.lease.seat.executor]
-    if is_outdated(workflow) or workflow.is_paused or executor.name in state.drains:
+    if is_outdated(state, workflow) or workflow.is_paused or executor.name in state.drains:
         return None
     progress = state.workflows[uid]
     if after > progress.order:
@@ -47,16 +48,21 @@ def read(state: State, uid: int, fence: int, after: int) -> Update | None:
     if (uid, crashed_step) in state.steps:
         crashed_step, crash = 0, None
     has_more = len(steps) < len(keys)
-    return Update(steps, has_more, progress.cancel_order, renewals, len(workflow.lost_on), crashed_step, crash)
+    losses, floor = len(workflow.lost_on), progress.attempt_floor
+    return Update(steps, has_more, progress.cancel_order, renewals, losses, crashed_step, crash, floor)
 
 
-def is_outdated(workflow: Call) -> bool:
+def is_outdated(state: State, workflow: Call) -> bool:
     """Whether the running process of a workflow may begin no further steps.
 
     That includes a process which began before a cancellation, because the replay that cleans up would take a
-    different step under the same number.
+    different step under the same number. It also includes a process which began before a restore, because that
+    process may know steps which the cluster has lost.
     """
     assert workflow.lease is not None
+    histories = state.cluster_row.histories
+    if histories and workflow.lease.fence < histories[-1].first_fence:
+        return True
     return workflow.stop is not None or workflow.lease.fence < workflow.cleanup_from
 
 

@@ -31,7 +31,9 @@ class Holder(Struct, frozen=True):
     fence: int
 
 
-def record_step(state: State, holder: Holder, spec: StepSpec, outcome: Outcome, run_us: int = 0) -> None:
+def record_step(
+    state: State, holder: Holder, spec: StepSpec, outcome: Outcome, run_us: int = 0, cause: int = 0
+) -> None:
     """Record a step that has run in the workflow's process. It is recorded even if the workflow is being stopped.
 
     A canceled function records an END step with a cancellation as its outcome once it has cleaned up.
@@ -42,9 +44,9 @@ def record_step(state: State, holder: Holder, spec: StepSpec, outcome: Outcome, 
     workflow = _workflow_of(state, holder)
     if workflow is None or (holder.uid, spec.number) in state.steps:
         return
-    step = replace(new_step(state, workflow, spec), outcome=outcome)
-    if run_us:
-        attempt = _local_attempt(state, workflow, outcome, run_us)
+    step = replace(new_step(state, workflow, spec), outcome=outcome, cause=cause)
+    if run_us:  # its output is in the log of the workflow's attempt
+        attempt = _local_attempt(state, workflow, workflow.attempt, outcome, run_us)
         step = replace(step, began_at_ms=attempt.granted_at_ms, attempts=(attempt,))
     was_full = _is_full(state, holder.uid)
     add_step(state, step, Level.DONE)
@@ -91,11 +93,14 @@ def begin_call(
         call = children.adopt(state, workflow, spec.number, child, request, sources)
     add_step(state, replace(new_step(state, workflow, spec), call=call.uid, job_id=request.id), level)
 
+    floor = state.workflows[workflow.uid].attempt_floor
+    if floor and not request.id:
+        call = state.calls.put(replace(call, attempt=floor))
     if call.outcome is not None:
         end_owned(state, workflow, call)
     elif failure is not None and child is None:
-        attempt = _local_attempt(state, workflow, failure, run_us)
-        attempts.retry_or_close(state, replace(call, attempt=1, attempts=(attempt,)), failure)
+        attempt = _local_attempt(state, workflow, floor + 1, failure, run_us)
+        attempts.retry_or_close(state, replace(call, attempt=floor + 1, attempts=(attempt,)), failure)
 
 
 def start_job(state: State, holder: Holder, spec: StepSpec, request: Request, sources: Sequence[Source] = ()) -> None:
@@ -167,19 +172,25 @@ def _cancel_open_step(state: State, step: Step, canceled_by: int, stops_running:
         end_step(state, step, Outcome(Code.FUTURE_CANCELED))
 
 
-def suspend(state: State, holder: Holder, awaits: int, after: int = 0, retry_after_ms: Millis = 0) -> None:
+def suspend(
+    state: State, holder: Holder, awaits: int, after: int = 0, retry_after_ms: Millis = 0, reason: str = ""
+) -> None:
     """End the lease of a workflow function until a step has ended. The workflow then needs no process and no slot.
 
     Args:
         awaits: The number of the step; ANY for whichever step changes next; 0 to queue the function again at once.
         after: With ANY, the newest `Step.order` that the function knows.
         retry_after_ms: Instead of a step, the time after which the function runs again, because it has met a quota.
+        reason: The error of that quota.
     """
     workflow = _workflow_of(state, holder)
     if workflow is None:
         return
-    is_outdated = history.is_outdated(workflow)
-    workflow = attempts.without_lease(state, workflow, None)
+    is_outdated = history.is_outdated(state, workflow)
+    assert workflow.lease is not None
+    run_us = 1_000 * max(0, state.clock.wall_ms - workflow.lease.granted_at_ms)
+    attempt = _local_attempt(state, workflow, workflow.attempt, Outcome(Code.GIVEN_BACK, message=reason), run_us)
+    workflow = attempts.without_lease(state, workflow, attempt)  # users find the log of each replay through it
     if retry_after_ms and not is_outdated:
         calls.wait(state, replace(workflow, retry_at_ms=state.clock.now_ms + retry_after_ms))
     elif is_outdated or history.is_wait_over(state, holder.uid, awaits, after):
@@ -210,7 +221,7 @@ def _workflow_of(state: State, holder: Holder) -> Call | None:
 def _admit_step(state: State, holder: Holder, spec: StepSpec) -> Call | None:
     """Return the workflow if its process may begin this step. A workflow that has no room for the step fails."""
     workflow = _workflow_of(state, holder)
-    if workflow is None or history.is_outdated(workflow) or (holder.uid, spec.number) in state.steps:
+    if workflow is None or history.is_outdated(state, workflow) or (holder.uid, spec.number) in state.steps:
         return None
     if _is_full(state, holder.uid):
         calls.stop(state, workflow, Outcome(Code.TOO_MANY_STEPS))
@@ -229,11 +240,11 @@ def _request_of_step(state: State, workflow: Call, spec: StepSpec, request: Requ
     return replace(request, key=key, project=parent.project, by=parent.by, scheduled=parent.scheduled, schedule="")
 
 
-def _local_attempt(state: State, workflow: Call, outcome: Outcome, run_us: int) -> Attempt:
+def _local_attempt(state: State, workflow: Call, number: int, outcome: Outcome, run_us: int) -> Attempt:
     assert workflow.lease is not None
     seat, wall_ms = workflow.lease.seat, state.clock.wall_ms
     return Attempt(
-        1,
+        number,
         outcome.code,
         seat.executor,
         seat.incarnation,

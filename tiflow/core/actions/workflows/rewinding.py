@@ -27,7 +27,8 @@ def rewind_slice(state: State, chore: Chore) -> None:
     if len(some_steps) == state.bounds.slice_rows:
         state.chores.put(replace(chore, cursor=(some_steps[-1].number + 1,)))
         return
-    state.workflows.put(replace(state.workflows[uid], rewind=None))
+    progress = state.workflows[uid]
+    state.workflows.put(replace(progress, rewind=None, attempt_floor=progress.highest_attempt))
     steps.wake(state, uid)
 
 
@@ -37,6 +38,7 @@ def _delete_waiting_calls(state: State, some_steps: list[Step]) -> None:
         call = state.calls.get(step.call)
         if call is not None and call.outcome is None and not call.request.id:
             calls.stop(state, call, Outcome(Code.OWNER_ENDED))
+            steps.note_attempts(state, call)
             steps.delete_step(state, step)
 
 

@@ -6,10 +6,12 @@ from tiflow.core.actions import calls, inputs
 from tiflow.core.actions.lookup import newest_step
 from tiflow.core.actions.quotas import Level, check_quota
 from tiflow.core.state import sizes
-from tiflow.core.state.calls import CANCELLATIONS, Call, Code, Outcome, Phase
+from tiflow.core.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome, Phase
 from tiflow.core.state.parts import Step
 from tiflow.core.state.state import State
-from tiflow.spec.steps import ANY, StepSpec
+from tiflow.spec.steps import ANY, END, StepSpec
+
+UNCOMPARED_MAX = 8  #: classes that the warning of a workflow names
 
 
 def new_step(state: State, workflow: Call, spec: StepSpec) -> Step:
@@ -36,6 +38,9 @@ def _put_step(state: State, step: Step) -> Step:
     old = state.steps.get((step.uid, step.number))
     if old is not None:
         count, size_bytes = count - 1, size_bytes - sizes.step_bytes(old)
+    if step.spec.uncompared:
+        classes = dict.fromkeys((*progress.uncompared, *step.spec.uncompared))
+        progress = replace(progress, uncompared=tuple(classes)[:UNCOMPARED_MAX])
     order = progress.order + 1
     state.workflows.put(replace(progress, order=order, steps=count, size_bytes=size_bytes))
     return state.steps.put(replace(step, order=order))
@@ -107,6 +112,8 @@ def end_owned(state: State, workflow: Call, call: Call) -> None:
     """Copy the outcome of a step's call, or of a child, to its step."""
     step, outcome = state.steps.get((workflow.uid, call.position)), call.outcome
     assert outcome is not None
+    if not call.request.id:
+        note_attempts(state, call)
     if step is None or step.call != call.uid or step.outcome is not None:
         return
     is_unexpected = outcome.code is not Code.SUCCEEDED and not step.canceled_by
@@ -114,7 +121,38 @@ def end_owned(state: State, workflow: Call, call: Call) -> None:
         return  # the call had no chance to use its retries, so a retry of the workflow must repeat the step
     if is_unexpected and outcome.code in CANCELLATIONS and call.uid < workflow.cleanup_from:
         outcome = Outcome(Code.OWNER_CANCELED)
+    if outcome.code is Code.INPUT_FAILED:
+        step = replace(step, cause=_cause_of_skip(state, step))
+    if step.cause:
+        outcome = Outcome(Code.INPUT_FAILED, caused_by=outcome.caused_by)
+    elif call.kind is Kind.WORKFLOW:
+        outcome = _recorded_outcome(state, call.uid, outcome)
     end_step(state, replace(step, attempts=call.attempts), outcome)
+
+
+def note_attempts(state: State, call: Call) -> None:
+    """Update `Workflow.highest_attempt` for the call of a step that will have no further attempt."""
+    progress = state.workflows[call.owner]
+    if call.attempt > progress.highest_attempt:
+        state.workflows.put(replace(progress, highest_attempt=call.attempt))
+
+
+def _cause_of_skip(state: State, step: Step) -> int:
+    """Return `Step.cause`; 0 if the input that has failed is not a step."""
+    for number in step.spec.needs:
+        needed = state.steps.get((step.uid, number))
+        if needed is not None and needed.outcome is not None and needed.outcome.code is not Code.SUCCEEDED:
+            return needed.cause or number
+    return 0
+
+
+def _recorded_outcome(state: State, uid: int, reported: Outcome) -> Outcome:
+    """Return the outcome of a child for its parent. A large value in a report may exist only on one executor or in a
+    shared store, so the child also records such a value in its END step, where each replay can read it."""
+    end = newest_step(state, uid)
+    if end is not None and end.spec.kind == END and end.outcome is not None and end.outcome.code is reported.code:
+        return end.outcome
+    return reported
 
 
 def _has_interrupted_its_calls(state: State, workflow: Call) -> bool:
