@@ -46,16 +46,10 @@ class Impossible(Exception):
     """The tests cannot run on this machine."""
 
 
-def set_time_limit(within_s: int) -> None:
-    """Raise exceptions for the time limit (0: none) and for signals, so that the caller cleans up in any case."""
-
-    def give_up(*_: object) -> None:
-        raise Impossible(f"the tests did not finish within {within_s} s")
-
-    signal.signal(signal.SIGALRM, give_up)
+def exit_on_signals() -> None:
+    """Raise SystemExit for SIGTERM and SIGHUP, so that the caller cleans up in any case."""
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda *_: sys.exit(1))
-    signal.alarm(within_s)
 
 
 class Docker:

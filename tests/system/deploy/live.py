@@ -4,14 +4,12 @@
 
 `--only 3m1e` runs only the first steps, which deploy three masters and one executor.
 
-The test stops everything that it has started. With `--where-possible`, it succeeds if this machine cannot run a
-docker engine, or is too slow to finish within `--within` seconds.
+The test stops everything that it has started.
 """
 
 import argparse
 import json
 import shutil
-import signal
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -36,8 +34,8 @@ from tests.system.deploy.engine import (
     Impossible,
     base_images,
     engine,
+    exit_on_signals,
     log,
-    set_time_limit,
 )
 from tests.system.deploy.manifests import Manifests
 from tests.system.deploy.pods import CONFIG_HOME, MARKS, RUN_ENGINE, Cluster, until
@@ -404,11 +402,9 @@ def _remove_files() -> None:
 
 def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.system.deploy.live")
-    parser.add_argument("--where-possible", action="store_true")
-    parser.add_argument("--within", type=int, default=0, metavar="SECONDS")
     parser.add_argument("--only", choices=STEPS)
     options = parser.parse_args(argv)
-    set_time_limit(options.within)
+    exit_on_signals()
     _remove_files()
     MARKS.mkdir(parents=True)
     MARKS.chmod(0o1777)
@@ -425,14 +421,13 @@ def main(argv: Sequence[str]) -> int:
             docker.network("own")
             cluster = Cluster(docker, mysql)
             stack.callback(cluster.stop)
-            stack.callback(signal.alarm, 0)  # do not interrupt the cleanup
             for step in steps_of(options.only):
                 step(cluster)
                 passed += 1
                 log(f"ok: {step.__name__.replace('_', ' ')}")
     except Impossible as reason:
-        log(f"SKIPPED: {reason}")
-        return 0 if options.where_possible else 1
+        log(f"CANNOT RUN: {reason}")
+        return 1
     except Failed as broken:
         log(f"FAILED: {broken}")
         print(f"{passed} passed, 1 failed in {time.monotonic() - began_s:.0f}s")

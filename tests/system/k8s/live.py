@@ -9,7 +9,6 @@ import argparse
 import os
 import secrets
 import shutil
-import signal
 import subprocess
 import sys
 import tempfile
@@ -19,7 +18,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
-from tests.system.deploy.engine import DIRECTORY, Failed, Impossible, log, set_time_limit
+from tests.system.deploy.engine import DIRECTORY, Failed, Impossible, exit_on_signals, log
 from tests.system.deploy.tools import REPOSITORY, TOOLS
 from tests.system.k8s.images import save_images
 from tests.system.k8s.release import CHART, HERE, TIMEOUT, Release
@@ -50,7 +49,6 @@ def private_cluster() -> Iterator[tuple[list[str], list[str]]]:
             log(f"Kubernetes is running in {node}")
             yield [NODE, "in", node], [f"--set=metadata.mysql.image={mysql}"]
         finally:
-            signal.alarm(0)  # do not interrupt the cleanup
             subprocess.run([NODE, "down", node], check=False)
 
 
@@ -91,14 +89,12 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
     mode.add_argument("--existing", action="store_true", help="use a new namespace in the current context of kubectl")
     mode.add_argument("--shell", action="store_true", help="start the private cluster and a shell, and run no tests")
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="set a value of the chart")
-    parser.add_argument("--where-possible", action="store_true", help="succeed if the tests cannot run or finish")
-    parser.add_argument("--within", type=int, default=0, metavar="SECONDS", help="stop after this time")
     return parser.parse_args(argv)
 
 
 def main(argv: Sequence[str]) -> int:
     options = _parse(argv)
-    set_time_limit(options.within)
+    exit_on_signals()
     try:
         with ExitStack() as stack:
             if options.existing and not shutil.which("kubectl"):
@@ -114,8 +110,8 @@ def main(argv: Sequence[str]) -> int:
             release.kubectl("label", "namespace", release.namespace, "pod-security.kubernetes.io/enforce=baseline")
             return run_steps(release)
     except Impossible as reason:
-        log(f"SKIPPED: {reason}")
-        return 0 if options.where_possible else 1
+        log(f"CANNOT RUN: {reason}")
+        return 1
     except Failed as error:
         log(f"FAILED: {error}")
         return 1

@@ -1,15 +1,12 @@
 """Builds a release from a copy of the checkout, and installs each file as its users would, without a network.
 
     make test-all ONLY=release
-
-With `--where-possible`, the test succeeds if this machine cannot run it, or cannot finish within `--within` seconds.
 """
 
 import argparse
 import json
 import re
 import shutil
-import signal
 import subprocess
 import sys
 import tempfile
@@ -23,7 +20,7 @@ import yaml
 
 from scripts import release
 from scripts.release import MACHINES, PIP, PYTHONS, sha256
-from tests.system.deploy.engine import Failed, Impossible, log, set_time_limit
+from tests.system.deploy.engine import Failed, Impossible, exit_on_signals, log
 from tests.system.deploy.tools import REPOSITORY, TOOLS
 from tests.system.release import machine
 from tests.system.release.machine import HERE, Command, needed, run, try_run
@@ -324,11 +321,8 @@ STEPS: Final = (
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.system.release.live")
-    parser.add_argument("--where-possible", action="store_true")
-    parser.add_argument("--within", type=int, default=0, metavar="SECONDS")
-    options = parser.parse_args()
-    set_time_limit(options.within)
+    argparse.ArgumentParser(prog="python -m tests.system.release.live", description=__doc__).parse_args()
+    exit_on_signals()
     began_s, passed = time.monotonic(), 0
     try:
         with ExitStack() as stack:
@@ -337,14 +331,13 @@ def main() -> int:
             machine.prepare(scratch)
             emulated = stack.enter_context(machine.emulation())
             site = Site(scratch, emulated, stack.enter_context(machine.docker_engine(scratch / "docker")))
-            stack.callback(signal.alarm, 0)  # do not interrupt the cleanup
             for step in STEPS:
                 step(site)
                 passed += 1
                 log(f"ok: {step.__name__.replace('_', ' ')}")
     except Impossible as reason:
-        log(f"SKIPPED after {passed} of {len(STEPS)} steps: {reason}")
-        return 0 if options.where_possible else 1
+        log(f"CANNOT RUN after {passed} of {len(STEPS)} steps: {reason}")
+        return 1
     except Failed as broken:
         log(f"FAILED: {broken}")
         print(f"{passed} passed, 1 failed in {time.monotonic() - began_s:.0f}s")
