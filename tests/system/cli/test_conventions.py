@@ -78,3 +78,21 @@ def test_several_ids_and_the_options_of_other_tools(cluster: Cluster):
     assert "--watch is not supported by this command" in run("-w job cancel a", 2)
     assert "did you mean cancel" in run("job kill a", 2)
     assert "not found" in run("ui nope --no-browser", 3)
+
+
+def test_the_error_names_an_unknown_job_and_an_invalid_job_file(cluster: Cluster):
+    (cluster.directory / "bad.toml").write_text('type = "pyton"\ncount = 3\n')
+    (cluster.directory / "none.toml").write_text("count = 3\n")
+
+    unknown = cluster.cli("job", "get", "nope")
+    typo = cluster.cli("job", "run", "bad.toml")
+    missing = cluster.cli("job", "run", "none.toml")
+    absent = cluster.cli("job", "run", "absent.toml")
+
+    assert (unknown.returncode, typo.returncode, missing.returncode, absent.returncode) == (3, 2, 2, 2)
+    assert "nope" in unknown.stderr
+    assert "pyton" in typo.stderr
+    assert "function" in missing.stderr
+    assert "absent.toml" in absent.stderr
+    for done in (unknown, typo, missing, absent):
+        assert len(done.stderr.strip().splitlines()) == 1, done.stderr

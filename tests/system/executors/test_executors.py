@@ -4,15 +4,21 @@ import json
 import os
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
+import msgspec
 import pytest
 
 from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.work import marks
 from tiflow.errors import NotFound
+from tiflow.exec.reports import reporter
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.security.local_key import LocalKey
 
 WORK = [str(Path(marks.__file__).parent)]
 BURN = "x = bytearray(80 << 20); x[::4096] = x[::4096]; sum(range(2_000_000))"
@@ -98,6 +104,37 @@ def test_recent_output_of_a_task_can_be_read_and_followed(cluster: Cluster, tmp_
     assert nothing.stdout == ""
     assert followed.stdout == "early\nbetween\nlate\n"
     assert cluster.cli("job", "logs", job.id, "--since", "soon").returncode == 2
+
+
+def test_a_report_of_the_death_of_another_incarnation_changes_nothing(cluster: Cluster):
+    client = cluster.client()
+    executor = client.admin.executors()[0]
+    leader = cluster.wait_leader()
+    cluster_id = cluster.status()[leader].cluster_id
+
+    def report(**hello: Any) -> str:
+        message = pb.Hello(uid=executor.uid, gone=True, **hello)
+        key = LocalKey.load("executor", executor.name)
+        text = reporter.encode_report([cluster.addresses[leader]], message, "", key)
+        return reporter.deliver(msgspec.json.decode(text, type=reporter.Report), time.monotonic() + 60)
+
+    for incarnation in (0, executor.incarnation - 1, executor.incarnation + 1):
+        assert report(incarnation=incarnation, cluster_id=cluster_id) == "expired"
+    assert report(incarnation=executor.incarnation, cluster_id="another").startswith("refused")
+
+    (after,) = (one for one in client.admin.executors() if one.uid == executor.uid)
+    assert (after.state, after.incarnation) == ("alive", executor.incarnation)
+    assert client.command(["true"]).wait(timeout=60).state == "succeeded"
+
+
+def test_a_canceled_function_ends_before_its_grace_period_is_over(cluster: Cluster, tmp_path: Path):
+    file = tmp_path / "marks"
+    job = start_map(cluster.client(), "marks:hold", [[str(file), 600]], path=WORK, grace=600)
+    eventually(lambda: marks.read(file))
+
+    job.cancel()
+
+    assert job.wait(timeout=60).state == "canceled"
 
 
 def test_an_executor_whose_disk_is_full_gets_no_tasks_until_there_is_space(small_disk: Path, new_cluster: NewCluster):

@@ -9,7 +9,6 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 import tiflow
@@ -17,9 +16,7 @@ from tests.support.calls import start_map
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.work import marks
 from tiflow.client import job as job_module
-from tiflow.exec.reports import journal, reporter
-from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.security.local_key import LocalKey
+from tiflow.exec.reports import journal
 
 WORK = [str(Path(marks.__file__).parent)]
 TTL_S = 3.0 * SLOWDOWN
@@ -151,35 +148,6 @@ def test_a_finished_task_that_the_leader_does_not_know_is_reported_by_the_next_a
 
     assert job.finish() == [1]
     assert set(spans(job.file)) == {(0, 1)}
-
-
-def test_a_report_of_the_death_of_another_incarnation_changes_nothing(new_cluster: NewCluster):
-    cluster = new_cluster(masters=1, executors=1)
-    client = cluster.client()
-    (executor,) = client.admin.executors()
-    cluster_id = cluster.status()["m1"].cluster_id
-
-    def report(**hello: Any) -> str:
-        message = pb.Hello(uid=executor.uid, gone=True, **hello)
-        text = reporter.encode_report([cluster.addresses["m1"]], message, "", LocalKey.load("executor", "e1"))
-        return reporter.deliver(msgspec.json.decode(text, type=reporter.Report), time.monotonic() + 60)
-
-    for incarnation in (0, executor.incarnation - 1, executor.incarnation + 1):
-        assert report(incarnation=incarnation, cluster_id=cluster_id) == "expired"
-    assert report(incarnation=executor.incarnation, cluster_id="another").startswith("refused")
-
-    (after,) = client.admin.executors()
-    assert (after.state, after.incarnation) == ("alive", executor.incarnation)
-    assert client.command(["true"]).wait(timeout=60).state == "succeeded"
-
-
-def test_a_canceled_function_ends_before_its_grace_period_is_over(new_cluster: NewCluster, tmp_path: Path):
-    cluster = new_cluster(masters=1, executors=1)
-    job = HeldJob(cluster.client(), tmp_path, count=1, grace=600)
-
-    job.handle.cancel()
-
-    assert job.handle.wait(timeout=60).state == "canceled"
 
 
 def test_a_draining_executor_gets_no_new_tasks(new_cluster: NewCluster, tmp_path: Path):
@@ -373,21 +341,6 @@ def test_commands_fail_in_time_without_a_quorum(new_cluster: NewCluster):
     assert status.returncode == 1
     assert listed.returncode == 7
     assert ["no quorum" in line for line in listed.stderr.splitlines()] == [True, True]  # a note, then the error
-
-
-def test_the_leadership_is_transferred_without_an_outage(new_cluster: NewCluster):
-    cluster = new_cluster()
-    old = cluster.wait_leader()
-    to = next(name for name in cluster.masters if name != old)
-
-    done = cluster.cli("raft", "transfer", to, check=True)
-
-    assert cluster.addresses[to] in done.stdout
-    assert cluster.wait_leader() == to
-    assert cluster.client().command(["true"]).wait(timeout=60).state == "succeeded"
-    unknown = cluster.cli("raft", "transfer", "m9")
-    assert unknown.returncode == 2
-    assert "m9" in unknown.stderr
 
 
 def test_every_master_takes_a_snapshot_and_can_restart_from_it(new_cluster: NewCluster):

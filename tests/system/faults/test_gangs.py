@@ -3,14 +3,19 @@
 import os
 import socket
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 import tiflow
-from tests.support.cluster import eventually
+from tests.support.cluster import Cluster, eventually
 
-pytestmark = pytest.mark.tier(2)
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster(masters=1, executors=2, slots=3) as cluster:
+        yield cluster
 
 
 def test_an_all_reduce_over_two_executors_survives_a_killed_executor(new_cluster, tmp_path: Path):
@@ -50,9 +55,9 @@ def test_an_all_reduce_over_two_executors_survives_a_killed_executor(new_cluster
         assert job.result(120) == [(15, 2)] * 4, "the crashes of the peers were not charged to retries"
 
 
-def test_a_failed_member_restarts_the_others_after_they_have_ended(new_cluster, tmp_path: Path):
+def test_a_failed_member_restarts_the_others_after_they_have_ended(cluster: Cluster, tmp_path: Path):
     """Rank 0 succeeds, rank 1 fails, and rank 2 runs until it is stopped, and takes its time to end."""
-    cluster, record = new_cluster(masters=1, executors=2, slots=3), tmp_path / "record"
+    record = tmp_path / "record"
     script = """
         if [ $TIFLOW_ATTEMPT = 2 ]; then echo started >> record; exit; fi
         case $RANK in
@@ -83,9 +88,7 @@ def test_a_failed_gang_points_at_the_member_that_broke_it(new_cluster):
         list(job.logs(2, attempt=1))
 
 
-def test_a_workflow_is_told_how_to_start_a_gang_and_that_starts_it_once(new_cluster, tmp_path: Path):
-    cluster = new_cluster(masters=1, executors=1, slots=2)
-
+def test_a_workflow_is_told_how_to_start_a_gang_and_that_starts_it_once(cluster: Cluster, tmp_path: Path):
     @tiflow.task(gang=True)
     def member(value):
         (tmp_path / str(os.getpid())).touch()

@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -25,6 +25,12 @@ SIZES = [1_000 + number for number in range(8)]
 
 NewCluster = Callable[..., Cluster]
 StartClient = Callable[[Cluster], subprocess.Popen[str]]
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster(masters=1, executors=1) as cluster:
+        yield cluster
 
 
 class DelayedClient:
@@ -121,10 +127,7 @@ def test_the_pool_of_a_killed_client_ends(new_cluster: NewCluster, start_client:
     assert sorted(notes(tmp_path / "notes")) == ["0", "0-stopped", "1", "1-stopped"], "the other calls never ran"
 
 
-def test_the_pool_of_a_client_that_was_paused_for_too_long_is_broken(
-    new_cluster: NewCluster, start_client: StartClient
-):
-    cluster = new_cluster(masters=1, executors=1)
+def test_the_pool_of_a_client_that_was_paused_for_too_long_is_broken(cluster: Cluster, start_client: StartClient):
     process = start_client(cluster)
     process.send_signal(signal.SIGSTOP)
     eventually(lambda: cluster.client().job("orphan").info().ended, within_s=30)
@@ -164,8 +167,7 @@ def test_results_that_were_lost_with_their_host_are_computed_again(new_cluster: 
         assert [len(future.result(LONG_S)) for future in futures] == SIZES
 
 
-def test_a_result_whose_file_is_missing_is_computed_again(new_cluster: NewCluster):
-    cluster = new_cluster(masters=1, executors=1)
+def test_a_result_whose_file_is_missing_is_computed_again(cluster: Cluster):
     job = start_map(cluster.client(), "marks:big", [2_560, 2_560], path=WORK)
     job.wait(timeout=LONG_S)
     for path in kept_by(cluster, "e1"):
@@ -179,6 +181,7 @@ def test_a_result_whose_file_is_missing_is_computed_again(new_cluster: NewCluste
 
     assert [len(result.value) for result in results] == [2_560, 2_560]
     assert [result.attempt for result in results] == [2, 2]
+    job.delete()
 
 
 def test_results_in_a_shared_store_survive_their_host_and_are_deleted_with_their_job(
@@ -235,8 +238,7 @@ def test_results_are_deleted_with_their_job_even_on_executors_that_were_down(new
     list(start_map(client, "marks:slow", [0.3] * 4, path=WORK).results())  # the restarted executor gets tasks, too
 
 
-def test_a_pool_deletes_results_while_it_is_still_open(new_cluster: NewCluster):
-    cluster = new_cluster(masters=1, executors=1)
+def test_a_pool_deletes_results_while_it_is_still_open(cluster: Cluster):
     with cluster.client().executor() as pool:
         for _ in range(20):
             assert len(pool.submit(pooled.blob, 2_000).result(LONG_S)) == 2_000

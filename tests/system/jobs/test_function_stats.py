@@ -153,15 +153,3 @@ def test_a_retry_is_offered_for_the_jobs_in_which_the_call_runs_again(new_cluste
     cluster.cli(*error.retry_note.split("`")[1].split()[1:], check=True)
     (error,) = client.apps.function("etl/bad").errors
     assert error.retry_ids == ()
-
-
-def test_the_examples_of_failures_show_arguments_by_role_whoever_asks_first(new_cluster, tmp_path: Path):
-    cluster = new_cluster(masters=1, executors=1)
-    client, admin = cluster.client(), Http.of(cluster)
-    client.apps.deploy(write_app(tmp_path, "@tiflow.task\ndef invert(number): return 1 / number"))
-    viewer = Http(admin.address, token=admin("POST", "tokens", {"name": "guest", "role": "viewer"})["token"])
-    client.function("shop/invert").start(0).wait()
-
-    answers = [http("GET", "apps/shop/functions/invert") for http in (admin, viewer, admin)]
-
-    assert [answer["errors"][0]["examples"][0]["arguments"] for answer in answers] == ["number=0", "", "number=0"]

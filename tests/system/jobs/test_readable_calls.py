@@ -3,6 +3,7 @@
 import datetime
 import re
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -200,3 +201,14 @@ def test_secrets_are_masked_and_a_function_can_turn_its_texts_off(cluster: Clust
     assert [one.result[:21] for one in steps_of(mixed).steps] == ["", "Report(day=2026-03-01"]
     assert (mixed.info().arguments, mixed.info().result) == ("word='2retnuh'", "50000")
     assert [job.info().state for job in hidden] == ["succeeded"] * 3
+
+
+def test_the_examples_of_failures_show_arguments_by_role_whoever_asks_first(cluster: Cluster, tmp_path: Path):
+    client, admin = cluster.client(), Http.of(cluster)
+    client.apps.deploy(write_app(tmp_path, "@tiflow.task\ndef invert(number): return 1 / number"))
+    viewer = Http(admin.address, token=admin("POST", "tokens", {"name": "guest", "role": "viewer"})["token"])
+    client.function("shop/invert").start(0).wait()
+
+    answers = [http("GET", "apps/shop/functions/invert") for http in (admin, viewer, admin)]
+
+    assert [answer["errors"][0]["examples"][0]["arguments"] for answer in answers] == ["number=0", "", "number=0"]

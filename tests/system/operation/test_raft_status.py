@@ -1,4 +1,4 @@
-"""`tiflow raft status` is correct while masters are down, and does not hang."""
+"""`tiflow raft status` is correct while masters are down, and does not hang. `raft transfer` moves the leader."""
 
 import json
 import time
@@ -23,8 +23,7 @@ def shown(cluster: Cluster, name: str) -> tuple[int, dict[str, object]]:
     return done.returncode, json.loads(done.stdout)
 
 
-def test_every_master_shows_the_same_table(new_cluster: Callable[..., Cluster]):
-    cluster = new_cluster(executors=0)
+def test_every_master_shows_the_same_table(cluster: Cluster):
     leader = cluster.wait_leader()
     for name in cluster.masters:
         code, status = shown(cluster, name)
@@ -36,6 +35,20 @@ def test_every_master_shows_the_same_table(new_cluster: Callable[..., Cluster]):
             cluster.addresses[leader]
         }
         assert {one.leader for one in masters.values()} == {cluster.addresses[leader]}
+
+
+def test_the_leadership_is_transferred_without_an_outage(cluster: Cluster):
+    old = cluster.wait_leader()
+    to = next(name for name in cluster.masters if name != old)
+
+    done = cluster.cli("raft", "transfer", to, check=True)
+
+    assert cluster.addresses[to] in done.stdout
+    assert cluster.wait_leader() == to
+    assert cluster.client().command(["true"]).wait(timeout=60).state == "succeeded"
+    unknown = cluster.cli("raft", "transfer", "m9")
+    assert unknown.returncode == 2
+    assert "m9" in unknown.stderr
 
 
 def test_a_dead_master_is_shown_as_unreachable_during_an_election(new_cluster: Callable[..., Cluster]):

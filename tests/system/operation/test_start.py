@@ -116,24 +116,6 @@ def test_a_missing_master_is_reported_at_once(tmp_path: Path):
     assert "check these addresses" in stderr
 
 
-def test_the_error_names_an_unknown_job_and_an_invalid_job_file(cluster: Cluster):
-    (cluster.directory / "bad.toml").write_text('type = "pyton"\ncount = 3\n')
-    (cluster.directory / "none.toml").write_text("count = 3\n")
-
-    unknown = cluster.cli("job", "get", "nope")
-    typo = cluster.cli("job", "run", "bad.toml")
-    missing = cluster.cli("job", "run", "none.toml")
-    absent = cluster.cli("job", "run", "absent.toml")
-
-    assert (unknown.returncode, typo.returncode, missing.returncode, absent.returncode) == (3, 2, 2, 2)
-    assert "nope" in unknown.stderr
-    assert "pyton" in typo.stderr
-    assert "function" in missing.stderr
-    assert "absent.toml" in absent.stderr
-    for done in (unknown, typo, missing, absent):
-        assert len(done.stderr.strip().splitlines()) == 1, done.stderr
-
-
 @pytest.mark.tier(3)
 def test_two_executors_cannot_have_the_same_name(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(

@@ -1,6 +1,6 @@
 """Builds a release from a copy of the checkout, and installs each file as its users would, without a network.
 
-    make test-all ONLY=release
+make test-all ONLY=release
 """
 
 import argparse
