@@ -8,7 +8,9 @@ cd "$(dirname "$0")/.."
 export CI=true
 python=.venv/bin/python
 pytest=(-m pytest "--tiers=1,2,3")
-release_parts=(long seeds chaos mysql docker k8s release)
+release_parts=(long chaos mysql docker k8s release)
+# These parts only compute, so they run beside the others, in the time that those spend waiting.
+background_parts=(seeds)
 
 part_long() { # the tests that are marked as tier 3: most pages of the docs and the dashboard, and long scenarios
     scripts/test-setup.sh 3
@@ -34,10 +36,10 @@ part_chaos() { # two minutes of partitions, full disks, power failures and wrong
     $python -m tests.system.chaos --seconds 120 "$@"
 }
 
-part_long-faults() { # a minute without MariaDB, and three minutes of kills for workflows
+part_long-faults() { # a minute without MariaDB, three minutes of kills for workflows, and 20,000 orders in a shop
     scripts/test-setup.sh 1
-    TIFLOW_OUTAGE_S=60 TIFLOW_FAULTS_S=180 $python "${pytest[@]}" -o faulthandler_timeout=0 \
-        tests/system/faults/test_{database_outage,durable_faults}.py "$@"
+    TIFLOW_OUTAGE_S=60 TIFLOW_FAULTS_S=180 TIFLOW_SHOP_SIZE=full $python "${pytest[@]}" -o faulthandler_timeout=0 \
+        tests/system/faults/test_{database_outage,durable_faults}.py tests/system/chaos/test_web_app.py "$@"
 }
 
 part_mysql() { # the metadata database with MySQL 9 instead of MariaDB
@@ -103,7 +105,7 @@ if [ $# -gt 0 ]; then
         "part_$name" "$@"
     elif [ "$name" = help ]; then
         list_parts
-        echo "Without ONLY, these parts run: ${release_parts[*]}"
+        echo "Without ONLY, these parts run: ${release_parts[*]} ${background_parts[*]}"
     else
         printf 'There is no part "%s". The parts are:\n%s\n' "$name" "$(list_parts)" >&2
         exit 2
@@ -111,18 +113,29 @@ if [ $# -gt 0 ]; then
     exit
 fi
 
-results=()
-status=0
-for name in "${release_parts[@]}"; do
-    echo "---- $name"
-    began=$SECONDS
-    # Use a new process, because bash ignores `set -e` in a function that is called as a condition.
-    if scripts/test-all.sh "$name"; then
-        results+=("passed  $name ($((SECONDS - began)) s)")
-    else
-        results+=("FAILED  $name; to repeat it: make test-all ONLY=$name")
-        status=1
-    fi
-done
-printf '%s\n' "${results[@]}"
-exit $status
+scratch=$(mktemp -d /var/tmp/tiflow-tests-XXXXXX)
+trap 'rm -rf "$scratch"' EXIT
+# The parts docker and k8s need the same images, so they share the directory of their private Docker engine.
+export TIFLOW_TEST_DOCKER=${TIFLOW_TEST_DOCKER:-$scratch/docker}
+
+run_parts() { # NICENESS NAME...
+    local name began result
+    for name in "${@:2}"; do
+        echo "---- $name"
+        began=$SECONDS
+        # Use a new process, because bash ignores `set -e` in a function that is called as a condition.
+        if nice -n "$1" scripts/test-all.sh "$name"; then
+            result="passed  $name ($((SECONDS - began)) s)"
+        else
+            result="FAILED  $name; to repeat it: make test-all ONLY=$name"
+        fi
+        echo "$result" | tee -a "$scratch/results"
+    done
+}
+
+# The pipe carries nothing. It starts both sides at once, and unlike with `&`, Ctrl-C ends both.
+run_parts 19 "${background_parts[@]}" >"$scratch/background" 2>&1 | run_parts 0 "${release_parts[@]}" </dev/null
+cat "$scratch/background"
+echo "---- results after $((SECONDS / 60)) minutes"
+cat "$scratch/results"
+! grep -q ^FAILED "$scratch/results"

@@ -1,5 +1,9 @@
-"""The Django example gets requests while it is deployed again, and while gunicorn, leaders and executors die."""
+"""The Django example gets requests while it is deployed again, and while gunicorn, leaders and executors die.
 
+TIFLOW_SHOP_SIZE=full sends 20,000 requests instead of 200 (`make test-all ONLY=long-faults`).
+"""
+
+import os
 import re
 import time
 from bisect import bisect_left
@@ -11,8 +15,6 @@ from http.client import HTTPException
 from itertools import accumulate
 from pathlib import Path
 from typing import Any, NamedTuple
-
-import pytest
 
 from tests.support.cluster import Cluster, eventually
 from tests.support.web_apps import WebApp
@@ -29,6 +31,9 @@ class Size(NamedTuple):
     rate: int  #: starts in a window
     window_s: int
     mail_s: float  #: time that sending takes
+
+
+SIZES = {"small": Size(200, 1, 30, 3, 0.1), "full": Size(20_000, 10, 150, 5, 0.02)}
 
 
 @dataclass
@@ -88,16 +93,8 @@ class Faults:
         self._cluster.restart(name)
 
 
-@pytest.mark.parametrize(
-    "size",
-    [
-        pytest.param(Size(200, 1, 30, 3, 0.1), id="small"),
-        pytest.param(Size(20_000, 10, 150, 5, 0.02), id="full", marks=pytest.mark.tier(3)),
-    ],
-)
-def test_accepted_orders_get_their_invoices_within_the_limits(
-    new_cluster: Callable[..., Cluster], tmp_path: Path, size: Size
-):
+def test_accepted_orders_get_their_invoices_within_the_limits(new_cluster: Callable[..., Cluster], tmp_path: Path):
+    size = SIZES[os.environ.get("TIFLOW_SHOP_SIZE", "small")]
     cluster = new_cluster(executors=2, slots=CONCURRENCY)
     client = cluster.client()
     record = tmp_path / "data/record"

@@ -37,6 +37,11 @@ def cluster() -> Iterator[Cluster]:
         yield one
 
 
+def create_daily(http: Http, name: str, *argv: str) -> None:
+    """The schedule is paused, so that it starts no regular run if the test happens to run at three o'clock."""
+    http("POST", "schedules", {"name": name, "cron": "0 3 * * *", "paused": True, "job": {"argv": argv}})
+
+
 def backfills(person: Person, start: str, end: str, preview: str) -> None:
     person.chooses("Backfill…")
     person.main.get_by_label("First day or time").fill(start)
@@ -89,7 +94,7 @@ def test_nights_are_backfilled_and_a_cell_is_retried(person: Person, cluster: Cl
 @pytest.mark.tier(3)
 def test_a_command_is_retried_and_a_backfill_is_stopped(person: Person, http: Http, tmp_path: Path):
     script = f"[ -e {tmp_path}/mended ] || exit 3; sleep 600"
-    http("POST", "schedules", {"name": "files", "cron": "0 3 * * *", "job": {"argv": ["sh", "-c", script]}})
+    create_daily(http, "files", "sh", "-c", script)
     http("POST", "schedules/files/backfill", {"start": "2025-01-01", "end": "2025-01-01"})
     person.opens("schedules/files")
     cell(person, "main: 1 failed").click()
@@ -112,7 +117,7 @@ def test_an_old_dialog_does_not_run_a_time_twice(person: Person, cluster: Cluste
     def run(day: str) -> None:
         cluster.cli("backfill", "once", "--from", f"2025-01-{day}", "--to", f"2025-01-{day}", check=True)
 
-    http("POST", "schedules", {"name": "once", "cron": "0 3 * * *", "job": {"argv": ["true"]}})
+    create_daily(http, "once", "true")
     for day in ("01", "03", "21"):
         run(day)
     person.opens("schedules/once", "3 of 3 0 failed, many without a run")

@@ -257,8 +257,6 @@ def test_running_processes_keep_their_version_until_they_have_drained(installati
         assert cluster.output("after-the-switch").count(OLD) == 2
         assert cluster.version_of_a_worker() == OLD
         assert f"<!-- {OLD} -->" in cluster.dashboard()
-        fake = 'type = "fake"\n[config]\nworker-count = 1\ntarget-tick = 1\ntick-interval = "10ms"'
-        cluster.cli("job", "run", "/dev/stdin", input=fake)
         assert re.search(rf"(?m)^{NEW} +current +-$", installation.manage("list")), "no process uses the new version"
         refusal = installation.manage("remove", OLD, code=1)
         assert {str(cluster.master.pid), str(executor.pid)} <= set(re.findall(r"\d+", refusal))
