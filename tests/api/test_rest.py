@@ -227,6 +227,7 @@ def take(values: list[typing.Union[(*kinds, float)]]):
 """
 
 
+@pytest.mark.tier(2)
 def test_a_call_that_is_too_costly_or_too_deep_is_refused(http: Http, cluster: Cluster, tmp_path: Path):
     cluster.client().apps.deploy(write_app(tmp_path, WIDE_UNIONS, app="wide"))
     path = "apps/wide/functions/take/start?wait=30s"

@@ -32,6 +32,12 @@ ORDER = [
 ]
 
 
+def test_three_schedules_violate_no_invariant():
+    """A short version of the next test for the first tier."""
+    assert sum(map(run, range(3)), Counter())["finished"]
+
+
+@pytest.mark.tier(2)
 def test_schedules_make_progress_and_violate_no_invariant():
     counts = sum(map(run, range(15)), Counter())
 

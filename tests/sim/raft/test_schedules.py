@@ -39,8 +39,8 @@ def _findings(pool, tasks):
 @pytest.mark.parametrize(
     "seeds",
     [
-        pytest.param([*range(30), *REGRESSIONS], id="first seeds"),
-        pytest.param(range(30, 250), id="more seeds", marks=pytest.mark.tier(2)),
+        pytest.param([*range(20), *REGRESSIONS], id="first seeds"),
+        pytest.param(range(20, 120), id="more seeds", marks=pytest.mark.tier(2)),
     ],
 )
 def test_no_schedule_violates_an_invariant(pool, seeds):

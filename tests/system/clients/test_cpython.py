@@ -26,7 +26,8 @@ if not (DIRECTORY / "test_concurrent_futures.py").exists() and not os.environ.ge
 sys.path.append(str(DIRECTORY))
 cpython: Any = importlib.import_module("test_concurrent_futures")
 # calls of 6 s must exceed timeouts of 5 s, and quick calls must not: scale both times for slow machines
-text = re.sub(r"(timeout=|sleep, |0, 0, )([56])\b", rf"\g<1>{SLOWDOWN:g} * \2", Path(cpython.__file__).read_text())
+SCALE = 3 * SLOWDOWN
+text = re.sub(r"(timeout=|sleep, |0, 0, )([56])\b", rf"\g<1>{SCALE:g} * \2", Path(cpython.__file__).read_text())
 exec(compile(text, cpython.__file__, "exec"), vars(cpython))
 
 PARALLEL = 3

@@ -116,7 +116,6 @@ def test_an_idle_executor_is_drained_at_once_and_invalid_drains_are_refused(clus
     assert '--deadline = "soon": is not a duration' in wrong.stderr
 
 
-@pytest.mark.tier(1)
 def test_tasks_wait_for_the_resources_that_they_need(new_cluster: NewCluster):
     cluster = new_cluster(masters=1, executors=2, slots=4, executor_config={"resources": {"gpu": 2, "cpu": "1500m"}})
     client = cluster.client()

@@ -46,7 +46,6 @@ def lose(cluster: Cluster, name: str) -> None:
     shutil.rmtree(cluster.data_dir(name))
 
 
-@pytest.mark.tier(1)
 def test_acknowledged_data_survives_the_loss_of_one_holder_after_another(new_cluster: NewCluster):
     cluster = new_cluster(masters=3, executors=2, master_config=CONFIG)
     with cluster.client() as client:

@@ -103,7 +103,6 @@ def check_database(cluster: Cluster, url: str, ids: list[str]) -> None:
             assert history[row.uid] == ["submitted", "started", "ended"], row.id
 
 
-@pytest.mark.tier(1)
 def test_nothing_waits_for_the_database(new_cluster: Callable[..., Cluster], own_server: Server, tmp_path: Path):
     """The server is killed and restarted, and then paused and resumed."""
     own_server.start()

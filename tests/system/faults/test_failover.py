@@ -380,7 +380,6 @@ def test_a_master_without_its_data_is_restored_by_its_peers(new_cluster: NewClus
     assert list(job.results()) == list(range(100))
 
 
-@pytest.mark.tier(1)
 def test_masters_are_restarted_one_by_one_under_load(new_cluster: NewCluster):
     cluster = new_cluster(master_config=CONFIG)
     client = cluster.client()

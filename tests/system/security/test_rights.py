@@ -88,17 +88,21 @@ class Callers:
     def walk(self, proof: str | Tls, address: str, bodies: dict[str, bytes] | None = None) -> dict[str, str]:
         """Return the status of each method. The default body is invalid, so a call that passes changes nothing."""
         tls, token = (self.guest, proof) if isinstance(proof, str) else (proof, "")
-        metadata, codes = (*FORGED, *[("authorization", f"Bearer {token}")] * bool(token)), {}
-        with open_channel(address, tls, []) as channel:
-            for name, body in (bodies or dict.fromkeys(PATHS, b"\xc1")).items():
-                call = channel.unary_stream(PATHS[name])(body, timeout=60, metadata=metadata)
-                try:
-                    next(call, None)
-                    codes[name] = "OK"
-                except grpc.RpcError as error:
-                    codes[name] = error.code().name
-                call.cancel()
-        return codes
+        metadata = (*FORGED, *[("authorization", f"Bearer {token}")] * bool(token))
+        requests = bodies or dict.fromkeys(PATHS, b"\xc1")
+
+        def code_of(name: str) -> str:
+            call = channel.unary_stream(PATHS[name])(requests[name], timeout=60, metadata=metadata)
+            try:
+                next(call, None)
+            except grpc.RpcError as error:
+                return error.code().name
+            call.cancel()
+            return "OK"
+
+        # calls that change nothing need no order, so they do not wait for each other
+        with open_channel(address, tls, []) as channel, ThreadPoolExecutor(1 if bodies else 8) as threads:
+            return dict(zip(requests, threads.map(code_of, requests), strict=True))
 
 
 @pytest.fixture(scope="module")
@@ -106,10 +110,9 @@ def callers() -> Iterator[Callers]:
     config = {"metadata": {"retention": "0s"}}
     patch = "from tiflow.master.api import job_list; job_list.SEARCHED_MAX = 2"
     patches = dict.fromkeys(("m1", "m2", "m3"), patch)
-    with (
-        Cluster(executors=1, slots=8, tls=True, master_config=config, patches=patches) as cluster,
-        ExitStack() as stack,
-    ):
+    no_drain = {"drain-timeout": "0s"}  # the tests leave tasks running
+    cluster = Cluster(executors=1, slots=8, tls=True, master_config=config, executor_config=no_drain, patches=patches)
+    with cluster, ExitStack() as stack:
         callers = Callers(cluster, stack)
         for name in ("red", "blue", "green"):
             callers.admin.projects.set(name)
@@ -128,6 +131,7 @@ def test_a_request_class_without_its_own_right_cannot_be_defined(base: Any):
             pass
 
 
+@pytest.mark.tier(2)
 def test_a_caller_without_a_valid_proof_can_call_nothing(callers: Callers):
     expired, revoked, valid = callers.token("admin", ttl=1), callers.token("admin"), callers.token("admin")
     proofs = {

@@ -21,6 +21,9 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
 from tiflow.spec.model import NOT_STARTED, Command, Ulimits
 
+# Each test starts an executor. In the first tier, tests/api covers the main paths on a shared cluster.
+pytestmark = pytest.mark.tier(2)
+
 # ---- commands
 
 
@@ -179,7 +182,6 @@ async def test_files_that_match_outputs_are_kept_and_the_others_are_removed_and_
     await eventually(lambda: not any((executor.data_dir / "work").glob("*/c*")))
 
 
-@pytest.mark.tier(2)
 async def test_expensive_patterns_of_a_job_can_be_stopped_and_delay_no_other_job(start, leader, tmp_path):
     executor = await start(leader, slots=2, security={"insecure": True})
     deep = "a/" * 90
@@ -389,7 +391,6 @@ async def test_tasks_have_only_the_environment_that_the_settings_name(start, lea
     assert leader.ends()[3, 0].kind == "succeeded"
 
 
-@pytest.mark.tier(2)
 async def test_an_attempt_cannot_exceed_its_limits_of_memory_and_open_files(start, leader, tasks):
     await start(leader)
     limits = Ulimits(memory_bytes=256 << 20, open_files=40, nice=7)
@@ -445,7 +446,6 @@ async def test_cpu_time_and_memory_of_an_attempt_are_reported(start, leader, tas
 # ---- open files
 
 
-@pytest.mark.tier(2)
 @pytest.mark.parametrize("kind", ["python", "command"])
 async def test_an_executor_raises_its_own_limit_of_open_files_and_not_that_of_its_tasks(
     start, leader, tasks, tmp_path, kind

@@ -18,10 +18,12 @@ from tiflow.exec.worker import streams
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
 
+# Each test starts an executor. In the first tier, tests/api covers the main paths on a shared cluster.
+pytestmark = pytest.mark.tier(2)
+
 # ---- python tasks
 
 
-@pytest.mark.tier(2)
 async def test_each_of_two_thousand_tasks_ends_once_with_its_result(start, leader, tasks):
     await start(leader, slots=2)
 
@@ -217,7 +219,6 @@ async def test_tasks_start_in_the_directory_of_their_job_or_in_one_of_their_own(
         assert text == "tiflow: removed with the task's directory: b (4 bytes); `outputs` keeps files\n"
 
 
-@pytest.mark.tier(2)
 async def test_a_worker_that_exits_right_after_a_task_does_not_lose_its_files(start, leader, tasks):
     executor = await start(leader)
 
@@ -327,7 +328,6 @@ async def test_a_worker_process_that_grew_is_recycled(start, leader, tasks):
     assert leader.results(1)[0] == leader.results(2)[0] != leader.results(3)[0]
 
 
-@pytest.mark.tier(2)
 async def test_a_slow_start_of_a_worker_process_does_not_count_toward_the_timeout_of_a_task(start, leader, tasks):
     executor = await start(leader)
     await eventually(lambda: descendants(executor.guardian))
@@ -506,7 +506,6 @@ async def test_a_task_does_not_wait_for_the_idle_thread_of_joblib(start, leader,
     assert not list(executor.data_dir.glob("logs/1/g/*.err"))
 
 
-@pytest.mark.tier(2)
 @pytest.mark.parametrize("reason", ["job ended", "recycled", "executor stopped"])
 async def test_a_worker_process_exits_like_a_program(start, leader, tasks, endings, reason):
     executor = await start(leader, worker={"tasks-max": int(reason == "recycled")})

@@ -14,6 +14,9 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import EXECUTOR_FAULT, GroupSpec, Packages, Program
 
+# Each test starts an executor. In the first tier, tests/api covers the main paths on a shared cluster.
+pytestmark = pytest.mark.tier(2)
+
 APP = """
 import asyncio, contextvars, os, sys, threading, time
 BORN, TENANT, LOOPS = os.urandom(8).hex(), contextvars.ContextVar("tenant"), []

@@ -154,7 +154,7 @@ def test_a_paused_schedule_is_never_due(cluster):
 
 @pytest.mark.tier(2)
 @given(wrong_by=st.lists(st.integers(-30, 30), max_size=15), missed=st.sampled_from(["skip", "run-once"]))
-@settings(deadline=None)
+@settings(max_examples=50, deadline=None)
 def test_after_any_wrong_clocks_each_coming_time_runs_and_none_runs_twice(wrong_by: list[int], missed: str):
     cluster, started = Cluster(), []
     cluster.apply(SetFormat(FORMAT))

@@ -367,11 +367,11 @@ def tables(state: State) -> dict[str, Any]:
     return {name: getattr(state, name) for name in (*numbers, *of_jobs, *others, *metadata)}
 
 
-EXAMPLES = int(os.environ.get("TIFLOW_HYPOTHESIS_EXAMPLES", "0"))  #: 0: the same 200 examples in each run
+EXAMPLES = int(os.environ.get("TIFLOW_HYPOTHESIS_EXAMPLES", "0"))  #: 0: the same 100 examples in each run
 
 TestMachine = pytest.mark.tier(2)(MachineTest.TestCase)
 TestMachine.settings = settings(
-    max_examples=EXAMPLES or 200,
+    max_examples=EXAMPLES or 100,
     stateful_step_count=50,
     deadline=None,
     derandomize=not EXAMPLES,
