@@ -8,7 +8,7 @@ cd "$(dirname "$0")/.."
 export CI=true
 python=.venv/bin/python
 pytest=(-m pytest "--tiers=1,2,3")
-release_parts=(long chaos mysql docker k8s release)
+release_parts=(long chaos mysql k8s docker release)
 # These parts only compute, so they run beside the others, in the time that those spend waiting.
 background_parts=(seeds)
 

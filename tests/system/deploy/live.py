@@ -265,7 +265,7 @@ def add_monitoring(cluster: Cluster) -> None:
     def health() -> list[str]:
         return [target["health"] for target in ask("targets")["activeTargets"]]
 
-    until("Prometheus scrapes two paths of three masters", lambda: health() == ["up"] * 6)
+    until("Prometheus scrapes the three masters", lambda: health() == ["up"] * 3)
     if not ask("rules")["groups"]:
         raise Failed("Prometheus has not loaded the alerts")
 
