@@ -134,7 +134,7 @@ run_parts() { # NICENESS NAME...
 }
 
 # The pipe carries nothing. It starts both sides at once, and unlike with `&`, Ctrl-C ends both.
-run_parts 19 "${background_parts[@]}" >"$scratch/background" 2>&1 | run_parts 0 "${release_parts[@]}" </dev/null
+run_parts 19 "${background_parts[@]}" >"$scratch/background" 2>&1 | run_parts 0 "${release_parts[@]}"
 cat "$scratch/background"
 echo "---- results after $((SECONDS / 60)) minutes"
 cat "$scratch/results"
