@@ -114,6 +114,7 @@ def test_an_executor_refuses_an_assignment_or_reports_its_tasks(message: pb.Assi
 EVENT = pb.TaskEvent(placement=1, stop=1, kind="succeeded", results=encode([encode(1)]), run_us=1)
 
 
+@pytest.mark.tier(2)
 @given(spoiled(EVENT))
 def test_all_masters_apply_an_event_in_the_same_way_and_can_show_the_result(message: pb.TaskEvent):
     cluster = Cluster()

@@ -73,6 +73,7 @@ class Scheduled(Cluster):
 ACTIONS = ("fire", "fire", "repeat", "refuse", "succeed", "cancel", "tick", "deploy", "restore")
 
 
+@pytest.mark.tier(2)
 @settings(max_examples=60, deadline=None)
 @given(st.sampled_from(("skip", "allow", "replace")), st.lists(st.sampled_from(ACTIONS), min_size=10, max_size=40))
 def test_each_time_runs_once_and_in_order_whatever_happens(overlap: str, actions: list[str]):
@@ -233,6 +234,7 @@ CHANGES = ("stop", "pause", "resume", "resume", "every 1", "every 5", "every 60"
 EVENTS = ("tick", "tick", "tick", "tick", "fire", "fire", "fire", "repeat", "succeed", "cancel", "restore")
 
 
+@pytest.mark.tier(2)
 @settings(max_examples=60, deadline=None)
 @example("skip", 1, "backfill 1 missing", ["tick", "tick", "every 60"])
 @example("skip", 1, "backfill 1", ["tick", "pause", "every 5"])

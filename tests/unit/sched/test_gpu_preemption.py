@@ -37,6 +37,7 @@ def test_victims_on_two_devices(running: list[tuple[int, bool]], job: Arrival, v
     assert (wait_ms(runs, job) <= GRACE_MS) == bool(victims)
 
 
+@pytest.mark.tier(2)
 @given(
     st.integers(1, 3),
     st.lists(st.tuples(st.sampled_from([250, 400, 500, 600, 1_000]), st.booleans()), min_size=2, max_size=6),
