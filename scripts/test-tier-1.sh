@@ -12,7 +12,8 @@ check=$!
 # Compile the tests once, instead of once in each pytest process. The real run reports any errors.
 PYTHONDONTWRITEBYTECODE='' .venv/bin/python -m pytest --tiers=1 --collect-only -q >/dev/null || true
 status=0
-scripts/pytest-parallel.sh --tiers=1 "$@" || status=$?
+# These tests seldom wait, and each further process loads all of them and starts its own shared cluster.
+TEST_PROCESSES=${TEST_PROCESSES:-3} scripts/pytest-parallel.sh --tiers=1 "$@" || status=$?
 
 if ! wait $check; then
     cat "$log"

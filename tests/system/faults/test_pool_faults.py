@@ -60,7 +60,6 @@ def check_map_with_fault(cluster: Cluster, fault: Callable[[], None]) -> None:
     assert values == [number * number for number in range(2_000)]
 
 
-@pytest.mark.tier(1)
 def test_a_map_continues_after_the_leader_was_killed(new_cluster: NewCluster):
     cluster = new_cluster(slots=2)
 

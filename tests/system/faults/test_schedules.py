@@ -10,7 +10,6 @@ from tests.support.cluster import Cluster, eventually
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 
-@pytest.mark.tier(1)
 def test_a_schedule_starts_one_job_per_time_although_leaders_die(new_cluster: Callable[..., Cluster], tmp_path: Path):
     """The schedule starts a job every second, and each must run exactly once. The leader is killed three times."""
     cluster = new_cluster()

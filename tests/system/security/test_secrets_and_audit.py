@@ -36,7 +36,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield one
 
 
-@pytest.mark.tier(1)
 def test_tasks_get_a_secret_and_nothing_stores_or_shows_it(cluster: Cluster, tmp_path: Path):
     client = cluster.client()
 
