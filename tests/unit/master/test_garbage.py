@@ -96,6 +96,7 @@ def test_an_executor_refuses_an_assignment_or_reports_its_tasks(message: pb.Assi
 EVENT = pb.TaskEvent(placement=1, stop=1, kind="succeeded", results=encode([encode(1)]), run_us=1)
 
 
+@pytest.mark.tier(2)
 @given(spoiled(EVENT))
 def test_any_event_leaves_a_job_that_can_be_shown(message: pb.TaskEvent):
     cluster = Cluster()
