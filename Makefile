@@ -88,7 +88,7 @@ sim: dev-setup  ## Run the simulations with new seeds: N=2000
 	$(PY) -m tests.sim.raft $(N) $(ARGS)
 	$(PY) -m tests.sim.storage $$((($(N) + 4) / 5)) $(ARGS)
 	$(PY) -m tests.sim.durable $$((($(N) + 4) / 5)) $(ARGS)
-	$(PY) -m tests.sim.core $$((($(N) + 4) / 5)) $(ARGS)
+	$(PY) -m tests.sim.sched $$((($(N) + 4) / 5)) $(ARGS)
 
 .PHONY: chaos
 chaos: dev-setup  ## Soak a cluster in faults for 45 minutes (needs root): ARGS="--seconds 120"

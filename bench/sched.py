@@ -1,358 +1,183 @@
-"""Benchmark of the state machine of the scheduler: `python bench/sched.py`."""
+"""Measures the scheduler alone with many waiting calls, and fails if a waiting call takes too much memory.
 
+python -m bench.sched            # 200,000 calls in each phase; needs 1 GB of memory
+python -m bench.sched 50000
+
+There is no network and no disk. Each call is started with its own id, arguments and preview, as a client sends them.
+Keyed calls are queued calls that each have their own key of a limit.
+"""
+
+import argparse
 import gc
+import sys
 import time
 import tracemalloc
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import TypeVar
 
-from rich.console import Console
-from rich.table import Table
+from msgspec import msgpack
 
-from bench.sched_lives import lives
-from tests.support.entries import encode_entry
-from tiflow.sched.apply.admission import admit
-from tiflow.sched.apply.machine import Machine
-from tiflow.sched.plan.budget import ScanBudget
-from tiflow.sched.plan.planner import plan
-from tiflow.sched.state.commands import (
-    AnyCommand,
-    Entry,
-    ExpireExecutor,
-    Place,
-    PlaceTasks,
-    RegisterExecutor,
-    SubmitJob,
-    TaskEvent,
-    TaskEvents,
-)
-from tiflow.sched.state.model import Executor, Job
-from tiflow.spec.model import Command, GroupSpec, JobSpec, PlacementPolicy, Selector
+from tests.unit.sched.support import WALL_MS, Cluster
+from tiflow.base.ids import new_id
+from tiflow.sched.actions import jobs, limits
+from tiflow.sched.leader import Action, Leader
+from tiflow.sched.machine import Machine
+from tiflow.sched.state.calls import Call, Code, Phase, Request
+from tiflow.sched.state.cluster import Parameter, Template
+from tiflow.sched.state.options import Options
+from tiflow.spec.limits import LimitSpec
+from tiflow.spec.model import DAY_MS
 
-TASKS = 1_000_000
-EVENTS_PER_COMMAND = 50
+Value = TypeVar("Value")
 
-
-def main() -> None:
-    console = Console()
-    console.print(_commands(), _cycles(), _plans(), _unplaceable(), lives(), _sizes())
-
-
-class Bench:
-    """A state machine to which commands are applied directly."""
-
-    def __init__(self) -> None:
-        self.machine = Machine()
-        self.now_ms = 1_000_000
-
-    def apply(self, *commands: AnyCommand):
-        admitted = tuple(admit(self.machine.state, command) for command in commands)
-        (*_, reply) = self.machine.apply(encode_entry(Entry(self.now_ms, self.now_ms, admitted)))
-        assert reply.error is None, reply.error
-        return reply.value
-
-    def submit(self, id: str, count: int, **fields: Any) -> Job:
-        group = GroupSpec("g", Command(("true",)), count, **fields)
-        return self.apply(SubmitJob(JobSpec(id, (group,)), id, self.now_ms))
-
-    def register(self, number: int, slots: int) -> Executor:
-        labels = {"zone": "abc"[number % 3], "node": f"e{number}"}
-        capacity = {"cpu": 1_000 * slots, "gpu": 2}
-        return self.apply(
-            RegisterExecutor(f"uid-{number:04}", "b", f"e{number}", "h:1", slots, labels, capacity=capacity)
-        )
-
-
-def _timed(entries: list[bytes], apply: Callable[[bytes], object]) -> float:
-    """Return the CPU seconds for all entries, without garbage collection, because masters freeze it, too."""
-    gc.collect()
-    gc.disable()
-    try:
-        started = time.process_time()
-        for entry in entries:
-            apply(entry)
-        return time.process_time() - started
-    finally:
-        gc.enable()
-
-
-def _commands() -> Table:
-    table = Table(
-        "range", "place µs", "place tasks/s", "end µs", "end tasks/s", "round tasks/s", title="Apply, by range"
-    )
-    for size in (1, 10, 100, 500):
-        placing, ending, tasks = _round(size)
-        ranges = tasks // size
-        table.add_row(
-            str(size),
-            f"{placing / ranges * 1e6:.1f}",
-            f"{tasks / placing:,.0f}",
-            f"{ending / ranges * 1e6:.1f}",
-            f"{tasks / ending:,.0f}",
-            f"{tasks / (placing + ending):,.0f}",
-        )
-    return table
-
-
-def _round(size: int) -> tuple[float, float, int]:
-    """Place ranges of `size` tasks and end them. Returns the seconds for both steps and the number of tasks."""
-    tasks = min(TASKS, 40_000 * size)
-    bench = Bench()
-    job, executor = bench.submit("j", tasks), bench.register(0, 10_000)
-    placing = ending = 0.0
-    step = size * EVENTS_PER_COMMAND
-    for first in range(0, tasks, step):
-        starts = range(first, min(first + step, tasks), size)
-        places = tuple(
-            Place(job.uid, "g", start, min(start + size, tasks), 1, executor.uid, executor.incarnation)
-            for start in starts
-        )
-        id = bench.machine.state.next_placement
-        placing += _timed([_entry(bench, PlaceTasks(places))], bench.machine.apply)
-        events = tuple(TaskEvent(id + i, p.start, p.stop, "succeeded") for i, p in enumerate(places))
-        command = TaskEvents(executor.uid, executor.incarnation, events)
-        ending += _timed([_entry(bench, command)], bench.machine.apply)
-    assert bench.machine.state.groups[job.uid, "g"].succeeded == tasks
-    return placing, ending, tasks
-
-
-def _entry(bench: Bench, command: AnyCommand) -> bytes:
-    return encode_entry(Entry(bench.now_ms, bench.now_ms, (command,)))
-
-
-def _cycles() -> Table:
-    """Plan and apply until all slots are full, with 1,000 jobs of 1,000 waiting tasks each."""
-    table = Table(
-        "requirement", "executors", "placed", "plan ms", "apply ms", "µs per task", title="Fill all slots, 8 each"
-    )
-    for name, fields in _REQUIREMENTS.items():
-        for executors in (10, 100, 1_000):
-            planning, applying, placed = min(_fill(executors, fields) for _ in range(3))
-            each = (planning + applying) / placed * 1e6
-            row = (f"{planning * 1e3:.1f}", f"{applying * 1e3:.1f}", f"{each:.1f}")
-            table.add_row(name, f"{executors:,}", f"{placed:,}", *row)
-    return table
-
-
-_REQUIREMENTS: dict[str, dict[str, Any]] = {
-    "none": {},
-    "cpu, a zone": {"resources": {"cpu": 500}, "selectors": (Selector("zone", "neq", ("c",)),)},
-    "cpu, different per job": {"resources": "different"},
-    "cpu and gpu": {"resources": {"cpu": 1_000, "gpu": 1}},
-    "a regex": {"selectors": (Selector("node", "regex", ("e[0-9]*[02468]",)),)},
-    "binpack": {"placement": PlacementPolicy("binpack")},
-    "zones, at most 2": {"placement": PlacementPolicy("spread", "zone", 2)},
-}
-
-
-def _fill(executors: int, fields: dict[str, Any]) -> tuple[float, float, int]:
-    """Return the CPU seconds of plan and of apply, and the number of placed tasks."""
-    bench = Bench()
-    for number in range(executors):
-        bench.register(number, 8)
-    for number in range(1_000):
-        own = {"resources": {"cpu": 500 + number}} if fields.get("resources") == "different" else {}
-        bench.submit(f"j{number}", 1_000, **(fields | own))
-    state, targets = bench.machine.state, dict.fromkeys(bench.machine.state.executors, 8)
-    planning = applying = 0.0
-    gc.collect()
-    gc.disable()
-    while True:
-        started = time.process_time()
-        places = plan(state, bench.now_ms, targets)
-        planning += time.process_time() - started
-        if not places:
-            break
-        entry = _entry(bench, PlaceTasks(tuple(places)))
-        started = time.process_time()
-        bench.machine.apply(entry)
-        applying += time.process_time() - started
-    gc.enable()
-    return planning, applying, sum(state.tasks_running.values())
-
-
-def _plans() -> Table:
-    table = Table("waiting tasks", "places", "plan ms", "apply ms", title="One cycle on 1,000 executors of 4 slots")
-    for name, bench in _waiting():
-        targets = dict.fromkeys(bench.machine.state.executors, 44)
-        started = time.process_time()
-        places = plan(bench.machine.state, bench.now_ms, targets)
-        planned = time.process_time()
-        entry = _entry(bench, PlaceTasks(tuple(places)))
-        applied = _timed([entry], bench.machine.apply)
-        table.add_row(name, str(len(places)), f"{(planned - started) * 1e3:.1f}", f"{applied * 1e3:.1f}")
-    return table
-
-
-def _unplaceable() -> Table:
-    """Measure jobs with one task that fits no executor, while slots are free: the total time and the longest plan."""
-    table = Table(
-        "missing", "jobs", "plans", "total ms", "longest ms", title="Tasks that fit none of 1,000 executors"
-    )
-    for name, jobs, fields in _UNPLACEABLE:
-        bench = Bench()
-        for number in range(1_000):
-            bench.register(number, 4)
-        for number in range(jobs):
-            bench.submit(f"j{number}", 1, **fields(number))
-        state, targets = bench.machine.state, dict.fromkeys(bench.machine.state.executors, 4)
-        scans, took_s = ScanBudget(), []
-        gc.collect()
-        gc.disable()
-        while not took_s or scans.cut:
-            started = time.process_time()
-            assert not plan(state, bench.now_ms, targets, scans=scans)
-            took_s.append(time.process_time() - started)
-        gc.enable()
-        longest = f"{max(took_s) * 1e3:.1f}"
-        table.add_row(name, f"{jobs:,}", str(len(took_s)), f"{sum(took_s) * 1e3:.0f}", longest)
-    return table
-
-
-_UNPLACEABLE: tuple[tuple[str, int, Callable[[int], dict[str, Any]]], ...] = (
-    ("a resource", 10_000, lambda number: {"resources": {"tpu": 1}}),
-    ("the same", 100_000, lambda number: {"resources": {"tpu": 1}}),
-    ("a host, different per job", 10_000, lambda number: {"selectors": (Selector("node", "eq", (f"x{number}",)),)}),
-    (
-        "a regex match, different per job",
-        100,
-        lambda number: {"selectors": (Selector("node", "regex", (f"x{number}.*",)),)},
-    ),
+CALL_BYTES_MAX = 1_000
+STARTS_PER_ENTRY, SLOTS = 100, 64
+FUNCTION = "shop/send_invoice"
+ERROR = "ConnectionError: the mail service is down"
+PHASES = {"queued": Phase.QUEUED, "delayed": Phase.DELAYED, "backoff": Phase.BACKING_OFF, "keyed": Phase.QUEUED}
+#: heading, explanation
+COLUMNS = (
+    ("follower B", f"memory per call, besides its own values (goal: at most {CALL_BYTES_MAX})"),
+    ("leader B", "the same, with the planner"),
+    ("own B", "the objects of its arguments, their preview and their keys, and the record of its failed attempt"),
+    ("turn ms", "the most CPU for making and applying one log entry, while the calls arrive and drain"),
+    ("capture ms", "CPU of the turn in which a snapshot begins"),
+    ("encode ms", "CPU for all slices of the snapshot"),
+    ("restore ms", "CPU for loading the snapshot"),
+    ("drain us", "the leader's CPU per call to grant it, record its result and archive it"),
 )
 
 
-def _waiting() -> Iterator[tuple[str, Bench]]:
-    for name, jobs, tasks in (
-        ("1 job of 1,000,000", 1, TASKS),
-        ("1,000 of 1,000", 1_000, 1_000),
-        ("50,000 of 20", 50_000, 20),
-    ):
-        bench = Bench()
-        for number in range(1_000):
-            bench.register(number, 4)
-        for number in range(jobs):
-            bench.submit(f"j{number}", tasks)
-        yield name, bench
-    bench = Bench()
-    executor = bench.register(0, 10_000)
-    job = bench.submit("j", TASKS)
-    _fail_all(bench, job, executor)
-    for number in range(1, 1_000):
-        bench.register(number, 4)
-    bench.now_ms += 3_600_000
-    yield "1,000,000 retries of 1", bench
+class TimedCluster(Cluster):
+    """Remembers the CPU time of its longest turn."""
+
+    longest_turn_ms = 0.0
+
+    def commit(self, *requests: Action) -> list:
+        replies, turn_ms = timed(partial(super().commit, *requests))
+        self.longest_turn_ms = max(self.longest_turn_ms, turn_ms)
+        self.entries.clear()
+        self.archive.clear()
+        for reply in replies:
+            assert reply.error is None, reply.error
+        return replies
 
 
-def _fail_all(bench: Bench, job: Job, executor: Executor) -> None:
-    for first in range(0, TASKS, 500):
-        (row,) = bench.apply(
-            PlaceTasks((Place(job.uid, "g", first, first + 500, 1, executor.uid, executor.incarnation),))
-        )
-        events = tuple(TaskEvent(row.id, i, i + 1, "failed", error="x") for i in range(first, first + 500))
-        bench.apply(TaskEvents(executor.uid, executor.incarnation, events))
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("calls", type=int, nargs="?", default=200_000)
+    calls = parser.parse_args().calls
+    print(f"{'calls':>17}" + "".join(f"{heading:>12}" for heading, _ in COLUMNS))
+    is_missed = False
+    for kind in PHASES:
+        row = measure(calls, kind)
+        print(f"{calls:9,} {kind:7}" + "".join(f"{value:12,.0f}" for value in row), flush=True)
+        is_missed |= max(row[:2]) > CALL_BYTES_MAX
+    print()
+    for heading, text in COLUMNS:
+        print(f"{heading:>13}: {text}")
+    return int(is_missed)
 
 
-def _sizes() -> Table:
-    table = Table(
-        "state",
-        "memory MB",
-        "snapshot MB",
-        "freeze ms",
-        "longest slice ms",
-        "snapshot ms",
-        "restore ms",
-        title="Size",
+def measure(calls: int, kind: str) -> list[float]:
+    """Return a row of the table."""
+    cluster = cluster_with(calls, kind)
+    assert cluster.state.index.counts[FUNCTION, PHASES[kind]] == calls
+    slices, capture_ms = timed(cluster.machine.snapshot)
+    snapshot, encode_ms = timed(lambda: b"".join(slices))
+    _, restore_ms = timed(partial(Machine().restore, snapshot))
+    follower_bytes, leader_bytes = memory_of(cluster, snapshot)
+    own_bytes = sum(map(own_bytes_of, cluster.state.calls.values()))
+    _, drain_ms = timed(partial(drain, cluster))
+    memory = [(follower_bytes - own_bytes) / calls, (leader_bytes - own_bytes) / calls, own_bytes / calls]
+    return [*memory, cluster.longest_turn_ms, capture_ms, encode_ms, restore_ms, drain_ms * 1_000 / calls]
+
+
+def cluster_with(calls: int, kind: str) -> TimedCluster:
+    """Return a cluster without executors, in which the calls wait."""
+    cluster = TimedCluster(checks=False)
+    used = (LimitSpec("default:per-customer", 1, key="customer"),) if kind == "keyed" else ()
+    options = Options(retries=1, backoff_ms=DAY_MS // 2, limits=used)
+    cluster.deploy(
+        "3f2a9c41d07b", Template(FUNCTION, "", options, parameters=(Parameter("customer", 0),)), app="shop"
     )
-    for name, build in _STATES.items():
-        memory = _memory_bytes(build)
-        bench = build()  # again, because objects that were allocated with tracing are slower
-        gc.collect()
-        gc.disable()
-        started = time.process_time()
-        frames = bench.machine.snapshot()
-        frozen = time.process_time()
-        slices, longest = [], 0.0
-        before = frozen
-        for frame in frames:
-            slices.append(frame)
-            now = time.process_time()
-            longest, before = max(longest, now - before), now
-        encoded = time.process_time()
-        data = b"".join(slices)
-        joined = time.process_time()
-        Machine().restore(data)
-        restored = time.process_time()
-        gc.enable()
-        table.add_row(
-            name,
-            f"{memory / 1e6:.1f}",
-            f"{len(data) / 1e6:.1f}",
-            *(
-                f"{seconds * 1e3:.1f}"
-                for seconds in (frozen - started, longest, encoded - started, restored - joined)
-            ),
-        )
-    return table
+    for first in range(0, calls, STARTS_PER_ENTRY):
+        cluster.now_ms += 1
+        numbers = range(first, min(calls, first + STARTS_PER_ENTRY))
+        cluster.commit(*(starting(cluster, number, kind) for number in numbers))
+    if kind == "backoff":
+        run_all(cluster, Code.RAISED, message=ERROR, run_us=50_000, cpu_us=7_000, memory_bytes=22 << 20)
+    return cluster
 
 
-def _memory_bytes(build: Callable[[], Bench]) -> int:
+def starting(cluster: Cluster, number: int, kind: str) -> Action:
+    customer = f"customer-{number}"
+    request = Request(
+        FUNCTION,
+        msgpack.encode([customer, number]),
+        id=new_id("send_invoice", Random(number), WALL_MS + number * 1_000),
+        by="web-shop",
+        preview=f"{customer!r}, {number}",
+        limit_keys=limits.encode_keys({0: [customer], 1: [str(number)]}),
+        delay_ms=DAY_MS if kind == "delayed" else 0,
+    )
+    return partial(jobs.start, request=request, token=jobs.Token("web-1", number, cluster.now_ms))
+
+
+def run_all(cluster: Cluster, code: Code, **fields: object) -> None:
+    """Give each queued call one attempt, on an executor that is gone afterwards."""
+    name = "6d1f0c52a8e94b37"
+    cluster.join(name, SLOTS)
+    while running := cluster.running():
+        cluster.now_ms += 1
+        cluster.commit(*(cluster.reporting(call, code, **fields) for call in running[:STARTS_PER_ENTRY]))
+        if not cluster.state.index.leased.size:
+            cluster.settle()
+    cluster.lose(name)
+
+
+def drain(cluster: Cluster) -> None:
+    cluster.now_ms += DAY_MS
+    cluster.settle()
+    run_all(cluster, Code.SUCCEEDED, values=(b"sent",), run_us=50_000)
+    cluster.now_ms += DAY_MS
+    cluster.settle()
+    assert not cluster.state.calls, "calls were left behind"
+
+
+def memory_of(cluster: Cluster, snapshot: bytes) -> tuple[int, int]:
+    """Return the bytes that a master allocates for a snapshot, as a follower and after it has become the leader."""
     gc.collect()
     tracemalloc.start()
-    bench = build()
-    gc.collect()
-    memory = tracemalloc.get_traced_memory()[0]
+    machine = Machine()
+    machine.restore(snapshot)
+    follower_bytes, _ = tracemalloc.get_traced_memory()
+    leader = Leader(machine.state, cluster.conditions)
+    while leader.planner.is_behind:
+        leader.next_entry(cluster.clock, deque())
+    leader_bytes, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    del bench
-    return memory
+    return follower_bytes, leader_bytes
 
 
-def _half_done() -> Bench:
-    bench = Bench()
-    job, executor = bench.submit("j", TASKS), bench.register(0, 10_000)
-    for first in range(0, TASKS // 2, 500):
-        place = Place(job.uid, "g", first, first + 500, 1, executor.uid, executor.incarnation)
-        (row,) = bench.apply(PlaceTasks((place,)))
-        if first % 5_000:
-            event = TaskEvent(row.id, first, first + 500, "succeeded")
-            bench.apply(TaskEvents(executor.uid, executor.incarnation, (event,)))
-    return bench
+def own_bytes_of(call: Call) -> int:
+    request = call.request
+    values = [request.arguments, request.preview, request.limit_keys, *call.keys]
+    for attempt in call.attempts:
+        values += [attempt, attempt.granted_at_ms, attempt.ended_at_ms, attempt.run_us, attempt.cpu_us]
+        values += [attempt.memory_bytes]
+    return sum(map(sys.getsizeof, values))
 
 
-def _thousands() -> Bench:
-    bench = Bench()
-    for number in range(1_000):
-        bench.submit(f"j{number}", 1_000)
-    return bench
+def timed(call: Callable[[], Value]) -> tuple[Value, float]:
+    """Return the result of a function, and the CPU time that it has taken in ms."""
+    before_s = time.process_time()
+    value = call()
+    return value, (time.process_time() - before_s) * 1_000
 
-
-def _many_jobs() -> Bench:
-    bench = Bench()
-    for number in range(100_000):
-        bench.submit(f"j{number}", 10)
-    return bench
-
-
-def _all_retry() -> Bench:
-    bench = Bench()
-    job, executor = bench.submit("j", TASKS), bench.register(0, 10_000)
-    _fail_all(bench, job, executor)
-    return bench
-
-
-def _all_lost() -> Bench:
-    bench = _half_done()
-    executor = bench.machine.state.executors["uid-0000"]
-    bench.apply(ExpireExecutor(executor.uid, executor.incarnation))
-    return bench
-
-
-_STATES: dict[str, Callable[[], Bench]] = {
-    "1,000 jobs of 1,000 waiting tasks": _thousands,
-    "1 job, half of 1,000,000 tasks ended": _half_done,
-    "the same, its executor lost": _all_lost,
-    "100,000 jobs of 10 tasks": _many_jobs,
-    "1,000,000 failed tasks that wait for a retry": _all_retry,
-}
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

@@ -18,9 +18,8 @@ part_long() { # the tests that are marked as tier 3: most pages of the docs and 
     scripts/pytest-parallel.sh --tiers=3 --ignore-glob='*/test_library_holes_*' -o faulthandler_timeout=0 "$@"
 }
 
-part_seeds() { # new seeds for the simulations, and 2,000 new examples for the state machine
+part_seeds() { # new seeds for the simulations
     make --no-print-directory sim
-    TIFLOW_HYPOTHESIS_EXAMPLES=2000 $python "${pytest[@]}" -o faulthandler_timeout=0 tests/unit/sched/test_machine.py
 }
 
 part_pysyncobj() { # the defects of the unmodified pysyncobj; run it when its version changes

@@ -35,7 +35,6 @@ SLOW = (
     "tests/api/",
     "tests/unit/exec/",
     "tests/sim/",
-    "tests/unit/sched/test_machine.py",
 )
 
 

@@ -11,18 +11,18 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from tests.unit.core.support import Cluster
-from tiflow.core.actions import archive
-from tiflow.core.actions.jobs import Token
-from tiflow.core.machine import ArchiveUpdate, Machine, rows_of_job
-from tiflow.core.state.calls import Call, Code
-from tiflow.core.state.cluster import ArchiveChange, Receipt
-from tiflow.core.state.state import Clock
+from tests.unit.sched.support import Cluster
 from tiflow.master.archive.copy import page_of
 from tiflow.master.work import admission
 from tiflow.meta.archive_file import FILE_NAME, ArchiveFile
 from tiflow.meta.job_records import PAGE_JOBS
 from tiflow.raft import backup
+from tiflow.sched.actions import archive
+from tiflow.sched.actions.jobs import Token
+from tiflow.sched.machine import ArchiveUpdate, Machine, rows_of_job
+from tiflow.sched.state.calls import Call, Code
+from tiflow.sched.state.cluster import ArchiveChange, Receipt
+from tiflow.sched.state.state import Clock
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 FIRST_UID = 1 << 20

@@ -3,10 +3,10 @@
 import asyncio
 from random import Random
 
-from tests.unit.core.support import Cluster
+from tests.unit.sched.support import Cluster
 from tiflow.base import bitsets
-from tiflow.core.state.parts import CHUNK_ITEMS, Chunk
 from tiflow.master.views.tasks import get_grid
+from tiflow.sched.state.parts import CHUNK_ITEMS, Chunk
 
 Rows = list[tuple[str, float, float]]
 

@@ -103,7 +103,7 @@ def test_a_command_loads_no_large_library_that_it_does_not_need(cluster: Cluster
 import sys
 from tiflow.cli.main import main
 assert main({[*args.split(), "--master-addrs", cluster.master_addrs]}) == 0
-large = "asyncio cloudpickle cryptography google.protobuf grpc re2 rich sqlalchemy structlog tiflow.core"
+large = "asyncio cloudpickle cryptography google.protobuf grpc re2 rich sqlalchemy structlog tiflow.sched"
 large += " tomlkit yaml"
 assert not (loaded := sys.modules.keys() & large.split()), loaded
 """

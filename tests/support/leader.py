@@ -9,9 +9,6 @@ from unittest.mock import AsyncMock, Mock
 from tests.support.replica import lone_replica
 from tiflow.config.master import MasterConfig
 from tiflow.config.units import Duration
-from tiflow.core.actions.jobs import Token
-from tiflow.core.state.calls import Call
-from tiflow.core.state.state import State
 from tiflow.errors import NoSpace
 from tiflow.master.leader.leader import Leader
 from tiflow.master.replica.machine import Machine
@@ -21,6 +18,9 @@ from tiflow.master.work import admission
 from tiflow.raft.api import Member
 from tiflow.raft.storage.disk import DiskSpace
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.actions.jobs import Token
+from tiflow.sched.state.calls import Call
+from tiflow.sched.state.state import State
 from tiflow.security.principal import STRANGER, Caller
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 

@@ -4,12 +4,12 @@ import gc
 
 from msgspec.structs import replace
 
-from tiflow.core.actions import results
-from tiflow.core.actions.lookup import find_job
-from tiflow.core.machine import Applied, Machine
-from tiflow.core.state.calls import Attempt, Code, Outcome
-from tiflow.core.state.parts import CHUNK_ITEMS, Result
-from tiflow.core.state.state import State
+from tiflow.sched.actions import results
+from tiflow.sched.actions.lookup import find_job
+from tiflow.sched.machine import Applied, Machine
+from tiflow.sched.state.calls import Attempt, Code, Outcome
+from tiflow.sched.state.parts import CHUNK_ITEMS, Result
+from tiflow.sched.state.state import State
 
 COPIES = 49_950  #: of each original
 ROWS = 25 * CHUNK_ITEMS

@@ -10,8 +10,8 @@ from msgspec import convert
 from tiflow.base.values import parse_bytes
 from tiflow.config.executor import ExecutorConfig
 from tiflow.config.master import MasterConfig
-from tiflow.core.state.cluster import Bounds
 from tiflow.master.main import bounds_of
+from tiflow.sched.state.cluster import Bounds
 from tiflow.store.files import SPARE_BYTES_MAX
 
 CHART = Path(__file__).parents[2] / "deployments/engine/helm/tiflow"

@@ -40,7 +40,7 @@ def is_new_id(job_id: str, now_ms: int) -> bool:
 def submission_token() -> Iterator[str]:
     """Yield the token of a submission. The submission may be repeated until the block ends. Thread-safe.
 
-    Masters store only the newest submission of each client (`core.actions.jobs.Token`). Concurrent submissions
+    Masters store only the newest submission of each client (`sched.actions.jobs.Token`). Concurrent submissions
     therefore use different client names, and later submissions reuse those names.
     """
     try:

@@ -3,9 +3,6 @@
 from collections.abc import Callable
 from contextvars import ContextVar
 
-from tiflow.core.actions.lookup import call_with_fence
-from tiflow.core.state.calls import Call
-from tiflow.core.state.state import State
 from tiflow.errors import InvalidArgument, NotFound, NotLeader, PermissionDenied
 from tiflow.master.archive.archive import Archive
 from tiflow.master.auth.audit import AuditLog
@@ -18,6 +15,9 @@ from tiflow.master.replica.replica import Replica
 from tiflow.master.views.job_index import JobIndex
 from tiflow.raft.node import ReadStart
 from tiflow.rpc import api
+from tiflow.sched.actions.lookup import call_with_fence
+from tiflow.sched.state.calls import Call
+from tiflow.sched.state.state import State
 from tiflow.security.principal import EXECUTOR, Caller
 from tiflow.spec import names
 from tiflow.views.records import Progress

@@ -5,8 +5,6 @@ import contextlib
 
 import structlog
 
-from tiflow.core.actions.admin.cluster import name_history
-from tiflow.core.state.state import State
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import OutcomeUnknown, TiflowError, Unavailable
 from tiflow.master.api.handlers import Services
@@ -14,6 +12,8 @@ from tiflow.master.archive.archive import Archive
 from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
 from tiflow.master.replica.clocks import check_clock_for_restore
+from tiflow.sched.actions.admin.cluster import name_history
+from tiflow.sched.state.state import State
 from tiflow.spec.keys import FENCES_PER_MS
 
 LEAD_RETRY_S = 0.05  #: pause before this master leads again in the same term, in seconds

@@ -13,8 +13,6 @@ from msgspec.structs import asdict
 from tiflow.base.clock import SystemClock
 from tiflow.config.master import MasterConfig, metadata_warning
 from tiflow.config.settings import TEMPORARY_WARNING, is_temporary, prepare_data_dir
-from tiflow.core.machine import Applied
-from tiflow.core.state.cluster import FORMAT, Bounds
 from tiflow.daemon import eventloop, interpreter
 from tiflow.daemon import log as logging_setup
 from tiflow.daemon.tasks import Scope, first
@@ -51,6 +49,8 @@ from tiflow.raft.node import RaftConfig, RaftNode
 from tiflow.rpc.api import Authenticate, Request
 from tiflow.rpc.server import Connections
 from tiflow.rpc.to_peers import Channels
+from tiflow.sched.machine import Applied
+from tiflow.sched.state.cluster import FORMAT, Bounds
 from tiflow.store.files import BlobFiles
 from tiflow.store.holder import Holder
 from tiflow.store.local import Store

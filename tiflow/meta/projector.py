@@ -15,7 +15,6 @@ import sqlalchemy as sa
 import structlog
 from msgspec.structs import astuple, replace
 
-from tiflow.core.state.cluster import History
 from tiflow.daemon.eventloop import Wakeup
 from tiflow.errors import Unavailable
 from tiflow.meta.job_records import chunks
@@ -23,6 +22,7 @@ from tiflow.meta.records import Batch, JobRecord, Position
 from tiflow.meta.schema import UnknownSchema
 from tiflow.meta.tables import is_outage, reason, shown
 from tiflow.meta.writer import ForeignWriter, Store
+from tiflow.sched.state.cluster import History
 
 PAUSE_S: Final = 0.2  #: pause between two transactions, so that changes share a transaction
 CHECK_INTERVAL_S: Final = 3.0  #: interval at which the position is read, so that an idle leader notices a revert

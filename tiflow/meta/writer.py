@@ -7,11 +7,11 @@ from typing import Any
 import sqlalchemy as sa
 from msgspec.structs import asdict
 
-from tiflow.core.state.cluster import History
 from tiflow.meta import schema
 from tiflow.meta.job_records import write_records, write_rows
 from tiflow.meta.records import Batch, Position
 from tiflow.meta.tables import JOBS, PROJECTION, RECEIPTS, UNFINISHED
+from tiflow.sched.state.cluster import History
 
 
 class ForeignWriter(Exception):

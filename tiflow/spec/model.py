@@ -20,9 +20,6 @@ SPEC_BYTES_MAX = 4 << 20
 STDLIB = "{python-stdlib}"  #: placeholder in patterns for the directory of Python's standard library
 ATTEMPTS_MAX = 1_000_000
 QUOTA_MAX = 1_000_000_000  #: upper bound of a project's quotas for slots, tasks and jobs
-#: Calls are appended to a group until its items reach this count or size. Results are kept until the group is
-#: dropped.
-APPENDED_CALLS_MAX, APPENDED_BYTES_MAX = 64, 16 << 10
 ITEMS_PER_BLOCK = 256  #: items per encoded block of `GroupSpec.items`
 RESULT_INLINE_BYTES_MAX = 256  #: size of a result of a batch in the log; larger ones stay in the executor's store
 DURABLE_INLINE_BYTES_MAX = 4 << 10  #: the same with `GroupSpec.has_durable_result`; larger ones become blobs
@@ -59,8 +56,6 @@ WEBHOOK = "tiflow.exec.worker.webhook:post"  #: stored specs have this name, so 
 NOTIFICATION = "notification"  #: the type of the job that delivers an event to a URL
 DEFAULT_PROJECT = "default"
 CRON_CHARS_MAX = 256
-POOL_GROUPS_MAX = 1_000  #: groups of an open job, apart from those that were dropped after their results were read
-POOL_BYTES_MAX = 64 << 20  #: size of the specs of these groups together
 DAY_S = 86_400
 DAY_MS = DAY_S * 1_000
 CLIENT_TTL_MS_MAX = DAY_MS
@@ -422,11 +417,6 @@ class GroupSpec(Record, frozen=True):
         This is true for a group of one task. Other groups, and the calls of a pool, are batches.
         """
         return self.count == 1 and not self.is_attached
-
-    @property
-    def can_grow(self) -> bool:
-        """Whether `AppendCalls` can add tasks. Limits have keys and queues for the original tasks only."""
-        return self.is_attached and len(self.items) == 1 and not self.limits
 
     @property
     def is_attached(self) -> bool:

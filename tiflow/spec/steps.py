@@ -190,8 +190,6 @@ class Step(Record, frozen=True):
     ended_at_ms: Millis = 0
     group: str = ""  #: with `index`, identifies the task that runs the step; "" if no task does
     index: int = 0
-    met: int = 0  #: position of the first of `spec.needs` that had not ended when they were last checked
-    child_uid: int = 0
     child_id: str = ""
     arrival: int = 0  #: for a signal that has arrived, a number that increases with each signal
     started_at_ms: Millis = 0  #: start of the first attempt of a call; 0 if no attempt has started
@@ -204,13 +202,6 @@ class Step(Record, frozen=True):
         if self.outcome or self.spec.wait_ms is None:
             return None
         return self.began_at_ms + self.spec.wait_ms
-
-    @property
-    def needed(self) -> int:
-        """The number of the step that this step's task is waiting for, or 0."""
-        if self.outcome is None and self.met < len(self.spec.needs):
-            return self.spec.needs[self.met]
-        return 0
 
 
 def outcome_if_skipped(inputs: Iterable[Step]) -> Outcome | None:
@@ -240,15 +231,6 @@ class Verdict(Record, frozen=True):
     difference: str = ""  #: the first recorded step that the code does not take, with both lines
     error: str = ""  #: the exception with which the function ends before any new step
     failure: str = ""  #: why the replay could not run
-
-
-class Need(Record, frozen=True):
-    """What a change adds to the usage of its project. See `tiflow.sched.state.quota`."""
-
-    memory_bytes: Amount = 0
-    data_bytes: Amount = 0
-    jobs: Amount = 0
-    tasks: Amount = 0
 
 
 class Crash(Record, frozen=True):

@@ -6,7 +6,7 @@ costs nothing.
 
 # eager_client    `eager`: the client that takes the place of all others, and its runner
 # eager_masters   starts jobs, skips time, and answers the requests of ordinary `Job` objects with the masters' views
-# eager_scheduler the real scheduler (`tiflow.core`), with a simulated clock and without Raft
+# eager_scheduler the real scheduler (`tiflow.sched`), with a simulated clock and without Raft
 # eager_executor  runs the calls that the scheduler grants, and passes on the requests of workflows
 # eager_calls     one attempt of a call
 # eager_stack     the thread in which the function of a workflow can wait

@@ -15,13 +15,6 @@ from typing import Any, Never
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.core.actions import attempts
-from tiflow.core.actions.attempts import Report
-from tiflow.core.actions.lookup import key_of, leased_call
-from tiflow.core.actions.workflows import Holder
-from tiflow.core.leader import Action
-from tiflow.core.state.calls import Call, Code, Kind, Outcome
-from tiflow.core.state.state import State
 from tiflow.errors import Rejected
 from tiflow.master.work import payloads, step_requests, steps
 from tiflow.master.work.locations import location_of
@@ -32,6 +25,13 @@ from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.running import Attempt, Leaving
 from tiflow.python.workflows import Arguments
 from tiflow.replay.entry import run_job, run_step
+from tiflow.sched.actions import attempts
+from tiflow.sched.actions.attempts import Report
+from tiflow.sched.actions.lookup import key_of, leased_call
+from tiflow.sched.actions.workflows import Holder
+from tiflow.sched.leader import Action
+from tiflow.sched.state.calls import Call, Code, Kind, Outcome
+from tiflow.sched.state.state import State
 from tiflow.spec import steps as records
 from tiflow.spec.failures import is_retried
 from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, GroupSpec, Python

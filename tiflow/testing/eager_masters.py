@@ -11,16 +11,16 @@ from typing import Any
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.core.actions import archive, jobs, workflows
-from tiflow.core.actions.lookup import find_job
-from tiflow.core.state.calls import Call, Code, Kind, Outcome, Phase
-from tiflow.core.state.state import State
 from tiflow.errors import FailedPrecondition
 from tiflow.master.views import history, results, tasks
 from tiflow.master.views.jobs import full_error, job_info
 from tiflow.master.work import admission, outcomes, payloads, steps
 from tiflow.python.encoding import ARGUMENTS, encode_plain
 from tiflow.rpc import api
+from tiflow.sched.actions import archive, jobs, workflows
+from tiflow.sched.actions.lookup import find_job
+from tiflow.sched.state.calls import Call, Code, Kind, Outcome, Phase
+from tiflow.sched.state.state import State
 from tiflow.spec.model import JobSpec, KeptResult
 from tiflow.testing.eager_executor import Executor, Work
 from tiflow.testing.eager_scheduler import Scheduler, plain_job

@@ -9,15 +9,15 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from tiflow.core.actions import executors
-from tiflow.core.actions.admin.cluster import set_origin
-from tiflow.core.leader import Action, Leader
-from tiflow.core.machine import Machine
-from tiflow.core.plan.fit import Conditions
-from tiflow.core.state.calls import Call
-from tiflow.core.state.cluster import Bounds, Executor
-from tiflow.core.state.index import Timer
-from tiflow.core.state.state import Clock
+from tiflow.sched.actions import executors
+from tiflow.sched.actions.admin.cluster import set_origin
+from tiflow.sched.leader import Action, Leader
+from tiflow.sched.machine import Machine
+from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.state.calls import Call
+from tiflow.sched.state.cluster import Bounds, Executor
+from tiflow.sched.state.index import Timer
+from tiflow.sched.state.state import Clock
 from tiflow.spec.model import DAY_MS, GroupSpec, JobSpec, Millis, Python, RetryPolicy
 
 EXECUTOR = "eager"

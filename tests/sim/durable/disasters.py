@@ -7,15 +7,15 @@ from msgspec.structs import replace
 
 from tests.sim.durable.model import KnownJob
 from tests.sim.durable.world import BOUNDS, EXECUTORS, World
-from tiflow.core.actions import archive, attempts, jobs
-from tiflow.core.actions.admin.cluster import name_history
-from tiflow.core.actions.attempts import Report
-from tiflow.core.actions.recovery import takeover
-from tiflow.core.actions.recovery.code import Rows
-from tiflow.core.machine import Machine, rows_of_job
-from tiflow.core.state.calls import Call, Code, Outcome
-from tiflow.core.state.cluster import History
-from tiflow.core.state.state import State
+from tiflow.sched.actions import archive, attempts, jobs
+from tiflow.sched.actions.admin.cluster import name_history
+from tiflow.sched.actions.attempts import Report
+from tiflow.sched.actions.recovery import takeover
+from tiflow.sched.actions.recovery.code import Rows
+from tiflow.sched.machine import Machine, rows_of_job
+from tiflow.sched.state.calls import Call, Code, Outcome
+from tiflow.sched.state.cluster import History
+from tiflow.sched.state.state import State
 
 #: methods of `Disasters`, and the highest probability of each per event
 RATES = {

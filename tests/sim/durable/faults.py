@@ -6,16 +6,16 @@ from tests.sim.durable.model import is_paused_by_restore
 from tests.sim.durable.process import Process
 from tests.sim.durable.programs import SIGNALS
 from tests.sim.durable.world import BOUNDS, EXECUTORS, Session, World
-from tiflow.core.actions import executors, jobs, retries
-from tiflow.core.actions.admin.projects import set_project
-from tiflow.core.actions.lookup import newest_step
-from tiflow.core.actions.repairs import retrying
-from tiflow.core.actions.repairs.retrying import WorkflowRetry
-from tiflow.core.state.calls import CANCELLATIONS, Call, Code, Kind, Phase
-from tiflow.core.state.cluster import Bounds, Project
-from tiflow.core.state.parts import Step
-from tiflow.core.state.state import State
 from tiflow.master.work.steps import rows_of
+from tiflow.sched.actions import executors, jobs, retries
+from tiflow.sched.actions.admin.projects import set_project
+from tiflow.sched.actions.lookup import newest_step
+from tiflow.sched.actions.repairs import retrying
+from tiflow.sched.actions.repairs.retrying import WorkflowRetry
+from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Phase
+from tiflow.sched.state.cluster import Bounds, Project
+from tiflow.sched.state.parts import Step
+from tiflow.sched.state.state import State
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.steps import END, JOB
 

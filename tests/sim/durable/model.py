@@ -11,14 +11,14 @@ from msgspec.structs import astuple
 
 from tests.sim.durable.process import Process
 from tests.sim.raft.ledger import Violation
-from tiflow.core.actions.lookup import call_with_fence
-from tiflow.core.actions.repairs.selection import cleanup_step, last_steps
-from tiflow.core.state.calls import Call, Code, Event, Phase
-from tiflow.core.state.parts import Rewind
-from tiflow.core.state.state import State
 from tiflow.master.work.steps import rows_of, step_of
 from tiflow.python import calls
 from tiflow.python.running import CurrentAttempt
+from tiflow.sched.actions.lookup import call_with_fence
+from tiflow.sched.actions.repairs.selection import cleanup_step, last_steps
+from tiflow.sched.state.calls import Call, Code, Event, Phase
+from tiflow.sched.state.parts import Rewind
+from tiflow.sched.state.state import State
 from tiflow.spec.model import Blob
 from tiflow.spec.steps import (
     CALL,

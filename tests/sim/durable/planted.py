@@ -1,18 +1,18 @@
 """Planted bugs in workflows; see tests.sim.raft.planted."""
 
 from tests.sim.raft.planted import Edit, Plant
-from tiflow.core.actions import calls, jobs
-from tiflow.core.actions.recovery import takeover, unarchiving
-from tiflow.core.actions.repairs import retrying, upgrading
-from tiflow.core.actions.repairs.selection import Selection
-from tiflow.core.actions.workflows import children, deadlocks, history, process, rewinding, signals, steps
-from tiflow.core.state.state import State
 from tiflow.master.work import step_requests
 from tiflow.replay import perform
 from tiflow.replay.check import CheckLedger
 from tiflow.replay.futures import Waiter
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.replay import Replay
+from tiflow.sched.actions import calls, jobs
+from tiflow.sched.actions.recovery import takeover, unarchiving
+from tiflow.sched.actions.repairs import retrying, upgrading
+from tiflow.sched.actions.repairs.selection import Selection
+from tiflow.sched.actions.workflows import children, deadlocks, history, process, rewinding, signals, steps
+from tiflow.sched.state.state import State
 
 _KILLS = {"kill": 0.03}
 _RETRIES = {"retry": 0.06, "cancel": 0.004}

@@ -8,13 +8,13 @@ from unittest.mock import Mock
 from greenlet import greenlet
 from msgspec import msgpack
 
-from tiflow.core.state.calls import Seat
 from tiflow.errors import TaskStopped
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.python import running
 from tiflow.python.raised import CallFailed
 from tiflow.replay import entry
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.state.calls import Seat
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, MASTER_GROUP, GroupSpec
 

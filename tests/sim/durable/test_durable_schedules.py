@@ -16,10 +16,10 @@ from tests.sim.durable.programs import STRAYS
 from tests.sim.durable.schedule import run, simulation
 from tests.sim.durable.world import Session
 from tests.sim.raft.runner import find_planted_bug
-from tiflow.core.actions import archive, jobs
-from tiflow.core.state.calls import Phase
 from tiflow.master.work.steps import rows_of
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.actions import archive, jobs
+from tiflow.sched.state.calls import Phase
 from tiflow.spec import model, steps
 
 PLANTED_STEPS = 400
@@ -132,7 +132,7 @@ def test_the_format_has_room_for_what_processes_send():
 @pytest.mark.parametrize("name", [name for name, plant in PLANTS.items() if plant.seeds])
 def test_a_planted_bug_is_found(name):
     """If this test has become slow, run it with `-s`, and put the printed seeds into planted.py."""
-    task = find_planted_bug("durable", name, PLANTED_STEPS, AssertionError)  # includes `tests.unit.core.invariants`
+    task = find_planted_bug("durable", name, PLANTED_STEPS, AssertionError)  # includes `tests.unit.sched.invariants`
 
     task._replace(bug=None).run()
 

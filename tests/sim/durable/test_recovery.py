@@ -13,10 +13,10 @@ from tests.sim.durable.schedule import simulation
 from tests.sim.durable.world import Session, World
 from tests.sim.raft.ledger import Violation
 from tests.sim.raft.planted import planted
-from tiflow.core.actions import archive, jobs
-from tiflow.core.state.calls import Call, Phase
 from tiflow.master.work.steps import rows_of
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.actions import archive, jobs
+from tiflow.sched.state.calls import Call, Phase
 from tiflow.spec.steps import CALL as CALL_KIND
 from tiflow.spec.steps import SLEEP, FinishedStep, Outcome, StepReply, StepRequest, StepSpec
 

@@ -7,16 +7,16 @@ next replay differ.
 
 from tests.sim.durable import programs
 from tests.sim.durable.world import World
-from tiflow.core.actions import retries
-from tiflow.core.actions.jobs import Token
-from tiflow.core.actions.lookup import key_of
-from tiflow.core.actions.repairs import retrying, upgrading
-from tiflow.core.actions.repairs.retrying import WorkflowRetry
-from tiflow.core.state.calls import Call
 from tiflow.errors import Rejected, Unavailable
 from tiflow.master.views.retry_advice import judge_retry
 from tiflow.master.work import admission, apps, repairs
 from tiflow.python.signatures import parameters_of
+from tiflow.sched.actions import retries
+from tiflow.sched.actions.jobs import Token
+from tiflow.sched.actions.lookup import key_of
+from tiflow.sched.actions.repairs import retrying, upgrading
+from tiflow.sched.actions.repairs.retrying import WorkflowRetry
+from tiflow.sched.state.calls import Call
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import AppFunction, AppVersion
 from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec, Python

@@ -17,20 +17,7 @@ from tests.sim.durable.process import Process
 from tests.sim.raft.ledger import Violation
 from tests.sim.raft.loop import Clock, Loop
 from tests.sim.raft.world import Trace
-from tests.unit.core import invariants
-from tiflow.core.actions import executors, jobs, workflows
-from tiflow.core.actions.admin.cluster import set_origin
-from tiflow.core.actions.lookup import call_with_fence
-from tiflow.core.actions.recovery import unarchiving
-from tiflow.core.actions.recovery.code import Rows
-from tiflow.core.leader import Action, Leader
-from tiflow.core.machine import Applied, Machine
-from tiflow.core.plan.fit import Conditions
-from tiflow.core.state import state as core_state
-from tiflow.core.state.calls import Call, Code
-from tiflow.core.state.cluster import Bounds, Executor
-from tiflow.core.state.state import State
-from tiflow.core.transaction import Reply
+from tests.unit.sched import invariants
 from tiflow.errors import FailedPrecondition
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.master.leader.assignments import assignment_of
@@ -43,6 +30,19 @@ from tiflow.python.running import Attempt
 from tiflow.python.workflows import Arguments
 from tiflow.replay import specs
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.actions import executors, jobs, workflows
+from tiflow.sched.actions.admin.cluster import set_origin
+from tiflow.sched.actions.lookup import call_with_fence
+from tiflow.sched.actions.recovery import unarchiving
+from tiflow.sched.actions.recovery.code import Rows
+from tiflow.sched.leader import Action, Leader
+from tiflow.sched.machine import Applied, Machine
+from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.state import state as core_state
+from tiflow.sched.state.calls import Call, Code
+from tiflow.sched.state.cluster import Bounds, Executor
+from tiflow.sched.state.state import State
+from tiflow.sched.transaction import Reply
 from tiflow.spec import model
 from tiflow.spec.limits import LimitUse
 from tiflow.spec.model import DAY_MS, MASTER_GROUP, Blob, GroupSpec, JobSpec, Python

@@ -7,7 +7,7 @@
     python -m tests.sim.raft --planted no-fsync --seed 3 one schedule with the bug
     python -m tests.sim.storage 200                      the same options, for the archive
     python -m tests.sim.durable 200                      the same options, for workflows
-    python -m tests.sim.core 200                         the same options, for the scheduler
+    python -m tests.sim.sched 200                         the same options, for the scheduler
 """
 
 import itertools

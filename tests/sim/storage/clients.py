@@ -6,9 +6,9 @@ from functools import partial
 
 from tests.sim.raft.clients import Clients
 from tests.sim.raft.ledger import Violation
-from tiflow.core.actions import archive, jobs, retries
 from tiflow.errors import Internal, TiflowError
 from tiflow.master.work import admission
+from tiflow.sched.actions import archive, jobs, retries
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 UNFINISHED_MAX = 3  # with few, requests concern the same jobs

@@ -5,7 +5,6 @@ import asyncio
 from tests.sim.raft.ledger import Violation
 from tests.sim.raft.member import Member
 from tests.sim.storage.environment import MemoryArchive, SimPeers, ThreadedLoop
-from tiflow.core.entries import cluster_of
 from tiflow.master.archive.archive import Archive, Retention
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror import Mirror
@@ -14,6 +13,7 @@ from tiflow.master.replica.proposer import Proposer
 from tiflow.meta.archive_file import Keep
 from tiflow.raft.node import RaftNode
 from tiflow.raft.storage.snapshot import HEAD, MAGIC
+from tiflow.sched.entries import cluster_of
 
 
 class WatchedMachine(Machine):

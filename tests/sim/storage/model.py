@@ -4,10 +4,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tests.sim.raft.ledger import Violation
-from tiflow.core.machine import Machine
-from tiflow.core.state.calls import Call
 from tiflow.errors import Unavailable
 from tiflow.master.archive.rows import unpack
+from tiflow.sched.machine import Machine
+from tiflow.sched.state.calls import Call
 
 GONE = ("expired", "deleted")  #: the places of jobs that have left the masters
 

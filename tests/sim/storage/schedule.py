@@ -7,12 +7,12 @@ from unittest import mock
 from tests.sim.raft.schedule import STEPS, simulation
 from tests.sim.raft.weather import draw
 from tests.sim.storage.world import FAULTS, StorageWorld
-from tiflow.core import leader
-from tiflow.core.actions.recovery import unarchiving
 from tiflow.daemon import pacing
 from tiflow.master.archive import copy as archive_copy
 from tiflow.meta import archive_file, projector, schema
 from tiflow.raft.consensus.library import Limits
+from tiflow.sched import leader
+from tiflow.sched.actions.recovery import unarchiving
 
 #: a schedule lasts only seconds
 PROJECTOR_INTERVALS = {

@@ -8,7 +8,7 @@ from tests.sim.storage.database import Database
 from tests.sim.storage.environment import CALL_TIMEOUT_S
 from tests.sim.storage.master import Master
 from tests.sim.storage.model import Model
-from tiflow.core.state.cluster import Bounds
+from tiflow.sched.state.cluster import Bounds
 
 FAULTS = ("slow_threads", "damage_archive", "stop_database", "revert_database")
 STEP_S = 0.002  # so that threads end while the network is busy

@@ -38,7 +38,7 @@ def slow_steps(x):
 #: on a slow machine, even the cheapest workflow would run long enough to be reported as started
 NO_START_REPORTS = "from tiflow.exec.agent import core; core.STARTED_AFTER_S = 60"
 COUNTING = """
-from tiflow.core import entries
+from tiflow.sched import entries
 from tiflow.master.api.watch import Watch
 from tiflow.master.leader.executors.task_reports import TaskReports
 from tiflow.master.leader.steps import StepRequests

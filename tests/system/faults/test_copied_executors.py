@@ -9,7 +9,7 @@ import pytest
 from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.work import marks
-from tests.unit.core.support import Cluster as Machine
+from tests.unit.sched.support import Cluster as Machine
 from tiflow.errors import AlreadyExists
 
 WORK = [Path(marks.__file__).parent]

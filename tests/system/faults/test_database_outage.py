@@ -18,13 +18,13 @@ from tests.support.calls import start_map
 from tests.support.cluster import SLOWDOWN, Cluster, eventually, leader_overview
 from tests.support.mysql import Server
 from tiflow.client.client import Client
-from tiflow.core.machine import Machine
 from tiflow.errors import TiflowError
 from tiflow.master.archive.rows import job_row, state_of, unpack
 from tiflow.master.views.history import job_events
 from tiflow.meta.queries import History
 from tiflow.meta.tables import JOBS, open_engine
 from tiflow.raft.backup import read_member
+from tiflow.sched.machine import Machine
 
 OUTAGE_S = float(os.environ.get("TIFLOW_OUTAGE_S", "0"))
 

@@ -9,11 +9,11 @@ import pytest
 import sqlalchemy as sa
 
 from tests.support.mysql import Server
-from tiflow.core.state import cluster
 from tiflow.meta import projector
 from tiflow.meta.queries import History
 from tiflow.meta.records import Batch, JobRecord, JobRow, Position
 from tiflow.meta.tables import METADATA, open_engine
+from tiflow.sched.state import cluster
 
 CLUSTER = "c0ffee"
 

@@ -11,11 +11,7 @@ from msgspec.structs import replace
 
 from tests.system.metadata.conftest import CLUSTER
 from tests.system.metadata.test_projector import until
-from tests.unit.core.support import Cluster
-from tiflow.core.actions import jobs
-from tiflow.core.leader import ARCHIVE_EVERY_MS, Action, Leader
-from tiflow.core.state.calls import Call
-from tiflow.core.state.cluster import Bounds
+from tests.unit.sched.support import Cluster
 from tiflow.daemon.tasks import Scope
 from tiflow.master.archive.archive import Archive, Retention
 from tiflow.master.archive.copy import ArchiveCopy
@@ -24,6 +20,10 @@ from tiflow.master.replica.machine import Machine
 from tiflow.master.work import admission
 from tiflow.meta.archive_file import ArchiveFile, Keep
 from tiflow.meta.tables import open_engine
+from tiflow.sched.actions import jobs
+from tiflow.sched.leader import ARCHIVE_EVERY_MS, Action, Leader
+from tiflow.sched.state.calls import Call
+from tiflow.sched.state.cluster import Bounds
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 #: Each archived job is due at once, but the test decides when the leader looks for due jobs.

@@ -13,11 +13,6 @@ from tests.support.mysql import Server
 from tests.system.metadata.conftest import backup, create_database, refusing_large, revert
 from tests.system.metadata.masters import Master, mirrored
 from tests.system.metadata.test_projector import in_database, until
-from tiflow.core.actions import jobs, retries
-from tiflow.core.actions.admin.projects import set_project
-from tiflow.core.actions.archive import delete_job
-from tiflow.core.state.calls import Code
-from tiflow.core.state.cluster import History, Project
 from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.master.archive import mirror_source
 from tiflow.master.archive.archive import Archive
@@ -28,6 +23,11 @@ from tiflow.master.work.outcomes import encode_result
 from tiflow.meta import queries
 from tiflow.meta.archive_file import Keep
 from tiflow.meta.tables import PROJECTION, RECEIPTS
+from tiflow.sched.actions import jobs, retries
+from tiflow.sched.actions.admin.projects import set_project
+from tiflow.sched.actions.archive import delete_job
+from tiflow.sched.state.calls import Code
+from tiflow.sched.state.cluster import History, Project
 
 
 @pytest.fixture

@@ -22,12 +22,12 @@ from tests.system.metadata.conftest import (
     refusing_large,
     revert,
 )
-from tiflow.core.state.cluster import History
 from tiflow.errors import InvalidArgument
 from tiflow.meta.projector import Projector, Source
 from tiflow.meta.records import Batch, JobRecord, JobRow, Position
 from tiflow.meta.tables import JOBS, PROJECTION, open_engine
 from tiflow.meta.writer import ForeignWriter, Store
+from tiflow.sched.state.cluster import History
 
 WITHIN_S = 30.0
 

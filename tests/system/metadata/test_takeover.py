@@ -10,10 +10,6 @@ from structlog.testing import capture_logs
 from tests.system.metadata.masters import Master, mirrored
 from tests.system.metadata.test_projector import in_database, store_of
 from tiflow.config.master import MasterConfig
-from tiflow.core.actions.admin.cluster import name_history
-from tiflow.core.state.calls import Call, Kind, Request
-from tiflow.core.state.cluster import Template
-from tiflow.core.state.options import Options
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition, OutcomeUnknown
 from tiflow.master.archive.takeover import Takeover, why_it_cannot_continue
@@ -21,6 +17,10 @@ from tiflow.master.views.jobs import restore_note
 from tiflow.meta.tables import JOB_ARCHIVES, open_engine
 from tiflow.meta.takeover import adopt, find
 from tiflow.meta.writer import ForeignWriter
+from tiflow.sched.actions.admin.cluster import name_history
+from tiflow.sched.state.calls import Call, Kind, Request
+from tiflow.sched.state.cluster import Template
+from tiflow.sched.state.options import Options
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.model import Attachment, Blob
 

@@ -9,10 +9,10 @@ import pytest
 
 from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
-from tiflow.core.state.cluster import FORMAT
 from tiflow.master.archive import backup
+from tiflow.sched.state.cluster import FORMAT
 
-NEWER = f"from tiflow.core.state import cluster; cluster.FORMAT = {FORMAT + 1}"
+NEWER = f"from tiflow.sched.state import cluster; cluster.FORMAT = {FORMAT + 1}"
 KEPT = list(range(30))
 
 

@@ -16,13 +16,13 @@ import tiflow
 from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.principals import named
-from tiflow.core.state.cluster import FORMAT
 from tiflow.errors import PermissionDenied, Unavailable
 from tiflow.raft.network.handshake import PROTOCOL
 from tiflow.raft.wire import raft_pb2 as raft
 from tiflow.raft.wire import raft_pb2_grpc
 from tiflow.rpc import api
 from tiflow.rpc.metadata import FORWARDED, ON_BEHALF, USER
+from tiflow.sched.state.cluster import FORMAT
 from tiflow.security import certificates
 from tiflow.security.principal import Principal
 from tiflow.security.tls import Tls, open_channel

@@ -19,13 +19,13 @@ from tests.system.storage.test_disaster import logs, lose_all_disks, restore
 from tiflow.client.client import Client
 from tiflow.client.workflows.submission import submit
 from tiflow.config.master import MasterConfig
-from tiflow.core.state.cluster import Bounds, History
-from tiflow.core.state.cluster import Cluster as ClusterRow
-from tiflow.core.state.state import Clock, State
 from tiflow.errors import FailedPrecondition
 from tiflow.master.leadership import Leadership
 from tiflow.meta.tables import PROJECTION, open_engine
 from tiflow.rpc import api
+from tiflow.sched.state.cluster import Bounds, History
+from tiflow.sched.state.cluster import Cluster as ClusterRow
+from tiflow.sched.state.state import Clock, State
 from tiflow.spec.model import GroupSpec, JobSpec, Python
 
 EFFECTS = 8

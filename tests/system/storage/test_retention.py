@@ -20,7 +20,7 @@ from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 #: Jobs are archived while a file exists. Archives have several parts, and the state soon forgets archived ids.
 PATCH = """
-import os, tiflow.core.actions.archive as actions, tiflow.master.archive.copy as copy
+import os, tiflow.sched.actions.archive as actions, tiflow.master.archive.copy as copy
 import tiflow.meta.job_records as records
 has_room = copy.ArchiveCopy.has_room
 copy.ArchiveCopy.has_room = lambda self: os.path.exists("archive-now") and has_room(self)

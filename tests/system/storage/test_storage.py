@@ -13,8 +13,8 @@ import pytest
 import tiflow
 from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually, leader_overview
-from tiflow.core.actions.calls import NOTES_KEPT
 from tiflow.master.archive import backup as backup_file
+from tiflow.sched.actions.calls import NOTES_KEPT
 
 ARCHIVE_AT_ONCE = {"metadata": {"retention": "0s"}}
 LARGE = os.urandom(1_500_000)

@@ -12,13 +12,13 @@ import pytest
 import tiflow
 from tests.support.cluster import REPOSITORY, Cluster, eventually, leader_overview
 from tests.system.upgrade.releases import changed, cli, lead, patch, restart, roll_masters
-from tiflow.core.entries import UnreadableEntry
-from tiflow.core.machine import Machine
-from tiflow.core.state.cluster import FORMAT
+from tiflow.sched.entries import UnreadableEntry
+from tiflow.sched.machine import Machine
+from tiflow.sched.state.cluster import FORMAT
 from tiflow.views.upgrade import pending_upgrade
 
 NEXT = (
-    ("core/state/cluster.py", r"^FORMAT = (\d+)", "FORMAT = 99"),
+    ("sched/state/cluster.py", r"^FORMAT = (\d+)", "FORMAT = 99"),
     ("spec/model.py", r"^OUTPUTS_MAX = .*", "OUTPUTS_MAX = 1_000"),
     ("spec/model.py", r"^from tiflow\.spec\.record import Record", "from tiflow.spec.record import Record, Since"),
     (
@@ -30,13 +30,13 @@ NEXT = (
 #: edits so that an action sets a field of the state that this release does not have
 STATE = (
     (
-        "core/state/calls.py",
+        "sched/state/calls.py",
         r"^from tiflow\.spec\.record import Record",
         "from typing import Annotated\nfrom tiflow.spec.record import Record, Since",
     ),
-    ("core/state/calls.py", r"^    retry_token: ", "    seen: Annotated[int, Since(99)] = 0\n    retry_token: "),
+    ("sched/state/calls.py", r"^    retry_token: ", "    seen: Annotated[int, Since(99)] = 0\n    retry_token: "),
     (
-        "core/actions/jobs.py",
+        "sched/actions/jobs.py",
         r"^        priority=options.priority,",
         "        priority=options.priority,\n        seen=7 * (state.cluster_row.format == 99),",
     ),
@@ -44,8 +44,8 @@ STATE = (
 APPLY = f"""
 import sys
 sys.path.append({str(REPOSITORY)!r})
-from tests.unit.core.support import Cluster
-from tiflow.core.actions.admin.cluster import raise_format
+from tests.unit.sched.support import Cluster
+from tiflow.sched.actions.admin.cluster import raise_format
 
 cluster = Cluster()
 cluster.function()

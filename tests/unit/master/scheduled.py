@@ -2,11 +2,11 @@
 
 from typing import Any
 
-from tests.unit.core.support import Cluster
-from tiflow.core.actions.schedules import definitions
-from tiflow.core.state.schedules import Schedule
-from tiflow.core.state.state import State
+from tests.unit.sched.support import Cluster
 from tiflow.master.work import admission
+from tiflow.sched.actions.schedules import definitions
+from tiflow.sched.state.schedules import Schedule
+from tiflow.sched.state.state import State
 from tiflow.spec.deployed.apps import Timing
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 from tiflow.spec.names import project_in

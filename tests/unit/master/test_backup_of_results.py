@@ -1,9 +1,9 @@
 """The check of a backup finds the durable results of archived jobs."""
 
-from tiflow.core.machine import Machine
 from tiflow.master.archive.backup_check import ended_results
 from tiflow.meta.archive_file import Page
 from tiflow.meta.records import JobRecord, JobRow
+from tiflow.sched.machine import Machine
 from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Blob
 

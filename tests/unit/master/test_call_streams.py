@@ -22,7 +22,6 @@ from tests.support.cluster import eventually
 from tests.unit.master.test_submitted_calls import ADA, Masters
 from tiflow.base.clock import SystemClock
 from tiflow.client.client import Client
-from tiflow.core.state.calls import Kind, Phase
 from tiflow.errors import AlreadyExists, NotFound, NotLeader, Unauthenticated, Unavailable
 from tiflow.master.api.call_streams import SubmissionService
 from tiflow.master.api.calls import CallService
@@ -36,6 +35,7 @@ from tiflow.python.encoding import CALL, call_parts
 from tiflow.rpc import api
 from tiflow.rpc.metadata import FORWARDED
 from tiflow.rpc.to_peers import Channels
+from tiflow.sched.state.calls import Kind, Phase
 from tiflow.security.principal import Caller
 from tiflow.spec.data.items import items_slice
 

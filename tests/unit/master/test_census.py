@@ -1,8 +1,8 @@
 """What the leader shows about blobs."""
 
-from tiflow.core.machine import Machine
 from tiflow.master.blobs.catalog import Catalog
 from tiflow.master.blobs.census import Census
+from tiflow.sched.machine import Machine
 from tiflow.spec.data.blobs import Key
 from tiflow.spec.model import Blob
 

@@ -10,15 +10,15 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tests.support.leader import Stage
-from tiflow.core.actions import executors, jobs, maps
-from tiflow.core.actions.admin.cluster import name_history
-from tiflow.core.state.calls import Code, Phase
-from tiflow.core.state.cluster import History
-from tiflow.core.state.state import State
 from tiflow.master.leader.executors.session_reader import BATCHES_PENDING_MAX
 from tiflow.master.sessions.session import UNSENT_BYTES_MAX
 from tiflow.raft.storage.disk import DiskSpace
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.actions import executors, jobs, maps
+from tiflow.sched.actions.admin.cluster import name_history
+from tiflow.sched.state.calls import Code, Phase
+from tiflow.sched.state.cluster import History
+from tiflow.sched.state.state import State
 from tiflow.spec.model import NOT_STARTED, TIMED_OUT, RetryPolicy
 
 

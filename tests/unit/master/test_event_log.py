@@ -1,10 +1,10 @@
 """The events that `tiflow events` shows."""
 
 from tests.unit.master.views.support import Viewed
-from tiflow.core.actions import executors, jobs, retries
-from tiflow.core.state.calls import Code
-from tiflow.core.state.options import FollowUp
 from tiflow.master.events.event_log import EventLog
+from tiflow.sched.actions import executors, jobs, retries
+from tiflow.sched.state.calls import Code
+from tiflow.sched.state.options import FollowUp
 
 
 def test_each_change_is_one_event():

@@ -3,13 +3,13 @@
 import pytest
 from msgspec.msgpack import encode
 
-from tests.unit.core.support import Cluster
-from tiflow.core.actions.jobs import Token
-from tiflow.core.state.calls import Code
+from tests.unit.sched.support import Cluster
 from tiflow.master.sessions.task_events import _success, record_event
 from tiflow.master.work import admission
 from tiflow.master.work.outcomes import decode_result
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.actions.jobs import Token
+from tiflow.sched.state.calls import Code
 from tiflow.spec.model import AMOUNT_MAX, ERROR_CHARS_MAX, Command, GroupSpec, JobSpec, decode_results
 
 

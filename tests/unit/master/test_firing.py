@@ -8,10 +8,6 @@ from unittest.mock import Mock
 from tests.support.leader import WITHIN_S, FixedClocks, LoneRaft
 from tests.support.replica import lone_replica
 from tests.unit.master.scheduled import MINUTE_MS, put_schedule
-from tiflow.core.actions import executors
-from tiflow.core.actions.admin.projects import set_project
-from tiflow.core.plan.fit import Conditions
-from tiflow.core.state.cluster import Executor, Project
 from tiflow.master.leader.items import PROJECT_RUNS_MAX, RUNS_MAX, ItemReader
 from tiflow.master.leader.schedules import ItemSupplier
 from tiflow.master.leader.term import Term
@@ -20,6 +16,10 @@ from tiflow.master.replica.proposer import Proposer
 from tiflow.master.views.schedules import firing_note
 from tiflow.master.work import payloads
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.actions import executors
+from tiflow.sched.actions.admin.projects import set_project
+from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.state.cluster import Executor, Project
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import Timing
 

@@ -8,8 +8,7 @@ from hypothesis import strategies as st
 from msgspec.msgpack import encode
 
 from tests.support.garbage import spoiled, spoiled_value
-from tests.unit.core.support import Cluster
-from tiflow.core.actions.jobs import Token
+from tests.unit.sched.support import Cluster
 from tiflow.errors import Internal, TiflowError
 from tiflow.exec.agent.actions import Action, Run
 from tiflow.exec.agent.core import Agent
@@ -23,6 +22,7 @@ from tiflow.master.work import admission
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.api import decode_request
+from tiflow.sched.actions.jobs import Token
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import Command, GroupSpec, JobSpec, Python, Selector
 

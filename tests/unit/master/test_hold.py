@@ -2,10 +2,10 @@
 
 from random import Random
 
-from tests.unit.core.support import Cluster
-from tiflow.core.actions.admin.cluster import extend_hold
+from tests.unit.sched.support import Cluster
 from tiflow.master.sessions.hold import HoldTimer
 from tiflow.master.sessions.leases import Leases, margin_s
+from tiflow.sched.actions.admin.cluster import extend_hold
 
 
 def test_long_leases_end_before_any_leader_expires_them_and_holds_end_despite_elections():

@@ -8,11 +8,11 @@ from random import Random
 import pytest
 
 from tests.support.leader import Stage
-from tiflow.core.actions import executors
 from tiflow.exec.net.pace import BACKOFF, Pace
 from tiflow.master.sessions.leases import Leases
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.leader_search import LeaderSearch
+from tiflow.sched.actions import executors
 from tiflow.security.principal import STRANGER, Caller
 
 

@@ -5,14 +5,14 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from tests.unit.core.support import Cluster
-from tiflow.core.actions import jobs
+from tests.unit.sched.support import Cluster
 from tiflow.errors import MASK
 from tiflow.master.api.limits import LimitService
 from tiflow.master.views.explanations import explain_job
 from tiflow.master.views.limits import READS_MAX, LimitViews
 from tiflow.master.work import admission
 from tiflow.rpc.api import ListLimits
+from tiflow.sched.actions import jobs
 from tiflow.security.principal import Principal
 from tiflow.spec.limits import LimitSpec, LimitUse, Rate
 from tiflow.spec.model import Command, GroupSpec, JobSpec

@@ -2,13 +2,13 @@
 
 import pytest
 
-from tests.unit.core.support import Cluster
-from tiflow.core.actions import jobs
-from tiflow.core.state.calls import Phase
+from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.master.api.lost_results import is_replaced, rerun
 from tiflow.master.work.outcomes import encode_result
 from tiflow.rpc.api import RerunLost
+from tiflow.sched.actions import jobs
+from tiflow.sched.state.calls import Phase
 from tiflow.spec.model import KeptResult
 
 ON_EXECUTOR = encode_result(KeptResult(1_000, "a" * 64))

@@ -16,17 +16,17 @@ from starlette.routing import Route
 from tests.support.metrics import samples
 from tests.unit.master.views.support import Viewed, value
 from tiflow import master
-from tiflow.core.actions import archive, jobs, workflows
-from tiflow.core.actions.schedules.definitions import put_schedule
-from tiflow.core.state.calls import Code, Request
-from tiflow.core.state.cluster import Project, Template
-from tiflow.core.state.schedules import Schedule
 from tiflow.daemon.metrics import MetricsPage
 from tiflow.master.events.event_log import EventLog
 from tiflow.master.monitoring import gauges
 from tiflow.master.monitoring.projects import IDLE_MS, LABELS_MAX
 from tiflow.master.monitoring.work import WorkMetrics
 from tiflow.master.views.job_index import JobIndex
+from tiflow.sched.actions import archive, jobs, workflows
+from tiflow.sched.actions.schedules.definitions import put_schedule
+from tiflow.sched.state.calls import Code, Request
+from tiflow.sched.state.cluster import Project, Template
+from tiflow.sched.state.schedules import Schedule
 from tiflow.spec.deployed.apps import Timing
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.model import ExecutorGroup

@@ -3,12 +3,12 @@
 from types import SimpleNamespace
 from typing import Any
 
-from tests.unit.core.support import Cluster
-from tiflow.core.actions.lookup import find_job
-from tiflow.core.state.state import State
+from tests.unit.sched.support import Cluster
 from tiflow.master.api.jobs import JobService
 from tiflow.master.work import admission
 from tiflow.rpc import api
+from tiflow.sched.actions.lookup import find_job
+from tiflow.sched.state.state import State
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 

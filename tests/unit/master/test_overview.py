@@ -6,8 +6,6 @@ import pytest
 
 from tests.support.replica import context_of, lone_replica
 from tests.unit.master.views.support import Viewed
-from tiflow.core.actions.admin.cluster import acknowledge
-from tiflow.core.state.calls import Code
 from tiflow.master.api.attempts import AttemptService
 from tiflow.master.api.job_list import list_jobs
 from tiflow.master.api.overview import OverviewService
@@ -17,6 +15,8 @@ from tiflow.master.monitoring.wait_reasons import WaitReasons
 from tiflow.master.views.item_pages import Pages
 from tiflow.master.views.problems import subject_of
 from tiflow.rpc import api
+from tiflow.sched.actions.admin.cluster import acknowledge
+from tiflow.sched.state.calls import Code
 from tiflow.security.principal import USER, Principal
 from tiflow.views.job_filter import JobFilter
 

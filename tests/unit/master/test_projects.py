@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from tests.unit.core.support import Cluster
+from tests.unit.sched.support import Cluster
 from tiflow.errors import InvalidArgument
 from tiflow.master.api.projects import ProjectService
 from tiflow.rpc import api

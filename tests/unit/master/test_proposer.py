@@ -7,17 +7,17 @@ from contextlib import asynccontextmanager
 import pytest
 
 from tests.support.leader import FixedClocks, LoneRaft
-from tiflow.core.actions import executors, jobs, templates
-from tiflow.core.plan.fit import Conditions
-from tiflow.core.state.calls import Phase, Request
-from tiflow.core.state.cluster import Executor, Template
-from tiflow.core.state.state import Clock
 from tiflow.errors import NoSpace, NotFound, NotLeader, OutcomeUnknown, ResourceExhausted, Unavailable
 from tiflow.master.replica import proposer as module
 from tiflow.master.replica.machine import Machine
 from tiflow.master.replica.proposer import WALL_STEP_MAX_MS, LogTime, Proposer
 from tiflow.raft.api import Member
 from tiflow.raft.storage.disk import DiskSpace
+from tiflow.sched.actions import executors, jobs, templates
+from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.state.calls import Phase, Request
+from tiflow.sched.state.cluster import Executor, Template
+from tiflow.sched.state.state import Clock
 
 LOW = DiskSpace(state="low", free_bytes=50, reserve_bytes=100)
 

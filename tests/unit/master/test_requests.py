@@ -8,9 +8,7 @@ import pytest
 from msgspec import msgpack
 
 from tests.support.replica import context_of, lone_replica
-from tests.unit.core.support import Cluster
-from tiflow.core.actions.admin.projects import set_project
-from tiflow.core.state.cluster import Project
+from tests.unit.sched.support import Cluster
 from tiflow.errors import InvalidArgument
 from tiflow.master.api.access.open_join import OpenJoinService
 from tiflow.master.api.handlers import Services
@@ -18,6 +16,8 @@ from tiflow.master.api.storage import StorageService
 from tiflow.master.replica.machine import Machine
 from tiflow.master.server.requests import RequestRouter
 from tiflow.rpc.api import METHODS, REQUEST_BYTES_MAX, GetJob, Request, SubmitJob, Task, decode_request
+from tiflow.sched.actions.admin.projects import set_project
+from tiflow.sched.state.cluster import Project
 from tiflow.security.principal import Caller, Principal
 
 #: requests that may have taken effect when their answer is lost

@@ -10,18 +10,18 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from tests.support.ports import free_port
-from tests.unit.core.support import Cluster
+from tests.unit.sched.support import Cluster
 from tiflow.config.master import MasterConfig
 from tiflow.config.security import MasterSecurity
-from tiflow.core.actions.admin.secrets import delete_secret, put_secret
-from tiflow.core.leader import Action
-from tiflow.core.state.access import Secret
-from tiflow.core.transaction import ACTION_BYTES_MAX
 from tiflow.errors import FailedPrecondition
 from tiflow.master.auth import secret_store
 from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.auth.secret_keys import SecretKeys
 from tiflow.master.auth.secret_store import SecretStore
+from tiflow.sched.actions.admin.secrets import delete_secret, put_secret
+from tiflow.sched.leader import Action
+from tiflow.sched.state.access import Secret
+from tiflow.sched.transaction import ACTION_BYTES_MAX
 from tiflow.security.certificates import Authority, create_authority, is_signed_by, issue
 from tiflow.security.principal import Principal
 from tiflow.spec.model import SECRET_BYTES_MAX

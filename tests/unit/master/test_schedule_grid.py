@@ -1,10 +1,10 @@
 """The columns of the grid of a schedule. tests/system/dashboard has workflows and archived runs."""
 
 from tests.unit.master.scheduled import MINUTE_MS, Scheduled
-from tiflow.core.actions import archive, jobs
-from tiflow.core.actions.schedules import definitions
 from tiflow.master.api import schedule_grid
 from tiflow.master.api.schedule_grid import Grids
+from tiflow.sched.actions import archive, jobs
+from tiflow.sched.actions.schedules import definitions
 
 
 async def states(grids: Grids, cluster: Scheduled, count: int = 30) -> list[str]:

@@ -1,12 +1,12 @@
-"""What clients see of schedules. tests/unit/core/test_schedules.py tests when their runs start."""
+"""What clients see of schedules. tests/unit/sched/test_schedules.py tests when their runs start."""
 
 from tests.unit.master.scheduled import MINUTE_MS, Scheduled
-from tiflow.core.actions import jobs
-from tiflow.core.actions.admin.projects import set_project
-from tiflow.core.actions.schedules import backfills, definitions, firing
-from tiflow.core.state.calls import Code
-from tiflow.core.state.cluster import Project
 from tiflow.master.views.schedules import problem_of, schedule_info
+from tiflow.sched.actions import jobs
+from tiflow.sched.actions.admin.projects import set_project
+from tiflow.sched.actions.schedules import backfills, definitions, firing
+from tiflow.sched.state.calls import Code
+from tiflow.sched.state.cluster import Project
 from tiflow.views.records import ScheduleInfo
 
 

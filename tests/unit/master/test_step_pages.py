@@ -5,9 +5,9 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from tiflow.core.state.calls import Call, Outcome, Phase, Request
-from tiflow.core.state.parts import Step
 from tiflow.master.views.step_pages import Captured, step_page
+from tiflow.sched.state.calls import Call, Outcome, Phase, Request
+from tiflow.sched.state.parts import Step
 from tiflow.spec.steps import CALL, SLEEP, TIMEOUT, StepFilter, StepSpec
 
 

@@ -9,7 +9,7 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tests.unit.core.support import Cluster
+from tests.unit.sched.support import Cluster
 from tiflow.client.calls import conversation
 from tiflow.client.calls.conversation import Conversation, Received
 from tiflow.client.calls.future import CallFuture
@@ -17,9 +17,6 @@ from tiflow.client.calls.inputs import Call
 from tiflow.client.calls.job import CallsJob, Lane
 from tiflow.client.calls.templates import Template
 from tiflow.client.outcomes import Outcome
-from tiflow.core.actions import jobs, submissions
-from tiflow.core.state.calls import Code, Kind, Phase
-from tiflow.core.state.cluster import Project
 from tiflow.errors import CallCanceled, NotFound, ResourceExhausted, Unavailable
 from tiflow.master.leader.clients import actions, feed
 from tiflow.master.leader.clients.actions import Submitter
@@ -30,6 +27,9 @@ from tiflow.master.work.locations import location_of
 from tiflow.master.work.outcomes import encode_result
 from tiflow.python.encoding import call_parts
 from tiflow.rpc import api
+from tiflow.sched.actions import jobs, submissions
+from tiflow.sched.state.calls import Code, Kind, Phase
+from tiflow.sched.state.cluster import Project
 from tiflow.security.principal import SUBMITTER, TASK, USER, VIEWER, Principal
 from tiflow.spec.data.items import items_slice
 from tiflow.spec.model import GroupSpec, JobSpec, KeptResult, Python

@@ -4,11 +4,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.unit.core.support import Cluster
-from tiflow.core.actions import jobs, maps
-from tiflow.core.state.calls import Call
+from tests.unit.sched.support import Cluster
 from tiflow.errors import Unauthenticated
 from tiflow.master.auth.authentication import Authenticator
+from tiflow.sched.actions import jobs, maps
+from tiflow.sched.state.calls import Call
 from tiflow.security.principal import SUBMITTER, VIEWER, Principal
 from tiflow.security.signed import task_token
 

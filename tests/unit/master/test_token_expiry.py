@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from tiflow.client.admin.tokens import Tokens
-from tiflow.core.state.access import AccessToken
 from tiflow.master.api.overview import expiring_tokens
+from tiflow.sched.state.access import AccessToken
 from tiflow.security.principal import USER, Principal
 from tiflow.spec.model import DAY_MS
 from tiflow.web.handlers.access import TokenSettings

@@ -6,15 +6,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.unit.core.support import Cluster
-from tiflow.core.actions import attempts, submissions
-from tiflow.core.state.calls import Phase, Request
+from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition, ResourceExhausted
 from tiflow.master.leader import waits
 from tiflow.master.leader.gpu_deadlocks import INDIRECT_DEADLOCK_S
 from tiflow.master.leader.refusals import AVOIDED_S, Refusals
 from tiflow.master.leader.waits import Waits
 from tiflow.rpc.api import Task
+from tiflow.sched.actions import attempts, submissions
+from tiflow.sched.state.calls import Phase, Request
 from tiflow.spec.limits import LimitSpec
 
 GPU = (("gpu", 1_000),)

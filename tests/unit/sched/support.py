@@ -1,108 +1,178 @@
-"""`Cluster`, a state machine with helpers for short tests."""
+"""`Cluster`: a leader and a follower without a network, with helpers for short tests."""
 
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from itertools import count
 from typing import Any
 
-from msgspec import msgpack
 from msgspec.structs import replace
 
-from tests.support.entries import encode_entry
-from tests.support.invariants import check
-from tiflow.errors import Internal
-from tiflow.sched.apply.admission import admit
-from tiflow.sched.apply.machine import Machine, Reply
-from tiflow.sched.plan.planner import plan
-from tiflow.sched.query.tasks import job_state, task_state
-from tiflow.sched.state.commands import (
-    AnyCommand,
-    Entry,
-    ExpireExecutor,
-    Place,
-    PlaceTasks,
-    RegisterExecutor,
-    SetBounds,
-    SubmitJob,
-    TaskEvent,
-    TaskEvents,
-)
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Executor, Job, JobState, Placement, TaskState
-from tiflow.sched.state.room import room_max
-from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy
+from tests.unit.sched import invariants
+from tiflow.sched.actions import attempts, executors, jobs, templates
+from tiflow.sched.actions.attempts import Report
+from tiflow.sched.actions.inputs import Source
+from tiflow.sched.leader import Action, Leader
+from tiflow.sched.machine import ArchiveUpdate, Machine
+from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.state.calls import Call, Code, Outcome, Request
+from tiflow.sched.state.cluster import Bounds, Executor, Release, Template
+from tiflow.sched.state.options import Options, Overrides
+from tiflow.sched.state.state import Clock, State
+from tiflow.sched.transaction import Reply
 
-THREE_ATTEMPTS = RetryPolicy(3, 1.0, 1.2, 300.0)
-START_MS = 1_000_000
-POLICY = replace(THREE_ATTEMPTS, backoff_multiplier=2.0)
-KEPT = msgpack.encode([[1_000_000, "sha"]])  #: results of a task whose value is stored by the executor
+WALL_MS = 1_800_000_000_000
+
+
+def own(**options: Any) -> Overrides:
+    """Return the options of a caller."""
+    return Overrides(tuple(sorted(options)), Options(**options))
 
 
 class Cluster:
-    """A state machine with a clock. `check` verifies its invariants after each entry."""
+    """After each log entry, the invariants hold, and the follower and a restored snapshot equal the leader."""
 
-    def __init__(self) -> None:
-        self.machine = Machine()
-        self.now_ms = START_MS
-        self.log: list[bytes] = []
+    def __init__(self, *, checks: bool = True, **bounds: Any) -> None:
+        self.machine = Machine(Bounds(**bounds))
+        self.follower = Machine()
+        self.connected: set[str] = set()
+        self.conditions = Conditions(self.connected)
+        self.leader = Leader(self.state, self.conditions)
+        self.now_ms = 1
+        self.entries: list[bytes] = []
+        self.archive: list[ArchiveUpdate] = []
+        self._checks = checks
+        self._numbers = count(1)
 
     @property
     def state(self) -> State:
         return self.machine.state
 
-    def limit(self, **limits: int) -> None:
-        self.apply(SetBounds(replace(self.state.bounds, **limits)))
+    @property
+    def clock(self) -> Clock:
+        return Clock(self.now_ms, WALL_MS + self.now_ms, self.now_ms)
 
-    def replies(self, *commands: AnyCommand) -> list[Reply]:
-        commands = tuple(admit(self.state, command) for command in commands)
-        entry = encode_entry(Entry(self.now_ms, self.now_ms, commands))
-        self.log.append(entry)
-        replies = self.machine.apply(entry)
-        check(self.state)
-        for reply in replies:
-            assert not isinstance(reply.error, Internal), reply.error
-        return replies
+    # ---- the log
 
-    def apply(self, command: AnyCommand) -> Any:
-        """Apply a command. Returns: the value of the reply. Raises: its error."""
-        (reply,) = self.replies(command)
+    def commit(self, *requests: Action) -> list[Reply]:
+        """Commit the requests, with as few entries as possible. Chores and plans may be left for later entries."""
+        pending, replies = deque(requests), []
+        while True:
+            proposal = self.leader.next_entry(self.clock, pending)
+            if proposal.bugs and self._checks:
+                raise proposal.bugs[0]
+            replies += proposal.replies
+            if proposal.entry is not None:
+                self._apply(proposal.entry)
+            if not pending:
+                return replies
+
+    def _apply(self, entry: bytes) -> None:
+        self.entries.append(entry)
+        applied = self.machine.apply(entry)
+        assert applied is not None
+        self.archive += applied.archive
+        if not self._checks:
+            return
+        self.follower.apply(entry)
+        restored = Machine()
+        restored.restore(b"".join(self.machine.snapshot()))
+        for other in (self.follower, restored):
+            assert invariants.rows_of(other.state) == invariants.rows_of(self.state)
+            assert invariants.index_of(other.state.index) == invariants.index_of(self.state.index)
+        invariants.check(self.state)
+
+    def settle(self) -> None:
+        """Commit entries until the leader has nothing to do at the present time."""
+        for _ in range(10_000):
+            if self.leader.idle_ms(self.clock) != 0:
+                return
+            self.commit()
+        raise AssertionError("the leader never becomes idle")
+
+    def run(self, action: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        """Run one action and everything that follows from it. Return its value, or raise its error."""
+        (reply,) = self.commit(lambda state: action(state, *arguments, **keywords))
+        self.settle()
         if reply.error is not None:
             raise reply.error
         return reply.value
 
-    def submit(self, id: str = "j", *, count: int = 1, **fields: Any) -> Job:
-        priority = fields.pop("priority", 50)
-        group = GroupSpec("g", Command(("true",)), **{"count": count, "retry": POLICY, **fields})
-        return self.apply(SubmitJob(JobSpec(id, (group,), priority), f"token of {id}", self.now_ms))
+    def advance(self, duration_ms: int) -> None:
+        """Let time pass. The leader wakes only when it has asked to."""
+        until_ms = self.now_ms + duration_ms
+        while (idle_ms := self.leader.idle_ms(self.clock)) is not None and self.now_ms + idle_ms <= until_ms:
+            self.now_ms += idle_ms
+            self.commit()
+            self.settle()
+        self.now_ms = until_ms
 
-    def register(self, name: str = "e", *, boot_id: str = "b", **fields: Any) -> Executor:
-        return self.apply(RegisterExecutor(f"uid-{name}", boot_id, name, f"{name}:1", **{"slots": 2, **fields}))
+    def elect(self) -> None:
+        """Continue with a new leader, which has started from a snapshot."""
+        self.machine.restore(b"".join(self.machine.snapshot()))
+        self.leader = Leader(self.state, self.conditions)
+        self.settle()
 
-    def place(self, job: Job, executor: Executor, start: int, stop: int, *, attempt: int = 1) -> Placement:
-        place = Place(job.uid, "g", start, stop, attempt, executor.uid, executor.incarnation)
-        (placement,) = self.apply(PlaceTasks((place,)))
-        return placement
+    # ---- clients
 
-    def schedule(self) -> tuple[Placement, ...]:
-        """Place all tasks that can be placed now on the alive executors, without backlogs."""
-        targets = {
-            executor.uid: room_max(self.state, executor)
-            for executor in self.state.executors.values()
-            if executor.alive
-        }
-        return self.apply(PlaceTasks(tuple(plan(self.state, self.now_ms, targets, depth=lambda uid, group: 0))))
+    def function(self, name: str = "f", *, is_workflow: bool = False, project: str = "default", **options) -> str:
+        template = Template(name, "", Options(**options), is_workflow=is_workflow, project=project)
+        self.run(templates.put_template, template)
+        return name
 
-    def crash(self, executor: Executor) -> Executor:
-        """Expire an executor, and register it again. Returns: its new incarnation."""
-        self.apply(ExpireExecutor(executor.uid, executor.incarnation, "its lease expired"))
-        return self.register(executor.name, slots=executor.slots, capacity=executor.capacity)
+    def deploy(self, version: str, *functions: Template, app: str = "app") -> None:
+        known = self.state.apps.get(app)
+        release = Release(app, version, token=f"deploy-{next(self._numbers)}")
+        self.run(templates.deploy, release, functions, known.deploy if known else 0)
 
-    def event(self, placement: Placement, kind: str, start: int = 0, stop: int = 0, **fields: Any) -> int:
-        """Apply an event of tasks [start, stop), or of all tasks of the placement. Returns: 1 if it was ignored."""
-        if not stop:
-            start, stop = placement.start, placement.stop
-        event = TaskEvent(placement.id, start, stop, kind, **fields)
-        return self.apply(TaskEvents(placement.executor, placement.incarnation, (event,)))
+    def starting(self, function: str = "f", *sources: Source, **fields: Any) -> Action:
+        """Return the action that starts a job. `fields` are those of its request."""
+        number = next(self._numbers)
+        request = Request(function, **{"id": f"job-{number}", **fields})
+        return partial(jobs.start, request=request, token=jobs.Token("client", number, self.now_ms), sources=sources)
 
-    def status(self, job: Job) -> JobState:
-        return job_state(self.state, self.state.jobs[job.id])
+    def start(self, function: str = "f", *sources: Source, **fields: Any) -> int:
+        """Start a job, and return its uid."""
+        return self.run(self.starting(function, *sources, **fields)).uid
 
-    def task(self, job: Job, index: int = 0) -> tuple[TaskState, int]:
-        return task_state(self.state, job, "g", index)[:2]
+    def __getitem__(self, uid: int) -> Call:
+        return self.state.calls[uid]
+
+    def id_of(self, uid: int) -> str:
+        return self[uid].request.id
+
+    # ---- executors
+
+    def join(self, name: str = "e0", slots: int = 1, **fields: Any) -> Executor:
+        self.connected.add(name)
+        executor = Executor(name, name, f"{name}:1", slots, f"boot-{next(self._numbers)}", **fields)
+        return self.run(executors.register, executor)
+
+    def lose(self, name: str = "e0") -> None:
+        self.connected.discard(name)
+        self.run(executors.expire, name, self.state.executors[name].incarnation)
+
+    def running(self, executor: str = "") -> list[Call]:
+        """Return the calls that have a lease, in the order of their grants."""
+        leased = [self[uid] for name, uid in self.state.index.leased if executor in ("", name)]
+        return sorted(leased, key=lambda call: call.lease.fence)
+
+    def reporting(self, call: Call, code: Code | None = Code.SUCCEEDED, **fields: Any) -> Action:
+        """Return the action that reports on all items of a lease. With the code None, they have begun."""
+        report_fields = {name: fields.pop(name) for name in Report.__struct_fields__ if name in fields}
+        outcome = None if code is None else Outcome(code, **fields)
+        report = replace(Report(call.uid, call.lease.fence, outcome, call.lease.left), **report_fields)
+        return partial(attempts.record, executor=call.lease.seat.executor, report=report)
+
+    def report(self, call: Call | int, code: Code | None = Code.SUCCEEDED, **fields: Any) -> bool:
+        if isinstance(call, int):
+            call = self[call]
+        return self.run(self.reporting(call, code, **fields))
+
+    def drain_work(self, **fields: Any) -> list[Call]:
+        """Let every call succeed, one lease at a time, until nothing runs. Return the calls in that order."""
+        finished = []
+        while running := self.running():
+            finished.append(running[0])
+            self.report(running[0], **fields)
+        return finished

@@ -1,336 +1,435 @@
-"""Schedules and their runs. tests/unit/spec/test_cron.py tests how their times are computed."""
+"""Schedules and backfills. The clock begins at 08:00 UTC, and runs are named by their scheduled time."""
 
+from contextlib import suppress
+from random import Random
 from typing import Any
 
 import pytest
-from msgspec import msgpack
 from msgspec.structs import replace
 
-from tests.unit.sched.support import Cluster
-from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, ResourceExhausted
-from tiflow.sched.apply.jobs import check_may_run_again
-from tiflow.sched.apply.machine import Machine
-from tiflow.sched.plan.release import releases
-from tiflow.sched.state.commands import (
-    FORMAT,
-    CancelJob,
-    DeleteSchedule,
-    FireSchedule,
-    PauseSchedule,
-    PruneJobs,
-    PutSchedule,
-    ReleaseJobs,
-    SetFormat,
-    SubmitJob,
-    TriggerSchedule,
-)
-from tiflow.sched.state.model import SCHEDULE_SPEC_BYTES_MAX, Job, JobState, Placement, Schedule
-from tiflow.spec.model import Command, GroupSpec, JobSpec
-
-SPEC = JobSpec("", (GroupSpec("g", Command(("true",))),))
-MINUTE_MS = 60_000
-
-
-@pytest.fixture
-def cluster() -> Cluster:
-    return Cluster()
-
-
-def put(cluster: Cluster, name: str = "s", **fields: Any) -> Schedule:
-    """Create a schedule whose first run is in one minute."""
-    defaults = {
-        "spec": SPEC,
-        "cron": "* * * * *",
-        "timezone": "UTC",
-        "token": f"token of {name}",
-        "overlap": "skip",
-        "missed": "skip",
-        "next_at_ms": cluster.now_ms + MINUTE_MS,
-    }
-    return cluster.apply(PutSchedule(name, **{**defaults, **fields}))
-
-
-def fire(cluster: Cluster, name: str = "s", **fields: Any) -> Job | None:
-    """Start the run that is due next, as the leader does."""
-    schedule = cluster.state.schedules[name]
-    at_ms = schedule.next_at_ms
-    cluster.now_ms = max(cluster.now_ms, at_ms)
-    command = FireSchedule(name, schedule.uid, at_ms, at_ms, f"{name}-{at_ms}", at_ms + MINUTE_MS)
-    return cluster.apply(replace(command, **fields))
-
-
-def note(cluster: Cluster, name: str = "s") -> str:
-    return cluster.state.schedules[name].note
-
-
-def finish(cluster: Cluster, job: Job) -> None:
-    executor = cluster.register()
-    cluster.event(cluster.place(job, executor, 0, 1), "succeeded")
-
-
-def test_a_run_is_a_new_job_and_the_schedule_then_waits_for_the_next_time(cluster):
-    schedule = put(cluster)
-
-    job = fire(cluster)
-
-    assert job is not None
-    assert (job.id, job.spec.groups) == (f"s-{schedule.next_at_ms}", SPEC.groups)
-    after = cluster.state.schedules["s"]
-    assert (after.next_at_ms, after.last_at_ms) == (schedule.next_at_ms + MINUTE_MS, schedule.next_at_ms)
-    assert (after.runs, after.note) == ((job.uid,), f"started {job.id}")
-    assert cluster.state.fires == [(after.next_at_ms, "s")]
-
-
-def test_each_time_is_handled_once_even_if_the_leader_changes(cluster):
-    schedule = put(cluster, overlap="allow")
-    due_ms = schedule.next_at_ms
-    assert fire(cluster) is not None
-
-    for other in ({"job_id": "another"}, {"next_at_ms": 0}, {"at_ms": due_ms + 1}):
-        fields = {"due_at_ms": due_ms, "at_ms": due_ms, **other}
-        assert fire(cluster, **fields) is None
-
-    assert len(cluster.state.jobs) == 1
-
-
-def test_the_command_of_a_run_contains_the_items_that_were_read_for_it(cluster):
-    group = replace(SPEC.groups[0], count=0, items_glob="/in/*")
-    put(cluster, spec=replace(SPEC, groups=(group,)), overlap="allow")
-
-    job = fire(cluster, items={"g": (2, (msgpack.encode(["a", "b"]),))})
-
-    assert cluster.state.groups[job.uid, "g"].count == 2
-    assert (job.spec.groups[0].items, job.spec.groups[0].items_from) == ((msgpack.encode(["a", "b"]),), "")
-    assert fire(cluster) is None
-    assert 'failed: items = "/in/*": must be read by the client' in note(cluster)
-    assert fire(cluster, failure="no executor is alive") is None
-    assert note(cluster) == "failed: no executor is alive"
-
-
-def test_no_time_is_handled_twice_if_the_clock_is_set_back(cluster):
-    put(cluster, overlap="allow")
-    first = fire(cluster)
-    cluster.now_ms -= 30_000
-
-    early = cluster.state.schedules["s"].next_at_ms
-    command = FireSchedule("s", cluster.state.schedules["s"].uid, early, early, "early", early + MINUTE_MS)
-    assert cluster.apply(command) is None, "the time has not come"
-
-    assert list(cluster.state.jobs) == [first.id]
-
-
-def test_overlapping_runs_are_skipped_allowed_or_replaced(cluster):
-    for overlap in ("skip", "allow", "replace"):
-        put(cluster, overlap, overlap=overlap)
-    first = {name: fire(cluster, name) for name in ("skip", "allow", "replace")}
-
-    second = {name: fire(cluster, name) for name in ("skip", "allow", "replace")}
-
-    assert second["skip"] is None
-    assert note(cluster, "skip") == f"skipped: {first['skip'].id} has not ended"
-    assert cluster.status(first["allow"]) is cluster.status(second["allow"]) is JobState.WAITING
-    assert cluster.status(first["replace"]) is JobState.CANCELED
-    assert cluster.status(second["replace"]) is JobState.WAITING
-    cluster.apply(CancelJob(first["skip"].id))
-    assert fire(cluster, "skip") is not None
-
-
-def place_due_jobs(cluster: Cluster) -> list[int]:
-    """Release and place jobs as the leader does, and return their uids."""
-    due = releases(cluster.state, cluster.now_ms, cluster.now_ms, {})
-    cluster.apply(ReleaseJobs(tuple(filter(None, due))))
-    return [placement.uid for placement in cluster.schedule()]
-
-
-def replace_a_running_run(cluster: Cluster) -> tuple[Placement, Job]:
-    put(cluster, overlap="replace", spec=replace(SPEC, job_timeout_ms=10 * MINUTE_MS, queue_timeout_ms=MINUTE_MS))
-    cluster.register(slots=4)
-    fire(cluster)
-    (stopping,) = cluster.schedule()
-    return stopping, fire(cluster)
-
-
-def test_a_run_starts_only_when_the_run_that_it_replaces_has_stopped(cluster):
-    stopping, _ = replace_a_running_run(cluster)
-    newest = fire(cluster)  # replaces the run that waits
-    cluster.now_ms += 24 * 60 * MINUTE_MS
-    assert place_due_jobs(cluster) == []
-    assert not cluster.state.deadlines, "the wait does not count toward `deadline` and `expires`"
-
-    cluster.event(stopping, "failed")
-
-    assert place_due_jobs(cluster) == [newest.uid]
-    assert cluster.state.jobs[newest.id].deadline_at_ms == cluster.state.now_ms + 10 * MINUTE_MS
-
-
-def test_deleting_a_schedule_cancels_the_run_that_waits_to_replace_another(cluster):
-    stopping, waiting = replace_a_running_run(cluster)
-
-    cluster.apply(DeleteSchedule("s"))
-    cluster.event(stopping, "failed")
-
-    assert cluster.status(waiting) is JobState.CANCELED
-    check_may_run_again(cluster.state, cluster.state.jobs[waiting.id])
-
-
-def test_a_missed_time_is_noted_and_starts_no_run(cluster):
-    schedule = put(cluster)
-
-    assert fire(cluster, job_id="") is None
-
-    assert note(cluster) == "missed: there was no leader at that time"
-    assert cluster.state.schedules["s"].next_at_ms == schedule.next_at_ms + MINUTE_MS
-
-
-def test_a_rejected_run_is_noted_and_the_schedule_continues(cluster):
-    schedule = put(cluster)
-    taken = JobSpec(f"s-{schedule.next_at_ms}", SPEC.groups)
-    cluster.apply(SubmitJob(taken, "token", cluster.now_ms))
-
-    assert fire(cluster) is None
-
-    assert note(cluster).startswith(f"rejected: job {taken.id} already exists")
-    assert fire(cluster) is not None
-
-
-def test_a_schedule_lists_its_newest_runs_and_deletes_none(cluster):
-    cluster.limit(schedule_ended_runs=2)
-    put(cluster)
-    runs = []
-    for _ in range(5):
-        runs.append(fire(cluster))
-        finish(cluster, runs[-1])
-
-    runs.append(fire(cluster))
-
-    assert list(cluster.state.jobs) == [job.id for job in runs]
-    assert cluster.state.schedules["s"].runs == tuple(job.uid for job in runs[-3:])
-
-
-def test_the_number_of_active_runs_is_limited(cluster, monkeypatch):
-    cluster.limit(schedule_runs_max=2)
-    put(cluster, overlap="allow")
-    assert fire(cluster)
-    assert fire(cluster)
-
-    assert fire(cluster) is None
-
-    assert note(cluster) == "skipped: 2 runs have not ended"
-    with pytest.raises(ResourceExhausted, match="schedule s can have at most 2 active runs; cancel some"):
-        cluster.apply(TriggerSchedule("s", "now", "t", cluster.now_ms))
-
-
-def test_a_paused_schedule_starts_no_runs_and_continues_with_the_given_time(cluster):
-    put(cluster)
-    before = cluster.apply(PauseSchedule("s", True, 0))
-
-    assert cluster.state.fires == []
-    assert cluster.apply(PauseSchedule("s", True, 5)) == cluster.state.schedules["s"], "a repeat has no effect"
-    assert fire(cluster, due_at_ms=0, at_ms=0) is None
-    resumed = cluster.apply(PauseSchedule("s", False, cluster.now_ms + 10))
-    assert (before.paused, resumed.next_at_ms) == (True, cluster.now_ms + 10)
-    assert fire(cluster) is not None
-
-
-def test_a_triggered_run_starts_at_once_and_counts_for_the_overlap(cluster):
-    put(cluster, paused=True)
-
-    job = cluster.apply(TriggerSchedule("s", "s-now", "t", cluster.now_ms))
-
-    assert cluster.apply(TriggerSchedule("s", "s-now", "t", cluster.now_ms)) == job, "a repeat with the same token"
-    assert cluster.state.schedules["s"].runs == (job.uid,)
-    cluster.apply(PauseSchedule("s", False, cluster.now_ms + 1))
-    assert fire(cluster) is None
-    assert note(cluster) == "skipped: s-now has not ended"
-
-
-def test_the_runs_of_a_deleted_schedule_continue_and_its_name_can_be_used_again(cluster):
-    old = put(cluster)
-    job = fire(cluster)
-
-    cluster.apply(DeleteSchedule("s"))
-
-    assert cluster.status(job) is JobState.WAITING
-    with pytest.raises(NotFound, match="schedule s not found"):
-        cluster.apply(DeleteSchedule("s"))
-    new = put(cluster)
-    assert fire(cluster, uid=old.uid) is None, "the command is for the old schedule"
-    assert new.uid > old.uid
-
-
-def test_the_same_token_returns_the_same_schedule_and_another_one_is_rejected(cluster):
-    schedule = put(cluster)
-
-    assert put(cluster, cron="5 * * * *") == schedule
-    with pytest.raises(AlreadyExists, match="schedule s already exists; use another name, or --replace"):
-        put(cluster, token="another")
-
-
-def test_the_number_of_schedules_is_limited(cluster, monkeypatch):
-    cluster.limit(schedules_max=1)
-    put(cluster)
-
-    with pytest.raises(ResourceExhausted, match="project default can have at most 1 schedules; delete some"):
-        put(cluster, "t")
-
-
-def test_schedules_survive_a_restart(cluster):
-    put(cluster)
-    put(cluster, "paused", paused=True)
-    fire(cluster)
-    restarted = Machine()
-
-    restarted.restore(b"".join(cluster.machine.snapshot()))
-
-    assert restarted.state.schedules == cluster.state.schedules
-    assert restarted.state.fires == cluster.state.fires
+from tests.unit.sched import invariants
+from tests.unit.sched.support import WALL_MS, Cluster, own
+from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
+from tiflow.sched.actions import archive, jobs, retries, templates
+from tiflow.sched.actions.admin import cluster as cluster_actions
+from tiflow.sched.actions.admin import projects
+from tiflow.sched.actions.schedules import backfills, definitions, firing, history
+from tiflow.sched.actions.schedules.runs import Items
+from tiflow.sched.state.calls import Call, Code, Phase, Request, Role
+from tiflow.sched.state.cluster import Project, Template
+from tiflow.sched.state.options import FollowUp
+from tiflow.sched.state.schedules import BackfillStop, Schedule
+from tiflow.sched.state.state import Clock
+from tiflow.spec.deployed.apps import Timing
+
+MINUTE_MS, HOUR_MS = 60_000, 3_600_000
+
+
+class Scheduled(Cluster):
+    """A cluster with the schedule "s", which runs every minute, and with a wall clock that can be set."""
+
+    def __init__(self, overlap: str = "skip", *, checks: bool = True, slots: int = 9, **fields: Any) -> None:
+        self.wall_offset_ms = 0
+        super().__init__(checks=checks, slice_rows=2)
+        self.join(slots=slots)
+        self.function("alert")
+        self.function(on_failure=FollowUp("alert") if fields.pop("alerts", False) else None)
+        self.put(overlap=overlap, **fields)
+
+    @property
+    def clock(self) -> Clock:
+        return Clock(self.now_ms, WALL_MS + self.now_ms + self.wall_offset_ms, self.now_ms)
+
+    @property
+    def schedule(self) -> Schedule:
+        return self.state.schedules["s"]
+
+    def put(self, cron: str = "* * * * *", overlap: str = "skip", missed: str = "skip", **fields: Any) -> None:
+        fields = {"request": Request("f"), "token": f"put-{next(self._numbers)}", **fields}
+        self.run(
+            definitions.put_schedule, Schedule("s", Timing(cron, "UTC", overlap, missed), **fields), replaces=True
+        )
+
+    def jump(self, duration_ms: int) -> None:
+        """Set the wall clock. A jump forward looks like an outage."""
+        self.wall_offset_ms += duration_ms
+        self.commit()
+        self.settle()
+
+    def trigger(self) -> int:
+        return self.run(firing.trigger, "s", jobs.Token("user", next(self._numbers), self.now_ms)).uid
+
+    def backfill(self, start: str, end: str, only: tuple[str, ...] = (), **keywords: Any) -> None:
+        days = (f"2027-01-15T{start}", f"2027-01-15T{end}")
+        selection = backfills.select(self.schedule, *days, only, self.clock.wall_ms)
+        self.run(backfills.start, "s", f"backfill-{next(self._numbers)}", selection, **keywords)
+
+    def retry(self, uid: int) -> None:
+        self.run(retries.retry, self.id_of(uid), uid, f"retry-{next(self._numbers)}")
+
+    def alerts(self) -> list[Code]:
+        return [call.request.cause.outcome.code for call in self.state.calls.values() if call.request.cause]
+
+    def one_by_one(self) -> list[str]:
+        """Let all runs succeed, and check that no two run together. Return their times."""
+        finished = []
+        while running := self.running():
+            assert len(running) == 1
+            finished += times(running)
+            self.report(running[0])
+        return finished
+
+
+def times(runs: list[Call]) -> list[str]:
+    scheduled = [run.request.scheduled for run in runs]
+    return [time.local[11:16] if time and time.at_ms else "manual" for time in scheduled]
+
+
+def test_a_run_is_a_job_whose_id_and_key_are_the_same_in_a_restored_cluster() -> None:
+    original, restored = Scheduled(), Scheduled(checks=False)
+    original.run(cluster_actions.set_origin, "origin")
+    restored.machine.restore(b"".join(original.machine.snapshot()))
+    restored.elect()
+    original.advance(MINUTE_MS)
+    restored.jump(MINUTE_MS + 5_000)
+
+    (first,), (second,) = original.running(), restored.running()
+    assert first.uid != second.uid
+    assert first.request == second.request
+    assert (first.request.id, first.request.schedule) == ("s-20270115T080100Z", "s")
+    assert first.request.key
 
 
 @pytest.mark.parametrize(
-    ("fields", "message"),
+    ("overlap", "running", "after_first"),
+    [("skip", ["08:01"], []), ("allow", ["08:01", "08:02", "08:03"], None), ("replace", ["08:01"], ["08:03"])],
+)
+def test_overlap_decides_between_regular_runs(
+    overlap: str, running: list[str], after_first: list[str] | None
+) -> None:
+    cluster = Scheduled(overlap)
+    cluster.advance(3 * MINUTE_MS)
+
+    assert times(cluster.running()) == running
+    first = cluster.running()[0]
+    assert (first.lease.stop is not None) == (overlap == "replace")
+    if after_first is not None:
+        cluster.report(first, Code.STOPPED if first.lease.stop else Code.SUCCEEDED)
+        assert cluster.one_by_one() == after_first
+
+
+@pytest.mark.parametrize("overlap", ["skip", "replace"])
+def test_all_other_runs_wait_for_their_turn_and_are_never_skipped_or_canceled(overlap: str) -> None:
+    cluster = Scheduled(overlap, request=Request("f", overrides=own(expires_ms=1_000)))
+    cluster.trigger()
+    cluster.backfill("07:00", "07:01")
+    cluster.advance(2 * MINUTE_MS)
+    cluster.trigger()
+    cluster.elect()
+
+    assert cluster.one_by_one() == ["manual", "07:00", "07:01", "08:01", "08:02", "manual"]
+    assert {call.phase for call in cluster.state.calls.values()} == {Phase.SUCCEEDED}
+
+
+def test_slow_runs_catch_up_after_a_manual_run() -> None:
+    cluster = Scheduled(checks=False)
+    cluster.trigger()
+    for _ in range(6):
+        cluster.advance(2 * MINUTE_MS)
+        cluster.report(cluster.running()[0])
+
+    assert not cluster.state.index.waiting_runs.size
+
+
+def test_failed_days_are_retried_in_turn_unless_another_run_has_done_their_work() -> None:
+    cluster = Scheduled()
+    cluster.backfill("07:00", "07:03")
+    failed = []
+    while running := cluster.running():
+        failed.append(running[0].uid)
+        cluster.report(running[0], Code.RAISED)
+    cluster.backfill("07:03", "07:03")
+    assert cluster.running()[0].request.id == "s-20270115T070300Z_3"
+    with pytest.raises(FailedPrecondition, match="same time has not ended"):
+        cluster.retry(failed[3])
+
+    for uid in failed[:3]:
+        cluster.retry(uid)
+
+    assert cluster.one_by_one() == ["07:03", "07:00", "07:01", "07:02"]
+    with pytest.raises(FailedPrecondition, match="same time has succeeded"):
+        cluster.retry(failed[3])
+
+
+def test_a_run_that_is_canceled_or_paused_in_the_queue_lets_no_run_start_early_and_blocks_none() -> None:
+    cluster = Scheduled()
+    first, canceled, paused, last = (cluster.trigger() for _ in range(4))
+    cluster.run(jobs.cancel, cluster.id_of(canceled))
+    cluster.run(jobs.set_paused, cluster.id_of(paused), is_paused=True)
+    assert [run.uid for run in cluster.running()] == [first]
+
+    cluster.report(first)
+    cluster.run(jobs.set_paused, cluster.id_of(paused), is_paused=False)
+    cluster.run(definitions.delete_schedule, "s")
+
+    assert [run.uid for run in cluster.running()] == [last]
+    assert [run.uid for run in cluster.drain_work()] == [last, paused]
+
+
+def test_a_backfill_has_its_own_concurrency_and_can_stop_at_the_first_failure() -> None:
+    cluster = Scheduled()
+    cluster.backfill("07:00", "07:09", concurrency=2, stops_on_failure=True)
+    cluster.advance(MINUTE_MS)
+    cluster.report(cluster.running()[0])
+    assert times(cluster.running()) == ["07:01", "07:02"]
+
+    cluster.report(cluster.running()[0], Code.RAISED)
+
+    assert cluster.state.backfills["s"].stop is BackfillStop.RUN_FAILED
+    assert cluster.one_by_one() == ["07:02", "08:01"]
+    cluster.backfill("07:00", "07:03", only=("failed", "missing"))
+    assert cluster.one_by_one() == ["07:01", "07:03"]
+
+
+def test_a_backfill_that_the_quota_refuses_does_not_wait_for_the_runs_behind_it() -> None:
+    cluster = Scheduled()
+    cluster.backfill("07:00", "07:01")
+    cluster.advance(MINUTE_MS)
+    cluster.run(projects.set_project, Project("default", jobs_max=1))
+
+    assert cluster.one_by_one() == ["07:00", "08:01"]
+    assert cluster.state.backfills["s"].refusal.code is Code.QUOTA_EXCEEDED
+    cluster.advance(backfills.RETRY_MS)
+    assert cluster.one_by_one() == ["07:01"]
+
+
+def test_a_new_cron_line_stops_the_backfill_and_is_not_hidden_by_runs_of_the_old_line() -> None:
+    cluster = Scheduled("allow", cron="1 * * * *")
+    cluster.advance(MINUTE_MS)
+    cluster.backfill("05:00", "07:30")
+    cluster.put(overlap="allow")
+    assert times(cluster.drain_work()) == ["08:01", "05:01"]
+
+    cluster.advance(MINUTE_MS)
+
+    assert times(cluster.running()) == ["08:02"]
+    with pytest.raises(FailedPrecondition, match="was changed or recreated"):
+        cluster.backfill("07:00", "07:01", only=("missing",))
+
+
+def test_only_refuses_the_times_that_the_history_has_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history, "PERIODS_MAX", 2)
+    cluster = Scheduled(checks=False)
+    cluster.backfill("07:00", "07:02")
+    for code in (Code.RAISED, Code.SUCCEEDED, Code.RAISED):
+        cluster.report(cluster.running()[0], code)
+
+    with pytest.raises(FailedPrecondition, match="no longer known"):
+        cluster.backfill("07:00", "07:02", only=("failed",))
+    cluster.backfill("07:02", "07:05", only=("failed",))
+    assert cluster.one_by_one() == ["07:02"]
+
+
+@pytest.mark.parametrize(
+    ("missed", "outage_ms", "started", "alerts"),
     [
-        ({"name": "a b"}, 'name = "a b": must be'),
-        ({"name": "a" * 101}, "name: must have 1 to 100 characters, got 101"),
-        ({"cron": ""}, "cron: must have 1 to 256 characters, got 0"),
-        ({"timezone": "x" * 200}, "timezone: must have 1 to 128 characters, got 200"),
-        ({"overlap": "queue"}, 'overlap = "queue": must be one of skip, allow, replace'),
-        ({"missed": "all"}, 'missed = "all": must be one of skip, run-once'),
-        ({"next_at_ms": 0}, "next_at_ms = 0: must be between 1 and"),
-        ({"token": ""}, "token: must have 1 to 128 characters, got 0"),
-        ({"spec": JobSpec("", ())}, "groups: a job needs a group"),
-        (
-            {"spec": JobSpec("", (GroupSpec("g", Command(("x" * SCHEDULE_SPEC_BYTES_MAX,))),))},
-            "at most 262144 bytes for a schedule",
-        ),
+        ("skip", 90_000, ["08:01"], []),
+        ("skip", 5 * MINUTE_MS + 10_000, ["08:05"], [Code.MISSED]),
+        ("run-once", 5 * MINUTE_MS + 10_000, ["08:05"], []),
     ],
 )
-def test_an_invalid_schedule_is_rejected_with_the_field_the_value_and_the_limits(cluster, fields, message):
-    with pytest.raises(InvalidArgument) as caught:
-        put(cluster, **{"name": "s", **fields})
+def test_runs_that_an_outage_delays(missed: str, outage_ms: int, started: list[str], alerts: list[Code]) -> None:
+    cluster = Scheduled("allow", missed=missed, alerts=True)
+    cluster.jump(outage_ms)
 
-    assert message in str(caught.value)
+    assert times([call for call in cluster.running() if call.request.schedule]) == started
+    assert cluster.alerts() == alerts
+
+
+def test_the_times_during_a_pause_get_no_runs() -> None:
+    cluster = Scheduled("allow", missed="run-once")
+    cluster.run(definitions.set_paused, "s", is_paused=True)
+    cluster.advance(2 * MINUTE_MS)
+    cluster.run(definitions.set_paused, "s", is_paused=False)
+    cluster.advance(MINUTE_MS)
+
+    assert times(cluster.running()) == ["08:03"]
+
+
+def test_after_a_clock_was_ahead_all_schedules_continue_and_repeat_no_time() -> None:
+    cluster = Scheduled("allow", missed="run-once")
+    for name in "abcd":
+        cluster.run(definitions.put_schedule, replace(cluster.schedule, name=name, timing=Timing("2 * * * *")))
+    cluster.jump(3 * MINUTE_MS + 30_000)
+    cluster.jump(-3 * MINUTE_MS)
+    cluster.advance(4 * MINUTE_MS)
+
+    runs = cluster.running()
+    assert times([run for run in runs if run.request.schedule == "s"]) == ["08:03", "08:01", "08:02", "08:04"]
+    assert [run.request.schedule for run in runs if run.request.schedule != "s"] == list("abcd")
+
+
+@pytest.mark.parametrize(("cron", "blocked_ms"), [("* * * * *", 10 * MINUTE_MS), ("1 * * * *", HOUR_MS)])
+def test_a_stuck_run_is_reported_once(cron: str, blocked_ms: int) -> None:
+    cluster = Scheduled(cron=cron, alerts=True, checks=False)
+    cluster.advance(blocked_ms)
+    assert not cluster.alerts()
+    cluster.advance(MINUTE_MS)
+    stuck, alert = cluster.running()
+    assert (alert.request.cause.outcome.code, alert.request.cause.schedule) == (Code.BLOCKED, "s")
+    cluster.report(alert)
+
+    cluster.advance(blocked_ms)
+
+    assert cluster.running() == [stuck]
+    assert cluster.schedule.last_firing.is_stuck
+    cluster.report(stuck)
+    assert not cluster.schedule.last_firing.is_stuck
+
+
+def test_a_full_quota_is_reported_by_one_follow_up_at_a_time() -> None:
+    cluster = Scheduled(alerts=True)
+    cluster.run(projects.set_project, Project("default", jobs_max=1))
+    cluster.start("alert")
+    cluster.advance(2 * MINUTE_MS)
+
+    assert cluster.alerts() == [Code.QUOTA_EXCEEDED]
+    assert cluster.schedule.next_at_ms == WALL_MS + 3 * MINUTE_MS
+
+
+def test_the_leader_supplies_the_items_of_each_run() -> None:
+    cluster = Scheduled(items_glob="*.csv", alerts=True)
+
+    def supply(items: Items) -> None:
+        assert list(cluster.state.index.wanting_items) == ["s"]
+        cluster.run(firing.supply_items, "s", "the token of an older definition", Items(7))
+        cluster.run(firing.supply_items, "s", cluster.schedule.token, items)
+
+    cluster.backfill("07:00", "07:01")
+    cluster.advance(MINUTE_MS)
+    supply(Items(1, b"regular"))
+    supply(Items(2, b"first"))
+    assert [cluster[call.owner].request.arguments for call in cluster.drain_work()] == [b"first"] * 2
+    supply(Items(0))
+    assert [cluster[call.owner].request.arguments for call in cluster.drain_work()] == [b"regular"]
+
+    cluster.advance(MINUTE_MS)
+    supply(Items(error="permission denied"))
+    assert cluster.alerts() == [Code.ITEMS_UNREADABLE]
+
+
+def test_a_schedule_lists_its_newest_runs_until_they_are_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history, "ENDED_RUNS_MAX", 2)
+    cluster = Scheduled(cron="@yearly")
+    uids = [cluster.trigger() for _ in range(4)]
+    cluster.report(uids[0], Code.RAISED)
+    cluster.drain_work()
+    failed, _, older, newer = uids
+    assert [run.uid for run in cluster.schedule.ended_runs] == [failed, older, newer]
+
+    cluster.run(archive.delete_job, cluster.id_of(older))
+    failed_id = cluster.id_of(failed)
+    cluster.advance(HOUR_MS)
+    cluster.run(archive.remove_archived, failed_id, failed, "expire", "failed")
+
+    assert not cluster.state.calls
+    assert [(run.uid, run.phase) for run in cluster.schedule.ended_runs] == [(newer, Phase.SUCCEEDED)]
+
+
+def test_a_schedule_keeps_its_templates() -> None:
+    cluster = Scheduled(cron="@yearly", request=Request("f", overrides=own(on_failure=FollowUp("alert"))))
+    cluster.advance(2 * HOUR_MS)
+    assert set(cluster.state.index.current) == {"f", "alert"}
+
+    cluster.run(definitions.delete_schedule, "s")
+    cluster.advance(HOUR_MS)
+    assert not cluster.state.templates
+
+
+@pytest.mark.parametrize(
+    ("changes", "error"),
+    [
+        ({"name": "s"}, AlreadyExists),
+        ({"timing": Timing("0 0 30 2 *")}, InvalidArgument),
+        ({"timing": Timing("@daily", "Mars/Olympus")}, InvalidArgument),
+        ({"request": Request("unknown")}, NotFound),
+    ],
+)
+def test_a_bad_schedule_is_refused(changes: dict[str, Any], error: type[Exception]) -> None:
+    cluster = Scheduled(checks=False)
+    with pytest.raises(error):
+        cluster.run(definitions.put_schedule, replace(cluster.schedule, **{"name": "new", "token": "t", **changes}))
+
+
+def test_deploys_create_change_and_delete_the_schedules_of_an_app() -> None:
+    cluster = Cluster()
+    cluster.deploy("v1", Template("app/f", timing=Timing("@hourly")))
+    with pytest.raises(FailedPrecondition, match="belongs to the app"):
+        cluster.run(definitions.delete_schedule, "app.f")
+    cluster.deploy("v2", Template("app/f", timing=Timing("* * * * *")))
+    assert cluster.state.schedules["app.f"].next_at_ms == WALL_MS + MINUTE_MS
+
+    cluster.run(definitions.set_paused, "app.f", is_paused=True)
+    cluster.deploy("v3", Template("app/f"))
     assert not cluster.state.schedules
+    cluster.deploy("v1")
+    assert cluster.state.schedules["app.f"].is_paused, "a rollback does not resume the schedule"
+
+    cluster.run(definitions.put_schedule, Schedule("app.g", Timing("@daily"), Request("app/f")))
+    with pytest.raises(AlreadyExists):
+        cluster.deploy("v4", Template("app/g", timing=Timing("@daily")))
+    assert cluster.state.apps["app"].versions[0] == "v1"
+    cluster.run(templates.delete_app, "app", cluster.state.apps["app"].deploy)
+    assert list(cluster.state.schedules) == ["app.g"]
 
 
-def test_a_repeated_trigger_of_a_pruned_run_does_not_start_it_again(cluster: Cluster):
-    put(cluster)
-    command = TriggerSchedule("s", "t", "token", cluster.now_ms)
-    run = cluster.apply(command)
-    finish(cluster, run)
-    ended = cluster.state.jobs["t"]
-    assert cluster.apply(PruneJobs(cluster.state.revision, ((ended.uid, ended.mod_revision),))) == 1
+def test_starts_of_a_scheduled_function_share_its_queue_until_a_deploy_allows_overlaps() -> None:
+    cluster = Cluster()
+    cluster.join(slots=9)
+    cluster.deploy("v1", Template("app/f", timing=Timing("* * * * *"), is_workflow=True))
+    cluster.start("app/f", delay_ms=HOUR_MS)
+    uids = [cluster.start("app/f") for _ in range(3)]
+    assert [run.uid for run in cluster.running()] == uids[:1]
 
-    assert cluster.apply(command).uid == run.uid
-    assert cluster.state.jobs == {}
-    assert fire(cluster) is not None
+    cluster.now_ms += MINUTE_MS  # the deploy runs before the timer of the regular run, and must not skip that run
+    cluster.deploy("v2", Template("app/f", timing=Timing("* * * * *", overlap="allow"), is_workflow=True))
+
+    assert times(cluster.running()) == ["manual", "manual", "manual", "08:01"]
 
 
-def test_a_run_without_items_says_so(cluster):
-    cluster.apply(SetFormat(FORMAT))
-    put(cluster, spec=replace(SPEC, groups=(replace(SPEC.groups[0], count=0, items_glob="/in/*"),)))
+@pytest.mark.parametrize("seed", range(4))
+def test_whatever_happens_runs_take_turns_and_no_time_runs_twice(seed: int) -> None:
+    random, overlap = Random(seed), ("skip", "replace")[seed % 2]
+    cluster = Scheduled(overlap, checks=False)
+    roles: dict[int, Role] = {}
+    regular: dict[int, int] = {}
 
-    job = fire(cluster, items={"g": (0, ())})
+    def end_run() -> None:
+        for run in cluster.running():
+            cluster.report(run, Code.STOPPED if run.lease.stop else random.choice([Code.SUCCEEDED, Code.RAISED]))
 
-    warning = "the job has no tasks: no file matches /in/*"
-    assert note(cluster) == f"started {job.id} ({warning})"
-    assert ("warning", warning) in [(event.kind, event.message) for event in cluster.state.events[job.uid].events]
+    steps = [
+        *[end_run, lambda: cluster.advance(random.randrange(MINUTE_MS))] * 4,
+        cluster.trigger,
+        cluster.elect,
+        lambda: cluster.jump(random.randrange(-2 * MINUTE_MS, MINUTE_MS)),
+        lambda: cluster.backfill("07:00", "07:02", random.choice([(), ("failed", "missing")])),
+        lambda: cluster.run(backfills.stop, "s"),
+        lambda: cluster.retry(random.choice(list(cluster.state.calls) or [cluster.trigger()])),
+        lambda: cluster.run(definitions.set_paused, "s", is_paused=random.random() < 0.2),
+    ]
+    for _ in range(120):
+        with suppress(FailedPrecondition):
+            random.choice(steps)()
+        invariants.check(cluster.state)
+        assert len(cluster.running()) <= 1
+        for run in cluster.state.calls.values():
+            role = roles.setdefault(run.uid, run.role)
+            assert role is Role.REGULAR or run.phase is not Phase.CANCELED
+            if role in (Role.REGULAR, Role.POSTPONED):
+                assert regular.setdefault(run.request.scheduled.at_ms, run.uid) == run.uid
+
+    while cluster.running():
+        end_run()
+    assert regular
+    assert all(call.outcome for call in cluster.state.calls.values())

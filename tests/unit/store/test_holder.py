@@ -14,18 +14,18 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from tests.support.replica import lone_replica
-from tests.unit.core.support import Cluster
+from tests.unit.sched.support import Cluster
 from tiflow.config.master import MasterConfig
-from tiflow.core.machine import Machine
-from tiflow.core.state.calls import Call, Kind, Request
-from tiflow.core.state.cluster import History
-from tiflow.core.state.state import State
 from tiflow.errors import FailedPrecondition, NoSpace, ResourceExhausted, Unavailable
 from tiflow.master.api.blobs import BlobService
 from tiflow.master.blobs.catalog import Catalog, Entry
 from tiflow.master.blobs.copies import Place, Places
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.rpc import api
+from tiflow.sched.machine import Machine
+from tiflow.sched.state.calls import Call, Kind, Request
+from tiflow.sched.state.cluster import History
+from tiflow.sched.state.state import State
 from tiflow.spec.data.blobs import Key, Orders, Part, Use
 from tiflow.spec.model import Blob
 from tiflow.store.files import BlobFiles, Incoming, histories_in

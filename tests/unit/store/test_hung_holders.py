@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.support.replica import lone_replica
-from tests.unit.core.support import Cluster
+from tests.unit.sched.support import Cluster
 from tiflow.errors import Unavailable
 from tiflow.exec.prepare.blobs import Blobs
 from tiflow.master.api.blobs import BlobService

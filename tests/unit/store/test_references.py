@@ -2,19 +2,19 @@
 
 import asyncio
 
-from tests.unit.core.runs import Run
-from tests.unit.core.support import Cluster, own
-from tiflow.core.actions import archive, templates, workflows
-from tiflow.core.actions.inputs import Source
-from tiflow.core.actions.schedules.definitions import put_schedule
-from tiflow.core.leader import Leader
-from tiflow.core.state.calls import Code, Outcome, Request
-from tiflow.core.state.cluster import Release, Template
-from tiflow.core.state.options import FollowUp, Options, Overrides
-from tiflow.core.state.schedules import Schedule
+from tests.unit.sched.runs import Run
+from tests.unit.sched.support import Cluster, own
 from tiflow.master.archive.backup_check import needs_of
 from tiflow.master.blobs.references import BlobRows
 from tiflow.master.replica.machine import Machine
+from tiflow.sched.actions import archive, templates, workflows
+from tiflow.sched.actions.inputs import Source
+from tiflow.sched.actions.schedules.definitions import put_schedule
+from tiflow.sched.leader import Leader
+from tiflow.sched.state.calls import Code, Outcome, Request
+from tiflow.sched.state.cluster import Release, Template
+from tiflow.sched.state.options import FollowUp, Options, Overrides
+from tiflow.sched.state.schedules import Schedule
 from tiflow.spec.data.blobs import Use
 from tiflow.spec.deployed.apps import Timing
 from tiflow.spec.model import Blob

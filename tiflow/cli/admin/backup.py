@@ -17,9 +17,9 @@ from tiflow.cli.common.paths import OutputPath
 from tiflow.errors import FailedPrecondition, InvalidArgument, redact
 
 if TYPE_CHECKING:
-    from tiflow.core.state.state import State
     from tiflow.master.archive.backup import Findings
     from tiflow.raft.backup import Backup
+    from tiflow.sched.state.state import State
     from tiflow.security.tls import Credentials
 
 _keys_option = click.option(

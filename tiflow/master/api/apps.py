@@ -4,9 +4,6 @@ from math import ceil
 
 from msgspec.structs import asdict, replace
 
-from tiflow.core.actions import templates
-from tiflow.core.state.cluster import App
-from tiflow.core.state.state import State
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import NotFound
@@ -19,6 +16,9 @@ from tiflow.master.work import apps, payloads
 from tiflow.master.work.apps import AdmittedVersion, find_app
 from tiflow.master.work.named_calls import find_function
 from tiflow.rpc import api
+from tiflow.sched.actions import templates
+from tiflow.sched.state.cluster import App
+from tiflow.sched.state.state import State
 from tiflow.security.principal import SUBMITTER, Caller
 from tiflow.spec import names
 from tiflow.spec.deployed.apps import AppVersion

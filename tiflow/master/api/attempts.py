@@ -9,9 +9,6 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base.bitsets import runs
-from tiflow.core.actions.executors import find_executor
-from tiflow.core.state.calls import Call, Kind
-from tiflow.core.state.state import State
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices, next_turn
 from tiflow.errors import FailedPrecondition, NotFound
@@ -30,6 +27,9 @@ from tiflow.master.work.locations import location_of, running_call
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import EXPECTED_UID
+from tiflow.sched.actions.executors import find_executor
+from tiflow.sched.state.calls import Call, Kind
+from tiflow.sched.state.state import State
 from tiflow.security.principal import Caller
 from tiflow.spec.failures import cut
 from tiflow.spec.model import Command

@@ -8,13 +8,13 @@ from typing import Any
 from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
-from tiflow.core.state.calls import Call
-from tiflow.core.state.state import State
 from tiflow.errors import InvalidArgument, NotFound, PermissionDenied
 from tiflow.master.context import ID_CHARS_MAX, Context
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import REPLIES
+from tiflow.sched.state.calls import Call
+from tiflow.sched.state.state import State
 from tiflow.security import rights
 from tiflow.security.principal import EXECUTOR, SUBMITTER, Principal
 from tiflow.security.rights import Right

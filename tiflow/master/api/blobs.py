@@ -9,9 +9,6 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from tiflow.core.actions.calls import stop_by_owner
-from tiflow.core.state.calls import Call, Code, Kind, Outcome
-from tiflow.core.state.state import State
 from tiflow.daemon.tasks import first
 from tiflow.errors import (
     FailedPrecondition,
@@ -27,6 +24,9 @@ from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.context import Context
 from tiflow.master.views.results import result_at
 from tiflow.rpc import api
+from tiflow.sched.actions.calls import stop_by_owner
+from tiflow.sched.state.calls import Call, Code, Kind, Outcome
+from tiflow.sched.state.state import State
 from tiflow.security.principal import EXECUTOR, SUBMITTER, Caller
 from tiflow.spec.data.blobs import Kept, Key, Orders, Part, Route, Sources
 from tiflow.spec.model import DEFAULT_PROJECT

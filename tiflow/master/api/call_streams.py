@@ -5,7 +5,6 @@ from functools import partial
 from operator import attrgetter
 from typing import Any, TypeAlias
 
-from tiflow.core.state.calls import Call, Code, Kind
 from tiflow.daemon.eventloop import Wakeup
 from tiflow.daemon.offload import offload
 from tiflow.errors import InvalidArgument, NoSpace, NotLeader, OutcomeUnknown, Rejected, TiflowError, Unauthenticated
@@ -23,6 +22,7 @@ from tiflow.master.work.outcomes import decode_result
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.status import class_name
+from tiflow.sched.state.calls import Call, Code, Kind
 from tiflow.security.principal import Caller
 from tiflow.spec import names
 from tiflow.spec.model import DEFAULT_PROJECT, GroupSpec

@@ -7,8 +7,6 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base.counting import VALUES_MAX, has_more_values, has_too_many_values
-from tiflow.core.state.cluster import Template
-from tiflow.core.state.state import State
 from tiflow.daemon.offload import INLINE_BYTES_MAX, offload
 from tiflow.errors import InvalidArgument, Rejected
 from tiflow.master.api.jobs import JobService
@@ -19,6 +17,8 @@ from tiflow.master.work.named_calls import admit_call, find_function
 from tiflow.python import texts
 from tiflow.python.encoding import json_item
 from tiflow.rpc import api
+from tiflow.sched.state.cluster import Template
+from tiflow.sched.state.state import State
 from tiflow.security.principal import Caller
 from tiflow.spec import names
 from tiflow.spec.deployed.call_options import argument_keys

@@ -2,8 +2,6 @@
 
 from msgspec.structs import replace
 
-from tiflow.core.actions import executors, gangs
-from tiflow.core.actions.lookup import call_with_fence
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
@@ -11,6 +9,8 @@ from tiflow.master.monitoring.activity import Activity
 from tiflow.master.views.executors import executor_info
 from tiflow.master.views.placed import reserved_rooms
 from tiflow.rpc import api
+from tiflow.sched.actions import executors, gangs
+from tiflow.sched.actions.lookup import call_with_fence
 from tiflow.security.principal import Caller
 from tiflow.spec.model import TIMEOUT_MS_MAX
 from tiflow.spec.rules import Between

@@ -11,8 +11,6 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base.masking import masked_settings
-from tiflow.core.actions.executors import find_executor
-from tiflow.core.state.cluster import Executor
 from tiflow.daemon.log import recent_lines
 from tiflow.daemon.pacing import next_turn
 from tiflow.errors import FailedPrecondition, InvalidArgument
@@ -23,6 +21,8 @@ from tiflow.rpc.executor_calls import EXPECTED_UID
 from tiflow.rpc.host import host_info
 from tiflow.rpc.options import channel_options
 from tiflow.rpc.status import from_rpc_error
+from tiflow.sched.actions.executors import find_executor
+from tiflow.sched.state.cluster import Executor
 from tiflow.security.principal import Caller
 from tiflow.security.tls import Tls, open_aio_channel
 from tiflow.views.hosts import HostInfo

@@ -8,7 +8,6 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from tiflow.core.actions.lookup import options_of
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import Unavailable
 from tiflow.master.archive.archive import Archive
@@ -20,6 +19,7 @@ from tiflow.master.work import payloads
 from tiflow.meta.queries import History
 from tiflow.meta.records import JobRow
 from tiflow.rpc import api
+from tiflow.sched.actions.lookup import options_of
 from tiflow.spec.model import NOTIFICATION
 from tiflow.views.job_filter import STATES, JobFilter
 from tiflow.views.records import ENDED, JobInfo, JobPage

@@ -11,13 +11,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from tiflow.core.actions import archive as archiving
-from tiflow.core.actions import jobs, retries, workflows
-from tiflow.core.actions.jobs import Token
-from tiflow.core.state.calls import Call, Kind
-from tiflow.core.state.cluster import Receipt
-from tiflow.core.state.options import Options, overridden
-from tiflow.core.state.state import State
 from tiflow.daemon.offload import offload
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from tiflow.master.api.job_list import list_jobs
@@ -41,6 +34,13 @@ from tiflow.master.work.admission import Admitted
 from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.steps import signal_value
 from tiflow.rpc import api
+from tiflow.sched.actions import archive as archiving
+from tiflow.sched.actions import jobs, retries, workflows
+from tiflow.sched.actions.jobs import Token
+from tiflow.sched.state.calls import Call, Kind
+from tiflow.sched.state.cluster import Receipt
+from tiflow.sched.state.options import Options, overridden
+from tiflow.sched.state.state import State
 from tiflow.security.principal import Caller
 from tiflow.spec import names
 from tiflow.spec.model import INLINE_BYTES_MAX, NOTIFICATION, TOKEN_CHARS_MAX, JobSpec

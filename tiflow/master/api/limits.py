@@ -1,12 +1,12 @@
 """Request handlers for limits."""
 
-from tiflow.core.actions import limits
-from tiflow.core.state.cluster import Limit
 from tiflow.errors import NotFound
 from tiflow.master.auth.redaction import shown_limit
 from tiflow.master.context import Context
 from tiflow.master.views.limits import LimitViews
 from tiflow.rpc import api
+from tiflow.sched.actions import limits
+from tiflow.sched.state.cluster import Limit
 from tiflow.security.principal import Caller
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.limit_option import parse_rate

@@ -1,15 +1,15 @@
 """Runs a task again when a reader has found that its result is lost. See `api.RerunLost`."""
 
-from tiflow.core.actions import retries
-from tiflow.core.actions.lookup import find_job
-from tiflow.core.state.calls import Call, Code, Kind
-from tiflow.core.state.parts import Result
-from tiflow.core.state.state import State
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
 from tiflow.master.views import results
 from tiflow.master.views.jobs import early_error
 from tiflow.master.work.outcomes import decode_result
 from tiflow.rpc.api import RerunLost
+from tiflow.sched.actions import retries
+from tiflow.sched.actions.lookup import find_job
+from tiflow.sched.state.calls import Call, Code, Kind
+from tiflow.sched.state.parts import Result
+from tiflow.sched.state.state import State
 from tiflow.spec import names
 from tiflow.spec.model import KeptResult
 

@@ -4,8 +4,6 @@ import os
 
 from tiflow import __version__
 from tiflow.base.values import normal_address
-from tiflow.core.actions.admin.cluster import extend_hold
-from tiflow.core.state.cluster import FORMAT
 from tiflow.errors import InvalidArgument, redact
 from tiflow.master.api.storage import StorageService
 from tiflow.master.context import Context
@@ -13,6 +11,8 @@ from tiflow.master.replica.upgrade import Upgrade, UpgradeTimer
 from tiflow.master.sessions.leases import margin_s
 from tiflow.raft.api import NodeStatus
 from tiflow.rpc import api
+from tiflow.sched.actions.admin.cluster import extend_hold
+from tiflow.sched.state.cluster import FORMAT
 from tiflow.security.principal import Caller
 from tiflow.store.holder import Holder
 from tiflow.views.health import mark_silent

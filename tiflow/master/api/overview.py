@@ -9,11 +9,6 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from tiflow.base import terminal
-from tiflow.core.actions.admin.cluster import acknowledge
-from tiflow.core.state.access import AccessToken
-from tiflow.core.state.cluster import Ending, Subject
-from tiflow.core.state.schedules import Schedule
-from tiflow.core.state.state import State
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.master.api.access.open_join import OpenJoinService
@@ -41,6 +36,11 @@ from tiflow.master.views.schedules import is_blocked, problem_of
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.outcomes import ENDINGS
 from tiflow.rpc import api
+from tiflow.sched.actions.admin.cluster import acknowledge
+from tiflow.sched.state.access import AccessToken
+from tiflow.sched.state.cluster import Ending, Subject
+from tiflow.sched.state.schedules import Schedule
+from tiflow.sched.state.state import State
 from tiflow.security.principal import ADMIN, JOIN, OPERATOR, Caller, Principal
 from tiflow.security.tokens import EXPIRY_WARNING_MS
 from tiflow.spec import names

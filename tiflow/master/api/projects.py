@@ -6,11 +6,6 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from tiflow.base.parts import in_parts
-from tiflow.core.actions import archive as archiving
-from tiflow.core.actions.admin import projects
-from tiflow.core.actions.quotas import data_quota, memory_quota
-from tiflow.core.state.cluster import Project
-from tiflow.core.state.state import State
 from tiflow.daemon.pacing import in_slices
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition, TiflowError, Unavailable
@@ -18,6 +13,11 @@ from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.context import Context
 from tiflow.master.replica.ending import ends_work
 from tiflow.rpc import api
+from tiflow.sched.actions import archive as archiving
+from tiflow.sched.actions.admin import projects
+from tiflow.sched.actions.quotas import data_quota, memory_quota
+from tiflow.sched.state.cluster import Project
+from tiflow.sched.state.state import State
 from tiflow.security.principal import Caller
 from tiflow.spec.model import DEFAULT_PROJECT, QUOTA_MAX
 from tiflow.spec.rules import Between, check_id

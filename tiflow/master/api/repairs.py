@@ -11,13 +11,6 @@ from typing import Never
 
 from msgspec.structs import replace
 
-from tiflow.core.actions import retries
-from tiflow.core.actions.jobs import Token
-from tiflow.core.actions.lookup import key_of
-from tiflow.core.actions.repairs import upgrading
-from tiflow.core.actions.repairs.retrying import WorkflowRetry, id_is_still_taken
-from tiflow.core.state.calls import Call, Code, Kind, Phase
-from tiflow.core.state.state import State
 from tiflow.daemon.offload import offload
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from tiflow.master.api.jobs import JobService
@@ -30,6 +23,13 @@ from tiflow.master.views.step_pages import capture, step_page
 from tiflow.master.work import admission, payloads, repairs, steps
 from tiflow.master.work.repairs import Change, Plan
 from tiflow.rpc import api
+from tiflow.sched.actions import retries
+from tiflow.sched.actions.jobs import Token
+from tiflow.sched.actions.lookup import key_of
+from tiflow.sched.actions.repairs import upgrading
+from tiflow.sched.actions.repairs.retrying import WorkflowRetry, id_is_still_taken
+from tiflow.sched.state.calls import Call, Code, Kind, Phase
+from tiflow.sched.state.state import State
 from tiflow.security.principal import SUBMITTER, Caller
 from tiflow.spec import names
 from tiflow.spec.model import TOKEN_CHARS_MAX

@@ -14,11 +14,6 @@ from itertools import islice, takewhile
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.core.actions.schedules.history import state_at
-from tiflow.core.machine import Machine
-from tiflow.core.state.calls import Call, Kind
-from tiflow.core.state.schedules import Period, Schedule
-from tiflow.core.state.state import State
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices
 from tiflow.daemon.tasks import Scope
@@ -28,6 +23,11 @@ from tiflow.master.views.jobs import first_error, job_info
 from tiflow.master.views.schedules import firing_note
 from tiflow.master.views.step_pages import Captured, all_steps, as_at_end, capture
 from tiflow.meta.queries import History
+from tiflow.sched.actions.schedules.history import state_at
+from tiflow.sched.machine import Machine
+from tiflow.sched.state.calls import Call, Kind
+from tiflow.sched.state.schedules import Period, Schedule
+from tiflow.sched.state.state import State
 from tiflow.spec.cron import fire_times, iso_local, last_fire_ms, run_id, schedule_of, time_in
 from tiflow.spec.model import Millis
 from tiflow.views.schedule_grid import ROWS_MAX, WORST_FIRST, GridCell, GridColumn, ScheduleGrid, row_of

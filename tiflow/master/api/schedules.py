@@ -1,14 +1,10 @@
-"""Request handlers for schedules. The scheduler starts the runs by itself; see `tiflow.core.actions.schedules`."""
+"""Request handlers for schedules. The scheduler starts the runs by itself; see `tiflow.sched.actions.schedules`."""
 
 from collections.abc import Callable
 from itertools import islice
 
 from msgspec.structs import replace
 
-from tiflow.core.actions.schedules import backfills, definitions, firing
-from tiflow.core.actions.schedules.definitions import find_schedule
-from tiflow.core.state.schedules import Schedule
-from tiflow.core.state.state import State
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition, Unavailable
@@ -19,6 +15,10 @@ from tiflow.master.context import Context
 from tiflow.master.views.schedules import schedule_info
 from tiflow.master.work import admission
 from tiflow.rpc import api
+from tiflow.sched.actions.schedules import backfills, definitions, firing
+from tiflow.sched.actions.schedules.definitions import find_schedule
+from tiflow.sched.state.schedules import Schedule
+from tiflow.sched.state.state import State
 from tiflow.security.principal import Caller
 from tiflow.spec.cron import fire_times
 from tiflow.spec.deployed.apps import Timing

@@ -5,8 +5,6 @@ from collections.abc import AsyncIterator
 
 from msgspec.structs import replace
 
-from tiflow.core.state.calls import Call, Kind
-from tiflow.core.state.state import State
 from tiflow.daemon.eventloop import TIMER_STEP_S
 from tiflow.daemon.pacing import next_turn
 from tiflow.master.archive.archive import has_expired
@@ -14,6 +12,8 @@ from tiflow.master.context import Context
 from tiflow.master.views.jobs import job_info, newly_placed
 from tiflow.master.views.results import next_row, rows_from
 from tiflow.rpc.api import WatchJob
+from tiflow.sched.state.calls import Call, Kind
+from tiflow.sched.state.state import State
 from tiflow.views.records import JobUpdate, Progress
 
 UPDATE_INTERVAL_S = 0.02  #: minimum time between updates of a running job, in seconds

@@ -9,13 +9,6 @@ from typing import Any, Literal, TypeVar
 import structlog
 from msgspec import Struct
 
-from tiflow.core.actions.archive import remove_archived
-from tiflow.core.actions.recovery import unarchiving
-from tiflow.core.actions.recovery.code import Rows
-from tiflow.core.leader import Action
-from tiflow.core.machine import Applied
-from tiflow.core.state.calls import Call
-from tiflow.core.state.state import State
 from tiflow.daemon.tasks import first
 from tiflow.errors import FailedPrecondition, Rejected, TiflowError, Unavailable
 from tiflow.master.archive import rows
@@ -27,6 +20,13 @@ from tiflow.master.replica.proposer import Proposer
 from tiflow.meta.archive_file import ArchiveFile, Keep
 from tiflow.meta.queries import History
 from tiflow.meta.records import ArchivedJob
+from tiflow.sched.actions.archive import remove_archived
+from tiflow.sched.actions.recovery import unarchiving
+from tiflow.sched.actions.recovery.code import Rows
+from tiflow.sched.leader import Action
+from tiflow.sched.machine import Applied
+from tiflow.sched.state.calls import Call
+from tiflow.sched.state.state import State
 from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Millis
 from tiflow.spec.names import shown

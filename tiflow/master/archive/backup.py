@@ -29,10 +29,6 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from tiflow.base.files import atomic_writer, sync_directory
 from tiflow.config.security import OWN_TLS, has_own_authority
-from tiflow.core.entries import UnreadableEntry
-from tiflow.core.machine import ArchiveUpdate
-from tiflow.core.state.cluster import History
-from tiflow.core.state.state import State
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unavailable
 from tiflow.master.archive import backup_blobs, backup_check, rows
 from tiflow.master.archive.backup_check import Available, Problem
@@ -47,6 +43,10 @@ from tiflow.raft import backup
 from tiflow.raft.backup import Backup
 from tiflow.raft.storage.identity import DirectoryLock, Identity
 from tiflow.rpc.to_peers import Channels
+from tiflow.sched.entries import UnreadableEntry
+from tiflow.sched.machine import ArchiveUpdate
+from tiflow.sched.state.cluster import History
+from tiflow.sched.state.state import State
 from tiflow.security.files import write_file
 from tiflow.spec.data.blobs import Key
 from tiflow.store.files import BlobFiles, Incoming

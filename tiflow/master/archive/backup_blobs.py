@@ -11,11 +11,11 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from tiflow.core.state.state import State
 from tiflow.errors import NotFound, TiflowError
 from tiflow.master.archive.backup_check import needs_of
 from tiflow.rpc import api
 from tiflow.rpc.to_peers import Channels
+from tiflow.sched.state.state import State
 from tiflow.security.tls import Credentials
 from tiflow.spec.data.blobs import PART_BYTES, Key, Route
 from tiflow.store.files import BlobFiles

@@ -5,15 +5,15 @@ from collections.abc import Container, Iterable, Iterator
 from msgspec import Struct
 
 from tiflow.base import terminal
-from tiflow.core.actions.lookup import options_of
-from tiflow.core.machine import rows_of_job
-from tiflow.core.state.calls import Call, Code, Kind
-from tiflow.core.state.state import State
 from tiflow.master.views.results import present_ranges, results_from
 from tiflow.master.work import blobs, payloads
 from tiflow.master.work.outcomes import decode_result
 from tiflow.meta.archive_file import Page
 from tiflow.raft.backup import Backup
+from tiflow.sched.actions.lookup import options_of
+from tiflow.sched.machine import rows_of_job
+from tiflow.sched.state.calls import Call, Code, Kind
+from tiflow.sched.state.state import State
 from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Blob, KeptResult
 

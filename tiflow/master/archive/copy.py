@@ -10,8 +10,6 @@ from typing import TypeVar
 import structlog
 from sqlalchemy.exc import SQLAlchemyError
 
-from tiflow.core.entries import UnreadableEntry, cluster_of
-from tiflow.core.machine import Applied, ArchiveUpdate
 from tiflow.daemon.threads import Threads
 from tiflow.errors import Unavailable
 from tiflow.master.archive.peers import ArchiveReply, Peers
@@ -21,6 +19,8 @@ from tiflow.meta.archive_file import ArchiveFile, Extent, Page, is_damage
 from tiflow.meta.job_records import PAGE_BYTES, PAGE_JOBS
 from tiflow.meta.tables import reason
 from tiflow.raft.api import ExternalState
+from tiflow.sched.entries import UnreadableEntry, cluster_of
+from tiflow.sched.machine import Applied, ArchiveUpdate
 
 RETRY_S = 0.5
 WAIT_S = 4.0  #: time for which a read waits for the changes that were applied before it

@@ -5,7 +5,6 @@ from typing import Any, TypeVar
 
 import sqlalchemy as sa
 
-from tiflow.core.machine import Applied
 from tiflow.daemon.threads import Threads
 from tiflow.errors import Unavailable
 from tiflow.master.archive.copy import ArchiveCopy
@@ -15,6 +14,7 @@ from tiflow.meta.projector import Projector
 from tiflow.meta.queries import History
 from tiflow.meta.records import ArchivedJob
 from tiflow.meta.tables import shown
+from tiflow.sched.machine import Applied
 
 READ_THREADS_MAX = 2  #: a database that hangs can block only these threads
 HIDDEN_MAX = 10_000  #: deletions that reads take into account before the database has them

@@ -16,10 +16,6 @@ from itertools import islice
 
 from msgspec import msgpack
 
-from tiflow.core.actions.recovery.code import Rows
-from tiflow.core.actions.results import PAGE_BYTES
-from tiflow.core.machine import Applied
-from tiflow.core.state.cluster import History, Receipt
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.archive import rows
 from tiflow.master.archive.copy import ArchiveCopy
@@ -27,6 +23,10 @@ from tiflow.master.replica.machine import Machine
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.meta.job_records import chunks
 from tiflow.meta.records import Batch, JobRecord, JobRow, Position, ReceiptRow
+from tiflow.sched.actions.recovery.code import Rows
+from tiflow.sched.actions.results import PAGE_BYTES
+from tiflow.sched.machine import Applied
+from tiflow.sched.state.cluster import History, Receipt
 
 BATCH_JOBS = 100  #: jobs from the state in one batch; the event loop collects them without a pause
 BATCH_BYTES = 8 << 20  #: approximate size of their arguments and results

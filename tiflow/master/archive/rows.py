@@ -11,21 +11,21 @@ import structlog
 from msgspec import MsgspecError, msgpack
 from msgspec.structs import replace
 
-from tiflow.core.actions.archive import counted_as
-from tiflow.core.actions.lookup import options_of
-from tiflow.core.actions.recovery.code import Rows, code_of
-from tiflow.core.actions.results import decode_result
-from tiflow.core.machine import ArchiveUpdate
-from tiflow.core.state.calls import Call, Outcome, Phase
-from tiflow.core.state.cluster import Bounds, Release, Template
-from tiflow.core.state.parts import Chunk, Input, Map, Page, Signal, Step, Workflow
-from tiflow.core.state.state import State
 from tiflow.errors import Unavailable
 from tiflow.master.views.jobs import job_info, job_state, pack_info
 from tiflow.master.work import blobs
 from tiflow.master.work.blobs import CODE_TABLES
 from tiflow.master.work.outcomes import encode_result
 from tiflow.meta.records import JobRecord, JobRow, SharedCode
+from tiflow.sched.actions.archive import counted_as
+from tiflow.sched.actions.lookup import options_of
+from tiflow.sched.actions.recovery.code import Rows, code_of
+from tiflow.sched.actions.results import decode_result
+from tiflow.sched.machine import ArchiveUpdate
+from tiflow.sched.state.calls import Call, Outcome, Phase
+from tiflow.sched.state.cluster import Bounds, Release, Template
+from tiflow.sched.state.parts import Chunk, Input, Map, Page, Signal, Step, Workflow
+from tiflow.sched.state.state import State
 from tiflow.spec.model import NOTIFICATION
 from tiflow.views.records import GroupProgress, JobInfo
 

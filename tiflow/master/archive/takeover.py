@@ -15,10 +15,6 @@ import structlog
 from msgspec import msgpack
 
 from tiflow.config.master import MasterConfig
-from tiflow.core.actions.recovery import takeover
-from tiflow.core.actions.recovery.code import Rows
-from tiflow.core.state.calls import Kind
-from tiflow.core.state.cluster import Receipt
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition, Rejected, Unavailable
 from tiflow.master.archive import rows
@@ -32,6 +28,10 @@ from tiflow.meta.records import JobRecord
 from tiflow.meta.schema import UnknownSchema
 from tiflow.meta.tables import reason
 from tiflow.meta.takeover import LostCluster, adopt, find, foreign_jobs
+from tiflow.sched.actions.recovery import takeover
+from tiflow.sched.actions.recovery.code import Rows
+from tiflow.sched.state.calls import Kind
+from tiflow.sched.state.cluster import Receipt
 from tiflow.spec.keys import FENCES_PER_MS
 from tiflow.spec.names import bare
 

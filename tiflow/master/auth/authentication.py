@@ -6,15 +6,15 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
 from tiflow.base import bitsets
-from tiflow.core.actions.calls import stop_by_owner
-from tiflow.core.actions.lookup import call_with_fence
-from tiflow.core.machine import Machine
-from tiflow.core.state.access import Access, AccessToken
-from tiflow.core.state.calls import Call, Code
-from tiflow.core.state.state import State
 from tiflow.errors import NotLeader, OutcomeUnknown, Throttled, Unauthenticated, Unavailable
 from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.work.locations import location_of
+from tiflow.sched.actions.calls import stop_by_owner
+from tiflow.sched.actions.lookup import call_with_fence
+from tiflow.sched.machine import Machine
+from tiflow.sched.state.access import Access, AccessToken
+from tiflow.sched.state.calls import Call, Code
+from tiflow.sched.state.state import State
 from tiflow.security import signed, tokens
 from tiflow.security.principal import (
     ADMIN,

@@ -19,12 +19,12 @@ from msgspec import Struct
 
 from tiflow.config.master import MasterConfig
 from tiflow.config.security import OWN_TLS, has_own_authority
-from tiflow.core.actions.admin.joining import OPEN_MS_MAX
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
 from tiflow.master.auth.identity import DAYS
 from tiflow.raft.storage.identity import read_identity
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
+from tiflow.sched.actions.admin.joining import OPEN_MS_MAX
 from tiflow.security.certificates import is_key_of, new_authority
 from tiflow.security.files import write_file
 from tiflow.security.tls import shown_authorities, trust_on_first_use

@@ -10,8 +10,8 @@ import structlog
 from tiflow.base.values import is_loopback, is_wildcard, parse_address
 from tiflow.config.master import MasterConfig
 from tiflow.config.security import OWN_TLS
-from tiflow.core.state.access import AccessToken
 from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.sched.state.access import AccessToken
 from tiflow.security import tokens
 from tiflow.security.files import write_file
 from tiflow.security.local_key import LocalKey

@@ -2,14 +2,14 @@
 
 import os
 
-from tiflow.core.actions.admin.secrets import find_secret, reseal_secrets
-from tiflow.core.state.access import Secret
-from tiflow.core.state.calls import Call
 from tiflow.daemon.eventloop import next_round
 from tiflow.errors import FailedPrecondition
 from tiflow.master.auth.audit import AuditLog
 from tiflow.master.auth.secret_keys import KEY_BYTES, SecretKeys
 from tiflow.master.replica.replica import Replica
+from tiflow.sched.actions.admin.secrets import find_secret, reseal_secrets
+from tiflow.sched.state.access import Secret
+from tiflow.sched.state.calls import Call
 from tiflow.security.principal import Caller
 from tiflow.spec.model import SECRET_FILE
 

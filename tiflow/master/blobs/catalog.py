@@ -12,9 +12,9 @@ from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from msgspec import Struct, field
 
 from tiflow.base.terminal import size
-from tiflow.core.actions.quotas import QuotaExceeded, data_quota
-from tiflow.core.state.state import State
 from tiflow.errors import ResourceExhausted
+from tiflow.sched.actions.quotas import QuotaExceeded, data_quota
+from tiflow.sched.state.state import State
 from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, Key, Use
 from tiflow.spec.model import Blob
 

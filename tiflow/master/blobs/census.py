@@ -5,9 +5,9 @@ from collections.abc import Collection, Iterable, Mapping
 
 from msgspec import Struct
 
-from tiflow.core.state.state import State
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.blobs.catalog import Catalog, Entry
+from tiflow.sched.state.state import State
 from tiflow.spec.data.blobs import Key
 
 #: a blob is `degraded` if it has too few copies, and `lost` if no running holder has one

@@ -14,13 +14,6 @@ import structlog
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.core.actions.quotas import data_quota
-from tiflow.core.machine import Applied
-from tiflow.core.state.calls import ENDED, Call, Kind, Phase, Request
-from tiflow.core.state.cluster import Release, Template
-from tiflow.core.state.options import Options
-from tiflow.core.state.state import State
-from tiflow.core.state.table import Change
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import Unavailable
 from tiflow.master.archive.archive import Archive
@@ -28,6 +21,13 @@ from tiflow.master.replica.machine import Machine
 from tiflow.master.replica.replica import Replica
 from tiflow.master.work import blobs
 from tiflow.master.work.blobs import PART_TABLES
+from tiflow.sched.actions.quotas import data_quota
+from tiflow.sched.machine import Applied
+from tiflow.sched.state.calls import ENDED, Call, Kind, Phase, Request
+from tiflow.sched.state.cluster import Release, Template
+from tiflow.sched.state.options import Options
+from tiflow.sched.state.state import State
+from tiflow.sched.state.table import Change
 from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Blob, Millis
 

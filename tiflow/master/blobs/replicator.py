@@ -15,9 +15,6 @@ import structlog
 
 from tiflow.base import terminal
 from tiflow.base.values import address_host, is_loopback
-from tiflow.core.actions.quotas import data_quota
-from tiflow.core.state.calls import Call, Kind
-from tiflow.core.state.state import State
 from tiflow.daemon.eventloop import until_round_s
 from tiflow.daemon.pacing import in_slices
 from tiflow.daemon.tasks import Scope, first
@@ -32,6 +29,9 @@ from tiflow.master.sessions.session import Session
 from tiflow.master.sessions.tickets import ticket_for
 from tiflow.master.work import blobs, payloads
 from tiflow.rpc import api
+from tiflow.sched.actions.quotas import data_quota
+from tiflow.sched.state.calls import Call, Kind
+from tiflow.sched.state.state import State
 from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, PART_BYTES, Key, Orders, ResultFile, Route, Use
 from tiflow.spec.model import Blob
 from tiflow.store.holder import machine

@@ -5,11 +5,6 @@ from collections import deque
 from collections.abc import AsyncGenerator, Iterator
 from itertools import takewhile
 
-from tiflow.core.machine import Applied
-from tiflow.core.state.calls import Call, Event, Kind, Phase
-from tiflow.core.state.cluster import Ending, Executor
-from tiflow.core.state.state import State
-from tiflow.core.state.table import Change
 from tiflow.daemon.pacing import next_turn
 from tiflow.master.replica.machine import Machine
 from tiflow.master.views import history
@@ -18,6 +13,11 @@ from tiflow.master.views.schedules import firing_note, is_blocked
 from tiflow.master.work.outcomes import ENDINGS
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import api
+from tiflow.sched.machine import Applied
+from tiflow.sched.state.calls import Call, Event, Kind, Phase
+from tiflow.sched.state.cluster import Ending, Executor
+from tiflow.sched.state.state import State
+from tiflow.sched.state.table import Change
 from tiflow.security.principal import Caller
 from tiflow.views.events import KEPT_MAX, ClusterEvent, EventBatch
 

@@ -3,13 +3,13 @@
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.core.actions.lookup import key_of
-from tiflow.core.state.calls import Call, Kind
-from tiflow.core.state.state import State
 from tiflow.errors import InvalidArgument
 from tiflow.master.work import outcomes, payloads, steps
 from tiflow.master.work.locations import location_of
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.actions.lookup import key_of
+from tiflow.sched.state.calls import Call, Kind
+from tiflow.sched.state.state import State
 from tiflow.spec.arguments import Arguments
 from tiflow.spec.data.items import items_slice
 from tiflow.spec.model import GRACE_MS, Attachment, GroupSpec, Python

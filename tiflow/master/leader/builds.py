@@ -2,11 +2,11 @@
 
 from functools import partial
 
-from tiflow.core.actions.calls import with_note
-from tiflow.core.state.calls import Event
-from tiflow.core.state.state import State
 from tiflow.master.leader.term import Term
 from tiflow.master.sessions.session import Session
+from tiflow.sched.actions.calls import with_note
+from tiflow.sched.state.calls import Event
+from tiflow.sched.state.state import State
 from tiflow.spec.packages import BUILDING
 
 EXECUTORS_MAX = 10  #: maximum number of build events per job; more would add no information

@@ -12,12 +12,6 @@ import structlog
 
 from tiflow.base.bitsets import runs
 from tiflow.base.parts import in_parts
-from tiflow.core.actions.admin.secrets import is_usable
-from tiflow.core.actions.lookup import options_of
-from tiflow.core.machine import Applied
-from tiflow.core.state.access import Secret
-from tiflow.core.state.calls import Call, Code, Lease, Outcome
-from tiflow.core.state.state import State
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import Rejected
 from tiflow.master.auth.identity import MasterIdentity
@@ -29,6 +23,12 @@ from tiflow.master.sessions.session import Session
 from tiflow.master.sessions.task_events import bug_outcome, end_lease
 from tiflow.master.work.locations import location_of
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.actions.admin.secrets import is_usable
+from tiflow.sched.actions.lookup import options_of
+from tiflow.sched.machine import Applied
+from tiflow.sched.state.access import Secret
+from tiflow.sched.state.calls import Call, Code, Lease, Outcome
+from tiflow.sched.state.state import State
 from tiflow.spec.deployed.calls import OUTDATED
 from tiflow.spec.failures import CANCELED, DRAINED, cut
 from tiflow.spec.gangs import GANG_BROKEN

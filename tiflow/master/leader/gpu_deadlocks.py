@@ -5,15 +5,15 @@ A blocked task gives up its slot, but it keeps its devices, because its data is 
 
 from collections.abc import Mapping
 
-from tiflow.core.actions.lookup import call_with_fence, options_of, template_of
-from tiflow.core.plan import fit
-from tiflow.core.plan.fit import Demand
-from tiflow.core.state.calls import Call, Kind, Phase, Seat
-from tiflow.core.state.loads import Load
-from tiflow.core.state.queues import lane_of
-from tiflow.core.state.state import State
 from tiflow.errors import FailedPrecondition
 from tiflow.master.work.locations import location_of
+from tiflow.sched.actions.lookup import call_with_fence, options_of, template_of
+from tiflow.sched.plan import fit
+from tiflow.sched.plan.fit import Demand
+from tiflow.sched.state.calls import Call, Kind, Phase, Seat
+from tiflow.sched.state.loads import Load
+from tiflow.sched.state.queues import lane_of
+from tiflow.sched.state.state import State
 from tiflow.spec.model import DEVICE
 
 #: How long a cycle through other jobs must last, in seconds. Reading a job once counts as a wait of 7 s.

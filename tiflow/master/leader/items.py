@@ -8,14 +8,14 @@ from weakref import WeakValueDictionary
 import grpc.aio
 from msgspec.structs import replace
 
-from tiflow.core.actions.schedules.runs import Items
-from tiflow.core.state.schedules import Schedule
 from tiflow.daemon.offload import offload
 from tiflow.errors import InvalidArgument, Unavailable
 from tiflow.master.leader.term import Term
 from tiflow.master.work import payloads
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.to_peers import Channels
+from tiflow.sched.actions.schedules.runs import Items
+from tiflow.sched.state.schedules import Schedule
 from tiflow.spec import validate
 from tiflow.spec.arguments import Arguments, encode_arguments
 from tiflow.spec.data.items import are_distinct, check_items, items_count

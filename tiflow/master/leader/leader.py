@@ -7,12 +7,6 @@ from typing import Any, NoReturn
 
 import structlog
 
-from tiflow.core.actions.admin.secrets import is_usable
-from tiflow.core.actions.submissions import expire_client
-from tiflow.core.machine import Applied
-from tiflow.core.plan.fit import Conditions
-from tiflow.core.plan.planner import Planner
-from tiflow.core.state.calls import Call
 from tiflow.daemon.eventloop import next_round
 from tiflow.daemon.tasks import first
 from tiflow.errors import (
@@ -37,6 +31,12 @@ from tiflow.master.leader.waits import Waits
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.replica.replica import Replica
 from tiflow.master.work import payloads
+from tiflow.sched.actions.admin.secrets import is_usable
+from tiflow.sched.actions.submissions import expire_client
+from tiflow.sched.machine import Applied
+from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.plan.planner import Planner
+from tiflow.sched.state.calls import Call
 from tiflow.spec.model import Python
 
 REVIEW_S = 1.0  #: interval at which the leader checks for changes that no log entry announces

@@ -11,14 +11,14 @@ from itertools import islice
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.core.actions.lookup import call_with_fence
-from tiflow.core.state.calls import Call, Kind
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.replica.machine import Machine
 from tiflow.master.sessions.session import Session
 from tiflow.master.work.locations import location_of
 from tiflow.python.progress import AMOUNT_MAX, MESSAGE_BYTES_MAX, WITHDRAWN
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.actions.lookup import call_with_fence
+from tiflow.sched.state.calls import Call, Kind
 from tiflow.spec.model import MASTER_GROUP
 from tiflow.views.records import Progress, TaskInfo
 

@@ -3,13 +3,13 @@
 import time
 from collections.abc import Callable
 
-from tiflow.core.actions.lookup import options_of
-from tiflow.core.plan import fit
-from tiflow.core.plan.fit import Conditions
-from tiflow.core.state.calls import Call, Kind
 from tiflow.master.leader.term import Term
 from tiflow.master.leader.waits import Waits
 from tiflow.master.work.locations import location_of
+from tiflow.sched.actions.lookup import options_of
+from tiflow.sched.plan import fit
+from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.state.calls import Call, Kind
 from tiflow.spec.model import DEFAULT_PROJECT, ERROR_CHARS_MAX
 
 AVOIDED_S = 30.0

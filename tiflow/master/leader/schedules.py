@@ -5,13 +5,13 @@ from typing import NoReturn
 
 import structlog
 
-from tiflow.core.actions.schedules.firing import supply_items
-from tiflow.core.actions.schedules.runs import Items
-from tiflow.core.machine import Applied
-from tiflow.core.state.schedules import Schedule
 from tiflow.errors import Rejected, TiflowError, Unavailable
 from tiflow.master.leader.items import ItemReader
 from tiflow.master.leader.term import Term
+from tiflow.sched.actions.schedules.firing import supply_items
+from tiflow.sched.actions.schedules.runs import Items
+from tiflow.sched.machine import Applied
+from tiflow.sched.state.schedules import Schedule
 from tiflow.spec.failures import describe
 
 READ_TIMEOUT_S = 30.0  #: after this time, the schedule records that its items cannot be read

@@ -10,11 +10,6 @@ from functools import partial
 
 from msgspec import msgpack
 
-from tiflow.core.actions.lookup import call_with_fence
-from tiflow.core.actions.quotas import QuotaExceeded
-from tiflow.core.state.calls import Call, Kind
-from tiflow.core.state.loads import add_to
-from tiflow.core.state.state import State
 from tiflow.daemon.offload import INLINE_BYTES_MAX, offload
 from tiflow.errors import (
     FailedPrecondition,
@@ -33,6 +28,11 @@ from tiflow.master.sessions.session import Session
 from tiflow.master.work import payloads, repairs, step_requests
 from tiflow.master.work.step_requests import EXIT, Steps
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.actions.lookup import call_with_fence
+from tiflow.sched.actions.quotas import QuotaExceeded
+from tiflow.sched.state.calls import Call, Kind
+from tiflow.sched.state.loads import add_to
+from tiflow.sched.state.state import State
 from tiflow.spec.keys import id_is_taken
 from tiflow.spec.model import CheckedRun
 from tiflow.spec.steps import StepReply, StepRequest

@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
-from tiflow.core.state.state import State
 from tiflow.daemon.tasks import Scope
 from tiflow.daemon.turns import Turns
 from tiflow.errors import OutcomeUnknown, Unavailable
@@ -12,6 +11,7 @@ from tiflow.master.replica.machine import Listener
 from tiflow.master.replica.replica import Replica
 from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.state.state import State
 
 #: A proposal fails with these errors when the leadership ends or the disk is full. The work is not lost, because this
 #: leader or the next one finds it again in the state.

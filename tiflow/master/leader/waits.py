@@ -19,15 +19,15 @@ from typing import NamedTuple, NoReturn
 import structlog
 from msgspec import Struct
 
-from tiflow.core.actions import attempts, limits
-from tiflow.core.actions.lookup import call_with_fence, options_of
-from tiflow.core.state.calls import Call, Kind
-from tiflow.core.state.state import State
 from tiflow.errors import NoSpace, ResourceExhausted
 from tiflow.master.leader.gpu_deadlocks import GpuDeadlocks, queued_calls
 from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
 from tiflow.master.work.locations import location_of, running_call
 from tiflow.rpc.api import Task
+from tiflow.sched.actions import attempts, limits
+from tiflow.sched.actions.lookup import call_with_fence, options_of
+from tiflow.sched.state.calls import Call, Kind
+from tiflow.sched.state.state import State
 
 #: a client that is silent for this time no longer waits, in seconds; while it waits, it sends something every 5 s
 WAIT_TTL_S = 7.0

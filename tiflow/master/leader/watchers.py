@@ -3,8 +3,8 @@
 import asyncio
 from collections.abc import Callable, Collection
 
-from tiflow.core.machine import Applied
-from tiflow.core.state.state import State
+from tiflow.sched.machine import Applied
+from tiflow.sched.state.state import State
 
 #: The tables, other than that of the calls, whose rows belong to the call that their field `uid` names.
 _PARTS = ("maps", "pages", "workflows", "steps", "signals", "inputs")

@@ -6,12 +6,6 @@ from heapq import nlargest
 from itertools import islice
 from typing import Any
 
-from tiflow.core.plan import fit
-from tiflow.core.plan.fit import Conditions
-from tiflow.core.plan.scaling import group_loads
-from tiflow.core.state.calls import Phase
-from tiflow.core.state.queues import Lane
-from tiflow.core.state.state import State
 from tiflow.daemon.metrics import MetricsPage
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.leader.leader import Leader
@@ -20,6 +14,12 @@ from tiflow.master.sessions.usage import total_used
 from tiflow.master.views.executors import executor_state, requested_of
 from tiflow.master.views.schedules import problem_of
 from tiflow.raft.node import RaftNode
+from tiflow.sched.plan import fit
+from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.plan.scaling import group_loads
+from tiflow.sched.state.calls import Phase
+from tiflow.sched.state.queues import Lane
+from tiflow.sched.state.state import State
 from tiflow.spec.limits import JOB_PREFIX
 from tiflow.spec.model import GROUP_LABEL, ExecutorGroup
 from tiflow.spec.names import bare

@@ -9,12 +9,12 @@ from collections.abc import Mapping
 from heapq import nlargest
 from typing import Final
 
-from tiflow.core.actions.quotas import data_quota, memory_quota
-from tiflow.core.state.calls import Phase
-from tiflow.core.state.cluster import Project
-from tiflow.core.state.state import State
 from tiflow.daemon.histogram import DURATION_S, Histogram
 from tiflow.daemon.metrics import MetricsPage
+from tiflow.sched.actions.quotas import data_quota, memory_quota
+from tiflow.sched.state.calls import Phase
+from tiflow.sched.state.cluster import Project
+from tiflow.sched.state.state import State
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.names import project_in
 from tiflow.views.records import ENDED

@@ -6,11 +6,11 @@ from time import monotonic, thread_time
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.core.state.calls import Call
-from tiflow.core.state.state import Clock
 from tiflow.daemon.pacing import next_turn
 from tiflow.master.leader.leader import Leader
 from tiflow.master.views.explanations import explain_job, explain_no_room
+from tiflow.sched.state.calls import Call
+from tiflow.sched.state.state import Clock
 from tiflow.views.records import Explanation, JobInfo
 
 FRESH_S, KEPT_S = 2.0, 60.0

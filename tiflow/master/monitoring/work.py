@@ -10,14 +10,6 @@ share an entry of the tally, which is added to the metrics when somebody reads t
 from collections import defaultdict
 from typing import Protocol
 
-from tiflow.core.actions import results
-from tiflow.core.actions.jobs import end_of_delay
-from tiflow.core.machine import Applied
-from tiflow.core.state.calls import Attempt, Call, Code, Event, Kind, Outcome, Phase
-from tiflow.core.state.cluster import Ending
-from tiflow.core.state.parts import Step
-from tiflow.core.state.state import State
-from tiflow.core.state.table import Change
 from tiflow.daemon.histogram import DURATION_S, Histogram
 from tiflow.daemon.metrics import MetricsPage
 from tiflow.master.monitoring.activity import PERIOD_MS, Activity
@@ -29,6 +21,14 @@ from tiflow.master.views.jobs import ENDED_STATES
 from tiflow.master.views.schedules import firing_outcome
 from tiflow.master.views.task_states import is_task
 from tiflow.master.work.outcomes import TASK_FAILURES
+from tiflow.sched.actions import results
+from tiflow.sched.actions.jobs import end_of_delay
+from tiflow.sched.machine import Applied
+from tiflow.sched.state.calls import Attempt, Call, Code, Event, Kind, Outcome, Phase
+from tiflow.sched.state.cluster import Ending
+from tiflow.sched.state.parts import Step
+from tiflow.sched.state.state import State
+from tiflow.sched.state.table import Change
 from tiflow.spec.model import Millis
 
 TALLY_ENTRIES_MAX = 500  #: different attempts in a tally, which bounds the time to add it to the metrics

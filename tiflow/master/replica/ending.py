@@ -4,9 +4,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from tiflow.core.actions import archive, executors, jobs, maps, submissions, templates
-from tiflow.core.actions.admin import cluster, joining, projects, secrets, tokens
-from tiflow.core.actions.schedules import backfills, definitions
+from tiflow.sched.actions import archive, executors, jobs, maps, submissions, templates
+from tiflow.sched.actions.admin import cluster, joining, projects, secrets, tokens
+from tiflow.sched.actions.schedules import backfills, definitions
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 

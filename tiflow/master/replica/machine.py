@@ -5,9 +5,9 @@ from typing import TypeAlias
 
 import structlog
 
-from tiflow.core import machine
-from tiflow.core.machine import Applied
-from tiflow.core.state.cluster import Bounds
+from tiflow.sched import machine
+from tiflow.sched.machine import Applied
+from tiflow.sched.state.cluster import Bounds
 
 Listener: TypeAlias = Callable[[Applied], None]
 

@@ -13,12 +13,6 @@ from typing import Any, Concatenate, NoReturn, ParamSpec, TypeAlias, TypeVar
 
 import structlog
 
-from tiflow.core import leader
-from tiflow.core.leader import Action
-from tiflow.core.plan.fit import Conditions
-from tiflow.core.plan.planner import Planner
-from tiflow.core.state.state import Clock, State
-from tiflow.core.transaction import Transaction
 from tiflow.daemon.eventloop import Wakeup
 from tiflow.daemon.histogram import Histogram
 from tiflow.daemon.tasks import Scope
@@ -27,6 +21,12 @@ from tiflow.master.replica.clocks import Clocks
 from tiflow.master.replica.ending import is_ending
 from tiflow.master.replica.machine import Machine
 from tiflow.raft.node import RaftNode
+from tiflow.sched import leader
+from tiflow.sched.leader import Action
+from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.plan.planner import Planner
+from tiflow.sched.state.state import Clock, State
+from tiflow.sched.transaction import Transaction
 from tiflow.spec.model import Millis
 
 QUEUE_MAX = 20_000  #: maximum number of queued actions; clients are refused above it
@@ -63,7 +63,7 @@ class LogTime:
 class Proposer:
     """Proposes actions for all parts of this process. It lives as long as the process, and works within `leading`.
 
-    An action is a function that takes the state (see `tiflow.core.actions`). It may run several times before it is
+    An action is a function that takes the state (see `tiflow.sched.actions`). It may run several times before it is
     committed, so it must change nothing but the state.
 
     Attributes:

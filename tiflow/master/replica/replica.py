@@ -3,13 +3,13 @@
 from dataclasses import dataclass
 
 from tiflow.config.master import MasterConfig
-from tiflow.core.state.state import State
 from tiflow.master.replica.clocks import Clocks
 from tiflow.master.replica.machine import Machine
 from tiflow.master.replica.proposer import Proposer
 from tiflow.raft.api import Member
 from tiflow.raft.node import RaftNode
 from tiflow.rpc.to_peers import Channels
+from tiflow.sched.state.state import State
 
 
 @dataclass(frozen=True)

@@ -16,13 +16,13 @@ import structlog
 
 from tiflow.base.clock import Clock
 from tiflow.config.units import Duration
-from tiflow.core.actions.admin.cluster import raise_format, set_origin
-from tiflow.core.state.cluster import FORMAT
-from tiflow.core.state.state import State
 from tiflow.errors import NoSpace, NotLeader, TiflowError
 from tiflow.master.replica.machine import Machine
 from tiflow.master.replica.proposer import Proposer
 from tiflow.raft.node import RaftNode
+from tiflow.sched.actions.admin.cluster import raise_format, set_origin
+from tiflow.sched.state.cluster import FORMAT
+from tiflow.sched.state.state import State
 from tiflow.views.records import MasterInfo
 from tiflow.views.upgrade import check_ready, pending_upgrade
 

@@ -10,7 +10,6 @@ from starlette.routing import Route
 
 from tiflow import __version__
 from tiflow.config.executor_groups import parse_executor_groups
-from tiflow.core.state.cluster import FORMAT
 from tiflow.daemon.eventloop import next_round
 from tiflow.daemon.log import dropped_lines
 from tiflow.daemon.metrics import MetricsPage, ProcessMetrics
@@ -25,6 +24,7 @@ from tiflow.master.monitoring.work import WorkMetrics
 from tiflow.master.server.grpc_server import ServerCounts
 from tiflow.master.views import usage
 from tiflow.master.views.functions import queued_calls
+from tiflow.sched.state.cluster import FORMAT
 from tiflow.security import expiry
 from tiflow.web.monitoring import HttpMetrics, health_routes, metrics_route
 

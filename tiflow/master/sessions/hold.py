@@ -11,12 +11,12 @@ from collections.abc import Mapping
 from functools import partial
 from math import ceil
 
-from tiflow.core.actions.admin.cluster import count_down_hold
-from tiflow.core.leader import Action
-from tiflow.core.state.state import State
 from tiflow.master.sessions.leases import Leases, ttl_within_s
 from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.actions.admin.cluster import count_down_hold
+from tiflow.sched.leader import Action
+from tiflow.sched.state.state import State
 from tiflow.views.records import HoldInfo
 
 PROGRESS_MS = 5_000  #: interval at which the time that is left is logged

@@ -18,7 +18,7 @@ from math import inf
 from msgspec import Struct
 
 from tiflow.config.settings import TTL_PER_STRETCH
-from tiflow.core.state.state import State
+from tiflow.sched.state.state import State
 
 SMALL_CLUSTER = 100  #: number of executors up to which nothing is stretched
 STRETCH_MS = 6  #: the stretch for each executor beyond SMALL_CLUSTER

@@ -3,15 +3,15 @@
 from msgspec import convert, msgpack
 
 from tiflow.base.counting import array_length
-from tiflow.core.actions import attempts
-from tiflow.core.actions.attempts import FREE_FAULTS, Report
-from tiflow.core.actions.lookup import call_with_fence
-from tiflow.core.state.calls import Call, Code, Outcome
-from tiflow.core.state.state import State
 from tiflow.master.replica.ending import ends_work
 from tiflow.master.work import outcomes, payloads
 from tiflow.master.work.locations import location_of
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.actions import attempts
+from tiflow.sched.actions.attempts import FREE_FAULTS, Report
+from tiflow.sched.actions.lookup import call_with_fence
+from tiflow.sched.state.calls import Call, Code, Outcome
+from tiflow.sched.state.state import State
 from tiflow.spec.failures import cut, describe
 from tiflow.spec.model import (
     AMOUNT_MAX,

@@ -5,10 +5,10 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from tiflow.base import terminal
-from tiflow.core.state.cluster import App, Template
-from tiflow.core.state.state import State
 from tiflow.master.views.job_index import JobIndex, Shape
 from tiflow.master.work import payloads
+from tiflow.sched.state.cluster import App, Template
+from tiflow.sched.state.state import State
 from tiflow.spec import packages
 from tiflow.spec.deployed.apps import AppFunction, AppVersion, schedule_name
 from tiflow.spec.deployed.signatures import signature_text

@@ -6,10 +6,6 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from tiflow.core.actions import results
-from tiflow.core.state.calls import Call, Code, Kind
-from tiflow.core.state.parts import CHUNK_ITEMS, Result, Step
-from tiflow.core.state.state import State
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.views import task_states
@@ -20,6 +16,10 @@ from tiflow.master.views.values import TaskValues
 from tiflow.master.work import payloads
 from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.outcomes import TASK_FAILURES
+from tiflow.sched.actions import results
+from tiflow.sched.state.calls import Call, Code, Kind
+from tiflow.sched.state.parts import CHUNK_ITEMS, Result, Step
+from tiflow.sched.state.state import State
 from tiflow.spec.model import MASTER_GROUP
 from tiflow.views.attempts import ErrorGroup, JobErrors
 from tiflow.views.records import Ended

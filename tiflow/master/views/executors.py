@@ -2,11 +2,11 @@
 
 from msgspec.structs import replace
 
-from tiflow.core.actions.faults import UNSTARTED_FUNCTIONS
-from tiflow.core.state.cluster import Executor, Faults
-from tiflow.core.state.state import State
 from tiflow.master.sessions.session import Session
 from tiflow.master.work.outcomes import ENDINGS
+from tiflow.sched.actions.faults import UNSTARTED_FUNCTIONS
+from tiflow.sched.state.cluster import Executor, Faults
+from tiflow.sched.state.state import State
 from tiflow.spec.model import Millis
 from tiflow.views.records import ExecutorInfo
 

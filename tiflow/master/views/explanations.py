@@ -1,6 +1,6 @@
 """Puts into words why the tasks of a job wait.
 
-The phase of a call says why it is in no queue. For a queued call, `core.plan.explain` makes the same checks as the
+The phase of a call says why it is in no queue. For a queued call, `sched.plan.explain` makes the same checks as the
 planner, so an explanation never disagrees with what the planner does.
 """
 
@@ -13,21 +13,21 @@ from msgspec.structs import replace
 
 from tiflow.base.terminal import size, span
 from tiflow.base.values import show_duration
-from tiflow.core.actions.lookup import find_project, options_of, template_of
-from tiflow.core.actions.quotas import memory_quota
-from tiflow.core.actions.schedules.runs import first_active
-from tiflow.core.plan import explain, fit, gpus
-from tiflow.core.plan.fit import Conditions, Demand, Obstacle, Reason
-from tiflow.core.state.calls import Call, Code, Kind, Phase
-from tiflow.core.state.cluster import Executor
-from tiflow.core.state.loads import Load
-from tiflow.core.state.options import Options
-from tiflow.core.state.parts import Step
-from tiflow.core.state.queues import lane_of
-from tiflow.core.state.state import Clock, State
 from tiflow.master.views.jobs import group_name, task_counts
 from tiflow.master.work.locations import MAIN_GROUP, location_of
 from tiflow.master.work.outcomes import limit_text
+from tiflow.sched.actions.lookup import find_project, options_of, template_of
+from tiflow.sched.actions.quotas import memory_quota
+from tiflow.sched.actions.schedules.runs import first_active
+from tiflow.sched.plan import explain, fit, gpus
+from tiflow.sched.plan.fit import Conditions, Demand, Obstacle, Reason
+from tiflow.sched.state.calls import Call, Code, Kind, Phase
+from tiflow.sched.state.cluster import Executor
+from tiflow.sched.state.loads import Load
+from tiflow.sched.state.options import Options
+from tiflow.sched.state.parts import Step
+from tiflow.sched.state.queues import lane_of
+from tiflow.sched.state.state import Clock, State
 from tiflow.spec.names import bare
 from tiflow.spec.selectors import selects, show
 from tiflow.spec.steps import ANY, SIGNAL

@@ -4,12 +4,12 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from tiflow.core.machine import ArchiveUpdate
-from tiflow.core.state.calls import Call
-from tiflow.core.state.cluster import Subject
-from tiflow.core.state.state import State
 from tiflow.master.views.jobs import full_error, job_info, job_state
 from tiflow.master.views.problems import failure_of, subject_of
+from tiflow.sched.machine import ArchiveUpdate
+from tiflow.sched.state.calls import Call
+from tiflow.sched.state.cluster import Subject
+from tiflow.sched.state.state import State
 from tiflow.views.records import JobInfo
 
 KEPT_MAX = 100

@@ -12,16 +12,16 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from tiflow.base.masking import masked
-from tiflow.core.actions.repairs import selection
-from tiflow.core.actions.schedules import history
-from tiflow.core.actions.schedules.runs import first_active
-from tiflow.core.state.calls import CANCELLATIONS, Call, Code, Kind, Phase
-from tiflow.core.state.parts import Rewind, Step
-from tiflow.core.state.state import State
 from tiflow.master.views.error_groups import failed_rows, similar_rows
 from tiflow.master.views.jobs import full_error
 from tiflow.master.work import payloads, steps
 from tiflow.master.work.outcomes import code_text
+from tiflow.sched.actions.repairs import selection
+from tiflow.sched.actions.schedules import history
+from tiflow.sched.actions.schedules.runs import first_active
+from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Phase
+from tiflow.sched.state.parts import Rewind, Step
+from tiflow.sched.state.state import State
 from tiflow.spec import names
 from tiflow.spec.deployed.apps import AppFunction
 from tiflow.spec.deployed.signatures import Hint

@@ -12,10 +12,6 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from tiflow.base import bitsets
-from tiflow.core.actions import results
-from tiflow.core.state import calls
-from tiflow.core.state.calls import Call, Code, Event, Kind, Note, Phase
-from tiflow.core.state.state import State
 from tiflow.master.views import task_states
 from tiflow.master.views.jobs import ENDED_STATES, check_task, early_error, group_name, task_counts
 from tiflow.master.views.schedules import no_items_warning
@@ -23,6 +19,10 @@ from tiflow.master.views.tasks import executor_name
 from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.outcomes import TASK_FAILURES, attempt_text, error_text, tasks_text
 from tiflow.master.work.steps import rows_of, warnings_of
+from tiflow.sched.actions import results
+from tiflow.sched.state import calls
+from tiflow.sched.state.calls import Call, Code, Event, Kind, Note, Phase
+from tiflow.sched.state.state import State
 from tiflow.spec.model import Millis
 from tiflow.spec.steps import workflow_warnings
 from tiflow.views.attempts import Attempt

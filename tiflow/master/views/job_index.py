@@ -8,15 +8,15 @@ from typing import NamedTuple
 
 from msgspec import Struct, msgpack
 
-from tiflow.core.machine import Applied
-from tiflow.core.state.calls import Call, Kind, Phase
-from tiflow.core.state.loads import add_to
-from tiflow.core.state.sorted_set import SortedSet
 from tiflow.daemon.pacing import next_turn
 from tiflow.master.replica.machine import Machine
 from tiflow.master.views.failed_jobs import FailedJobs
 from tiflow.master.views.jobs import job_state, job_type
 from tiflow.master.work import payloads
+from tiflow.sched.machine import Applied
+from tiflow.sched.state.calls import Call, Kind, Phase
+from tiflow.sched.state.loads import add_to
+from tiflow.sched.state.sorted_set import SortedSet
 from tiflow.spec.model import NOTIFICATION
 from tiflow.spec.names import project_in
 

@@ -4,12 +4,6 @@ from msgspec import msgpack
 from msgspec.structs import astuple, replace
 
 from tiflow.base import bitsets
-from tiflow.core.actions import results
-from tiflow.core.actions.jobs import end_of_delay
-from tiflow.core.actions.lookup import options_of
-from tiflow.core.state.calls import CANCELLATIONS, Call, Code, Event, Kind, Phase
-from tiflow.core.state.parts import Map
-from tiflow.core.state.state import State
 from tiflow.errors import NotFound
 from tiflow.master.views.results import next_row, outcome_at, results_from, task_error
 from tiflow.master.work import payloads
@@ -18,6 +12,12 @@ from tiflow.master.work.outcomes import TASK_FAILURES, code_text, error_text
 from tiflow.master.work.steps import warnings_of
 from tiflow.meta.records import JobRow
 from tiflow.python import texts
+from tiflow.sched.actions import results
+from tiflow.sched.actions.jobs import end_of_delay
+from tiflow.sched.actions.lookup import options_of
+from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Event, Kind, Phase
+from tiflow.sched.state.parts import Map
+from tiflow.sched.state.state import State
 from tiflow.spec.model import MASTER_GROUP, NOTIFICATION, WEBHOOK, Command, GroupSpec
 from tiflow.views.records import GroupProgress, JobInfo, Placed
 

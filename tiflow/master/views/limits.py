@@ -15,19 +15,19 @@ from msgspec.structs import replace
 
 from tiflow.base.masking import masked_text
 from tiflow.base.values import show_duration
-from tiflow.core.actions.jobs import end_of_delay
-from tiflow.core.actions.limits import is_key_hidden, keys_of
-from tiflow.core.plan.fit import Demand, demand_of
-from tiflow.core.state.calls import Call, Phase
-from tiflow.core.state.cluster import Limit
-from tiflow.core.state.index import Bucket
-from tiflow.core.state.queues import Lane
-from tiflow.core.state.state import Clock, State
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import MASK
 from tiflow.master.views.values import work_text
 from tiflow.master.work import payloads
 from tiflow.master.work.locations import location_of
+from tiflow.sched.actions.jobs import end_of_delay
+from tiflow.sched.actions.limits import is_key_hidden, keys_of
+from tiflow.sched.plan.fit import Demand, demand_of
+from tiflow.sched.state.calls import Call, Phase
+from tiflow.sched.state.cluster import Limit
+from tiflow.sched.state.index import Bucket
+from tiflow.sched.state.queues import Lane
+from tiflow.sched.state.state import Clock, State
 from tiflow.spec.limits import Rate
 from tiflow.spec.model import Millis
 from tiflow.views.records import LimitCaller, LimitInfo, LimitKey

@@ -4,15 +4,15 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from tiflow.base import bitsets
-from tiflow.core.actions.lookup import call_with_fence
-from tiflow.core.plan.reservations import Reservations
-from tiflow.core.state.calls import Call, Kind
-from tiflow.core.state.state import State
 from tiflow.master.sessions.session import Session
 from tiflow.master.views.usage import measured
 from tiflow.master.views.values import work_text
 from tiflow.master.work import payloads
 from tiflow.master.work.locations import location_of
+from tiflow.sched.actions.lookup import call_with_fence
+from tiflow.sched.plan.reservations import Reservations
+from tiflow.sched.state.calls import Call, Kind
+from tiflow.sched.state.state import State
 from tiflow.security.principal import Principal
 from tiflow.spec.model import Millis
 from tiflow.views.attempts import PlacedTask

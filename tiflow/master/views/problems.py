@@ -2,9 +2,9 @@
 
 from msgspec.structs import replace
 
-from tiflow.core.state.cluster import Subject
-from tiflow.core.state.state import State
 from tiflow.master.views.jobs import last_failure
+from tiflow.sched.state.cluster import Subject
+from tiflow.sched.state.state import State
 from tiflow.spec import names
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.model import NOTIFICATION

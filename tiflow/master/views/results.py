@@ -9,12 +9,12 @@ from collections.abc import Iterator
 from itertools import islice
 
 from tiflow.base import bitsets
-from tiflow.core.actions import results
-from tiflow.core.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome
-from tiflow.core.state.parts import CHUNK_ITEMS, Result
-from tiflow.core.state.state import State
 from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.outcomes import TASK_FAILURES, decode_result, error_text, exception_of, results_of
+from tiflow.sched.actions import results
+from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome
+from tiflow.sched.state.parts import CHUNK_ITEMS, Result
+from tiflow.sched.state.state import State
 from tiflow.spec.model import MASTER_GROUP, KeptResult
 from tiflow.views.records import Ended
 

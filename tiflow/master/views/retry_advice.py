@@ -6,15 +6,15 @@ A retry that is refused after its check names that command too.
 from collections import Counter
 from itertools import islice
 
-from tiflow.core.actions.lookup import newest_step
-from tiflow.core.actions.repairs import retrying, selection
-from tiflow.core.actions.repairs.retrying import Move
-from tiflow.core.state.calls import Call, Code, Kind, Phase
-from tiflow.core.state.parts import Rewind, Step
-from tiflow.core.state.state import State
 from tiflow.errors import FailedPrecondition, Rejected
 from tiflow.master.work import steps
 from tiflow.master.work.repairs import Plan, path_to, preview_of, require_fit, retry_command
+from tiflow.sched.actions.lookup import newest_step
+from tiflow.sched.actions.repairs import retrying, selection
+from tiflow.sched.actions.repairs.retrying import Move
+from tiflow.sched.state.calls import Call, Code, Kind, Phase
+from tiflow.sched.state.parts import Rewind, Step
+from tiflow.sched.state.state import State
 from tiflow.spec.names import shown
 from tiflow.spec.steps import CALL, END, JOB, Verdict
 

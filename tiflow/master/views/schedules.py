@@ -1,13 +1,13 @@
 """Converts schedules to the values that clients see."""
 
-from tiflow.core.actions.schedules import runs
-from tiflow.core.actions.schedules.firing import STUCK_MS
-from tiflow.core.state.calls import Call, Code, Outcome, Role
-from tiflow.core.state.schedules import BackfillStop, Firing, Schedule
-from tiflow.core.state.state import State
 from tiflow.master.views.jobs import ENDED_STATES, job_state
 from tiflow.master.work import payloads
 from tiflow.master.work.outcomes import code_text
+from tiflow.sched.actions.schedules import runs
+from tiflow.sched.actions.schedules.firing import STUCK_MS
+from tiflow.sched.state.calls import Call, Code, Outcome, Role
+from tiflow.sched.state.schedules import BackfillStop, Firing, Schedule
+from tiflow.sched.state.state import State
 from tiflow.spec.follow_ups import kind_of
 from tiflow.spec.model import Command, Millis
 from tiflow.views.records import BackfillInfo, PeriodInfo, RunInfo, ScheduleInfo

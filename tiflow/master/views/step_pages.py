@@ -13,11 +13,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.base.parts import in_parts
-from tiflow.core.state import parts
-from tiflow.core.state.calls import Call, Phase
-from tiflow.core.state.state import State
 from tiflow.master.work.step_requests import size_of
 from tiflow.master.work.steps import record_of, rows_of, unreceived_signals
+from tiflow.sched.state import parts
+from tiflow.sched.state.calls import Call, Phase
+from tiflow.sched.state.state import State
 from tiflow.spec.model import TEXT_CHARS_MAX
 from tiflow.spec.steps import CALL, END, JOB, PAGE_BYTES, PAGE_STEPS, SLEEP, START, Fold, Step, StepFilter, StepPage
 from tiflow.views.schedule_grid import row_of

@@ -13,15 +13,15 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.base import bitsets
-from tiflow.core.actions import results
-from tiflow.core.actions.lookup import newest_step, rows_of_items
-from tiflow.core.state.calls import Attempt, Call, Code, Kind, Outcome, Phase
-from tiflow.core.state.parts import CHUNK_ITEMS, Page, Result, Step
-from tiflow.core.state.state import State
 from tiflow.errors import Unavailable
 from tiflow.master.views.results import items_in_chunk, unqueued_items
 from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.outcomes import TASK_FAILURES
+from tiflow.sched.actions import results
+from tiflow.sched.actions.lookup import newest_step, rows_of_items
+from tiflow.sched.state.calls import Attempt, Call, Code, Kind, Outcome, Phase
+from tiflow.sched.state.parts import CHUNK_ITEMS, Page, Result, Step
+from tiflow.sched.state.state import State
 
 #: No chunk lists the results of canceled items. They usually come last, so this many of the last pages are searched.
 CANCELED_PAGES_MAX = 200

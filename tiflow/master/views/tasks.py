@@ -5,9 +5,6 @@ from collections.abc import Collection, Iterator
 
 from msgspec.structs import replace
 
-from tiflow.core.state.calls import Call, Kind, Phase
-from tiflow.core.state.parts import CHUNK_ITEMS
-from tiflow.core.state.state import State
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import InvalidArgument
@@ -17,6 +14,9 @@ from tiflow.master.views.results import task_error
 from tiflow.master.views.task_states import STATE_NAMES, Cell, Task
 from tiflow.master.views.values import TaskValues
 from tiflow.master.work.locations import MAIN_GROUP
+from tiflow.sched.state.calls import Call, Kind, Phase
+from tiflow.sched.state.parts import CHUNK_ITEMS
+from tiflow.sched.state.state import State
 from tiflow.views.records import TaskInfo
 
 LIST_MAX = 1_000  #: entries of one page of a list

@@ -7,14 +7,14 @@ from msgspec.structs import replace
 
 from tiflow.base.counting import has_more_values
 from tiflow.base.masking import masked_text
-from tiflow.core.actions.results import outcome_of_item
-from tiflow.core.state.calls import Call, Code, Kind
-from tiflow.core.state.parts import Result
-from tiflow.core.state.state import State
 from tiflow.master.work import payloads, steps
 from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.outcomes import decode_result
 from tiflow.python import texts
+from tiflow.sched.actions.results import outcome_of_item
+from tiflow.sched.state.calls import Call, Code, Kind
+from tiflow.sched.state.parts import Result
+from tiflow.sched.state.state import State
 from tiflow.spec.arguments import Arguments
 from tiflow.spec.data.items import item_text, items_slice
 from tiflow.spec.model import ITEMS_PER_BLOCK, TEXT_CHARS_MAX, Command, Python, Work

@@ -16,22 +16,22 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.base.ids import is_new_id
-from tiflow.core.actions import jobs, limits
-from tiflow.core.actions.admin.secrets import find_secret
-from tiflow.core.actions.inputs import Source
-from tiflow.core.actions.jobs import Token
-from tiflow.core.actions.lookup import find_template
-from tiflow.core.actions.quotas import Level, check_quota
-from tiflow.core.actions.templates import put_template
-from tiflow.core.state.calls import Call, Phase, Request
-from tiflow.core.state.cluster import Receipt, Template
-from tiflow.core.state.options import FollowUp, Options
-from tiflow.core.state.state import State
 from tiflow.daemon.offload import INLINE_BYTES_MAX
 from tiflow.errors import FailedPrecondition
 from tiflow.master.work import options, payloads
 from tiflow.master.work.cache import Cache
 from tiflow.master.work.locations import MAIN_GROUP
+from tiflow.sched.actions import jobs, limits
+from tiflow.sched.actions.admin.secrets import find_secret
+from tiflow.sched.actions.inputs import Source
+from tiflow.sched.actions.jobs import Token
+from tiflow.sched.actions.lookup import find_template
+from tiflow.sched.actions.quotas import Level, check_quota
+from tiflow.sched.actions.templates import put_template
+from tiflow.sched.state.calls import Call, Phase, Request
+from tiflow.sched.state.cluster import Receipt, Template
+from tiflow.sched.state.options import FollowUp, Options
+from tiflow.sched.state.state import State
 from tiflow.spec import model, names, validate
 from tiflow.spec.arguments import Arguments, encode_arguments
 from tiflow.spec.deployed.apps import deployed_work

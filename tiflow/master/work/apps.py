@@ -3,14 +3,14 @@
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
-from tiflow.core.actions import templates as template_actions
-from tiflow.core.actions.admin.secrets import find_secret
-from tiflow.core.actions.quotas import Level
-from tiflow.core.state import cluster
-from tiflow.core.state.cluster import App, Release, Template
-from tiflow.core.state.state import State
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.master.work import admission, options, payloads
+from tiflow.sched.actions import templates as template_actions
+from tiflow.sched.actions.admin.secrets import find_secret
+from tiflow.sched.actions.quotas import Level
+from tiflow.sched.state import cluster
+from tiflow.sched.state.cluster import App, Release, Template
+from tiflow.sched.state.state import State
 from tiflow.spec import cron, names, validate
 from tiflow.spec.deployed import apps
 from tiflow.spec.deployed.apps import AppFunction, AppVersion

@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 from typing import Any
 
-from tiflow.core.actions.recovery.code import Rows, code_of
-from tiflow.core.state.calls import Call, Kind, Phase, Request
-from tiflow.core.state.state import State
+from tiflow.sched.actions.recovery.code import Rows, code_of
+from tiflow.sched.state.calls import Call, Kind, Phase, Request
+from tiflow.sched.state.state import State
 from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Blob
 

@@ -2,14 +2,14 @@
 
 from msgspec.structs import replace
 
-from tiflow.core.actions.lookup import options_of
-from tiflow.core.state.calls import Call
-from tiflow.core.state.cluster import Template
-from tiflow.core.state.state import State
 from tiflow.errors import InvalidArgument
 from tiflow.master.work import admission, payloads
 from tiflow.master.work.admission import Admitted
 from tiflow.master.work.cache import Cache
+from tiflow.sched.actions.lookup import options_of
+from tiflow.sched.state.calls import Call
+from tiflow.sched.state.cluster import Template
+from tiflow.sched.state.state import State
 from tiflow.spec import model, names
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.field_errors import InvalidField

@@ -2,9 +2,9 @@
 
 from typing import NamedTuple
 
-from tiflow.core.actions.lookup import rows_of_items
-from tiflow.core.state.calls import Call, Kind
-from tiflow.core.state.state import State
+from tiflow.sched.actions.lookup import rows_of_items
+from tiflow.sched.state.calls import Call, Kind
+from tiflow.sched.state.state import State
 from tiflow.spec.model import MASTER_GROUP
 
 MAIN_GROUP = "main"  #: the group of all tasks except the function of a workflow

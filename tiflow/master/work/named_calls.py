@@ -13,9 +13,6 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.base.values import suggest
-from tiflow.core.state.calls import Request
-from tiflow.core.state.cluster import Template
-from tiflow.core.state.state import State
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.master.work import admission, options, payloads
 from tiflow.master.work.admission import Admitted
@@ -23,6 +20,9 @@ from tiflow.master.work.apps import find_app
 from tiflow.master.work.cache import Cache
 from tiflow.python import texts
 from tiflow.rpc.api import EncodedArguments
+from tiflow.sched.state.calls import Request
+from tiflow.sched.state.cluster import Template
+from tiflow.sched.state.state import State
 from tiflow.spec import model, names, validate
 from tiflow.spec.arguments import Arguments
 from tiflow.spec.data.blocks import items_in

@@ -6,7 +6,7 @@ from typing import Any
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.core.state.options import Options, Overrides, overridden
+from tiflow.sched.state.options import Options, Overrides, overridden
 from tiflow.spec import model
 from tiflow.spec.limits import JOB_PREFIX, LimitSpec, LimitUse, limit_id
 from tiflow.spec.model import (

@@ -9,11 +9,11 @@ from typing import TypeAlias
 
 from msgspec import Raw, msgpack
 
-from tiflow.core.actions.lookup import options_of
-from tiflow.core.state.calls import CANCELLATIONS, Attempt, Call, Cause, Code, Kind, Outcome
-from tiflow.core.state.cluster import Ending, Limit
-from tiflow.core.state.state import State
 from tiflow.master.work.locations import MAIN_GROUP
+from tiflow.sched.actions.lookup import options_of
+from tiflow.sched.state.calls import CANCELLATIONS, Attempt, Call, Cause, Code, Kind, Outcome
+from tiflow.sched.state.cluster import Ending, Limit
+from tiflow.sched.state.state import State
 from tiflow.spec.model import ERROR_CHARS_MAX, Blob, KeptResult, Result, decode_exception, decode_results
 from tiflow.spec.names import bare
 

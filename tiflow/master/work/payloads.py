@@ -12,17 +12,17 @@ from collections.abc import Hashable
 from msgspec import msgpack
 from msgspec.structs import asdict, replace
 
-from tiflow.core.actions.limits import decode_keys
-from tiflow.core.actions.lookup import options_of, template_of
-from tiflow.core.state.calls import Call, Cause, Code, Kind, Request
-from tiflow.core.state.cluster import Release, Template
-from tiflow.core.state.options import FollowUp
-from tiflow.core.state.state import State
 from tiflow.errors import InvalidArgument
 from tiflow.master.work.cache import Cache
 from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.options import JOB_OPTIONS, with_job_options, with_overrides
 from tiflow.master.work.outcomes import cause_text
+from tiflow.sched.actions.limits import decode_keys
+from tiflow.sched.actions.lookup import options_of, template_of
+from tiflow.sched.state.calls import Call, Cause, Code, Kind, Request
+from tiflow.sched.state.cluster import Release, Template
+from tiflow.sched.state.options import FollowUp
+from tiflow.sched.state.state import State
 from tiflow.spec import model
 from tiflow.spec.arguments import Arguments, decode_arguments
 from tiflow.spec.deployed.apps import AppFunction, AppVersion, with_code

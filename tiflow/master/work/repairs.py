@@ -1,6 +1,6 @@
 """Plans the retry or the upgrade of a workflow, and describes the jobs that check new code. See decision 76.
 
-`core.actions.repairs` decides what happens to one workflow. A plan adds the children that continue with it, and the
+`sched.actions.repairs` decides what happens to one workflow. A plan adds the children that continue with it, and the
 code with which each of them will be replayed.
 """
 
@@ -13,14 +13,14 @@ from typing import TypeAlias
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
-from tiflow.core.actions.repairs import retrying, selection, upgrading
-from tiflow.core.actions.repairs.retrying import Move, WorkflowRetry
-from tiflow.core.actions.repairs.selection import Preview
-from tiflow.core.state.calls import Call, Code, Kind, Phase
-from tiflow.core.state.parts import Rewind
-from tiflow.core.state.state import State
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.master.work import outcomes, payloads, steps
+from tiflow.sched.actions.repairs import retrying, selection, upgrading
+from tiflow.sched.actions.repairs.retrying import Move, WorkflowRetry
+from tiflow.sched.actions.repairs.selection import Preview
+from tiflow.sched.state.calls import Call, Code, Kind, Phase
+from tiflow.sched.state.parts import Rewind
+from tiflow.sched.state.state import State
 from tiflow.spec import names
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import CheckedRun, GroupSpec, JobSpec, Python

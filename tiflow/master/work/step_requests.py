@@ -15,18 +15,18 @@ from msgspec.structs import replace
 
 from tiflow.base.counting import VALUES_MAX, has_more_values
 from tiflow.base.parts import in_parts
-from tiflow.core.actions import attempts, workflows
-from tiflow.core.actions.attempts import Report
-from tiflow.core.actions.inputs import Source
-from tiflow.core.actions.lookup import key_of, leased_call
-from tiflow.core.actions.quotas import Level, QuotaExceeded, check_quota
-from tiflow.core.actions.workflows import Holder, history
-from tiflow.core.state import calls, sizes
-from tiflow.core.state.calls import Call, Code, Kind
-from tiflow.core.state.state import State
 from tiflow.errors import AlreadyExists, InvalidArgument, Rejected, TiflowError
 from tiflow.master.work import admission, children, outcomes, payloads, steps
 from tiflow.master.work.admission import Admitted
+from tiflow.sched.actions import attempts, workflows
+from tiflow.sched.actions.attempts import Report
+from tiflow.sched.actions.inputs import Source
+from tiflow.sched.actions.lookup import key_of, leased_call
+from tiflow.sched.actions.quotas import Level, QuotaExceeded, check_quota
+from tiflow.sched.actions.workflows import Holder, history
+from tiflow.sched.state import calls, sizes
+from tiflow.sched.state.calls import Call, Code, Kind
+from tiflow.sched.state.state import State
 from tiflow.spec import validate
 from tiflow.spec.arguments import Arguments
 from tiflow.spec.data.blocks import items_in

@@ -6,12 +6,12 @@ from collections.abc import Iterator
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.core.actions.lookup import newest_step
-from tiflow.core.state import calls, parts
-from tiflow.core.state.calls import CANCELLATIONS, Call, Code
-from tiflow.core.state.state import State
 from tiflow.master.work import outcomes, payloads
 from tiflow.master.work.locations import MAIN_GROUP
+from tiflow.sched.actions.lookup import newest_step
+from tiflow.sched.state import calls, parts
+from tiflow.sched.state.calls import CANCELLATIONS, Call, Code
+from tiflow.sched.state.state import State
 from tiflow.spec.model import Attachment, Blob, GroupSpec, KeptResult, Python
 from tiflow.spec.steps import END, FUTURE_CANCELED, JOB_CANCELED, Outcome, Step, workflow_warnings
 

@@ -1,27 +1,19 @@
-"""The policy of the leader: functions that read the state and decide what should happen next.
+"""The planner, which decides where and when queued calls run. It sees queues, and never looks behind their heads.
 
-Nothing here is replicated. The leader proposes the results as commands, and the handlers check them again.
+`planner.Planner` runs at the end of each of the leader's transactions. It asks `turns` for the next queue (and
+`shares` for the next project), and passes the queue to `placing.serve`, which is the only code that places calls:
 
-`planner.plan` decides where waiting tasks run. It orders jobs by priority, divides the slots between projects by
-weight (`shares`), and uses these modules:
+1. `fit` checks the quotas and the limits of the call at the head of the queue.
+2. `seats` chooses an executor on which `fit` finds room, or a seat that short or async calls can share as long as no
+   `contenders` want its slot. `gpus` assigns the devices. Calls that run one at a time follow their `warmth`.
+3. `actions.grants` writes the leases.
 
-- `candidates` finds the executors that suit a group of tasks, and spreads the tasks over them.
-- `locality` prefers the executors that already have the data of a task.
-- `lost_tasks` keeps tasks away from the executors on which they were lost.
-- `limit_queues` orders the tasks that wait for limits, and `limited_tasks` places those that may start.
-- `shared_workers` chooses the processes that async calls share.
-- `runs` lists the waiting tasks of a group.
-- `parking` remembers why a job cannot get a slot, and `budget` limits the time that one plan spends on such jobs.
+The planner writes to the state as it goes, so it keeps no account of what a plan has taken so far. If a step finds an
+obstacle, `blockers` sets the queue aside until that obstacle may have gone.
 
-`reserver` decides which room is kept free for large tasks and gangs, and which tasks are preempted. `shapes` groups
-the waiting tasks by size, and `claims` finds room for each size in a `survey` of the cluster, which contains an
-`outlook` for each executor. The resulting `reservations` are passed to the planner.
+Only a call that has found no room enters `reserving`. That module compares the `vacancies` of the executors, preempts
+calls of a lower priority, and makes the `reservations` that keep small calls from overtaking a large call forever.
 
-The other modules answer related questions:
-
-- `explain`: why do the tasks of this job wait? It uses the same conditions as `candidates`.
-- `duties`: which commands are due, for example because a deadline has passed, and when is the next one due?
-- `deadlocks`: which workflows hold limits and wait for each other?
-- `release`: which deferred jobs should the planner see next?
-- `scaling`: how many executors does the waiting work need?
+Two modules only read: `explain` shows users the obstacles of a call, and `scaling` tells an autoscaler how many
+executors the queues need.
 """

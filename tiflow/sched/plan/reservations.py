@@ -1,100 +1,131 @@
-"""Reservations: room on executors that smaller tasks must leave free, so that a large task or a gang can start.
+"""Room that is held back for a waiting call, and the rules for who must respect it and who may borrow it.
 
-A `reserver.Reserver` produces these records, and `planner.plan` receives them. They are not replicated, so a new
-leader computes them from scratch.
+`reserving` makes the reservations, and `fit` applies them. They exist only in the memory of the leader.
 """
-
-from collections.abc import Mapping
-from itertools import takewhile
 
 from msgspec import Struct
 
-from tiflow.sched.state.model import Job
-from tiflow.sched.state.room import Needs
-from tiflow.sched.state.tables import GroupKey
-from tiflow.spec.model import GroupSpec, Millis, Selector
+from tiflow.sched.plan.shares import slots_per_weight
+from tiflow.sched.state.calls import Seat
+from tiflow.sched.state.index import Bucket
+from tiflow.sched.state.loads import Load
+from tiflow.sched.state.options import Options
+from tiflow.sched.state.queues import Lane
+from tiflow.sched.state.state import State
+from tiflow.spec.model import Millis
 
-
-class Shape(Struct, frozen=True, cache_hash=True):
-    """The requirements of waiting tasks. Groups of the same shape share their reservations."""
-
-    priority: int
-    project: str
-    selectors: tuple[Selector, ...]
-    needs: Needs
-    gang: int  #: number of tasks that must start together; 0: the tasks start independently
-    can_backfill: bool  #: whether the tasks have a timeout or are preemptible
-    group: GroupKey | None  #: the only group of this shape, if its tasks per executor are limited
-
-    @property
-    def is_large(self) -> bool:
-        """Whether the end of another task may not be enough for these tasks to start."""
-        return bool(self.needs or self.gang)
-
-    def exceeds(self, resources: Mapping[str, int]) -> bool:
-        """Whether a task needs more of any resource than this."""
-        return any(need > resources.get(resource, 0) for resource, need in self.needs)
-
-
-def shape_of(job: Job, spec: GroupSpec) -> Shape:
-    """Return the shape of a group of this job."""
-    gang, group = 0, None
-    if spec.gang:
-        gang = spec.count
-    if spec.placement.max_per_executor:
-        group = (job.uid, spec.name)
-    can_backfill = bool(spec.timeout_ms or spec.preemptible) and not spec.gang and spec.calls_per_worker == 1
-    needs = tuple(spec.resources.items())
-    return Shape(job.spec.priority, job.spec.project, spec.selectors, needs, gang, can_backfill, group)
-
-
-class Share(Struct):
-    """The part of a reservation that is on one executor."""
-
-    tasks: int = 0
-    #: Log time by which the tasks will start, according to the timeouts of the tasks in their way. UNLIMITED if those
-    #: tasks have no timeout. 0 if the room is free, or will be once the stopping tasks have stopped.
-    start_ms: Millis = 0
+#: How long a lane waits before its reservation also binds calls of its own priority. Reserved room is often idle, and
+#: most calls find room without a reservation.
+PATIENCE_MS = 2_000
+RESERVATIONS_MAX = 16  #: each one is renewed whenever a call ends; further lanes wait until they are among the oldest
 
 
 class Reservation(Struct, frozen=True):
-    """The room that is kept for the tasks of one shape."""
+    """The seats that the call at the head of a lane will take, once the calls in their way have ended."""
 
-    shape: Shape
-    groups: tuple[GroupKey, ...]  #: the groups that get the room, in this order
-    shares: dict[str, Share]  #: by executor uid
-    #: whether jobs of the same priority must leave the room free. Otherwise only jobs of a lower priority must
-    binds_equals: bool
-    #: log time until which the reservation stays on its executors, even if others promise an earlier start
-    stays_until_ms: Millis = 0
+    lane: Lane
+    uid: int  #: the call
+    options: Options
+    seats: dict[str, list[Seat]]  #: by the uid of the executor; they exist in no lease, and have negative ids
+    buckets: tuple[Bucket, ...]  #: a place in each of these is held back too, or small calls would always take it
+    free_by_ms: Millis | None  #: wall clock at which timeouts will have freed the seats; None if they do not
+    #: Whether preemptible calls may borrow the room. They may not while calls are being preempted, because the
+    #: preempted calls would come back one by one, and the room would never be free all at once.
+    lends_to_preemptible: bool
+    #: Whether projects that are further below their share may ignore the reservation. They may if a call of the same
+    #: size is running, whose end makes room. Otherwise the reservation may be the call's only chance to start.
+    respects_weights: bool
+    stays_until_ms: Millis  #: log time before which the reservation does not move to other executors
+    borrowers: set[int]  #: the ids of the seats that have borrowed room; the call may preempt them at any priority
 
-    def binds(self, priority: int) -> bool:
-        """Whether jobs of this priority must leave the room free."""
-        return priority < self.shape.priority or (self.binds_equals and priority == self.shape.priority)
+    @property
+    def seat_count(self) -> int:
+        return sum(map(len, self.seats.values()))
+
+    def lends_to(self, options: Options, wall_ms: Millis) -> bool:
+        """Whether a call may use the room, because it cannot delay the reserving call (Lifka's backfilling, 1995)."""
+        if options.preemptible and self.lends_to_preemptible:
+            return True
+        if not options.timeout_ms or options.calls_per_worker > 1 or self.free_by_ms is None:
+            return False
+        return wall_ms + options.timeout_ms + options.grace_ms <= self.free_by_ms
+
+    def added_to(self, load: Load) -> Load:
+        """Return the load that an executor would have with its reserved seats."""
+        assert load.executor is not None
+        with_seats = load.copy()
+        for seat in self.seats[load.executor.uid]:
+            with_seats.count_items(seat, 1)
+        return with_seats
 
 
-class Reservations(Struct, frozen=True):
-    """All reservations of the cluster."""
+class Reservations:
+    """All reservations. A lane has at most one, and so has an executor.
 
-    #: highest priority first; within a priority, reservations that also bind their own priority come first
-    held: tuple[Reservation, ...] = ()
-    fillers: tuple[
-        GroupKey, ...
-    ] = ()  #: waiting groups that may use reserved room for a while, the most urgent first
-    closed_workers: frozenset[str] = frozenset()  #: names of shared processes that are in the way, and get no calls
+    Attributes:
+        waiting_since_ms: For each lane that has found no room since it was last served, the log time at which that
+            first happened. It includes the lanes that have a reservation.
+    """
 
-    def ahead_of(self, shape: Shape) -> list[Reservation]:
-        """Return the reservations whose room the tasks of this shape must leave free."""
-        ahead = takewhile(lambda one: one.shape != shape, self.held)
-        return [one for one in ahead if one.binds(shape.priority)]
+    def __init__(self) -> None:
+        self.by_lane: dict[Lane, Reservation] = {}
+        self.by_executor: dict[str, Reservation] = {}
+        self.waiting_since_ms: dict[Lane, Millis] = {}
 
-    def lendable(self) -> dict[str, Millis]:
-        """Return `Share.start_ms` by the uid of each executor whose reserved room is not needed at once."""
-        deadlines: dict[str, Millis] = {}
-        for reservation in self.held:
-            for uid, share in reservation.shares.items():
-                deadlines[uid] = min(share.start_ms, deadlines.get(uid, share.start_ms))
-        return {uid: start_ms for uid, start_ms in deadlines.items() if start_ms}
+    def clear(self) -> None:
+        self.by_lane.clear()
+        self.by_executor.clear()
+        self.waiting_since_ms.clear()
 
+    def has_place_for(self, lane: Lane) -> bool:
+        """Whether a lane may have one of the RESERVATIONS_MAX reservations."""
+        return len(self.by_lane) < RESERVATIONS_MAX or any(self.goes_before(lane, other) for other in self.by_lane)
 
-NO_RESERVATIONS = Reservations()
+    def add(self, reservation: Reservation) -> bool:
+        """Add the reservation of a lane that has none. Return whether other reservations had to give way."""
+        displaced = {self.by_executor[uid].lane for uid in reservation.seats if uid in self.by_executor}
+        if not displaced and len(self.by_lane) >= RESERVATIONS_MAX:
+            displaced.add(max(self.by_lane, key=lambda lane: (-lane.priority, self.waiting_since_ms[lane])))
+        for lane in displaced:
+            self.release(lane)
+        self.by_lane[reservation.lane] = reservation
+        self.by_executor.update(dict.fromkeys(reservation.seats, reservation))
+        return bool(displaced)
+
+    def release(self, lane: Lane) -> Reservation | None:
+        """Remove the reservation of a lane, and return it; None if the lane has none."""
+        reservation = self.by_lane.pop(lane, None)
+        if reservation is not None:
+            for uid in reservation.seats:
+                del self.by_executor[uid]
+        return reservation
+
+    def goes_before(self, lane: Lane, other: Lane) -> bool:
+        """Whether a lane has a higher priority than a waiting lane, or has waited longer at the same priority."""
+        if lane.priority != other.priority:
+            return lane.priority > other.priority
+        return lane in self.waiting_since_ms and self.waiting_since_ms[lane] < self.waiting_since_ms[other]
+
+    def may_reserve(self, lane: Lane, executor: str) -> bool:
+        """Whether an executor has no reservation, or only a reservation that must give way to this lane."""
+        reservation = self.by_executor.get(executor)
+        return reservation is None or reservation.lane == lane or self.goes_before(lane, reservation.lane)
+
+    def binding_on(self, state: State, executor: str, lane: Lane) -> Reservation | None:
+        """Return the reservation that the calls of a lane must respect on an executor; None if there is none."""
+        reservation = self.by_executor.get(executor)
+        if reservation is not None and self.binds(state, reservation, lane):
+            return reservation
+        return None
+
+    def binds(self, state: State, reservation: Reservation, lane: Lane) -> bool:
+        """Whether the calls of a lane must leave the room of a reservation free."""
+        owner = reservation.lane
+        if lane == owner or self.goes_before(lane, owner):
+            return False
+        if lane.priority < owner.priority:
+            return True
+        if state.clock.now_ms < self.waiting_since_ms[owner] + PATIENCE_MS:
+            return False
+        is_further_below = slots_per_weight(state, lane.project) < slots_per_weight(state, owner.project)
+        return not (reservation.respects_weights and is_further_below)

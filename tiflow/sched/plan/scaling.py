@@ -1,204 +1,198 @@
 """How many executors each executor group needs. An autoscaler acts on this number; see docs/operate/kubernetes.md.
 
-A task takes a share of an executor: 1/N if N such tasks fit on one executor. While tasks wait for a group, its busy
-executors evidently have no room for them. The group then needs all its busy executors, plus new executors for the
-waiting tasks. While nothing waits, the group needs only the sum of the shares of its running tasks. The surplus
-executors drain, and new tasks go to the remaining executors.
+A seat takes a share of an executor: 1/N if N such seats fit on one executor. While calls wait for a group, its busy
+executors evidently have no room for them, so the group needs all its busy executors, plus new executors for the
+waiting calls. While nothing waits, the group needs only the sum of the shares of its seats.
+
+The waiting calls are counted by their queues. If a function has many lanes or a lane has many keys, a sample stands
+for all of them, so the cost depends only on the numbers of functions and of running calls.
 """
 
-from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Container, Iterable, Sequence
-from itertools import chain
+from collections.abc import Collection, Container, Iterable, Sequence
+from itertools import islice
 from math import ceil
-from typing import NamedTuple, TypeAlias
 
-from tiflow.sched.plan.limit_queues import startable
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.grants import Grants
-from tiflow.sched.state.model import Executor, Group, Job, Placement
-from tiflow.sched.state.quota import free_slots, too_many_stalled
-from tiflow.sched.state.room import UNLIMITED, UNLIMITED_UNLESS_GIVEN, Needs, capacity_of
-from tiflow.spec.model import GROUP_LABEL, ExecutorGroup, GroupSpec, Millis, Selector, is_automatic
-from tiflow.spec.selectors import selects
+from msgspec import Struct
+from msgspec.structs import replace
 
+from tiflow.sched.actions import limits
+from tiflow.sched.actions.lookup import options_of, template_of
+from tiflow.sched.plan import fit
+from tiflow.sched.plan.fit import Conditions, Demand
+from tiflow.sched.state.calls import Call
+from tiflow.sched.state.cluster import Executor
+from tiflow.sched.state.index import Bucket, Timer
+from tiflow.sched.state.loads import Load
+from tiflow.sched.state.options import Options, Resources
+from tiflow.sched.state.queues import Lane, lane_of
+from tiflow.sched.state.state import State
+from tiflow.spec.model import DEVICE, GROUP_LABEL, ExecutorGroup, Millis, is_automatic
+
+SAMPLE_MAX = 32  #: lanes of one function, and queues of one lane
 RETRY_LEAD_MS = 60_000  #: retries count this long before they are due, so that an executor has time to start
-#: an executor starts this long before a schedule is due, because the run fails if no executor can list its items
-ITEMS_LEAD_MS = 600_000
-
-_Requirements: TypeAlias = tuple[tuple[Selector, ...], Needs]
+TIMERS_MAX = 1_000  #: timers that are searched for such retries
 
 
-class GroupLoad(NamedTuple):
-    executors: int  #: alive executors, including those that drain
+class GroupLoad(Struct, frozen=True):
+    executors: int  #: live executors, including those that drain
     used_slots: int
-    waiting_slots: int  #: tasks that could start if the group had room
+    waiting_slots: int  #: the slots that waiting calls would take if the group had room
     wanted_executors: int
 
 
-class _Tally:
-    """The tasks of one executor group."""
+def group_loads(
+    state: State,
+    conditions: Conditions,
+    lanes_by_function: Iterable[Collection[Lane]],
+    groups: Sequence[ExecutorGroup],
+    now_ms: Millis,
+) -> dict[str, GroupLoad]:
+    """Return the load of each group, by its name.
 
-    def __init__(self, group: ExecutorGroup) -> None:
-        self.group = group
-        self.waiting = 0.0  #: in slots; a call that can share a process needs a part of one
-        self.waiting_share = 0.0
-        self.apart = 0  #: new executors that `max-per-executor` requires for the waiting tasks
-        self.shares: dict[str, float] = {}  #: the shares of the running tasks, by executor uid
+    Args:
+        lanes_by_function: The result of `Planner.lanes_by_function`.
+        now_ms: The present log time, which is later than that of the state if the log is idle.
+    """
+    backlog = _Backlog(state, conditions, groups)
+    for lanes in sorted(lanes_by_function, key=lambda lanes: next(iter(lanes)).priority, reverse=True):
+        for lane in islice(lanes, SAMPLE_MAX):
+            backlog.add_lane(lane, weight=max(1.0, len(lanes) / SAMPLE_MAX))
+    for at_ms, timer, uid in islice(state.index.timers, TIMERS_MAX):
+        if timer is Timer.RETRY and at_ms <= now_ms + RETRY_LEAD_MS:
+            backlog.add_retry(state.calls[uid])
 
-    def wanted(self, unusable: Iterable[str]) -> int:
-        """Return how many executors the group needs. `unusable` lists the uids of executors that get no tasks,
-        although the autoscaler counts them."""
-        if not (self.shares or self.waiting):
-            return 0
-        shares = self.shares | dict.fromkeys(unusable, 1.0)
-        if self.waiting:
-            return len(shares) + max(_round_up(self.waiting_share), self.apart)
-        return _round_up(sum(min(share, 1.0) for share in shares.values()))
+    members: defaultdict[str, list[Load]] = defaultdict(list)
+    for load in state.index.loads.values():
+        if load.executor is not None:
+            members[load.executor.labels.get(GROUP_LABEL, "")].append(load)
+    return {
+        group.name: _load_of(state, conditions.connected, backlog, group, members[group.name]) for group in groups
+    }
 
 
-class Demands:
-    """Adds up the tasks by executor group. Call `add` for each of `jobs()`; the state may change in between."""
+class _Backlog:
+    """Adds up the waiting calls that more executors would start, by the name of the group that should grow."""
 
-    def __init__(self, state: State, groups: Sequence[ExecutorGroup], wall_ms: Millis) -> None:
+    def __init__(self, state: State, conditions: Conditions, groups: Sequence[ExecutorGroup]) -> None:
+        self.slots: defaultdict[str, float] = defaultdict(float)  #: an async call needs a part of a slot
+        self.executors: defaultdict[str, float] = defaultdict(float)
+        self.executors_apart: defaultdict[str, float] = defaultdict(float)  #: what `max_per_executor` requires
         self._state = state
-        self._wall_ms = wall_ms
-        self._now_ms = state.now_ms + max(0, wall_ms - state.wall_ms)  # an idle log has an old time
-        self._tallies = {group.name: _Tally(group) for group in groups}
-        self._chosen: dict[_Requirements, _Tally | None] = {}
-        self._counted = defaultdict[str, float](float)  #: slots that waiting tasks need, by project
-        self._grants = Grants(state, self._now_ms)
+        self._conditions = conditions
+        self._groups = groups
+        self._calls_by_bucket: defaultdict[Bucket, float] = defaultdict(float)
+        self._slots_by_project: defaultdict[str, float] = defaultdict(float)
 
-    def jobs(self) -> list[int]:
-        """Return the uids of the jobs with waiting or running tasks, in the order in which they use up quotas."""
-        state = self._state
-        queues = (queue for _, projects in sorted(state.queues.items(), reverse=True) for queue in projects.values())
-        others = state.of_job.keys() | {uid for uid, _ in state.limit_index.queued}
-        return [*chain.from_iterable(queues), *sorted(others - state.waiting.keys())]
+    def add_lane(self, lane: Lane, weight: float) -> None:
+        """Add the calls of a lane, which stands for `weight` lanes."""
+        queues = self._state.index.lanes.get(lane)
+        demand = fit.demand_of(self._state, lane) if queues else None
+        if not queues or demand is None:
+            return
+        if any(limit.key for limit in demand.options.limits):  # the other lanes may well have the same keys
+            weight = max(1.0, len(queues) / SAMPLE_MAX)
+        for keys, queue in islice(queues.items(), SAMPLE_MAX):
+            self._add(demand, keys, queue.items, weight)
 
-    def add(self, uid: int) -> None:
-        """Count a job. O(its placements + its groups with waiting tasks)."""
-        job = self._state.job_of(uid)
-        if job is not None:
-            self._add_running(job)
-            self._add_waiting(job)
+    def add_retry(self, call: Call) -> None:
+        template, options = template_of(self._state, call), options_of(self._state, call)
+        if template is not None and not call.is_paused:
+            keys = limits.keys_of(self._state, call, template, options) or ()
+            self._add(Demand(lane_of(call), call, template, options), keys, call.count, 1.0)
 
-    def add_deferred(self) -> None:
-        """Count the deferred jobs that are due. O(lanes with such jobs)."""
-        for job, jobs in self._state.deferred.due_counts(self._wall_ms):
-            spec = job.spec.groups[0]
-            if spec.limits:  # more executors do not raise a limit
-                continue
-            tally = self._choose(spec)
-            if tally is not None:
-                self._count(tally, job, spec, jobs * spec.count)
+    def _add(self, demand: Demand, keys: tuple[str, ...], items: int, weight: float) -> None:
+        """Add the items of a queue, as far as their limits and their project's quota would let them start."""
+        state, lane, options = self._state, demand.lane, demand.options
+        group = _best_group(self._groups, options)
+        obstacle = fit.lane_obstacle(state, self._conditions, demand)
+        if group is None or (obstacle is not None and obstacle.reason not in fit.LIMIT_REASONS):
+            return
+        calls = items * weight
+        if not lane.has_limits_already:
+            calls = self._take_limits(options, keys, calls, weight)
+        free_quota = fit.free_quota(state, lane.project) - self._slots_by_project[lane.project]
+        if free_quota < demand.seats > 1:  # a part of a gang cannot start
+            return
+        slots = max(0.0, min(calls / options.calls_per_worker, free_quota))
+        self._slots_by_project[lane.project] += slots
+        self.slots[group.name] += slots
+        self.executors[group.name] += slots / _seats_on(group, options.resources)
+        if options.max_per_executor and demand.call.owner:
+            apart = slots / weight / options.max_per_executor
+            self.executors_apart[group.name] = max(self.executors_apart[group.name], apart)
 
-    def _count(self, tally: _Tally, job: Job, spec: GroupSpec, tasks: int) -> float:
-        """Count waiting tasks as far as the quota of their project allows them to run, and return their slots."""
-        count = min(tasks / spec.calls_per_worker, self._quota(job.spec.project))
-        self._counted[job.spec.project] += count
-        tally.waiting += count
-        tally.waiting_share += count / _fit(tally.group, spec)
-        return count
-
-    def loads(self, unhealthy: Container[str] = ()) -> dict[str, GroupLoad]:
-        """Return the load of each group, by name. `unhealthy` holds executor uids. O(executors + schedules)."""
-        state = self._state
-        members: dict[str | None, list[str]] = {}
-        for uid in state.names.values():
-            members.setdefault(state.executors[uid].labels.get(GROUP_LABEL), []).append(uid)
-        loads, listing = {}, self._listing()
-        for name, tally in self._tallies.items():
-            executors = [state.executors[uid] for uid in members.get(name, ())]
-            used = sum(min(state.active(one.uid), one.slots) for one in executors)
-            wanted = tally.wanted(one.uid for one in executors if one.name in state.drains or one.uid in unhealthy)
-            loads[name] = GroupLoad(
-                len(executors), used, _round_up(tally.waiting), max(wanted, int(tally in listing))
-            )
-        return loads
-
-    def _listing(self) -> set[_Tally | None]:
-        """Return the groups that must soon list the items of a schedule."""
-        state = self._state
-        soon = state.fires[: bisect_left(state.fires, (self._wall_ms + ITEMS_LEAD_MS,))]
-        specs = (spec for _, name in soon for spec in state.schedules[name].spec.groups)
-        return {self._choose(spec) for spec in specs if spec.items_from}
-
-    def _add_running(self, job: Job) -> None:
-        state = self._state
-        for placement in state.placements_of(job.uid):
-            executor = state.executors[placement.executor]
-            if (tally := self._tallies.get(executor.labels.get(GROUP_LABEL, ""))) is None:
-                continue
-            spec = state.spec_of(state.groups[job.uid, placement.group])
-            fit = max(1, min(_fit(executor, spec), spec.placement.max_per_executor or UNLIMITED))
-            share = tally.shares.get(placement.executor, 0.0)
-            tally.shares[placement.executor] = share + _slots_of(state, placement) / fit
-
-    def _add_waiting(self, job: Job) -> None:
-        state = self._state
-        for name in state.queued_groups(job.uid):
-            group = state.groups[job.uid, name]
-            spec, due = state.spec_of(group), state.due.get((job.uid, name))
-            is_ready = group.fresh or (due and due[0][0] <= self._now_ms + RETRY_LEAD_MS)
-            if not is_ready:
-                continue
-            tally = self._choose(spec)
-            if tally is None:
-                continue
-            count = self._count(tally, job, spec, self._allowed(group))
-            if most := spec.placement.max_per_executor:
-                tally.apart = max(tally.apart, ceil(count / most))
-
-    def _allowed(self, group: Group) -> int:
-        """Return how many waiting tasks of a group its limits allow to start. More executors would not help the
-        rest."""
-        if (group.uid, group.name) not in self._state.limit_index.queued:
-            return group.waiting
-        return startable(self._state, group, self._grants, self._now_ms + RETRY_LEAD_MS)[0]
-
-    def _quota(self, project: str) -> float:
-        if too_many_stalled(self._state, project, self._state.bounds.stalled_max):
-            return 0
-        return max(0, free_slots(self._state, project) - self._counted[project])
-
-    def _choose(self, spec: GroupSpec) -> _Tally | None:
-        """Return the executor group that should grow for such tasks, or None if they fit no group."""
-        key = spec.selectors, tuple(spec.resources.items())
-        if key not in self._chosen:
-            suitable = (tally for tally in self._tallies.values() if _suits(tally.group, spec))
-            self._chosen[key] = min(suitable, key=lambda tally: _rank(tally.group, spec), default=None)
-        return self._chosen[key]
+    def _take_limits(self, options: Options, keys: tuple[str, ...], calls: float, weight: float) -> float:
+        """Return how many of these calls their limits allow. The bucket of a key stands for `weight` buckets."""
+        if len(keys) != len(options.limits):  # a deploy has changed the limits
+            keys = ()
+        weights = {bucket: weight if bucket[1] else 1.0 for bucket in limits.buckets_of(options, keys)}
+        for bucket, bucket_weight in weights.items():
+            calls = min(calls, (fit.bucket_room(self._state, bucket) - self._calls_by_bucket[bucket]) * bucket_weight)
+        for bucket, bucket_weight in weights.items():
+            self._calls_by_bucket[bucket] += calls / bucket_weight
+        return calls
 
 
-def _slots_of(state: State, placement: Placement) -> float:
-    """Return the slots that a placement takes. The calls of a shared worker divide its slot."""
-    if placement.worker:
-        return placement.left.bit_count() / state.workers[placement.executor][placement.worker].calls
-    return placement.left.bit_count()
+def _best_group(groups: Sequence[ExecutorGroup], options: Options) -> ExecutorGroup | None:
+    """Return the group that should grow for a call; None if no group suits the call.
+
+    Only a running executor can tell its automatic labels, so a group that is known to match is preferred. Next comes
+    a group without special resources that the call would not use.
+    """
+    ranked = []
+    for position, group in enumerate(groups):
+        known = tuple(one for one in options.selectors if one.key in group.labels or not is_automatic(one.key))
+        if fit.unsuitable(group.labels, group.capacity, replace(options, selectors=known)) is None:
+            unused = group.capacity.keys() - dict(options.resources).keys() - {"cpu", "memory"}
+            ranked.append((-len(known), len(unused), position))
+    if not ranked:
+        return None
+    return groups[min(ranked)[-1]]
 
 
-def _fit(executor: Executor | ExecutorGroup, spec: GroupSpec) -> int:
-    """Return how many such tasks the slots and resources of an executor allow."""
-    return min([executor.slots, *(capacity_of(executor, name) // need for name, need in spec.resources.items())])
+def _seats_on(machine: Executor | ExecutorGroup, resources: Resources) -> int:
+    """Return how many seats with these resources fit on an idle machine, which must be large enough for one."""
+    seats = machine.slots
+    for name, amount in resources:
+        capacity = fit.capacity_of(machine.capacity, name)
+        if name == "gpu" and amount < DEVICE:
+            seats = min(seats, capacity // DEVICE * (DEVICE // amount))
+        else:
+            seats = min(seats, capacity // amount)
+    return max(1, seats)
 
 
-def _is_unknown(group: ExecutorGroup, selector: Selector) -> bool:
-    """Whether it takes a running executor of the group to tell if the selector matches."""
-    return is_automatic(selector.key) and selector.key not in group.labels
+def _load_of(
+    state: State, connected: Container[str], backlog: _Backlog, group: ExecutorGroup, loads: list[Load]
+) -> GroupLoad:
+    used_slots, shares, unusable = 0, [], 0
+    for load in loads:
+        executor = load.executor
+        assert executor is not None
+        used_slots += min(executor.slots, executor.slots - load.free_slots)
+        if executor.name in state.drains or executor.uid not in connected:
+            unusable += 1  # the autoscaler counts it, although it receives no calls
+        elif load.seats:
+            shares.append(_share_in_use(state, executor, load))
+
+    name = group.name
+    if backlog.slots[name]:
+        wanted = unusable + len(shares) + _round_up(max(backlog.executors[name], backlog.executors_apart[name]))
+    elif any(load.seats for load in loads):
+        wanted = unusable + _round_up(sum(shares))
+    else:
+        wanted = 0
+    return GroupLoad(len(loads), used_slots, _round_up(backlog.slots[name]), wanted)
 
 
-def _suits(group: ExecutorGroup, spec: GroupSpec) -> bool:
-    return _fit(group, spec) > 0 and all(
-        _is_unknown(group, selector) or selects(selector, group.labels.get(selector.key))
-        for selector in spec.selectors
-    )
-
-
-def _rank(group: ExecutorGroup, spec: GroupSpec) -> tuple[int, int]:
-    """Prefer a group that is known to match, then one without special resources that the task would not use."""
-    unused = group.capacity.keys() - spec.resources.keys() - set(UNLIMITED_UNLESS_GIVEN)
-    return sum(_is_unknown(group, selector) for selector in spec.selectors), len(unused)
+def _share_in_use(state: State, executor: Executor, load: Load) -> float:
+    share = sum(1 / _seats_on(executor, use.seat.resources) for use in load.seats.values())
+    for owner, items in load.items_by_owner.items():
+        most = options_of(state, state.calls[owner]).max_per_executor if owner in state.calls else 0
+        if most:
+            share = max(share, items / most)
+    return min(share, 1.0)
 
 
 def _round_up(share: float) -> int:

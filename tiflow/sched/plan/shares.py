@@ -1,30 +1,42 @@
-"""Weighted fair shares: the project with the least usage relative to its weight is served first.
+"""Divides the slots among the projects that wait at the same priority, in proportion to their weights."""
 
-Source: weighted max-min fairness, as in Ghodsi et al., "Dominant Resource Fairness" (2011), for one resource, slots.
-"""
-
-from collections.abc import Sequence
-from heapq import heapify, heapreplace
+from tiflow.sched.state.state import State
 
 
-def fair_shares(used: Sequence[float], weights: Sequence[int], count: int) -> list[int]:
-    """Distribute `count` units so that usage relative to weight becomes as even as possible. Ties are resolved in the
-    given order. Return the number of units for each entry of `used`. O(n log n)."""
-    bulk = max(0, count - len(used))  # up to one unit per entry is lost by rounding, and distributed one by one
-    order = sorted(range(len(used)), key=lambda i: used[i] / weights[i])
-    shares = [0] * len(used)
-    total = weight = 0.0
-    for filled, i in enumerate(order, start=1):
-        total, weight = total + used[i], weight + weights[i]
-        level = (total + bulk) / weight
-        if filled == len(order) or level <= used[order[filled]] / weights[order[filled]]:
-            for j in order[:filled]:
-                shares[j] = max(0, int(level * weights[j] - used[j]))
-            break
-    heap = [((used[i] + shares[i]) / weights[i], i) for i in range(len(used))]
-    heapify(heap)
-    for _ in range(count - sum(shares) if heap else 0):
-        _, i = heap[0]
-        shares[i] += 1
-        heapreplace(heap, ((used[i] + shares[i]) / weights[i], i))
-    return shares
+def weight_of(state: State, project: str) -> int:
+    row = state.projects.get(project)
+    return 1 if row is None else row.weight
+
+
+def slots_per_weight(state: State, project: str) -> float:
+    return state.index.usage[project].slots / weight_of(state, project)
+
+
+class Shares:
+    """The project that uses the fewest slots for its weight goes next (weighted max-min fairness).
+
+    With fewer slots than projects, most projects use none. Such ties are broken by stride scheduling (Waldspurger and
+    Weihl, 1995): each turn puts a project behind by the inverse of its weight.
+    """
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._debts: dict[str, float] = {}  #: by project, how far it is ahead of the others; no entry means 0
+
+    def choose(self, projects: list[str]) -> str:
+        """Return the project whose turn it is. Of equal projects, the first is chosen."""
+        return min(projects, key=self._rank)
+
+    def charge(self, project: str, projects: list[str]) -> None:
+        """Record that one of these projects was served."""
+        self._debts[project] = self._debts.get(project, 0.0) + 1 / weight_of(self._state, project)
+        # The debts of all projects shrink together, so a project gains no credit while it has nothing to run.
+        least = min(self._debts.get(name, 0.0) for name in projects)
+        if least:
+            self._debts = {name: debt - least for name, debt in self._debts.items() if debt > least}
+        # A project that is alone below its share is served again and again, and must not pay for that later.
+        if self._debts.get(project, 0.0) > 1:
+            self._debts[project] = 1.0
+
+    def _rank(self, project: str) -> tuple[float, float]:
+        return slots_per_weight(self._state, project), self._debts.get(project, 0.0)

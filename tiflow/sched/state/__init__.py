@@ -1,25 +1,17 @@
-"""The data of the scheduler: commands, records, tables and snapshots.
+"""The replicated state: tables of frozen rows, and the indexes that every master derives from them.
 
-What is stored:
+The rows are defined in five modules:
 
-- `commands` defines the entries of the Raft log, and `model` and `events` define the frozen records of the state.
-  `rounds` defines the records of running gangs.
-- `bounds` holds the bounds that handlers use. They are a part of the state, so that all masters use the same values.
-- `schema` declares the values and the plain tables. Add new state there.
-- `tables.Tables` adds the other tables, the indexes and the queries. Handlers receive this class, and only read it.
-- `result_table`, `step_table`, `archived_jobs` and `attempt_log` implement the tables and rows that have a structure
-  of their own.
-- `deferred` holds the jobs that are far from running in a compact form, with `sorted_rows` for its indexes.
+- `calls` has the row of a call, which is the only representation of waiting or running work. `options` has the
+  options that a call takes from its template or from its caller.
+- `parts` has the rows that belong to a call: the results of a map, the steps of a workflow, inputs and chores.
+- `cluster` has the rows that outlive calls, such as templates, limits and executors.
+- `schedules` has schedules and backfills, and `access` has tokens, revocations and secrets.
 
-How it changes:
+`state.State` holds one `table.Table` for each type of row. A table records each write in the journal, from which the
+leader makes a log entry. It also passes the old and the new row to `index.Index`, which keeps the `queues` of waiting
+calls, the `loads` of the executors, the timers, and the memory that each project uses (`sizes`).
+`sharing` reduces that memory.
 
-1. A handler writes new versions of records to a `draft.Draft`. If the handler raises, the draft is dropped.
-2. `commit.State`, the writable subclass of `Tables`, writes the draft and updates the indexes.
-3. `digest` adds the changes to a running checksum, which the masters compare.
-
-`snapshot` encodes the values and tables, but no indexes: they are rebuilt after a snapshot is loaded.
-
-Three helpers are shared with the layers above: `room` for the free slots and resources
-of an executor, `shared_workers` for the processes that async calls share, and `quota` for what a project
-uses and may use.
+The rows are the format of the log and of snapshots. A new field needs a default; see `tiflow.spec.record`.
 """

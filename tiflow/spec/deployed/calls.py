@@ -7,10 +7,9 @@ the version with which an attempt is granted, so code never runs with the option
 from collections.abc import Collection
 
 from tiflow.errors import InvalidArgument
-from tiflow.spec.deployed.apps import AppFunction, deployed_work
+from tiflow.spec.deployed.apps import AppFunction
 from tiflow.spec.deployed.signatures import match_arguments, signature_text
-from tiflow.spec.model import TEXT_CHARS_MAX, JobSpec, ScheduledTime
-from tiflow.spec.names import key_of
+from tiflow.spec.model import TEXT_CHARS_MAX, ScheduledTime
 
 OUTDATED = "outdated"  #: the reason that the leader gives when it takes back unstarted tasks of an older version
 
@@ -36,26 +35,3 @@ def scheduled_arguments(
         value = time.local.partition("T")[0] if is_date else time.local.replace("T", " ")
         texts.append(f"{parameter.name}={value}")
     return ", ".join(texts)[:TEXT_CHARS_MAX]
-
-
-# ---- only `tiflow.sched` uses the rest
-
-
-def name_and_version(spec: JobSpec) -> tuple[str, str]:
-    """Return APP/FUNCTION and the version of a call by name."""
-    work = deployed_work(spec)
-    assert work is not None, f"job {spec.id} is not a call by name"
-    return work.deployed, work.program.id
-
-
-def version_of(spec: JobSpec) -> str:
-    """Return the version of a call by name; "" for any other job."""
-    work = deployed_work(spec)
-    if work is None:
-        return ""
-    return work.program.id
-
-
-def app_key(spec: JobSpec) -> str:
-    """Return the key of the app of a call by name."""
-    return key_of(spec.project, name_and_version(spec)[0].partition("/")[0])

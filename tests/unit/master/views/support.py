@@ -4,16 +4,16 @@ from typing import Any
 
 from msgspec import msgpack
 
-from tests.unit.core.support import Cluster
-from tiflow.core.actions import templates, workflows
-from tiflow.core.leader import Leader
-from tiflow.core.state.calls import Call, Request
-from tiflow.core.state.cluster import Template
-from tiflow.core.state.options import Options
+from tests.unit.sched.support import Cluster
 from tiflow.master.replica.machine import Machine
 from tiflow.master.views.explanations import explain_job
 from tiflow.master.views.jobs import job_info
 from tiflow.master.views.tasks import task_infos
+from tiflow.sched.actions import templates, workflows
+from tiflow.sched.leader import Leader
+from tiflow.sched.state.calls import Call, Request
+from tiflow.sched.state.cluster import Template
+from tiflow.sched.state.options import Options
 from tiflow.spec.model import GroupSpec, Python
 from tiflow.spec.steps import StepSpec
 from tiflow.views.records import Explanation, JobInfo, TaskInfo

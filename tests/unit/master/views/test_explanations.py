@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 
 from tests.unit.master.views.support import Viewed
-from tiflow.core.actions import executors
-from tiflow.core.state.calls import Code
-from tiflow.core.state.cluster import Project
+from tiflow.sched.actions import executors
+from tiflow.sched.state.calls import Code
+from tiflow.sched.state.cluster import Project
 from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.model import Selector
 

@@ -1,10 +1,10 @@
 """The queues and the failures of the functions of an app."""
 
 from tests.unit.master.views.support import Viewed
-from tiflow.core.actions import workflows
-from tiflow.core.state.calls import Code
-from tiflow.core.state.cluster import Template
 from tiflow.master.views import functions
+from tiflow.sched.actions import workflows
+from tiflow.sched.state.calls import Code
+from tiflow.sched.state.cluster import Template
 from tiflow.spec.steps import StepSpec
 from tiflow.views.records import JobInfo
 

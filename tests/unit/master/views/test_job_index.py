@@ -6,11 +6,11 @@ from random import Random
 import pytest
 
 from tests.unit.master.views.support import Viewed
-from tiflow.core.actions import archive, jobs, retries
-from tiflow.core.state.calls import Code
-from tiflow.core.state.cluster import Template
 from tiflow.master.views import job_index
 from tiflow.master.views.job_index import JobIndex, Shape
+from tiflow.sched.actions import archive, jobs, retries
+from tiflow.sched.state.calls import Code
+from tiflow.sched.state.cluster import Template
 from tiflow.spec.arguments import Arguments, encode_arguments
 from tiflow.views.job_filter import STATES
 

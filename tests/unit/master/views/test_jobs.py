@@ -4,16 +4,16 @@ import pytest
 from msgspec import msgpack
 
 from tests.unit.master.views.support import Viewed, value
-from tiflow.core.actions import jobs, retries, workflows
-from tiflow.core.actions.executors import expire
-from tiflow.core.state.calls import CANCELLATIONS, Code, Outcome
-from tiflow.core.state.options import FollowUp
 from tiflow.errors import NotFound
 from tiflow.master.views import history, results
 from tiflow.master.views.error_groups import job_errors
 from tiflow.master.views.jobs import full_error, newly_placed
 from tiflow.master.views.values import with_outcome
 from tiflow.master.work import outcomes
+from tiflow.sched.actions import jobs, retries, workflows
+from tiflow.sched.actions.executors import expire
+from tiflow.sched.state.calls import CANCELLATIONS, Code, Outcome
+from tiflow.sched.state.options import FollowUp
 from tiflow.spec.model import KeptResult, decode_results
 from tiflow.spec.steps import StepSpec
 

@@ -7,13 +7,13 @@ from random import Random
 import pytest
 
 from tests.unit.master.views.support import Viewed, value
-from tiflow.core.actions import jobs, maps, retries, submissions
-from tiflow.core.state.calls import Code, Request
-from tiflow.core.state.parts import CHUNK_ITEMS
 from tiflow.errors import InvalidArgument
 from tiflow.master.views import history
 from tiflow.master.views.task_states import STATE_NAMES
 from tiflow.master.views.tasks import get_grid
+from tiflow.sched.actions import jobs, maps, retries, submissions
+from tiflow.sched.state.calls import Code, Request
+from tiflow.sched.state.parts import CHUNK_ITEMS
 
 
 async def grid_of(cluster: Viewed, uid: int) -> list[str]:

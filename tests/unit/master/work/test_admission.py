@@ -7,14 +7,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from tests.unit.core.support import WALL_MS, Cluster
+from tests.unit.sched.support import WALL_MS, Cluster
 from tiflow.base.ids import new_id
-from tiflow.core.actions import jobs
-from tiflow.core.actions.admin.projects import set_project
-from tiflow.core.actions.lookup import options_of
-from tiflow.core.machine import rows_of_job
-from tiflow.core.state.calls import Call, Code, Kind
-from tiflow.core.state.cluster import Project
 from tiflow.errors import (
     AlreadyExists,
     FailedPrecondition,
@@ -24,6 +18,12 @@ from tiflow.errors import (
     ResourceExhausted,
 )
 from tiflow.master.work import admission, options, payloads
+from tiflow.sched.actions import jobs
+from tiflow.sched.actions.admin.projects import set_project
+from tiflow.sched.actions.lookup import options_of
+from tiflow.sched.machine import rows_of_job
+from tiflow.sched.state.calls import Call, Code, Kind
+from tiflow.sched.state.cluster import Project
 from tiflow.spec import validate
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.follow_ups import changed

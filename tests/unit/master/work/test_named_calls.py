@@ -7,14 +7,14 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from tests.unit.core.support import WALL_MS, Cluster
-from tiflow.core.actions import jobs
-from tiflow.core.actions.lookup import options_of
-from tiflow.core.state.calls import Call, Code
+from tests.unit.sched.support import WALL_MS, Cluster
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, PermissionDenied
 from tiflow.master.work import admission, apps, named_calls, payloads
 from tiflow.python.signatures import parameters_of
 from tiflow.rpc.api import EncodedArguments
+from tiflow.sched.actions import jobs
+from tiflow.sched.actions.lookup import options_of
+from tiflow.sched.state.calls import Call, Code
 from tiflow.spec import model
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import AppFunction, AppVersion, Timing

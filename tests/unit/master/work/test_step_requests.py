@@ -3,14 +3,14 @@
 import pytest
 from msgspec.structs import replace
 
-from tests.unit.core.support import Cluster
-from tiflow.core.actions.admin.projects import set_project
-from tiflow.core.actions.jobs import Token
-from tiflow.core.state.calls import Call, Phase
-from tiflow.core.state.cluster import Project
+from tests.unit.sched.support import Cluster
 from tiflow.errors import InvalidArgument
 from tiflow.master.views.step_pages import capture, step_page
 from tiflow.master.work import admission, step_requests, steps
+from tiflow.sched.actions.admin.projects import set_project
+from tiflow.sched.actions.jobs import Token
+from tiflow.sched.state.calls import Call, Phase
+from tiflow.sched.state.cluster import Project
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import MASTER_GROUP, Blob, GroupSpec, JobSpec, Python
 from tiflow.spec.steps import (

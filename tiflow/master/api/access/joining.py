@@ -8,12 +8,12 @@ from datetime import timedelta
 from fnmatch import fnmatchcase
 
 from tiflow.base.values import is_loopback, parse_address
-from tiflow.core.actions.admin import joining, tokens
-from tiflow.core.state.access import JoinedExecutor
-from tiflow.core.state.state import State
 from tiflow.errors import FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated
 from tiflow.master.context import Context
 from tiflow.rpc import api
+from tiflow.sched.actions.admin import joining, tokens
+from tiflow.sched.state.access import JoinedExecutor
+from tiflow.sched.state.state import State
 from tiflow.security.principal import EXECUTOR, JOIN, RENEWAL, STRANGER, Caller, Principal
 from tiflow.security.tls import covers
 from tiflow.spec.rules import check_id

@@ -15,8 +15,6 @@ import structlog
 from msgspec.structs import replace
 
 from tiflow.base.values import parse_address
-from tiflow.core.actions.admin import joining
-from tiflow.core.state.access import Closure
 from tiflow.daemon.eventloop import next_round
 from tiflow.errors import InvalidArgument, OutcomeUnknown, PermissionDenied, Unavailable
 from tiflow.master.api.access.joining import calls_from
@@ -25,6 +23,8 @@ from tiflow.master.auth.founding import Founding
 from tiflow.master.context import Context
 from tiflow.raft.storage.identity import read_identity
 from tiflow.rpc import api
+from tiflow.sched.actions.admin import joining
+from tiflow.sched.state.access import Closure
 from tiflow.security.principal import Caller
 from tiflow.views.overview import OpenJoinInfo
 

@@ -1,10 +1,10 @@
 """The service for the secrets of jobs."""
 
-from tiflow.core.actions.admin import secrets
-from tiflow.core.state.access import Secret
 from tiflow.errors import NotFound, Unavailable
 from tiflow.master.context import Context
 from tiflow.rpc import api
+from tiflow.sched.actions.admin import secrets
+from tiflow.sched.state.access import Secret
 from tiflow.security.principal import Caller
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.secrets import checked_value, project_of

@@ -5,9 +5,6 @@ from fnmatch import fnmatchcase
 
 from msgspec.structs import replace
 
-from tiflow.core.actions.admin import tokens
-from tiflow.core.state.access import AccessToken
-from tiflow.core.state.state import State
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
 from tiflow.master.api.masters import MasterService
@@ -15,6 +12,9 @@ from tiflow.master.auth.authentication import wrong_token
 from tiflow.master.context import Context
 from tiflow.master.replica.ending import ends_work
 from tiflow.rpc import api
+from tiflow.sched.actions.admin import tokens
+from tiflow.sched.state.access import AccessToken
+from tiflow.sched.state.state import State
 from tiflow.security.principal import ADMIN, JOIN, METRICS, ROLES, Caller, Principal, check_role
 from tiflow.security.tokens import TokenInfo
 from tiflow.spec.model import DEFAULT_PROJECT

@@ -5,16 +5,16 @@ from collections.abc import Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.core.actions import calls, jobs, limits, maps, results, retries, submissions
-from tiflow.core.actions.lookup import options_of
-from tiflow.core.state.calls import Call, Kind, Phase
-from tiflow.core.state.state import State
 from tiflow.errors import InvalidArgument, PermissionDenied, Rejected, ResourceExhausted, TiflowError
 from tiflow.master.replica.ending import ends_work
 from tiflow.master.work import admission, named_calls, payloads
 from tiflow.master.work.admission import Admitted
 from tiflow.rpc import api
 from tiflow.rpc.status import class_name
+from tiflow.sched.actions import calls, jobs, limits, maps, results, retries, submissions
+from tiflow.sched.actions.lookup import options_of
+from tiflow.sched.state.calls import Call, Kind, Phase
+from tiflow.sched.state.state import State
 from tiflow.security.principal import SUBMITTER, Principal
 from tiflow.spec.model import GroupSpec, Python
 

@@ -4,15 +4,15 @@ from collections.abc import Callable, Iterator
 
 from msgspec.structs import replace
 
-from tiflow.core.actions import calls
-from tiflow.core.state.calls import CANCELLATIONS, Call, Code, Kind
-from tiflow.core.state.parts import Result
-from tiflow.core.state.state import State
 from tiflow.master.views.jobs import job_state
 from tiflow.master.views.results import ended_of, results_from
 from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.outcomes import error_text
 from tiflow.rpc.api import CallsOfJob
+from tiflow.sched.actions import calls
+from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind
+from tiflow.sched.state.parts import Result
+from tiflow.sched.state.state import State
 from tiflow.views.records import Ended
 
 #: A message takes no further outcomes once it has this size. Each part and each row counts as ROW_BYTES more, which

@@ -7,13 +7,13 @@ lease.
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from tiflow.core.machine import Applied
-from tiflow.core.state.calls import Call, Kind
-from tiflow.core.state.parts import Work
-from tiflow.core.state.state import State
 from tiflow.errors import Unavailable
 from tiflow.master.leader.clients.actions import Submitter
 from tiflow.master.leader.clients.feed import Feed, FollowedJob
+from tiflow.sched.machine import Applied
+from tiflow.sched.state.calls import Call, Kind
+from tiflow.sched.state.parts import Work
+from tiflow.sched.state.state import State
 
 
 @dataclass

@@ -5,8 +5,6 @@ from typing import NoReturn
 
 import structlog
 
-from tiflow.core.actions import executors
-from tiflow.core.state.cluster import Ending
 from tiflow.daemon.eventloop import until_round_s
 from tiflow.errors import TiflowError
 from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
@@ -15,6 +13,8 @@ from tiflow.master.sessions.leases import Leases
 from tiflow.master.sessions.session import Session
 from tiflow.master.work.outcomes import ENDINGS
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.actions import executors
+from tiflow.sched.state.cluster import Ending
 
 GRANT_GATHER_S = 0.02  #: heartbeats that arrive within this time share a majority round, in seconds
 #: this fraction of the stretch is added to GRANT_GATHER_S, up to half of the configured interval

@@ -4,8 +4,6 @@ import asyncio
 
 import structlog
 
-from tiflow.core.actions import executors
-from tiflow.core.state.cluster import Executor
 from tiflow.errors import (
     AlreadyExists,
     FailedPrecondition,
@@ -16,6 +14,8 @@ from tiflow.master.leader.executors.executor_leases import ExecutorLeases
 from tiflow.master.leader.term import Term
 from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.actions import executors
+from tiflow.sched.state.cluster import Executor
 from tiflow.security.principal import Caller
 from tiflow.security.signed import KEY_BYTES
 from tiflow.spec.model import IMAGES_LABEL, IMAGES_LABEL_CHARS_MAX, LABEL_CHARS_MAX, LABELS_MAX, TOKEN_CHARS_MAX

@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator, Sequence
 
 import structlog
 
-from tiflow.core.state.cluster import Ending
 from tiflow.errors import (
     TiflowError,
 )
@@ -19,6 +18,7 @@ from tiflow.master.leader.steps import StepRequests
 from tiflow.master.leader.term import Term
 from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.state.cluster import Ending
 
 KEPT_AT_ONCE = 5_000  #: jobs of a `Kept` message that are looked up without a pause
 KEPT_PAUSE_S = 0.005

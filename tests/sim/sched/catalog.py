@@ -1,0 +1,89 @@
+"""The functions, limits and machines of the simulated cluster. The oracle reads options here, not in the state."""
+
+from tiflow.sched.state.cluster import Template
+from tiflow.sched.state.options import Options, overridden
+from tiflow.spec.limits import LimitSpec, Rate
+from tiflow.spec.model import Selector
+
+PROJECTS = ("default", "team")
+APP = "app"  #: belongs to the first project
+CUSTOMERS = ("ann", "bob", "eve")
+GANG_MAX = 3
+RATE_WINDOW_MS = 400
+#: by name, the labels and the capacity. The first machine suits every call.
+MACHINES = {
+    "e0": ({"zone": "a", "disk": "ssd"}, {"cpu": 4_000, "gpu": 2_000, "license": 1}),
+    "e1": ({"zone": "b", "disk": "ssd"}, {"cpu": 2_000, "gpu": 1_000}),
+    "e2": ({"zone": "b"}, {}),
+}
+
+
+def _limits(project):
+    specs = (
+        LimitSpec(f"{project}:cap", concurrency=2),
+        LimitSpec(f"{project}:each", concurrency=1, key="customer"),
+        LimitSpec(f"{project}:rate", rate=Rate(3, RATE_WINDOW_MS)),
+        LimitSpec(f"{project}:rate-each", rate=Rate(2, RATE_WINDOW_MS), key="customer"),
+        LimitSpec(f"{project}:flows", concurrency=2),
+    )
+    return {spec.name: spec for spec in specs}
+
+
+LIMITS = {name: spec for project in PROJECTS for name, spec in _limits(project).items()}
+
+
+def _template(name, project="default", *, limits=(), **options):
+    specs = tuple(LIMITS[f"{project}:{limit}"] for limit in limits)
+    defaults = {"retries": 1, "backoff_ms": 50, "backoff_max_ms": 500, "grace_ms": 2_000}
+    options = Options(limits=specs, **(defaults | options))
+    return Template(name, "", options, is_workflow=name.endswith("flow"), project=project)
+
+
+_SCRIPTS = {
+    "plain": {},
+    "short": {},
+    "async": {"calls_per_worker": 3},
+    "async-capped": {"calls_per_worker": 2, "limits": ("cap",)},
+    "capped": {"limits": ("cap",)},
+    "keyed": {"limits": ("each",)},
+    "rated": {"limits": ("rate",)},
+    "limited": {"limits": ("cap", "each", "rate-each")},
+    "fraction": {"resources": (("gpu", 400),)},
+    "gpu": {"resources": (("cpu", 1_000), ("gpu", 1_000))},
+    "large": {"resources": (("cpu", 3_000), ("gpu", 2_000))},
+    "licensed": {"resources": (("license", 1),), "strategy": "binpack"},
+    "picky": {"selectors": (Selector("disk", "eq", ("ssd",)),)},
+    "narrow": {"max_per_executor": 1, "spread_over": "zone"},
+    "gang": {"gang": True, "resources": (("cpu", 1_000),)},
+    "flow": {},
+    "capped-flow": {"limits": ("flows",)},
+}
+SCRIPTS = {
+    f"{project}:{name}": _template(f"{project}:{name}", project, **options)
+    for project in PROJECTS
+    for name, options in _SCRIPTS.items()
+}
+#: A deploy can add a limit with keys, remove a function, and turn a map into a gang.
+VERSIONS = {
+    "v1": (_template("app/short"), _template("app/gang"), _template("app/flow")),
+    "v2": (_template("app/short", limits=("each",)), _template("app/gang", gang=True), _template("app/flow")),
+    "v3": (_template("app/gang", calls_per_worker=2), _template("app/flow")),
+}
+TASKS = (*(name for name in _SCRIPTS if not name.endswith(("gang", "flow"))), "app/short")
+_TEMPLATES = {(name, ""): template for name, template in SCRIPTS.items()} | {
+    (template.name, version): template for version, templates in VERSIONS.items() for template in templates
+}
+
+
+def function_in(project, name):
+    """Return the full name of a function. A project without the app uses a script instead."""
+    if project != PROJECTS[0] or not name.startswith(f"{APP}/"):
+        return f"{project}:{name.removeprefix(f'{APP}/')}"
+    return name
+
+
+def options_of(request, version):
+    options = _TEMPLATES[request.function, version].options
+    if request.overrides is None:
+        return options
+    return overridden(options, request.overrides)

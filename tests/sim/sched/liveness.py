@@ -1,0 +1,47 @@
+"""Checks that the cluster does its work, and that it keeps nothing after the work is done."""
+
+from collections import Counter, deque
+
+from tests.sim.sched.oracle import Violation, require
+from tests.unit.sched import invariants
+from tiflow.sched.plan.explain import explain
+from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.plan.planner import Planner
+from tiflow.sched.state.state import State
+
+_LASTING_TABLES = ("cluster", "executors", "projects")
+_LASTING_ATTRIBUTES = ("connected", "_debts")  #: an entry for each executor or project
+
+
+def check_nothing_could_start(state, conditions):
+    """The leader is about to sleep, so each queue must have an obstacle that a user can be shown."""
+    for queues in state.index.lanes.values():
+        for queue in queues.values():
+            call = state.calls[queue.head]
+            why = explain(state, conditions, call)
+            if why is not None and why.obstacle is None and why.room >= why.seats:
+                raise Violation(f"the leader sleeps although this call could start: {call}")
+
+
+def check_nothing_is_left(state, planner):
+    for name, table in state.tables.items():
+        require(name in _LASTING_TABLES or not table, f"table {name}", f"still has {list(table.values())[:3]}")
+    empty = State(state.bounds)
+    for executor in state.executors.values():
+        empty.executors.put(executor)
+    require(invariants.index_of(state.index) == invariants.index_of(empty.index), "the index", "is not empty")
+    kept = _sizes(planner, "planner", set()) - _sizes(Planner(empty, Conditions(())), "planner", set())
+    require(not kept, "the planner", f"still has {dict(kept)}")
+
+
+def _sizes(value, path, seen):
+    """Return the lengths of the containers within an object of the planner, by the paths of their attributes."""
+    sizes = Counter()
+    if isinstance(value, (dict, list, set, deque)):
+        sizes[path] = len(value)
+    elif type(value).__module__.startswith("tiflow.sched.plan") and id(value) not in seen:
+        seen.add(id(value))
+        for name in getattr(value, "__struct_fields__", None) or getattr(value, "__slots__", None) or vars(value):
+            if name not in _LASTING_ATTRIBUTES:
+                sizes += _sizes(getattr(value, name), f"{path}.{name}", seen)
+    return sizes

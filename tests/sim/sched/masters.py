@@ -1,0 +1,297 @@
+"""Three real `Machine`s and a real `Leader` on a modelled log, and the part of a master that serves executors."""
+
+from collections import deque
+from collections.abc import Callable
+from unittest import mock
+
+from msgspec import Struct
+
+from tests.sim.sched import liveness
+from tests.sim.sched.oracle import Violation, require
+from tests.sim.sched.world import Stream
+from tests.unit.sched import invariants
+from tests.unit.sched.support import WALL_MS
+from tiflow.sched import leader
+from tiflow.sched.actions import executors, inputs
+from tiflow.sched.actions.lookup import key_of
+from tiflow.sched.leader import Leader
+from tiflow.sched.machine import Machine
+from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.state.calls import Call, Kind, Outcome, Request
+from tiflow.sched.state.state import Clock
+
+LEASE_MS = 1_000  #: an executor without a session kills its processes after this time
+EXPIRY_MS = LEASE_MS + 200
+EMPTY_TURNS_MAX = 200
+TURNS_MAX = 30_000  #: about ten times what a busy schedule needs
+
+
+class Message(Struct, frozen=True):
+    """An action that a client or an executor sends."""
+
+    action: Callable
+    #: Tells the oracle that the action has succeeded and is committed, even if its sender never learns that.
+    on_commit: Callable = lambda value: None
+
+
+class Dispatch(Struct, frozen=True):
+    """What an executor is told about a lease, whenever the lease changes."""
+
+    call: Call
+    request: Request  #: for items, the request of their map
+    key: str
+    inputs: tuple[Outcome, ...]
+    is_gang_ready: bool
+
+
+class Master:
+    def __init__(self, bounds):
+        self.machine = Machine(bounds)
+        self.applied = 0  #: entries
+        self.skew_ms = 0  #: of its wall clock
+        self.snapshot = (0, b"")  #: the number of entries that it includes, and its data
+        self.saving = None  #: the same for an unfinished snapshot, and the iterator of its other slices
+
+
+class Session:
+    """The connection between an executor and the leader."""
+
+    def __init__(self, world, executor):
+        self.executor = executor
+        self.up = Stream(world)
+        self.down = Stream(world)
+
+
+class Masters:
+    """The leader has one entry in flight at a time. The followers apply the log at their own pace."""
+
+    def __init__(self, world, oracle):
+        self.world = world
+        self.oracle = oracle
+        self.members = [Master(world.weather.bounds) for _ in range(3)]
+        self.leading = self.members[0]  #: during an election, the next leader
+        self.leader = None
+        self.sessions = {}  #: by the uid of the executor
+        self.conditions = Conditions(self.sessions)
+        #: Until then, most entries are made with the bounds in `backlog`, as if other work had used up the real ones.
+        self.backlog_until_ms = 0
+        self.backlog = {}
+        self._log = []
+        self._term = 0
+        self._actions = deque()
+        self._senders = deque()  #: for each action, its message and the receiver of its reply
+        self._in_flight = None  #: a proposal, and the senders of its actions
+        self._alarm = 0  #: only the newest alarm wakes the leader
+        self._empty_turns = 0  #: since the leader last slept or made an entry
+        self._seen_at_ms = {}  #: by executor
+        self._lead(self._term)
+
+    @property
+    def state(self):
+        """The committed state."""
+        return self.leading.machine.state
+
+    @property
+    def clock(self):
+        elapsed_ms = self.world.now_ms - self._elected_at_ms
+        first = self._first_clock
+        return Clock(first.now_ms + elapsed_ms, self._wall_ms(), first.measured_ms + elapsed_ms)
+
+    def _wall_ms(self):
+        return WALL_MS + self.world.now_ms + self.leading.skew_ms
+
+    # ---- the leader's loop
+
+    def receive(self, message, on_reply=lambda reply: None):
+        if self.leader is None:
+            return
+        self._actions.append(message.action)
+        self._senders.append((message, on_reply))
+        self.wake()
+
+    def wake(self, delay_ms=0):
+        self._alarm += 1
+        self.world.after(delay_ms, self._turn, self._alarm)
+
+    def _turn(self, alarm):
+        if alarm != self._alarm or self.leader is None or self._in_flight is not None:
+            return
+        self.world.counts["turns"] += 1
+        if self.world.counts["turns"] > TURNS_MAX:
+            raise Violation("the cluster never comes to rest")
+        proposal = self._next_entry()
+        if proposal.bugs:
+            raise proposal.bugs[0]
+        if proposal.entry is None:
+            self._empty_turns += 1
+            require(self._empty_turns < EMPTY_TURNS_MAX, "the leader", "spins without making an entry")
+            self._rest()
+            return
+        self._empty_turns = 0
+        self._in_flight = (proposal, [self._senders.popleft() for _ in proposal.replies])
+        self.world.after(self.world.rng.randint(0, self.world.weather.commit_ms_max), self._acknowledge, self._term)
+
+    def _next_entry(self):
+        if not self._has_backlog() or self.world.chance(0.1):
+            return self.leader.next_entry(self.clock, self._actions)
+        with mock.patch.multiple(leader, **self.backlog):
+            return self.leader.next_entry(self.clock, self._actions)
+
+    def _has_backlog(self):
+        return self.world.now_ms < self.backlog_until_ms
+
+    def _rest(self):
+        idle_ms = self.leader.idle_ms(self.clock)
+        if idle_ms == 0 and not self._actions and self._has_backlog():
+            self._empty_turns = 0
+            self.wake(30)
+            return
+        if self._actions or idle_ms == 0:
+            self.wake()
+            return
+        self._empty_turns = 0
+        may_poll_memory = self.oracle.has_limited_memory and self.leader.planner.next_alarm_ms is not None
+        if not may_poll_memory:
+            liveness.check_nothing_could_start(self.state, self.conditions)
+        if idle_ms is not None:
+            self.wake(idle_ms)
+
+    def _acknowledge(self, term):
+        if term != self._term:
+            return
+        proposal, senders = self._in_flight
+        applied = self._commit()
+        self._dispatch_changes(applied.changes)
+        for (_, on_reply), reply in zip(senders, proposal.replies, strict=True):
+            on_reply(reply)
+        self._rest()
+
+    def _commit(self):
+        (proposal, senders), self._in_flight = self._in_flight, None
+        self._log.append(proposal.entry)
+        applied = self._apply_next(self.leading)
+        self.world.note("entries", len(self._log))
+        for (message, _), reply in zip(senders, proposal.replies, strict=True):
+            self.world.note("rejections" if reply.error else "actions", message.action, reply.error or "")
+            if reply.error is None:
+                message.on_commit(reply.value)
+        self.oracle.observe(self.state, applied)
+        if self.world.chance(0.2):
+            invariants.check(self.state)
+        if self.world.chance(0.02):
+            self.catch_up(self.world.rng.choice(self.members))
+        return applied
+
+    # ---- replicas
+
+    def _apply_next(self, master):
+        applied = master.machine.apply(self._log[master.applied])
+        master.applied += 1
+        if master.saving is not None:
+            count, data, slices = master.saving
+            piece = next(slices, None)
+            if piece is None:
+                master.snapshot, master.saving = (count, data), None
+            else:
+                master.saving = (count, data + piece, slices)
+        return applied
+
+    def catch_up(self, master):
+        while master.applied < len(self._log):
+            self._apply_next(master)
+        state = master.machine.state
+        if invariants.rows_of(state) != invariants.rows_of(self.state):
+            raise Violation("the masters have different rows")
+        if invariants.index_of(state.index) != invariants.index_of(self.state.index):
+            raise Violation("the masters have different indexes")
+
+    def take_snapshot(self, master):
+        master.saving = (master.applied, b"", master.machine.snapshot())
+
+    def restart(self, master):
+        """Restart a follower from the snapshot of any master."""
+        master.applied, data = self.world.rng.choice(self.members).snapshot
+        master.machine, master.saving = Machine(self.world.weather.bounds), None
+        master.machine.restore(data)
+        self.catch_up(master)
+
+    def elect(self, successor, gap_ms):
+        """Depose the leader. Its last entry may survive, but nobody is told about that entry."""
+        if self._in_flight is not None and self.world.chance(0.5):
+            self._commit()
+        self.leader, self._in_flight = None, None
+        self._actions.clear()
+        self._senders.clear()
+        for session in list(self.sessions.values()):
+            session.executor.disconnect()
+        self.catch_up(successor)
+        self.leading = successor
+        self._term += 1
+        self.world.after(gap_ms, self._lead, self._term)
+
+    def _lead(self, term):
+        if term != self._term:
+            return
+        last = self.state.clock
+        estimated_gap_ms = min(max(0, self._wall_ms() - last.wall_ms), 5_000)
+        self._first_clock = Clock(last.now_ms + estimated_gap_ms, 0, last.measured_ms)
+        self._elected_at_ms = self.world.now_ms
+        self.leader = Leader(self.state, self.conditions)
+        for uid in sorted(self.state.executors):
+            self.expect(uid)
+        self.wake()
+
+    # ---- executors
+
+    def open_session(self, executor):
+        """Connect an executor that has registered, and send it all its leases."""
+        session = self.sessions[executor.uid] = Session(self.world, executor)
+        for _, uid in self.state.index.leased.with_prefix((executor.uid,)):
+            self._dispatch(self.state.calls[uid])
+        self._wake_planner()
+        return session
+
+    def close_session(self, uid):
+        session = self.sessions.pop(uid)
+        session.up.is_open = session.down.is_open = False
+        self.expect(uid)
+        self._wake_planner()
+
+    def _wake_planner(self):
+        if self.leader is not None:
+            self.leader.planner.wake_all()
+            self.wake()
+
+    def expect(self, uid):
+        """Expire an executor unless it connects in time."""
+        self._seen_at_ms[uid] = self.world.now_ms
+        self.world.after(EXPIRY_MS, self._expire, uid, self.world.now_ms)
+
+    def _expire(self, uid, seen_at_ms):
+        if uid in self.sessions or self._seen_at_ms[uid] != seen_at_ms or uid not in self.state.executors:
+            return
+        incarnation = self.state.executors[uid].incarnation
+        self.receive(Message(lambda state: executors.expire(state, uid, incarnation)))
+
+    def _dispatch_changes(self, changes):
+        state = self.state
+        leased = [call for _, _, call in changes.get("calls", ()) if call is not None and call.lease is not None]
+        for uid, _, progress in changes.get("maps", ()):
+            if progress is not None and progress.gang is not None and not progress.gang.unready:
+                members = [state.calls[key[2]] for key in state.index.owned.with_prefix((uid,))]
+                leased += [member for member in members if member.lease is not None]
+        for call in leased:
+            self._dispatch(call)
+
+    def _dispatch(self, call):
+        state, seat = self.state, call.lease.seat
+        session = self.sessions.get(seat.executor)
+        if session is None or seat.incarnation != state.executors[seat.executor].incarnation:
+            return
+        whole, gang = call, None
+        if call.kind is Kind.ITEMS:
+            whole, gang = state.calls[call.owner], state.maps[call.owner].gang
+        outcomes = tuple(row.outcome for row in inputs.inputs_of(state, whole.uid))
+        is_gang_ready = gang is not None and not gang.unready
+        dispatch = Dispatch(call, whole.request, key_of(state, whole), outcomes, is_gang_ready)
+        session.down.send(session.executor.receive, dispatch)

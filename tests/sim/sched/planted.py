@@ -1,0 +1,84 @@
+"""Planted bugs in the scheduler; see tests.sim.raft.planted."""
+
+from tests.sim.raft.planted import Edit, Plant
+from tiflow.sched import entries
+from tiflow.sched.actions import attempts, executors, gangs, jobs, results, retries, settling
+from tiflow.sched.actions.workflows import history, rounds
+from tiflow.sched.plan import fit, gpus
+from tiflow.sched.plan.planner import Planner
+
+_CALLS = {"activities": ("start_call", "start_map")}
+_WORKFLOWS = {"activities": ("start_workflow", "signal"), "functions": ("plain", "short")}
+PLANTS = {
+    # requests and reports
+    "receipt-ignored": Plant(
+        (Edit(jobs, "_check_not_forgotten", "token.number < receipt.number", "False"),),
+        changes={"activities": ("start_call", "delete"), "functions": ("short",), "loss_rate": 0.3},
+    ),
+    "old-report-accepted": Plant(
+        (Edit(attempts, "record", "leased_call(state, report.uid, report.fence)", "state.calls.get(report.uid)"),),
+        changes=_CALLS | {"loss_rate": 0.3, "failure_rate": 0.3},
+        seeds=(14,),
+    ),
+    "one-retry-too-many": Plant(
+        (Edit(attempts, "retry_or_close", "call.failures > options.retries", "call.failures > options.retries + 1"),),
+        changes=_CALLS | {"failure_rate": 0.3},
+        seeds=(1,),
+    ),
+    "items-share-a-result": Plant(
+        (Edit(results, "outcome_of_item", "position - result.position", "0"),),
+        changes={"activities": ("start_map",), "functions": ("short",)},
+    ),
+    "retry-forgets-inputs": Plant(
+        (Edit(retries, "reopen", "jobs.with_inputs(state, job, inputs.relink_failures(state, job))", "job"),),
+        changes={"activities": ("start_call", "retry", "cancel"), "failure_rate": 0.3},
+        seeds=(3,),
+    ),
+    # chores
+    "drain-reassigns-at-once": Plant(
+        (Edit(executors, "_review_lease", "if executor is None or", "if state.drains or executor is None or"),),
+        changes={"activities": ("start_call", "start_map", "drain")},
+        seeds=(1,),
+    ),
+    "last-inputs-not-released": Plant(
+        (Edit(settling, "release_slice", "state.chores.put(chore)", "pass"),),
+        changes=_WORKFLOWS,
+    ),
+    "peers-not-stopped": Plant(
+        (Edit(gangs, "review", "progress.gang.breaker is not None:", "not member.lease.begun:"),),
+        changes={"activities": ("start_gang",), "failure_rate": 0.3},
+    ),
+    # workflows
+    "suspended-after-last-step": Plant(
+        (Edit(history, "is_wait_over", "state.workflows[uid].order > after", "False"),),
+        changes=_WORKFLOWS,
+        seeds=(2,),
+    ),
+    "unclaimed-signal-lost": Plant(
+        (Edit(rounds, "next_round_slice", "if step.number in unclaimed:", "if False:"),),
+        changes=_WORKFLOWS,
+    ),
+    # the planner
+    "rate-ignores-grants": Plant(
+        (Edit(fit, "bucket_obstacle", " - index.unbegun[bucket]", ""),),
+        changes=_CALLS | {"functions": ("rated",)},
+    ),
+    "fraction-spans-devices": Plant(
+        (Edit(gpus, "choose", " if free[device] >= share", " if free[device]"),),
+        changes=_CALLS | {"functions": ("fraction",)},
+        seeds=(3,),
+    ),
+    "freed-limit-wakes-nothing": Plant(
+        (Edit(Planner, "_follow_call", "in old.holds:", "in ():"),),
+        changes=_CALLS | {"functions": ("keyed", "capped")},
+    ),
+    # the masters
+    "snapshot-not-captured": Plant(
+        (
+            Edit(entries, "encode_snapshot", "rows = [(table,", "rows = ((table,"),
+            Edit(entries, "encode_snapshot", "in state.tables.values()]", "in state.tables.values())"),
+        ),
+        changes={"faults": ("take_snapshot", "restart_master", "elect"), "fault_rate": 0.05},
+        seeds=(1,),
+    ),
+}

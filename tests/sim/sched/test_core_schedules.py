@@ -1,0 +1,57 @@
+"""Simulations of the scheduler with fixed seeds. `make sim` runs new ones."""
+
+import os
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+
+from tests.sim.raft.runner import find_planted_bug
+from tests.sim.sched.planted import PLANTS
+from tests.sim.sched.schedule import run
+from tests.sim.sched.world import ACTIVITIES, FAULTS
+from tiflow.sched.entries import UnreadableEntry
+
+SHORT_STEPS = 600
+_EVERYTHING = {"activities": tuple(ACTIVITIES), "faults": FAULTS, "activity_rate": 0.05, "fault_rate": 0.015}
+
+
+def test_schedules_make_progress_and_break_no_promise():
+    counts = sum((run(seed, changes=_EVERYTHING, steps=SHORT_STEPS) for seed in range(6)), Counter())
+
+    assert counts["ended: SUCCEEDED"] >= 50, counts
+    for what in (
+        "inputs",
+        "members",
+        "submitted",
+        "steps",
+        "signals",
+        "rounds",
+        "follow-ups",
+        "lost leases",
+        *FAULTS,
+    ):
+        assert counts[what], counts
+
+
+@pytest.mark.tier(3)
+@pytest.mark.parametrize("name", PLANTS)
+def test_a_planted_bug_is_found(name):
+    """If this test has become slow, run it with `-s`, and put the printed seeds into planted.py."""
+    task = find_planted_bug("core", name, SHORT_STEPS, (AssertionError, UnreadableEntry))
+
+    task._replace(bug=None).run()
+
+
+@pytest.mark.tier(2)
+def test_a_seed_gives_the_same_schedule_in_every_process(popen):
+    """Even with another hash seed, and after other schedules."""
+    script = "from tests.sim.sched.schedule import run; run(2, trace=print)"
+    process = popen([sys.executable, "-c", script], env=os.environ | {"PYTHONHASHSEED": "1"}, stdout=subprocess.PIPE)
+    events = []
+
+    run(2, trace=lambda *event: events.append(" ".join(event) + "\n"))
+
+    assert process.communicate()[0].decode().splitlines() == "".join(events).splitlines()
+    assert len(events) > 100

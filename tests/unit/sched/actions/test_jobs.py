@@ -1,0 +1,206 @@
+"""What users do with a job: ids and unique keys, time limits, pause, cancel, retry and follow-ups."""
+
+from functools import partial
+
+import pytest
+
+from tests.unit.sched.support import Cluster, own
+from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
+from tiflow.sched.actions import jobs, retries
+from tiflow.sched.actions.inputs import Source
+from tiflow.sched.actions.lookup import key_of
+from tiflow.sched.state.calls import Code, Phase, Request
+from tiflow.sched.state.options import FollowUp
+
+PHASES = [Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.QUEUED, Phase.BACKING_OFF, Phase.RUNNING]
+
+
+def job_in(phase: Phase, items: int | None, **options) -> tuple[Cluster, int]:
+    """Return a job, or a map with one item, that stays in a phase for one second or until `unblock` is called."""
+    cluster = Cluster()
+    cluster.join()
+    cluster.function()
+    start = partial(cluster.start, items=items, overrides=own(retries=1, **options))
+    if phase is Phase.DELAYED:
+        return cluster, start(delay_ms=1_000)
+    if phase is Phase.AWAITING_INPUTS:
+        return cluster, start("f", Source(cluster.start(id="blocker")))
+    if phase is Phase.QUEUED:
+        cluster.start(id="blocker")
+    uid = start()
+    if phase is Phase.BACKING_OFF:
+        cluster.report(cluster.running()[0], Code.RAISED)
+    return cluster, uid
+
+
+def unblock(cluster: Cluster) -> None:
+    """Let two seconds pass, and let the executor finish the blocker and obey the leader's requests to stop."""
+    cluster.advance(2_000)
+    for call in cluster.running():
+        if call.request.id == "blocker":
+            cluster.report(call)
+        elif call.lease.stop is not None:
+            cluster.report(call, Code.GIVEN_BACK if call.lease.stop is Code.GIVEN_BACK else Code.STOPPED)
+
+
+@pytest.mark.parametrize("items", [None, 1])
+@pytest.mark.parametrize("phase", PHASES)
+def test_a_job_can_be_paused_and_resumed_in_every_phase(phase: Phase, items: int | None) -> None:
+    cluster, uid = job_in(phase, items)
+    for _ in range(2):
+        cluster.run(jobs.set_paused, cluster.id_of(uid), is_paused=True)
+    unblock(cluster)
+    assert cluster[uid].phase is Phase.PAUSED
+    assert not cluster.running()
+
+    cluster.run(jobs.set_paused, cluster.id_of(uid), is_paused=False)
+    assert len(cluster.drain_work()) == 1
+    assert cluster[uid].phase is Phase.SUCCEEDED
+    assert len(cluster[uid].notes) == 2
+
+
+@pytest.mark.parametrize("items", [None, 1])
+@pytest.mark.parametrize("phase", PHASES)
+def test_a_job_can_be_canceled_and_retried_in_every_phase(phase: Phase, items: int | None) -> None:
+    cluster, uid = job_in(phase, items)
+    for _ in range(2):
+        cluster.run(jobs.cancel, cluster.id_of(uid))
+    assert (cluster[uid].outcome is None) == (phase is Phase.RUNNING)
+    unblock(cluster)
+    assert cluster[uid].phase is Phase.CANCELED
+    assert not cluster.running()
+
+    for runs in (1, 0):  # the second request is a repeat
+        cluster.run(retries.retry, cluster.id_of(uid), uid, "token")
+        assert len(cluster.drain_work()) == runs
+    assert cluster[uid].phase is Phase.SUCCEEDED
+
+
+@pytest.mark.parametrize("items", [None, 1])
+@pytest.mark.parametrize("phase", PHASES[1:])
+def test_a_deadline_applies_in_every_phase_and_expires_only_before_a_grant(phase: Phase, items: int | None) -> None:
+    cluster, uid = job_in(phase, items, expires_ms=100, deadline_ms=500)
+    unblock(cluster)
+
+    has_started = phase in (Phase.BACKING_OFF, Phase.RUNNING)
+    assert cluster[uid].outcome.code is (Code.DEADLINE_PASSED if has_started else Code.EXPIRED)
+
+
+def test_time_limits_count_from_the_end_of_the_delay_which_a_retry_cannot_skip() -> None:
+    cluster = Cluster()
+    cluster.function(expires_ms=500)
+    expiring, canceled = cluster.start(delay_ms=1_000), cluster.start(delay_ms=1_000)
+    cluster.run(jobs.cancel, cluster.id_of(canceled))
+    with pytest.raises(FailedPrecondition, match="too early"):
+        cluster.run(retries.retry, cluster.id_of(canceled), 0, "token")
+    cluster.advance(1_499)
+    assert cluster[expiring].phase is Phase.QUEUED
+    cluster.advance(1)
+    assert cluster[expiring].outcome.code is Code.EXPIRED
+
+
+@pytest.mark.parametrize("items", [None, 2])
+def test_no_job_runs_after_an_outage_during_which_it_has_expired(items: int | None) -> None:
+    cluster = Cluster(checks=False)
+    cluster.join(slots=4)
+    cluster.function(expires_ms=60_000)
+    cluster.commit(*(cluster.starting(delay_ms=1_000, items=items) for _ in range(120)))  # more than one entry wakes
+
+    cluster.now_ms += 3_600_000
+    cluster.settle()
+
+    assert {(call.phase, call.started_at_ms) for call in cluster.state.calls.values()} == {(Phase.FAILED, 0)}
+
+
+def test_an_attempt_that_succeeds_before_it_is_stopped_keeps_its_result() -> None:
+    cluster, uid = job_in(Phase.RUNNING, None)
+    cluster.run(jobs.cancel, cluster.id_of(uid))
+    cluster.report(uid, values=(b"paid",))
+
+    assert cluster[uid].outcome.values == (b"paid",)
+
+
+def test_a_unique_key_belongs_to_one_unfinished_job_of_a_project() -> None:
+    cluster = Cluster()
+    cluster.join()
+    cluster.function()
+    first = cluster.start(unique="key")
+    joining = cluster.starting(unique="key", id="joined")
+    assert (cluster.run(joining).uid, cluster.run(joining).is_new) == (first, False)
+
+    cluster.run(jobs.cancel, cluster.id_of(first))
+    with pytest.raises(FailedPrecondition, match="being stopped"):
+        cluster.start(unique="key")
+    cluster.report(first, Code.STOPPED)
+    with pytest.raises(AlreadyExists):
+        cluster.start(unique="key", id="joined")
+    assert cluster.start(unique="key") != first
+    with pytest.raises(FailedPrecondition, match="same key"):
+        cluster.run(retries.retry, cluster.id_of(first), 0, "token")
+
+
+def test_a_taken_id_returns_its_job_only_for_the_same_call_that_will_be_done() -> None:
+    cluster = Cluster()
+    cluster.function()
+    uid = cluster.start(id="invoice", digest=7)
+    assert cluster.start(id="invoice", digest=7) == uid
+    for digest in (0, 8):
+        with pytest.raises(AlreadyExists):
+            cluster.start(id="invoice", digest=digest)
+    with pytest.raises(NotFound):
+        cluster.run(jobs.cancel, "invoice", uid + 1)
+
+    cluster.run(jobs.cancel, "invoice", uid)
+    with pytest.raises(AlreadyExists):
+        cluster.start(id="invoice", digest=7)
+
+
+def test_a_repeat_whose_receipt_is_gone_is_refused_instead_of_running_twice() -> None:
+    cluster = Cluster(receipts_max=1)
+    cluster.function()
+    old = partial(jobs.start, request=Request("f", id="old"), token=jobs.Token("a", 1, cluster.now_ms))
+    cluster.run(old)
+    cluster.run(jobs.start, Request("f", id="newer"), jobs.Token("a", 2, cluster.now_ms))
+    with pytest.raises(FailedPrecondition, match="outdated"):
+        cluster.run(old)
+
+    cluster.run(jobs.start, Request("f", id="other"), jobs.Token("b", 1, cluster.now_ms))
+    with pytest.raises(FailedPrecondition, match="cannot tell"):
+        cluster.run(old)
+
+
+def test_each_failure_and_the_first_success_start_one_follow_up_with_its_own_key() -> None:
+    cluster = Cluster()
+    cluster.join(slots=4)
+    cluster.function("notify")
+    cluster.function(on_failure=FollowUp("notify"), on_success=FollowUp("notify"))
+    uid = cluster.start()
+    for token in ("first", "second"):
+        cluster.report(uid, Code.RAISED)
+        cluster.run(retries.retry, cluster.id_of(uid), uid, token)
+    cluster.report(uid)
+
+    follow_ups = cluster.drain_work()
+    assert [call.request.cause.outcome.code for call in follow_ups] == [Code.RAISED, Code.RAISED, Code.SUCCEEDED]
+    assert len({key_of(cluster.state, call) for call in follow_ups}) == 3
+
+
+def test_a_chain_of_follow_ups_ends() -> None:
+    cluster = Cluster()
+    cluster.join()
+    cluster.function(on_success=FollowUp("f"))
+    cluster.start()
+
+    assert len(cluster.drain_work()) == 4
+
+
+def test_a_call_whose_result_is_lost_runs_again_only_if_a_user_asks():
+    cluster = Cluster()
+    cluster.join()
+    uid = cluster.start(cluster.function())
+    cluster.report(uid)
+
+    cluster.run(retries.recompute, uid, [(0, 1)])
+    assert cluster[uid].phase is Phase.SUCCEEDED
+    cluster.run(retries.recompute, uid, [(0, 1)], "token")
+    assert (cluster[uid].phase, cluster[uid].attempt) == (Phase.RUNNING, 2)

@@ -1,0 +1,93 @@
+"""Deploys, rollbacks, and the deletion of rows that are no longer used."""
+
+import pytest
+
+from tests.unit.sched.support import Cluster
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
+from tiflow.sched.actions import retries, templates
+from tiflow.sched.state.calls import Code, Phase
+from tiflow.sched.state.cluster import Release, Template
+from tiflow.sched.state.options import Options
+from tiflow.spec.limits import LimitSpec, Rate
+from tiflow.spec.model import DAY_MS
+
+F = Template("app/f", options=Options(retries=1, backoff_ms=0))
+
+
+def test_only_an_attempt_that_has_begun_keeps_its_version() -> None:
+    cluster = Cluster(versions_kept=0)
+    cluster.join(slots=2)
+    cluster.deploy("v1", F)
+    begun, granted = cluster.start("app/f"), cluster.start("app/f")
+    cluster.report(begun, None)
+
+    cluster.deploy("v2", F)
+    assert [call.lease.stop for call in cluster.running()] == [None, Code.GIVEN_BACK]
+    assert ("app/f", "v1") in cluster.state.templates
+    cluster.report(granted, Code.GIVEN_BACK)
+    cluster.report(begun, Code.RAISED)
+
+    assert [(call.version, call.attempt) for call in cluster.running()] == [("v2", 1), ("v2", 2)]
+    cluster.advance(3_600_000)
+    assert list(cluster.state.templates) == [("app/f", "v2")]
+
+
+def test_a_rollback_and_a_retry_repair_a_call_whose_function_was_removed() -> None:
+    cluster = Cluster()
+    cluster.deploy("v1", F)
+    uid = cluster.start("app/f")
+    cluster.deploy("v2", Template("app/g"))
+    cluster.join()
+    assert cluster[uid].outcome.code is Code.CANNOT_RUN
+
+    cluster.deploy("v1")
+    cluster.run(retries.retry, cluster.id_of(uid), uid, "token")
+    assert (cluster[uid].phase, cluster[uid].version) == (Phase.RUNNING, "v1")
+
+
+def test_a_late_repeat_or_a_concurrent_deploy_undoes_nothing() -> None:
+    cluster = Cluster()
+    first = cluster.run(templates.deploy, Release("app", "v1", token="first"), [F], 0)
+    cluster.deploy("v2", F)
+    cluster.run(templates.deploy, Release("app", "v1", token="first"), [F], 0)
+    with pytest.raises(FailedPrecondition):
+        cluster.run(templates.deploy, Release("app", "v3", token="concurrent"), [F], first.deploy)
+    with pytest.raises(FailedPrecondition):
+        cluster.run(templates.delete_app, "app", first.deploy)
+
+    assert cluster.state.apps["app"].versions == ("v2", "v1")
+
+
+def test_a_script_cannot_take_the_place_of_a_deployed_function() -> None:
+    cluster = Cluster()
+    cluster.function("app/g")
+    cluster.deploy("v1", F)
+    with pytest.raises(InvalidArgument):
+        cluster.function("app/f")
+    with pytest.raises(FailedPrecondition):
+        cluster.deploy("v2", Template("app/g"))
+
+
+def test_nothing_is_left_after_the_last_call_and_nothing_is_deleted_before() -> None:
+    cluster = Cluster(unused_kept_ms=DAY_MS)
+    options = Options(limits=(LimitSpec("default:api", 1, Rate(5, 1_000)),))
+    cluster.deploy("v1", Template("app/f", options=options))
+    cluster.function(limits=options.limits)
+    cluster.start(items=2)
+    cluster.start("app/f")
+    cluster.advance(3 * DAY_MS)
+    deploy = cluster.state.apps["app"].deploy
+    with pytest.raises(FailedPrecondition, match="unfinished"):
+        cluster.run(templates.delete_app, "app", deploy)
+    cluster.join()
+    assert len(cluster.drain_work(run_us=500)) == 3
+
+    cluster.run(templates.delete_app, "app", deploy)
+    cluster.lose()
+    cluster.advance(31 * DAY_MS)
+
+    assert [name for name, table in cluster.state.tables.items() if table] == ["cluster"]
+    assert cluster.state.index.memory_bytes == 0
+    assert cluster.leader.idle_ms(cluster.clock) is None
+    with pytest.raises(NotFound):
+        cluster.start()

@@ -1,0 +1,79 @@
+"""The data structures of the planner, compared with naive models under random changes."""
+
+from itertools import product
+from random import Random
+
+import pytest
+
+from tiflow.sched.plan.turns import Turns
+from tiflow.sched.state import sorted_set
+from tiflow.sched.state.sorted_set import SortedSet
+
+PATHS = list(product("ab", "cd", "efg"))
+BLOCKERS = [("room", 1), ("room", 2), ("limit", 1)]
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_sorted_set_behaves_like_a_sorted_list(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sorted_set, "CHUNK_VALUES_MAX", 3)
+    random, values, model = Random(seed), SortedSet(), set()
+    for _ in range(500):
+        value = (random.randrange(4), random.randrange(8))
+        values.update(value, -1 if value in model else 1)
+        model ^= {value}
+        expected = sorted(model)
+        assert (list(values), values.size) == (expected, len(expected))
+        assert not expected or values.first() == expected[0]
+
+        bound, most = (random.randrange(5), random.randrange(9)), random.randrange(12)
+        later = [value for value in expected if value >= bound]
+        assert values.starting_at(bound, most) == later[:most]
+        assert values.with_prefix(bound[:1], most, bound[1:]) == [one for one in later if one[0] == bound[0]][:most]
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_every_queue_that_is_not_blocked_gets_a_turn_and_no_other_queue_is_served(seed: int) -> None:
+    """The model knows what blocks each queue or lane. The tree learns that only from visits, as in the planner."""
+    random, turns = Random(seed), Turns(fixed_levels=seed % 2)
+    queues, active = set(), set()
+    blocker_of = {path: random.choice([None, *BLOCKERS]) for path in PATHS}
+    blocker_of |= {path[:2]: random.choice([None, None, *BLOCKERS]) for path in PATHS}
+
+    def visit() -> tuple[str, ...] | None:
+        for _ in range(2 * len(PATHS)):
+            path = turns.first(())
+            if path is None:
+                return None
+            assert path in queues
+            if blocker_of[path[:2]] in active:
+                turns.set_aside(path[:2], blocker_of[path[:2]])
+            elif blocker_of[path] in active:
+                turns.set_aside(path, blocker_of[path])
+            else:
+                turns.send_back(path)
+                return path
+        raise AssertionError("blocked queues are visited again and again")
+
+    for _ in range(150):
+        path, blocker = random.choice(PATHS), random.choice(BLOCKERS)
+        match random.choice(["add", "add", "remove", "block", "wake", "visit", "check"]):
+            case "add":
+                queues.add(path)
+                turns.add(path)
+            case "remove":
+                queues.discard(path)
+                turns.remove(path)
+            case "block":
+                active.add(blocker)
+            case "wake":
+                active.discard(blocker)
+                turns.wake(blocker)
+            case "visit":
+                visit()
+            case "check":
+                expected = {path for path in queues if not {blocker_of[path], blocker_of[path[:2]]} & active}
+                assert {visit() for _ in range(2 * len(PATHS))} == (expected or {None})
+
+    for path in PATHS:
+        turns.remove(path)
+    assert (turns.first(()), turns.closed, list(turns.siblings(1))) == (None, {}, [])

@@ -1,0 +1,68 @@
+"""The origin and the format of the cluster, its holds, and the acknowledgements of failures."""
+
+from msgspec.structs import replace
+
+from tiflow.errors import FailedPrecondition
+from tiflow.sched.state import cluster
+from tiflow.sched.state.cluster import Acknowledgement, Hold, Subject
+from tiflow.sched.state.state import State
+from tiflow.spec.model import Millis
+
+
+def set_origin(state: State, origin: str) -> None:
+    """Give a new cluster its origin. Later calls do nothing, because all idempotency keys derive from the origin."""
+    if not state.cluster_row.origin:
+        state.cluster.put(replace(state.cluster_row, origin=origin))
+
+
+def name_history(state: State) -> None:
+    """Give an id to the history that a restore has begun. This must happen before the first grant."""
+    histories = state.cluster_row.histories
+    if not histories or histories[-1].id:
+        return
+    clock = state.clock
+    named = replace(histories[-1], id=f"{clock.wall_ms:x}", first_fence=state.next_uid, named_at_ms=clock.now_ms)
+    state.cluster.put(replace(state.cluster_row, histories=(*histories[:-1], named)))
+
+
+def raise_format(state: State, format: int) -> None:
+    """Allow rows up to this format, in a new cluster or to finalize an upgrade. A lower format is ignored.
+
+    A master that does not know the format stops, so the caller must first check the releases of all masters.
+    """
+    if format > cluster.FORMAT:
+        raise FailedPrecondition(f"format = {format}: the leader supports only up to {cluster.FORMAT}; upgrade it")
+    if format > state.cluster_row.format:
+        state.cluster.put(replace(state.cluster_row, format=format))
+
+
+def extend_hold(state: State, left_ms: Millis, masters: tuple[str, ...] = ()) -> Hold:
+    """Begin or extend a hold, and return it. This never shortens a hold, because executors already have leases for
+    its full length. Without `masters`, the hold keeps its addresses."""
+    old = state.cluster_row.hold or Hold(0, 0)
+    hold = Hold(state.revision + 1, max(old.left_ms, left_ms), masters or old.masters)
+    state.cluster.put(replace(state.cluster_row, hold=hold))
+    return hold
+
+
+def count_down_hold(state: State, revision: int, left_ms: Millis) -> None:
+    """Record how much is left of the hold with this revision; 0 ends it. A hold that was extended since stays."""
+    hold = state.cluster_row.hold
+    if hold is None or hold.revision != revision:
+        return
+    if left_ms:
+        state.cluster.put(replace(state.cluster_row, hold=replace(hold, left_ms=min(hold.left_ms, left_ms))))
+    else:
+        state.cluster.put(replace(state.cluster_row, hold=None))
+
+
+def acknowledge(state: State, subject: Subject, revision: int, by: str = "") -> None:
+    """Record that a user has seen the failures of a subject up to a revision. The higher revision wins."""
+    revision = min(revision, state.revision)  # nobody can have seen a failure that is not committed
+    known = state.acknowledgements.get(subject)
+    if known is not None and known.revision >= revision:
+        return
+    if known is None and len(state.acknowledgements) >= state.bounds.acknowledgements_max:
+        oldest = min(state.acknowledgements.values(), key=lambda row: row.at_ms)
+        state.acknowledgements.delete(oldest.subject)
+    state.acknowledgements.put(Acknowledgement(subject, revision, by, state.clock.wall_ms))

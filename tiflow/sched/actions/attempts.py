@@ -1,0 +1,303 @@
+"""Records what executors report about attempts, and decides whether a call runs again."""
+
+from zlib import crc32
+
+from msgspec.structs import replace
+
+from tiflow.base import bitsets
+from tiflow.errors import InvalidArgument, ResourceExhausted
+from tiflow.sched.actions import calls, faults, limits
+from tiflow.sched.actions.lookup import leased_call, options_of
+from tiflow.sched.actions.quotas import is_short_of_memory
+from tiflow.sched.state import sizes
+from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Attempt, Call, Code, Kind, Lease, Outcome, Phase
+from tiflow.sched.state.cluster import RunTime
+from tiflow.sched.state.options import UNLIMITED_RETRIES, Options
+from tiflow.sched.state.parts import Chore, Work
+from tiflow.sched.state.state import State
+from tiflow.spec.model import ERROR_CHARS_MAX, Millis
+from tiflow.spec.record import Record
+
+ATTEMPTS_KEPT = 10
+AVOID_MS = 10_000  #: how long a lost call waits for an executor other than those that it was lost on
+FREE_FAULTS = 2  #: attempts that an executor's fault may end, before the call itself is the likely cause
+FAULT_BACKOFF_MS = 1_000
+#: A call that was lost this often, or on this many different executors, fails, because it may be what brings them
+#: down.
+LOSSES_MAX, LOST_EXECUTORS_MAX = 10, 5
+#: Run times outside this range make no difference to the planner, so they are not told apart.
+RUN_US_MIN, RUN_US_MAX = 100, 200_000
+
+_FAULTS = frozenset({Code.NOT_STARTED, Code.EXECUTOR_FAULT})
+_FAILURES = _FAULTS | {Code.RAISED, Code.CRASHED, Code.TIMED_OUT}
+_REPORTABLE = _FAILURES | {Code.SUCCEEDED, Code.GIVEN_BACK, Code.RUN_ALONE, Code.STOPPED}
+
+
+class Report(Record, frozen=True):
+    """An executor's report that some items of a lease have begun or ended. It is safe to repeat."""
+
+    uid: int
+    fence: int
+    outcome: Outcome | None = None  #: None if the items have only begun
+    items: int = 1  #: a bit set, as in `Lease`
+    run_us: int = 0  #: of each item
+    cpu_us: int = 0  #: of all items together
+    memory_bytes: int = 0
+    step: int = 0  #: the step that the process of a workflow was running when it died
+
+
+def record(state: State, executor: str, report: Report) -> bool:
+    """Record a report. Return False if it is a repeat, or comes from an attempt that has lost its lease.
+
+    Raises:
+        InvalidArgument: No correct executor sends such a report.
+    """
+    call = leased_call(state, report.uid, report.fence)
+    if call is None or call.lease is None or call.lease.seat.executor != executor:
+        return False
+    if not 0 < report.items < 1 << call.count:
+        raise InvalidArgument(f"items = {report.items:#b}: must be some of the {call.count} items of the lease")
+    if not report.items & call.lease.left:
+        return False
+    outcome = report.outcome
+    if outcome is None:
+        _record_beginning(state, call, call.lease, report.items & call.lease.left)
+        return True
+
+    if outcome.code not in _REPORTABLE:
+        raise InvalidArgument(f"code = {outcome.code.name}: only the leader can end an attempt in this way")
+    if outcome.code is Code.SUCCEEDED and len(outcome.values) not in (0, report.items.bit_count()):
+        raise InvalidArgument(f"values: got {len(outcome.values)} for {report.items.bit_count()} items")
+    if len(outcome.message) > ERROR_CHARS_MAX:
+        report = replace(report, outcome=replace(outcome, message=outcome.message[:ERROR_CHARS_MAX]))
+    _update_run_time(state, call, call.lease, report, outcome.code)
+    if state.faults or outcome.code is Code.NOT_STARTED:
+        faults.count_attempt(state, call, executor, outcome)
+    end_items(state, call, report)
+    return True
+
+
+def _record_beginning(state: State, call: Call, lease: Lease, items: int) -> None:
+    if not items & ~lease.begun:
+        return
+    if lease.is_first_holder:
+        limits.count_start(state, call)
+    begun_at_ms = lease.begun_at_ms or state.clock.wall_ms
+    state.calls.put(replace(call, lease=replace(lease, begun=lease.begun | items, begun_at_ms=begun_at_ms)))
+
+
+def set_blocked(state: State, uid: int, fence: int, items: int, is_stalled: bool = False) -> None:
+    """Set which items of a lease wait for other jobs. These items give up their slot, so that the other jobs can run.
+
+    Raises:
+        ResourceExhausted: Too many processes of the executor would be waiting.
+    """
+    call = leased_call(state, uid, fence)
+    if call is None or call.lease is None:
+        return
+    lease = call.lease
+    if not may_block(state, lease, items):
+        raise ResourceExhausted("too many tasks of this executor wait for other jobs at the same time")
+    state.calls.put(replace(call, lease=replace(lease, blocked=items & lease.left, is_stalled=is_stalled)))
+
+
+def may_block(state: State, lease: Lease, items: int) -> bool:
+    """Whether these items of a lease may be its blocked items. Each blocked seat is a process that takes memory."""
+    load = state.index.loads[lease.seat.executor]
+    use = load.seats[lease.seat.id]
+    blocked = use.blocked - lease.blocked.bit_count() + (items & lease.left).bit_count()
+    if blocked < use.items or use.blocked == use.items:
+        return True
+    slots = 0 if load.executor is None else load.executor.slots
+    return load.blocked_seats < state.bounds.blocked_max + slots
+
+
+def _update_run_time(state: State, call: Call, lease: Lease, report: Report, code: Code) -> None:
+    """Keep the estimate that decides how many calls are sent ahead. It rises at once, and falls by half per item."""
+    function = call.request.function
+    known = state.run_times.get(function)
+    if code is Code.GIVEN_BACK and lease.stop is None and known is not None:
+        state.run_times.delete(function)  # the call in front was slower than expected
+    if not report.run_us:
+        return
+    run_us = min(max(report.run_us, RUN_US_MIN), RUN_US_MAX)
+    if known is None or run_us > 2 * known.run_us:
+        if function in state.index.current:
+            state.run_times.put(RunTime(function, run_us))
+    elif 2 * run_us <= known.run_us:
+        state.run_times.put(RunTime(function, max(run_us, known.run_us >> report.items.bit_count())))
+
+
+# ---- the end of an attempt
+
+
+def end_items(state: State, call: Call, report: Report) -> None:
+    """End the attempt of the items in a report, except for items that have ended earlier."""
+    lease, outcome = call.lease, report.outcome
+    assert lease is not None
+    assert outcome is not None
+    if call.count == 1:
+        _end_attempt(state, call, lease, report, outcome)
+        return
+
+    left = lease.left & ~report.items
+    if left:
+        begun, blocked, canceled = lease.begun & left, lease.blocked & left, lease.canceled & left
+        rest = replace(lease, left=left, begun=begun, blocked=blocked, canceled=canceled)
+        state.calls.put(replace(call, lease=rest))
+    else:
+        state.calls.delete(call.uid)
+    ended = report.items & lease.left
+    for items in (ended & lease.canceled, ended & ~lease.canceled):
+        for start, stop in bitsets.runs(items, 0):
+            part = replace(call, uid=state.new_uid(), position=call.position + start, count=stop - start)
+            if items & lease.canceled:
+                part = replace(part, stop=call.stop or Outcome(Code.CANCELED))
+            _end_attempt(state, part, lease, report, _share_of(outcome, report.items, start, stop))
+
+
+def _share_of(outcome: Outcome, items: int, start: int, stop: int) -> Outcome:
+    """Return the outcome of the items [start, stop), given the outcome of the bit set `items`."""
+    if outcome.code is not Code.SUCCEEDED or not outcome.values:
+        return outcome
+    skipped = (items & bitsets.full(start)).bit_count()
+    return replace(outcome, values=outcome.values[skipped : skipped + stop - start])
+
+
+def _end_attempt(state: State, call: Call, lease: Lease, report: Report, outcome: Outcome) -> None:
+    if outcome.code is Code.STOPPED and lease.stop not in (None, Code.GIVEN_BACK):
+        outcome = replace(outcome, code=lease.stop)
+    if outcome.code is Code.PREEMPTED and lease.preemptor is not None:
+        outcome = replace(outcome, message=lease.preemptor[0], exit_code=lease.preemptor[1])
+    # A workflow may leave between two steps before its start is reported. Its next attempt must not be number 1
+    # again, because a first attempt does not read the recorded steps.
+    has_steps = call.kind is Kind.WORKFLOW and state.workflows[call.uid].order > 0
+    if outcome.code is Code.GIVEN_BACK and not (lease.begun & report.items or has_steps):
+        call = _as_if_never_granted(call, lease)
+    else:
+        call = without_lease(state, call, _attempt_of(state, call, lease, report, outcome))
+    if report.step and call.kind is Kind.WORKFLOW:
+        state.workflows.put(replace(state.workflows[call.uid], crashed_step=report.step, crash=outcome))
+
+    if call.kind is Kind.ITEMS and state.maps[call.owner].gang is not None:
+        state.calls.put(replace(call, phase=Phase.AWAITING_PEERS, gang_outcome=outcome))
+        _tell_gang(state, call, outcome)
+    else:
+        retry_or_close(state, call, outcome)
+
+
+def _attempt_of(state: State, call: Call, lease: Lease, report: Report, outcome: Outcome) -> Attempt:
+    return Attempt(
+        call.attempt,
+        outcome.code,
+        lease.seat.executor,
+        lease.seat.incarnation,
+        lease.granted_at_ms,
+        state.clock.wall_ms,
+        report.run_us,
+        report.cpu_us * call.count // report.items.bit_count(),
+        report.memory_bytes,
+        outcome.message,
+        outcome.exit_code,
+        call.version,
+    )
+
+
+def _as_if_never_granted(call: Call, lease: Lease) -> Call:
+    holds = call.holds
+    if lease.is_first_holder:
+        holds = ()
+    return replace(call, lease=None, attempt=call.attempt - 1, holds=holds)
+
+
+def without_lease(state: State, call: Call, attempt: Attempt | None) -> Call:
+    """Return a call whose lease has ended, with the attempt in its history. The caller must store the call."""
+    lease = call.lease
+    assert lease is not None
+    if lease.is_first_holder and not lease.begun:
+        limits.count_start(state, call)
+    holds = call.holds if call.kind is Kind.WORKFLOW else ()
+    attempts = call.attempts
+    if attempt is not None:
+        attempts = (*attempts, attempt)[-ATTEMPTS_KEPT:]
+    return replace(call, lease=None, holds=holds, attempts=attempts)
+
+
+def _tell_gang(state: State, member: Call, outcome: Outcome) -> None:
+    progress = state.maps[member.owner]
+    gang = progress.gang
+    assert gang is not None
+    is_first_to_break = outcome.code is not Code.SUCCEEDED and gang.breaker is None
+    if is_first_to_break:
+        state.maps.put(replace(progress, gang=replace(gang, breaker=member.position)))
+    if is_first_to_break or member.owner not in state.index.owned_running:
+        state.chores.put(Chore(member.owner, Work.REVIEW_GANG))
+
+
+def retry_or_close(state: State, call: Call, outcome: Outcome) -> None:
+    """Decide what follows an attempt. Its executor is that of the call's newest `Attempt`."""
+    code = outcome.code
+    if code is Code.SUCCEEDED:
+        calls.close(state, call, outcome)
+        return
+    if call.stop is not None:
+        calls.close(state, call, call.stop)
+        return
+    options = options_of(state, call)
+    is_limited = options.retries != UNLIMITED_RETRIES
+    if code is Code.LOST:
+        _retry_lost(state, call, outcome, options)
+    elif code in _FAULTS and is_limited and not outcome.is_final and len(call.lost_on) < FREE_FAULTS:
+        _retry_elsewhere(state, call, min(backoff_ms(call, options, 1), FAULT_BACKOFF_MS))
+    elif code in _FAILURES:
+        call = replace(call, failures=call.failures + 1)
+        if call.request.cause is not None and not call.failed_revision:  # users are warned of a failing notification
+            call = replace(call, failed_revision=state.revision + 1)
+        if outcome.is_final or (is_limited and call.failures > options.retries):
+            calls.close(state, call, outcome)
+        else:
+            _wait_again(state, call, backoff_ms(call, options, call.failures))
+    else:
+        _wait_again(state, replace(call, is_alone=call.is_alone or code is Code.RUN_ALONE), 0)
+
+
+def _retry_lost(state: State, call: Call, outcome: Outcome, options: Options) -> None:
+    lost_on = (*call.lost_on, call.attempts[-1].executor)
+    if len(lost_on) < LOSSES_MAX and len(set(lost_on)) < LOST_EXECUTORS_MAX:
+        _retry_elsewhere(state, call, 0)
+    elif options.retries != UNLIMITED_RETRIES:
+        calls.close(state, replace(call, lost_on=lost_on), outcome)
+    else:  # each further loss counts as a failure, so that the backoff keeps growing
+        call = replace(call, failures=call.failures + 1, lost_on=call.lost_on[-LOSSES_MAX:])
+        _retry_elsewhere(state, call, backoff_ms(call, options, call.failures))
+
+
+def _retry_elsewhere(state: State, call: Call, wait_ms: Millis) -> None:
+    lost_on = (*call.lost_on, call.attempts[-1].executor)
+    call = replace(call, lost_on=lost_on, avoid_until_ms=state.clock.now_ms + wait_ms + AVOID_MS)
+    _wait_again(state, call, wait_ms)
+
+
+def _wait_again(state: State, call: Call, wait_ms: Millis) -> None:
+    """Let a call wait for its next attempt.
+
+    Histories must not fill a project, because its calls could then never run again. So a call keeps only its newest
+    attempt if its project is short of memory. A large gang does the same, because each member copies the history.
+    """
+    if call.attempts and (call.count > LEASE_ITEMS_MAX or is_short_of_memory(state, call.request.project)):
+        newest = call.attempts[-1]
+        call = replace(call, attempts=(replace(newest, message=newest.message[: sizes.INCLUDED_MESSAGE_CHARS]),))
+    if wait_ms:
+        call = replace(call, retry_at_ms=state.clock.now_ms + wait_ms)
+    calls.wait(state, call)
+
+
+def backoff_ms(call: Call, options: Options, failures: int) -> Millis:
+    """Return how long a call waits after this many failures.
+
+    The time doubles with each failure. Up to 10 % are added, to spread the retries of calls that have failed
+    together.
+    """
+    jitter = crc32(b"%d/%d" % (call.uid, call.attempt)) % 1_001
+    wait_ms = (options.backoff_ms << min(failures - 1, 40)) * (10_000 + jitter) // 10_000
+    return min(wait_ms, max(options.backoff_max_ms, options.backoff_ms))

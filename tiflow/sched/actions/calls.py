@@ -1,0 +1,240 @@
+"""The life cycle of a call between its attempts. All other actions move calls with these functions.
+
+    create ──> wait ──> grant ──> report ──┬──> close ──> end
+                ^                          │
+                └──────────────────────────┘
+
+`wait` is the only function that decides where a call waits, and `close` is the only way to its end. The functions
+take a row that may contain changes which are not stored yet, and store it.
+"""
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from tiflow.sched.actions import limits
+from tiflow.sched.actions.lookup import options_of, template_of
+from tiflow.sched.state.calls import CANCELLATIONS, ENDED, Call, Code, Event, Kind, Note, Outcome, Phase
+from tiflow.sched.state.index import OWNER_KINDS
+from tiflow.sched.state.parts import WHOLE, Chore, Work
+from tiflow.sched.state.state import State
+
+NOTES_KEPT = 20
+NOTE_CHARS_MAX = 1_000
+_NO_LONGER_WAITING: dict[str, Any] = {
+    "keys": (),
+    "is_paused": False,
+    "start_at_ms": 0,
+    "retry_at_ms": 0,
+    "avoid_until_ms": 0,
+    "deadline_at_ms": 0,
+    "expires_at_ms": 0,
+}
+
+
+def wait(state: State, call: Call) -> Call:
+    """Store a call that has no lease in the phase that its fields require, and return it. The call may also end."""
+    stop, is_paused = call.stop, call.is_paused
+    if call.owner and not call.request.id:
+        stop = stop or stop_by_owner(state, call)
+        is_paused = is_paused or is_held_by_owner(state, call)
+    if stop is not None:
+        return close(state, call, stop)
+    if call.version and not call.is_pinned:
+        call = replace(call, version="")
+
+    if call.start_at_ms:
+        phase = Phase.DELAYED
+    elif call.missing_inputs:
+        phase = Phase.AWAITING_INPUTS
+    elif call.retry_at_ms:
+        phase = Phase.BACKING_OFF
+    elif call.kind is Kind.WORKFLOW and state.workflows[call.uid].is_deleting_steps:
+        phase = Phase.SUSPENDED
+    elif is_paused:
+        phase = Phase.PAUSED
+    elif call.request.schedule and not call.has_turn:
+        phase = Phase.AWAITING_TURN
+        call = replace(call, deadline_at_ms=0, expires_at_ms=0)  # they begin again with its turn
+        state.chores.put(Chore(call.uid, Work.PASS_TURN))
+    elif call.kind in OWNER_KINDS:
+        phase = Phase.OPEN
+    else:
+        return state.calls.put(replace(call, phase=Phase.QUEUED, keys=_queue_keys(state, call)))
+    if call.kind in OWNER_KINDS:
+        review_owned(state, call.uid)
+    return state.calls.put(replace(call, phase=phase, keys=()))
+
+
+def _queue_keys(state: State, call: Call) -> tuple[str, ...]:
+    """Return the keys for the current version. The planner checks them again, because a deploy may come first."""
+    if not state.limits:
+        return ()
+    template = template_of(state, call)
+    if template is None:
+        return ()
+    return limits.keys_of(state, call, template, options_of(state, call)) or ()
+
+
+def reconsider(state: State, call: Call) -> None:
+    """Store a call after it or its owner was paused or resumed. Attempts that have begun run to their end."""
+    is_paused = call.is_paused or is_held_by_owner(state, call)
+    if call.phase is Phase.AWAITING_TURN:  # a paused run leaves the queue, so that it does not block the other runs
+        state.chores.put(Chore(call.uid, Work.PASS_TURN))
+        wait(state, call)
+        return
+    if call.phase in (Phase.QUEUED, Phase.OPEN, Phase.PAUSED) and is_paused != (call.phase is Phase.PAUSED):
+        wait(state, call)
+        return
+    if call is not state.calls[call.uid]:
+        state.calls.put(call)
+    if is_paused and call.lease is not None:
+        interrupt(state, call, Code.GIVEN_BACK)
+
+
+def interrupt(state: State, call: Call, reason: Code) -> None:
+    """Ask the executor to stop the running attempt. The first reason counts, but any reason replaces GIVEN_BACK."""
+    lease = call.lease
+    assert lease is not None
+    if lease.stop is None or (lease.stop is Code.GIVEN_BACK and reason is not Code.GIVEN_BACK):
+        state.calls.put(replace(call, lease=replace(lease, stop=reason)))
+
+
+def stop(state: State, call: Call, outcome: Outcome) -> None:
+    """End a call with this outcome as soon as nothing of it runs. The first decision counts."""
+    if call.phase in ENDED or call.stop is not None:
+        return
+    if call.lease is None and call.phase is not Phase.AWAITING_PEERS:
+        close(state, call, outcome)
+        return
+    call = state.calls.put(replace(call, stop=outcome, **_NO_LONGER_WAITING))
+    if call.lease is not None:
+        interrupt(state, call, Code.CANCELED)
+    if call.kind is Kind.WORKFLOW:
+        review_owned(state, call.uid)
+
+
+def stop_if_overdue(state: State, uid: int) -> bool:
+    """Stop a job that has expired or has passed its deadline. Return whether the job was overdue."""
+    job, now_ms = state.calls[uid], state.clock.now_ms
+    if 0 < job.expires_at_ms <= now_ms:
+        stop(state, job, Outcome(Code.EXPIRED))
+    elif 0 < job.deadline_at_ms <= now_ms:
+        stop(state, job, Outcome(Code.DEADLINE_PASSED))
+    else:
+        return False
+    return True
+
+
+def close(state: State, call: Call, outcome: Outcome) -> Call:
+    """End a call that has no lease, and return it. An owner first waits until the calls that it owns have stopped."""
+    if call.kind is Kind.CALL or call.kind is Kind.ITEMS:
+        return end(state, call, outcome)
+    if call.cleanup_from and outcome.code is not Code.SUCCEEDED and outcome.code not in CANCELLATIONS:
+        outcome = replace(outcome, code=Code.CANCELED, caused_by=outcome.code)  # its cleanup has failed
+    review_owned(state, call.uid)
+    if has_unfinished_work(state, call):
+        return state.calls.put(replace(call, phase=Phase.CLOSING, stop=outcome, **_NO_LONGER_WAITING))
+    return end(state, call, outcome)
+
+
+def has_unfinished_work(state: State, owner: Call) -> bool:
+    """Whether an owner must wait before it ends. A workflow does not wait for its children, which are jobs."""
+    if owner.kind is Kind.WORKFLOW:
+        return owner.uid in state.index.owned_calls
+    return state.maps[owner.uid].unfinished > 0
+
+
+def end(state: State, call: Call, outcome: Outcome) -> Call:
+    """Give a call its outcome, and return it. Use `close` unless the call is known to own no unfinished work."""
+    request, options, wall_ms = call.request, options_of(state, call), state.clock.wall_ms
+    if outcome.code is Code.SUCCEEDED:
+        phase = Phase.SUCCEEDED
+    elif outcome.code in CANCELLATIONS:
+        phase = Phase.CANCELED
+    elif outcome.code is Code.INPUT_FAILED:
+        phase = Phase.SKIPPED
+        call = replace(call, failed_revision=state.revision + 1)
+    else:
+        phase = Phase.FAILED
+        call = replace(call, failed_revision=state.revision + 1)
+
+    archive_at_ms = 0
+    if request.id:
+        archive_at_ms = wall_ms + state.bounds.ended_kept_ms
+        if options.keep_ms is not None:
+            archive_at_ms = min(archive_at_ms, wall_ms + options.keep_ms)
+
+    has_follow_up = options.on_failure is not None or options.on_success is not None
+    if call.owner or has_follow_up or request.schedule or call.uid in state.index.dependent_counts:
+        state.chores.put(Chore(call.uid, Work.SETTLE))
+    ended = replace(
+        call,
+        phase=phase,
+        outcome=outcome,
+        stop=None,
+        holds=(),
+        ended_at_ms=wall_ms,
+        archive_at_ms=archive_at_ms,
+        **_NO_LONGER_WAITING,
+    )
+    return state.calls.put(ended)
+
+
+def discard(state: State, call: Call) -> None:
+    """Delete a call that has ended. A chore deletes its parts, which may be many."""
+    state.calls.delete(call.uid)
+    if call.kind in OWNER_KINDS:
+        state.maps.delete(call.uid)
+    elif call.kind is Kind.WORKFLOW:
+        state.workflows.delete(call.uid)
+    if state.index.parts.with_prefix((call.uid,), 1):
+        state.chores.put(Chore(call.uid, Work.PURGE))
+
+
+def is_unsettled(state: State, call: Call) -> bool:
+    """Whether a call has ended, but its owner and its dependents do not know that yet."""
+    return (call.uid, Work.SETTLE, WHOLE, "") in state.chores
+
+
+def has_job_options(call: Call) -> bool:
+    """Whether options such as `deadline` and `max_failures` apply. A decorator may set them for any kind of call."""
+    return bool(call.request.id) and call.kind is not Kind.SUBMISSIONS
+
+
+def with_note(state: State, call: Call, event: Event, by: str = "", text: str = "") -> Call:
+    """Return a call with one more event in its history."""
+    note = Note(event, state.clock.wall_ms, by, text[:NOTE_CHARS_MAX])
+    return replace(call, notes=(*call.notes, note)[-NOTES_KEPT:])
+
+
+# ---- what an owner requires of its calls
+
+
+def review_owned(state: State, uid: int) -> None:
+    """Make the calls of an owner follow a change of the owner. A review that is in progress begins again."""
+    if uid in state.maps or state.index.owned.with_prefix((uid,), 1):
+        state.chores.put(Chore(uid, Work.REVIEW_OWNED))
+
+
+def stop_by_owner(state: State, call: Call) -> Outcome | None:
+    """Return the outcome with which a call must stop because of its owner; None if the call may continue."""
+    owner = state.calls.get(call.owner)
+    if owner is None:
+        return Outcome(Code.OWNER_ENDED)
+    final = owner.stop or owner.outcome
+    if final is not None:
+        return Outcome(Code.KILLED if final.code is Code.KILLED else Code.OWNER_ENDED)
+    if call.uid < owner.cleanup_from:
+        return Outcome(Code.OWNER_CANCELED)
+    return None
+
+
+def is_held_by_owner(state: State, call: Call) -> bool:
+    """Whether a call must wait because its owner does. A child workflow is a job, and is paused on its own."""
+    owner = state.calls.get(call.owner)
+    if owner is None or call.request.id:
+        return False
+    if owner.kind is Kind.WORKFLOW and state.workflows[owner.uid].rewind is not None:
+        return True  # an upgrade is replacing the call
+    return owner.is_paused or owner.phase in (Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.AWAITING_TURN, Phase.PAUSED)

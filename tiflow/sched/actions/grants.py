@@ -1,0 +1,140 @@
+"""Gives queued calls their leases. The planner decides, and these functions write its decisions."""
+
+from msgspec.structs import replace
+
+from tiflow.sched.actions import calls, limits
+from tiflow.sched.actions.lookup import find_project
+from tiflow.sched.actions.quotas import Level, memory_quota
+from tiflow.sched.state.calls import Call, Code, Kind, Lease, Outcome, Phase, Seat
+from tiflow.sched.state.cluster import Template
+from tiflow.sched.state.options import Options
+from tiflow.sched.state.state import State
+from tiflow.spec.gangs import GANG_TASKS_MAX
+
+POSTPONE_MS = 1_000  #: how long the new items of a map wait while their project has no memory for further rows
+
+
+def move_if_misplaced(state: State, call: Call, template: Template | None, options: Options) -> bool:
+    """Take a call out of its queue if it no longer belongs there. Return whether the call was moved.
+
+    A deploy, or the cancellation of an owner, may concern a million queued calls. Such an action therefore leaves
+    them where they are, and the planner calls this function for each call that reaches the head of its queue.
+    Likewise, a million timers may be due after an outage, and the planner must not overtake them.
+    """
+    if call.kind is Kind.ITEMS:
+        _update_map(state, call.owner)
+    elif (call.expires_at_ms or call.deadline_at_ms) and calls.stop_if_overdue(state, call.uid):
+        return True
+    follows_owner = call.owner and not call.request.id
+    if follows_owner and (calls.stop_by_owner(state, call) or calls.is_held_by_owner(state, call)):
+        calls.wait(state, call)
+        return True
+    if template is None or (options.gang and not _can_be_gang(state, call, options)):
+        calls.close(state, call, Outcome(Code.CANNOT_RUN))
+        return True
+    if call.count > 1 and not call.attempt and _must_finish_rows_first(state, call):
+        calls.wait(state, replace(call, retry_at_ms=state.clock.now_ms + POSTPONE_MS))
+        return True
+    if not options.limits and not call.keys:
+        return False
+    keys = limits.keys_of(state, call, template, options)
+    if keys is None:
+        calls.close(state, call, Outcome(Code.NO_LIMIT_KEY))
+        return True
+    if keys != call.keys:
+        calls.wait(state, call)
+        return True
+    if _has_mixed_keys(call, options):
+        calls.wait(state, _without_first(state, call, 1))
+        calls.wait(state, replace(call, count=1))
+        return True
+    return False
+
+
+def _must_finish_rows_first(state: State, items: Call) -> bool:
+    """Whether the other waiting rows of a map must end before further items get rows of their own.
+
+    An item needs its own row while it waits for a retry or for a key. A large map could thus fill its project, and
+    then none of the project's calls would be granted.
+    """
+    index, name = state.index, items.request.project
+    if index.owned_calls[items.owner] - index.owned_running[items.owner] <= 1:
+        return False
+    return index.usage[name].memory_bytes >= memory_quota(state, find_project(state, name)) * Level.ADDED // 8
+
+
+def _update_map(state: State, uid: int) -> None:
+    """Stop or pause a map whose timer or chore has not had its turn yet. Items follow only their own map."""
+    calls.stop_if_overdue(state, uid)
+    owner = state.calls[uid]
+    if not owner.owner or owner.request.id:
+        return
+    stop = calls.stop_by_owner(state, owner)
+    if stop is not None:
+        calls.stop(state, owner, stop)
+    elif calls.is_held_by_owner(state, owner):
+        calls.reconsider(state, owner)
+
+
+def _can_be_gang(state: State, call: Call, options: Options) -> bool:
+    if call.kind is not Kind.ITEMS:
+        return True  # a single call runs as usual
+    return call.count == state.maps[call.owner].count <= GANG_TASKS_MAX and not options.limits
+
+
+def _has_mixed_keys(call: Call, options: Options) -> bool:
+    """Whether a queued row has items with different keys. The planner moves them to their queues one at a time."""
+    return call.count > 1 and not call.keys and any(limit.key for limit in options.limits)
+
+
+def _without_first(state: State, call: Call, count: int) -> Call:
+    """Return a row for the other items. It gets the newest uid, so that items which wait for a retry come first."""
+    return replace(call, uid=state.new_uid(), position=call.position + count, count=call.count - count)
+
+
+def grant(state: State, call: Call, count: int, seat: Seat, template: Template, options: Options) -> Call | None:
+    """Give a lease to the first `count` items of a queued call. Return the row of any other items."""
+    wall_ms = state.clock.wall_ms
+    rest = None
+    if count < call.count and call.is_batch:
+        rest = calls.wait(state, replace(call, position=call.position + count, count=call.count - count))
+        call = replace(call, uid=state.new_uid())
+    elif count < call.count:
+        rest = calls.wait(state, _without_first(state, call, count))
+
+    holds = call.holds
+    is_first_holder = bool(options.limits) and not holds
+    if is_first_holder:
+        holds = limits.buckets_of(options, call.keys)
+        if call.keys:
+            limits.note_hidden_keys(state, options)
+    if call.owner in state.maps:
+        _mark_started(state, call.owner)
+    lease = Lease(state.new_uid(), seat, wall_ms, left=(1 << count) - 1, is_first_holder=is_first_holder)
+    granted = replace(
+        call,
+        phase=Phase.RUNNING,
+        count=count,
+        is_batch=False,
+        lease=lease,
+        attempt=call.attempt + 1,
+        version=template.version,
+        is_pinned=call.is_pinned or call.kind is Kind.WORKFLOW,
+        keys=(),
+        holds=holds,
+        avoid_until_ms=0,
+        expires_at_ms=0,
+        started_at_ms=call.started_at_ms or wall_ms,
+    )
+    state.calls.put(granted)
+    return rest
+
+
+def _mark_started(state: State, uid: int) -> None:
+    """Record the first grant in a map or in a client's submissions, and in the owner of a submitted map."""
+    while uid in state.maps:
+        owner = state.calls[uid]
+        if owner.started_at_ms and not owner.expires_at_ms:
+            return
+        state.calls.put(replace(owner, started_at_ms=owner.started_at_ms or state.clock.wall_ms, expires_at_ms=0))
+        uid = owner.owner

@@ -1,0 +1,347 @@
+"""Creates calls, and lets users start, cancel, pause, resume and delete jobs."""
+
+from collections.abc import Sequence
+
+from msgspec import Struct, msgpack
+from msgspec.structs import replace
+
+from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
+from tiflow.sched.actions import calls, inputs, limits
+from tiflow.sched.actions.inputs import Source
+from tiflow.sched.actions.lookup import find_job, find_template, options_of
+from tiflow.sched.actions.quotas import Level, check_quota
+from tiflow.sched.state import sizes
+from tiflow.sched.state.calls import ENDED, Call, Code, Event, Kind, Outcome, Phase, Request
+from tiflow.sched.state.cluster import Receipt, TakenId, Template
+from tiflow.sched.state.options import DEFAULT_PRIORITY, Options, Overrides, overridden
+from tiflow.sched.state.parts import Map, Workflow
+from tiflow.sched.state.state import State
+from tiflow.spec.gangs import GANG_TASKS_MAX
+from tiflow.spec.keys import derive_key, holder_is_stopping, id_is_taken, key_was_reused
+from tiflow.spec.model import Millis
+from tiflow.spec.rules import is_generated_id
+
+_RECEIPT_STEP_MS = 1_000  #: receipts expire at multiples of this time, so most starts need not move a timer
+_encode = msgpack.Encoder().encode
+
+
+class Token(Struct, frozen=True):
+    """Identifies one `start`, which a client repeats until it gets an answer.
+
+    A client has one unanswered `start` at a time under each of its names, and numbers them in ascending order. For
+    a request with an idempotency key, `client` is that key, and `number` is a digest of the request.
+    """
+
+    client: str  #: includes the project, so that one project cannot make the starts of another look repeated
+    number: int
+    at_ms: Millis  #: log time at which the client first sent the request
+    is_idempotency_key: bool = False
+
+
+def start(state: State, request: Request, token: Token, sources: Sequence[Source] = ()) -> Receipt:
+    """Start a job that belongs to the cluster, or join the unfinished job that has the same `unique` key.
+
+    Raises:
+        AlreadyExists: Another job has the id.
+        FailedPrecondition: The job with the `unique` key is being stopped, or the request may be an old repeat.
+        NotFound: The function, the project, a limit or an input does not exist.
+        QuotaExceeded: The project has no room for the job.
+    """
+    if not request.id:
+        raise InvalidArgument("id: must not be empty, because a job is found by its id")
+    receipt = state.receipts.get(token.client)
+    if receipt is not None and receipt.number == token.number:
+        return receipt
+    _check_not_forgotten(state, request, token, receipt)
+    job = find_same_job(state, request)
+    is_new = job is None
+    if job is None:
+        if token.is_idempotency_key:  # its sender may repeat it to a restored cluster, where it gets another uid
+            request = replace(request, key=derive_key(state.cluster_row.origin, token.client, token.number))
+        job = create(state, request, sources)
+    elif job.request.id != request.id and not is_generated_id(request.id):
+        _take_id(state, request, job)
+
+    if receipt is None and len(state.receipts) >= state.bounds.receipts_max:
+        _drop_oldest_receipt(state)
+    expiry_ms = state.clock.now_ms + state.bounds.repeat_window_ms
+    check_at_ms = expiry_ms - expiry_ms % _RECEIPT_STEP_MS + _RECEIPT_STEP_MS
+    return state.receipts.put(Receipt(token.client, token.number, job.uid, job.request.id, is_new, check_at_ms))
+
+
+def _check_not_forgotten(state: State, request: Request, token: Token, receipt: Receipt | None) -> None:
+    """Refuse a request that may have been answered before, if its receipt no longer exists."""
+    if receipt is not None and token.is_idempotency_key:
+        raise key_was_reused(receipt.job_id)
+    if receipt is not None and token.number < receipt.number:
+        raise FailedPrecondition(
+            f"job {request.id}: the request is outdated; its client has started a newer job since"
+        )
+    if receipt is not None:
+        return
+    age_ms = state.clock.now_ms - token.at_ms
+    if age_ms > state.bounds.repeat_window_ms or token.at_ms < state.cluster_row.receipts_from_ms:
+        raise FailedPrecondition(
+            f"job {request.id}: the request is {age_ms // 1_000} s old, so the cluster cannot tell whether the job "
+            "has already run; check that the clocks of the client and the masters agree"
+        )
+
+
+def _take_id(state: State, request: Request, joined: Call) -> None:
+    """Remember the id of a call that has joined a job, so that a user can safely start it again after a timeout."""
+    if request.id not in state.index.jobs and request.id not in state.taken_ids:
+        check_quota(state, request.project, Level.NEW, sizes.ROW_BYTES)
+        check_at_ms = state.clock.now_ms + state.bounds.repeat_window_ms
+        state.taken_ids.put(TakenId(request.id, joined.uid, check_at_ms, request.project))
+
+
+def _drop_oldest_receipt(state: State) -> None:
+    check_at_ms, _, client = state.index.receipts.first()
+    state.receipts.delete(client)
+    written_before_ms = min(check_at_ms - state.bounds.repeat_window_ms, state.clock.now_ms + 1)
+    if written_before_ms > state.cluster_row.receipts_from_ms:
+        state.cluster.put(replace(state.cluster_row, receipts_from_ms=written_before_ms))
+
+
+def find_same_job(state: State, request: Request) -> Call | None:
+    """Return the job that does the work of a request: the job with its `unique` key, or with its id and arguments.
+
+    Raises:
+        FailedPrecondition: The job with the key is being stopped, so it would never do the work.
+    """
+    if request.unique and (request.project, request.unique) in state.index.unique:
+        holder = state.calls[state.index.unique[request.project, request.unique]]
+        if holder.stop is not None or holder.cleanup_from:
+            raise holder_is_stopping(holder.request.id, request.unique)
+        return holder
+    if not request.digest or request.id not in state.index.jobs:
+        return None
+    job = state.calls[state.index.jobs[request.id]]
+    is_canceled = job.phase is Phase.CANCELED or job.stop is not None or job.cleanup_from
+    if is_canceled or (job.request.function, job.request.digest) != (request.function, request.digest):
+        return None
+    return job
+
+
+def create(
+    state: State,
+    request: Request,
+    sources: Sequence[Source] = (),
+    level: Level = Level.NEW,
+    owner: Call | None = None,
+    position: int = 0,
+) -> Call:
+    """Create a call, a workflow, a map or a client's submissions, and return its row. See `start` for the errors.
+
+    Args:
+        level: How full the project may become. With DONE, the quotas of jobs and tasks do not apply.
+        owner: The workflow or the submissions that the call belongs to. A step keeps the version of its workflow.
+    """
+    if request.id and (request.id in state.index.jobs or request.id in state.taken_ids):
+        raise id_is_taken(request.id)
+    if request.unique and (request.project, request.unique) in state.index.unique:
+        raise FailedPrecondition(f"job {request.id}: another unfinished job has the key {request.unique!r}")
+    if request.function in state.index.scheduled and owner is None and not (request.client or request.schedule):
+        request = replace(request, schedule=state.index.scheduled[request.function])  # it waits for its turn
+    template = find_template(state, request, owner.version if owner is not None else "")
+    options = template.options
+    if request.overrides is not None:
+        options = overridden(options, request.overrides)
+        limits.define(state, request.project, request.overrides.values.limits)
+
+    call = Call(
+        state.new_uid(),
+        request,
+        state.clock.wall_ms,
+        len(_encode(request)),
+        _kind_of(request, template, options),
+        priority=options.priority,
+    )
+    if owner is not None:
+        call = _owned_by(call, owner, position, template)
+    if request.items is not None:
+        call = replace(call, count=request.items)
+    if options.limits:
+        _check_keys(state, call, template, options, owner)
+
+    if options.gang and call.kind is Kind.MAP:
+        _check_gang(call, options)
+    has_times = request.delay_ms or request.start_at_ms or options.deadline_ms or options.expires_ms
+    if has_times and calls.has_job_options(call):
+        call = _with_times(state, call, options)
+    if sources:
+        call = with_inputs(state, call, inputs.link(state, call.uid, request.project, sources))
+
+    jobs = items = 0
+    if level is not Level.DONE and request.id:
+        jobs = 1
+    if level is not Level.DONE and call.kind is not Kind.SUBMISSIONS:
+        items = call.count
+    check_quota(state, request.project, level, sizes.CALL_BYTES + call.request_bytes, jobs, items)
+    if call.kind is Kind.CALL:
+        return calls.wait(state, call)
+    return store_owner(state, call)
+
+
+def _kind_of(request: Request, template: Template, options: Options) -> Kind:
+    if request.client:
+        return Kind.SUBMISSIONS
+    if request.items is not None and template.is_workflow:
+        raise InvalidArgument(
+            f"{request.function} is a workflow, so it cannot be mapped; start it once for each item"
+        )
+    if request.items is not None:
+        return Kind.MAP
+    if template.is_workflow:
+        return Kind.WORKFLOW
+    return Kind.CALL
+
+
+def _owned_by(call: Call, owner: Call, position: int, template: Template) -> Call:
+    call = replace(call, owner=owner.uid, position=position)
+    overrides = call.request.overrides
+    has_own_priority = call.priority != DEFAULT_PRIORITY or (overrides is not None and "priority" in overrides.names)
+    if not has_own_priority:
+        call = replace(call, priority=owner.priority)
+    if owner.version and template.version == owner.version:
+        call = replace(call, version=owner.version, is_pinned=True)
+    return call
+
+
+def _check_keys(state: State, call: Call, template: Template, options: Options, owner: Call | None) -> None:
+    if call.kind is Kind.SUBMISSIONS or not call.count:
+        return
+    keys = limits.keys_of(state, call, template, options)
+    if keys is None:
+        names = ", ".join(limit.key for limit in options.limits if limit.key)
+        raise InvalidArgument(
+            f"argument {names}: is the key of a limit, so the call must pass a string, a number, a UUID, a date or a "
+            "short tuple of these"
+        )
+    if owner is not None:
+        limits.check_not_held(state, owner, limits.buckets_of(options, keys))
+
+
+def _check_gang(call: Call, options: Options) -> None:
+    if call.count > GANG_TASKS_MAX:
+        raise InvalidArgument(f"gang: can have at most {GANG_TASKS_MAX} tasks, and this map has {call.count} items")
+    if options.limits:
+        raise InvalidArgument("gang: cannot have limits, because its tasks start together; remove the limits")
+
+
+def end_of_delay(job: Call) -> Millis:
+    """Return the time on the wall clock before which a job must not start; 0 if it has no delay."""
+    if job.request.delay_ms:
+        return job.submitted_at_ms + job.request.delay_ms
+    return job.request.start_at_ms
+
+
+def _with_times(state: State, call: Call, options: Options) -> Call:
+    start_at_ms = end_of_delay(call)
+    if start_at_ms > state.clock.wall_ms:
+        return replace(call, start_at_ms=start_at_ms)
+    return with_deadlines(call, options, state.clock.now_ms)
+
+
+def with_deadlines(call: Call, options: Options, from_ms: Millis) -> Call:
+    """Return a call whose `deadline` and `expires` count from this log time."""
+    if options.deadline_ms:
+        call = replace(call, deadline_at_ms=max(1, from_ms + options.deadline_ms))
+    if options.expires_ms:
+        call = replace(call, expires_at_ms=max(1, from_ms + options.expires_ms))
+    return call
+
+
+def with_inputs(state: State, call: Call, missing: int) -> Call:
+    """Return a call that waits for this many inputs. If none is missing, a failed input decides its outcome."""
+    if missing:
+        return replace(call, missing_inputs=missing)
+    return replace(call, missing_inputs=0, stop=call.stop or inputs.failure_of(state, call.uid))
+
+
+def store_owner(state: State, call: Call) -> Call:
+    """Store a new workflow, map or client's submissions with the rows that it needs, and return it."""
+    if call.kind is Kind.WORKFLOW:
+        state.workflows.put(Workflow(call.uid))
+        return calls.wait(state, call)
+    count = call.request.items or 0
+    state.maps.put(Map(call.uid, count))
+    call = calls.wait(state, call)
+    if count:
+        is_batch = call.owner in state.maps and not options_of(state, call).gang
+        calls.wait(state, replace(new_items(state, call, 0, count), is_batch=is_batch))
+    return call
+
+
+def new_items(state: State, owner: Call, start: int, stop: int) -> Call:
+    """Return a row for the items [start, stop) of a map.
+
+    Each lease puts such a row into the log. So the row has only what the scheduler needs, and an executor receives
+    the arguments and the payload of the overrides from the request of the map.
+    """
+    request, overrides = owner.request, owner.request.overrides
+    if overrides is not None:
+        overrides = Overrides(overrides.names, replace(overrides.values, labels=(), on_failure=None, on_success=None))
+    shared = Request(request.function, project=request.project, overrides=overrides)
+    return Call(
+        state.new_uid(),
+        shared,
+        owner.submitted_at_ms,
+        kind=Kind.ITEMS,
+        priority=owner.priority,
+        owner=owner.uid,
+        position=start,
+        count=stop - start,
+    )
+
+
+# ---- what users do with a job
+
+
+def cancel(state: State, job_id: str, uid: int = 0, *, by: str = "", reason: str = "", force: bool = False) -> None:
+    """Cancel a job. With `force`, a workflow and its children do not clean up. Raises NotFound."""
+    job = find_job(state, job_id, uid)
+    if job.phase in ENDED or job.stop is not None or (job.cleanup_from and not force):
+        return
+    job = calls.with_note(state, job, Event.CANCELED, by, reason)
+    cancel_call(state, job, Outcome(Code.KILLED if force else Code.CANCELED))
+
+
+def cancel_call(state: State, call: Call, outcome: Outcome) -> None:
+    """Stop a call. A workflow that has started first gets its grace period to clean up, unless it is killed.
+
+    The workflow's steps are stopped and its function is replayed. The replay raises `Canceled` at `cancel_order`.
+    """
+    if call.kind is not Kind.WORKFLOW or not call.started_at_ms or outcome.code is Code.KILLED:
+        calls.stop(state, call, outcome)
+        return
+    if call.phase in ENDED or call.stop is not None or call.cleanup_from:
+        return
+    workflow = state.workflows[call.uid]
+    state.workflows.put(replace(workflow, cancel_order=workflow.order + 1))
+    deadline_at_ms = state.clock.now_ms + max(1, options_of(state, call).grace_ms)
+    call = replace(call, cleanup_from=state.next_uid, deadline_at_ms=deadline_at_ms, is_paused=False, retry_at_ms=0)
+    calls.review_owned(state, call.uid)
+    if call.lease is None:
+        calls.wait(state, call)
+    else:
+        calls.interrupt(state, state.calls.put(call), Code.CANCELED)
+
+
+def set_paused(state: State, job_id: str, uid: int = 0, *, is_paused: bool, by: str = "", reason: str = "") -> None:
+    """Pause or resume a job. Attempts that have begun continue. Raises NotFound."""
+    job = find_job(state, job_id, uid)
+    if job.is_paused == is_paused or job.phase in ENDED or job.stop is not None or job.cleanup_from:
+        return
+    event = Event.PAUSED if is_paused else Event.RESUMED
+    job = calls.with_note(state, job, event, by, reason)
+    calls.reconsider(state, replace(job, is_paused=is_paused))
+    calls.review_owned(state, job.uid)
+
+
+def check_settled(state: State, job: Call, verb: str) -> None:
+    """Raise an error unless a job has ended, and everything that follows from its end has happened."""
+    if job.phase not in ENDED:
+        raise FailedPrecondition(f"job {job.request.id} has not ended; wait for it or cancel it, then {verb} it")
+    if job.uid in state.index.chores_by_call:
+        raise Unavailable(f"job {job.request.id} has only just ended; try again")

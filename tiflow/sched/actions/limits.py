@@ -1,0 +1,315 @@
+"""Limits: their definitions, the keys of calls, and how much of a limit is used.
+
+A limit takes its values from one of three sources. `set_limit` overrides everything else until it is reset. Otherwise
+the values come from the apps that declare the limit, which must agree. If no app declares it, they come from the
+newest template or call that defines it.
+
+An attempt counts against a rate from its grant until one full window after its start was reported. The real start
+lies between the two, so the real starts never exceed the rate, however long an executor needs to start an attempt.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import accumulate
+from operator import attrgetter
+from struct import pack, unpack_from
+
+from msgspec import Struct, msgpack
+from msgspec.structs import replace
+
+from tiflow.base.masking import is_secret_name
+from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
+from tiflow.sched.actions.lookup import find_project
+from tiflow.sched.state.calls import Call, Kind
+from tiflow.sched.state.cluster import Limit, Starts, Template
+from tiflow.sched.state.index import Bucket
+from tiflow.sched.state.options import Options
+from tiflow.sched.state.state import State
+from tiflow.spec.limits import LimitSpec, Rate
+from tiflow.spec.names import bare
+
+_CHECK_STEP_MS = 1_000  #: expired starts are deleted at multiples of this time, so that one log entry deletes many
+_key_parameter = attrgetter("key")
+
+
+# ---- definitions
+
+
+def define(state: State, project: str, specs: Iterable[LimitSpec], app: str = "") -> None:
+    """Create or change the limits that a template or a call uses. Pass `app` if an app declares them.
+
+    Raises:
+        NotFound: A limit is only referred to by its name, and does not exist.
+        FailedPrecondition: A definition conflicts with that of an app, or with the calls that hold the limit.
+        ResourceExhausted: The project would have too many limits.
+    """
+    for spec in specs:
+        old = state.limits.get(spec.name)
+        if old is None and spec.is_reference:
+            raise _not_found(spec.name)
+        limit = old or _new_limit(state, project, spec)
+        if limit.project != project:
+            raise _not_found(spec.name)
+        _check_compatible(state, limit, spec, app)
+        if spec.is_reference and not limit.declared.is_reference:
+            continue
+        if app and not spec.is_reference:
+            limit = replace(limit, declared=spec, apps=tuple(sorted({*limit.apps, app})))
+        elif not limit.apps:
+            limit = replace(limit, declared=spec)
+        if limit != old:
+            state.limits.put(limit)
+
+
+def undeclare(state: State, app: str, ids: Iterable[str]) -> None:
+    """Remove an app's claim on limits. Their values stay, so that waiting calls do not all start at once."""
+    for limit_id in ids:
+        limit = state.limits.get(limit_id)
+        if limit is not None and app in limit.apps:
+            state.limits.put(replace(limit, apps=tuple(other for other in limit.apps if other != app)))
+
+
+def set_limit(
+    state: State,
+    project: str,
+    limit_id: str,
+    *,
+    concurrency: int | None = None,
+    rate: Rate | None = None,
+    is_paused: bool | None = None,
+    reset: bool = False,
+) -> Limit:
+    """Override, pause or resume a limit, and return it. None leaves a value as it is. Running attempts continue.
+
+    Args:
+        concurrency: 0 means unlimited.
+        rate: `NO_RATE` means unlimited.
+        reset: Whether earlier overrides are removed first. A pause stays.
+
+    Raises:
+        NotFound: The limit does not exist, and the arguments give it no value.
+    """
+    limit = state.limits.get(limit_id)
+    if limit is None:
+        if not concurrency and (rate is None or not rate.count):
+            raise _not_found(limit_id)
+        limit = _new_limit(state, project, LimitSpec(limit_id))
+    if limit.project != project:
+        raise _not_found(limit_id)
+    if reset:
+        limit = replace(limit, set_concurrency=None, set_rate=None)
+    if concurrency is not None:
+        limit = replace(limit, set_concurrency=concurrency)
+    if rate is not None:
+        limit = replace(limit, set_rate=rate)
+    if is_paused is not None:
+        limit = replace(limit, is_paused=is_paused)
+    return state.limits.put(limit)
+
+
+def delete_if_unused(state: State, limit_id: str) -> None:
+    limit = state.limits[limit_id]
+    is_set = limit.is_paused or limit.set_concurrency is not None or limit.set_rate is not None
+    if is_set or limit.apps or limit_id in state.index.limit_uses or limit_id in state.index.held_by_limit:
+        state.limits.put(replace(limit, check_at_ms=state.clock.now_ms + state.bounds.unused_kept_ms))
+    else:
+        state.limits.delete(limit_id)
+
+
+def _new_limit(state: State, project: str, spec: LimitSpec) -> Limit:
+    find_project(state, project)
+    most = state.bounds.limits_max
+    if state.index.usage[project].limits >= most:
+        raise ResourceExhausted(
+            f"project {project} can have at most {most} limits; use one limit with a key instead of many names"
+        )
+    return Limit(spec.name, spec, project=project, check_at_ms=state.clock.now_ms + state.bounds.unused_kept_ms)
+
+
+def _check_compatible(state: State, limit: Limit, spec: LimitSpec, app: str) -> None:
+    declared, name = limit.declared, bare(limit.id)
+    other_apps = [other for other in limit.apps if other != app]
+    has_same_values = (declared.concurrency, declared.rate) == (spec.concurrency, spec.rate)
+    if app and other_apps and not spec.is_reference and not has_same_values:
+        raise FailedPrecondition(
+            f"limit {name}: app {bare(other_apps[0])} declares it with other values; declare it in one app and refer "
+            "to it by name in the other, or use two names"
+        )
+    # Calls with keys and calls without keys would count in different buckets, and together exceed the limit.
+    is_fixed = (
+        limit.apps or limit.id in state.index.held_by_limit or (spec.is_reference and not declared.is_reference)
+    )
+    if is_fixed and declared.key and not spec.key:
+        raise FailedPrecondition(
+            f"limit {name} is counted per {declared.key}, but here it has no key; set its key, or use another name"
+        )
+    if is_fixed and spec.key and not declared.key:
+        raise FailedPrecondition(
+            f"limit {name} has no keys, but here it has the key {spec.key}; remove the key, or use another name"
+        )
+
+
+def _not_found(limit_id: str) -> NotFound:
+    return NotFound(f"limit {bare(limit_id)} not found; give it a concurrency or a rate, or see `tiflow limit list`")
+
+
+# ---- keys
+
+
+class _Column(Struct, array_like=True):
+    """The keys of one argument. A map may have 50,000 keys, so one key can be read without decoding the others."""
+
+    text: memoryview  #: all keys in UTF-8, one after another
+    starts: memoryview  #: for each key except the first, its position in `text` as a 32-bit number
+
+    @property
+    def count(self) -> int:
+        return len(self.starts) // 4 + 1
+
+    def key(self, index: int) -> str:
+        start, stop = 0, len(self.text)
+        if index > 0:
+            (start,) = unpack_from("<I", self.starts, 4 * (index - 1))
+        if 4 * index < len(self.starts):
+            (stop,) = unpack_from("<I", self.starts, 4 * index)
+        return str(self.text[start:stop], "utf-8")
+
+
+_decode_columns = msgpack.Decoder(list[tuple[int | str, _Column]]).decode
+
+
+def _column_of(keys: Sequence[str]) -> _Column:
+    encoded = [key.encode() for key in keys]
+    starts = list(accumulate(map(len, encoded[:-1])))
+    return _Column(memoryview(b"".join(encoded)), memoryview(pack(f"<{len(starts)}I", *starts)))
+
+
+def encode_keys(keys: Mapping[int | str, Sequence[str]]) -> bytes:
+    """Return `Request.limit_keys`.
+
+    The caller of a deployed function cannot know which arguments a later version will use as keys, so it sends a key
+    for every argument that can be one.
+
+    Args:
+        keys: By the position or the name of an argument: one key for all items, or the key of each item.
+    """
+    return msgpack.encode([(argument, _column_of(values)) for argument, values in keys.items() if values])
+
+
+def decode_keys(data: bytes) -> dict[int | str, tuple[str, ...]]:
+    """Return the keys that `encode_keys` has encoded."""
+    if not data:
+        return {}
+    return {argument: tuple(map(column.key, range(column.count))) for argument, column in _decode_columns(data)}
+
+
+def keys_of(state: State, call: Call, template: Template, options: Options) -> tuple[str, ...] | None:
+    """Return `Call.keys`; None if the arguments lack a key.
+
+    The result has one key for each of `options.limits`. It is empty if the call needs no keys, or if the call has
+    several items whose keys may differ.
+    """
+    if call.holds or not any(map(_key_parameter, options.limits)):
+        return ()
+    request, index = call.request, 0
+    if call.kind is Kind.ITEMS:
+        request, index = state.calls[call.owner].request, call.position
+    columns = {}
+    if request.limit_keys:
+        columns = dict(_decode_columns(request.limit_keys))
+    keys = []
+    is_mixed = False
+    for limit in options.limits:
+        if not limit.key:
+            keys.append("")
+            continue
+        column = _find_column(columns, template, limit.key)
+        if column is None:
+            return None
+        keys.append(column.key(index % column.count))
+        is_mixed = is_mixed or (call.count > 1 and column.count > 1)
+    if is_mixed:
+        return ()
+    return tuple(keys)
+
+
+def _find_column(columns: dict[int | str, _Column], template: Template, name: str) -> _Column | None:
+    if name in columns:
+        return columns[name]
+    for parameter in template.parameters:
+        if parameter.name != name:
+            continue
+        if parameter.position is not None and parameter.position in columns:
+            return columns[parameter.position]
+        if parameter.default_key is not None:
+            return _column_of([parameter.default_key])
+    return None
+
+
+def buckets_of(options: Options, keys: tuple[str, ...]) -> tuple[Bucket, ...]:
+    """Return the buckets that a call with these keys acquires."""
+    if not keys:
+        return tuple((limit.name, "") for limit in options.limits)
+    return tuple((limit.name, key) for limit, key in zip(options.limits, keys, strict=True))
+
+
+def is_key_hidden(options: Options, spec: LimitSpec) -> bool:
+    """Whether a call with these options takes its key for one of its limits from an argument that is masked."""
+    return bool(spec.key) and (not options.show_values or is_secret_name(spec.key))
+
+
+def note_hidden_keys(state: State, options: Options) -> None:
+    """Set `Limit.hides_keys` for a call that acquires its limits."""
+    for spec in options.limits:
+        limit = state.limits[spec.name]
+        if not limit.hides_keys and is_key_hidden(options, spec):
+            state.limits.put(replace(limit, hides_keys=True))
+
+
+def check_not_held(state: State, workflow: Call, buckets: tuple[Bucket, ...]) -> None:
+    """Raise FailedPrecondition if a step needs a bucket that its workflow, or an ancestor of the workflow, holds."""
+    holder: Call | None = workflow
+    while holder is not None:
+        for bucket in holder.holds:
+            if bucket in buckets and state.limits[bucket[0]].concurrency:
+                name, key = bare(bucket[0]), state.limits[bucket[0]].declared.key
+                if key:
+                    name += f" (per {key})"
+                raise FailedPrecondition(
+                    f"this call needs limit {name}, which its caller holds until the call has ended, so it might "
+                    "never start; remove the limit from one of them, or use two limits"
+                )
+        holder = state.calls.get(holder.owner)
+
+
+# ---- rates
+
+
+def count_start(state: State, call: Call) -> None:
+    """Record that an attempt which has acquired its limits has begun, or may have begun."""
+    at_ms = state.clock.measured_ms
+    for limit_id, key in call.holds:
+        rate = state.limits[limit_id].rate
+        if rate is None:
+            continue
+        starts = state.starts.get((limit_id, key, at_ms))
+        if starts is None:
+            check_at_ms = _round_up(state.clock.now_ms + rate.window_ms)
+            starts = Starts(limit_id, key, at_ms, 0, check_at_ms, call.request.project)
+        state.starts.put(replace(starts, count=starts.count + 1))
+
+
+def delete_if_expired(state: State, key: tuple[str, str, int]) -> None:
+    """Delete starts that have left their window, which may have become longer since they were recorded."""
+    starts = state.starts[key]
+    rate = state.limits[starts.limit].rate
+    left_ms = -1
+    if rate is not None:
+        left_ms = starts.at_ms + rate.window_ms - state.clock.measured_ms
+    if left_ms < 0:
+        state.starts.delete(key)
+    else:
+        state.starts.put(replace(starts, check_at_ms=_round_up(state.clock.now_ms + left_ms)))
+
+
+def _round_up(at_ms: int) -> int:
+    return (at_ms // _CHECK_STEP_MS + 1) * _CHECK_STEP_MS

@@ -1,0 +1,118 @@
+"""Finds rows, and the template and the options that apply to a call. Nothing here writes."""
+
+from tiflow.errors import NotFound
+from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, Kind, Request
+from tiflow.sched.state.cluster import Project, Template
+from tiflow.sched.state.options import Options, overridden
+from tiflow.sched.state.parts import Step
+from tiflow.sched.state.state import State
+from tiflow.spec.keys import derive_key
+from tiflow.spec.model import DEFAULT_PROJECT
+
+_NO_OPTIONS = Options()
+_DEFAULT_PROJECT = Project(DEFAULT_PROJECT)
+
+
+def find_job(state: State, job_id: str, uid: int = 0) -> Call:
+    """Return a job. With a `uid`, a newer job with the same id is not returned. Raises NotFound."""
+    found = state.index.jobs.get(job_id)
+    if found is None or uid not in (0, found):
+        raise NotFound(f"job {job_id[:200]} not found; `tiflow job list` lists the jobs of all your projects")
+    return state.calls[found]
+
+
+def find_project(state: State, name: str) -> Project:
+    """Return a project. Raises NotFound."""
+    project = state.projects.get(name)
+    if project is not None:
+        return project
+    if name == DEFAULT_PROJECT:
+        return _DEFAULT_PROJECT
+    raise NotFound(f"project {name[:140]} not found; `tiflow project set {name[:140]}` creates it")
+
+
+def check_not_deleted(state: State, project: str) -> None:
+    """Raise NotFound for a deleted project, so that a late request leaves nothing to a new project with its name."""
+    if project in state.deleted_projects and project not in state.projects:
+        raise NotFound(f"project {project} not found, because it was deleted")
+
+
+def find_template(state: State, request: Request, version: str = "") -> Template:
+    """Return the template that a new call names. Raises NotFound."""
+    template = state.templates.get((request.function, version)) or state.index.current.get(request.function)
+    if template is None or template.project != request.project:
+        raise NotFound(f"function {request.function[:200]} not found; `tiflow app list` lists the deployed functions")
+    return template
+
+
+def leased_call(state: State, uid: int, fence: int) -> Call | None:
+    """Return a call if it still has the lease with this fencing token. Requests of older attempts get None."""
+    call = state.calls.get(uid)
+    if call is None or call.lease is None or call.lease.fence != fence:
+        return None
+    return call
+
+
+def newest_step(state: State, uid: int, below: int = 1 << 62) -> Step | None:
+    """Return the step of a workflow that has the highest number less than `below`; None if there is no such step."""
+    part = state.index.parts.last_below((uid, "steps", (uid, below)))
+    if part is None or part[:2] != (uid, "steps"):
+        return None
+    return state.steps[part[2]]
+
+
+def call_with_fence(state: State, fence: int) -> Call | None:
+    """Return the call whose lease has this fencing token; None if the lease has ended."""
+    return state.calls.get(state.index.fences.get(fence, 0))
+
+
+def rows_of_items(state: State, uid: int, start: int, stop: int, most: int) -> list[Call]:
+    """Return the rows of a map whose range overlaps the items [start, stop), ordered by their positions.
+
+    All rows that contain `start` are returned, and up to `most` rows that begin later. The ranges of rows overlap
+    only where a lease has lost some of its items, so at most one row reaches `start` from further away than a lease.
+    """
+    owned = state.index.owned
+    keys = []
+    key = owned.last_below((uid, start + 1, 0))
+    while key is not None and key[0] == uid:
+        keys.append(key)
+        if key[1] <= start - LEASE_ITEMS_MAX:
+            break
+        key = owned.last_below(key)
+    keys.reverse()
+    keys += owned.with_prefix((uid,), most, (start + 1,))
+    rows = [state.calls[row_uid] for _, _, row_uid in keys]
+    return [row for row in rows if row.position < stop and start < row.position + row.count]
+
+
+def template_of(state: State, call: Call) -> Template | None:
+    """Return the template of the running or the next attempt; None if a deploy has removed the function."""
+    if call.version:
+        return state.templates.get((call.request.function, call.version))
+    template = state.index.current.get(call.request.function)
+    if template is None or (template.is_workflow and call.kind is Kind.CALL):
+        return None
+    if call.kind is Kind.WORKFLOW and not template.is_workflow:
+        return None
+    if call.kind is Kind.ITEMS and template.is_workflow:
+        return None
+    return template
+
+
+def options_of(state: State, call: Call) -> Options:
+    """Return the options of the call's template, overridden by those of its caller."""
+    template = template_of(state, call)
+    options = _NO_OPTIONS if template is None else template.options
+    if call.request.overrides is None:
+        return options
+    return overridden(options, call.request.overrides)
+
+
+def key_of(state: State, call: Call) -> str:
+    """Return the idempotency key of a call, which is the same in every attempt.
+
+    Most keys follow from the uid, which no cluster ever issues twice. A call that a restored cluster may create a
+    second time, such as a step, has its key in its request. An item's key is derived from the key of its map.
+    """
+    return call.request.key or derive_key(state.cluster_row.origin, call.uid)

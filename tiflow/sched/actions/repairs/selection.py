@@ -1,0 +1,154 @@
+"""Decides which steps a retry repeats, and which of them get new idempotency keys.
+
+A plain retry keeps all outcomes, except for the failures and timeouts to which the function has not reacted with
+further steps. The END step lists those to which it has reacted. Steps that were interrupted are repeated too, and all
+repeated steps keep their keys.
+
+A retry from a step also repeats that step and all later steps, and the earlier steps that these have canceled. Among
+the later steps, those that have succeeded get new keys. If the step is in a child, each ancestor repeats the steps
+that may have reacted to the failure of its child. These get new keys in the same way, because the function may now
+take other steps in their place, which a service must not mistake for repeats.
+"""
+
+from collections.abc import Iterable, Sequence
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from tiflow.errors import ResourceExhausted
+from tiflow.sched.actions.lookup import newest_step
+from tiflow.sched.state.calls import Code
+from tiflow.sched.state.parts import Rewind, Step, Workflow
+from tiflow.sched.state.state import State
+from tiflow.spec.steps import CALL, CANCELED, END, JOB, SLEEP, Renewal
+
+RENEWALS_MAX = 1_000  #: a replay compares each step with all renewals of its workflow
+_LAST_STEPS = 3  #: enough for END, the position of a cancellation, and the newest step that the function has taken
+
+
+def last_steps(state: State, uid: int) -> list[Step]:
+    """Return the few steps with the highest numbers, in ascending order. They tell how a function has ended."""
+    steps: list[Step] = []
+    step = newest_step(state, uid)
+    while step is not None and len(steps) < _LAST_STEPS:
+        steps.insert(0, step)
+        step = newest_step(state, uid, below=step.number)
+    return steps
+
+
+def cleanup_step(last: Sequence[Step]) -> Step | None:
+    """Return the newest step that a function began after `Canceled`. Such a step may have undone earlier steps."""
+    step = _newest_taken(last)
+    if step is None or not step.spec.is_cleanup:
+        return None
+    return step
+
+
+def _newest_taken(last: Sequence[Step]) -> Step | None:
+    return next((step for step in reversed(last) if step.spec.kind not in (END, CANCELED)), None)
+
+
+class Selection:
+    """The rules of one retry. They look at one step at a time, so that a chore can apply them in slices."""
+
+    def __init__(self, rewind: Rewind, last: Sequence[Step]) -> None:
+        self._rewind = rewind
+        self._newest_number = last[-1].number if last else 0
+        self._newest_taken = _newest_taken(last)
+        self._unclaimed: frozenset[int] = frozenset()
+        self._reacted_to: frozenset[int] | None = None  #: None if the function may have reacted to any step
+        if last and last[-1].spec.kind == END:
+            end = last[-1]
+            self._unclaimed = frozenset(end.spec.unclaimed)
+            if not _has_succeeded(end) and not end.spec.is_full:
+                self._reacted_to = frozenset(end.spec.needs)
+
+    def repeats(self, step: Step, *, has_lost_input: bool) -> bool:
+        """Whether a step is deleted. `has_lost_input` says whether one of the steps that it needs is deleted."""
+        spec, outcome = step.spec, step.outcome
+        if self.is_later(step.number):
+            return not spec.begins_round  # that step holds the arguments
+        if step.number == self._rewind.child_step or spec.kind in (END, CANCELED):
+            return True
+        if outcome is None:
+            return spec.kind != SLEEP or spec.is_timeout  # a sleep continues, but a timeout begins anew
+        if outcome.code is Code.OWNER_CANCELED:
+            return True
+        if outcome.code is Code.FUTURE_CANCELED:  # this time, the function may not cancel it or its input
+            return self.is_later(step.canceled_by) or (has_lost_input and not step.canceled_by)
+        if outcome.code is Code.SUCCEEDED:
+            return spec.is_timeout and (step == self._newest_taken or self._is_ignored(step))
+        return self._is_ignored(step) or (has_lost_input and not step.attempts)
+
+    def renews(self, step: Step) -> bool:
+        """Whether a step that is repeated gets a new key. A call that has failed may still have had its effect, which
+        must not be repeated, so such a call keeps its key."""
+        if not self.is_later(step.number):
+            return False
+        return bool(step.job_id) or (step.spec.kind == CALL and _has_succeeded(step))
+
+    def is_unclaimed(self, step: Step) -> bool:
+        """Whether the function has not seen the signal of a step, so that the signal must be delivered again."""
+        return step.number in self._unclaimed or step.newest_at_end >= self._newest_number
+
+    def is_later(self, number: int) -> bool:
+        return 0 < self._rewind.from_step <= number
+
+    def _is_ignored(self, step: Step) -> bool:
+        return self._reacted_to is not None and step.number not in self._reacted_to
+
+
+def _has_succeeded(step: Step) -> bool:
+    return step.outcome is not None and step.outcome.code is Code.SUCCEEDED
+
+
+def with_renewals(renewals: Sequence[Renewal], steps: Iterable[Step]) -> tuple[Renewal, ...]:
+    """Return renewals that include each of these steps one more time. Adjacent ranges are joined."""
+    result = list(renewals)
+    positions = {(renewal.series, renewal.stop): position for position, renewal in enumerate(result)}
+    for step in steps:
+        series, ordinal = step.spec.series, step.spec.ordinal
+        position = positions.pop((series, ordinal), len(result))
+        if position == len(result):
+            result.append(Renewal(series, ordinal, ordinal))
+        result[position] = replace(result[position], stop=ordinal + 1)
+        positions[series, ordinal + 1] = position
+    return tuple(result)
+
+
+class Preview(Struct, frozen=True):
+    """What a retry will do with the steps of one workflow. All lists are sorted by the numbers of the steps."""
+
+    kept: list[Step]
+    repeated: list[Step]
+    renewed: list[Step]  #: those of `repeated` that get new keys
+    #: Those of `repeated` whose children continue. New code must take these steps as well as `kept`, and the leader
+    #: previews each child in turn.
+    continued: list[Step]
+
+
+def preview(progress: Workflow, steps: Sequence[Step], rewind: Rewind) -> Preview:
+    """Return what `workflows.rewinding` will do with all steps of a workflow, which must be sorted by number.
+
+    This takes time in proportion to the number of steps. It reads only frozen rows, from the state or the archive, so
+    the leader can call it in a thread.
+
+    Raises:
+        ResourceExhausted: Too many steps would get new keys.
+    """
+    chosen = Selection(rewind, steps[-_LAST_STEPS:])
+    kept: dict[int, Step] = {}
+    repeated = []
+    for step in steps:
+        if chosen.repeats(step, has_lost_input=any(number not in kept for number in step.spec.needs)):
+            repeated.append(step)
+        else:
+            kept[step.number] = step
+    renewed = [step for step in repeated if chosen.renews(step)]
+    if len(with_renewals(progress.renewals, renewed)) > RENEWALS_MAX:
+        raise ResourceExhausted(
+            f"a workflow cannot repeat more than {RENEWALS_MAX} ranges of steps with new keys; start a new job"
+        )
+    children = [step for step in repeated if step.spec.kind == JOB and step.job_id]
+    continued = [step for step in children if not chosen.is_later(step.number)]
+    return Preview(list(kept.values()), repeated, renewed, continued)

@@ -1,0 +1,93 @@
+"""Moves a workflow that is waiting, and its children, to the current version of their app.
+
+Each job is checked and upgraded on its own, because a child keeps running while the others are checked. If one of
+them is refused, the others keep their new version, and another upgrade continues with the rest.
+"""
+
+from collections.abc import Iterator
+
+from tiflow.errors import FailedPrecondition, Unavailable
+from tiflow.sched.actions import calls
+from tiflow.sched.actions.lookup import find_job
+from tiflow.sched.actions.repairs import retrying
+from tiflow.sched.actions.repairs.retrying import Move
+from tiflow.sched.state.calls import Call, Kind, Phase
+from tiflow.sched.state.parts import Rewind
+from tiflow.sched.state.state import State
+
+
+def plan(state: State, job: Call) -> Iterator[Move]:
+    """Yield a move for the workflow and for each unfinished descendant of the same app, unless it has the current
+    version. Parents come before their children. The state may change between two moves.
+
+    Raises:
+        FailedPrecondition: One of the jobs cannot be upgraded now.
+    """
+    retrying.check_is_root(state, job, "upgrade")
+    _check_is_upgradable(state, job)
+    uids = [job.uid]
+    for uid in uids:  # the list grows during the loop
+        call = state.calls.get(uid)
+        if call is None or not _follows(call, job):
+            continue
+        uids += [child for _, _, child in state.index.owned.with_prefix((uid,))]
+        move = _move_of(state, call)
+        if move is not None:
+            yield move
+
+
+def upgrade(state: State, job_id: str, uid: int, checked: str, by: str = "") -> None:
+    """Carry out one move of `plan`, whose digest is `checked`. A job that has the current version stays as it is.
+
+    Raises:
+        FailedPrecondition: The job cannot be upgraded now, or has changed since the check.
+    """
+    job = find_job(state, job_id, uid)
+    _check_is_upgradable(state, job)
+    move = _move_of(state, job)
+    if move is None:
+        return
+    retrying.check_digest(move, checked)
+    retrying.begin_rewind(state, job.uid, move.rewind)
+    calls.wait(state, retrying.with_version(state, job, move.version, by))
+
+
+def _check_is_upgradable(state: State, job: Call) -> None:
+    template = state.index.current.get(job.request.function)
+    is_script = template is not None and not template.version
+    if job.kind is not Kind.WORKFLOW or is_script:
+        raise FailedPrecondition(f"job {job.request.id} cannot be upgraded, because it is not a workflow of an app")
+    if _is_ending(job):
+        raise FailedPrecondition(
+            f"job {job.request.id} has ended or is being stopped; a retry uses the current version"
+        )
+
+
+def _is_ending(job: Call) -> bool:
+    return job.outcome is not None or job.stop is not None or bool(job.cleanup_from)
+
+
+def _follows(call: Call, root: Call) -> bool:
+    """Whether a call is upgraded together with the workflow at the root of its tree."""
+    app = root.request.function.partition("/")[0]
+    is_workflow_job = call.kind is Kind.WORKFLOW and bool(call.request.id)
+    return is_workflow_job and call.request.function.startswith(f"{app}/") and not _is_ending(call)
+
+
+def _move_of(state: State, job: Call) -> Move | None:
+    if not job.version:
+        return None  # it gets the current version when it starts
+    version = retrying.current_version(state, job)
+    if version == job.version:
+        return None
+    if job.phase is Phase.RUNNING or job.uid in state.index.owned_running:
+        raise FailedPrecondition(
+            f"job {job.request.id} or one of its steps is running; upgrade it while it is waiting, or pause it first"
+        )
+    progress = state.workflows[job.uid]
+    if progress.is_deleting_steps:
+        raise Unavailable(f"job {job.request.id} is being retried, or is beginning a new round; try again")
+    digest = ""
+    if progress.steps:
+        digest = retrying.digest_of(state, job, version)
+    return Move(job, version, Rewind(is_upgrade=True), digest)

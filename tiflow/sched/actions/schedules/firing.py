@@ -1,0 +1,192 @@
+"""Starts the regular runs of a schedule when they are due, and the runs that users trigger."""
+
+from msgspec.structs import replace
+
+from tiflow.errors import FailedPrecondition
+from tiflow.sched.actions import follow_ups, jobs
+from tiflow.sched.actions.schedules import backfills, history, runs
+from tiflow.sched.actions.schedules.definitions import find_schedule, planned
+from tiflow.sched.actions.schedules.runs import Items
+from tiflow.sched.state.calls import Call, Cause, Code, Outcome, Request, Role
+from tiflow.sched.state.cluster import Receipt
+from tiflow.sched.state.options import Options, overridden
+from tiflow.sched.state.parts import Chore, Work
+from tiflow.sched.state.schedules import Firing, Schedule
+from tiflow.sched.state.state import State
+from tiflow.spec import cron
+from tiflow.spec.keys import derive_key
+from tiflow.spec.model import Millis, ScheduledTime
+
+MISSED_AFTER_MS = 60_000  #: a run that is later than this was missed; an election takes less time
+#: A run counts as stuck once it has blocked this many scheduled times, or all times in this span.
+STUCK_TIMES, STUCK_MS = 10, 3_600_000
+
+
+def fire(state: State, name: str, items: Items | None = None) -> None:
+    """Handle the time that a schedule has been waiting for, and let the schedule wait for its next time."""
+    schedule, wall_ms = state.schedules[name], state.clock.wall_ms
+    timing, at_ms = schedule.timing, schedule.next_at_ms
+    is_missed = wall_ms - at_ms > MISSED_AFTER_MS
+    if is_missed and timing.missed == "run-once":
+        at_ms = cron.last_fire_ms(timing.cron, timing.timezone, wall_ms) or at_ms
+        is_missed = False
+
+    if history.state_at(schedule, at_ms) == "missing":  # otherwise the time had its run before the clock was set back
+        refusal = Outcome(Code.MISSED) if is_missed else _refusal_by_queue(state, schedule)
+        if refusal is None and schedule.reads_items and items is None:
+            state.schedules.put(replace(schedule, wants_items=True))
+            return
+        _handle_time(state, schedule, at_ms, refusal, items)
+    state.schedules.put(planned(state, state.schedules[name], max(at_ms, wall_ms - MISSED_AFTER_MS)))
+
+
+def _handle_time(
+    state: State, schedule: Schedule, at_ms: Millis, refusal: Outcome | None, items: Items | None
+) -> None:
+    """Start the regular run for a time unless there is a refusal. Record the result, and report a failure."""
+    time = runs.scheduled_time(state, schedule, at_ms)
+    key = derive_key(state.cluster_row.origin, schedule.project, "run", schedule.name, at_ms)
+    request = replace(runs.request_of(schedule, time, items), key=key)
+    if refusal is None:
+        refusal = _start(state, schedule, request, items)
+    firing = _firing_of(state, schedule, time, refusal)
+    failure = _failure_to_report(firing, schedule.last_firing)
+    schedule = state.schedules.put(replace(state.schedules[schedule.name], last_firing=firing))
+    if failure is not None:
+        _report(state, schedule, request, failure)
+
+
+def _role_of_new_run(state: State, schedule: Schedule) -> Role:
+    """Postponed runs do not postpone later runs. Otherwise, a schedule whose runs take longer than its interval
+    would never catch up after one manual run."""
+    if schedule.timing.overlap == "allow":
+        return Role.REGULAR
+    backfill = state.backfills.get(schedule.name)
+    if backfill is not None and backfill.pending:
+        return Role.POSTPONED
+    if any(runs.with_role(state, schedule.name, role, 1) for role in (Role.MANUAL, Role.BACKFILL)):
+        return Role.POSTPONED
+    return Role.REGULAR
+
+
+def _refusal_by_queue(state: State, schedule: Schedule) -> Outcome | None:
+    if schedule.timing.overlap == "skip" and _overlapping_runs(state, schedule):
+        return Outcome(Code.OVERLAPPED)
+    role = _role_of_new_run(state, schedule)
+    most = state.bounds.postponed_runs_max if role is Role.POSTPONED else state.bounds.schedule_runs_max
+    if len(runs.with_role(state, schedule.name, role, most)) == most:
+        return Outcome(Code.TOO_MANY_RUNS)
+    return None
+
+
+def _overlapping_runs(state: State, schedule: Schedule) -> list[Call]:
+    regular = runs.with_role(state, schedule.name, Role.REGULAR, state.bounds.schedule_runs_max)
+    return [run for run in regular if run.outcome is None]
+
+
+def _start(state: State, schedule: Schedule, request: Request, items: Items | None) -> Outcome | None:
+    """Create a regular run, and cancel the runs that it replaces. Return the refusal if there is no new run."""
+    overlapping = _overlapping_runs(state, schedule)
+    created = runs.create(state, request, _role_of_new_run(state, schedule), items)
+    if isinstance(created, Outcome):
+        return created
+    if schedule.timing.overlap == "replace":
+        for run in overlapping:
+            jobs.cancel_call(state, run, Outcome(Code.CANCELED))
+    return None
+
+
+# ---- runs that could not start
+
+
+def _firing_of(state: State, schedule: Schedule, time: ScheduledTime, refusal: Outcome | None) -> Firing:
+    job_id = time.run_id if refusal is None else ""
+    firing = Firing(time.at_ms, state.revision + 1, job_id, refusal)
+    blocker, previous = runs.first_active(state, schedule.name), schedule.last_firing
+    if blocker is None or blocker.outcome is not None or schedule.timing.overlap == "allow":
+        return firing
+
+    times = 1
+    if previous.blocker == blocker.request.id:
+        times += previous.times_blocked
+    is_stuck = times >= STUCK_TIMES or times * (time.until_ms - time.at_ms) >= STUCK_MS
+    if times == 1 and refusal != Outcome(Code.OVERLAPPED):
+        is_stuck = False  # the blocker is not the previous regular run, so it may have only just begun
+    elif times > 1 and previous.is_stuck:
+        is_stuck = True  # the intervals of a cron line may differ
+    return replace(firing, blocker=blocker.request.id, times_blocked=times, is_stuck=is_stuck)
+
+
+def _failure_to_report(firing: Firing, previous: Firing) -> Outcome | None:
+    """A run that `overlap` skips is no failure, but a run that is stuck is reported once."""
+    if firing.refusal is not None and firing.refusal.code is not Code.OVERLAPPED:
+        return firing.refusal
+    if firing.is_stuck and not previous.is_stuck:
+        return Outcome(Code.BLOCKED, message=firing.blocker)
+    return None
+
+
+def _report(state: State, schedule: Schedule, run: Request, failure: Outcome) -> None:
+    """Start `on_failure` for a run that could not start. Only one such job runs at a time, because no quota limits
+    these jobs."""
+    follow_up = _options_of(state, run).on_failure
+    previous = state.calls.get(state.index.jobs.get(schedule.follow_up, 0))
+    if follow_up is None or (previous is not None and previous.outcome is None):
+        return
+    cause = Cause(outcome=failure, schedule=schedule.name, ended_at_ms=state.clock.wall_ms)
+    request = follow_ups.request_of(follow_up, run, derive_key(run.key, "not-started", 1), cause)
+    started = follow_ups.start(state, request, f"{schedule.name}.on-failure")
+    if started is not None:
+        state.schedules.put(replace(schedule, follow_up=started.request.id))
+
+
+def _options_of(state: State, request: Request) -> Options:
+    template = state.index.current.get(request.function)
+    options = Options() if template is None else template.options
+    if request.overrides is None:
+        return options
+    return overridden(options, request.overrides)
+
+
+# ---- what the leader and users ask for
+
+
+def supply_items(state: State, name: str, token: str, items: Items) -> None:
+    """Start the run for which a schedule `wants_items`. If the schedule no longer has this token, nothing happens."""
+    schedule = state.schedules.get(name)
+    if schedule is None or schedule.token != token or not schedule.wants_items:
+        return
+    state.schedules.put(replace(schedule, wants_items=False))
+    if 0 < schedule.next_at_ms <= state.clock.wall_ms:
+        fire(state, name, items)
+        runs.wake_backfill(state, name)
+    elif name in state.backfills:
+        backfills.start_next_run(state, name, items)
+
+
+def trigger(state: State, name: str, token: jobs.Token, by: str = "", items: Items | None = None) -> Receipt:
+    """Start a run by hand, even if the schedule is paused. See `jobs.start` for the token and for further errors.
+
+    Raises:
+        NotFound: There is no such schedule.
+        FailedPrecondition: The items could not be read, or the schedule has changed since they were read.
+    """
+    schedule = find_schedule(state, name)
+    if schedule.reads_items != (items is not None):
+        raise FailedPrecondition(f"schedule {name} was changed in the meantime; run the command again")
+    if items is not None and items.error:
+        raise FailedPrecondition(f"schedule {name}: cannot read its items: {items.error}")
+    time = replace(runs.scheduled_time(state, schedule, state.clock.wall_ms), at_ms=0, until_ms=0)
+    return jobs.start(state, replace(runs.request_of(schedule, time, items), by=by), token)
+
+
+def rewind_slice(state: State) -> None:
+    """Compute the next time again for some of the schedules that computed it while the clock was ahead."""
+    most, wall_ms = state.bounds.slice_rows, state.clock.wall_ms
+    keys = state.index.planned_schedules.starting_at((wall_ms + 1, ""), most)
+    for _, name in keys:
+        schedule = state.schedules[name]
+        is_due = 0 < schedule.next_at_ms <= wall_ms
+        state.schedules.put(planned(state, schedule, schedule.next_at_ms - 1 if is_due else wall_ms))
+    if len(keys) == most:
+        state.chores.put(Chore(0, Work.REWIND_SCHEDULES))

@@ -1,0 +1,59 @@
+"""Reads and changes `Schedule.history` and `Schedule.ended_runs`, which outlive the runs.
+
+Nothing here writes to the state.
+"""
+
+from msgspec.structs import replace
+
+from tiflow.sched.state.calls import Call, Phase
+from tiflow.sched.state.schedules import EndedRun, History, RunState, Schedule
+from tiflow.spec.model import Millis, ScheduledTime
+
+PERIODS_MAX = 200  #: beyond this number, the oldest periods are merged into one with the state "unknown"
+ENDED_RUNS_MAX = 10  #: successes, and separately other runs, so that successes never displace a failure
+
+
+def state_at(schedule: Schedule, at_ms: Millis) -> RunState:
+    for start_ms, stop_ms, run_state in schedule.history:
+        if start_ms <= at_ms < stop_ms:
+            return run_state
+    return "missing"
+
+
+def with_state(schedule: Schedule, time: ScheduledTime, run_state: RunState) -> Schedule:
+    """Return a schedule whose history has this state for the period of a run."""
+    start_ms, stop_ms = time.at_ms, max(time.until_ms, time.at_ms + 1)
+    if start_ms < schedule.cron_since_ms:  # a run of an earlier cron line must not cover times of the present line
+        stop_ms = min(stop_ms, schedule.cron_since_ms)
+    earlier, later = before(schedule.history, start_ms), _after(schedule.history, stop_ms)
+
+    periods: list[tuple[Millis, Millis, RunState]] = []
+    for start, stop, its_state in (*earlier, (start_ms, stop_ms, run_state), *later):
+        if periods and periods[-1][1:] == (start, its_state):
+            periods[-1] = (periods[-1][0], stop, its_state)
+        else:
+            periods.append((start, stop, its_state))
+    while len(periods) > PERIODS_MAX:
+        periods[:2] = [(periods[0][0], periods[1][1], "unknown")]
+    return replace(schedule, history=tuple(periods))
+
+
+def with_ended_run(schedule: Schedule, run: Call) -> Schedule:
+    ended = EndedRun(run.uid, run.request.id, run.phase, run.submitted_at_ms, run.ended_at_ms)
+    runs = [*without_run(schedule, run.uid).ended_runs, ended]
+    alike = [other for other in runs if (other.phase is Phase.SUCCEEDED) == (run.phase is Phase.SUCCEEDED)]
+    if len(alike) > ENDED_RUNS_MAX:
+        runs.remove(alike[0])
+    return replace(schedule, ended_runs=tuple(runs))
+
+
+def without_run(schedule: Schedule, uid: int) -> Schedule:
+    return replace(schedule, ended_runs=tuple(run for run in schedule.ended_runs if run.uid != uid))
+
+
+def before(history: History, at_ms: Millis) -> History:
+    return tuple((start, min(stop, at_ms), run_state) for start, stop, run_state in history if start < at_ms)
+
+
+def _after(history: History, at_ms: Millis) -> History:
+    return tuple((max(start, at_ms), stop, run_state) for start, stop, run_state in history if stop > at_ms)

@@ -1,0 +1,112 @@
+"""The calls of `submit` and `map`, which belong to a client.
+
+A client opens one job of the kind SUBMISSIONS for each function, with `jobs.start`. That job owns the calls, counts
+them, and keeps their failures. A call's row stays until the client has its outcome and releases the row. The leader
+tracks the clients' leases in memory, as it does for executors, and calls `expire_client` when a lease runs out.
+
+The client chooses the position of each call, in ascending order; a map takes one position for each item.
+"""
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
+from tiflow.sched.actions import calls, jobs
+from tiflow.sched.actions.inputs import Source
+from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome, Request
+from tiflow.sched.state.state import State
+
+
+def submit(state: State, uid: int, position: int, request: Request, sources: Sequence[Source] = ()) -> int:
+    """Add a call or a map to a client's submissions. Return its uid, or 0 for a late repeat that needs no answer.
+
+    Raises:
+        FailedPrecondition: The submissions were canceled, or their client's lease has run out.
+        NotFound: The submissions no longer exist. See `jobs.start` for further errors.
+    """
+    owner = _find(state, uid)
+    if request.id or request.unique or request.client or request.project != owner.request.project:
+        raise InvalidArgument("a submitted call cannot have an id, a unique key or a project of its own; use start")
+    if request.items == 0:
+        raise InvalidArgument("a map without items would share its position with the next call; do not submit it")
+    known = find_submitted(state, uid, position)
+    if known is not None:
+        return known.uid
+    if position < state.maps[uid].acknowledged:
+        return 0
+    if owner.stop is not None or owner.outcome is not None:
+        raise FailedPrecondition(f"job {owner.request.id} was stopped, so it takes no more calls; connect again")
+    call = jobs.create(state, request, sources, owner=owner, position=position)
+    progress = state.maps[uid]
+    state.maps.put(replace(progress, count=progress.count + call.count))
+    return call.uid
+
+
+def find_submitted(state: State, uid: int, position: int) -> Call | None:
+    """Return the call or the map that was submitted at a position, unless it was released."""
+    found = state.index.owned.with_prefix((uid, position), 1)
+    if not found:
+        return None
+    return state.calls[found[0][2]]
+
+
+def release(state: State, uid: int, acknowledged: int, positions: Sequence[int]) -> None:
+    """Delete ended calls whose outcomes the client has received.
+
+    Args:
+        acknowledged: The client has received the answers to all submissions at lower positions. Only these calls are
+            deleted, because a repeat of any other submission would otherwise run again.
+
+    Raises:
+        Unavailable: The end of a call is still being processed.
+    """
+    _find(state, uid)
+    progress = state.maps[uid]
+    if acknowledged > progress.acknowledged:
+        progress = state.maps.put(replace(progress, acknowledged=acknowledged))
+    for position in positions:
+        call = find_submitted(state, uid, position)
+        if call is None or call.outcome is None or position >= progress.acknowledged:
+            continue
+        if calls.is_unsettled(state, call):
+            raise Unavailable("a call has only just ended; try again")
+        calls.discard(state, call)
+
+
+def cancel(state: State, uid: int, position: int, *, stops_running: bool) -> bool:
+    """Cancel a submitted call or map. Return whether the call is certain never to begin."""
+    call = find_submitted(state, uid, position)
+    if call is None:
+        return False
+    if call.outcome is not None:
+        return call.outcome.code in CANCELLATIONS and not call.started_at_ms  # this answers a repeat
+    is_running = call.lease is not None or call.uid in state.index.owned_running
+    if stops_running or not is_running:
+        jobs.cancel_call(state, call, Outcome(Code.CANCELED))
+    return not call.started_at_ms
+
+
+def close(state: State, uid: int) -> None:
+    """End a client's submissions, because the client needs no more outcomes. Unfinished calls are canceled."""
+    owner, progress = _find(state, uid), state.maps[uid]
+    outcome = Outcome()  # unfinished calls may still succeed, so `maps.end_if_done` decides after the last one
+    if progress.failed:
+        outcome = Outcome(Code.ITEMS_FAILED, message=progress.first_error)
+    calls.stop(state, owner, outcome)
+
+
+def expire_client(state: State, client: str) -> None:
+    """Stop all calls of a client whose lease has run out."""
+    for _, uid in state.index.clients.with_prefix((client,)):
+        if state.maps[uid].unfinished:
+            calls.stop(state, state.calls[uid], Outcome(Code.CLIENT_GONE))
+        else:
+            close(state, uid)
+
+
+def _find(state: State, uid: int) -> Call:
+    owner = state.calls.get(uid)
+    if owner is None or owner.kind is not Kind.SUBMISSIONS:
+        raise NotFound("the job of these calls no longer exists; connect again")
+    return owner

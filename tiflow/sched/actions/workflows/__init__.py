@@ -1,0 +1,50 @@
+"""Workflows: their steps begin and end, and wake the function that waits for them. Decision 46 has the reasons.
+
+The function of a workflow runs under a lease, like any call, and only the holder of that lease can add steps. A step
+that ran inside the workflow's process is recorded with its outcome. A step that runs elsewhere is a call that the
+workflow owns, and its outcome is copied to the step when the call ends. While the function waits for a step, the
+workflow is suspended, and has no lease.
+
+- `process` has the actions that the function's process asks for, and `history` has the answers that it reads.
+- `steps` writes the rows of steps, and `signals` delivers messages to the steps that wait for them.
+- `children` lets a step adopt the job that an earlier attempt of the same step has started.
+- Two chores delete steps: `rounds` after `continue_as_new`, and `rewinding` after a retry or an upgrade.
+- `deadlocks` finds workflows that hold limits and wait for each other.
+
+The actions of one log entry become durable together, so the last step of a workflow can share an entry with the
+report of its end.
+"""
+
+from tiflow.sched.actions.workflows.process import (
+    Holder,
+    await_job,
+    begin_call,
+    begin_wait,
+    cancel_step,
+    continue_as_new,
+    record_step,
+    start_job,
+    suspend,
+)
+from tiflow.sched.actions.workflows.rewinding import rewind_slice
+from tiflow.sched.actions.workflows.rounds import next_round_slice
+from tiflow.sched.actions.workflows.signals import send_signal
+from tiflow.sched.actions.workflows.steps import end_awaiting_step, end_owned, end_sleep
+
+__all__ = [
+    "Holder",
+    "await_job",
+    "begin_call",
+    "begin_wait",
+    "cancel_step",
+    "continue_as_new",
+    "end_awaiting_step",
+    "end_owned",
+    "end_sleep",
+    "next_round_slice",
+    "record_step",
+    "rewind_slice",
+    "send_signal",
+    "start_job",
+    "suspend",
+]

@@ -1,0 +1,74 @@
+"""What the process of a workflow reads: its steps, and whether it may continue. Nothing here writes."""
+
+from msgspec import Struct
+
+from tiflow.base.parts import in_parts
+from tiflow.sched.actions.lookup import leased_call
+from tiflow.sched.state import sizes
+from tiflow.sched.state.calls import Call, Kind, Outcome
+from tiflow.sched.state.parts import Step
+from tiflow.sched.state.state import State
+from tiflow.spec.steps import ANY, PAGE_BYTES, PAGE_STEPS, Renewal
+
+
+class Update(Struct, frozen=True):
+    """A page of the steps that have changed, and what else a replay must know about its workflow."""
+
+    steps: list[Step]  #: by `Step.order`
+    has_more: bool
+    cancel_order: int  #: see `Workflow`
+    renewals: tuple[Renewal, ...]  #: see `Workflow`; only in the first page
+    losses: int  #: how often the function was lost with its executor since its newest step began
+    crashed_step: int  #: a step that has killed an earlier process, and is not recorded yet; otherwise 0
+    crash: Outcome | None  #: how that process has died
+    attempt_floor: int  #: see `Workflow`
+
+
+def read(state: State, uid: int, fence: int, after: int) -> Update | None:
+    """Return the steps that have begun or ended after the order `after`; None if the process must exit.
+
+    A process exits between two steps if its workflow is paused or its executor is drained, because nothing is
+    interrupted there.
+    """
+    workflow = leased_call(state, uid, fence)
+    if workflow is None or workflow.lease is None or workflow.kind is not Kind.WORKFLOW:
+        return None
+    executor = state.executors[workflow.lease.seat.executor]
+    if is_outdated(state, workflow) or workflow.is_paused or executor.name in state.drains:
+        return None
+    progress = state.workflows[uid]
+    if after > progress.order:
+        return None  # the process has outlived a restore that has lost some of its steps
+
+    keys = state.index.step_order.with_prefix((uid,), PAGE_STEPS + 1, (after + 1,))
+    changed = (state.steps[uid, number] for _, _, number in keys)
+    steps = next(in_parts(changed, sizes.step_bytes, PAGE_BYTES, PAGE_STEPS), [])
+    renewals = () if after else progress.renewals
+    crashed_step, crash = progress.crashed_step, progress.crash
+    if (uid, crashed_step) in state.steps:
+        crashed_step, crash = 0, None
+    has_more = len(steps) < len(keys)
+    losses, floor = len(workflow.lost_on), progress.attempt_floor
+    return Update(steps, has_more, progress.cancel_order, renewals, losses, crashed_step, crash, floor)
+
+
+def is_outdated(state: State, workflow: Call) -> bool:
+    """Whether the running process of a workflow may begin no further steps.
+
+    That includes a process which began before a cancellation, because the replay that cleans up would take a
+    different step under the same number. It also includes a process which began before a restore, because that
+    process may know steps which the cluster has lost.
+    """
+    assert workflow.lease is not None
+    histories = state.cluster_row.histories
+    if histories and workflow.lease.fence < histories[-1].first_fence:
+        return True
+    return workflow.stop is not None or workflow.lease.fence < workflow.cleanup_from
+
+
+def is_wait_over(state: State, uid: int, awaits: int, after: int) -> bool:
+    """Whether a function that waits can continue. See `process.suspend` for the arguments."""
+    if awaits == ANY:
+        return state.workflows[uid].order > after
+    step = state.steps.get((uid, awaits))
+    return step is None or step.outcome is not None

@@ -1,0 +1,256 @@
+"""The actions that the process of a workflow asks for.
+
+Each action is safe to repeat, because a step with a known number is never added again. An action does nothing if the
+process may no longer take steps; `history.read` then tells the process to exit.
+"""
+
+from collections.abc import Sequence
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from tiflow.errors import InvalidArgument
+from tiflow.sched.actions import attempts, calls, inputs, jobs
+from tiflow.sched.actions.inputs import Source
+from tiflow.sched.actions.lookup import key_of, leased_call
+from tiflow.sched.actions.quotas import Level
+from tiflow.sched.actions.workflows import children, history, signals
+from tiflow.sched.actions.workflows.steps import add_step, end_owned, end_step, new_step
+from tiflow.sched.state.calls import CANCELLATIONS, Attempt, Call, Code, Kind, Outcome, Phase, Request
+from tiflow.sched.state.parts import Chore, Step, Work
+from tiflow.sched.state.state import State
+from tiflow.spec.keys import derive_key
+from tiflow.spec.model import Millis
+from tiflow.spec.steps import END, SIGNAL, StepSpec
+
+
+class Holder(Struct, frozen=True):
+    """The process that runs a workflow function."""
+
+    uid: int
+    fence: int
+
+
+def record_step(
+    state: State, holder: Holder, spec: StepSpec, outcome: Outcome, run_us: int = 0, cause: int = 0
+) -> None:
+    """Record a step that has run in the workflow's process. It is recorded even if the workflow is being stopped.
+
+    A canceled function records an END step with a cancellation as its outcome once it has cleaned up.
+
+    Raises:
+        QuotaExceeded: The process must keep the outcome, and try again later.
+    """
+    workflow = _workflow_of(state, holder)
+    if workflow is None or (holder.uid, spec.number) in state.steps:
+        return
+    step = replace(new_step(state, workflow, spec), outcome=outcome, cause=cause)
+    if run_us:  # its output is in the log of the workflow's attempt
+        attempt = _local_attempt(state, workflow, workflow.attempt, outcome, run_us)
+        step = replace(step, began_at_ms=attempt.granted_at_ms, attempts=(attempt,))
+    was_full = _is_full(state, holder.uid)
+    add_step(state, step, Level.DONE)
+    if spec.kind == END and workflow.cleanup_from and outcome.code in CANCELLATIONS:
+        calls.stop(state, state.calls[holder.uid], Outcome(Code.CANCELED))
+    elif was_full:
+        calls.stop(state, state.calls[holder.uid], Outcome(Code.TOO_MANY_STEPS))
+
+
+def begin_call(
+    state: State,
+    holder: Holder,
+    spec: StepSpec,
+    request: Request,
+    sources: Sequence[Source] = (),
+    failure: Outcome | None = None,
+    run_us: int = 0,
+) -> None:
+    """Begin a step that runs in another process. With `request.id`, the step is a child workflow.
+
+    If the archive has a job with that id and the key of this step, the leader must first return it to the state.
+
+    Args:
+        failure: How a first attempt in the workflow's own process has failed. It uses up a retry.
+        run_us: How long that attempt has run.
+
+    Raises:
+        QuotaExceeded: The workflow can suspend itself, and try again later. See `jobs.start` for further errors.
+    """
+    workflow = _admit_step(state, holder, spec)
+    if workflow is None:
+        return
+    if request.items is not None or request.client:
+        raise InvalidArgument("a step is a single call; begin one step for each item")
+    level = Level.ADDED
+    if failure is not None:
+        level = Level.DONE  # a replay would repeat the attempt that has failed
+
+    request = _request_of_step(state, workflow, spec, request)
+    child = children.find_earlier(state, request)
+    if child is None:
+        call = jobs.create(state, request, sources, level, workflow, spec.number)
+    else:
+        call = children.adopt(state, workflow, spec.number, child, request, sources)
+    add_step(state, replace(new_step(state, workflow, spec), call=call.uid, job_id=request.id), level)
+
+    floor = state.workflows[workflow.uid].attempt_floor
+    if floor and not request.id:
+        call = state.calls.put(replace(call, attempt=floor))
+    if call.outcome is not None:
+        end_owned(state, workflow, call)
+    elif failure is not None and child is None:
+        attempt = _local_attempt(state, workflow, floor + 1, failure, run_us)
+        attempts.retry_or_close(state, replace(call, attempt=floor + 1, attempts=(attempt,)), failure)
+
+
+def start_job(state: State, holder: Holder, spec: StepSpec, request: Request, sources: Sequence[Source] = ()) -> None:
+    """Start a job that belongs to the cluster, and record the step in the same action. See also `begin_call`."""
+    workflow = _admit_step(state, holder, spec)
+    if workflow is None:
+        return
+    if not request.id or request.client:
+        raise InvalidArgument(f"step {spec.number} starts a job, so it needs an id and cannot belong to a client")
+    request = _request_of_step(state, workflow, spec, request)
+    job = children.find_earlier(state, request) or jobs.find_same_job(state, request)
+    if job is None:
+        job = jobs.create(state, request, sources, Level.ADDED)
+    step = replace(new_step(state, workflow, spec), outcome=Outcome(), call=job.uid, job_id=job.request.id)
+    add_step(state, step, Level.ADDED)
+
+
+def await_job(state: State, holder: Holder, spec: StepSpec, source: Source) -> None:
+    """Begin a step that ends with the outcome of a job which the workflow does not own. See also `inputs.link`."""
+    workflow = _admit_step(state, holder, spec)
+    if workflow is None:
+        return
+    step = add_step(state, new_step(state, workflow, spec), Level.ADDED)
+    inputs.link(state, workflow.uid, step.project, [source], spec.number)
+    outcome = state.inputs[workflow.uid, spec.number, 0].outcome
+    if outcome is not None:
+        end_step(state, step, outcome)
+
+
+def begin_wait(state: State, holder: Holder, spec: StepSpec) -> None:
+    """Begin a step that sleeps for `spec.wait_ms`, or waits for the signal `spec.name`."""
+    workflow = _admit_step(state, holder, spec)
+    if workflow is None:
+        return
+    step = add_step(state, new_step(state, workflow, spec), Level.ADDED)
+    if spec.kind == SIGNAL:
+        signals.deliver(state, workflow.uid, spec.name)
+    elif spec.wait_ms == 0:
+        end_step(state, step, Outcome())
+
+
+def cancel_step(state: State, holder: Holder, spec: StepSpec, number: int, *, stops_running: bool) -> None:
+    """Cancel the step with this number, and record that as the step `spec`.
+
+    A call that is running keeps its step open until the call has ended. The step of a child ends at once, although
+    the child may still clean up.
+    """
+    workflow = _admit_step(state, holder, spec)
+    if workflow is None:
+        return
+    step = state.steps.get((workflow.uid, number))
+    if step is not None and step.outcome is None:
+        _cancel_open_step(state, step, spec.number, stops_running)
+    add_step(state, replace(new_step(state, workflow, spec), outcome=Outcome()), Level.DONE)
+
+
+def _cancel_open_step(state: State, step: Step, canceled_by: int, stops_running: bool) -> None:
+    call = state.calls.get(step.call)
+    if call is not None and call.outcome is not None:
+        end_owned(state, state.calls[step.uid], call)
+        return
+    is_running = call is not None and call.lease is not None and not call.request.id
+    if step.canceled_by or (is_running and not stops_running):
+        return
+    step = state.steps.put(replace(step, canceled_by=canceled_by))
+    if call is not None:
+        jobs.cancel_call(state, call, Outcome(Code.FUTURE_CANCELED))
+    if not is_running:
+        end_step(state, step, Outcome(Code.FUTURE_CANCELED))
+
+
+def suspend(
+    state: State, holder: Holder, awaits: int, after: int = 0, retry_after_ms: Millis = 0, reason: str = ""
+) -> None:
+    """End the lease of a workflow function until a step has ended. The workflow then needs no process and no slot.
+
+    Args:
+        awaits: The number of the step; ANY for whichever step changes next; 0 to queue the function again at once.
+        after: With ANY, the newest `Step.order` that the function knows.
+        retry_after_ms: Instead of a step, the time after which the function runs again, because it has met a quota.
+        reason: The error of that quota.
+    """
+    workflow = _workflow_of(state, holder)
+    if workflow is None:
+        return
+    is_outdated = history.is_outdated(state, workflow)
+    assert workflow.lease is not None
+    run_us = 1_000 * max(0, state.clock.wall_ms - workflow.lease.granted_at_ms)
+    attempt = _local_attempt(state, workflow, workflow.attempt, Outcome(Code.GIVEN_BACK, message=reason), run_us)
+    workflow = attempts.without_lease(state, workflow, attempt)  # users find the log of each replay through it
+    if retry_after_ms and not is_outdated:
+        calls.wait(state, replace(workflow, retry_at_ms=state.clock.now_ms + retry_after_ms))
+    elif is_outdated or history.is_wait_over(state, holder.uid, awaits, after):
+        calls.wait(state, workflow)
+    else:
+        state.workflows.put(replace(state.workflows[holder.uid], awaits=awaits))
+        state.calls.put(replace(workflow, phase=Phase.SUSPENDED))
+
+
+def continue_as_new(state: State, holder: Holder, spec: StepSpec, arguments: Outcome) -> None:
+    """End a round of a workflow, and its lease. The steps are replaced with one step that holds the new arguments."""
+    workflow = _workflow_of(state, holder)
+    if workflow is None or (holder.uid, spec.number) in state.steps:
+        return
+    add_step(state, replace(new_step(state, workflow, spec), outcome=arguments), Level.DONE)
+    state.workflows.put(replace(state.workflows[holder.uid], continues=spec.number, awaits=0))
+    state.chores.put(Chore(holder.uid, Work.NEXT_ROUND))
+    suspend(state, holder, 0)
+
+
+def _workflow_of(state: State, holder: Holder) -> Call | None:
+    workflow = leased_call(state, holder.uid, holder.fence)
+    if workflow is not None and workflow.kind is not Kind.WORKFLOW:
+        raise InvalidArgument("only a workflow can have steps")
+    return workflow
+
+
+def _admit_step(state: State, holder: Holder, spec: StepSpec) -> Call | None:
+    """Return the workflow if its process may begin this step. A workflow that has no room for the step fails."""
+    workflow = _workflow_of(state, holder)
+    if workflow is None or history.is_outdated(state, workflow) or (holder.uid, spec.number) in state.steps:
+        return None
+    if _is_full(state, holder.uid):
+        calls.stop(state, workflow, Outcome(Code.TOO_MANY_STEPS))
+        return None
+    return workflow
+
+
+def _is_full(state: State, uid: int) -> bool:
+    progress, bounds = state.workflows[uid], state.bounds
+    return progress.steps >= bounds.steps_max or progress.size_bytes >= bounds.workflow_bytes_max
+
+
+def _request_of_step(state: State, workflow: Call, spec: StepSpec, request: Request) -> Request:
+    parent = workflow.request
+    key = derive_key(key_of(state, workflow), spec.path)
+    return replace(request, key=key, project=parent.project, by=parent.by, scheduled=parent.scheduled, schedule="")
+
+
+def _local_attempt(state: State, workflow: Call, number: int, outcome: Outcome, run_us: int) -> Attempt:
+    assert workflow.lease is not None
+    seat, wall_ms = workflow.lease.seat, state.clock.wall_ms
+    return Attempt(
+        number,
+        outcome.code,
+        seat.executor,
+        seat.incarnation,
+        wall_ms - run_us // 1_000,
+        wall_ms,
+        run_us,
+        message=outcome.message,
+        version=workflow.version,
+    )

@@ -1,0 +1,61 @@
+"""The chore that deletes the steps which a retry or an upgrade repeats, and then lets the function run again.
+
+It goes through the steps by number, so the steps from which `selection.Selection` is derived are deleted last. It
+also runs to its end if the workflow is stopped meanwhile, so another retry never finds a half-deleted history.
+"""
+
+from msgspec.structs import replace
+
+from tiflow.sched.actions import calls
+from tiflow.sched.actions.repairs import selection
+from tiflow.sched.actions.workflows import signals, steps
+from tiflow.sched.state.calls import Code, Outcome
+from tiflow.sched.state.parts import Chore, Rewind, Step
+from tiflow.sched.state.state import State
+
+
+def rewind_slice(state: State, chore: Chore) -> None:
+    uid = chore.uid
+    rewind = state.workflows[uid].rewind
+    assert rewind is not None
+    some_steps = steps.read_slice(state, uid, chore.cursor[0])
+    if rewind.is_upgrade:
+        _delete_waiting_calls(state, some_steps)
+    else:
+        _delete_repeated(state, uid, rewind, some_steps)
+
+    if len(some_steps) == state.bounds.slice_rows:
+        state.chores.put(replace(chore, cursor=(some_steps[-1].number + 1,)))
+        return
+    progress = state.workflows[uid]
+    state.workflows.put(replace(progress, rewind=None, attempt_floor=progress.highest_attempt))
+    steps.wake(state, uid)
+
+
+def _delete_waiting_calls(state: State, some_steps: list[Step]) -> None:
+    """Delete the steps whose calls still wait, because these calls have the old code and the old options."""
+    for step in some_steps:
+        call = state.calls.get(step.call)
+        if call is not None and call.outcome is None and not call.request.id:
+            calls.stop(state, call, Outcome(Code.OWNER_ENDED))
+            steps.note_attempts(state, call)
+            steps.delete_step(state, step)
+
+
+def _delete_repeated(state: State, uid: int, rewind: Rewind, some_steps: list[Step]) -> None:
+    chosen = selection.Selection(rewind, selection.last_steps(state, uid))
+    deleted = []
+    for step in some_steps:
+        has_lost_input = any((uid, number) not in state.steps for number in step.spec.needs)
+        if chosen.repeats(step, has_lost_input=has_lost_input):
+            if chosen.is_unclaimed(step):
+                signals.return_signal(state, step)
+            steps.delete_step(state, step)
+            deleted.append(step)
+        elif chosen.is_later(step.newest_at_end):  # the steps that take these numbers next may react to this step
+            state.steps.put(replace(step, newest_at_end=rewind.from_step - 1))
+
+    renewed = [step for step in deleted if chosen.renews(step)]
+    if renewed:
+        progress = state.workflows[uid]
+        state.workflows.put(replace(progress, renewals=selection.with_renewals(progress.renewals, renewed)))

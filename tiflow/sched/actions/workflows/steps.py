@@ -1,0 +1,161 @@
+"""Adds, ends and deletes the rows of steps, and keeps the counts in `Workflow` in line with them."""
+
+from msgspec.structs import replace
+
+from tiflow.sched.actions import calls, inputs
+from tiflow.sched.actions.lookup import newest_step
+from tiflow.sched.actions.quotas import Level, check_quota
+from tiflow.sched.state import sizes
+from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome, Phase
+from tiflow.sched.state.parts import Step
+from tiflow.sched.state.state import State
+from tiflow.spec.steps import ANY, END, StepSpec
+
+UNCOMPARED_MAX = 8  #: classes that the warning of a workflow names
+
+
+def new_step(state: State, workflow: Call, spec: StepSpec) -> Step:
+    """Return a row for `add_step`."""
+    return Step(workflow.uid, spec.number, spec, 0, state.clock.wall_ms, project=workflow.request.project)
+
+
+def add_step(state: State, step: Step, level: Level) -> Step:
+    """Store a new step, which may already have its outcome, and return it. Raises QuotaExceeded."""
+    check_quota(state, step.project, level, sizes.step_bytes(step))
+    if step.outcome is not None:
+        inputs.announce(state, step.uid, step.number, step.outcome)  # calls may have waited since before an upgrade
+        step = replace(step, ended_at_ms=state.clock.wall_ms)
+    workflow = state.calls[step.uid]
+    if workflow.failures or workflow.lost_on:  # a workflow that makes progress may survive any number of crashes
+        state.calls.put(replace(workflow, failures=0, lost_on=()))
+    return _put_step(state, step)
+
+
+def _put_step(state: State, step: Step) -> Step:
+    """Store a step as the newest change of its workflow."""
+    progress = state.workflows[step.uid]
+    count, size_bytes = progress.steps + 1, progress.size_bytes + sizes.step_bytes(step)
+    old = state.steps.get((step.uid, step.number))
+    if old is not None:
+        count, size_bytes = count - 1, size_bytes - sizes.step_bytes(old)
+    if step.spec.uncompared:
+        classes = dict.fromkeys((*progress.uncompared, *step.spec.uncompared))
+        progress = replace(progress, uncompared=tuple(classes)[:UNCOMPARED_MAX])
+    order = progress.order + 1
+    state.workflows.put(replace(progress, order=order, steps=count, size_bytes=size_bytes))
+    return state.steps.put(replace(step, order=order))
+
+
+def delete_step(state: State, step: Step) -> None:
+    progress = state.workflows[step.uid]
+    size_bytes = progress.size_bytes - sizes.step_bytes(step)
+    state.workflows.put(replace(progress, steps=progress.steps - 1, size_bytes=size_bytes))
+    state.steps.delete((step.uid, step.number))
+    _delete_input(state, step.uid, step.number)
+
+
+def renumber_step(state: State, step: Step, spec: StepSpec) -> None:
+    delete_step(state, step)
+    _put_step(state, replace(step, number=spec.number, spec=spec))
+
+
+def _delete_input(state: State, uid: int, number: int) -> None:
+    """Stop waiting for the job that a step awaits, if it awaits one."""
+    if (uid, number, 0) in state.inputs:
+        state.inputs.delete((uid, number, 0))
+
+
+def read_slice(state: State, uid: int, first: int) -> list[Step]:
+    """Return as many steps as one slice of a chore handles, by number, beginning with the number `first`."""
+    parts = state.index.parts.with_prefix((uid, "steps"), state.bounds.slice_rows, ((uid, first),))
+    return [state.steps[key] for _, _, key in parts]
+
+
+# ---- steps end
+
+
+def end_step(state: State, step: Step, outcome: Outcome) -> None:
+    """Give an open step its outcome, and wake what waits for the step."""
+    newest = newest_step(state, step.uid)
+    assert newest is not None
+    _put_step(state, replace(step, outcome=outcome, ended_at_ms=state.clock.wall_ms, newest_at_end=newest.number))
+    _delete_input(state, step.uid, step.number)
+    inputs.announce(state, step.uid, step.number, outcome)
+    if state.workflows[step.uid].awaits in (ANY, step.number):
+        wake(state, step.uid)
+
+
+def wake(state: State, uid: int) -> None:
+    """Let the function of a workflow run again, if the workflow is suspended."""
+    workflow = state.calls.get(uid)  # a workflow that is returning from the archive has no call yet
+    if workflow is not None and workflow.phase is Phase.SUSPENDED:
+        calls.wait(state, workflow)
+
+
+def end_sleep(state: State, key: tuple[int, int]) -> None:
+    step = state.steps[key]
+    if step.uid in state.workflows:
+        end_step(state, step, Outcome())
+    else:
+        state.steps.delete(key)  # its workflow has left the state, and a chore is deleting the steps
+
+
+def end_awaiting_step(state: State, uid: int, number: int, outcome: Outcome) -> None:
+    """Copy the outcome of a job to the step that awaits it."""
+    if uid in state.workflows:
+        end_step(state, state.steps[uid, number], outcome)
+    else:
+        _delete_input(state, uid, number)  # as in `end_sleep`
+
+
+def end_owned(state: State, workflow: Call, call: Call) -> None:
+    """Copy the outcome of a step's call, or of a child, to its step."""
+    step, outcome = state.steps.get((workflow.uid, call.position)), call.outcome
+    assert outcome is not None
+    if not call.request.id:
+        note_attempts(state, call)
+    if step is None or step.call != call.uid or step.outcome is not None:
+        return
+    is_unexpected = outcome.code is not Code.SUCCEEDED and not step.canceled_by
+    if is_unexpected and _has_interrupted_its_calls(state, workflow):
+        return  # the call had no chance to use its retries, so a retry of the workflow must repeat the step
+    if is_unexpected and outcome.code in CANCELLATIONS and call.uid < workflow.cleanup_from:
+        outcome = Outcome(Code.OWNER_CANCELED)
+    if outcome.code is Code.INPUT_FAILED:
+        step = replace(step, cause=_cause_of_skip(state, step))
+    if step.cause:
+        outcome = Outcome(Code.INPUT_FAILED, caused_by=outcome.caused_by)
+    elif call.kind is Kind.WORKFLOW:
+        outcome = _recorded_outcome(state, call.uid, outcome)
+    end_step(state, replace(step, attempts=call.attempts), outcome)
+
+
+def note_attempts(state: State, call: Call) -> None:
+    """Update `Workflow.highest_attempt` for the call of a step that will have no further attempt."""
+    progress = state.workflows[call.owner]
+    if call.attempt > progress.highest_attempt:
+        state.workflows.put(replace(progress, highest_attempt=call.attempt))
+
+
+def _cause_of_skip(state: State, step: Step) -> int:
+    """Return `Step.cause`; 0 if the input that has failed is not a step."""
+    for number in step.spec.needs:
+        needed = state.steps.get((step.uid, number))
+        if needed is not None and needed.outcome is not None and needed.outcome.code is not Code.SUCCEEDED:
+            return needed.cause or number
+    return 0
+
+
+def _recorded_outcome(state: State, uid: int, reported: Outcome) -> Outcome:
+    """Return the outcome of a child for its parent. A large value in a report may exist only on one executor or in a
+    shared store, so the child also records such a value in its END step, where each replay can read it."""
+    end = newest_step(state, uid)
+    if end is not None and end.spec.kind == END and end.outcome is not None and end.outcome.code is reported.code:
+        return end.outcome
+    return reported
+
+
+def _has_interrupted_its_calls(state: State, workflow: Call) -> bool:
+    rewind = state.workflows[workflow.uid].rewind
+    is_being_retried = rewind is not None and not rewind.is_upgrade
+    return is_being_retried or workflow.stop is not None or workflow.outcome is not None

@@ -1,0 +1,117 @@
+"""Names what a blocked queue waits for, and wakes the queue when that may have changed.
+
+The queues of a project and a priority that have the same blocker wait in one line, of which only the first is tried.
+So a blocker must be specific enough that no queue in its line can start if the first one cannot.
+"""
+
+from collections.abc import Hashable
+from enum import Enum, auto
+from heapq import heappop, heappush
+from itertools import count
+
+from tiflow.sched.plan import fit, seats
+from tiflow.sched.plan.fit import Conditions, Demand, Obstacle, Reason
+from tiflow.sched.plan.turns import Blocker, Group, Path, Turns
+from tiflow.sched.state.index import Bucket
+from tiflow.sched.state.state import State
+from tiflow.spec.model import Millis
+
+WAKES_MAX = 1_000  #: blockers that one plan wakes for alarms, and for each group
+#: Requests that agree in this many leading bits wait in one line. Otherwise, calls that each ask for their own amount
+#: of memory would all be tried whenever a call ends. The price is that a call may wait behind an older call of its
+#: project that is up to an eighth larger.
+SIGNIFICANT_BITS = 4
+
+
+class Awaited(Enum):
+    """The groups of blockers. In addition, the buckets of each limit are a group, whose name is the limit's id."""
+
+    ROOM = auto()  #: the end of a lease or of a reservation
+    EXECUTOR = auto()  #: an executor that could run the call at all
+    OTHER = auto()
+
+
+def blocker_of(state: State, conditions: Conditions, demand: Demand, obstacle: Obstacle) -> Blocker:
+    """Return what a queue with this obstacle waits for."""
+    lane, options = demand.lane, demand.options
+    if obstacle.reason in fit.LIMIT_REASONS:
+        bucket: Bucket = obstacle.subject
+        return bucket
+    if obstacle.reason is Reason.LIMIT_RESERVED:
+        return Awaited.ROOM, obstacle.subject
+    if obstacle.reason is Reason.WARM_EXECUTOR:
+        return Awaited.ROOM, lane
+    if obstacle.reason is Reason.PROJECT_STALLED:  # it does not hold back every lane of the project
+        return Awaited.OTHER, lane
+    if obstacle.reason not in fit.ROOM_REASONS:
+        return Awaited.OTHER, (obstacle.reason, obstacle.subject)
+
+    shape: Hashable = (options.selectors, demand.seats, options.max_per_executor)
+    if not fit.could_ever_fit(state, conditions, demand):
+        return Awaited.EXECUTOR, (shape, options.resources)
+    # A lane has a line of its own if its room differs from that of similar lanes. Only few lanes can be in this case.
+    is_capped = options.max_per_executor and demand.call.owner in state.index.owned_running
+    if is_capped or lane in conditions.reservations.by_lane or seats.count_shared(state, demand):
+        return Awaited.ROOM, lane
+    resources = tuple((name, _rounded(amount)) for name, amount in options.resources)
+    avoided = lane.avoided, conditions.refusing.get(lane.function)
+    return Awaited.ROOM, (shape, resources, avoided, options.preemptible, _rounded(options.timeout_ms))
+
+
+def _rounded(amount: int) -> int:
+    dropped_bits = max(0, amount.bit_length() - SIGNIFICANT_BITS)
+    return amount >> dropped_bits << dropped_bits
+
+
+class Waker:
+    """Wakes blockers when their time has come, and wakes groups of blockers in slices.
+
+    Attributes:
+        alarms: A heap of the log times at which blockers end by themselves.
+        pending: By group, how many of its oldest blockers must still be woken.
+    """
+
+    def __init__(self, turns: Turns) -> None:
+        self.alarms: list[tuple[Millis, int, Blocker]] = []
+        self.pending: dict[Group, int] = {}
+        self._turns = turns
+        self._alarm_times: dict[Blocker, Millis] = {}  #: the earliest alarm of each blocker
+        self._alarm_numbers = count()  #: they break ties, because blockers have no order
+
+    def set_aside(self, path: Path, blocker: Blocker, until_ms: Millis) -> None:
+        """Set a queue or a lane aside. Unless `until_ms` is 0, wake its blocker at that log time."""
+        self._turns.set_aside(path, blocker)
+        if 0 < until_ms < self._alarm_times.get(blocker, fit.UNLIMITED):
+            self._alarm_times[blocker] = until_ms
+            heappush(self.alarms, (until_ms, next(self._alarm_numbers), blocker))
+
+    def wake_groups(self, *groups: Group) -> None:
+        """Let the next calls of `catch_up` wake all blockers that these groups have now."""
+        for group in groups:
+            if group in self._turns.closed:
+                self.pending[group] = len(self._turns.closed[group])
+
+    def catch_up(self, now_ms: Millis) -> None:
+        """Wake a slice of the blockers that are due."""
+        for _ in range(WAKES_MAX):
+            if not self.alarms or self.alarms[0][0] > now_ms:
+                break
+            _, _, blocker = heappop(self.alarms)
+            self._alarm_times.pop(blocker, None)
+            self._turns.wake(blocker)
+
+        # Room comes first, because a lower priority would take the room while a large group is being woken.
+        self._wake_oldest(Awaited.ROOM, WAKES_MAX)
+        wakes_left = WAKES_MAX
+        while self.pending and wakes_left > 0:
+            wakes_left -= self._wake_oldest(next(iter(self.pending)), wakes_left)
+
+    def _wake_oldest(self, group: Group, most: int) -> int:
+        """Wake up to `most` pending blockers of a group, and return their number."""
+        blockers = self._turns.closed.get(group, ())
+        pending = min(self.pending.pop(group, 0), len(blockers))
+        if pending > most:
+            self.pending[group] = pending - most
+        for _ in range(min(pending, most)):
+            self._turns.wake(next(iter(blockers)))
+        return min(pending, most)

@@ -1,0 +1,39 @@
+"""Assigns GPUs. A seat takes whole devices or a fraction of one device, and no device is ever oversubscribed.
+
+A fraction must fit on a single device, so an executor with 0.4 free on each of two devices has no room for 0.7.
+"""
+
+from tiflow.sched.state.loads import Load
+from tiflow.sched.state.options import Resources
+from tiflow.spec.model import DEVICE
+
+
+def room(load: Load, amount: int) -> int:
+    """Return how many more seats with this amount, in thousandths, fit on the devices of an executor."""
+    free = _free_shares(load)
+    if amount < DEVICE:
+        return sum(share // amount for share in free)
+    return free.count(DEVICE) // (amount // DEVICE)
+
+
+def is_fraction(resources: Resources) -> bool:
+    return 0 < dict(resources).get("gpu", 0) < DEVICE
+
+
+def choose(load: Load, resources: Resources) -> tuple[int, ...]:
+    """Return the devices of a new seat, which must fit. A fraction takes the fullest device, to keep others whole."""
+    amount = dict(resources).get("gpu")
+    if amount is None:
+        return ()
+    free = _free_shares(load)
+    share = min(amount, DEVICE)
+    fitting = [device for device in range(len(free)) if free[device] >= share]
+    fitting.sort(key=free.__getitem__)
+    return tuple(fitting[: max(1, amount // DEVICE)])
+
+
+def _free_shares(load: Load) -> list[int]:
+    """Return what is free on each device. A reservation may claim more of a device than is free."""
+    assert load.executor is not None
+    devices = load.executor.capacity.get("gpu", 0) // DEVICE
+    return [max(0, DEVICE - load.devices[device]) for device in range(devices)]

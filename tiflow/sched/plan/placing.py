@@ -1,0 +1,148 @@
+"""The one path on which calls are placed: it serves the head of one queue, or says what blocks the queue."""
+
+from collections import Counter
+from operator import attrgetter
+
+from msgspec import Struct
+
+from tiflow.sched.actions import gangs, grants
+from tiflow.sched.actions.lookup import options_of, template_of
+from tiflow.sched.plan import fit, seats, warmth
+from tiflow.sched.plan.fit import Conditions, Demand, Obstacle, Reason
+from tiflow.sched.plan.seats import IsWanted
+from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, Seat
+from tiflow.sched.state.index import Bucket
+from tiflow.sched.state.queues import Lane
+from tiflow.sched.state.state import State
+
+_free_slots = attrgetter("free_slots")
+
+
+class Blocked(Struct, frozen=True):
+    """Why a queue could not be served."""
+
+    obstacle: Obstacle
+    demand: Demand
+    is_whole_lane: bool = True
+
+
+def serve(
+    state: State, conditions: Conditions, lane: Lane, keys: tuple[str, ...], is_wanted: IsWanted
+) -> Blocked | None:
+    """Grant one seat's worth of calls from the head of a queue, or all members of a gang.
+
+    A head that no longer belongs in its queue is moved instead. The result is None if the queue has changed.
+    """
+    queues = state.index.lanes[lane]
+    call = state.calls[queues[keys].head]
+    template, options = template_of(state, call), options_of(state, call)
+    if grants.move_if_misplaced(state, call, template, options):
+        return None
+    assert template is not None
+
+    demand = Demand(lane, call, template, options)
+    obstacle = fit.lane_obstacle(state, conditions, demand)
+    if obstacle is not None:
+        return Blocked(obstacle, demand)
+    if keys:
+        obstacle = fit.queue_obstacle(state, demand)
+        if obstacle is not None:
+            return Blocked(obstacle, demand, is_whole_lane=False)
+    if options.limits and conditions.reservations.by_lane:
+        obstacle = fit.reserved_limit_obstacle(state, conditions, demand)
+        if obstacle is not None:
+            _, key = obstacle.subject
+            return Blocked(obstacle, demand, is_whole_lane=not key)
+    serial = warmth.serial_bucket(state, demand) if options.limits else None
+    if serial is not None:
+        obstacle = warmth.obstacle_of(state, conditions, demand, serial)
+        if obstacle is not None:
+            return Blocked(obstacle, demand)
+
+    if options.gang and lane.map:
+        is_placed = _place_gang(state, conditions, demand)
+    else:
+        is_placed = _place_calls(state, conditions, demand, queues[keys].items, is_wanted, serial)
+    if is_placed:
+        return None
+    return Blocked(fit.project_obstacle(state, conditions, demand) or Obstacle(Reason.SLOTS), demand)
+
+
+def _place_calls(
+    state: State, conditions: Conditions, demand: Demand, waiting: int, is_wanted: IsWanted, serial: Bucket | None
+) -> bool:
+    """Fill one seat. Async calls prefer a process that is running, and other calls prefer a free slot."""
+    calls_max = seats.capacity(state, demand)
+    shunned = fit.shunned_executors(state, conditions, demand)
+    load = None
+    if state.index.free and fit.project_obstacle(state, conditions, demand) is None:
+        candidates = seats.ranked_executors(state, conditions, demand)
+        if serial is not None:
+            warmth.prefer(conditions, candidates, serial)
+        for candidate in candidates:
+            if isinstance(fit.room_on(state, conditions, candidate, demand, shunned), int):
+                load = candidate
+                break
+    is_async = demand.options.calls_per_worker > 1
+
+    if load is None or is_async:
+        use = seats.shared_seat(state, conditions, demand, calls_max, shunned, is_wanted)
+        if use is not None:
+            count = calls_max - use.items
+            if not is_async:
+                count = min(count, _even_share(waiting, seats.count_shared(state, demand)))
+            _fill(state, demand, use.seat, count)
+            return True
+    if load is None:
+        return False
+    seat = seats.open_seat(state, conditions, load, demand, is_shared=calls_max > 1)
+    if serial is not None:
+        warmth.remember(conditions, serial, seat.executor)
+    count = calls_max if seat.sharing_key else 1
+    if not is_async and min(count, waiting) > 1:
+        count = min(count, _even_share(waiting, sum(map(_free_slots, state.index.free.values()))))
+    _fill(state, demand, seat, count)
+    return True
+
+
+def _even_share(items: int, seats_count: int) -> int:
+    return -(-items // seats_count)
+
+
+def _fill(state: State, demand: Demand, seat: Seat, count: int) -> None:
+    """Grant up to `count` items from the head of a queue. A call with limits needs its own turn and check."""
+    lane, first, template, options = demand.lane, demand.call, demand.template, demand.options
+    if options.limits and not lane.has_limits_already:
+        count = 1
+    call = first
+    while True:
+        items = min(count, call.count, LEASE_ITEMS_MAX)
+        grants.grant(state, call, items, seat, template, options)
+        count -= items
+        if not count or first.keys not in state.index.lanes.get(lane, ()):
+            return
+        call = state.calls[state.index.lanes[lane][first.keys].head]
+        if call.kind is not first.kind or grants.move_if_misplaced(state, call, template, options):
+            return
+
+
+def _place_gang(state: State, conditions: Conditions, demand: Demand) -> bool:
+    """Give each member of a gang a seat, if all of them fit."""
+    shunned = fit.shunned_executors(state, conditions, demand)
+    rooms = Counter[str]()
+    for uid, load in state.index.free.items():
+        room = fit.room_on(state, conditions, load, demand, shunned)
+        if isinstance(room, int):
+            rooms[uid] = room
+    if rooms.total() < demand.seats or fit.project_obstacle(state, conditions, demand) is not None:
+        return False
+
+    gangs.open_attempt(state, demand.call.owner, demand.seats)
+    rest: Call | None = demand.call
+    while rest is not None:
+        ranked = seats.ranked_executors(state, conditions, demand)
+        load = next(load for load in ranked if load.executor is not None and rooms[load.executor.uid])
+        seat = seats.open_seat(state, conditions, load, demand, is_shared=False)
+        rooms[seat.executor] -= 1
+        rest = grants.grant(state, rest, 1, seat, demand.template, demand.options)
+    return True

@@ -1,0 +1,216 @@
+"""Reserves room for a call that smaller calls would overtake forever, and preempts calls for a higher priority.
+
+Both choose the best `vacancies` for the head of a lane. If calls only need to be preempted, they are preempted now.
+Otherwise the call waits for its vacancies, and nothing is preempted until the preemption lets the call start.
+
+A reservation stays on its executors, where no new call can get in its way. It may move to better executors, because
+a call in its way may never end. But the time between two moves doubles, so it stays long enough for any call that
+does.
+"""
+
+from collections.abc import Iterable
+from heapq import merge
+from itertools import chain, islice, takewhile
+from math import ceil
+from operator import attrgetter, itemgetter
+
+from msgspec.structs import replace
+
+from tiflow.sched.actions import calls
+from tiflow.sched.plan import fit, gpus, seats
+from tiflow.sched.plan.fit import Conditions, Demand, Reason
+from tiflow.sched.plan.placing import Blocked
+from tiflow.sched.plan.reservations import PATIENCE_MS, Reservation
+from tiflow.sched.plan.vacancies import Departure, Occupant, Vacancy, in_the_way, vacancies_on
+from tiflow.sched.state.calls import Call, Code, Phase, Seat
+from tiflow.sched.state.loads import Load
+from tiflow.sched.state.queues import Lane
+from tiflow.sched.state.state import State
+
+CANDIDATES_MAX = 16  #: executors that are compared for one call, in addition to one for each seat that it wants
+PREEMPTED_SEATS_MAX = 100  #: seats that are freed for a lane at the same time, unless it is a larger gang
+
+
+def may_preempt(state: State, conditions: Conditions, lane: Lane) -> bool:
+    """Whether any running call might be preempted for a lane."""
+    preemptible = state.index.preemptible
+    if not preemptible.size:
+        return False
+    return preemptible.first()[0] < lane.priority or lane in conditions.reservations.by_lane
+
+
+def reserve(state: State, conditions: Conditions, blocked: Blocked) -> bool:
+    """Make, renew or release the reservation of a blocked lane. Return whether other lanes may have gained room."""
+    reservations, demand, reason = conditions.reservations, blocked.demand, blocked.obstacle.reason
+    old = reservations.by_lane.get(demand.lane)
+    if old is not None and not blocked.is_whole_lane and state.calls[old.uid].keys != demand.call.keys:
+        return False  # the reservation is for another queue of the lane
+
+    new = None
+    if reason is Reason.SLOTS or (reason is Reason.PROJECT_SLOTS and _can_fill_quota(state, demand)):
+        reservations.waiting_since_ms.setdefault(demand.lane, state.clock.now_ms)
+        if old is not None or reservations.has_place_for(demand.lane):
+            new = _Search(state, conditions, blocked, old).reserve()
+    reservations.release(demand.lane)
+    if new is None:
+        return old is not None
+
+    has_displaced = reservations.add(new)
+    return has_displaced or (old is not None and new != old)
+
+
+def _can_fill_quota(state: State, demand: Demand) -> bool:
+    """Whether a call is a gang that needs several slots of its project's quota at once, but not more than it has."""
+    return 1 < demand.seats <= state.projects[demand.lane.project].slots_max
+
+
+class _Search:
+    """One search for the vacancies of a lane's head. `old` is the reservation that the lane has so far."""
+
+    def __init__(self, state: State, conditions: Conditions, blocked: Blocked, old: Reservation | None) -> None:
+        self._state = state
+        self._conditions = conditions
+        self._demand = demand = blocked.demand
+        self._old = old
+        self._old_executors = list(old.seats) if old is not None else []
+        self._borrowers = old.borrowers if old is not None else set()
+        self._can_preempt = blocked.obstacle.reason is Reason.SLOTS and not gpus.is_fraction(demand.options.resources)
+
+    def reserve(self) -> Reservation | None:
+        """Return the reservation that the lane should have, and preempt calls if that frees all its seats."""
+        vacancies = self._vacancies_by_preemption()
+        if vacancies:
+            return self._take(vacancies)
+        vacancies = self._old_vacancies()
+        if vacancies and self._old is not None:  # even the GPUs stay the same
+            return replace(self._take(vacancies), seats=self._old.seats, stays_until_ms=self._old.stays_until_ms)
+        vacancies = self._new_vacancies()
+        if vacancies:
+            return self._take(vacancies)
+        return None
+
+    def _take(self, vacancies: list[Vacancy]) -> Reservation:
+        state, demand = self._state, self._demand
+        by_executor: dict[str, list[Vacancy]] = {}
+        for vacancy in vacancies:
+            by_executor.setdefault(vacancy.seat.executor, []).append(vacancy)
+        leaving: list[Occupant] = []
+        for uid, chosen in by_executor.items():
+            leaving += in_the_way(state.index.loads[uid], demand, chosen)
+        ends_by_ms = [occupant.ends_by_ms for occupant in leaving if occupant.departure is Departure.ENDING]
+        if not ends_by_ms:
+            _preempt(state, leaving, demand.call)
+
+        waited_ms = state.clock.now_ms - self._conditions.reservations.waiting_since_ms[demand.lane]
+        return Reservation(
+            demand.lane,
+            demand.call.uid,
+            demand.options,
+            seats={uid: [vacancy.seat for vacancy in chosen] for uid, chosen in by_executor.items()},
+            buckets=demand.buckets,
+            free_by_ms=max(ends_by_ms, default=0) if all(ends_by_ms) else None,
+            lends_to_preemptible=self._can_preempt and bool(ends_by_ms),
+            respects_weights=bool(ends_by_ms) and self._has_equal_running(),
+            stays_until_ms=state.clock.now_ms + max(PATIENCE_MS, waited_ms),
+            borrowers=self._borrowers,
+        )
+
+    def _has_equal_running(self) -> bool:
+        """Whether the function has running calls, and the end of a single call would make room for this call."""
+        state, demand = self._state, self._demand
+        if demand.seats > 1 or (demand.lane.function, Phase.RUNNING) not in state.index.counts:
+            return False
+        loads = self._candidates(state.index.loads, 1).values()
+        return any(use.seat.resources == demand.options.resources for load in loads for use in load.seats.values())
+
+    def _vacancies_by_preemption(self) -> list[Vacancy]:
+        """Return a vacancy for as many waiting calls of the queue as possible, without waiting for any call's end."""
+        state, demand = self._state, self._demand
+        if not self._can_preempt or not may_preempt(state, self._conditions, demand.lane):
+            return []
+        wanted = _wanted_seats(state, demand)
+        lower = takewhile(lambda key: key[0] < demand.lane.priority, state.index.preemptible)
+        loads = self._candidates(chain(self._old_executors, map(itemgetter(1), lower)), wanted)
+        if demand.seats > 1:
+            loads |= self._candidates(state.index.free, wanted)
+        vacancies = [vacancy for vacancy in self._best(loads, wanted) if not vacancy.needs_waiting]
+        return vacancies if len(vacancies) >= demand.seats else []
+
+    def _old_vacancies(self) -> list[Vacancy]:
+        """Return the vacancies of the old reservation, unless they no longer exist or the reservation may move."""
+        demand, old = self._demand, self._old
+        if old is None or old.options != demand.options or self._state.clock.now_ms >= old.stays_until_ms:
+            return []
+        vacancies: list[Vacancy] = []
+        for uid, load in self._candidates(old.seats, demand.seats).items():
+            vacancies += self._best({uid: load}, len(old.seats[uid]))
+        return vacancies if len(vacancies) == demand.seats == old.seat_count else []
+
+    def _new_vacancies(self) -> list[Vacancy]:
+        """Return the vacancies with the shortest wait, unless the call needs no reservation to get its turn."""
+        demand, loads = self._demand, self._state.index.loads
+        if demand.seats == 1 and not demand.options.resources:
+            return []
+        # Executors whose oldest seat is young are the likeliest to have room soon. The ids of seats rise with time.
+        uids = sorted(loads, key=lambda uid: min(loads[uid].seats, default=fit.UNLIMITED), reverse=True)
+        candidates = self._candidates(chain(self._old_executors, uids), demand.seats)
+        if demand.seats == 1 and not any(_has_smaller_seat(load, demand) for load in candidates.values()):
+            return []
+        vacancies = self._best(candidates, demand.seats)
+        return vacancies if len(vacancies) == demand.seats else []
+
+    def _candidates(self, uids: Iterable[str], wanted: int) -> dict[str, Load]:
+        """Return the first of these executors that suit the call, and that no more urgent lane has reserved."""
+        state, conditions, demand = self._state, self._conditions, self._demand
+        shunned = fit.shunned_executors(state, conditions, demand)
+        found: dict[str, Load] = {}
+        for uid in uids:
+            if len(found) == CANDIDATES_MAX + wanted:
+                break
+            load = state.index.loads.get(uid)
+            if load is None or load.executor is None or uid in found or uid in shunned:
+                continue
+            if not conditions.reservations.may_reserve(demand.lane, uid):
+                continue
+            if fit.mismatch(state, conditions, load.executor, demand.options) is None:
+                found[uid] = load
+        return found
+
+    def _best(self, loads: dict[str, Load], most: int) -> list[Vacancy]:
+        offers = [vacancies_on(self._state, load, self._demand, self._may_stop) for load in loads.values()]
+        return list(islice(merge(*offers, key=attrgetter("rank")), most))
+
+    def _may_stop(self, seat: Seat, priority: int) -> bool:
+        if not self._can_preempt or not seat.is_preemptible:
+            return False
+        return priority < self._demand.lane.priority or seat.id in self._borrowers
+
+
+def _has_smaller_seat(load: Load, demand: Demand) -> bool:
+    """Whether the end of some call would free too little for this call, so that a smaller call could take it."""
+    for use in load.seats.values():
+        amounts = dict(use.seat.resources)
+        if any(amounts.get(name, 0) < amount for name, amount in demand.options.resources):
+            return True
+    return False
+
+
+def _wanted_seats(state: State, demand: Demand) -> int:
+    """Return how many seats the queue of a call is certain to take if they become free."""
+    if demand.options.gang or demand.buckets:
+        return demand.seats
+    waiting = state.index.lanes[demand.lane][demand.call.keys].items
+    wanted = ceil(waiting / seats.capacity(state, demand))
+    return min(wanted, fit.free_quota(state, demand.lane.project), PREEMPTED_SEATS_MAX)
+
+
+def _preempt(state: State, occupants: list[Occupant], waiting: Call) -> None:
+    job = waiting
+    while not job.request.id and job.owner in state.calls:
+        job = state.calls[job.owner]
+    for occupant in occupants:
+        for call in occupant.calls:
+            assert call.lease is not None
+            job_id = job.request.id if job.request.project == call.request.project else ""
+            lease = replace(call.lease, preemptor=(job_id, waiting.priority))
+            calls.interrupt(state, replace(call, lease=lease), Code.PREEMPTED)

@@ -1,0 +1,159 @@
+"""Finds a seat for a call: a new seat on the best executor, or a seat that the call can share."""
+
+from collections import Counter
+from collections.abc import Callable, Container
+from operator import attrgetter
+from typing import TypeAlias
+
+from msgspec.structs import replace
+
+from tiflow.sched.plan import fit, gpus
+from tiflow.sched.plan.fit import Conditions, Demand
+from tiflow.sched.plan.reservations import Reservation
+from tiflow.sched.state.calls import Kind, Seat
+from tiflow.sched.state.loads import SUSPECT_LOSSES, Load, SeatUse
+from tiflow.sched.state.queues import Lane, sharing_key
+from tiflow.sched.state.state import State
+
+#: Returns whether other work waits for a slot of an executor, so that a seat there is not refilled for this call.
+IsWanted: TypeAlias = Callable[[Demand, Load], bool]
+AHEAD_US = 100_000  #: short calls are sent ahead until their seat has about this much work
+AHEAD_MAX = 512
+PROCESS_TURN_MS = 5_000  #: how long a process for async calls takes new calls although other work waits for its slot
+LOCAL_BYTES_MIN = 1 << 20  #: smaller data is fetched within milliseconds, so its location does not matter
+_free_slots = attrgetter("free_slots")
+_items = attrgetter("items")
+
+
+def capacity(state: State, demand: Demand) -> int:
+    """Return how many calls like this one share a seat.
+
+    Async calls run at the same time. Other calls run one after another, which only calls that are known to be short
+    may do. A call with limits would hold them while it waits behind other calls.
+    """
+    options, lane = demand.options, demand.lane
+    if lane.is_alone or len(lane.avoided) >= SUSPECT_LOSSES or options.gang or options.max_per_executor:
+        return 1
+    if options.calls_per_worker > 1:
+        return options.calls_per_worker
+    known = state.run_times.get(lane.function)
+    if known is None or (options.limits and not lane.has_limits_already):
+        return 1
+    return max(1, min(AHEAD_US // known.run_us, AHEAD_MAX))
+
+
+def ranked_executors(state: State, conditions: Conditions, demand: Demand) -> list[Load]:
+    """Return the executors that have a free slot, in the order in which a call prefers them.
+
+    Equal executors always have the same order. Calls that come one at a time therefore find the same warm process,
+    and the other executors stay idle, so that an autoscaler can remove them.
+    """
+    free = state.index.free
+    loads = list(map(free.__getitem__, sorted(free)))
+    loads.sort(key=_free_slots, reverse=demand.options.strategy == "spread")
+    call = demand.call
+    if demand.options.spread_over and call.owner:
+        _prefer_emptiest_zone(state, loads, demand)
+    elif demand.options.strategy == "spread" and (call.request.blobs or call.kind is Kind.ITEMS):
+        _prefer_local_data(conditions, loads, demand)
+    return loads
+
+
+def _prefer_emptiest_zone(state: State, loads: list[Load], demand: Demand) -> None:
+    def zone_of(load: Load) -> str | None:
+        return load.executor.labels.get(demand.options.spread_over) if load.executor else None
+
+    items_by_zone = Counter[str | None]()
+    for load in state.index.loads.values():
+        items_by_zone[zone_of(load)] += load.items_by_owner[demand.call.owner]
+    loads.sort(key=lambda load: items_by_zone[zone_of(load)])
+
+
+def _prefer_local_data(conditions: Conditions, loads: list[Load], demand: Demand) -> None:
+    local_bytes = conditions.local_bytes(demand.call)
+
+    def amount_on(load: Load) -> int:
+        return local_bytes.get(load.executor.uid, 0) // LOCAL_BYTES_MIN if load.executor else 0
+
+    if local_bytes:
+        loads.sort(key=amount_on, reverse=True)
+
+
+def open_seat(state: State, conditions: Conditions, load: Load, demand: Demand, is_shared: bool) -> Seat:
+    """Return a new seat on an executor that has room for it. Calls can join the seat if it has a `sharing_key`."""
+    executor, options = load.executor, demand.options
+    assert executor is not None
+    lender = None
+    if executor.uid in conditions.reservations.by_executor:
+        load, lender = _beside_reservation(state, conditions, load, demand)
+    seat = Seat(state.new_uid(), executor.uid, executor.incarnation, is_preemptible=options.preemptible)
+    if options.resources:
+        seat = replace(seat, resources=options.resources, devices=gpus.choose(load, options.resources))
+    if lender is not None and options.preemptible and lender.lends_to_preemptible:
+        lender.borrowers.add(seat.id)
+    elif lender is not None:
+        return seat  # the timeout guarantees the end of one call, but not of the calls that would follow it
+    if not is_shared:
+        return seat
+    turn_ms = PROCESS_TURN_MS if options.calls_per_worker > 1 else 0
+    key = sharing_key(demand.lane, demand.template.version)
+    return replace(seat, sharing_key=key, refill_until_ms=state.clock.now_ms + turn_ms)
+
+
+def _beside_reservation(
+    state: State, conditions: Conditions, load: Load, demand: Demand
+) -> tuple[Load, Reservation | None]:
+    """Return the load beside which a new seat must fit, and the reservation from which it borrows room, if any."""
+    assert load.executor is not None
+    reservation = conditions.reservations.binding_on(state, load.executor.uid, demand.lane)
+    if reservation is None:
+        return load, None
+    with_reserved = reservation.added_to(load)
+    if isinstance(fit.free_room(with_reserved, demand), int):
+        return with_reserved, None
+    return load, reservation
+
+
+def has_shared_seat(state: State, lane: Lane) -> bool:
+    demand = fit.demand_of(state, lane)
+    return demand is not None and count_shared(state, demand) > 0
+
+
+def count_shared(state: State, demand: Demand) -> int:
+    return len(state.index.shared_seats.get(sharing_key(demand.lane, demand.template.version), ()))
+
+
+def shared_seat(
+    state: State,
+    conditions: Conditions,
+    demand: Demand,
+    calls_max: int,
+    shunned: Container[str],
+    is_wanted: IsWanted,
+) -> SeatUse | None:
+    """Return a seat that can take one more call like this one; None if there is no such seat.
+
+    A seat that is always refilled would keep its slot forever. So after its turn, a seat takes no more calls while
+    `is_wanted` says that other work waits for a slot of its executor.
+    """
+    seats = state.index.shared_seats.get(sharing_key(demand.lane, demand.template.version))
+    if calls_max == 1 or seats is None:
+        return None
+    is_async = demand.options.calls_per_worker > 1
+    # Async calls fill the fullest process, so that spare processes become empty. Short calls take the shortest wait.
+    for use in sorted(seats.values(), key=_items, reverse=is_async):
+        seat, load = use.seat, state.index.loads[use.seat.executor]
+        if use.items >= calls_max or use.blocked == use.items or seat.executor in shunned:
+            continue
+        if not is_async and (use.begun or use.blocked):  # an executor reports the start only of a call that lasts
+            continue
+        if load.executor is None or load.executor.incarnation != seat.incarnation:
+            continue
+        if fit.mismatch(state, conditions, load.executor, demand.options) is not None:
+            continue
+        reservation = conditions.reservations.binding_on(state, seat.executor, demand.lane)
+        if reservation is not None and seat.is_preemptible and not reservation.lends_to_preemptible:
+            continue  # the calls on the seat may be stopping
+        if state.clock.now_ms < seat.refill_until_ms or (reservation is None and not is_wanted(demand, load)):
+            return use
+    return None

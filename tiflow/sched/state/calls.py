@@ -1,0 +1,311 @@
+"""The row of a call, and the records that it contains.
+
+Every piece of work is one `Call`, whether it is delayed, queued, running or waiting for a retry. The three verbs of
+the API differ only in `Call.owner`, and a job is a call that has an id.
+"""
+
+from enum import IntEnum
+
+from tiflow.sched.state.options import DEFAULT_PRIORITY, Overrides, Resources
+from tiflow.spec.model import DEFAULT_PROJECT, Blob, Millis, ScheduledTime
+from tiflow.spec.record import Record
+
+LEASE_ITEMS_MAX = 64  #: items of a map under one lease, so that a set of them is one 64-bit integer
+
+
+class Kind(IntEnum):
+    CALL = 0  #: runs a function or a command once
+    WORKFLOW = 1  #: runs a workflow function, and owns the calls of its steps
+    MAP = 2  #: never runs, but owns the ITEMS of a map
+    ITEMS = 3  #: consecutive items of a map that have had the same attempts
+    SUBMISSIONS = 4  #: never runs, but owns the calls and maps that one client has submitted for one function
+
+
+class Phase(IntEnum):
+    """Where a call is. The comments say what moves a call out of each phase."""
+
+    DELAYED = 0  #: the wall clock reaches `Call.start_at_ms`
+    AWAITING_INPUTS = 1  #: its last input ends
+    BACKING_OFF = 2  #: log time reaches `Call.retry_at_ms`; without any attempt, the call waits for a quota
+    PAUSED = 3  #: the call or its owner is resumed
+    AWAITING_TURN = 4  #: the earlier runs of its schedule end
+    QUEUED = 5  #: the planner grants a lease
+    RUNNING = 6  #: the executor reports an outcome, or is lost
+    SUSPENDED = 7  #: the step that the workflow waits for ends
+    AWAITING_PEERS = 8  #: the other members of the gang end their attempts
+    OPEN = 9  #: the last item ends
+    CLOSING = 10  #: the calls that it owns have stopped; its outcome is already in `Call.stop`
+    SUCCEEDED = 11
+    FAILED = 12
+    CANCELED = 13
+    SKIPPED = 14
+
+
+ENDED = frozenset({Phase.SUCCEEDED, Phase.FAILED, Phase.CANCELED, Phase.SKIPPED})
+
+
+class Code(IntEnum):
+    """How an attempt or a call has ended. The views turn these codes into sentences."""
+
+    SUCCEEDED = 0
+
+    # The attempt has failed, and uses up a retry.
+    RAISED = 1  #: the function raised an exception, or the command exited with a code other than 0
+    CRASHED = 2
+    TIMED_OUT = 3
+
+    # The executor is probably to blame, so the first few of these attempts use up no retry.
+    NOT_STARTED = 10
+    EXECUTOR_FAULT = 11
+    LOST = 12  #: the exit code is the `cluster.Ending` of the executor
+
+    # The attempt was interrupted, and uses up no retry.
+    GIVEN_BACK = 20  #: it had not begun
+    RUN_ALONE = 21  #: its shared process died or hung, so the next attempt gets a process of its own
+    STOPPED = 22  #: the executor stopped it; if the leader had asked for that, `Lease.stop` replaces this code
+    DRAINED = 23
+    PREEMPTED = 24  #: the message and the exit code of the attempt are the two parts of `Lease.preemptor`
+    GANG_BROKEN = 25
+
+    # The cluster has ended the call.
+    CANCELED = 30
+    KILLED = 31  #: canceled by force, so that a workflow and its children do not clean up
+    OWNER_ENDED = 32
+    OWNER_CANCELED = 33  #: its workflow was canceled, and is cleaning up
+    FUTURE_CANCELED = 34  #: its workflow has canceled its future
+    CLIENT_GONE = 40
+    DEADLINE_PASSED = 41
+    EXPIRED = 42
+    ITEMS_FAILED = 43
+    TOO_MANY_FAILURES = 44
+    INPUT_FAILED = 45
+    CANNOT_RUN = 46  #: a deploy has removed the function, or has changed it into a workflow, a task or a gang
+    NO_LIMIT_KEY = 47  #: the current version needs a key for a limit, and the arguments do not provide one
+    TOO_MANY_STEPS = 48
+    DEADLOCK = 49  #: the message is the id of the limit that the workflow has waited for
+
+    # A schedule has not started a run. CANNOT_RUN is the code for any other refusal.
+    MISSED = 50  #: the cluster had no leader at that time
+    OVERLAPPED = 51  #: the previous regular run has not ended, and `overlap` is "skip"
+    BLOCKED = 52  #: an earlier run seems to be stuck; the message is its id
+    TOO_MANY_RUNS = 53
+    QUOTA_EXCEEDED = 54
+    ITEMS_UNREADABLE = 55
+
+
+CANCELLATIONS = frozenset({Code.CANCELED, Code.KILLED, Code.OWNER_ENDED, Code.OWNER_CANCELED, Code.FUTURE_CANCELED})
+
+
+class Outcome(Record, frozen=True):
+    """The end of a call, a step or an attempt."""
+
+    code: Code = Code.SUCCEEDED
+    #: After a success, the encoded result of each item, or its location. After a failure, at most one exception.
+    values: tuple[bytes, ...] = ()
+    blobs: tuple[Blob, ...] = ()  #: the data that `values` refer to
+    message: str = ""  #: the error as the executor reported it, or the reason that a user gave
+    exit_code: int = 0
+    is_final: bool = False  #: whether the executor knows that a retry cannot help, or that `retry_on` excludes it
+    #: The code of the underlying failure: of the input for INPUT_FAILED, or of the cleanup of a canceled workflow.
+    caused_by: Code | None = None
+    rank: int | None = None  #: in a gang, the member whose attempt ended in this way
+
+
+class Cause(Record, frozen=True):
+    """The event that has started a follow-up."""
+
+    job_id: str = ""  #: "" if a schedule could not start its run
+    outcome: Outcome = Outcome()  #: without values
+    schedule: str = ""
+    submitted_at_ms: Millis = 0
+    started_at_ms: Millis = 0
+    ended_at_ms: Millis = 0
+    depth: int = 1  #: the position of the follow-up in a chain of follow-ups
+    kind: Kind = Kind.CALL  #: of the job
+
+
+class Request(Record, frozen=True):
+    """What the caller has asked for. It never changes, so it enters the log only once."""
+
+    function: str  #: the name of a template
+    arguments: bytes = b""  #: for a map, all its items; only clients and workers decode them
+    id: str = ""  #: the id of the job, with its project (`spec.names`); "" if the call is not a job
+    project: str = DEFAULT_PROJECT
+    by: str = ""
+    preview: str = ""  #: the arguments as users see them
+    limit_keys: bytes = b""  #: the arguments that can be keys of limits; see `actions.limits.encode_keys`
+    overrides: Overrides | None = None
+    blobs: tuple[Blob, ...] = ()  #: the data that `arguments` refer to
+    items: int | None = None  #: the number of items of a map; None for any other call
+    digest: int = 0  #: is the same for equal arguments, even if their encodings differ; 0 if it is unknown
+    unique: str = ""
+    delay_ms: Millis = 0
+    start_at_ms: Millis = 0  #: wall clock; an alternative to `delay_ms`
+    key: str = ""  #: the idempotency key; "" if `actions.lookup.key_of` derives it
+    client: str = ""  #: for SUBMISSIONS, the connection whose lease keeps them alive
+    client_ttl_ms: Millis = 0  #: the duration of that lease
+    cause: Cause | None = None
+    schedule: str = ""  #: for a run of a schedule, the name of the schedule
+    scheduled: ScheduledTime | None = None  #: also set in the steps, children and follow-ups of a run
+
+
+class Seat(Record, frozen=True):
+    """One slot of an executor, with the resources of one call.
+
+    Usually a seat has one lease. Short calls share a seat by running one after another, and async calls share a seat
+    by running in the same process. The seat exists for as long as any lease refers to it.
+    """
+
+    id: int
+    executor: str  #: the uid of the executor
+    incarnation: int
+    resources: Resources = ()
+    devices: tuple[int, ...] = ()  #: the positions of its GPUs in the executor's list
+    sharing_key: bytes = b""  #: which calls may join the seat, see `queues.sharing_key`; empty if none may
+    refill_until_ms: Millis = 0  #: log time until which calls may join although other work waits for the slot
+    is_preemptible: bool = False
+
+
+class Lease(Record, frozen=True):
+    """The right to run one attempt. Only the holder of the lease can change the call.
+
+    The sets of items are bit sets, in which bit i is the item at `Call.position + i`. A call that is not a part of a
+    map has one item. `left` is never empty, and the other sets are subsets of `left`.
+    """
+
+    fence: int  #: the fencing token, which is higher than the token of any earlier lease in the cluster
+    seat: Seat
+    granted_at_ms: Millis  #: wall clock
+    left: int = 1  #: the items that have not ended
+    begun: int = 0  #: the items whose start was reported; executors do not report the start of short calls
+    blocked: int = 0  #: the items that wait for other jobs, and need no slot in the meantime
+    canceled: int = 0  #: the items that must stop while the other items continue
+    begun_at_ms: Millis = 0  #: wall clock
+    #: Why the executor must stop the attempt. GIVEN_BACK asks only for the items that have not begun.
+    stop: Code | None = None
+    #: With PREEMPTED, the id and the priority of the job that needs the room. The id is "" in another project.
+    preemptor: tuple[str, int] | None = None
+    is_first_holder: bool = False  #: whether this lease has acquired `Call.holds`, and so counts against their rates
+    is_ready: bool = False  #: for a member of a gang, whether the executor has prepared it
+    is_stalled: bool = False  #: whether blocked items wait for room for their values, which suspends their timeout
+
+
+class Attempt(Record, frozen=True):
+    """An attempt that has ended. Times are wall clock."""
+
+    number: int
+    code: Code
+    executor: str  #: the uid of the executor
+    incarnation: int
+    granted_at_ms: Millis
+    ended_at_ms: Millis
+    run_us: int = 0  #: of each item
+    cpu_us: int = 0  #: of all items together
+    memory_bytes: int = 0
+    message: str = ""
+    exit_code: int = 0
+    version: str = ""
+
+
+class Event(IntEnum):
+    PAUSED = 0
+    RESUMED = 1
+    CANCELED = 2
+    RETRIED = 3
+    UPGRADED = 4
+    RESTORED = 5
+    FOLLOWED_UP = 6  #: the text is the id of the follow-up
+    STARTED = 10  #: an earlier start, which a restore has removed from the other fields
+    ENDED = 11  #: an earlier end, which a retry has removed from the other fields; the text is the name of its phase
+    FOLLOW_UP_REFUSED = 7  #: the project had no memory left, or the follow-up's function no longer exists
+    BUILDING = 20  #: the text is the name of the executor that builds the job's environment
+
+
+class Note(Record, frozen=True):
+    """An event in the history of a job that its other fields do not show."""
+
+    event: Event
+    at_ms: Millis  #: wall clock
+    by: str = ""
+    text: str = ""
+
+
+class Role(IntEnum):
+    """How a run has joined the queue of its schedule."""
+
+    MANUAL = 0  #: a user has started, triggered or retried it
+    REGULAR = 1  #: `overlap` can cancel it, or skip later runs because of it
+    POSTPONED = 2  #: a regular run that became due behind a manual run or a backfill; `overlap` ignores it
+    BACKFILL = 3
+
+
+class Call(Record, frozen=True):
+    """A call, a workflow, or a part of a map.
+
+    The phase is RUNNING exactly if there is a lease, so a call in any other phase has nothing on an executor, and
+    the leader can move or end it at once.
+    """
+
+    uid: int
+    request: Request
+    submitted_at_ms: Millis  #: wall clock
+    request_bytes: int = 0
+    kind: Kind = Kind.CALL
+    phase: Phase = Phase.QUEUED
+    priority: int = DEFAULT_PRIORITY
+
+    #: The uid of the map, the submissions or the workflow that the call belongs to; 0 if it belongs to the cluster. A
+    #: call is canceled when its owner ends.
+    owner: int = 0
+    position: int = 0  #: within the owner: the index of the first item, or the number of the submission or the step
+    count: int = 1  #: the number of items
+    #: Set for the items of a submitted map until their first grant. Such a map is only a batch of a client's calls,
+    #: so its items wait in the lane of their function, and keep their place in its queue.
+    is_batch: bool = False
+
+    #: The version of the app that runs the call; "" until the call is granted. A call that waits again loses its
+    #: version, and so receives fixes, unless it is pinned. Started workflows and their steps are pinned.
+    version: str = ""
+    is_pinned: bool = False
+    keys: tuple[str, ...] = ()  #: while the call is queued, the keys of its limits; they select its queue
+    #: The buckets of limits that the call has acquired. A workflow keeps them until it ends, and any other call keeps
+    #: them for one attempt.
+    holds: tuple[tuple[str, str], ...] = ()
+
+    lease: Lease | None = None
+    attempt: int = 0  #: the number of the newest attempt
+    failures: int = 0  #: the attempts that have used up a retry
+    lost_on: tuple[str, ...] = ()  #: the executor of each attempt that failed through the executor's fault
+    is_alone: bool = False  #: whether the call must not share a seat, because it may have brought down a process
+    attempts: tuple[Attempt, ...] = ()  #: the newest few
+
+    #: The next two fields apply to the runs of a schedule. Both are reset when the end of the run is settled, so a
+    #: retry joins the queue again as a manual run.
+    role: Role = Role.MANUAL
+    has_turn: bool = False
+
+    is_paused: bool = False
+    missing_inputs: int = 0
+    start_at_ms: Millis = 0  #: wall clock; 0 once the delay is over
+    # The next four times are log times. Each is 0 if it does not apply, or if it has passed.
+    retry_at_ms: Millis = 0
+    avoid_until_ms: Millis = 0  #: until then, the call prefers executors that are not in `lost_on`
+    deadline_at_ms: Millis = 0
+    expires_at_ms: Millis = 0
+
+    #: The outcome that the cluster has decided on. It takes effect once nothing of the call runs anymore, unless a
+    #: running attempt had already succeeded.
+    stop: Outcome | None = None
+    #: For a canceled workflow that cleans up, the first uid after the cancellation. Older calls of its steps are
+    #: stopped, and an older lease cannot begin steps.
+    cleanup_from: int = 0
+    gang_outcome: Outcome | None = None  #: in AWAITING_PEERS, how the member's own attempt has ended
+    outcome: Outcome | None = None  #: set exactly if the phase is one of ENDED
+    started_at_ms: Millis = 0  #: wall clock of the first grant
+    ended_at_ms: Millis = 0  #: wall clock
+    failed_revision: int = 0  #: the revision at which the call last failed; see `Acknowledgement`
+    archive_at_ms: Millis = 0  #: wall clock; set for a job that has ended
+    notes: tuple[Note, ...] = ()  #: the newest few
+    retry_token: str = ""  #: identifies the newest retry by a user, so that a repeated request does nothing
+    reported_failures: int = 0  #: how often `on_failure` was due, which is a part of the follow-up's key
+    has_reported_success: bool = False  #: a job succeeds a second time if it recomputes a lost result

@@ -1,0 +1,323 @@
+"""The rows that describe the cluster and its code, and that outlive calls.
+
+A row with the field `check_at_ms` is deleted when it is no longer used. The leader checks that at this log time.
+"""
+
+from enum import IntEnum
+from typing import Literal, TypeAlias
+
+from msgspec import Struct
+
+from tiflow.sched.state.options import Options
+from tiflow.spec.deployed.apps import Timing
+from tiflow.spec.limits import LimitSpec, Rate
+from tiflow.spec.model import DEFAULT_PROJECT, Blob, Millis
+from tiflow.spec.names import project_in
+from tiflow.spec.record import Record
+
+FORMAT = 1  #: the newest format of rows that this release can read; see `tiflow.spec.record`
+Subject: TypeAlias = tuple[str, str, str]  #: the kind, the name and the state of a problem
+
+
+class Hold(Record, frozen=True):
+    """A period in which executors keep their calls without a leader, and their leases do not expire."""
+
+    revision: int  #: the revision at which the hold began or was last extended
+    left_ms: Millis  #: for how long a new leader must not expire any lease
+    masters: tuple[str, ...] = ()  #: further addresses at which executors look for masters
+
+
+class History(Record, frozen=True):
+    """A period of a cluster, from its creation or from a restore until the next restore.
+
+    Executors and blob stores keep the data of each history separately (`exec.data.lineage`).
+    """
+
+    #: "" until the first leader names it. Two restores of one backup need different ids, but the masters of one
+    #: restore must agree.
+    id: str
+    after: int = 0  #: its jobs have greater uids than this
+    revision: int = 0  #: the last revision of the previous history that the restore has included
+    lacks_jobs: bool = False  #: whether the restore has left out archived jobs, whose data must stay
+    first_fence: int = 0  #: leases with lower fencing tokens were granted before the restore
+    named_at_ms: Millis = 0  #: log time
+
+
+class Cluster(Record, frozen=True):
+    """The only row of its table."""
+
+    key: int = 0
+    origin: str = ""  #: the root of all idempotency keys, which survives a restore
+    archive_changes: int = 0  #: how many `ArchiveChange` rows the log has contained
+    archived: dict[str, int] = {}  #: the number of jobs in the archive, by `actions.archive.counted_as`
+    archived_total: int = 0  #: how often a job has moved to the archive
+    expired_total: int = 0
+    receipts_from_ms: Millis = 0  #: log time before which receipts may have been dropped to make room
+    #: The format that all masters can read. An action that writes a newer row or value is rejected, so code that sets
+    #: a new field without being asked to must check this format first.
+    format: int = 1
+    hold: Hold | None = None
+    restored_from: str = ""  #: the id of the lost cluster whose jobs this cluster has taken over
+    is_restoring: bool = False  #: whether more jobs of that cluster may follow
+    histories: tuple[History, ...] = ()  #: oldest first; empty if the cluster was never restored
+
+
+class Parameter(Record, frozen=True):
+    """A parameter of a function, whose argument may be the key of a limit."""
+
+    name: str
+    position: int | None = None  #: None if it can only be passed by keyword
+    default_key: str | None = None
+
+
+class Template(Record, frozen=True):
+    """What to run and how: a version of a deployed function, the function of a script, or a command."""
+
+    #: `APP/FUNCTION` for a deployed function, and otherwise a name with a digest of the content. It includes the
+    #: project (`spec.names`).
+    name: str
+    version: str = ""  #: "" unless the template belongs to an app
+    options: Options = Options()
+    payload: bytes = b""  #: the code and the options that only executors act on
+    blobs: tuple[Blob, ...] = ()
+    parameters: tuple[Parameter, ...] = ()
+    is_workflow: bool = False
+    is_notification: bool = False  #: whether it delivers an event to a URL if it runs as a follow-up
+    timing: Timing | None = None  #: the schedule that a deployed function declares
+    is_current: bool = True  #: whether new calls use it; at most one version of a name is current
+    project: str = DEFAULT_PROJECT
+    size_bytes: int = 0
+    check_at_ms: Millis = 0
+
+
+class Release(Record, frozen=True):
+    """A version of an app. Its templates are deleted with it."""
+
+    app: str
+    version: str
+    functions: tuple[str, ...] = ()  #: the names of its templates
+    payload: bytes = b""  #: the code and the settings that its functions share
+    blobs: tuple[Blob, ...] = ()
+    token: str = ""  #: identifies the deploy or the rollback that last made it current
+    by: str = ""
+    at_ms: Millis = 0  #: wall clock
+    project: str = DEFAULT_PROJECT
+    check_at_ms: Millis = 0  #: 0 while its app lists it
+
+
+class App(Record, frozen=True):
+    name: str
+    versions: tuple[str, ...]  #: the current version first, then the versions that are kept for rollbacks
+    deploy: int  #: differs after each deploy
+    project: str = DEFAULT_PROJECT
+
+
+class RunTime(Record, frozen=True):
+    """How long the calls of a function have recently run, within a factor of two. No row means that it is unknown."""
+
+    function: str
+    run_us: int
+
+
+class Limit(Record, frozen=True):
+    """A cap on concurrency and rate. `actions.limits` explains where its values come from."""
+
+    id: str  #: `PROJECT:NAME`
+    declared: LimitSpec
+    apps: tuple[str, ...] = ()  #: the apps that declare it
+    set_concurrency: int | None = None  #: overrides the declared value; 0 means unlimited
+    set_rate: Rate | None = None  #: overrides the declared value; `NO_RATE` means unlimited
+    is_paused: bool = False
+    #: Whether a key has ever come from an argument that users must not see. The starts within a rate's window outlive
+    #: their calls, so this is never reset.
+    hides_keys: bool = False
+    project: str = DEFAULT_PROJECT
+    check_at_ms: Millis = 0
+
+    @property
+    def concurrency(self) -> int:
+        """The concurrency that applies; 0 means unlimited."""
+        if self.set_concurrency is None:
+            return self.declared.concurrency
+        return self.set_concurrency
+
+    @property
+    def rate(self) -> Rate | None:
+        """The rate that applies; None means unlimited."""
+        if self.set_rate is None:
+            return self.declared.rate
+        if not self.set_rate.count:
+            return None
+        return self.set_rate
+
+
+class Starts(Record, frozen=True):
+    """The attempts that began in one millisecond, and still count against the rate of a bucket."""
+
+    limit: str
+    key: str
+    at_ms: Millis  #: measured time; see `Clock`
+    count: int
+    check_at_ms: Millis
+    project: str = DEFAULT_PROJECT
+
+
+class Project(Record, frozen=True):
+    """Calls that share quotas and a weight. A quota of 0 means unlimited."""
+
+    name: str
+    slots_max: int = 0
+    tasks_max: int = 0  #: calls and items that wait
+    jobs_max: int = 0  #: jobs that have not ended
+    weight: int = 1
+    data_bytes_max: int = 0  #: 0 uses the masters' setting
+    memory_bytes_max: int = 0  #: 0 uses the masters' setting
+
+
+class Ending(IntEnum):
+    """How an incarnation of an executor has ended."""
+
+    LEASE_EXPIRED = 0
+    AGENT_DIED = 1
+    SHUT_DOWN = 2
+    REPLACED = 3  #: a new process has registered with its data directory
+
+
+class Executor(Record, frozen=True):
+    """A process that runs calls. Each registration is a new incarnation, and ends the leases of the previous one."""
+
+    uid: str  #: generated once, and kept in the data directory of the executor
+    name: str
+    address: str  #: host:port of its gRPC server
+    slots: int
+    boot_id: str = ""  #: generated by the process when it starts
+    labels: dict[str, str] = {}
+    capacity: dict[str, int] = {}  #: in the units of `Resources`; cpu and memory are unlimited if missing
+    version: str = ""
+    location: str = ""  #: a digest of the machine, its boot and its data directory; "" if unknown
+    key_id: str = ""  #: a digest of the key in its certificate
+    incarnation: int = 0
+    is_alive: bool = True
+    registered_at_ms: Millis = 0  #: wall clock
+    ended_at_ms: Millis = 0  #: wall clock
+    check_at_ms: Millis = 0
+    ended_before: int = 0  #: once it has ended, the lowest number that a later incarnation of any executor can have
+    ending: Ending | None = None  #: None while it is alive
+    ended_revision: int = 0  #: see `Acknowledgement`
+
+
+class Drain(Record, frozen=True):
+    """Executors with this name receive no calls, including executors that register later."""
+
+    name: str
+    since_ms: Millis  #: wall clock
+    deadline_at_ms: Millis = 0  #: log time at which running calls are stopped; 0 means never
+    is_overdue: bool = False
+
+
+class Faults(Record, frozen=True):
+    """The recent faults of the executors with this name. An executor with many faults is the last resort."""
+
+    name: str
+    count: int = 0
+    unstarted: tuple[str, ...] = ()  #: functions that work elsewhere, but could not start here since the last success
+    message: str = ""  #: the executor's error for the newest of these functions
+    ending: Ending | None = None  #: of the newest crash
+    excluded_until_ms: Millis = 0  #: log time; 0 once it has passed
+    check_at_ms: Millis = 0
+
+
+class Receipt(Record, frozen=True):
+    """The answer to the newest `start` of a client, with which a repeat is answered after the job has left the state.
+
+    Source: Ongaro, "Consensus: Bridging Theory and Practice" (2014), section 6.3.
+    """
+
+    client: str
+    number: int
+    uid: int
+    job_id: str
+    is_new: bool  #: False if the call has joined a job with the same `unique` key
+    check_at_ms: Millis
+
+
+class TakenId(Record, frozen=True):
+    """An id that no job in the state has, and that a new job cannot have yet.
+
+    Either its call has joined another job, or its job has only just moved to the archive.
+    """
+
+    id: str
+    uid: int
+    check_at_ms: Millis
+    project: str = DEFAULT_PROJECT
+
+
+class Acknowledgement(Record, frozen=True):
+    """Records that a user has seen the failures of a subject up to a revision.
+
+    A later failure always has a higher revision, whereas its time may be earlier if a clock was set back.
+    """
+
+    subject: Subject
+    revision: int
+    by: str
+    at_ms: Millis  #: wall clock
+
+    @property
+    def project(self) -> str:
+        kind, name, _ = self.subject
+        return name if kind == "project" else project_in(name)
+
+
+class ArchiveChange(Record, frozen=True):
+    """A change that every master makes to its archive. The row is in the log, but never in the state."""
+
+    number: int
+    uid: int
+    #: "store" moves the job from the state to the archive. "expire" removes the job from the archive, and "delete"
+    #: also removes it from the metadata database.
+    action: Literal["store", "expire", "delete"]
+
+
+class Unarchiving(Record, frozen=True):
+    """An archived job whose rows are returning to the state. Its call comes last, so nobody sees a partial job."""
+
+    uid: int
+    ticket: int  #: identifies this row, and thus the copy in the archive from which the rows are read
+    check_at_ms: Millis  #: if no further batch has arrived by then, the rows are deleted again
+    batches: int = 0  #: how many batches of rows have arrived
+
+
+class Bounds(Struct, frozen=True):
+    """The limits that the leader enforces. They are settings, and not a part of the replicated state."""
+
+    memory_bytes_max: int = 4 << 30  #: of all projects together
+    project_memory_bytes: int = 512 << 20  #: the default quota of each project except `default`
+    project_data_bytes: int = 8 << 30  #: the default quota of each project for blobs
+    slice_rows: int = 100  #: rows that one slice of a chore handles
+    ended_jobs_max: int = 10_000  #: with more ended jobs in the state, the oldest are archived early
+    ended_kept_ms: Millis = 300_000  #: how long an ended job normally stays in the state
+    receipts_max: int = 50_000
+    repeat_window_ms: Millis = 24 * 3_600_000  #: how long a client may repeat a `start`
+    unused_kept_ms: Millis = 3_600_000  #: how long unused templates and limits are kept
+    dependents_max: int = 100_000  #: inputs that wait for one source
+    inputs_max: int = 20_000  #: of one call
+    executors_max: int = 10_000  #: that are alive, and that are drained
+    blocked_max: int = 100  #: blocked seats of an executor, beyond one for each slot
+    stalled_max: int = 16  #: stalled tasks of a project at which it starts no more jobs; see `fit.lane_obstacle`
+    apps_max: int = 100  #: per project
+    versions_kept: int = 10  #: older versions of an app that stay although no call uses them
+    limits_max: int = 10_000  #: per project
+    schedules_max: int = 1_000  #: per project
+    schedule_runs_max: int = 100  #: unfinished regular runs of a schedule, and the concurrency of a backfill
+    postponed_runs_max: int = 2_000  #: per schedule
+    projects_max: int = 1_000
+    tokens_max: int = 5_000
+    revoked_names_max: int = 50_000
+    secrets_max: int = 5_000  #: per project, like their total size
+    sealed_bytes_max: int = 4 << 20
+    acknowledgements_max: int = 10_000  #: the oldest are dropped first, so their failures show again
+    steps_max: int = 50_000  #: per workflow, like the next two
+    signals_max: int = 20_000
+    workflow_bytes_max: int = 64 << 20

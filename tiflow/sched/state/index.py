@@ -1,0 +1,483 @@
+"""The indexes and the counts, which every master derives from its rows.
+
+Each row contributes to the indexes on its own: no method here looks at a second row. The indexes therefore do not
+depend on the order of the writes, and undoing a write, applying a log entry and loading a snapshot all update them in
+the same way. Each `count_*` method adds the contribution of a row if `sign` is 1, and removes it if `sign` is -1.
+"""
+
+from bisect import bisect_left
+from collections import Counter, OrderedDict, defaultdict
+from enum import IntEnum
+from typing import Any, TypeAlias
+
+from msgspec import Struct
+
+from tiflow.sched.state import sizes
+from tiflow.sched.state.access import Secret
+from tiflow.sched.state.calls import ENDED, Call, Kind, Lease, Phase, Role, Seat
+from tiflow.sched.state.cluster import (
+    App,
+    Drain,
+    Executor,
+    Faults,
+    Limit,
+    Receipt,
+    Release,
+    Starts,
+    TakenId,
+    Template,
+    Unarchiving,
+)
+from tiflow.sched.state.loads import SUSPECT_LOSSES, Load, SeatUse, add_to
+from tiflow.sched.state.options import Options
+from tiflow.sched.state.parts import Chore, Chunk, Input, Page, Signal, Step, Work
+from tiflow.sched.state.queues import Lane, Queue, lane_of
+from tiflow.sched.state.schedules import Backfill, DeletedSchedule, Schedule
+from tiflow.sched.state.sorted_set import SortedSet
+from tiflow.spec.model import Millis
+from tiflow.spec.steps import SIGNAL
+
+Bucket: TypeAlias = tuple[str, str]  #: one counter of a limit: the id of the limit, and a key or ""
+ChoreKey: TypeAlias = tuple[int, Work, int, str]
+OWNER_KINDS = frozenset({Kind.MAP, Kind.SUBMISSIONS})  #: the kinds that never run
+_WAITING = frozenset(
+    {Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.BACKING_OFF, Phase.PAUSED, Phase.QUEUED, Phase.AWAITING_TURN}
+)
+
+
+class Timer(IntEnum):
+    """What is due. `actions.duties` has the handler of each timer."""
+
+    DELAY = 0
+    RETRY = 1
+    AVOIDANCE = 2
+    DEADLINE = 3
+    EXPIRY = 4
+    SLEEP = 5
+    TEMPLATE = 6
+    RELEASE = 7
+    LIMIT = 8
+    STARTS = 9
+    EXECUTOR = 10
+    DRAIN = 11
+    EXCLUSION = 12
+    FAULTS = 13
+    TAKEN_ID = 14
+    RECEIPT = 15
+    SCHEDULE = 16
+    BACKFILL = 17
+    DELETED_SCHEDULE = 18
+    UNARCHIVING = 19
+
+
+Alarm: TypeAlias = tuple[Millis, Timer, Any]  #: a time, what is due then, and the key of the row
+
+
+class Usage(Struct):
+    """What a project uses."""
+
+    jobs: int = 0  #: jobs that have not ended, without follow-ups
+    waiting: int = 0  #: calls and items
+    slots: int = 0
+    stalled: int = 0  #: tasks that wait for room for their values
+    memory_bytes: int = 0
+    code_bytes: int = 0  #: the part of `memory_bytes` that templates and releases take
+    apps: int = 0
+    limits: int = 0
+    follow_ups: int = 0  #: follow-ups that have not ended
+    schedules: int = 0
+    secrets: int = 0
+    sealed_bytes: int = 0  #: of its secrets
+
+
+class Index:
+    """All indexes. Only the `count_*` methods and `move_call` write to them."""
+
+    def __init__(self) -> None:
+        self.jobs: dict[str, int] = {}  #: uids by id
+        self.unique: dict[tuple[str, str], int] = {}  #: by project and key, the uid of the job that has not ended
+        self.clients: SortedSet[tuple[str, int]] = SortedSet()  #: client and uid of the submissions that are open
+        self.ended: SortedSet[tuple[Millis, int]] = SortedSet()  #: `archive_at_ms` and uid of the ended jobs
+        self.counts = Counter[tuple[str, Phase]]()  #: calls and items by function and phase
+        self.usage: defaultdict[str, Usage] = defaultdict(Usage)  #: by project
+        self.memory_bytes = 0  #: of all projects
+        self.grown_bytes = 0  #: only increases; the leader estimates the size of a log entry from it
+
+        self.lanes: dict[Lane, dict[tuple[str, ...], Queue]] = {}  #: no lane and no queue is empty
+        self.lane_items: defaultdict[Lane, int] = defaultdict(int)  #: the sum of `Queue.items` of each lane
+        self.timers: SortedSet[Alarm] = SortedSet()  #: in log time
+        self.wall_timers: SortedSet[Alarm] = SortedSet()
+        self.receipts: SortedSet[Alarm] = SortedSet()  #: in log time; also tells which receipt is the oldest
+        self.chores: OrderedDict[ChoreKey, None] = OrderedDict()  #: in the order in which they are done
+        self.chores_by_call = Counter[int]()
+
+        self.owned: SortedSet[tuple[int, int, int]] = SortedSet()  #: owner, position, uid
+        self.owned_calls = Counter[int]()  #: by owner, the number of its calls that are not jobs
+        self.open_children = Counter[int]()  #: by owner, the number of its jobs that have not ended
+        self.owned_running = Counter[int]()  #: by owner, the number of its items that have a lease
+        self.parts: SortedSet[tuple[int, str, Any]] = SortedSet()  #: uid of the call, table, key
+        #: source, position and key of the inputs that still wait
+        self.dependents: SortedSet[tuple[int, int, tuple[int, int, int]]] = SortedSet()
+        self.dependent_counts = Counter[int]()  #: by source, the number of inputs that still wait for it
+        self.step_order: SortedSet[tuple[int, int, int]] = SortedSet()  #: workflow, order, number
+        self.open_steps: SortedSet[tuple[int, int]] = SortedSet()  #: workflow, number
+        self.listeners: SortedSet[tuple[int, str, int]] = SortedSet()  #: workflow, name of the signal, step
+        self.inbox: SortedSet[tuple[int, str, int, str]] = SortedSet()  #: workflow, name, arrival, token
+        self.received: SortedSet[tuple[int, int, str]] = SortedSet()  #: workflow, arrival, token
+
+        self.executors: dict[str, str] = {}  #: by name, the uid of the executor that is alive
+        self.loads: dict[str, Load] = {}  #: by the uid of the executor
+        self.free: dict[str, Load] = {}  #: the loads of the live executors that have a free slot
+        self.leased: SortedSet[tuple[str, int]] = SortedSet()  #: uid of the executor, uid of the call
+        self.fences: dict[int, int] = {}  #: by the fencing token of a lease, the uid of its call
+        self.preemptible: SortedSet[tuple[int, str, int]] = SortedSet()  #: priority, then the columns of `leased`
+        self.shared_seats: dict[bytes, dict[int, SeatUse]] = {}  #: by `sharing_key` and id
+
+        self.held = Counter[Bucket]()  #: what counts against the concurrency
+        self.held_by_limit = Counter[str]()
+        self.suspended_holders: SortedSet[tuple[Bucket, int]] = SortedSet()  #: with the uid of the workflow
+        self.unbegun = Counter[Bucket]()  #: grants whose start is not reported yet; they count against the rate
+        self.starts: dict[Bucket, list[Millis]] = {}  #: sorted, with one entry for each attempt
+
+        self.current: dict[str, Template] = {}  #: by name
+        self.function_uses = Counter[str]()  #: the number of rows that refer to a template by its name
+        self.version_uses = Counter[tuple[str, str]]()  #: the same by function and version
+        self.limit_uses = Counter[str]()
+
+        self.scheduled: dict[str, str] = {}  #: by deployed function, the name of the schedule that it declares
+        self.planned_schedules: SortedSet[tuple[Millis, str]] = SortedSet()  #: `planned_at_ms` and name
+        self.wanting_items: dict[str, None] = {}  #: the names of the schedules for which the leader must read items
+        self.runs: SortedSet[tuple[str, Role, int]] = SortedSet()  #: schedule, role, uid; see `_count_run`
+        self.active_runs: SortedSet[tuple[str, int]] = SortedSet()  #: schedule and uid of the runs that have the turn
+        self.waiting_runs: SortedSet[tuple[str, int]] = SortedSet()
+
+    # ---- calls
+
+    def move_call(self, old: Call | None, new: Call | None) -> None:
+        """Update the indexes for one write. Most writes change only the phase, so the rest is skipped if possible."""
+        is_same_call = (
+            old is not None
+            and new is not None
+            and old.request is new.request
+            and (old.owner, old.position) == (new.owner, new.position)
+        )
+        grown_bytes = 0
+        if old is not None:
+            project = old.request.project
+            grown_bytes -= sizes.call_bytes(old)
+            self._count_phase(old, -1)
+            if not is_same_call:
+                self._count_identity(old, -1)
+        if new is not None:
+            project = new.request.project
+            grown_bytes += sizes.call_bytes(new)
+            self._count_phase(new, 1)
+            if not is_same_call:
+                self._count_identity(new, 1)
+        if grown_bytes:
+            self.charge(project, grown_bytes)
+
+    def _count_identity(self, call: Call, sign: int) -> None:
+        request = call.request
+        add_to(self.function_uses, request.function, sign)
+        if request.id:
+            _set_entry(self.jobs, request.id, call.uid, sign)
+        if request.overrides is not None:
+            self.count_references(request.overrides.values, sign)
+        if call.owner:
+            self.owned.update((call.owner, call.position, call.uid), sign)
+            if not request.id:
+                add_to(self.owned_calls, call.owner, sign)
+
+    def _count_phase(self, call: Call, sign: int) -> None:
+        request, phase = call.request, call.phase
+        items = call.count
+        if call.lease is not None:
+            items = call.lease.left.bit_count()
+            self._count_lease(call, call.lease, sign)
+        if call.kind not in OWNER_KINDS:
+            add_to(self.counts, (request.function, phase), sign * items)
+        if call.version:
+            add_to(self.version_uses, (request.function, call.version), sign)
+        if request.schedule:
+            self._count_run(call, sign)
+        if phase in ENDED:
+            if request.id:
+                self.ended.update((call.archive_at_ms, call.uid), sign)
+            return
+
+        usage = self.usage[request.project]
+        if request.id and request.cause is None:
+            usage.jobs += sign
+        elif request.id:
+            usage.follow_ups += sign
+        if request.id and call.owner:
+            add_to(self.open_children, call.owner, sign)
+        if phase in _WAITING and call.kind not in OWNER_KINDS:
+            usage.waiting += sign * items
+        if phase is Phase.QUEUED:
+            self._count_queued(call, sign)
+        if request.unique:
+            _set_entry(self.unique, (request.project, request.unique), call.uid, sign)
+        if request.client:
+            self.clients.update((request.client, call.uid), sign)
+        for bucket in call.holds:
+            add_to(self.held, bucket, sign)
+            add_to(self.held_by_limit, bucket[0], sign)
+            if phase is Phase.SUSPENDED:
+                self.suspended_holders.update((bucket, call.uid), sign)
+
+        if call.start_at_ms:
+            self.wall_timers.update((call.start_at_ms, Timer.DELAY, call.uid), sign)
+        if call.retry_at_ms:
+            self.timers.update((call.retry_at_ms, Timer.RETRY, call.uid), sign)
+        if call.avoid_until_ms:
+            self.timers.update((call.avoid_until_ms, Timer.AVOIDANCE, call.uid), sign)
+        if call.deadline_at_ms:
+            self.timers.update((call.deadline_at_ms, Timer.DEADLINE, call.uid), sign)
+        if call.expires_at_ms:
+            self.timers.update((call.expires_at_ms, Timer.EXPIRY, call.uid), sign)
+
+    def _count_run(self, run: Call, sign: int) -> None:
+        """A run stays in the queue until its end is settled, so that no later run begins before a backfill has seen
+        the outcome. A manual run joins the queue only when nothing else holds it back, such as a delay."""
+        name = run.request.schedule
+        if run.has_turn:
+            self.active_runs.update((name, run.uid), sign)
+        elif run.phase is Phase.AWAITING_TURN:
+            self.waiting_runs.update((name, run.uid), sign)
+        elif run.role is Role.MANUAL:
+            return
+        self.runs.update((name, run.role, run.uid), sign)
+
+    def _count_queued(self, call: Call, sign: int) -> None:
+        lane = lane_of(call)
+        queues = self.lanes.setdefault(lane, {})
+        queue = queues.get(call.keys)
+        if queue is None:
+            queue = queues[call.keys] = Queue()
+        self.lane_items[lane] += sign * call.count
+        if sign > 0:
+            queue.add(call)
+            return
+        queue.remove(call)
+        if not queue.head:
+            del queues[call.keys]
+        if not queues:
+            del self.lanes[lane], self.lane_items[lane]
+
+    def _count_lease(self, call: Call, lease: Lease, sign: int) -> None:
+        seat = lease.seat
+        items = sign * lease.left.bit_count()
+        load = self.loads.get(seat.executor)
+        if load is None:
+            load = self.loads[seat.executor] = Load()
+        seats, slots = load.count_items(seat, items, sign * lease.begun.bit_count(), sign * lease.blocked.bit_count())
+        self.usage[call.request.project].slots += slots
+        if lease.is_stalled:
+            self.usage[call.request.project].stalled += sign * lease.blocked.bit_count()
+        self.leased.update((seat.executor, call.uid), sign)
+        if sign > 0:
+            self.fences[lease.fence] = call.uid
+        else:
+            self.fences.pop(lease.fence, None)
+        if seat.is_preemptible:
+            self.preemptible.update((call.priority, seat.executor, call.uid), sign)
+        if call.owner:
+            add_to(self.owned_running, call.owner, items)
+            add_to(load.items_by_owner, call.owner, items)
+        if len(call.lost_on) >= SUSPECT_LOSSES:
+            load.suspects += sign
+        if lease.is_first_holder and not lease.begun:
+            for bucket in call.holds:
+                add_to(self.unbegun, bucket, sign)
+        if seat.sharing_key and seats:
+            self._list_shared_seat(seat, load.seats.get(seat.id))
+        if slots or seats:
+            self._list_load(seat.executor, load)
+
+    def _list_shared_seat(self, seat: Seat, use: SeatUse | None) -> None:
+        seats = self.shared_seats.setdefault(seat.sharing_key, {})
+        if use is not None:
+            seats[seat.id] = use
+            return
+        del seats[seat.id]
+        if not seats:
+            del self.shared_seats[seat.sharing_key]
+
+    def _list_load(self, uid: str, load: Load) -> None:
+        if load.executor is not None and load.free_slots > 0:
+            self.free[uid] = load
+        else:
+            self.free.pop(uid, None)
+        if load.executor is None and not load.seats:
+            del self.loads[uid]
+
+    def charge(self, project: str, size_bytes: int) -> None:
+        self.usage[project].memory_bytes += size_bytes
+        self.memory_bytes += size_bytes
+        if size_bytes > 0:
+            self.grown_bytes += size_bytes
+
+    def count_references(self, options: Options, sign: int) -> None:
+        """Count the limits and the templates that options refer to, so that they are not deleted."""
+        for limit in options.limits:
+            add_to(self.limit_uses, limit.name, sign)
+        for follow_up in (options.on_failure, options.on_success):
+            if follow_up is not None:
+                add_to(self.function_uses, follow_up.function, sign)
+
+    # ---- the parts of calls
+
+    def count_chunk(self, chunk: Chunk, sign: int) -> None:
+        self.parts.update((chunk.uid, "chunks", (chunk.uid, chunk.number)), sign)
+        self.charge(chunk.project, sign * sizes.chunk_bytes(chunk))
+
+    def count_page(self, page: Page, sign: int) -> None:
+        self.parts.update((page.uid, "pages", (page.uid, page.number)), sign)
+        self.charge(page.project, sign * sizes.page_bytes(page))
+
+    def count_input(self, row: Input, sign: int) -> None:
+        key = (row.uid, row.step, row.number)
+        self.parts.update((row.uid, "inputs", key), sign)
+        self.charge(row.project, sign * sizes.input_bytes(row))
+        if row.outcome is None:
+            self.dependents.update((row.source, row.position, key), sign)
+            add_to(self.dependent_counts, row.source, sign)
+
+    def count_step(self, step: Step, sign: int) -> None:
+        key = (step.uid, step.number)
+        self.parts.update((step.uid, "steps", key), sign)
+        self.charge(step.project, sign * sizes.step_bytes(step))
+        self.step_order.update((step.uid, step.order, step.number), sign)
+        if step.outcome is not None:
+            return
+        self.open_steps.update(key, sign)
+        if step.spec.wait_ms is not None:
+            self.wall_timers.update((step.began_at_ms + step.spec.wait_ms, Timer.SLEEP, key), sign)
+        if step.spec.kind == SIGNAL:
+            self.listeners.update((step.uid, step.spec.name, step.number), sign)
+
+    def count_signal(self, signal: Signal, sign: int) -> None:
+        self.parts.update((signal.uid, "signals", (signal.uid, signal.token)), sign)
+        self.charge(signal.project, sign * sizes.signal_bytes(signal))
+        if signal.is_received:
+            self.received.update((signal.uid, signal.arrival, signal.token), sign)
+        else:
+            self.inbox.update((signal.uid, signal.name, signal.arrival, signal.token), sign)
+
+    def count_chore(self, chore: Chore, sign: int) -> None:
+        _set_entry(self.chores, (chore.uid, chore.work, chore.position, chore.executor), None, sign)
+        add_to(self.chores_by_call, chore.uid, sign)
+
+    # ---- the cluster
+
+    def count_template(self, template: Template, sign: int) -> None:
+        self._charge_code(template.project, sign * (sizes.CALL_BYTES + template.size_bytes))
+        self.count_references(template.options, sign)
+        self._count_timer(template.check_at_ms, Timer.TEMPLATE, (template.name, template.version), sign)
+        if template.is_current:
+            _set_entry(self.current, template.name, template, sign)
+
+    def count_release(self, release: Release, sign: int) -> None:
+        self._charge_code(release.project, sign * (sizes.CALL_BYTES + len(release.payload)))
+        self._count_timer(release.check_at_ms, Timer.RELEASE, (release.app, release.version), sign)
+
+    def _charge_code(self, project: str, size_bytes: int) -> None:
+        self.charge(project, size_bytes)
+        self.usage[project].code_bytes += size_bytes
+
+    def count_app(self, app: App, sign: int) -> None:
+        self.usage[app.project].apps += sign
+
+    def count_limit(self, limit: Limit, sign: int) -> None:
+        self.usage[limit.project].limits += sign
+        self.charge(limit.project, sign * sizes.ROW_BYTES)
+        self._count_timer(limit.check_at_ms, Timer.LIMIT, limit.id, sign)
+
+    def count_starts(self, starts: Starts, sign: int) -> None:
+        self.charge(starts.project, sign * sizes.ROW_BYTES)
+        self._count_timer(starts.check_at_ms, Timer.STARTS, (starts.limit, starts.key, starts.at_ms), sign)
+        add_to(self.limit_uses, starts.limit, sign)
+        bucket = (starts.limit, starts.key)
+        times_ms = self.starts.setdefault(bucket, [])
+        first = bisect_left(times_ms, starts.at_ms)
+        if sign > 0:
+            times_ms[first:first] = [starts.at_ms] * starts.count
+        else:
+            del times_ms[first : first + starts.count]
+        if not times_ms:
+            del self.starts[bucket]
+
+    def count_executor(self, executor: Executor, sign: int) -> None:
+        self._count_timer(executor.check_at_ms, Timer.EXECUTOR, executor.uid, sign)
+        if not executor.is_alive:
+            return
+        _set_entry(self.executors, executor.name, executor.uid, sign)
+        load = self.loads.setdefault(executor.uid, Load())
+        load.executor = executor if sign > 0 else None
+        load.free_slots += sign * executor.slots
+        self._list_load(executor.uid, load)
+
+    def count_drain(self, drain: Drain, sign: int) -> None:
+        self._count_timer(drain.deadline_at_ms, Timer.DRAIN, drain.name, sign)
+
+    def count_faults(self, faults: Faults, sign: int) -> None:
+        self._count_timer(faults.excluded_until_ms, Timer.EXCLUSION, faults.name, sign)
+        self._count_timer(faults.check_at_ms, Timer.FAULTS, faults.name, sign)
+
+    def count_taken_id(self, row: TakenId, sign: int) -> None:
+        self._count_timer(row.check_at_ms, Timer.TAKEN_ID, row.id, sign)
+        self.charge(row.project, sign * sizes.ROW_BYTES)
+
+    def count_schedule(self, schedule: Schedule, sign: int) -> None:
+        name, request = schedule.name, schedule.request
+        self.usage[request.project].schedules += sign
+        self.charge(request.project, sign * (sizes.CALL_BYTES + schedule.request_bytes))
+        add_to(self.function_uses, request.function, sign)
+        if request.overrides is not None:
+            self.count_references(request.overrides.values, sign)
+        if schedule.app:
+            _set_entry(self.scheduled, request.function, name, sign)
+        self.planned_schedules.update((schedule.planned_at_ms, name), sign)
+        if schedule.wants_items:
+            _set_entry(self.wanting_items, name, None, sign)
+        elif schedule.next_at_ms:
+            self.wall_timers.update((schedule.next_at_ms, Timer.SCHEDULE, name), sign)
+
+    def count_backfill(self, backfill: Backfill, sign: int) -> None:
+        self._count_timer(backfill.check_at_ms, Timer.BACKFILL, backfill.schedule, sign)
+
+    def count_deleted_schedule(self, row: DeletedSchedule, sign: int) -> None:
+        self._count_timer(row.check_at_ms, Timer.DELETED_SCHEDULE, row.name, sign)
+        self.charge(row.project, sign * sizes.ROW_BYTES)
+
+    def count_secret(self, secret: Secret, sign: int) -> None:
+        usage = self.usage[secret.project]
+        usage.secrets += sign
+        usage.sealed_bytes += sign * len(secret.sealed)
+        self.charge(secret.project, sign * sizes.secret_bytes(secret))
+
+    def count_unarchiving(self, row: Unarchiving, sign: int) -> None:
+        self._count_timer(row.check_at_ms, Timer.UNARCHIVING, row.uid, sign)
+
+    def move_receipt(self, old: Receipt | None, new: Receipt | None) -> None:
+        if old is not None and new is not None and old.check_at_ms == new.check_at_ms:
+            return
+        if old is not None:
+            self.receipts.update((old.check_at_ms, Timer.RECEIPT, old.client), -1)
+        if new is not None:
+            self.receipts.update((new.check_at_ms, Timer.RECEIPT, new.client), 1)
+
+    def _count_timer(self, at_ms: Millis, timer: Timer, key: Any, sign: int) -> None:
+        if at_ms:
+            self.timers.update((at_ms, timer, key), sign)
+
+
+def _set_entry(entries: dict[Any, Any], key: Any, value: Any, sign: int) -> None:
+    """Add or remove an entry of a unique index. If one log entry passes a key from one row to another, the new row
+    may be stored first, so a row removes the entry only if the entry is still its own."""
+    if sign > 0:
+        entries[key] = value
+    elif entries.get(key, key) == value:
+        del entries[key]

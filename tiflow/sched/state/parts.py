@@ -1,0 +1,206 @@
+"""The rows that belong to a call, but are too large or too many to be fields of its row.
+
+The key of each row begins with the uid of its call. The rows move to the archive with their call, and each row names
+its project, so that its size can be charged without looking at the call.
+"""
+
+from enum import IntEnum
+
+from tiflow.sched.state.calls import Attempt, Outcome
+from tiflow.spec.model import DEFAULT_PROJECT, Blob, Millis
+from tiflow.spec.record import Record
+from tiflow.spec.steps import Renewal, StepSpec
+
+CHUNK_ITEMS = 4_096
+WHOLE = -1  #: as the position of a source, means the outcome of the call itself
+
+
+class Gang(Record, frozen=True):
+    """The running attempt of a gang. The members start once all of them are ready."""
+
+    unready: int
+    host: str = ""  #: the address at which the members meet, which is on the executor of rank 0
+    port: int = 0
+    breaker: int | None = None  #: the rank of the first member whose attempt did not succeed
+
+
+class Map(Record, frozen=True):
+    """The progress of a map, or of a client's submissions.
+
+    Each item is counted here once it has ended. Until then, the item is in exactly one of the calls that the map
+    owns, or in `unqueued`. The map ends when all its items are counted.
+    """
+
+    uid: int
+    count: int
+    succeeded: int = 0
+    failed: int = 0
+    canceled: int = 0
+    failed_before: int = 0  #: failed items that the newest retry has left out; `max_failures` ignores them
+    pages: int = 0  #: the number of the next `Page`; submissions keep only their newest pages
+    attempt: int = 0  #: the highest attempt number of an item that has ended
+    unqueued: tuple[tuple[int, int], ...] = ()  #: ranges [start, stop) whose unsuccessful items a retry will queue
+    gang: Gang | None = None
+    first_error: str = ""
+    acknowledged: int = 0  #: the client has received the answers to all submissions at lower positions
+
+    # These fields sum up the items that have ended, so that a view need not read all results.
+    cpu_us: int = 0
+    memory_bytes: int = 0  #: the peak of a single attempt
+    version: str = ""  #: of the newest attempt
+    attempted: int = 0  #: the position after the last item that has had an attempt
+    failed_revision: int = 0  #: the revision at which an item last failed; see `Acknowledgement`
+
+    @property
+    def unfinished(self) -> int:
+        return self.count - self.succeeded - self.failed - self.canceled
+
+
+class Chunk(Record, frozen=True):
+    """Which of CHUNK_ITEMS consecutive items of a map have ended, as bit sets in little endian."""
+
+    uid: int
+    number: int
+    succeeded: bytes = b""
+    failed: bytes = b""
+    pages: tuple[int, ...] = ()  #: the numbers of the pages that have results of these items, in ascending order
+    project: str = DEFAULT_PROJECT
+
+
+class Result(Record, frozen=True, array_like=True):
+    """The outcome of consecutive items. After a retry, a later result replaces an earlier one."""
+
+    position: int
+    count: int
+    outcome: Outcome
+    attempts: tuple[Attempt, ...]
+
+
+class Page(Record, frozen=True):
+    """A part of the results of a map, in the order in which they arrived. Only the last page of a map grows."""
+
+    uid: int
+    number: int
+    results: tuple[bytes, ...]  #: each is an encoded `Result`, which takes far less memory than the record
+    blobs: tuple[Blob, ...] = ()
+    start: int = 0  #: the items of all results are within [start, stop)
+    stop: int = 0
+    project: str = DEFAULT_PROJECT
+
+
+class Input(Record, frozen=True):
+    """A future or a job among the arguments of a call, or a job that a step waits for.
+
+    The outcome of the source is copied here, so the source can be retried, archived or deleted afterwards.
+    """
+
+    uid: int
+    step: int  #: the step of workflow `uid` that waits; 0 if the call itself waits
+    number: int  #: the position among the inputs of the call
+    source: int  #: the uid of a call
+    position: int = WHOLE  #: an item or a step of the source
+    outcome: Outcome | None = None
+    is_only_awaited: bool = False  #: whether the call merely runs after the source, whatever its outcome is
+    project: str = DEFAULT_PROJECT
+
+
+class Rewind(Record, frozen=True):
+    """Which steps a retry or an upgrade deletes, so that the next replay begins them again."""
+
+    from_step: int = 0  #: this step and all later steps are repeated, whatever their outcomes are; 0 for none
+    child_step: int = 0  #: the step of a child that continues, even if the function has reacted to its failure
+    is_upgrade: bool = False  #: whether only the calls that still wait are repeated
+
+
+class Workflow(Record, frozen=True):
+    """What a workflow has in addition to its call and its steps."""
+
+    uid: int
+    order: int = 0  #: increases whenever a step begins or ends
+    steps: int = 0
+    signals: int = 0
+    size_bytes: int = 0  #: of its steps and signals
+    awaits: int = 0  #: the step whose end wakes the suspended workflow, or `spec.steps.ANY`
+    cancel_order: int = 0  #: the first order after a cancellation, at which a replay raises `Canceled`
+    continues: int = 0  #: the step that begins the next round, until the steps of the old round are deleted
+    crashed_step: int = 0  #: the step that the workflow's process was running when it died
+    crash: Outcome | None = None  #: how that process has died
+    highest_attempt: int = 0  #: of all calls of its steps that have ended
+    #: The attempts of a step's call are numbered from above this number. Executors store logs and files under the
+    #: numbers of the step and the attempt, and the numbers of steps repeat after a retry and in each round.
+    attempt_floor: int = 0
+    uncompared: tuple[str, ...] = ()  #: the first classes in `StepSpec.uncompared` of its steps, for a warning
+    renewals: tuple[Renewal, ...] = ()  #: the steps to which retries have given new keys
+    #: Set while a chore deletes steps, and the function must not run. In a child that has ended, this is how the
+    #: child will continue when its parent adopts it.
+    rewind: Rewind | None = None
+
+    @property
+    def is_deleting_steps(self) -> bool:
+        """Whether steps are about to be deleted. The workflow is suspended until the chore that does so wakes it."""
+        return bool(self.continues) or self.rewind is not None
+
+
+class Step(Record, frozen=True):
+    """A step of a workflow. Its first outcome is final; only a retry by a user deletes it. Times are wall clock."""
+
+    uid: int
+    number: int
+    spec: StepSpec
+    order: int
+    began_at_ms: Millis
+    outcome: Outcome | None = None
+    ended_at_ms: Millis = 0
+    call: int = 0  #: the uid of the call that runs the step, or of the job that the step has started
+    job_id: str = ""
+    signal: str = ""  #: the token of the signal that the step has received
+    canceled_by: int = 0  #: the number of the step with which the function has canceled this step
+    #: If the step was skipped, the number of the step that has failed. Only that step has the exception, however many
+    #: steps depend on it.
+    cause: int = 0
+    #: The highest number that a step had when this step ended. Only steps with higher numbers can be reactions of the
+    #: function to the outcome. 0 if the step was recorded together with its outcome.
+    newest_at_end: int = 0
+    attempts: tuple[Attempt, ...] = ()
+    project: str = DEFAULT_PROJECT
+
+
+class Signal(Record, frozen=True):
+    """A message to a workflow. The row stays after a step has received the value, so that a repeat is recognized."""
+
+    uid: int
+    token: str
+    name: str
+    arrival: int  #: increases with each signal
+    value: bytes = b""
+    is_received: bool = False  #: whether the value has moved to a step
+    project: str = DEFAULT_PROJECT
+
+
+class Work(IntEnum):
+    SETTLE = 0  #: tell the owner, the dependents and the follow-up of a call that it has ended
+    REVIEW_OWNED = 1  #: stop, pause or resume the calls of an owner, as the owner requires
+    RELEASE = 2  #: copy an outcome to the inputs that wait for it
+    REQUEUE_ITEMS = 3
+    REVIEW_GANG = 4
+    NEXT_ROUND = 5
+    PURGE = 6  #: delete the parts of a call that was deleted or archived
+    REVIEW_EXECUTOR = 7  #: end or stop the leases that an executor must no longer have
+    PASS_TURN = 8  #: let the next run proceed in the queue that the call has joined
+    REWIND_SCHEDULES = 9  #: compute the next times again, because the wall clock was set back
+    REWIND = 10  #: delete the steps that a retry or an upgrade repeats
+
+
+class Chore(Record, frozen=True):
+    """Work that an action has left for the leader.
+
+    The leader normally does a chore in the log entry that created it, and the row never reaches the log. A chore
+    that concerns many rows is done in slices, and its row lets the next leader continue.
+    """
+
+    uid: int  #: the call; 0 for an executor, or for all schedules
+    work: Work
+    position: int = WHOLE  #: for RELEASE, the item or the step
+    executor: str = ""
+    cursor: tuple[int, ...] = ()  #: where the next slice begins
+    outcome: Outcome | None = None

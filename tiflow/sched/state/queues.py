@@ -1,0 +1,90 @@
+"""The queues, which are the only view that the planner has of waiting work."""
+
+from hashlib import blake2b
+from typing import Any
+
+from msgspec import Struct, msgpack
+
+from tiflow.sched.state.calls import Call, Kind
+from tiflow.sched.state.options import placement_of
+from tiflow.sched.state.sorted_set import SortedSet
+
+_encode = msgpack.Encoder().encode
+
+
+class Lane(Struct, frozen=True, cache_hash=True):
+    """What calls have in common if the same executors and the same limits suit them.
+
+    A lane has one queue for each combination of limit keys. It names a function and not its options, so a deploy
+    moves no call, however many are waiting.
+    """
+
+    priority: int
+    project: str
+    function: str
+    version: str = ""  #: "" for the current version
+    placement: tuple[Any, ...] = ()  #: see `placement_of`
+    map: int = 0  #: each map has its own lane, so that a large map does not delay other calls of its function
+    avoided: tuple[str, ...] = ()  #: the uids of the executors on which the calls were recently lost
+    is_alone: bool = False
+    has_limits_already: bool = False  #: whether the calls are workflows that have acquired their limits earlier
+
+
+class Queue(Struct, gc=False):
+    """The uids of the calls that wait in one lane with the same keys, oldest first.
+
+    If each call has its own key, each queue has only one call. Such a queue does without a set, to save memory.
+    """
+
+    head: int = 0  #: 0 if the queue is empty
+    tail: SortedSet[int] | None = None  #: the other uids; None if there are none
+    items: int = 0  #: the sum of `Call.count`
+
+    def add(self, call: Call) -> None:
+        self.items += call.count
+        if not self.head:
+            self.head = call.uid
+            return
+        if self.tail is None:
+            self.tail = SortedSet()
+        self.tail.update(max(self.head, call.uid), 1)
+        self.head = min(self.head, call.uid)
+
+    def remove(self, call: Call) -> None:
+        self.items -= call.count
+        if self.tail is None:
+            self.head = 0
+            return
+        leaving = call.uid
+        if leaving == self.head:
+            self.head = leaving = self.tail.first()
+        self.tail.update(leaving, -1)
+        if not self.tail.size:
+            self.tail = None
+
+
+def lane_of(call: Call) -> Lane:
+    """Return the lane of a queued call."""
+    request = call.request
+    placement: tuple[Any, ...] = ()
+    if request.overrides is not None:
+        placement = placement_of(request.overrides)
+    map_uid = call.owner if call.kind is Kind.ITEMS and not call.is_batch else 0
+    avoided = call.lost_on if call.avoid_until_ms else ()
+    return Lane(
+        call.priority,
+        request.project,
+        request.function,
+        call.version,
+        placement,
+        map_uid,
+        avoided,
+        call.is_alone,
+        bool(call.holds),
+    )
+
+
+def sharing_key(lane: Lane, version: str) -> bytes:
+    """Return a digest that is equal for calls which may share a seat. `version` is the version that they run with."""
+    alike = (lane.priority, lane.function, version, lane.placement, lane.map)
+    return blake2b(_encode(alike), digest_size=16).digest()

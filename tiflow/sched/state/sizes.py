@@ -1,0 +1,65 @@
+"""How much each row counts against the memory quota of its project: its data, and about what its objects take."""
+
+from tiflow.sched.state.access import Secret
+from tiflow.sched.state.calls import Attempt, Call, Outcome
+from tiflow.sched.state.parts import Chunk, Input, Page, Signal, Step
+
+CALL_BYTES = 1_000
+#: CALL_BYTES includes one attempt with a message of this length, so a call costs the same while it waits for a retry.
+INCLUDED_MESSAGE_CHARS = 200
+ROW_BYTES = 500  #: any other row
+RECORD_BYTES = 200  #: an attempt, a note, an outcome or a blob within a row
+VALUE_BYTES = 40
+
+
+def call_bytes(call: Call) -> int:
+    size = CALL_BYTES + call.request_bytes
+    if call.attempts:
+        size += max(0, _attempts_bytes(call.attempts) - RECORD_BYTES - INCLUDED_MESSAGE_CHARS)
+    if call.outcome is not None:
+        size += outcome_bytes(call.outcome)
+    for note in call.notes:
+        size += RECORD_BYTES + len(note.text)
+    return size
+
+
+def outcome_bytes(outcome: Outcome | None) -> int:
+    if outcome is None:
+        return 0
+    size = RECORD_BYTES * (1 + len(outcome.blobs)) + len(outcome.message)
+    return size + VALUE_BYTES * len(outcome.values) + sum(map(len, outcome.values))
+
+
+def step_bytes(step: Step) -> int:
+    spec = step.spec
+    size = ROW_BYTES + len(spec.name) + len(spec.line) + len(spec.arguments or "")
+    size += VALUE_BYTES * (len(spec.needs) + len(spec.unclaimed))
+    return size + outcome_bytes(step.outcome) + _attempts_bytes(step.attempts)
+
+
+def signal_bytes(signal: Signal) -> int:
+    return ROW_BYTES + len(signal.value)
+
+
+def secret_bytes(secret: Secret) -> int:
+    return ROW_BYTES + len(secret.sealed)
+
+
+def input_bytes(row: Input) -> int:
+    return ROW_BYTES + outcome_bytes(row.outcome)
+
+
+def chunk_bytes(chunk: Chunk) -> int:
+    return ROW_BYTES + len(chunk.succeeded) + len(chunk.failed) + VALUE_BYTES * len(chunk.pages)
+
+
+def page_bytes(page: Page) -> int:
+    size = ROW_BYTES + RECORD_BYTES * len(page.blobs)
+    return size + VALUE_BYTES * len(page.results) + sum(map(len, page.results))
+
+
+def _attempts_bytes(attempts: tuple[Attempt, ...]) -> int:
+    size = 0
+    for attempt in attempts:
+        size += RECORD_BYTES + len(attempt.message)
+    return size

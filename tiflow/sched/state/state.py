@@ -1,0 +1,230 @@
+"""The replicated state: its tables, its clocks, and the transaction in which the leader changes it."""
+
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from tiflow.sched.state.access import Access, AccessToken, DeletedProject, RevokedName, Secret
+from tiflow.sched.state.calls import Call
+from tiflow.sched.state.cluster import (
+    Acknowledgement,
+    App,
+    ArchiveChange,
+    Bounds,
+    Cluster,
+    Drain,
+    Executor,
+    Faults,
+    History,
+    Limit,
+    Project,
+    Receipt,
+    Release,
+    RunTime,
+    Starts,
+    Subject,
+    TakenId,
+    Template,
+    Unarchiving,
+)
+from tiflow.sched.state.index import ChoreKey, Index
+from tiflow.sched.state.parts import Chore, Chunk, Input, Map, Page, Signal, Step, Workflow
+from tiflow.sched.state.schedules import Backfill, DeletedSchedule, Schedule
+from tiflow.sched.state.table import BrokenIndex, Change, Row, Table, Write
+from tiflow.spec.keys import first_fence
+from tiflow.spec.model import Millis
+from tiflow.spec.record import Record
+
+
+class Clock(Record, frozen=True):
+    """The times of a log entry. The leader supplies them, because this package reads no clock."""
+
+    now_ms: Millis = 0  #: log time, which never goes back; timeouts and backoffs use it
+    wall_ms: Millis = 0  #: the leader's wall clock; delays, sleeps and everything that users see use it
+    #: Log time without the gaps between leaders, whose length is only estimated. Rates use it, so that a wrong
+    #: estimate can never let too many calls start.
+    measured_ms: Millis = 0
+
+
+_NEW_CLUSTER = Cluster()
+_NEW_ACCESS = Access()
+
+
+class State:
+    """The rows, and the indexes that follow from them.
+
+    Attributes:
+        journal: The writes of the open transaction, oldest first. It is empty between two log entries, so all other
+            code sees only committed rows.
+        is_expired: Whether the state contains only one job, which was read from the metadata database, and
+            therefore has no results and no steps.
+    """
+
+    def __init__(self, bounds: Bounds) -> None:
+        self.bounds = bounds
+        self.revision = 0  #: the number of log entries that were applied
+        self.next_uid = 1
+        self.clock = Clock()
+        self.is_expired = False
+        self.journal: list[Write] = []
+        self.tables: dict[str, Table[Any, Any]] = {}
+
+        # This table comes first, so that `entries.cluster_of` finds its row at the beginning of a snapshot.
+        self.cluster: Table[int, Cluster] = self._table("cluster", Cluster, "key")
+
+        self.calls: Table[int, Call] = self._table("calls", Call, "uid")
+        self.maps: Table[int, Map] = self._table("maps", Map, "uid")
+        self.chunks: Table[tuple[int, int], Chunk] = self._table("chunks", Chunk, "uid", "number")
+        self.pages: Table[tuple[int, int], Page] = self._table("pages", Page, "uid", "number")
+        self.inputs: Table[tuple[int, int, int], Input] = self._table("inputs", Input, "uid", "step", "number")
+        self.workflows: Table[int, Workflow] = self._table("workflows", Workflow, "uid")
+        self.steps: Table[tuple[int, int], Step] = self._table("steps", Step, "uid", "number")
+        self.signals: Table[tuple[int, str], Signal] = self._table("signals", Signal, "uid", "token")
+        self.chores: Table[ChoreKey, Chore] = self._table("chores", Chore, "uid", "work", "position", "executor")
+
+        self.templates: Table[tuple[str, str], Template] = self._table("templates", Template, "name", "version")
+        self.releases: Table[tuple[str, str], Release] = self._table("releases", Release, "app", "version")
+        self.apps: Table[str, App] = self._table("apps", App, "name")
+        self.run_times: Table[str, RunTime] = self._table("run_times", RunTime, "function")
+        self.limits: Table[str, Limit] = self._table("limits", Limit, "id")
+        self.starts: Table[tuple[str, str, int], Starts] = self._table("starts", Starts, "limit", "key", "at_ms")
+        self.projects: Table[str, Project] = self._table("projects", Project, "name")
+        self.executors: Table[str, Executor] = self._table("executors", Executor, "uid")
+        self.drains: Table[str, Drain] = self._table("drains", Drain, "name")
+        self.faults: Table[str, Faults] = self._table("faults", Faults, "name")
+        self.receipts: Table[str, Receipt] = self._table("receipts", Receipt, "client")
+        self.taken_ids: Table[str, TakenId] = self._table("taken_ids", TakenId, "id")
+        self.unarchivings: Table[int, Unarchiving] = self._table("unarchivings", Unarchiving, "uid")
+        self.archive_changes: Table[int, ArchiveChange] = self._table("archive_changes", ArchiveChange, "number")
+        self.acknowledgements: Table[Subject, Acknowledgement] = self._table(
+            "acknowledgements", Acknowledgement, "subject"
+        )
+
+        self.schedules: Table[str, Schedule] = self._table("schedules", Schedule, "name")
+        self.backfills: Table[str, Backfill] = self._table("backfills", Backfill, "schedule")
+        self.deleted_schedules: Table[str, DeletedSchedule] = self._table(
+            "deleted_schedules", DeletedSchedule, "name"
+        )
+
+        self.access_rows: Table[int, Access] = self._table("access", Access, "key")
+        self.tokens: Table[str, AccessToken] = self._table("tokens", AccessToken, "id")
+        self.revoked_names: Table[str, RevokedName] = self._table("revoked_names", RevokedName, "name")
+        self.deleted_projects: Table[str, DeletedProject] = self._table("deleted_projects", DeletedProject, "name")
+        self.secrets: Table[str, Secret] = self._table("secrets", Secret, "name")
+        self.rebuild_index()
+
+    def _table(self, name: str, row_type: type[Row], *key_fields: str) -> Table[Any, Row]:
+        table: Table[Any, Row] = Table(name, row_type, key_fields, self.journal)
+        self.tables[name] = table
+        return table
+
+    def rebuild_index(self) -> None:
+        """Derive the indexes from the rows. This takes time in proportion to the size of the state.
+
+        A row that a bug keeps out of the indexes is skipped. Its call may never run, but the master can still start.
+        """
+        index = self.index = Index()
+        self.calls.reindex = index.move_call
+        self.chunks.reindex = _recount(index.count_chunk)
+        self.pages.reindex = _recount(index.count_page)
+        self.inputs.reindex = _recount(index.count_input)
+        self.steps.reindex = _recount(index.count_step)
+        self.signals.reindex = _recount(index.count_signal)
+        self.chores.reindex = _recount(index.count_chore)
+        self.templates.reindex = _recount(index.count_template)
+        self.releases.reindex = _recount(index.count_release)
+        self.apps.reindex = _recount(index.count_app)
+        self.limits.reindex = _recount(index.count_limit)
+        self.starts.reindex = _recount(index.count_starts)
+        self.executors.reindex = _recount(index.count_executor)
+        self.drains.reindex = _recount(index.count_drain)
+        self.faults.reindex = _recount(index.count_faults)
+        self.unarchivings.reindex = _recount(index.count_unarchiving)
+        self.receipts.reindex = index.move_receipt
+        self.taken_ids.reindex = _recount(index.count_taken_id)
+        self.schedules.reindex = _recount(index.count_schedule)
+        self.backfills.reindex = _recount(index.count_backfill)
+        self.deleted_schedules.reindex = _recount(index.count_deleted_schedule)
+        self.secrets.reindex = _recount(index.count_secret)
+        for table in self.tables.values():
+            for row in table.values():
+                try:
+                    table.reindex(None, row)
+                except Exception:  # noqa: BLE001  the next write of the row reports the bug
+                    continue
+
+    @property
+    def cluster_row(self) -> Cluster:
+        return self.cluster.get(0, _NEW_CLUSTER)
+
+    @property
+    def access(self) -> Access:
+        return self.access_rows.get(0, _NEW_ACCESS)
+
+    def lineage(self, cluster_id: str) -> tuple[History, ...]:
+        """Return the histories of the cluster. A cluster that was never restored has a single history."""
+        row = self.cluster_row
+        return row.histories or (History(row.restored_from or cluster_id),)
+
+    def new_uid(self) -> int:
+        """Return a number for a call, a lease or an incarnation that is higher than any earlier one."""
+        self.next_uid += 1
+        return self.next_uid - 1
+
+    def set_clock(self, clock: Clock) -> None:
+        """Set the times of the next log entry.
+
+        The counter of uids also keeps up with the wall clock. A cluster that is restored from a backup therefore
+        continues above every uid and fencing token that the lost cluster has issued.
+        """
+        if clock.now_ms < self.clock.now_ms or clock.measured_ms < self.clock.measured_ms:
+            now_ms = max(clock.now_ms, self.clock.now_ms)
+            clock = replace(clock, now_ms=now_ms, measured_ms=max(clock.measured_ms, self.clock.measured_ms))
+        self.clock = clock
+        self.next_uid = max(self.next_uid, first_fence(clock.wall_ms))
+
+    def changes(self, since: int = 0) -> dict[str, list[Change]]:
+        """Return the net effect of the writes from position `since` of the journal, by the name of the table."""
+        first_rows: dict[tuple[str, Any], Any] = {}
+        for table, key, old in self.journal[since:]:
+            first_rows.setdefault((table.name, key), old)
+        changes: dict[str, list[Change]] = {}
+        for (name, key), old in first_rows.items():
+            new = self.tables[name].get(key)
+            if new is not old:
+                changes.setdefault(name, []).append((key, old, new))
+        return changes
+
+    def store(self, changes: dict[str, list[Change]], *, backwards: bool = False) -> list[Exception]:
+        """Make or undo changes without recording them. Return the bugs of the indexes, which stop no change."""
+        bugs: list[Exception] = []
+        for name, rows in changes.items():
+            table = self.tables[name]
+            for key, old, new in rows:
+                if backwards:
+                    old, new = new, old
+                try:
+                    table.store(key, old, new)
+                except BrokenIndex as bug:
+                    bugs.append(bug)
+        if bugs:
+            self.rebuild_index()
+        return bugs
+
+    def undo(self, since: int, *, rebuilds_index: bool = False) -> None:
+        """Undo the writes from position `since` of the journal."""
+        bugs = self.store(self.changes(since), backwards=True)
+        del self.journal[since:]
+        if rebuilds_index and not bugs:
+            self.rebuild_index()
+
+
+def _recount(count: Callable[[Row, int], None]) -> Callable[[Row | None, Row | None], None]:
+    def reindex(old: Row | None, new: Row | None) -> None:
+        if old is not None:
+            count(old, -1)
+        if new is not None:
+            count(new, 1)
+
+    return reindex
