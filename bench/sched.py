@@ -134,7 +134,7 @@ def run_all(cluster: Cluster, code: Code, **fields: object) -> None:
     while running := cluster.running():
         cluster.now_ms += 1
         cluster.commit(*(cluster.reporting(call, code, **fields) for call in running[:STARTS_PER_ENTRY]))
-        if not cluster.state.index.leased.size:
+        if not cluster.state.index.fences:
             cluster.settle()
     cluster.lose(name)
 

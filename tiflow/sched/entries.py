@@ -50,16 +50,13 @@ def encode_entry(state: State, changes: dict[str, list[Change]]) -> bytes:
 
 
 def encode_changes(state: State, changes: dict[str, list[Change]]) -> tuple[tuple[str, Raw], ...]:
-    """Encode changes. They are also decoded, because an unreadable entry would stop every master."""
+    """Return `Entry.tables`. Raises UnfitForLog."""
     tables = []
     for name, rows in changes.items():
-        table = state.tables[name]
         try:
-            data = table.encode(rows)
-            table.check(data)
+            tables.append((name, state.tables[name].encode(rows)))
         except (MsgspecError, OverflowError, TypeError, ValueError) as error:
             raise UnfitForLog(f"table {name}: {error}") from error
-        tables.append((name, data))
     return tuple(tables)
 
 

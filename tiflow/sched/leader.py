@@ -185,7 +185,7 @@ class Leader:
         ):
             if not alarms.size:
                 continue
-            alarm: Alarm | None = alarms.first()
+            alarm: Alarm | None = alarms.first
             if alarm in self._paused_until_ms:
                 alarm = next((other for other in alarms if other not in self._paused_until_ms), None)
             if alarm is None:

@@ -104,7 +104,7 @@ class Faults:
 
     def cancel_during_a_call(self) -> None:
         state = self._world.state
-        for call in [state.calls[uid] for _, uid in state.index.leased]:
+        for call in [state.calls[uid] for name in sorted(state.index.loads) for uid in state.index.leased_on(name)]:
             if call.kind is Kind.CALL:
                 self._cancel(state.calls[call.owner], force=False)
 

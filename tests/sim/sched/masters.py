@@ -246,7 +246,7 @@ class Masters:
     def open_session(self, executor):
         """Connect an executor that has registered, and send it all its leases."""
         session = self.sessions[executor.uid] = Session(self.world, executor)
-        for _, uid in self.state.index.leased.with_prefix((executor.uid,)):
+        for uid in self.state.index.leased_on(executor.uid):
             self._dispatch(self.state.calls[uid])
         self._wake_planner()
         return session

@@ -143,11 +143,11 @@ async def test_events_about_other_tasks_are_ignored_and_unreadable_results_fail_
     beyond.stop, backwards.start, unknown.placement = (1 << 32) - 1, 1, 5
 
     await stage.report(beyond, backwards, unknown, stage.event(0, "exploded"))
-    assert stage.state.index.leased.size == 2
+    assert len(stage.state.index.fences) == 2
 
     await stage.report(stage.event(0, results=msgpack.encode([b"", b""])), stage.event(1, results=b"\x91\xc1"))
     assert stage.state.maps[stage.job.uid].succeeded == 0
-    assert stage.state.index.leased.size == 0
+    assert len(stage.state.index.fences) == 0
 
 
 @pytest.mark.parametrize("broken", ["sessions.task_events._success", "leader.dispatch.assignment_of"])

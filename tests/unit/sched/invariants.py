@@ -92,9 +92,12 @@ def _check_executors(state: State) -> None:
             assert load.resources[name] > 0
         assert all(0 < share <= DEVICE for share in load.devices.values())
         assert all(device < capacity_of(load.executor.capacity, "gpu") // DEVICE for device in load.devices)
-    for uid, call_uid in state.index.leased:
-        executor, lease = state.executors.get(uid), state.calls[call_uid].lease
+    for call_uid in state.index.fences.values():
+        lease = state.calls[call_uid].lease
         assert lease is not None
+        uid = lease.seat.executor
+        assert call_uid in state.index.loads[uid].calls
+        executor = state.executors.get(uid)
         is_current = executor is not None and executor.is_alive and executor.incarnation == lease.seat.incarnation
         assert is_current or (0, Work.REVIEW_EXECUTOR, WHOLE, uid) in state.chores
 

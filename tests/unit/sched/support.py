@@ -154,8 +154,8 @@ class Cluster:
 
     def running(self, executor: str = "") -> list[Call]:
         """Return the calls that have a lease, in the order of their grants."""
-        leased = [self[uid] for name, uid in self.state.index.leased if executor in ("", name)]
-        return sorted(leased, key=lambda call: call.lease.fence)
+        leased = [self[uid] for _, uid in sorted(self.state.index.fences.items())]
+        return [call for call in leased if executor in ("", call.lease.seat.executor)]
 
     def reporting(self, call: Call, code: Code | None = Code.SUCCEEDED, **fields: Any) -> Action:
         """Return the action that reports on all items of a lease. With the code None, they have begun."""

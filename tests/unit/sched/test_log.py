@@ -18,9 +18,8 @@ from tiflow.sched.actions.inputs import Source
 from tiflow.sched.leader import BUG_PAUSE_MS, Leader
 from tiflow.sched.machine import Machine
 from tiflow.sched.plan.planner import Planner
-from tiflow.sched.state import sizes
 from tiflow.sched.state.calls import Call, Phase
-from tiflow.sched.state.index import Timer
+from tiflow.sched.state.index import Index, Timer
 from tiflow.sched.state.state import State
 
 
@@ -125,7 +124,8 @@ def test_a_master_whose_index_has_a_bug_still_stores_every_row(monkeypatch: pyte
     cluster = unchecked()
     cluster.start(id="poisoned")
     cluster.start(id="sound")
-    monkeypatch.setattr(sizes, "call_bytes", failing_for(sizes.call_bytes, is_poisoned))
+    with_bug = failing_for(Index._count_phase, lambda index, call, sign: is_poisoned(call))
+    monkeypatch.setattr(Index, "_count_phase", with_bug)
 
     follower, restored = Machine(), Machine()
     bugs = [bug for entry in cluster.entries for bug in follower.apply(entry).bugs]

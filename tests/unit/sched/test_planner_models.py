@@ -23,7 +23,7 @@ def test_a_sorted_set_behaves_like_a_sorted_list(seed: int, monkeypatch: pytest.
         model ^= {value}
         expected = sorted(model)
         assert (list(values), values.size) == (expected, len(expected))
-        assert not expected or values.first() == expected[0]
+        assert not expected or values.first == expected[0]
 
         bound, most = (random.randrange(5), random.randrange(9)), random.randrange(12)
         later = [value for value in expected if value >= bound]

@@ -95,7 +95,7 @@ class MirrorSource:
         # Only a deletion removes a job from the database; an expiry does not.
         records = [one for one in records if one.is_deleted or (one.job is not None and one.uid not in state.calls)]
         jobs, receipts = self._take_jobs(), self._take_receipts()
-        receipts_from_ms = state.index.receipts.first()[0] if receipts else 0
+        receipts_from_ms = state.index.receipts.first[0] if receipts else 0
         is_cut = archived < until or bool(self._jobs or self._clients)
 
         packed: tuple[JobRecord, ...] = ()

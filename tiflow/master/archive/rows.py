@@ -91,8 +91,8 @@ def _add_rows(state: State, rows: Rows) -> None:
     for name, some_rows in rows.items():
         table = state.tables[name]
         for row in some_rows:
-            key = table.key_of(row)
-            table.store(key, table.get(key), row)
+            table.put(row)
+    state.journal.clear()
 
 
 def job_row(state: State, job: Call, code: str = "", change: int = 0) -> JobRow:

@@ -235,7 +235,7 @@ class _Search:
         """Add blobs of a version of an app. Return False if neither its app nor a call needs the version."""
         key = release.app, release.version
         if key not in self._is_used:
-            uses = self._state.index.version_uses
+            uses = self._state.index.template_uses
             has_calls = any((function, release.version) in uses for function in release.functions)
             self._is_used[key] = not release.check_at_ms or has_calls
         if self._is_used[key]:

@@ -393,7 +393,7 @@ class BlobReplicator:
         with the previous leader. It has as long as a client has for its leases, counted from the start of its
         session."""
         for uid, until_s in list(self._returning.items()):
-            if until_s < now_s or not self._replica.state.index.leased.with_prefix((uid,), 1):
+            if until_s < now_s or not self._replica.state.index.leased_on(uid):
                 del self._returning[uid]
             elif uid in self._sessions:
                 self._returning[uid] = min(until_s, now_s + self._config.lease.seconds)
@@ -402,7 +402,7 @@ class BlobReplicator:
 
     async def _sweep(self, began_s: float) -> None:
         catalog, state = self.catalog, self._replica.state
-        leased = (state.calls[uid] for one in self._returning for _, uid in state.index.leased.with_prefix((one,)))
+        leased = (state.calls[uid] for one in self._returning for uid in state.index.leased_on(one))
         awaited = {call.request.project for call in leased if call.count == 1}  # see `_note_returns`
         found = await find_references(self._replica, self.rows, self._archive)
         self._has_references = bool(found.uses) or not found.has_archive

@@ -257,7 +257,7 @@ class Dispatcher:
 def leased_calls(state: State, session: Session) -> list[Call]:
     """Return the calls that an executor should be running, in the order of their grants."""
     by_fence = {}
-    for _, uid in state.index.leased.with_prefix((session.executor_uid,)):
+    for uid in state.index.leased_on(session.executor_uid):
         call = state.calls[uid]
         if call.lease is not None and call.lease.seat.incarnation == session.incarnation:
             by_fence[call.lease.fence] = call

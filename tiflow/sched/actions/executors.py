@@ -1,5 +1,7 @@
 """Registers, expires and drains executors, and ends or stops the leases that they must no longer have."""
 
+from bisect import bisect_left
+
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, NotFound, ResourceExhausted
@@ -123,15 +125,16 @@ def find_executor(state: State, name: str) -> Executor:
 
 def review_leases(state: State, uid: str) -> None:
     """Check the leases of an executor after a change of the executor, of its drain, or of an app."""
-    if state.index.leased.with_prefix((uid,), 1):
+    if uid in state.index.loads and state.index.loads[uid].calls:
         state.chores.put(Chore(0, Work.REVIEW_EXECUTOR, executor=uid))
 
 
 def review_slice(state: State, chore: Chore) -> None:
     most = state.bounds.slice_rows
     writes_max = len(state.journal) + most  # the items of one lost lease may need many rows
-    keys = state.index.leased.with_prefix((chore.executor,), most + 1, chore.cursor)
-    for number, (_, uid) in enumerate(keys):
+    uids = state.index.leased_on(chore.executor)
+    first = bisect_left(uids, min(chore.cursor, default=0))
+    for number, uid in enumerate(uids[first:]):
         if number == most or len(state.journal) >= writes_max:
             state.chores.put(replace(chore, cursor=(uid,)))
             return

@@ -20,7 +20,7 @@ UNSTARTED_FUNCTIONS = 3  #: an executor is faulty if it cannot start this many f
 def count_crash(state: State, executor: Executor, ending: Ending) -> None:
     """Count that an executor's process has died, or that its lease has run out."""
     if state.index.loads[executor.uid].suspects:
-        for _, uid in state.index.leased.with_prefix((executor.uid,), state.bounds.slice_rows):
+        for uid in state.index.leased_on(executor.uid)[: state.bounds.slice_rows]:
             lost_on = state.calls[uid].lost_on
             if len(lost_on) >= SUSPECT_LOSSES and set(lost_on) != {executor.uid}:
                 return

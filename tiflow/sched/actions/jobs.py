@@ -96,7 +96,7 @@ def _take_id(state: State, request: Request, joined: Call) -> None:
 
 
 def _drop_oldest_receipt(state: State) -> None:
-    check_at_ms, _, client = state.index.receipts.first()
+    check_at_ms, _, client = state.index.receipts.first
     state.receipts.delete(client)
     written_before_ms = min(check_at_ms - state.bounds.repeat_window_ms, state.clock.now_ms + 1)
     if written_before_ms > state.cluster_row.receipts_from_ms:

@@ -42,7 +42,7 @@ def put_template(state: State, template: Template, level: Level = Level.NEW) -> 
 
 def delete_template_if_unused(state: State, key: tuple[str, str]) -> None:
     template = state.templates[key]
-    if template.name in state.index.function_uses:
+    if key in state.index.template_uses:
         state.templates.put(replace(template, check_at_ms=state.clock.now_ms + state.bounds.unused_kept_ms))
     else:
         _retire(state, template)
@@ -143,7 +143,7 @@ def find_app(state: State, name: str) -> App:
 
 def delete_release_if_unused(state: State, key: tuple[str, str]) -> None:
     release = state.releases[key]
-    if any((function, release.version) in state.index.version_uses for function in release.functions):
+    if any((function, release.version) in state.index.template_uses for function in release.functions):
         state.releases.put(replace(release, check_at_ms=state.clock.now_ms + state.bounds.unused_kept_ms))
         return
     for function in release.functions:

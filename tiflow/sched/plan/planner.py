@@ -51,6 +51,7 @@ class Planner:
         self._shares = Shares(state)
         self._contenders = Contenders(state, conditions, self._turns)
         self._old_queues: Iterator[Path] | None = _paths_of_queues(state)  #: None once all of them are in the tree
+        self._has_left_queues = True  #: False if the last plan has left no queue, so that the tree is empty
 
         # These three belong to the present plan.
         self._followed_writes = 0  #: a position in the journal
@@ -72,7 +73,10 @@ class Planner:
         self._followed_writes = 0
         self._visits_max = self.visits + VISITS_MAX
         self._writes_max = len(state.journal) + WRITES_MAX
-        self._follow_writes()
+        if state.index.lanes and not self._has_left_queues:
+            self._serve_only_queue(transaction)
+        if state.index.lanes or self._has_left_queues:
+            self._follow_writes()
         if self._old_queues is not None:
             self._find_old_queues(self._old_queues)
         if waker.alarms or waker.pending:
@@ -84,13 +88,31 @@ class Planner:
         if state.index.lanes and not state.index.free:
             self._serve_without_slots(transaction)
 
-        self.is_behind = bool(waker.pending) or self._old_queues is not None or not self._has_budget()
+        self._has_left_queues = bool(state.index.lanes)
+        is_cut_short = self._has_left_queues and not self._has_budget()
+        self.is_behind = is_cut_short or bool(waker.pending) or self._old_queues is not None
         self.next_alarm_ms = waker.alarms[0][0] if waker.alarms else None
 
     def _has_budget(self) -> bool:
         return self.visits < self._visits_max and len(self._state.journal) < self._writes_max
 
     # ---- serving queues
+
+    def _serve_only_queue(self, transaction: Transaction) -> None:
+        """Serve a new queue for as long as no other queue exists. It need not enter the tree to get its turn.
+
+        If the queue is blocked or raises an exception, its next visit finds the same, and sets the queue aside.
+        """
+        lanes = self._state.index.lanes
+        while len(lanes) == 1 and self._has_budget():
+            ((lane, queues),) = lanes.items()
+            if len(queues) > 1:
+                return
+            (keys,) = queues
+            self.visits += 1
+            reply = transaction.run(placing.serve, self._conditions, lane, keys, self._contenders.want_slot)
+            if reply.error is not None or reply.value is not None:
+                return
 
     def _take_turn(self, transaction: Transaction) -> bool:
         """Visit the queue whose turn it is. Return False if all queues are set aside."""

@@ -36,7 +36,7 @@ def may_preempt(state: State, conditions: Conditions, lane: Lane) -> bool:
     preemptible = state.index.preemptible
     if not preemptible.size:
         return False
-    return preemptible.first()[0] < lane.priority or lane in conditions.reservations.by_lane
+    return preemptible.first[0] < lane.priority or lane in conditions.reservations.by_lane
 
 
 def reserve(state: State, conditions: Conditions, blocked: Blocked) -> bool:

@@ -96,7 +96,7 @@ def _occupants_of(state: State, load: Load, demand: Demand, may_stop: MayStop) -
     """Return the occupants in the order in which they should leave."""
     assert load.executor is not None
     calls_by_seat: dict[int, list[Call]] = {}
-    for _, uid in state.index.leased.with_prefix((load.executor.uid,)):
+    for uid in state.index.leased_on(load.executor.uid):
         call = state.calls[uid]
         assert call.lease is not None
         calls_by_seat.setdefault(call.lease.seat.id, []).append(call)

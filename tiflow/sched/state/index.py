@@ -8,6 +8,7 @@ the same way. Each `count_*` method adds the contribution of a row if `sign` is 
 from bisect import bisect_left
 from collections import Counter, OrderedDict, defaultdict
 from enum import IntEnum
+from operator import attrgetter
 from typing import Any, TypeAlias
 
 from msgspec import Struct
@@ -43,6 +44,8 @@ OWNER_KINDS = frozenset({Kind.MAP, Kind.SUBMISSIONS})  #: the kinds that never r
 _WAITING = frozenset(
     {Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.BACKING_OFF, Phase.PAUSED, Phase.QUEUED, Phase.AWAITING_TURN}
 )
+#: the fields that `Index._count_identity` reads, except for the version
+_identity_of = attrgetter("request", "request_bytes", "owner", "position")
 
 
 class Timer(IntEnum):
@@ -128,9 +131,8 @@ class Index:
         self.executors: dict[str, str] = {}  #: by name, the uid of the executor that is alive
         self.loads: dict[str, Load] = {}  #: by the uid of the executor
         self.free: dict[str, Load] = {}  #: the loads of the live executors that have a free slot
-        self.leased: SortedSet[tuple[str, int]] = SortedSet()  #: uid of the executor, uid of the call
         self.fences: dict[int, int] = {}  #: by the fencing token of a lease, the uid of its call
-        self.preemptible: SortedSet[tuple[int, str, int]] = SortedSet()  #: priority, then the columns of `leased`
+        self.preemptible: SortedSet[tuple[int, str, int]] = SortedSet()  #: priority, uid of the executor and of the call
         self.shared_seats: dict[bytes, dict[int, SeatUse]] = {}  #: by `sharing_key` and id
 
         self.held = Counter[Bucket]()  #: what counts against the concurrency
@@ -140,8 +142,8 @@ class Index:
         self.starts: dict[Bucket, list[Millis]] = {}  #: sorted, with one entry for each attempt
 
         self.current: dict[str, Template] = {}  #: by name
-        self.function_uses = Counter[str]()  #: the number of rows that refer to a template by its name
-        self.version_uses = Counter[tuple[str, str]]()  #: the same by function and version
+        #: By the key of a template, the number of rows that refer to it. The version "" means whichever is current.
+        self.template_uses = Counter[tuple[str, str]]()
         self.limit_uses = Counter[str]()
 
         self.scheduled: dict[str, str] = {}  #: by deployed function, the name of the schedule that it declares
@@ -151,35 +153,33 @@ class Index:
         self.active_runs: SortedSet[tuple[str, int]] = SortedSet()  #: schedule and uid of the runs that have the turn
         self.waiting_runs: SortedSet[tuple[str, int]] = SortedSet()
 
+    def leased_on(self, executor: str) -> list[int]:
+        """Return the uids of the calls that have a lease on an executor, in ascending order."""
+        load = self.loads.get(executor)
+        if load is None:
+            return []
+        return sorted(load.calls)
+
     # ---- calls
 
     def move_call(self, old: Call | None, new: Call | None) -> None:
         """Update the indexes for one write. Most writes change only the phase, so the rest is skipped if possible."""
-        is_same_call = (
-            old is not None
-            and new is not None
-            and old.request is new.request
-            and (old.owner, old.position) == (new.owner, new.position)
-        )
-        grown_bytes = 0
-        if old is not None:
-            project = old.request.project
-            grown_bytes -= sizes.call_bytes(old)
+        if old is not None and new is not None and _identity_of(old) == _identity_of(new):
             self._count_phase(old, -1)
-            if not is_same_call:
-                self._count_identity(old, -1)
-        if new is not None:
-            project = new.request.project
-            grown_bytes += sizes.call_bytes(new)
             self._count_phase(new, 1)
-            if not is_same_call:
-                self._count_identity(new, 1)
-        if grown_bytes:
-            self.charge(project, grown_bytes)
+            if old.version != new.version:
+                add_to(self.template_uses, (old.request.function, old.version), -1)
+                add_to(self.template_uses, (new.request.function, new.version), 1)
+            return
+        for call, sign in ((old, -1), (new, 1)):
+            if call is not None:
+                self._count_phase(call, sign)
+                self._count_identity(call, sign)
 
     def _count_identity(self, call: Call, sign: int) -> None:
         request = call.request
-        add_to(self.function_uses, request.function, sign)
+        self.charge(request.project, sign * (sizes.CALL_BYTES + call.request_bytes))
+        add_to(self.template_uses, (request.function, call.version), sign)
         if request.id:
             _set_entry(self.jobs, request.id, call.uid, sign)
         if request.overrides is not None:
@@ -196,9 +196,12 @@ class Index:
             items = call.lease.left.bit_count()
             self._count_lease(call, call.lease, sign)
         if call.kind not in OWNER_KINDS:
-            add_to(self.counts, (request.function, phase), sign * items)
-        if call.version:
-            add_to(self.version_uses, (request.function, call.version), sign)
+            key = (request.function, phase)
+            total = self.counts.pop(key, 0) + sign * items
+            if total:
+                self.counts[key] = total
+        if call.attempts or call.notes or call.outcome is not None:
+            self.charge(request.project, sign * sizes.history_bytes(call))
         if request.schedule:
             self._count_run(call, sign)
         if phase in ENDED:
@@ -276,10 +279,11 @@ class Index:
         self.usage[call.request.project].slots += slots
         if lease.is_stalled:
             self.usage[call.request.project].stalled += sign * lease.blocked.bit_count()
-        self.leased.update((seat.executor, call.uid), sign)
         if sign > 0:
+            load.calls.add(call.uid)
             self.fences[lease.fence] = call.uid
         else:
+            load.calls.remove(call.uid)
             self.fences.pop(lease.fence, None)
         if seat.is_preemptible:
             self.preemptible.update((call.priority, seat.executor, call.uid), sign)
@@ -293,7 +297,7 @@ class Index:
                 add_to(self.unbegun, bucket, sign)
         if seat.sharing_key and seats:
             self._list_shared_seat(seat, load.seats.get(seat.id))
-        if slots or seats:
+        if load.executor is None or (load.free_slots > 0) != (seat.executor in self.free):
             self._list_load(seat.executor, load)
 
     def _list_shared_seat(self, seat: Seat, use: SeatUse | None) -> None:
@@ -325,7 +329,7 @@ class Index:
             add_to(self.limit_uses, limit.name, sign)
         for follow_up in (options.on_failure, options.on_success):
             if follow_up is not None:
-                add_to(self.function_uses, follow_up.function, sign)
+                add_to(self.template_uses, (follow_up.function, ""), sign)
 
     # ---- the parts of calls
 
@@ -434,7 +438,7 @@ class Index:
         name, request = schedule.name, schedule.request
         self.usage[request.project].schedules += sign
         self.charge(request.project, sign * (sizes.CALL_BYTES + schedule.request_bytes))
-        add_to(self.function_uses, request.function, sign)
+        add_to(self.template_uses, (request.function, ""), sign)
         if request.overrides is not None:
             self.count_references(request.overrides.values, sign)
         if schedule.app:

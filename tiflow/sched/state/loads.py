@@ -37,6 +37,7 @@ class Load(Struct):
 
     executor: Executor | None = None  #: None if the executor is not alive
     free_slots: int = 0  #: negative while blocked calls that have continued wait for a slot
+    calls: set[int] = set()  #: the uids of the calls that have a lease here
     seats: dict[int, SeatUse] = {}
     blocked_seats: int = 0
     resources: Counter[str] = field(default_factory=Counter)
@@ -45,7 +46,7 @@ class Load(Struct):
     suspects: int = 0
 
     def copy(self) -> "Load":
-        """Return a load on which the planner can try changes."""
+        """Return a load on which the planner can try changes of the seats."""
         return replace(
             self,
             seats={seat_id: replace(use) for seat_id, use in self.seats.items()},

@@ -57,7 +57,7 @@ class Queue(Struct, gc=False):
             return
         leaving = call.uid
         if leaving == self.head:
-            self.head = leaving = self.tail.first()
+            self.head = leaving = self.tail.first
         self.tail.update(leaving, -1)
         if not self.tail.size:
             self.tail = None

@@ -1,7 +1,7 @@
 """How much each row counts against the memory quota of its project: its data, and about what its objects take."""
 
 from tiflow.sched.state.access import Secret
-from tiflow.sched.state.calls import Attempt, Call, Outcome
+from tiflow.sched.state.calls import Call, Outcome
 from tiflow.sched.state.parts import Chunk, Input, Page, Signal, Step
 
 CALL_BYTES = 1_000
@@ -12,15 +12,15 @@ RECORD_BYTES = 200  #: an attempt, a note, an outcome or a blob within a row
 VALUE_BYTES = 40
 
 
-def call_bytes(call: Call) -> int:
-    size = CALL_BYTES + call.request_bytes
-    if call.attempts:
-        size += max(0, _attempts_bytes(call.attempts) - RECORD_BYTES - INCLUDED_MESSAGE_CHARS)
-    if call.outcome is not None:
-        size += outcome_bytes(call.outcome)
+def history_bytes(call: Call) -> int:
+    """Return what a call takes in addition to CALL_BYTES and its request."""
+    size = 0
+    for attempt in call.attempts:
+        size += RECORD_BYTES + len(attempt.message)
+    size = max(0, size - RECORD_BYTES - INCLUDED_MESSAGE_CHARS)
     for note in call.notes:
         size += RECORD_BYTES + len(note.text)
-    return size
+    return size + outcome_bytes(call.outcome)
 
 
 def outcome_bytes(outcome: Outcome | None) -> int:
@@ -34,7 +34,9 @@ def step_bytes(step: Step) -> int:
     spec = step.spec
     size = ROW_BYTES + len(spec.name) + len(spec.line) + len(spec.arguments or "")
     size += VALUE_BYTES * (len(spec.needs) + len(spec.unclaimed))
-    return size + outcome_bytes(step.outcome) + _attempts_bytes(step.attempts)
+    for attempt in step.attempts:
+        size += RECORD_BYTES + len(attempt.message)
+    return size + outcome_bytes(step.outcome)
 
 
 def signal_bytes(signal: Signal) -> int:
@@ -56,10 +58,3 @@ def chunk_bytes(chunk: Chunk) -> int:
 def page_bytes(page: Page) -> int:
     size = ROW_BYTES + RECORD_BYTES * len(page.blobs)
     return size + VALUE_BYTES * len(page.results) + sum(map(len, page.results))
-
-
-def _attempts_bytes(attempts: tuple[Attempt, ...]) -> int:
-    size = 0
-    for attempt in attempts:
-        size += RECORD_BYTES + len(attempt.message)
-    return size

@@ -16,9 +16,13 @@ class SortedSet(Generic[Value]):
 
     A set of tuples serves as an index with several columns, as in a database: `with_prefix((7,))` finds all tuples
     whose first column is 7. The values are divided into chunks, so that a change moves only a few kilobytes.
+
+    Attributes:
+        first: The lowest value. An empty set does not have this attribute.
     """
 
-    __slots__ = ("_chunks", "size")
+    __slots__ = ("_chunks", "first", "size")
+    first: Value
 
     def __init__(self) -> None:
         self._chunks: list[list[Value]] = []  #: no chunk is empty
@@ -38,24 +42,24 @@ class SortedSet(Generic[Value]):
         chunks = self._chunks
         self.size += sign
         if not chunks:
-            chunks.append([value])
-            return
-        number = min(bisect_left(chunks, value, key=_last_value), len(chunks) - 1)
+            chunks.append([])
+        number = bisect_left(chunks, value, hi=len(chunks) - 1, key=_last_value)
         chunk = chunks[number]
         if sign > 0:
             insort(chunk, value)
-            if len(chunk) > CHUNK_VALUES_MAX:
-                middle = len(chunk) // 2
-                chunks[number : number + 1] = chunk[:middle], chunk[middle:]
-            return
-        removed = chunk.pop(bisect_left(chunk, value))
-        assert removed == value, f"{value} is not in the set"
+        else:
+            removed = chunk.pop(bisect_left(chunk, value))
+            assert removed == value, f"{value} is not in the set"
+
         if not chunk:
             del chunks[number]
-
-    def first(self) -> Value:
-        """Return the lowest value. The set must not be empty."""
-        return self._chunks[0][0]
+        elif len(chunk) > CHUNK_VALUES_MAX:
+            middle = len(chunk) // 2
+            chunks[number : number + 1] = chunk[:middle], chunk[middle:]
+        if chunks:
+            self.first = chunks[0][0]
+        else:
+            del self.first
 
     def last_below(self, bound: Value) -> Value | None:
         """Return the highest value that is less than `bound`; None if there is no such value."""

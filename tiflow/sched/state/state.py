@@ -31,7 +31,7 @@ from tiflow.sched.state.cluster import (
 from tiflow.sched.state.index import ChoreKey, Index
 from tiflow.sched.state.parts import Chore, Chunk, Input, Map, Page, Signal, Step, Workflow
 from tiflow.sched.state.schedules import Backfill, DeletedSchedule, Schedule
-from tiflow.sched.state.table import BrokenIndex, Change, Row, Table, Write
+from tiflow.sched.state.table import Change, Row, Table, Write
 from tiflow.spec.keys import first_fence
 from tiflow.spec.model import Millis
 from tiflow.spec.record import Record
@@ -148,6 +148,8 @@ class State:
         self.deleted_schedules.reindex = _recount(index.count_deleted_schedule)
         self.secrets.reindex = _recount(index.count_secret)
         for table in self.tables.values():
+            if table.reindex is None:
+                continue
             for row in table.values():
                 try:
                     table.reindex(None, row)
@@ -204,10 +206,15 @@ class State:
             for key, old, new in rows:
                 if backwards:
                     old, new = new, old
+                if new is None:
+                    del table[key]
+                else:
+                    table[key] = new
                 try:
-                    table.store(key, old, new)
-                except BrokenIndex as bug:
-                    bugs.append(bug)
+                    if table.reindex is not None:
+                        table.reindex(old, new)
+                except Exception as bug:  # noqa: BLE001  every master must store every row
+                    bugs.append(table.broken_index(key, bug))
         if bugs:
             self.rebuild_index()
         return bugs

@@ -2,8 +2,8 @@
 
 from collections.abc import Callable
 from functools import cache
-from itertools import repeat
-from operator import attrgetter
+from itertools import compress, repeat
+from operator import attrgetter, is_not
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from msgspec import UNSET, Raw, UnsetType, defstruct, msgpack
@@ -28,13 +28,14 @@ class Table(dict[Key, Row], Generic[Key, Row]):
     """Rows by their keys. Read it like a dict, but write to it only with `put` and `delete`.
 
     Attributes:
-        reindex: Receives the old and the new row after each write; None means that there is no row.
+        reindex: Receives the old and the new row after each write; None means that there is no row. A table that
+            no index depends on has no such function.
     """
 
     def __init__(self, name: str, row_type: type[Row], key_fields: tuple[str, ...], journal: list[Write]) -> None:
         self.name = name
         self.key_of: Callable[[Any], Any] = attrgetter(*key_fields)
-        self.reindex: Callable[[Row | None, Row | None], None] = _ignore
+        self.reindex: Callable[[Row | None, Row | None], None] | None = None
         self._journal = journal
         self._field_names = row_type.__struct_fields__
         self._patch_type, self._decode = _codec(row_type, key_fields)
@@ -44,25 +45,29 @@ class Table(dict[Key, Row], Generic[Key, Row]):
         key = self.key_of(row)
         old = self.get(key)
         self._journal.append((self, key, old))
-        self.store(key, old, row)
+        self[key] = row
+        try:
+            if self.reindex is not None:
+                self.reindex(old, row)
+        except Exception as bug:
+            raise self.broken_index(key, bug) from bug
         return row
 
     def delete(self, key: Key) -> None:
         """Delete the row with this key. Raises KeyError."""
-        old = self[key]
+        old = self.pop(key)
         self._journal.append((self, key, old))
-        self.store(key, old, None)
-
-    def store(self, key: Key, old: Row | None, new: Row | None) -> None:
-        """Replace a row without recording the change. Raises BrokenIndex."""
-        if new is None:
-            del self[key]
-        else:
-            self[key] = new
         try:
-            self.reindex(old, new)
+            if self.reindex is not None:
+                self.reindex(old, None)
         except Exception as bug:
-            raise BrokenIndex(f"table {self.name}, key {key!r}") from bug
+            raise self.broken_index(key, bug) from bug
+
+    def broken_index(self, key: Key, bug: Exception) -> BrokenIndex:
+        """Return the error for an exception of `reindex`."""
+        error = BrokenIndex(f"table {self.name}, key {key!r}")
+        error.__cause__ = bug
+        return error
 
     def load(self, changes: list[Change]) -> None:
         """Add the rows of a snapshot. The indexes must be rebuilt afterwards."""
@@ -70,7 +75,11 @@ class Table(dict[Key, Row], Generic[Key, Row]):
             self[key] = row
 
     def encode(self, changes: list[Change]) -> Raw:
-        """Encode changes for the log. A changed row is encoded as a patch, which has only the changed fields."""
+        """Encode changes for the log. A changed row is encoded as a patch, which has only the changed fields.
+
+        The result is also decoded, because an unreadable entry would stop every master. Raises MsgspecError, or
+        whatever the encoder raises for a value of the wrong type or size.
+        """
         added, patched, deleted = [], [], []
         for key, old, new in changes:
             if old is None:
@@ -78,34 +87,31 @@ class Table(dict[Key, Row], Generic[Key, Row]):
             elif new is None:
                 deleted.append(key)
             else:
-                pairs = zip(self._field_names, astuple(old), astuple(new), strict=True)
-                values = {name: value for name, old_value, value in pairs if value is not old_value}
-                patched.append((key, self._patch_type(**values)))
-        return Raw(_encode((added, patched, deleted)))
+                values = astuple(new)
+                is_changed = map(is_not, values, astuple(old))
+                patch = dict(compress(zip(self._field_names, values, strict=True), is_changed))
+                patched.append((key, self._patch_type(**patch)))
+        data = Raw(_encode((added, patched, deleted)))
+        self._decode(data)
+        return data
 
     def encode_rows(self, rows: list[Row]) -> Raw:
         """Encode the addition of these rows."""
         return Raw(_encode((rows, (), ())))
-
-    def check(self, data: Raw) -> None:
-        """Raise MsgspecError unless the result of `encode` can be decoded."""
-        self._decode(data)
 
     def decode(self, data: Raw) -> list[Change]:
         """Return the changes that `encode` has encoded, relative to the present rows. Raises MsgspecError."""
         added, patched, deleted = self._decode(data)
         changes: list[Change] = list(zip(map(self.key_of, added), repeat(None), added))
         for key, patch in patched:
-            pairs = zip(self._field_names, astuple(patch), strict=True)
-            values = {name: value for name, value in pairs if value is not UNSET}
-            changes.append((key, self[key], replace(self[key], **values)))
-        if deleted:
-            changes += [(key, self[key], None) for key in deleted]
+            values = astuple(patch)
+            is_set = map(is_not, values, repeat(UNSET))
+            old = self[key]
+            new = replace(old, **dict(compress(zip(self._field_names, values, strict=True), is_set)))
+            changes.append((key, old, new))
+        for key in deleted:
+            changes.append((key, self[key], None))
         return changes
-
-
-def _ignore(old: object, new: object) -> None:
-    pass
 
 
 @cache

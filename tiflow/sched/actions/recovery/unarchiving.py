@@ -54,7 +54,8 @@ def batches_of(rows: Rows) -> Iterator[Batch]:
             some_rows.setdefault(table, []).append(row)
         yield Batch(job, number, some_rows, sum(size_bytes for _, _, size_bytes in part))
         number += 1
-    yield Batch(job, number, {table: rows.get(table, []) for table in _LAST_TABLES}, sizes.call_bytes(job))
+    size_bytes = sizes.CALL_BYTES + job.request_bytes + sizes.history_bytes(job)
+    yield Batch(job, number, {table: rows.get(table, []) for table in _LAST_TABLES}, size_bytes)
 
 
 def _size_of(row: Any) -> int:
