@@ -127,7 +127,11 @@ class Disasters:
         world = self._world
         world.machine.restore(snapshot)
         world.replica.restore(snapshot)
-        leased = [world.state.calls[uid] for name in sorted(world.state.index.loads) for uid in world.state.index.leased_on(name)]
+        leased = [
+            world.state.calls[uid]
+            for name in sorted(world.state.index.loads)
+            for uid in world.state.index.leased_on(name)
+        ]
         world.begin_term()
         world.apply(_begin_history)
         return leased

@@ -1,7 +1,8 @@
-"""The Python calls that the core makes on the leader for one started call. Never raise a budget to pass a test."""
+"""The Python calls that the core makes on the leader for one call. Never raise a budget to pass a test."""
 
 import sys
 from collections import Counter
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -10,7 +11,9 @@ import pytest
 
 import tiflow
 from tests.unit.sched.support import Cluster, own
+from tiflow.sched.actions import submissions
 from tiflow.sched.leader import Action
+from tiflow.sched.state.calls import Request
 from tiflow.sched.transaction import Reply
 from tiflow.spec.limits import LimitSpec
 
@@ -45,9 +48,9 @@ def calls_for_one_start(cluster: Cluster, **fields: Any) -> Counter[str]:
 @pytest.mark.parametrize(
     ("options", "fields", "budget"),
     [
-        pytest.param({}, {}, 265, id="plain"),
-        pytest.param({}, {"overrides": own(retries=3)}, 283, id="options of the caller"),
-        pytest.param({"retries": 3, "timeout_ms": 9_000, "limits": (LIMIT,)}, {}, 299, id="limit"),
+        pytest.param({}, {}, 177, id="plain"),
+        pytest.param({}, {"overrides": own(retries=3)}, 191, id="options of the caller"),
+        pytest.param({"retries": 3, "timeout_ms": 9_000, "limits": (LIMIT,)}, {}, 211, id="limit"),
     ],
 )
 def test_a_call_stays_within_its_budget_while_others_wait(options: Any, fields: Any, budget: int) -> None:
@@ -60,3 +63,18 @@ def test_a_call_stays_within_its_budget_while_others_wait(options: Any, fields: 
     calls = calls_for_one_start(cluster, **fields)
 
     assert calls.total() <= budget, calls.most_common()
+
+
+def test_a_submitted_call_stays_within_its_budget() -> None:
+    cluster = Cluster(checks=False)
+    cluster.join(slots=2)
+    cluster.function()
+    job = cluster.start(client="laptop")
+
+    for position in range(3):
+        calls = Counter[str]()
+        submit = partial(submissions.submit, uid=job, position=position, request=Request("f"))
+        uid = commit_counted(cluster, submit, calls).value
+        commit_counted(cluster, cluster.reporting(cluster[uid], values=(b"1",), run_us=50), calls)
+
+    assert calls.total() <= 189, calls.most_common()

@@ -296,6 +296,21 @@ def test_short_calls_are_sent_ahead_only_once_they_are_known_to_be_short(site: S
     assert len(site.running()) == 9
 
 
+@pytest.mark.parametrize(
+    ("run_us", "calls", "batches"), [(100, 10, [10]), (100, 100, [25] * 4), (500, 10, [4, 4, 2])]
+)
+def test_short_calls_take_further_seats_only_for_batches_that_are_worth_it(
+    site: Site, run_us: int, calls: int, batches: list[int]
+) -> None:
+    site.join("a", 2)
+    site.join("b", 2)
+    site.report(site.start(), run_us=run_us)
+
+    site.start_many(calls)
+
+    assert list(Counter(call.lease.seat.id for call in site.running()).values()) == batches
+
+
 @pytest.mark.parametrize("lower_lanes", [0, 70])
 @pytest.mark.parametrize("priority", [50, 60])
 def test_a_stream_of_short_calls_gives_up_its_slot(site: Site, priority: int, lower_lanes: int) -> None:

@@ -12,11 +12,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from tiflow.sched.actions import limits
+from tiflow.sched.actions import limits, results
 from tiflow.sched.actions.lookup import options_of, template_of
 from tiflow.sched.state.calls import CANCELLATIONS, ENDED, Call, Code, Event, Kind, Note, Outcome, Phase
 from tiflow.sched.state.index import OWNER_KINDS
-from tiflow.sched.state.parts import WHOLE, Chore, Work
+from tiflow.sched.state.parts import WHOLE, Chore, Result, Work
 from tiflow.sched.state.state import State
 
 NOTES_KEPT = 20
@@ -166,7 +166,11 @@ def end(state: State, call: Call, outcome: Outcome) -> Call:
             archive_at_ms = min(archive_at_ms, wall_ms + options.keep_ms)
 
     has_follow_up = options.on_failure is not None or options.on_success is not None
-    if call.owner or has_follow_up or request.schedule or call.uid in state.index.dependent_counts:
+    has_dependents = call.uid in state.index.dependent_counts
+    if call.owner and phase is Phase.SUCCEEDED and not has_dependents and _is_open_submission(state, call):
+        result = Result(call.position, 1, outcome, call.attempts)  # counting it is all that settling would do
+        state.maps.put(results.counted(state, state.maps[call.owner], result))
+    elif call.owner or has_follow_up or request.schedule or has_dependents:
         state.chores.put(Chore(call.uid, Work.SETTLE))
     ended = replace(
         call,
@@ -179,6 +183,14 @@ def end(state: State, call: Call, outcome: Outcome) -> Call:
         **_NO_LONGER_WAITING,
     )
     return state.calls.put(ended)
+
+
+def _is_open_submission(state: State, call: Call) -> bool:
+    """Whether a call is a single submitted call, and its client still waits for outcomes."""
+    owner = state.calls.get(call.owner)
+    if call.kind is not Kind.CALL or owner is None:
+        return False
+    return owner.kind is Kind.SUBMISSIONS and owner.stop is None and owner.outcome is None
 
 
 def discard(state: State, call: Call) -> None:

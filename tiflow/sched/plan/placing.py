@@ -90,7 +90,7 @@ def _place_calls(
         if use is not None:
             count = calls_max - use.items
             if not is_async:
-                count = min(count, _even_share(waiting, seats.count_shared(state, demand)))
+                count = min(count, seats.batch_size(state, demand.lane, waiting, seats.count_shared(state, demand)))
             _fill(state, demand, use.seat, count)
             return True
     if load is None:
@@ -100,13 +100,10 @@ def _place_calls(
         warmth.remember(conditions, serial, seat.executor)
     count = calls_max if seat.sharing_key else 1
     if not is_async and min(count, waiting) > 1:
-        count = min(count, _even_share(waiting, sum(map(_free_slots, state.index.free.values()))))
+        free_slots = sum(map(_free_slots, state.index.free.values()))
+        count = min(count, seats.batch_size(state, demand.lane, waiting, free_slots))
     _fill(state, demand, seat, count)
     return True
-
-
-def _even_share(items: int, seats_count: int) -> int:
-    return -(-items // seats_count)
 
 
 def _fill(state: State, demand: Demand, seat: Seat, count: int) -> None:

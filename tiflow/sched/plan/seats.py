@@ -19,6 +19,9 @@ from tiflow.sched.state.state import State
 IsWanted: TypeAlias = Callable[[Demand, Load], bool]
 AHEAD_US = 100_000  #: short calls are sent ahead until their seat has about this much work
 AHEAD_MAX = 512
+#: Short calls are divided among seats only in batches of this much work. A further batch costs a message and a wake-up
+#: of a process, which takes about as long.
+BATCH_US = 2_000
 PROCESS_TURN_MS = 5_000  #: how long a process for async calls takes new calls although other work waits for its slot
 LOCAL_BYTES_MIN = 1 << 20  #: smaller data is fetched within milliseconds, so its location does not matter
 _free_slots = attrgetter("free_slots")
@@ -40,6 +43,12 @@ def capacity(state: State, demand: Demand) -> int:
     if known is None or (options.limits and not lane.has_limits_already):
         return 1
     return max(1, min(AHEAD_US // known.run_us, AHEAD_MAX))
+
+
+def batch_size(state: State, lane: Lane, waiting: int, seats: int) -> int:
+    """Return how many of the waiting short calls the next of these seats should get."""
+    even_share = -(-waiting // seats)
+    return max(even_share, BATCH_US // state.run_times[lane.function].run_us)
 
 
 def ranked_executors(state: State, conditions: Conditions, demand: Demand) -> list[Load]:
@@ -87,6 +96,8 @@ def open_seat(state: State, conditions: Conditions, load: Load, demand: Demand, 
     if executor.uid in conditions.reservations.by_executor:
         load, lender = _beside_reservation(state, conditions, load, demand)
     seat = Seat(state.new_uid(), executor.uid, executor.incarnation, is_preemptible=options.preemptible)
+    if options.spread_over or options.max_per_executor:
+        seat = replace(seat, is_spread=True)
     if options.resources:
         seat = replace(seat, resources=options.resources, devices=gpus.choose(load, options.resources))
     if lender is not None and options.preemptible and lender.lends_to_preemptible:

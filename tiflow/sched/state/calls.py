@@ -164,6 +164,7 @@ class Seat(Record, frozen=True):
     sharing_key: bytes = b""  #: which calls may join the seat, see `queues.sharing_key`; empty if none may
     refill_until_ms: Millis = 0  #: log time until which calls may join although other work waits for the slot
     is_preemptible: bool = False
+    is_spread: bool = False  #: whether its calls have `spread_over` or `max_per_executor`; see `Load.items_by_owner`
 
 
 class Lease(Record, frozen=True):

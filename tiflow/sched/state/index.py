@@ -132,7 +132,9 @@ class Index:
         self.loads: dict[str, Load] = {}  #: by the uid of the executor
         self.free: dict[str, Load] = {}  #: the loads of the live executors that have a free slot
         self.fences: dict[int, int] = {}  #: by the fencing token of a lease, the uid of its call
-        self.preemptible: SortedSet[tuple[int, str, int]] = SortedSet()  #: priority, uid of the executor and of the call
+        self.preemptible: SortedSet[tuple[int, str, int]] = (
+            SortedSet()
+        )  #: priority, uid of the executor and of the call
         self.shared_seats: dict[bytes, dict[int, SeatUse]] = {}  #: by `sharing_key` and id
 
         self.held = Counter[Bucket]()  #: what counts against the concurrency
@@ -289,6 +291,7 @@ class Index:
             self.preemptible.update((call.priority, seat.executor, call.uid), sign)
         if call.owner:
             add_to(self.owned_running, call.owner, items)
+        if seat.is_spread:
             add_to(load.items_by_owner, call.owner, items)
         if len(call.lost_on) >= SUSPECT_LOSSES:
             load.suspects += sign

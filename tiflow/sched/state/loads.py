@@ -42,7 +42,7 @@ class Load(Struct):
     blocked_seats: int = 0
     resources: Counter[str] = field(default_factory=Counter)
     devices: Counter[int] = field(default_factory=Counter)  #: thousandths by the position of the GPU
-    items_by_owner: Counter[int] = field(default_factory=Counter)
+    items_by_owner: Counter[int] = field(default_factory=Counter)  #: only of the seats with `is_spread`
     suspects: int = 0
 
     def copy(self) -> "Load":
