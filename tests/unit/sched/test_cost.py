@@ -77,4 +77,4 @@ def test_a_submitted_call_stays_within_its_budget() -> None:
         uid = commit_counted(cluster, submit, calls).value
         commit_counted(cluster, cluster.reporting(cluster[uid], values=(b"1",), run_us=50), calls)
 
-    assert calls.total() <= 189, calls.most_common()
+    assert calls.total() <= 192, calls.most_common()

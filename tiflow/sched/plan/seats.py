@@ -19,8 +19,8 @@ from tiflow.sched.state.state import State
 IsWanted: TypeAlias = Callable[[Demand, Load], bool]
 AHEAD_US = 100_000  #: short calls are sent ahead until their seat has about this much work
 AHEAD_MAX = 512
-#: Short calls are divided among seats only in batches of this much work. A further batch costs a message and a wake-up
-#: of a process, which takes about as long.
+#: Short calls are divided among seats only in batches of this much work. A further batch costs a message and a
+#: wake-up of a process, which takes about as long.
 BATCH_US = 2_000
 PROCESS_TURN_MS = 5_000  #: how long a process for async calls takes new calls although other work waits for its slot
 LOCAL_BYTES_MIN = 1 << 20  #: smaller data is fetched within milliseconds, so its location does not matter

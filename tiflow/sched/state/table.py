@@ -109,8 +109,7 @@ class Table(dict[Key, Row], Generic[Key, Row]):
             old = self[key]
             new = replace(old, **dict(compress(zip(self._field_names, values, strict=True), is_set)))
             changes.append((key, old, new))
-        for key in deleted:
-            changes.append((key, self[key], None))
+        changes += zip(deleted, map(self.__getitem__, deleted), repeat(None))
         return changes
 
 
