@@ -381,7 +381,7 @@ def _begin_history(state: State, cluster_id: str, *, lacks_jobs: bool) -> None:
         histories = (*earlier, last, History("", state.next_uid - 1, state.revision, lacks_jobs))
     else:  # the cluster of the backup was restored, and never had a leader
         histories = (*earlier, replace(last, lacks_jobs=last.lacks_jobs or lacks_jobs))
-    state.cluster.store(0, state.cluster.get(0), replace(state.cluster_row, histories=histories))
+    state.cluster.load([(0, None, replace(state.cluster_row, histories=histories))])
 
 
 def verify(path: Path, scratch: Path, keys: Path | None = None) -> tuple[Restored, int]:

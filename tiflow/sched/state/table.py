@@ -70,7 +70,7 @@ class Table(dict[Key, Row], Generic[Key, Row]):
         return error
 
     def load(self, changes: list[Change]) -> None:
-        """Add the rows of a snapshot. The indexes must be rebuilt afterwards."""
+        """Add rows without recording or indexing them, as for a snapshot."""
         for key, _, row in changes:
             self[key] = row
 
