@@ -152,6 +152,18 @@ def test_an_entry_has_no_effect_before_its_commit_nor_after_another_entry() -> N
         cluster.machine.apply(stale[:-1])
 
 
+def test_a_master_stops_rather_than_skip_a_field_that_it_does_not_know() -> None:
+    cluster = unchecked()
+    cluster.report(cluster.start())
+    *earlier, report = cluster.entries
+    follower = Machine()
+    for entry in earlier:
+        follower.apply(entry)
+
+    with pytest.raises(entries.UnreadableEntry):
+        follower.apply(report.replace(b"archive_at_ms", b"unknown_field"))
+
+
 def test_a_snapshot_has_the_state_of_its_beginning_in_the_same_order(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(entries, "SLICE_BYTES", 1)
     cluster = unchecked()

@@ -147,7 +147,7 @@ def has_unfinished_work(state: State, owner: Call) -> bool:
 
 def end(state: State, call: Call, outcome: Outcome) -> Call:
     """Give a call its outcome, and return it. Use `close` unless the call is known to own no unfinished work."""
-    request, options, wall_ms = call.request, options_of(state, call), state.clock.wall_ms
+    request, wall_ms = call.request, state.clock.wall_ms
     if outcome.code is Code.SUCCEEDED:
         phase = Phase.SUCCEEDED
     elif outcome.code in CANCELLATIONS:
@@ -159,13 +159,14 @@ def end(state: State, call: Call, outcome: Outcome) -> Call:
         phase = Phase.FAILED
         call = replace(call, failed_revision=state.revision + 1)
 
-    archive_at_ms = 0
+    archive_at_ms, has_follow_up = 0, False
     if request.id:
+        options = options_of(state, call)
+        has_follow_up = options.on_failure is not None or options.on_success is not None
         archive_at_ms = wall_ms + state.bounds.ended_kept_ms
         if options.keep_ms is not None:
             archive_at_ms = min(archive_at_ms, wall_ms + options.keep_ms)
 
-    has_follow_up = options.on_failure is not None or options.on_success is not None
     has_dependents = call.uid in state.index.dependent_counts
     if call.owner and phase is Phase.SUCCEEDED and not has_dependents and _is_open_submission(state, call):
         result = Result(call.position, 1, outcome, call.attempts)  # counting it is all that settling would do

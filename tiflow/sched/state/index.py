@@ -298,27 +298,27 @@ class Index:
         if lease.is_first_holder and not lease.begun:
             for bucket in call.holds:
                 add_to(self.unbegun, bucket, sign)
-        if seat.sharing_key and seats:
-            self._list_shared_seat(seat, load.seats.get(seat.id))
-        if load.executor is None or (load.free_slots > 0) != (seat.executor in self.free):
-            self._list_load(seat.executor, load)
+        if seats or slots:
+            self._list_seat(seat, load)
 
-    def _list_shared_seat(self, seat: Seat, use: SeatUse | None) -> None:
-        seats = self.shared_seats.setdefault(seat.sharing_key, {})
-        if use is not None:
-            seats[seat.id] = use
-            return
-        del seats[seat.id]
-        if not seats:
-            del self.shared_seats[seat.sharing_key]
-
-    def _list_load(self, uid: str, load: Load) -> None:
+    def _list_seat(self, seat: Seat, load: Load) -> None:
+        """Update where the planner finds room, after a seat has come or gone, or has taken or given up its slot."""
         if load.executor is not None and load.free_slots > 0:
-            self.free[uid] = load
+            self.free[seat.executor] = load
         else:
-            self.free.pop(uid, None)
+            self.free.pop(seat.executor, None)
         if load.executor is None and not load.seats:
-            del self.loads[uid]
+            del self.loads[seat.executor]
+
+        if not seat.sharing_key:
+            return
+        shared = self.shared_seats.setdefault(seat.sharing_key, {})
+        if seat.id in load.seats:
+            shared[seat.id] = load.seats[seat.id]
+        else:
+            del shared[seat.id]
+        if not shared:
+            del self.shared_seats[seat.sharing_key]
 
     def charge(self, project: str, size_bytes: int) -> None:
         self.usage[project].memory_bytes += size_bytes
@@ -422,9 +422,16 @@ class Index:
             return
         _set_entry(self.executors, executor.name, executor.uid, sign)
         load = self.loads.setdefault(executor.uid, Load())
-        load.executor = executor if sign > 0 else None
         load.free_slots += sign * executor.slots
-        self._list_load(executor.uid, load)
+        if sign > 0:
+            load.executor = executor
+            if load.free_slots > 0:
+                self.free[executor.uid] = load
+            return
+        load.executor = None
+        self.free.pop(executor.uid, None)
+        if not load.seats:
+            del self.loads[executor.uid]
 
     def count_drain(self, drain: Drain, sign: int) -> None:
         self._count_timer(drain.deadline_at_ms, Timer.DRAIN, drain.name, sign)

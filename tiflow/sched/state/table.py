@@ -4,9 +4,9 @@ from collections.abc import Callable
 from functools import cache
 from itertools import compress, repeat
 from operator import attrgetter, is_not
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any, Generic, TypeAlias, TypedDict, TypeVar
 
-from msgspec import UNSET, Raw, UnsetType, defstruct, msgpack
+from msgspec import Raw, ValidationError, msgpack
 from msgspec.structs import astuple, fields, replace
 
 from tiflow.spec.record import Record
@@ -38,7 +38,7 @@ class Table(dict[Key, Row], Generic[Key, Row]):
         self.reindex: Callable[[Row | None, Row | None], None] | None = None
         self._journal = journal
         self._field_names = row_type.__struct_fields__
-        self._patch_type, self._decode = _codec(row_type, key_fields)
+        self._decode = _decoder(row_type, key_fields)
 
     def put(self, row: Row) -> Row:
         """Add a row, or replace the row that has the same key. Return the row."""
@@ -90,7 +90,7 @@ class Table(dict[Key, Row], Generic[Key, Row]):
                 values = astuple(new)
                 is_changed = map(is_not, values, astuple(old))
                 patch = dict(compress(zip(self._field_names, values, strict=True), is_changed))
-                patched.append((key, self._patch_type(**patch)))
+                patched.append((key, len(patch), patch))
         data = Raw(_encode((added, patched, deleted)))
         self._decode(data)
         return data
@@ -103,24 +103,22 @@ class Table(dict[Key, Row], Generic[Key, Row]):
         """Return the changes that `encode` has encoded, relative to the present rows. Raises MsgspecError."""
         added, patched, deleted = self._decode(data)
         changes: list[Change] = list(zip(map(self.key_of, added), repeat(None), added))
-        for key, patch in patched:
-            values = astuple(patch)
-            is_set = map(is_not, values, repeat(UNSET))
+        for key, field_count, patch in patched:
+            if len(patch) != field_count:  # the decoder has skipped a field
+                raise ValidationError(f"a change of table {self.name} has an unknown field")
             old = self[key]
-            new = replace(old, **dict(compress(zip(self._field_names, values, strict=True), is_set)))
-            changes.append((key, old, new))
+            changes.append((key, old, replace(old, **patch)))
         changes += zip(deleted, map(self.__getitem__, deleted), repeat(None))
         return changes
 
 
 @cache
-def _codec(row_type: type[Record], key_fields: tuple[str, ...]) -> tuple[Any, Callable[[Raw], Any]]:
-    """Return the type of a table's patches, and the decoder of its changes."""
+def _decoder(row_type: type[Record], key_fields: tuple[str, ...]) -> Callable[[Raw], Any]:
+    """Return the decoder of a table's changes."""
     types = {field.name: field.type for field in fields(row_type)}
-    optional_fields = [(name, field_type | UnsetType, UNSET) for name, field_type in types.items()]
-    patch_type = defstruct(f"{row_type.__name__}Patch", optional_fields, gc=False, forbid_unknown_fields=True)
+    patch_type = TypedDict("patch_type", types, total=False)  # type: ignore[misc]
     key_type: Any = types[key_fields[0]]
     if len(key_fields) > 1:
         key_type = tuple[tuple(types[name] for name in key_fields)]  # type: ignore[misc]
-    changes_type = tuple[list[row_type], list[tuple[key_type, patch_type]], list[key_type]]  # type: ignore[valid-type]
-    return patch_type, msgpack.Decoder(changes_type).decode
+    patched_type = list[tuple[key_type, int, patch_type]]
+    return msgpack.Decoder(tuple[list[row_type], patched_type, list[key_type]]).decode  # type: ignore[valid-type]
