@@ -6,7 +6,7 @@ from tests.unit.sched.support import Cluster, own
 from tiflow.errors import AlreadyExists
 from tiflow.sched.actions import jobs
 from tiflow.sched.actions.inputs import Source
-from tiflow.sched.state.calls import Code, Phase
+from tiflow.sched.state.calls import Code, Outcome, Phase
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.options import Options
 from tiflow.spec.limits import LimitSpec
@@ -78,6 +78,15 @@ def test_a_map_ends_after_its_last_item() -> None:
     assert cluster[uid].phase is Phase.SUCCEEDED
     assert sum(call.count for call in leases) == 300
     assert len(leases) < 20
+
+
+def test_the_log_has_no_wording_that_a_release_could_change() -> None:
+    cluster = Cluster()
+    uid = cluster.start(cluster.function(deadline_ms=1_000))
+
+    cluster.advance(1_000)
+
+    assert cluster[uid].outcome == Outcome(Code.DEADLINE_PASSED)
 
 
 def test_a_deploy_moves_no_waiting_call() -> None:

@@ -104,6 +104,41 @@ def test_a_reservation_holds_back_a_place_in_the_limit_of_its_call(site: Site, s
     assert site.is_running(large)
 
 
+@pytest.mark.parametrize("other_need", [{"limits": (limit("b", 1),)}, {"resources": cpu(4)}], ids=["limit", "room"])
+def test_calls_that_each_need_one_thing_never_starve_a_call_that_needs_both(site: Site, other_need: Any) -> None:
+    site.machine_with()
+    limits = (limit("a", 1),)
+    site.start(site.function("first"), items=1_000, overrides=own(limits=limits))
+    site.start(site.function("second"), items=1_000, overrides=own(**other_need))
+    both = site.call(**other_need | {"limits": limits + other_need.get("limits", ())})
+
+    for _ in range(10):
+        site.finish(1, every_ms=1_000)
+
+    assert site[both].started_at_ms
+
+
+def test_a_claim_ends_if_its_call_cannot_start_and_is_not_renewed_while_a_limit_stays_taken(site: Site) -> None:
+    site.machine_with()
+    a, b = limit("a", 1), limit("b", 1)
+    first = site.call(limits=(a,))
+    site.call(limits=(a, b))
+    site.call(limits=(b,))  # it never ends
+    site.advance(PATIENCE_MS)
+    site.report(first)
+    other = site.call(limits=(a,))
+    assert site.reasons(other) == {Reason.LIMIT_RESERVED}
+
+    site.advance(PATIENCE_MS)
+
+    for _ in range(3):
+        site.report(other)
+        site.advance(PATIENCE_MS)
+        site.leader.planner.wake_all()
+        other = site.call(limits=(a,))
+    assert site.is_running(other)
+
+
 def test_large_calls_do_not_starve_small_calls_either(site: Site) -> None:
     site.machine_with(cores=5)
     site.start("small")  # it never ends, so the large calls always have a reservation

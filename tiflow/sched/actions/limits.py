@@ -29,6 +29,7 @@ from tiflow.spec.names import bare
 
 _CHECK_STEP_MS = 1_000  #: expired starts are deleted at multiples of this time, so that one log entry deletes many
 _key_parameter = attrgetter("key")
+_limit_id = attrgetter("name")
 
 
 # ---- definitions
@@ -248,8 +249,8 @@ def _find_column(columns: dict[int | str, _Column], template: Template, name: st
 def buckets_of(options: Options, keys: tuple[str, ...]) -> tuple[Bucket, ...]:
     """Return the buckets that a call with these keys acquires."""
     if not keys:
-        return tuple((limit.name, "") for limit in options.limits)
-    return tuple((limit.name, key) for limit, key in zip(options.limits, keys, strict=True))
+        keys = ("",) * len(options.limits)
+    return tuple(zip(map(_limit_id, options.limits), keys, strict=True))
 
 
 def is_key_hidden(options: Options, spec: LimitSpec) -> bool:

@@ -13,6 +13,7 @@ obstacle, `blockers` sets the queue aside until that obstacle may have gone.
 
 Only a call that has found no room enters `reserving`. That module compares the `vacancies` of the executors, preempts
 calls of a lower priority, and makes the `reservations` that keep small calls from overtaking a large call forever.
+`claims` do the same for a call that needs several limits, or a limit and room, at the same time.
 
 Two modules only read: `explain` shows users the obstacles of a call, and `scaling` tells an autoscaler how many
 executors the queues need.

@@ -15,6 +15,7 @@ from tiflow.sched.actions.limits import buckets_of
 from tiflow.sched.actions.lookup import find_project, options_of, template_of
 from tiflow.sched.actions.quotas import memory_quota
 from tiflow.sched.plan import gpus
+from tiflow.sched.plan.claims import Claims
 from tiflow.sched.plan.reservations import Reservations
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.cluster import Executor, Template
@@ -41,7 +42,7 @@ class Reason(Enum):
     LIMIT_PAUSED = auto()  #: a bucket
     CONCURRENCY = auto()  #: a bucket
     RATE = auto()  #: a bucket
-    LIMIT_RESERVED = auto()  #: a bucket whose free places are held back for calls that have a reservation
+    LIMIT_RESERVED = auto()  #: a bucket whose free places are held back for calls that have a reservation or a claim
 
     # These reasons hold on an executor even if it is idle.
     OFFLINE = auto()
@@ -85,6 +86,7 @@ class Conditions(Struct, frozen=True):
     #: returns how many bytes of a call's data each executor already has, by uid
     local_bytes: Callable[[Call], Mapping[str, int]] = lambda call: {}
     reservations: Reservations = field(default_factory=Reservations)  #: only the planner changes them
+    claims: Claims = field(default_factory=Claims)  #: likewise
     #: By function, the executors that have had no room for its data. It uses them only as a last resort.
     refusing: dict[str, frozenset[str]] = {}
     full: dict[str, set[str]] = {}  #: by project, the executors on which its files use too much of the disk
@@ -168,14 +170,21 @@ def queue_obstacle(state: State, demand: Demand) -> Obstacle | None:
 
 
 def reserved_limit_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obstacle | None:
-    """Return the bucket whose free places a call must leave to calls that have a reservation."""
-    reservations = conditions.reservations
+    """Return the bucket whose free places a call must leave to calls that have a reservation or a claim."""
+    reservations, lane = conditions.reservations, demand.lane
     for bucket in demand.buckets:
         holders = [one for one in reservations.by_lane.values() if bucket in one.buckets]
-        reserved = sum(reservations.binds(state, one, demand.lane) for one in holders)
+        reserved = sum(reservations.binds(state, one, lane) for one in holders)
         obstacle = bucket_obstacle(state, bucket, reserved)
         if obstacle is not None:
             return Obstacle(Reason.LIMIT_RESERVED, bucket, obstacle.until_ms)
+
+        claim = conditions.claims.holder_of(bucket, state.clock.now_ms)
+        if claim is None or claim.lane == lane or claim.lane.priority < lane.priority:
+            continue
+        obstacle = bucket_obstacle(state, bucket, reserved + 1)
+        if obstacle is not None:
+            return Obstacle(Reason.LIMIT_RESERVED, bucket, min(claim.until_ms, obstacle.until_ms or UNLIMITED))
     return None
 
 

@@ -48,7 +48,7 @@ def serve(
         obstacle = fit.queue_obstacle(state, demand)
         if obstacle is not None:
             return Blocked(obstacle, demand, is_whole_lane=False)
-    if options.limits and conditions.reservations.by_lane:
+    if options.limits and (conditions.reservations.by_lane or conditions.claims.by_lane):
         obstacle = fit.reserved_limit_obstacle(state, conditions, demand)
         if obstacle is not None:
             _, key = obstacle.subject
@@ -63,6 +63,9 @@ def serve(
         is_placed = _place_gang(state, conditions, demand)
     else:
         is_placed = _place_calls(state, conditions, demand, queues[keys].items, is_wanted, serial)
+    if is_placed and options.limits and conditions.claims.by_lane:
+        for bucket in demand.buckets:
+            conditions.claims.note_free(bucket)
     if is_placed:
         return None
     return Blocked(fit.project_obstacle(state, conditions, demand) or Obstacle(Reason.SLOTS), demand)

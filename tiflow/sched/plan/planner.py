@@ -46,6 +46,7 @@ class Planner:
         self._conditions = conditions
         self._reservations = conditions.reservations
         self._reservations.clear()
+        conditions.claims.clear()
         self._turns = Turns(fixed_levels=2)  # priorities and projects
         self._waker = Waker(self._turns)
         self._shares = Shares(state)
@@ -213,18 +214,28 @@ class Planner:
         if old is None:
             return
         if old.phase is Phase.QUEUED:
-            lane = lane_of(old)
-            queues = self._state.index.lanes.get(lane, ())
-            if old.keys not in queues:
-                self._turns.remove(_path_of(lane, old.keys))
-            reservation = self._reservations.by_lane.get(lane)
-            is_head_gone = not queues or (reservation is not None and reservation.uid == old.uid)
-            if is_head_gone and lane in self._reservations.waiting_since_ms:
-                self._stop_waiting(lane)
+            self._leave_queue(old)
         if old.lease is not None and Awaited.ROOM in self._turns.closed:
             self._waker.wake_groups(Awaited.ROOM)
         for bucket in old.holds:
             self._turns.wake(bucket)
+
+    def _leave_queue(self, call: Call) -> None:
+        """Forget what was kept for a call that has left its queue, and the queue itself if it is empty."""
+        lane, reservations = lane_of(call), self._reservations
+        queues = self._state.index.lanes.get(lane, ())
+        if call.keys not in queues:
+            self._turns.remove(_path_of(lane, call.keys))
+        reservation = reservations.by_lane.get(lane)
+        is_head_gone = not queues or (reservation is not None and reservation.uid == call.uid)
+        if is_head_gone and lane in reservations.waiting_since_ms:
+            self._stop_waiting(lane)
+
+        claim = self._conditions.claims.by_lane.get(lane)
+        if claim is not None and claim.keys == call.keys:
+            self._conditions.claims.remove(claim)
+            if claim.until_ms:
+                self._waker.wake_groups(Awaited.ROOM)
 
     def _find_old_queues(self, paths: Iterator[Path]) -> None:
         """Add a slice of the queues that existed before this planner."""

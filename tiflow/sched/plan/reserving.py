@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from tiflow.sched.actions import calls
 from tiflow.sched.plan import fit, gpus, seats
+from tiflow.sched.plan.claims import Claim
 from tiflow.sched.plan.fit import Conditions, Demand, Reason
 from tiflow.sched.plan.placing import Blocked
 from tiflow.sched.plan.reservations import PATIENCE_MS, Reservation
@@ -42,6 +43,8 @@ def may_preempt(state: State, conditions: Conditions, lane: Lane) -> bool:
 def reserve(state: State, conditions: Conditions, blocked: Blocked) -> bool:
     """Make, renew or release the reservation of a blocked lane. Return whether other lanes may have gained room."""
     reservations, demand, reason = conditions.reservations, blocked.demand, blocked.obstacle.reason
+    if reason in (Reason.CONCURRENCY, Reason.RATE, Reason.SLOTS) and demand.buckets:
+        _claim_limits(state, conditions, demand)
     old = reservations.by_lane.get(demand.lane)
     if old is not None and not blocked.is_whole_lane and state.calls[old.uid].keys != demand.call.keys:
         return False  # the reservation is for another queue of the lane
@@ -57,6 +60,24 @@ def reserve(state: State, conditions: Conditions, blocked: Blocked) -> bool:
 
     has_displaced = reservations.add(new)
     return has_displaced or (old is not None and new != old)
+
+
+def _claim_limits(state: State, conditions: Conditions, demand: Demand) -> None:
+    """Note which needs of a blocked call are free now, and hold back its limits if the rules of `claims` allow."""
+    claims, now_ms = conditions.claims, state.clock.now_ms
+    if demand.lane not in claims.by_lane:
+        claims.add(Claim(demand.lane, demand.call.keys, demand.buckets, now_ms))
+    claim = claims.by_lane[demand.lane]
+    if claim.buckets != demand.buckets:
+        return
+    for bucket in claim.buckets:
+        if fit.bucket_obstacle(state, bucket) is None:
+            claims.note_free(bucket)
+    if not claim.has_seen_room:
+        shunned = fit.shunned_executors(state, conditions, demand)
+        rooms = (fit.room_on(state, conditions, load, demand, shunned) for load in state.index.free.values())
+        claim.has_seen_room = any(isinstance(room, int) for room in rooms)
+    claims.hold_if_due(claim, now_ms)
 
 
 def _can_fill_quota(state: State, demand: Demand) -> bool:
