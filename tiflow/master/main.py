@@ -49,7 +49,6 @@ from tiflow.raft.node import RaftConfig, RaftNode
 from tiflow.rpc.api import Authenticate, Request
 from tiflow.rpc.server import Connections
 from tiflow.rpc.to_peers import Channels
-from tiflow.sched.machine import Applied
 from tiflow.sched.state.cluster import FORMAT, Bounds
 from tiflow.store.files import BlobFiles
 from tiflow.store.holder import Holder
@@ -144,7 +143,7 @@ class _Master:
         blob_store = Store(f"master {config.name}", blob_files)
         self._holder = Holder(config.advertise_addr, blob_store, channels, self._ask)
         self._holder.awaited_copies = 1  # until the leader answers: this master may replace one that had blobs
-        machine.listeners.append(self._on_applied)
+        machine.cluster_listeners.append(lambda _: self._follow_cluster_row())
         machine.on_restored.append(self._follow_cluster_row)
         storage = StorageService(context, copy, restore=restore)
         context.stale_archive = storage.stale_archive
@@ -222,10 +221,6 @@ class _Master:
         yield credentials.end_old_connections(context)
         yield credentials.keep_files(context, self._requests)
         yield interpreter.collect_garbage()
-
-    def _on_applied(self, applied: Applied) -> None:
-        if "cluster" in applied.changes:
-            self._follow_cluster_row()
 
     def _follow_cluster_row(self) -> None:
         """Pass the format to the upgrade timer, and the histories to the blob store once they all have names."""

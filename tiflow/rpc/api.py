@@ -1269,12 +1269,13 @@ def check_request_size(kind: type[Request[Any]], data: bytes) -> None:
 
 def decode_request(kind: type[Request[Any]], data: bytes) -> Request[Any]:
     """Decode a request. Raises InvalidArgument, which names the field."""
-    check_request_size(kind, data)
-    if has_more_values(data):
-        raise InvalidArgument(
-            f"{kind.__name__}: must have at most {VALUES_MAX} keys and values in all lists and tables together; pass "
-            "long lists as items or in files"
-        )
+    if len(data) > VALUES_MAX:  # each value takes at least one byte
+        check_request_size(kind, data)
+        if has_more_values(data):
+            raise InvalidArgument(
+                f"{kind.__name__}: must have at most {VALUES_MAX} keys and values in all lists and tables together; "
+                "pass long lists as items or in files"
+            )
     try:
         request: Request[Any] = decoder(kind)(data)
     except (ValueError, RecursionError) as error:

@@ -19,9 +19,9 @@ from tiflow.daemon.log.background import (
     dropped_lines,
     finish,
     in_background,
-    offer_record,
+    offer_records,
     recent_lines,
 )
 from tiflow.daemon.log.lines import configure
 
-__all__ = ["capture_grpc", "configure", "dropped_lines", "finish", "in_background", "offer_record", "recent_lines"]
+__all__ = ["capture_grpc", "configure", "dropped_lines", "finish", "in_background", "offer_records", "recent_lines"]

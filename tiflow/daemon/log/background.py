@@ -4,7 +4,7 @@ import io
 import os
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, redirect_stderr
 from functools import partial
 from typing import TextIO, cast
@@ -68,9 +68,9 @@ def finish() -> None:
     _cleanup.close()
 
 
-def offer_record(name: str, fields: dict[str, object]) -> bool:
-    """Log a record as JSON, whatever the level of the log. Return False if the log is busy: offer it again later."""
-    return _stream is None or _stream.offer(lines.record_line(name, fields))
+def offer_records(name: str, records: Iterable[object]) -> bool:
+    """Log records as JSON, whatever the level of the log. Return False if the log is busy: offer them again later."""
+    return _stream is None or _stream.offer(lines.record_lines(name, records))
 
 
 def dropped_lines() -> int:

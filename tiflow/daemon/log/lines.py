@@ -1,6 +1,8 @@
 """The format of log lines, and the configuration of structlog."""
 
 import logging
+from collections.abc import Iterable
+from datetime import UTC, datetime
 from typing import TextIO
 
 import structlog
@@ -46,10 +48,17 @@ def dropped_notice(lines: int) -> str:
     return _Lines(colors=False)(None, "", _add_time(None, "", event))
 
 
-def record_line(name: str, fields: dict[str, object]) -> str:
-    """Return a line that ends with one JSON object. No value can end the line, or imitate another field."""
-    start = _Lines(colors=False)(None, "", _add_time(None, "", {"level": "info", "event": name}))
-    return f"{start} {escape(json.encode(fields).decode())}\n"
+def record_lines(name: str, records: Iterable[object]) -> str:
+    """Return a line for each record, which ends with a JSON object. No value can end the line, or imitate another
+    field."""
+    start = f"{datetime.now(UTC).isoformat(timespec='microseconds')[:23]}Z info    {name}"
+    lines = []
+    for record in records:
+        text = json.encode(record).decode()
+        if not text.isprintable():
+            text = escape(text)
+        lines.append(f"{start} {text}\n")
+    return "".join(lines)
 
 
 class _Lines:

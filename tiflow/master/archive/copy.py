@@ -54,7 +54,7 @@ class ArchiveCopy(ExternalState):
         self._work, self._advanced = asyncio.Event(), asyncio.Event()
         self._hurry = asyncio.Event()  #: ends the wait of COLLECT_S
         self._reading = Threads(2)
-        machine.listeners.append(self._follow)
+        machine.cluster_listeners.append(self._follow)
 
     @property
     def position(self) -> int:

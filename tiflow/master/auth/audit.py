@@ -8,11 +8,13 @@ from collections import Counter, deque
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import lru_cache
+from itertools import islice
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.daemon.log import offer_record
+from tiflow.daemon.log import offer_records
 from tiflow.errors import escape
 from tiflow.security.principal import MASTER, STRANGER, Principal
 
@@ -54,7 +56,8 @@ class AuditLog:
         self._lost = 0
         self._repeats: dict[QueuedLine, int] = {}
         self._failures: Counter[tuple[str, str]] = Counter()
-        self._queued = asyncio.Event()
+        self._loop: asyncio.AbstractEventLoop | None = None  #: while `run` is active
+        self._timer: asyncio.TimerHandle | None = None  #: for the next batch
 
     def record(
         self,
@@ -82,25 +85,24 @@ class AuditLog:
 
     async def run(self) -> None:
         """Write until canceled."""
+        self._loop = asyncio.get_running_loop()
+        self._keep_writing()
         try:
-            await asyncio.gather(self._end_windows(), self._keep_writing())
+            while True:
+                await asyncio.sleep(WINDOW_S)
+                self._end_window()
         finally:
+            self._loop = None
             self._end_window()
             with suppress(TimeoutError):
                 async with asyncio.timeout(STOP_S_MAX):
                     await self._write_queue()
 
-    async def _end_windows(self) -> None:
-        while True:
-            await asyncio.sleep(WINDOW_S)
-            self._end_window()
-
-    async def _keep_writing(self) -> None:
-        while True:
-            await self._queued.wait()
-            await asyncio.sleep(GATHER_S)
-            await self._write_queue()
-            self._queued.clear()
+    def _keep_writing(self) -> None:
+        self._timer = None
+        self._write_batch()
+        if self._queue and self._timer is None and self._loop is not None:
+            self._timer = self._loop.call_later(GATHER_S, self._keep_writing)
 
     def _bounded(self, entry: QueuedLine) -> QueuedLine:
         """Return the failure, or a summary if there are too many, so that a flood cannot rotate the log away."""
@@ -121,7 +123,8 @@ class AuditLog:
             return
         at_ms, revision = self._position()
         self._queue.append(replace(entry, at_ms=at_ms, revision=revision))
-        self._queued.set()
+        if self._timer is None and self._loop is not None:
+            self._timer = self._loop.call_later(GATHER_S, self._keep_writing)
 
     def _end_window(self) -> None:
         repeats, self._repeats, self._failures = self._repeats, {}, Counter()
@@ -136,33 +139,34 @@ class AuditLog:
             self._write_batch()
 
     def _write_batch(self) -> None:
-        for _ in range(BATCH_MAX):
-            if not self._queue or not offer_record("audit", self._fields(self._queue[0])):
-                return
+        """docs/operate/security.md describes the fields."""
+        records: list[dict[str, object]] = []
+        for number, entry in enumerate(islice(self._queue, BATCH_MAX), self._written + 1):
+            who = entry.principal
+            fields = {
+                "number": number,
+                "time": datetime.fromtimestamp(entry.at_ms / 1_000, UTC),
+                "master": self._own.name,
+                "kind": _common_text(who.kind),
+                "principal": _common_text(who.name),
+                "proof": _common_text(f"{who.proof} {who.proof_id}".strip()),
+                "peer": _common_text(entry.peer),
+                "method": _common_text(entry.method),
+                "object": _text(entry.subject),
+                "project": _common_text(entry.project),
+                "outcome": entry.outcome,
+                "revision": entry.revision,
+                "count": entry.count,
+            }
+            records.append(fields)
+        if not records or not offer_records("audit", records):
+            return
+        for _ in records:
             self._queue.popleft()
-            self._written += 1
-            if self._lost:
-                lost, self._lost = self._lost, 0
-                self._add(QueuedLine(self._own, "", LOST, "OK", count=lost))
-
-    def _fields(self, entry: QueuedLine) -> dict[str, object]:
-        """Return the fields of the next record. docs/operate/security.md describes them."""
-        who = entry.principal
-        return {
-            "number": self._written + 1,
-            "time": datetime.fromtimestamp(entry.at_ms / 1_000, UTC),
-            "master": self._own.name,
-            "kind": _text(who.kind),
-            "principal": _text(who.name),
-            "proof": _text(f"{who.proof} {who.proof_id}".strip()),
-            "peer": _text(entry.peer),
-            "method": _text(entry.method),
-            "object": _text(entry.subject),
-            "project": _text(entry.project),
-            "outcome": entry.outcome,
-            "revision": entry.revision,
-            "count": entry.count,
-        }
+        self._written += len(records)
+        if self._lost:
+            lost, self._lost = self._lost, 0
+            self._add(QueuedLine(self._own, "", LOST, "OK", count=lost))
 
 
 def _text(text: str) -> str:
@@ -171,3 +175,6 @@ def _text(text: str) -> str:
     if not text.isprintable():
         text = escape(text).encode(errors="replace").decode()
     return text[:TEXT_CHARS_MAX]
+
+
+_common_text = lru_cache(1_024)(_text)  #: for the fields that most records share

@@ -20,12 +20,15 @@ class Machine(machine.Machine):
     Attributes:
         listeners: They receive the changes of each entry, after the changes are stored. A listener that raises an
             exception does not stop the master, because the same entry would stop the other masters too.
+        cluster_listeners: Like `listeners`, but only for the entries that change the cluster's row. These include all
+            entries that change the archive.
         on_restored: They run after a snapshot has replaced the state.
     """
 
     def __init__(self, bounds: Bounds | None = None) -> None:
         super().__init__(bounds)
         self.listeners: list[Listener] = []
+        self.cluster_listeners: list[Listener] = []
         self.on_restored: list[Callable[[], None]] = []
 
     def apply(self, data: bytes) -> Applied | None:
@@ -34,7 +37,10 @@ class Machine(machine.Machine):
             return None
         for bug in applied.bugs:
             log.error("index_rebuilt", throttle="index", exc_info=bug)
-        for listener in self.listeners:
+        listeners = self.listeners
+        if "cluster" in applied.changes:
+            listeners = self.cluster_listeners + listeners
+        for listener in listeners:
             try:
                 listener(applied)
             except Exception:

@@ -2,12 +2,16 @@
 
 One entry is in flight at a time, because each entry is made from the state after the previous one. The actions that
 arrive in the meantime share the next entry, and each caller receives the reply to its own action.
+
+An entry costs the three masters several times as much as a call does. Callers that start jobs in a loop are answered
+together, and then return one by one. So the next entry waits briefly for them, instead of leaving with the first one.
 """
 
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from time import perf_counter
 from typing import Any, Concatenate, NoReturn, ParamSpec, TypeAlias, TypeVar
 
@@ -29,7 +33,12 @@ from tiflow.sched.state.state import Clock, State
 from tiflow.sched.transaction import Transaction
 from tiflow.spec.model import Millis
 
-QUEUE_MAX = 20_000  #: maximum number of queued actions; clients are refused above it
+QUEUE_MAX, QUEUE_BYTES_MAX = 20_000, 256 << 20  #: clients are refused while this much is queued
+#: An entry waits for looping callers at most this many times as long as the previous entry took. So a leader that has
+#: time to spare hardly waits.
+GATHER_FACTOR = 2
+GATHER_S_MAX = 0.05
+GATHER_ACTIONS_MAX = 50  #: an entry with this many actions gains little from further ones
 COMPANY_S = 0.005  #: how long an action that is not urgent waits for others
 RETRY_PAUSE_S = 0.05  #: pause after Raft has refused an entry
 IDLE_S_MAX = 1.0  #: an idle leader notices within this time that the wall clock was set, or that the disk has room
@@ -37,8 +46,12 @@ WALL_STEP_MAX_MS = 60_000  #: maximum step by which a new term moves log time to
 
 T = TypeVar("T")
 P = ParamSpec("P")
-#: the future of a reply, the action, and the function that decides whether the action ends work
-_Waiter: TypeAlias = tuple[asyncio.Future[Any], Action, Callable[..., Any]]
+#: the future of a reply, the action, the function that decides whether the action ends work, and its size in bytes
+_Waiter: TypeAlias = tuple[asyncio.Future[Any], Action, Callable[..., Any], int]
+
+#: The size of the client's request that the current task handles. An action is a closure and has no size of its own,
+#: but it keeps its request in memory, even after the client has left.
+request_bytes: ContextVar[int] = ContextVar("request_bytes", default=0)
 
 log = structlog.get_logger()
 
@@ -80,6 +93,9 @@ class Proposer:
         self._loop = asyncio.get_running_loop()
         self._actions: deque[Action] = deque()
         self._waiters: deque[_Waiter] = deque()  #: one for each of `_actions`
+        self._queued_bytes = 0
+        self._looping = 0  #: the queued actions whose callers are in a loop
+        self._awaited_looping = 0  #: how many of them the next entry is waiting for; 0 if it is not waiting
         self._wakeup = Wakeup()
         self._is_leading = False
         self._is_idle = False
@@ -115,18 +131,28 @@ class Proposer:
 
     # ---- proposing
 
-    async def propose(self, action: Callable[Concatenate[State, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run a client's action in the next entry, and return its value once the entry is applied.
+    def propose(
+        self, action: Callable[Concatenate[State, P], T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> asyncio.Future[T]:
+        """Queue a client's action for the next entry. The future has its value once the entry is applied.
 
-        Raises:
+        Raises (at once if the queue is full, and otherwise from the future):
             Rejected: The action has refused the request, and nothing has changed.
             NotLeader, NoSpace: Nothing was proposed.
             Unavailable: The queue is full, or the action asks for a repeat.
             OutcomeUnknown: Leadership was lost before the outcome was known.
         """
-        if len(self._actions) >= QUEUE_MAX:
-            raise Unavailable(f"{len(self._actions)} requests are queued for the log; try again")
-        return await self.enqueue(lambda state: action(state, *args, **kwargs), action)
+        if len(self._actions) >= QUEUE_MAX or self._queued_bytes >= QUEUE_BYTES_MAX:
+            raise Unavailable(
+                f"{len(self._actions)} requests with {self._queued_bytes >> 20} MiB are queued for the log; try again"
+            )
+        return self.enqueue(lambda state: action(state, *args, **kwargs), action, size_bytes=request_bytes.get())
+
+    def note_looping_caller(self) -> None:
+        """Note that the caller of the newest action will probably send another one as soon as it has the reply."""
+        self._looping += 1
+        if self._looping == self._awaited_looping:
+            self._wakeup.set()
 
     async def propose_internal(
         self, action: Callable[Concatenate[State, P], T], /, *args: P.args, **kwargs: P.kwargs
@@ -146,7 +172,12 @@ class Proposer:
         return value
 
     def enqueue(
-        self, action: Callable[[State], T], wrapped: Callable[..., T] | None = None, *, is_urgent: bool = True
+        self,
+        action: Callable[[State], T],
+        wrapped: Callable[..., T] | None = None,
+        *,
+        is_urgent: bool = True,
+        size_bytes: int = 0,
     ) -> asyncio.Future[T]:
         """Queue an action at once, and return the future of its value. Actions run in the order of these calls.
 
@@ -159,7 +190,8 @@ class Proposer:
             _fail(future, self._not_leader())
             return future
         self._actions.append(action)
-        self._waiters.append((future, action, wrapped or action))
+        self._waiters.append((future, action, wrapped or action, size_bytes))
+        self._queued_bytes += size_bytes
         if self._is_idle and not is_urgent:
             self._loop.call_later(COMPANY_S, self._wakeup.set)
         elif self._is_idle:
@@ -222,9 +254,10 @@ class Proposer:
     # ---- the loop
 
     async def _run(self, time: LogTime) -> NoReturn:
+        clock, began_s = self.clock(), self._loop.time()
         while True:
             if not self._actions:
-                idle_s = self._idle_s(time)
+                idle_s = self._idle_s(clock, began_s)
                 if idle_s:
                     self._is_idle = True
                     await self._wakeup.wait(idle_s)
@@ -235,28 +268,47 @@ class Proposer:
             is_short = disk.short
             if is_short:
                 self._refuse_for_space()
+            began_s = self._loop.time()
+            clock = time.read(began_s, self._clocks.now_ms())
             if is_short and disk.exhausted:
                 await asyncio.sleep(RETRY_PAUSE_S)
-            else:
-                await self._commit_entry(time.read(self._loop.time(), self._clocks.now_ms()), is_short)
+                continue
 
-    def _idle_s(self, time: LogTime) -> float:
-        """Return how long the loop may wait for an action."""
+            answered, self._looping = self._looping, 0
+            await self._commit_entry(clock, is_short)
+            if answered and answered + self._looping > 1:
+                await self._gather(answered + self._looping, self._loop.time() - began_s)
+
+    async def _gather(self, callers: int, entry_s: float) -> None:
+        """Wait until this many looping callers have queued an action, given the duration of the previous entry."""
+        until_s = self._loop.time() + min(GATHER_FACTOR * entry_s, GATHER_S_MAX)
+        self._awaited_looping = min(callers, GATHER_ACTIONS_MAX)
+        try:
+            while self._looping < self._awaited_looping and len(self._actions) < GATHER_ACTIONS_MAX:
+                left_s = until_s - self._loop.time()
+                if left_s <= 0:
+                    return
+                await self._wakeup.wait(left_s)
+        finally:
+            self._awaited_looping = 0
+
+    def _idle_s(self, clock: Clock, read_s: float) -> float:
+        """Return how long the loop may wait for an action. `clock` was read at the event loop's time `read_s`."""
         state, now_s = self._machine.state, self._loop.time()
         if self._expected != (state, state.revision):
             return 0.0
         idle_s = IDLE_S_MAX - now_s % IDLE_S_MAX  # see `eventloop.next_round`
-        idle_ms = self._core.idle_ms(time.read(now_s, self._clocks.now_ms()))
+        idle_ms = self._core.idle_ms(clock)
         if idle_ms is None:
             return idle_s
-        return min(idle_s, idle_ms / 1_000)
+        return max(0.0, min(idle_s, read_s + idle_ms / 1_000 - now_s))
 
     def _refuse_for_space(self) -> None:
         """Fail the queued actions that must not use the reserve of the disk."""
         has_reserve = not self._raft.disk.exhausted
         admitted = []
         for waiter in self._waiters:
-            future, _, function = waiter
+            future, _, function, _ = waiter
             if has_reserve and is_ending(function):
                 admitted.append(waiter)
             else:
@@ -265,7 +317,8 @@ class Proposer:
 
     def _set_queue(self, waiters: list[_Waiter]) -> None:
         self._waiters = deque(waiters)
-        self._actions = deque(action for _, action, _ in waiters)
+        self._actions = deque(action for _, action, _, _ in waiters)
+        self._queued_bytes = sum(size_bytes for _, _, _, size_bytes in waiters)
 
     async def _commit_entry(self, clock: Clock, is_disk_short: bool) -> None:
         state = self._machine.state
@@ -285,7 +338,11 @@ class Proposer:
             return
         self.entry_seconds.observe(perf_counter() - began_s)
 
-        waiters = [self._waiters.popleft() for _ in proposal.replies]
+        waiters = []
+        for _ in proposal.replies:
+            _, _, _, size_bytes = waiter = self._waiters.popleft()
+            self._queued_bytes -= size_bytes
+            waiters.append(waiter)
         self._expected = state, state.revision + 1
         try:
             applied = await self._raft.propose(proposal.entry, use_reserve=is_disk_short)
@@ -303,7 +360,7 @@ class Proposer:
             await asyncio.sleep(RETRY_PAUSE_S)
             return
 
-        for (future, _, _), reply in zip(waiters, proposal.replies, strict=True):
+        for (future, _, _, _), reply in zip(waiters, proposal.replies, strict=True):
             if reply.error is not None:
                 _fail(future, reply.error)
             elif not future.done():
@@ -327,5 +384,5 @@ def _fail(future: asyncio.Future[Any], error: TiflowError) -> None:
 
 
 def _fail_all(waiters: Iterable[_Waiter], error: TiflowError) -> None:
-    for future, _, _ in waiters:
+    for future, _, _, _ in waiters:
         _fail(future, error if isinstance(error, NotLeader) else type(error)(*error.args))

@@ -53,7 +53,7 @@ class DiskGuard:
     read `space`."""
 
     def __init__(self, directory: Path, reserve_bytes: int) -> None:
-        self._directory = directory
+        self._directory = os.fspath(directory)
         self._reserve_bytes = reserve_bytes
         self.space = DiskSpace(reserve_bytes=reserve_bytes)
         self.measure()

@@ -70,7 +70,7 @@ class JournalDamaged(FailedPrecondition):
         self.offset = offset
 
 
-class Record(NamedTuple):
+class Record(Struct, frozen=True):
     kind: int
     term: int
     payload: bytes

@@ -77,13 +77,12 @@ class JournalWriter:
         while (item := self._next_batch()) is not None:
             ops, position = item
             stopping = False
-            with contextlib.suppress(queue.Empty):
-                while True:
-                    more = self._queue.get_nowait()
-                    if more is None:
-                        stopping = True
-                        break
-                    ops, position = ops + more[0], more[1]
+            while not self._queue.empty():  # no other thread takes from the queue
+                more = self._queue.get_nowait()
+                if more is None:
+                    stopping = True
+                    break
+                ops, position = ops + more[0], more[1]
             began = time.monotonic()
             try:
                 self._measure_space(began)
