@@ -3,8 +3,12 @@
 The stream has a connection of its own, so it needs only a small part of HTTP/2 (RFC 9113). This module reads and
 writes those frames itself, because h2 makes dozens of Python calls for each message. Servers and proxies see an
 ordinary gRPC call. Like `channel`, the stream has no thread, so it works with forks and with gevent.
+
+A server may announce that it reads only so many messages of a call. The next message then cancels that call and
+begins a new one on the same connection.
 """
 
+import math
 import socket
 import struct
 import time
@@ -15,6 +19,7 @@ from typing import Any
 
 from hpack import Decoder, Encoder, HPACKError
 
+from tiflow.rpc.metadata import MESSAGES_MAX
 from tiflow.rpc.options import MESSAGE_BYTES_MAX
 from tiflow.rpc.status import CallError, StatusCode, error_in, no_answer
 from tiflow.rpc.wire import PREFIX, READ_BYTES, WINDOW_BYTES, Wire, time_until
@@ -26,11 +31,12 @@ _DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PING, _GOAWAY, _WINDOW_UPDATE, _CONTIN
 _END_STREAM = _ACK = 0x1
 _END_HEADERS, _PADDED, _PRIORITY = 0x4, 0x8, 0x20
 _ENABLE_PUSH, _INITIAL_WINDOW_SIZE, _MAX_FRAME_SIZE = 2, 4, 5
-_CONNECTION, _STREAM = 0, 1  #: the stream ids in frames
+_CONNECTION, _STREAM = 0, 1  #: indexes of the two windows; the first is also the stream id of the connection
+_CANCEL = 8  #: an error code
 _DEFAULT_WINDOW_BYTES, _DEFAULT_FRAME_BYTES = 65_535, 16_384
 _NUMBER_MAX = (1 << 31) - 1
 _IDLE_READS_MAX = 4  #: a stream is not reused if the server keeps sending
-_BROKEN = (OSError, HPACKError, struct.error, IndexError, UnicodeError)  #: also what malformed frames raise
+_BROKEN = (OSError, HPACKError, struct.error, IndexError, ValueError)  #: also what malformed frames raise
 
 
 class Duplex:
@@ -39,6 +45,7 @@ class Duplex:
     Attributes:
         messages: The messages that have arrived, and that `receive` has not returned yet.
         has_ended: Whether the server has ended the stream, which `receive` reports after the last message.
+        messages_left: How many more messages the server reads in this call. It is known once a message has arrived.
         is_draining: Whether the server has asked for a new connection. This stream continues nevertheless.
     """
 
@@ -46,7 +53,11 @@ class Duplex:
         self.socket = wire.socket
         self.messages: deque[bytes] = deque()
         self.has_ended = self.is_draining = False
+        self.messages_left = math.inf
         self._wire = wire
+        self._request_headers = b""
+        self._stream_id = -1  #: of the present call
+        self._sent = 0  #: the messages of that call
         self._frames = bytearray()  #: the beginning of the next frame
         self._data = bytearray()  #: the beginning of the next message
         self._header_block = b""
@@ -55,7 +66,7 @@ class Duplex:
         self._has_settings = False
         self._frame_bytes = _DEFAULT_FRAME_BYTES
         self._initial_window = _DEFAULT_WINDOW_BYTES
-        self._windows = [_DEFAULT_WINDOW_BYTES, _DEFAULT_WINDOW_BYTES]  #: by stream id, how much may still be sent
+        self._windows = [_DEFAULT_WINDOW_BYTES, _DEFAULT_WINDOW_BYTES]  #: how much may still be sent
         self._consumed_bytes = 0  #: what has arrived since the server's windows were last raised
 
     def open(self, headers: Sequence[tuple[str, Any]], timeout_s: float) -> None:
@@ -72,8 +83,20 @@ class Duplex:
                 self._parse(data)
             except _BROKEN as error:
                 raise ConnectionError(f"Failed parsing HTTP/2: {error}") from None
-        block = Encoder().encode(headers, huffman=False)
-        self._wire.write(_frame(_HEADERS, _END_HEADERS, _STREAM, block))
+        self._request_headers = Encoder().encode(headers, huffman=False)  # it refers to no earlier header block
+        self._begin_call()
+
+    def _begin_call(self) -> None:
+        """Begin a call. Whatever the server still sends in the previous call is dropped."""
+        frames = b""
+        if self._stream_id > 0 and not self.has_ended:
+            frames = _frame(_RST_STREAM, 0, self._stream_id, _NUMBER.pack(_CANCEL))
+        self._stream_id += 2
+        self._windows[_STREAM] = self._initial_window
+        self._headers, self._sent, self.messages_left, self.has_ended = {}, 0, math.inf, False
+        self._data.clear()
+        self.messages.clear()
+        self._wire.write(frames + _frame(_HEADERS, _END_HEADERS, self._stream_id, self._request_headers))
 
     def send(self, message: bytes, timeout_s: float) -> None:
         """Send a message. `timeout_s` is the time for which the server may accept nothing. Raises CallError."""
@@ -83,6 +106,10 @@ class Duplex:
             raise CallError(StatusCode.RESOURCE_EXHAUSTED, details)
         left, windows = memoryview(PREFIX.pack(0, len(message)) + message), self._windows
         try:
+            if self.messages_left <= 0:
+                self._begin_call()
+            self._sent += 1
+            self.messages_left -= 1
             while left and not self.has_ended:  # `receive` reports why it has ended
                 size = min(len(left), self._frame_bytes, *windows)
                 if size <= 0:
@@ -90,7 +117,7 @@ class Duplex:
                     continue
                 windows[_CONNECTION] -= size
                 windows[_STREAM] -= size
-                self._wire.write(_HEAD.pack(size << 8 | _DATA, 0, _STREAM) + left[:size])
+                self._wire.write(_HEAD.pack(size << 8 | _DATA, 0, self._stream_id) + left[:size])
                 left = left[size:]
         except _BROKEN as error:
             raise self._broken(error) from None
@@ -161,19 +188,21 @@ class Duplex:
             if kind in (_DATA, _HEADERS) and flags & _PADDED:
                 payload = payload[1 : size - payload[0]]
             if kind == _DATA:
-                self._take_data(payload, size)
-                self.has_ended |= bool(flags & _END_STREAM)
+                self._take_data(flags, stream, payload, size)
             elif kind in (_HEADERS, _CONTINUATION):
-                self._take_headers(kind, flags, payload)
+                self._take_headers(kind, flags, stream, payload)
             else:
                 self._take_control(kind, flags, stream, payload)
 
-    def _take_data(self, payload: bytes, frame_bytes: int) -> None:
+    def _take_data(self, flags: int, stream: int, payload: bytes, frame_bytes: int) -> None:
         self._consumed_bytes += frame_bytes
         if self._consumed_bytes >= WINDOW_BYTES // 4:
             increment, self._consumed_bytes = _NUMBER.pack(self._consumed_bytes), 0
-            for stream in (_CONNECTION, _STREAM):
-                self._wire.write(_frame(_WINDOW_UPDATE, 0, stream, increment))
+            for window in (_CONNECTION, self._stream_id):
+                self._wire.write(_frame(_WINDOW_UPDATE, 0, window, increment))
+        if stream != self._stream_id:
+            return
+        self.has_ended |= bool(flags & _END_STREAM)
         if self._headers.get(":status") != "200":  # the error page of a proxy
             return
 
@@ -189,7 +218,7 @@ class Duplex:
             self.messages.append(bytes(data[PREFIX.size : end]))
             del data[:end]
 
-    def _take_headers(self, kind: int, flags: int, payload: bytes) -> None:
+    def _take_headers(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
         if kind == _HEADERS and flags & _PRIORITY:
             payload = payload[5:]
         self._header_block += payload
@@ -197,24 +226,29 @@ class Duplex:
             raise ConnectionError("Failed parsing HTTP/2: the headers are too large")
         if not flags & _END_HEADERS:
             return
-        is_trailer = bool(self._headers)
-        for name, value in self._header_decoder.decode(self._header_block, raw=True):
-            self._headers[name.decode("latin-1")] = value.decode("latin-1")
+        headers = self._header_decoder.decode(self._header_block, raw=True)  # later blocks may refer to any block
         self._header_block = b""
+        if stream != self._stream_id:
+            return
+        is_trailer = bool(self._headers)
+        for name, value in headers:
+            self._headers[name.decode("latin-1")] = value.decode("latin-1")
+        if MESSAGES_MAX in self._headers:
+            self.messages_left = int(self._headers[MESSAGES_MAX]) - self._sent
         self.has_ended |= is_trailer or "grpc-status" in self._headers or self._headers.get(":status") != "200"
 
     def _take_control(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
-        if kind == _WINDOW_UPDATE:
-            self._windows[stream] += _NUMBER.unpack(payload)[0] & _NUMBER_MAX
+        if kind == _WINDOW_UPDATE and stream in (_CONNECTION, self._stream_id):
+            self._windows[_STREAM if stream else _CONNECTION] += _NUMBER.unpack(payload)[0] & _NUMBER_MAX
         elif kind == _PING and not flags & _ACK:
             self._wire.write(_frame(_PING, _ACK, _CONNECTION, payload))
         elif kind == _SETTINGS and not flags & _ACK:
             self._take_settings(dict(_SETTING.iter_unpack(payload)))
         elif kind == _GOAWAY:
             self.is_draining = True
-            if _NUMBER.unpack_from(payload)[0] & _NUMBER_MAX < _STREAM:
+            if _NUMBER.unpack_from(payload)[0] & _NUMBER_MAX < max(self._stream_id, 1):
                 raise ConnectionError("Connection reset: the server no longer accepts calls")
-        elif kind == _RST_STREAM and not self.has_ended:
+        elif kind == _RST_STREAM and stream == self._stream_id and not self.has_ended:
             raise ConnectionError("Connection reset: the server has dropped the call")
 
     def _take_settings(self, settings: dict[int, int]) -> None:

@@ -1,8 +1,8 @@
 """Identifies the caller of a gRPC call, and guards the services of a server."""
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager, aclosing
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractAsyncContextManager, aclosing, contextmanager
 from functools import lru_cache
 from typing import Any
 from urllib.parse import unquote
@@ -20,6 +20,7 @@ from tiflow.security.principal import Principal
 from tiflow.security.tls import Credentials, Tls
 
 UPLOADS_MAX = 32
+OPEN_STREAMS_MAX = 32
 KNOWN_MAX = 4_096  #: certificates whose principal is cached
 
 
@@ -72,10 +73,26 @@ async def read_request(context: Any) -> Any:
 
 
 class Uploads:
-    """Limits concurrent uploads of requests, because gRPC buffers each request, however slowly it arrives."""
+    """Limits concurrent uploads of requests, because gRPC buffers each request, however slowly it arrives.
+
+    A stream that is open for further messages is an upload too: nothing shows whether a message has begun to arrive.
+    """
 
     def __init__(self) -> None:
         self.count = 0
+        self.open_streams = 0
+
+    @contextmanager
+    def open_stream(self) -> Iterator[bool]:
+        """Yield whether a stream may stay open for any number of messages during the block."""
+        if self.open_streams >= OPEN_STREAMS_MAX:
+            yield False
+            return
+        self.open_streams += 1
+        try:
+            yield True
+        finally:
+            self.open_streams -= 1
 
     async def read(self, context: Any) -> Any:
         """See `read_request`. Also raises Throttled."""

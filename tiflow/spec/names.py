@@ -74,9 +74,10 @@ def shown(key: str, current: str | None = None) -> str:
         current = current_project.get()
     if not key:
         return key
-    if project_in(key) == current:
-        return bare(key)
-    return qualified(key, DEFAULT_PROJECT)
+    project, separator, name = key.partition(":")
+    if not separator:
+        project, name = DEFAULT_PROJECT, key
+    return name if project == current else f"{project}:{name}"
 
 
 def name_of_job(spec: JobSpec) -> str:

@@ -1,6 +1,7 @@
 """A real client and the real gRPC handlers for calls, in one process. Raft and the executors are replaced."""
 
 import asyncio
+import math
 import pickle
 import threading
 from collections import deque
@@ -33,11 +34,14 @@ from tiflow.master.work.outcomes import encode_result
 from tiflow.python import calls, versions
 from tiflow.python.encoding import CALL, call_parts
 from tiflow.rpc import api
+from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.metadata import FORWARDED
 from tiflow.rpc.to_peers import Channels
 from tiflow.sched.state.calls import Kind, Phase
+from tiflow.sched.state.state import Clock
 from tiflow.security.principal import Caller
 from tiflow.spec.data.items import items_slice
+from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 LONG_S = 30
 same = tiflow.task("builtins:abs", output="log")
@@ -57,8 +61,14 @@ class Proposer:
     def log_time_ms(self, at_ms: int) -> int:
         return self._masters.now_ms
 
-    async def propose(self, action: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        return await self.enqueue(lambda state: action(state, *args, **kwargs))
+    def clock(self) -> Clock:
+        return Clock(self._masters.now_ms, self.wall_ms())
+
+    def note_looping_caller(self) -> None:
+        pass
+
+    def propose(self, action: Callable[..., Any], /, *args: Any, **kwargs: Any) -> asyncio.Future[Any]:
+        return self.enqueue(lambda state: action(state, *args, **kwargs))
 
     def enqueue(self, action: Callable[..., Any]) -> asyncio.Future[Any]:
         self._queued.append((action, asyncio.get_running_loop().create_future()))
@@ -144,6 +154,9 @@ class Master:
         if self.is_revoked:
             raise Unauthenticated("the token was revoked")
         return Caller(ADA, "host", forwarded=dict(context.invocation_metadata()).get(FORWARDED, ""))
+
+    def is_unchanged(self, principal: object, access: object) -> bool:
+        return not self.is_revoked
 
     @asynccontextmanager
     async def while_valid(self, principal: object) -> AsyncIterator[None]:
@@ -302,7 +315,7 @@ def test_a_refused_start_leaves_its_stream_open(servers: Servers, client: Client
     assert not any(method == "StartJobs" for method, _ in servers.leader.counts.requests)
 
 
-def test_each_message_of_a_stream_is_authenticated(servers: Servers, client: Client):
+def test_a_stream_ends_when_its_token_is_revoked(servers: Servers, client: Client):
     client.command(["true"], items=[1])
     assert same.submit(1).result(LONG_S) == 1
 
@@ -311,3 +324,44 @@ def test_each_message_of_a_stream_is_authenticated(servers: Servers, client: Cli
     with pytest.raises(Unauthenticated, match="revoked"):
         client.command(["true"], items=[1])
     assert isinstance(same.submit(2).exception(LONG_S), Unauthenticated)
+
+
+def test_a_principal_has_few_pending_reads_but_any_number_of_streams(servers: Servers, client: Client, monkeypatch):
+    monkeypatch.setattr("tiflow.rpc.server.OPEN_STREAMS_MAX", 0)
+    monkeypatch.setattr("tiflow.client.start_streams.RESULT_S_MAX", LONG_S)
+    monkeypatch.setattr("tiflow.client.job.WAIT_S_MAX", LONG_S)
+    opened, open_stream = [], Duplex.open
+    monkeypatch.setattr(Duplex, "open", lambda self, *given: opened.append(self) or open_stream(self, *given))
+    started = tiflow.task("builtins:abs")
+
+    for number in range(5):
+        started.start(-1)
+        assert started.start(number).result() == number
+        assert same.submit(number).result(LONG_S) == number
+    assert tiflow.gather(same.map(range(3_000)), LONG_S) == list(range(3_000))
+
+    assert len(opened) == 2, "each connection is used for all its calls"
+    assert len(servers.masters.state.index.jobs) == 11
+    assert all(stream.messages_left <= 1 for stream in opened)
+
+
+def test_a_stream_beyond_the_limit_is_not_read_any_further(servers: Servers, client: Client, monkeypatch):
+    monkeypatch.setattr("tiflow.rpc.server.OPEN_STREAMS_MAX", 1)
+    masters = client._masters
+
+    def start(job_id: str) -> api.StartJobs:
+        spec = JobSpec(job_id, (GroupSpec("main", Command(("true",))),))
+        return api.StartJobs(job=api.SubmitJob(spec, job_id, SystemClock().now_ms()))
+
+    servers.leader.proposer.is_running = False
+    kept, _, _ = masters.open_duplex(start("a"))
+    hostile, _, _ = masters.open_duplex(start("b"))
+    assert (kept.messages_left, hostile.messages_left) == (math.inf, 0)
+
+    hostile.messages_left = 1
+    hostile.send(api.encode_request(start("unread")), LONG_S)
+    for job_id in "cd":
+        kept.send(api.encode_request(start(job_id)), LONG_S)
+        assert kept.receive(LONG_S)
+
+    assert set(servers.masters.state.index.jobs) == set("abcd")

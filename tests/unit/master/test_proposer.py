@@ -36,6 +36,9 @@ class World:
         token = jobs.Token(job_id, 1, self.proposer.now_ms())
         await self.proposer.propose(jobs.start, Request("f", id=job_id, delay_ms=delay_ms), token)
 
+    async def cancel(self, job_id: str) -> None:
+        await self.proposer.propose(jobs.cancel, job_id)
+
     def phase(self, job_id: str) -> Phase:
         state = self.machine.state
         return state.calls[state.index.jobs[job_id]].phase
@@ -62,8 +65,8 @@ def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def test_concurrent_actions_share_an_entry_and_each_caller_gets_its_own_reply():
     async with leading() as world:
-        refusal = world.proposer.propose(jobs.cancel, "nope")
-        refused, *replies = await asyncio.gather(refusal, *map(world.register, range(100)), return_exceptions=True)
+        actions = world.cancel("nope"), *map(world.register, range(100))
+        refused, *replies = await asyncio.gather(*actions, return_exceptions=True)
 
     assert isinstance(refused, NotFound)
     assert [reply.name for reply in replies] == [f"e{number}" for number in range(100)]
@@ -182,3 +185,34 @@ def test_log_time_starts_between_the_state_and_the_wall_clock(state_ms: int, wal
 
     assert time.read(10.0, 1) == Clock(at_start_ms, 1, 300)
     assert time.read(11.5, 2) == Clock(at_start_ms + 1_500, 2, 1_800)
+
+
+async def test_the_queue_is_bounded_by_the_bytes_of_requests_even_if_their_callers_have_left():
+    async with leading() as world:
+        module.request_bytes.set(module.QUEUE_BYTES_MAX // 2)
+        for _ in range(2):
+            world.proposer.propose(lambda state: None).cancel()
+        with pytest.raises(Unavailable, match="2 requests with 256 MiB are queued"):
+            await world.register(1)
+
+        await world.proposer.enqueue(lambda state: None)
+        await world.register(1)
+
+
+async def test_callers_in_a_loop_share_their_entries_although_they_return_one_by_one(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(module, "GATHER_FACTOR", 1e9)
+    monkeypatch.setattr(module, "GATHER_S_MAX", 600)
+
+    async def call_in_a_loop(calls: int, delay_turns: int) -> None:
+        for _ in range(calls):
+            reply = world.proposer.propose(lambda state: None)
+            world.proposer.note_looping_caller()
+            await reply
+            for _ in range(delay_turns):
+                await asyncio.sleep(0)
+
+    async with leading() as world, asyncio.timeout(30):
+        await call_in_a_loop(3, 0)  # a lone caller is never kept waiting
+        await asyncio.gather(*(call_in_a_loop(5, 10 * number) for number in range(4)))
+
+    assert len(world.raft.entries) == 3 + 5

@@ -90,6 +90,10 @@ class Conversation:
         self._unfollowed = []
         return api.SubmitCalls(self.client, self._connection, tuple(self.jobs))
 
+    def renew_now(self) -> None:
+        """Make `next_message` return a message even if there is nothing to say."""
+        self._renew_at_s = 0.0
+
     def due_s(self) -> float:
         """Return the time until which `next_message` has no message, unless `wake` is called or a reply arrives."""
         if self.unanswered is not None:

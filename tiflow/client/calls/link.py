@@ -252,6 +252,8 @@ class Link:
                 message = conversation.next_message(now_s, is_drained=self._queue.is_drained())
                 due_s = min(conversation.due_s(), self._reply_by_s, self._explain_at_s)
         if stream is not None and message is not None:
+            if stream.messages_left <= 0:
+                self._greet_again(stream)
             self._send(stream, message)
         if self._unopened and len(conversation.jobs) < api.OPEN_JOBS_MAX:
             due_s = min(due_s, self._open_at_s)
@@ -295,7 +297,20 @@ class Link:
         self._take(news, time.monotonic(), is_hello=True)
         if self.conversation.unanswered is not None:
             self._send(stream, self.conversation.unanswered)
+        elif stream.messages_left < math.inf:  # until the next message, the master counts this stream as an upload
+            with self._lock:
+                self.conversation.renew_now()
         return stream
+
+    def _greet_again(self, stream: Duplex) -> None:
+        """Begin a new call on the connection of a stream, because the master reads no more of the present call."""
+        with self._lock:
+            hello = self.conversation.hello()
+        stream.send(api.encode(hello), ATTEMPT_S_MAX)
+        data = stream.receive(ATTEMPT_S_MAX)
+        if data is None:
+            raise no_answer()
+        self._take(_decode(data), time.monotonic(), is_hello=True)
 
     def _disconnect(self) -> None:
         stream, self._stream = self._stream, None

@@ -1,7 +1,7 @@
 """The handlers of Python calls: `OpenCalls`, and the leader's ends of the streams `StartJobs` and `SubmitCalls`."""
 
 from collections.abc import Awaitable, Callable, Iterable
-from functools import partial
+from functools import lru_cache, partial
 from operator import attrgetter
 from typing import Any, TypeAlias
 
@@ -15,6 +15,7 @@ from tiflow.master.context import Context
 from tiflow.master.leader.clients import actions
 from tiflow.master.leader.clients.actions import Submitter
 from tiflow.master.leader.clients.feed import Feed
+from tiflow.master.replica.proposer import log_time_of
 from tiflow.master.work import admission, named_calls
 from tiflow.master.work.admission import Admitted
 from tiflow.master.work.locations import MAIN_GROUP
@@ -98,15 +99,17 @@ class StartStream(Stream):
         self._caller: Caller | None = None
 
     async def take(self, message: api.StartJobs, size_bytes: int, caller: Caller) -> tuple[str, str]:
-        self._stop_awaiting()
-        self._caller = caller
+        is_looping = self._awaited != 0  # the client has not waited for its previous job
+        if is_looping:
+            self._stop_awaiting()
+        self._caller, self._end = caller, None
         request = message.call or message.job
         if request is None:
             raise InvalidArgument("StartJobs: must have a call or a job")
         try:
             started = None
             if message.call is not None and size_bytes <= PLAIN_CALL_BYTES_MAX:
-                started = await self._start_plain_call(message.call, caller)
+                started = await self._start_plain_call(message.call, caller, is_looping)
             if started is None:
                 job = await self._answer(request, caller)
                 started = job.uid, job.id
@@ -126,7 +129,9 @@ class StartStream(Stream):
         self.wakeup.set()
         return type(request).__name__, "OK"
 
-    async def _start_plain_call(self, call: api.StartCall, caller: Caller) -> tuple[int, str] | None:
+    async def _start_plain_call(
+        self, call: api.StartCall, caller: Caller, is_looping: bool
+    ) -> tuple[int, str] | None:
         """Start a call that needs nothing special, and return its uid and its id.
 
         Return None for any other call, and after a rejection. The ordinary handler then finds the exact answer.
@@ -136,21 +141,22 @@ class StartStream(Stream):
             return None
         if type(arguments) is not api.EncodedArguments:
             return None
-        proposer, state, current = context.proposer, context.state, caller.current_project
-        function = names.resolve(call.function, current)
-        project = names.project_in(function)
-        job_id = names.key_of(project, call.new_id)
-        if not caller.principal.sees(project) or ":" in call.new_id:
-            return None
-        if admission.may_be_archived(job_id, proposer.wall_ms()):
+        proposer, state, principal = context.proposer, context.state, caller.principal
+        function, project = _function_and_project(call.function, names.current_project.get())
+        job_id, clock = names.key_of(project, call.new_id), proposer.clock()
+        if not principal.sees(project) or ":" in call.new_id or admission.may_be_archived(job_id, clock.wall_ms):
             return None
 
         outcome = UNKNOWN
         try:
-            named_calls.find_function(state, function, call.target)
-            admitted = named_calls.admit_call(state, function, arguments, call.options, caller.name, job_id)
-            token = admission.token_of(call.token, proposer.log_time_ms(call.token_at_ms), job_id)
-            receipt = await proposer.propose(admission.start, admitted, token)
+            if call.target:
+                named_calls.find_function(state, function, call.target)
+            admitted = named_calls.admit_call(state, function, arguments, call.options, principal.name, job_id)
+            token = admission.token_of(call.token, log_time_of(call.token_at_ms, clock), job_id)
+            starting = proposer.propose(admission.start, admitted, token)
+            if is_looping:
+                proposer.note_looping_caller()
+            receipt = await starting
             outcome, job_id = "OK", receipt.job_id
         except Rejected:
             outcome = ""
@@ -158,8 +164,8 @@ class StartStream(Stream):
         finally:
             if outcome:
                 subject = f"{job_id} from {function}"
-                context.audit.record(caller.principal, caller.peer, "StartCall", outcome, subject, project)
-        return receipt.uid, names.shown(job_id, current)
+                context.audit.record(principal, caller.peer, "StartCall", outcome, subject, project)
+        return receipt.uid, names.shown(job_id)
 
     def _await_end(self, uid: int) -> bool:
         """Arrange to tell the client the end of a job. Return False if the client must ask."""
@@ -174,7 +180,7 @@ class StartStream(Stream):
 
     def _stop_awaiting(self) -> None:
         self._clients.awaited.pop(self._awaited, None)
-        self._awaited, self._end = 0, None
+        self._awaited = 0
 
     def _on_end(self, job: Call) -> None:
         context, caller, outcome = self._context, self._caller, job.outcome
@@ -199,6 +205,12 @@ class StartStream(Stream):
     def close(self) -> None:
         super().close()
         self._stop_awaiting()
+
+
+@lru_cache(256)
+def _function_and_project(name: str, current_project: str) -> tuple[str, str]:
+    function = names.resolve(name, current_project)
+    return function, names.project_in(function)
 
 
 class SubmitStream(Stream):
@@ -287,7 +299,7 @@ class SubmitStream(Stream):
         proposer, parts = self._context.proposer, message.parts
         changing = None
         if actions.has_changes(message):
-            changing = proposer.enqueue(partial(actions.change_calls, submitter=submitter, message=message))
+            changing = proposer.propose(actions.change_calls, submitter, message)
         answers: tuple[str | api.Refusal, ...] = ()
         try:
             if parts:

@@ -141,6 +141,13 @@ class Authenticator:
             raise EndedToken(reason, principal) if principal.proof == "token" else Unauthenticated(reason)
         return principal
 
+    def is_unchanged(self, principal: Principal, access: Access | None) -> bool:
+        """Whether a caller is still this principal, given `State.access` at the time of its authentication. A task's
+        rights depend on its call, so a task must be authenticated again for each request."""
+        if principal.kind == TASK or access is not self._machine.state.access:
+            return False
+        return not 0 < principal.expires_at_ms <= self._wall_ms()
+
     @asynccontextmanager
     async def while_valid(self, principal: Principal) -> AsyncIterator[None]:
         """Run the block of a stream until `end_invalid` finds its proof invalid. Also raises Throttled."""

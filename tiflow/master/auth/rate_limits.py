@@ -69,7 +69,7 @@ class Allowance:
             self._waiting.popleft().set_result(None)
 
     def is_idle(self, now_s: float) -> bool:
-        if self._calls or self.uploads.count:
+        if self._calls or self.uploads.count or self.uploads.open_streams:
             return False
         return max(self._call_due_s, self._submission_due_s) <= now_s
 

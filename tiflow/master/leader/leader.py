@@ -73,7 +73,6 @@ class Leader:
         self.progress = ProgressTracker(replica.machine, self.watchers)
         self.items = ItemReader(term, replica.channels)
         self._item_supplier = ItemSupplier(term, self.items)
-        term.listeners.append(self._item_supplier.follow)
 
         # from the state to the executors
         self.conditions = Conditions(
@@ -135,6 +134,8 @@ class Leader:
                 listener(applied)
             except Exception:  # the other parts must still see the entry
                 log.exception("listener_failed", throttle=repr(listener))
+        if "schedules" in applied.changes:
+            self._item_supplier.follow(applied)
         if "secrets" in applied.changes:
             self.wake_planner()
         self.watchers.follow(self._machine.state, applied)

@@ -73,6 +73,11 @@ class LogTime:
         return Clock(self._base_ms + elapsed_ms, wall_ms, self._measured_ms + elapsed_ms)
 
 
+def log_time_of(wall_at_ms: Millis, clock: Clock) -> Millis:
+    """Convert a time of the wall clock. Log time never goes back, so it stays ahead of corrected clocks."""
+    return max(1, wall_at_ms + clock.now_ms - clock.wall_ms)
+
+
 class Proposer:
     """Proposes actions for all parts of this process. It lives as long as the process, and works within `leading`.
 
@@ -123,11 +128,11 @@ class Proposer:
         """Return the times that an entry would have now; on a follower, those of the newest entry."""
         if self._time is None or not self._is_leading:
             return self._machine.state.clock
-        return self._time.read(self._loop.time(), self.wall_ms())
+        return self._time.read(self._loop.time(), self._clocks.now_ms())
 
     def log_time_ms(self, wall_at_ms: Millis) -> Millis:
-        """Convert a time of the wall clock. Log time never goes back, so it stays ahead of corrected clocks."""
-        return max(1, wall_at_ms + self.now_ms() - self.wall_ms())
+        """Convert a time of the wall clock."""
+        return log_time_of(wall_at_ms, Clock(self.now_ms(), self.wall_ms()))
 
     # ---- proposing
 
@@ -275,9 +280,10 @@ class Proposer:
                 continue
 
             answered, self._looping = self._looping, 0
+            precise_s = perf_counter()  # the event loop's time has steps of a millisecond
             await self._commit_entry(clock, is_short)
             if answered and answered + self._looping > 1:
-                await self._gather(answered + self._looping, self._loop.time() - began_s)
+                await self._gather(answered + self._looping, perf_counter() - precise_s)
 
     async def _gather(self, callers: int, entry_s: float) -> None:
         """Wait until this many looping callers have queued an action, given the duration of the previous entry."""

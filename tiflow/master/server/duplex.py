@@ -1,19 +1,25 @@
 """Serves the methods in which both sides keep sending messages. A follower passes such a stream on to the leader.
 
-Each message is authenticated and counts against the caller's rate limits, like an ordinary request. One task reads
-the messages while the handler of the gRPC call writes. A read is never canceled, because grpcio would not free its
-memory; it ends with its stream.
+A stream is authenticated when it opens, and again whenever the rights of its caller may have changed. Each message
+counts against the caller's rate limits, like an ordinary request. One task reads the messages while another task
+writes. A read is never canceled, because grpcio would not free its memory; it ends with its stream.
+
+Only a few streams of a principal stay open for further messages (see `rpc.server.Uploads`). A header tells the caller
+of any other stream how many messages are read, after which that caller opens a new stream on the same connection.
 """
 
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
+from itertools import count
 from time import monotonic
 from typing import Any
 
 import grpc
 
+from tiflow.daemon.offload import INLINE_BYTES_MAX
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import Internal, NotLeader, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.master.api.call_streams import StartStream, Stream, SubmitStream
@@ -24,10 +30,32 @@ from tiflow.master.leader.clients.actions import has_changes
 from tiflow.master.server.requests import RequestRouter, decode
 from tiflow.raft.network.streams import STREAM_ERRORS
 from tiflow.rpc import api
+from tiflow.rpc.metadata import MESSAGES_MAX
 from tiflow.rpc.status import from_rpc_error, is_ours
-from tiflow.security.principal import Caller
+from tiflow.security.principal import MASTER, UNVERIFIED, Caller
 
 Kind = type[api.Request[Any]]
+#: the messages that a stream needs to be of any use; the first one of `SubmitCalls` only names the client and its
+#: jobs
+MESSAGES_MIN: dict[Kind, int] = {api.StartJobs: 1, api.SubmitCalls: 2}
+
+
+class _Incoming:
+    """The gRPC call of one stream.
+
+    Attributes:
+        messages_max: How many messages are read; 0 means all.
+        idle_at_s: The monotonic time at which the stream ends, unless a message arrives.
+    """
+
+    def __init__(self, kind: Kind, context: Any, caller: Caller, first: bytes) -> None:
+        self.kind = kind
+        self.context = context
+        self.caller = caller
+        self.first = first
+        self.messages_max = 0
+        self.idle_at_s = monotonic() + api.STREAM_IDLE_S
+        self.has_ended = asyncio.Event()
 
 
 class DuplexServer:
@@ -40,94 +68,112 @@ class DuplexServer:
         self._router = router
         self._gate = gate
         self._counts = counts
-        self._readers = Scope("duplex streams")
+        self._tasks = Scope("duplex streams")
 
     async def serve(self, kind: Kind, context: Any, caller: Caller, first: bytes) -> None:
         """Serve a gRPC call whose first message was read. Raises TiflowError."""
-        await self._router.admit(kind, b"", caller, waits=False)  # a caller without the right gets no stream
+        self._router.check_right(kind, caller)
+        incoming = _Incoming(kind, context, caller, first)
         async with self._gate.authenticator.while_valid(caller.principal):
             try:
-                stream = self._new_stream(kind)
-            except NotLeader as error:
-                if error.leader is None or caller.forwarded:
-                    raise
-                await self._relay(kind, context, caller, first, error.leader)
-                return
-            try:
-                await self._answer(kind, context, caller, first, stream)
+                with self._open_stream(caller) as stays_open:
+                    if not stays_open:
+                        incoming.messages_max = MESSAGES_MIN[kind]
+                    await self._answer_or_relay(incoming)
             finally:
-                stream.close()
+                incoming.has_ended.set()
+
+    def _open_stream(self, caller: Caller) -> AbstractContextManager[bool]:
+        if caller.forwarded or caller.principal.kind in (MASTER, UNVERIFIED):  # a follower sends only whole messages
+            return nullcontext(True)
+        return self._router.limits.of(caller.principal).uploads.open_stream()
+
+    async def _answer_or_relay(self, incoming: _Incoming) -> None:
+        try:
+            stream = self._new_stream(incoming.kind)
+        except NotLeader as error:
+            if error.leader is None or incoming.caller.forwarded:
+                raise
+            await self._relay(incoming, error.leader)
+            return
+        try:
+            await self._answer(incoming, stream)
+        finally:
+            stream.close()
 
     def _new_stream(self, kind: Kind) -> Stream:
         if kind is api.StartJobs:
             return StartStream(self._master, self._router.answer_decoded)
         return SubmitStream(self._master)
 
-    async def _read(
-        self, kind: Kind, context: Any, caller: Caller, data: Any, take: Callable[[bytes], Awaitable[None]]
-    ) -> None:
-        """Pass on the messages of a call, beginning with `data`, for as long as its caller stays the same."""
-        while True:
+    async def _read(self, incoming: _Incoming, take: Callable[[bytes], Awaitable[None]]) -> None:
+        """Pass on the messages of a call, for as long as its caller stays the same."""
+        context, principal, data = incoming.context, incoming.caller.principal, incoming.first
+        access = None  # `State.access` at the last authentication in this loop
+        for taken in count(1):
+            incoming.idle_at_s = monotonic() + api.STREAM_IDLE_S
             await take(data)
-            data = await context.read()
+            if not incoming.messages_max:
+                data = await context.read()
+            elif taken < incoming.messages_max:
+                data = await self._router.limits.of(principal).uploads.read(context)
+            else:
+                await incoming.has_ended.wait()
+                return
             if data is grpc.aio.EOF:
                 return
-            present = await self._gate.caller(kind.__name__, context)
-            if present.principal != caller.principal:  # for example, a task was canceled
-                raise Unavailable("the rights of the caller have changed; open a new stream")
+            if not self._gate.authenticator.is_unchanged(principal, access):
+                access = self._master.state.access
+                present = await self._gate.caller(incoming.kind.__name__, context)
+                if present.principal != principal:  # for example, a task was canceled
+                    raise Unavailable("the rights of the caller have changed; open a new stream")
+
+    def _spawn(self, work: Any) -> asyncio.Task[None]:
+        return self._tasks.spawn_contained(work, expected=(TiflowError, *STREAM_ERRORS))
 
     # ---- on the leader
 
-    async def _answer(self, kind: Kind, context: Any, caller: Caller, first: bytes, stream: Stream) -> None:
-        idle_at_s = monotonic() + api.STREAM_IDLE_S
-
-        async def take(data: bytes) -> None:
-            nonlocal idle_at_s
-            idle_at_s = monotonic() + api.STREAM_IDLE_S
-            # A client must keep its lease while its other requests wait, so a mere renewal does not wait.
-            allowance = await self._router.admit(kind, data, caller, waits=kind is api.StartJobs)
-            try:
-                message = await decode(kind, data)
-                if allowance is None and type(message) is api.SubmitCalls and (message.parts or has_changes(message)):
-                    allowance = await self._router.admit(kind, data, caller)
-                if not stream.is_closed:
-                    self._counts[await stream.take(message, len(data), caller)] += 1
-            finally:
-                if allowance is not None:
-                    allowance.leave(len(data))
-
-        reading = self._spawn(self._read(kind, context, caller, first, take))
+    async def _answer(self, incoming: _Incoming, stream: Stream) -> None:
+        await _announce_limit(incoming)
+        reading = self._spawn(self._read(incoming, partial(self._take, incoming, stream)))
         reading.add_done_callback(lambda _: stream.wakeup.set())
-        while True:
-            message = stream.next_message()
-            if message is not None:
-                await context.write(api.encode(message))
-            elif stream.error is not None:
-                raise stream.error
-            elif reading.done() or monotonic() >= idle_at_s:
-                _check(reading)
-                return
-            else:
-                await stream.wakeup.wait(api.STREAM_IDLE_S / 4)
+        # In a task of its own, each write resumes one coroutine instead of all the callers of this method.
+        await self._spawn(_write(incoming, stream, reading))
+        _check(reading)
 
-    def _spawn(self, reading: Any) -> asyncio.Task[None]:
-        return self._readers.spawn_contained(reading, expected=(TiflowError, *STREAM_ERRORS))
+    async def _take(self, incoming: _Incoming, stream: Stream, data: bytes) -> None:
+        kind, caller, allowance = incoming.kind, incoming.caller, None
+        may_be_renewal = kind is api.SubmitCalls and len(data) <= INLINE_BYTES_MAX
+        if not may_be_renewal:
+            allowance = await self._router.take_turn(kind, data, caller)
+        try:
+            message: Any = await decode(kind, data)
+            # A client must keep its lease while its other requests wait, so a mere renewal does not wait.
+            if may_be_renewal and (message.parts or has_changes(message)):
+                allowance = await self._router.take_turn(kind, data, caller)
+            if not stream.is_closed:
+                self._counts[await stream.take(message, len(data), caller)] += 1
+        finally:
+            if allowance is not None:
+                allowance.leave(len(data))
 
     # ---- on a follower
 
-    async def _relay(self, kind: Kind, context: Any, caller: Caller, first: bytes, leader: str) -> None:
-        call = self._master.channels.forward_duplex(leader, kind, on_behalf(self._router.own.name, caller))
+    async def _relay(self, incoming: _Incoming, leader: str) -> None:
+        await _announce_limit(incoming)
+        metadata = on_behalf(self._router.own.name, incoming.caller)
+        call = self._master.channels.forward_duplex(leader, incoming.kind, metadata)
 
         async def upward() -> None:
             try:
-                await self._read(kind, context, caller, first, partial(self._forward, kind, caller, call))
+                await self._read(incoming, partial(self._forward, incoming, call))
             finally:
                 await call.done_writing()  # the leader then ends the stream
 
         reading = self._spawn(upward())
         try:
             while (message := await call.read()) is not grpc.aio.EOF:
-                await context.write(message)
+                await incoming.context.write(message)
         except grpc.RpcError as failure:
             if is_ours(failure):
                 raise from_rpc_error(failure, write=True) from None
@@ -138,13 +184,34 @@ class DuplexServer:
             call.cancel()
         _check(reading)
 
-    async def _forward(self, kind: Kind, caller: Caller, call: Any, data: bytes) -> None:
-        allowance = await self._router.admit(kind, data, caller, waits=kind is api.StartJobs)
+    async def _forward(self, incoming: _Incoming, call: Any, data: bytes) -> None:
+        allowance = None
+        if incoming.kind is api.StartJobs or len(data) > INLINE_BYTES_MAX:  # see `_take`
+            allowance = await self._router.take_turn(incoming.kind, data, incoming.caller)
         try:
             await call.write(data)
         finally:
             if allowance is not None:
                 allowance.leave(len(data))
+
+
+async def _announce_limit(incoming: _Incoming) -> None:
+    if incoming.messages_max:
+        await incoming.context.send_initial_metadata(((MESSAGES_MAX, str(incoming.messages_max)),))
+
+
+async def _write(incoming: _Incoming, stream: Stream, reading: asyncio.Task[None]) -> None:
+    """Write the messages of a stream until it has failed, its reader has ended, or it has been idle for too long."""
+    while True:
+        message = stream.next_message()
+        if message is not None:
+            await incoming.context.write(api.encode(message))
+        elif stream.error is not None:
+            raise stream.error
+        elif reading.done() or monotonic() >= incoming.idle_at_s:
+            return
+        else:
+            await stream.wakeup.wait(api.STREAM_IDLE_S / 4)
 
 
 def _check(reading: asyncio.Task[None]) -> None:

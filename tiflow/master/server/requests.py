@@ -34,6 +34,7 @@ from tiflow.master.auth.forwarding import on_behalf
 from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.auth.rate_limits import Allowance, RateLimits
 from tiflow.master.context import Context, reads_stale
+from tiflow.master.replica.proposer import request_bytes
 from tiflow.master.views.naming import with_keys, with_names
 from tiflow.rpc.api import (
     STALE_READS,
@@ -74,7 +75,8 @@ class RequestRouter:
 
     async def answer(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> bytes:
         """Return the encoded answer to an encoded request. Raises TiflowError."""
-        allowance = await self.admit(kind, data, caller)
+        self.check_right(kind, caller)
+        allowance = await self.take_turn(kind, data, caller)
         try:
             try:
                 reply: bytes = await _guarded(kind, lambda: self._answer_here(kind, data, caller))
@@ -90,10 +92,8 @@ class RequestRouter:
             if allowance is not None:
                 allowance.leave(len(data))
 
-    async def admit(
-        self, kind: type[Request[Any]], data: bytes, caller: Caller, *, waits: bool = True
-    ) -> Allowance | None:
-        """Run the checks that are possible before the request is decoded, and wait for the caller's turn."""
+    def check_right(self, kind: type[Request[Any]], caller: Caller) -> None:
+        """Check that a caller may use a method, and let the current task work for that caller."""
         principal = caller.principal
         current_account.set(principal.account)
         names.current_project.set(caller.current_project)
@@ -101,10 +101,20 @@ class RequestRouter:
             reads_stale.set(kind in STALE_READS)
         try:
             rights.check(principal, kind.__name__, kind.right)
+        except PermissionDenied as error:
+            self._audit.record(principal, caller.peer, kind.__name__, error.code)
+            raise
+
+    async def take_turn(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> Allowance | None:
+        """Check the size of a request, and wait for the caller's turn. The request must `leave` the allowance."""
+        principal = caller.principal
+        if len(data) > INLINE_BYTES_MAX:
             check_request_size(kind, data)
-            if principal.kind in (MASTER, UNVERIFIED) or not (waits or len(data) > INLINE_BYTES_MAX):
-                return None
-            allowance = self.limits.of(principal)
+        request_bytes.set(len(data))
+        if principal.kind in (MASTER, UNVERIFIED):
+            return None
+        allowance = self.limits.of(principal)
+        try:
             if turn := allowance.enter(len(data), submits=kind.right.submits):
                 await turn
                 try:
@@ -112,10 +122,10 @@ class RequestRouter:
                 except Unauthenticated:
                     allowance.leave(len(data))
                     raise
-            return allowance
-        except (PermissionDenied, Throttled, Unauthenticated) as error:
+        except (Throttled, Unauthenticated) as error:
             self._audit.record(principal, caller.peer, kind.__name__, error.code)
             raise
+        return allowance
 
     async def _answer_here(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> bytes:
         self._check_leader(kind)
@@ -124,7 +134,7 @@ class RequestRouter:
         return encode(with_names(reply, caller.current_project))
 
     async def answer_decoded(self, request: Request[T], caller: Caller) -> T:
-        """On the leader, answer a request that is a part of a message which has passed `admit`."""
+        """On the leader, answer a request that is a part of a message which has passed `take_turn`."""
         reply: T = await _guarded(type(request), lambda: self._handle(with_keys(request, caller), caller))
         return with_names(reply, caller.current_project)
 
@@ -162,7 +172,8 @@ class RequestRouter:
             raise InvalidArgument(
                 f"{kind.__name__}: must have at most {STREAM_REQUEST_BYTES_MAX} bytes, got {len(data)}"
             )
-        allowance = await self.admit(kind, data, caller)
+        self.check_right(kind, caller)
+        allowance = await self.take_turn(kind, data, caller)
         if allowance is not None:
             allowance.leave(len(data))  # open streams have a limit of their own
         parts: AsyncGenerator[Any, None] | None = None
