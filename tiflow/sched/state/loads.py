@@ -37,15 +37,16 @@ class Load(Struct):
 
     executor: Executor | None = None  #: None if the executor is not alive
     free_slots: int = 0  #: negative while blocked calls that have continued wait for a slot
+    calls: set[int] = set()  #: the uids of the calls that have a lease here
     seats: dict[int, SeatUse] = {}
     blocked_seats: int = 0
     resources: Counter[str] = field(default_factory=Counter)
     devices: Counter[int] = field(default_factory=Counter)  #: thousandths by the position of the GPU
-    items_by_owner: Counter[int] = field(default_factory=Counter)
+    items_by_owner: Counter[int] = field(default_factory=Counter)  #: only of the seats with `is_spread`
     suspects: int = 0
 
     def copy(self) -> "Load":
-        """Return a load on which the planner can try changes."""
+        """Return a load on which the planner can try changes of the seats."""
         return replace(
             self,
             seats={seat_id: replace(use) for seat_id, use in self.seats.items()},
