@@ -2,29 +2,33 @@
 
 Unlike a time, this count hardly depends on the load of the machine. It leaves out Raft, whose cost follows from the
 number of log entries, and the followers, which repeat a part of the leader's work. Each operation is repeated, and
-the third cheapest repetition counts, so that no heartbeat or other periodic work is included.
+the third lowest count of each function is taken, so that no heartbeat or other periodic work is included.
+
+tests/system/clients/test_python_calls.py holds the totals to their budgets.
 """
 
 import mmap
 import os
 import sys
 import tempfile
+import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import islice
 from pathlib import Path
 
 import click
 from rich.console import Console
 from rich.table import Table
 
-import tiflow
 from bench.processes import tree
-from tests.support.cluster import Cluster
+from tests.support.cluster import REPOSITORY, Cluster
 
 BUDGETS = {"submit": 600, "start": 600, "workflow": 1_200}
 ROLES = ("client", "leader", "agents", "guardians", "workers")
-REPETITIONS = 25
+WARM_UPS, REPETITIONS = 20, 25
 SETTLE_S = 0.02  #: time for the acknowledgements that follow an operation
 
 #: Runs in every process. While the switch is on, it appends the name of each called function to a file of the
@@ -50,21 +54,26 @@ def _record(frame, event, argument):
 
 _switch = _map("switch")
 _begin()
-os.register_at_fork(after_in_child=_begin)
 threading.setprofile(_record)
 sys.setprofile(_record)
 """
+IN_CHILDREN = "os.register_at_fork(after_in_child=_begin)"
+#: The audit log is written in periodic batches. On a busy machine, every repetition would last long enough for one.
+RARE_AUDIT_BATCHES = "from tiflow.master.auth import audit; audit.GATHER_S = 2"
 APP = "import tiflow\n\n@tiflow.task\ndef same(value):\n    return value\n"
-
+SCRIPT = """
+import tiflow
 
 @tiflow.task(retries=3, backoff=0)
-def same(value: int) -> int:
+def same(value):
     return value
 
-
 @tiflow.workflow
-def three_steps(value: int) -> int:
+def three_steps(value):
     return same(same(same(value)))
+"""
+
+Calls = dict[str, Counter[str]]  #: by role, how often each function is called
 
 
 class Recordings:
@@ -100,26 +109,73 @@ def roles_of(cluster: Cluster) -> dict[int, str]:
     return roles
 
 
-def measure(cluster: Cluster, recordings: Recordings, operation: Callable[[], object]) -> dict[str, list[str]]:
-    """Return the functions that each role calls for one operation."""
-    for _ in range(20):
-        operation()
-    roles = roles_of(cluster)
-    repetitions: dict[str, list[list[str]]] = {role: [] for role in ROLES}
-    for _ in range(REPETITIONS):
-        recordings.record(operation)
-        for role in ROLES:
-            pids = [pid for pid in roles if roles[pid] == role]
-            repetitions[role].append([name for pid in pids for name in recordings.take(pid)])
-    return {role: sorted(repetitions[role], key=len)[2] for role in ROLES}
+class CountedCluster:
+    """A cluster in which all processes record their calls. Create it with `counted_cluster`."""
+
+    def __init__(self, cluster: Cluster, directory: Path, operations: dict[str, Callable[[], object]]) -> None:
+        self._cluster = cluster
+        self._recordings = Recordings(directory)
+        self._operations = operations
+
+    def measure(self, name: str) -> Iterator[Calls]:
+        """Repeat an operation, and yield its calls after each repetition but the first two. The counts only fall."""
+        operation = self._operations[name]
+        for _ in range(WARM_UPS):
+            operation()
+        roles = roles_of(self._cluster)
+        repetitions: dict[str, list[Counter[str]]] = {role: [] for role in ROLES}
+        while True:
+            self._recordings.record(operation)
+            for role in ROLES:
+                repetitions[role].append(Counter())
+            for pid, role in roles.items():
+                repetitions[role][-1].update(self._recordings.take(pid))
+            if len(repetitions["client"]) >= 3:
+                yield {role: _third_lowest(repetitions[role]) for role in ROLES}
 
 
-def show_functions(console: Console, operation: str, calls: dict[str, list[str]], most: int) -> None:
-    for role, names in calls.items():
+def _third_lowest(repetitions: list[Counter[str]]) -> Counter[str]:
+    names = {name: None for calls in repetitions for name in calls}
+    return +Counter({name: sorted(calls[name] for calls in repetitions)[2] for name in names})
+
+
+@contextmanager
+def counted_cluster() -> Iterator[CountedCluster]:
+    """Start one master and one executor. This defines the functions of SCRIPT in the module `__main__`."""
+    script = sys.modules["__main__"]
+    exec(SCRIPT, vars(script))
+    with tempfile.TemporaryDirectory() as name:
+        directory = Path(name)
+        (directory / "sitecustomize.py").write_text(RECORDER + IN_CHILDREN)
+        app = directory / "app"
+        app.mkdir()
+        (app / "jobs.py").write_text(APP)
+        (app / "pyproject.toml").write_text('[tool.tiflow]\napp = "shop"\nmodules = ["jobs"]\n')
+
+        env = {"PYTHONPATH": f"{directory}{os.pathsep}{REPOSITORY}"}
+        with Cluster(1, 1, env=env, patches={"m1": RARE_AUDIT_BATCHES}) as cluster:
+            exec(RECORDER, {"__file__": str(directory / "sitecustomize.py")})  # before the client starts its threads
+            try:
+                with cluster.client() as client:
+                    client.apps.deploy(app)
+                    deployed = client.function("shop/same")
+                    operations: dict[str, Callable[[], object]] = {
+                        "submit": lambda: script.same.submit(3).result(),
+                        "start": lambda: deployed.start(3).result(),
+                        "workflow": lambda: script.three_steps.start(3).result(),
+                    }
+                    yield CountedCluster(cluster, directory, operations)
+            finally:
+                sys.setprofile(None)
+                threading.setprofile(None)
+
+
+def show_functions(console: Console, operation: str, calls: Calls, most: int) -> None:
+    for role, counts in calls.items():
         table = Table("calls", "function", title=f"{operation}: {role}", title_justify="left", box=None)
-        for name, count in Counter(names).most_common(most):
+        for name, count in counts.most_common(most):
             table.add_row(str(count), name)
-        if names:
+        if counts:
             console.print(table)
 
 
@@ -129,32 +185,13 @@ def show_functions(console: Console, operation: str, calls: dict[str, list[str]]
 def main(operations: tuple[str, ...], functions: int) -> None:
     console = Console(width=118, highlight=False)
     table = Table("", *ROLES, "total", "budget", title="Python function calls for one operation")
-    with tempfile.TemporaryDirectory() as name:
-        directory = Path(name)
-        (directory / "sitecustomize.py").write_text(RECORDER)
-        app = directory / "app"
-        app.mkdir()
-        (app / "jobs.py").write_text(APP)
-        (app / "pyproject.toml").write_text('[tool.tiflow]\napp = "shop"\nmodules = ["jobs"]\n')
-
-        with Cluster(env={"PYTHONPATH": name}) as cluster:
-            exec(RECORDER, {"__file__": str(directory / "sitecustomize.py")})  # before the client starts its threads
-            with cluster.client() as client:
-                client.apps.deploy(app)
-                deployed = client.function("shop/same")
-                known = {
-                    "submit": lambda: same.submit(3).result(),
-                    "start": lambda: deployed.start(3).result(),
-                    "workflow": lambda: three_steps.start(3).result(),
-                }
-                recordings = Recordings(directory)
-                for operation in operations or BUDGETS:
-                    calls = measure(cluster, recordings, known[operation])
-                    counts = [len(calls[role]) for role in ROLES]
-                    table.add_row(operation, *(f"{count:,}" for count in (*counts, sum(counts), BUDGETS[operation])))
-                    if functions:
-                        show_functions(console, operation, calls, functions)
-        sys.setprofile(None)
+    with counted_cluster() as cluster:
+        for operation in operations or BUDGETS:
+            *_, calls = islice(cluster.measure(operation), REPETITIONS)
+            counts = [calls[role].total() for role in ROLES]
+            table.add_row(operation, *(f"{count:,}" for count in (*counts, sum(counts), BUDGETS[operation])))
+            if functions:
+                show_functions(console, operation, calls, functions)
     console.print(table)
 
 

@@ -108,7 +108,7 @@ class Master:
         self.masters, self.leader_address = masters, leader_address
         self.config, self.archive, self.audit = SimpleNamespace(name="m"), None, Mock()
         self.channels, self.proposer, self.counts = Channels(None), Proposer(masters), ServerCounts()
-        self.authenticator = self
+        self.authenticator = self.machine = self
         self.is_revoked = False
         self._leader = SimpleNamespace(clients=masters.clients, sessions={})
 

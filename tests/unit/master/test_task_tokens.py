@@ -8,6 +8,7 @@ from tests.unit.sched.support import Cluster
 from tiflow.errors import Unauthenticated
 from tiflow.master.auth.authentication import Authenticator
 from tiflow.sched.actions import jobs, maps
+from tiflow.sched.actions.admin import tokens
 from tiflow.sched.state.calls import Call
 from tiflow.security.principal import SUBMITTER, VIEWER, Principal
 from tiflow.security.signed import task_token
@@ -74,3 +75,18 @@ def test_a_follower_accepts_a_lease_that_it_has_not_seen_yet():
     principal = master.principal(master.running()[0])
 
     assert Authenticator(Mock(is_insecure=False), Cluster().machine, lambda: 0).check(principal)
+
+
+def test_the_caller_of_a_stream_is_authenticated_again_only_if_its_rights_may_have_changed():
+    master = Master()
+    is_unchanged, access = master.authenticator.is_unchanged, master.state.access
+    user = Principal("user", "ada", SUBMITTER, proof="certificate", expires_at_ms=master.clock.wall_ms + 1_000)
+    assert is_unchanged(user, access)
+    assert not is_unchanged(master.principal(master.running()[0]), access)
+
+    master.run(tokens.revoke_certificates, "ada")
+    assert not is_unchanged(user, access)
+    assert is_unchanged(user, master.state.access)
+
+    master.advance(2_000)
+    assert not is_unchanged(user, master.state.access)

@@ -93,6 +93,7 @@ class StartStream(Stream):
     def __init__(self, context: Context, answer: Answer) -> None:
         super().__init__(context)
         self._answer = answer
+        self._machine = context.machine
         self._reply: api.StartNews | None = None
         self._end: api.StartNews | None = None
         self._awaited = 0  #: the uid of the job whose end the client will be told
@@ -123,8 +124,8 @@ class StartStream(Stream):
         uid, job_id = started
         reports_end = request.waiter is None and self._await_end(uid)  # a waiting task must give up its slot
         template = ""
-        if message.job is not None and uid in self._context.state.calls:
-            template = names.qualified(self._context.state.calls[uid].request.function, DEFAULT_PROJECT)
+        if message.job is not None and uid in self._machine.state.calls:
+            template = names.qualified(self._machine.state.calls[uid].request.function, DEFAULT_PROJECT)
         self._reply = api.StartNews(uid, job_id, template=template, reports_end=reports_end)
         self.wakeup.set()
         return type(request).__name__, "OK"
@@ -141,7 +142,7 @@ class StartStream(Stream):
             return None
         if type(arguments) is not api.EncodedArguments:
             return None
-        proposer, state, principal = context.proposer, context.state, caller.principal
+        proposer, state, principal = context.proposer, self._machine.state, caller.principal
         function, project = _function_and_project(call.function, names.current_project.get())
         job_id, clock = names.key_of(project, call.new_id), proposer.clock()
         if not principal.sees(project) or ":" in call.new_id or admission.may_be_archived(job_id, clock.wall_ms):
@@ -169,7 +170,7 @@ class StartStream(Stream):
 
     def _await_end(self, uid: int) -> bool:
         """Arrange to tell the client the end of a job. Return False if the client must ask."""
-        job = self._context.state.calls.get(uid)
+        job = self._machine.state.calls.get(uid)
         if job is None or job.kind is Kind.MAP or job.outcome is not None:
             return False
         if self.is_closed or uid in self._clients.awaited:
@@ -189,7 +190,7 @@ class StartStream(Stream):
         self.wakeup.set()
         if outcome is None or outcome.code is not Code.SUCCEEDED or len(outcome.values) != 1:
             return
-        workflow = context.state.workflows.get(job.uid)
+        workflow = self._machine.state.workflows.get(job.uid)
         value = decode_result(outcome.values[0])
         if type(value) is bytes and not (workflow and workflow.signals):  # a signal may have left a warning
             self._end = api.StartNews(job.uid, value=value)

@@ -75,14 +75,11 @@ class BlobRows:
     def follow(self, applied: Applied) -> None:
         """This runs for every entry, so it calls no function for a plain call."""
         for table, changes in applied.changes.items():
-            if table == "calls":
-                self._follow_calls(changes)
-            elif table in self._keys:
+            if table != "calls" and table in self._keys:
                 self._follow_others(table, changes)
 
-    def _follow_calls(self, changes: list[Change]) -> None:
         uids = self._keys["calls"]
-        for uid, _, call in changes:
+        for uid, _, call in applied.changes.get("calls", ()):
             if call is None:
                 uids.pop(uid, None)
                 continue

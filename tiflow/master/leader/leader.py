@@ -138,7 +138,8 @@ class Leader:
             self._item_supplier.follow(applied)
         if "secrets" in applied.changes:
             self.wake_planner()
-        self.watchers.follow(self._machine.state, applied)
+        if self.watchers.waiting:
+            self.watchers.follow(self._machine.state, applied)
 
     async def _review(self) -> NoReturn:
         key_ids = set(self._secrets.key_ids)

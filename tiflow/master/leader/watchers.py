@@ -14,7 +14,7 @@ class Watchers:
     """Wakes only the requests that a change concerns."""
 
     def __init__(self) -> None:
-        self._waiting: dict[int, dict[asyncio.Future[None], Callable[[int], object]]] = {}  #: by uid
+        self.waiting: dict[int, dict[asyncio.Future[None], Callable[[int], object]]] = {}  #: by uid
 
     async def until(self, uid: int, condition: Callable[[], object], timeout_s: float) -> None:
         """Wait until the condition holds or the term ends, at most `timeout_s`. The condition is checked after each
@@ -29,20 +29,18 @@ class Watchers:
         future: asyncio.Future[None] = loop.create_future()
         timer = loop.call_later(max(timeout_s, 0.0), _wake, future)
         for uid in uids:
-            self._waiting.setdefault(uid, {})[future] = condition
+            self.waiting.setdefault(uid, {})[future] = condition
         try:
             await future
         finally:
             timer.cancel()
             for uid in set(uids):
-                del self._waiting[uid][future]
-                if not self._waiting[uid]:
-                    del self._waiting[uid]
+                del self.waiting[uid][future]
+                if not self.waiting[uid]:
+                    del self.waiting[uid]
 
     def follow(self, state: State, applied: Applied) -> None:
         """Check the conditions of the calls that an entry has changed, and of their owners up to their jobs."""
-        if not self._waiting:
-            return
         changed: set[int] = set()
         unvisited = []
         for uid, old, new in applied.changes.get("calls", ()):
@@ -60,12 +58,12 @@ class Watchers:
                 if call is not None and not call.request.id:
                     uid = call.owner
         for uid in changed:
-            if uid in self._waiting:
+            if uid in self.waiting:
                 self.notify(uid)
 
     def notify(self, uid: int) -> None:
         """Check the conditions that wait for a job or a call."""
-        for future, condition in self._waiting.get(uid, {}).items():
+        for future, condition in self.waiting.get(uid, {}).items():
             if future.done():
                 continue
             try:
@@ -75,7 +73,7 @@ class Watchers:
                 future.set_exception(error)
 
     def end_term(self) -> None:
-        for waiting in self._waiting.values():
+        for waiting in self.waiting.values():
             for future in waiting:
                 _wake(future)
 

@@ -25,7 +25,6 @@ from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.state import State
 from tiflow.spec import model, names, validate
 from tiflow.spec.arguments import Arguments
-from tiflow.spec.data.blocks import items_in
 from tiflow.spec.data.items import check_items, items_encode
 from tiflow.spec.deployed.call_options import with_caller_options
 from tiflow.spec.deployed.signatures import POSITIONAL_OR_KEYWORD, match_arguments
@@ -229,9 +228,7 @@ def _with_arguments(
 ) -> Request:
     items, count = arguments.items, arguments.map_count
     is_plain = count is None and len(items) == 1 and not arguments.attachments and type(checked.group.work) is Python
-    if is_plain:
-        check_items(items, "items")
-    if not is_plain or items_in(items[0]) != 1:
+    if not is_plain or check_items(items, "items") != 1:
         _check_tasks(checked.group, template, arguments)
     if template.version:
         mismatch = payloads.mismatch_of(template, arguments.positional, arguments.keywords)

@@ -104,8 +104,9 @@ def are_distinct(blocks: Sequence[bytes]) -> bool:
     return len({bytes(item) for block in blocks for item in _decode_raw(block)}) == items_count(blocks)
 
 
-def check_items(blocks: Sequence[bytes], key: str) -> None:
-    """Raise InvalidField if a block is damaged, or if any block but the last is not full."""
+def check_items(blocks: Sequence[bytes], key: str) -> int:
+    """Return the number of items. Raise InvalidField if a block is damaged, or any block but the last is not full."""
+    total = 0
     for position, block in enumerate(blocks):
         try:
             _decode_whole(_NESTING + block)
@@ -116,6 +117,8 @@ def check_items(blocks: Sequence[bytes], key: str) -> None:
             raise InvalidField(
                 f"{key}[{position}]", f"must have {ITEMS_PER_BLOCK} items, or fewer in the last block, got {items}"
             )
+        total += items
+    return total
 
 
 def check_texts(blocks: Sequence[bytes], key: str) -> None:
