@@ -6,7 +6,7 @@ docs/contributing/decisions/0030-masters-use-direct-tcp-connections-for-raft.md.
 
 import asyncio
 import os
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Coroutine
 from typing import Any, Final, TypeVar
 
 import uvloop
@@ -63,22 +63,25 @@ class Wakeup:
 
     def set(self) -> None:
         """End the current wait, or the next one."""
-        self._is_set = True
-        if self._waiter is not None and not self._waiter.done():
+        if self._waiter is None or self._waiter.done():
+            self._is_set = True
+        else:
             self._waiter.set_result(None)
 
-    async def wait(self, timeout_s: float) -> None:
+    def wait(self, timeout_s: float) -> Awaitable[None]:
         """Wait for at most `timeout_s`. Return as soon as `set` has been called since the last wait."""
-        if not self._is_set:
-            loop = asyncio.get_running_loop()
-            due_s = loop.time() + timeout_s
-            if self._timer is None or due_s < self._due_s - TIMER_STEP_S:
-                if self._timer is not None:
-                    self._timer.cancel()
-                self._timer, self._due_s = loop.call_later(timeout_s + TIMER_STEP_S, self._on_timer), due_s
-            self._waiter = loop.create_future()
-            await self._waiter
-        self._is_set = False
+        loop = asyncio.get_running_loop()
+        self._waiter = waiter = loop.create_future()
+        if self._is_set:
+            self._is_set = False
+            waiter.set_result(None)
+            return waiter
+        due_s = loop.time() + timeout_s
+        if self._timer is None or due_s < self._due_s - TIMER_STEP_S:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer, self._due_s = loop.call_later(timeout_s + TIMER_STEP_S, self._on_timer), due_s
+        return waiter
 
     def _on_timer(self) -> None:
         self._timer = None

@@ -6,7 +6,6 @@ most. A follower acknowledges entries without a tick, and applies them in batche
 """
 
 import asyncio
-import contextlib
 import random
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -501,8 +500,10 @@ class Driver:
     # ---- threads
 
     def _call_in_loop(self, callback: Callable[..., None], *arguments: Any) -> None:
-        with contextlib.suppress(RuntimeError):  # the event loop has been closed
+        try:
             self._loop.call_soon_threadsafe(callback, *arguments)
+        except RuntimeError:  # the event loop has been closed
+            return
 
     def _run_in_disk_thread(self, work: Callable[[], T], done: Callable[[T | BaseException], None]) -> None:
         def finished(result: T | BaseException) -> None:

@@ -63,6 +63,14 @@ class _Tally:
         self.jobs = defaultdict[tuple[str, Phase], int](int)  #: by project and phase
         self.cpu_us = 0
         self.memory_bytes = 0
+        #: the results of `function_of` for the calls of maps and submissions, by their owner and their template
+        self.functions: dict[tuple[int, str], str] = {}
+
+    def learn_function(self, state: State, owner: int, call: Call) -> str:
+        function = function_of(state, call)
+        if owner in state.maps:  # the steps of a workflow share a template, but not their functions
+            self.functions[owner, call.request.function] = function
+        return function
 
 
 class WorkMetrics:
@@ -97,8 +105,8 @@ class WorkMetrics:
         """
         state, changes, tally = self._machine.state, applied.changes, self._tally
         wall_ms, is_leader = state.clock.wall_ms, self._role.is_leader
-        is_full = len(tally.attempts) + len(tally.grants) >= TALLY_ENTRIES_MAX
-        if is_full or tally.period != wall_ms // PERIOD_MS or tally.is_leader != is_leader:
+        is_full = len(tally.attempts) + len(tally.grants) + len(tally.functions) >= TALLY_ENTRIES_MAX
+        if is_full or tally.period != wall_ms // PERIOD_MS or tally.is_leader != is_leader or "apps" in changes:
             tally = self._begin_tally(wall_ms, is_leader)
 
         ended: list[tuple[str, Attempt, int]] = []  #: with the function and the number of tasks
@@ -108,7 +116,8 @@ class WorkMetrics:
             request, lease = call.request, call.lease
             function = request.function
             if call.owner and is_leader and state.apps:
-                function = function_of(state, call)
+                known = tally.functions.get((call.owner, function))
+                function = tally.learn_function(state, call.owner, call) if known is None else known
 
             has_new_attempt = call.attempts and (old is None or old.attempts is not call.attempts)
             if has_new_attempt and call.attempts[-1].ended_at_ms == wall_ms:
@@ -170,7 +179,9 @@ class WorkMetrics:
             if old is None or new is None or not state.calls[uid].request.id:
                 continue
             job = state.calls[uid]
-            function = function_of(state, job) if state.apps else ""
+            function = self._tally.functions.get((uid, job.request.function)) if state.apps else ""
+            if function is None:
+                function = self._tally.learn_function(state, uid, job)
             for name, more in (
                 ("succeeded", new.succeeded - old.succeeded),
                 ("failed", new.failed - old.failed),

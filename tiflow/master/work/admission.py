@@ -10,6 +10,7 @@ set: `by`, `key`, `cause`, `schedule`, `scheduled` and `client`.
 import re
 from collections.abc import Container, Hashable, Mapping, Sequence
 from hashlib import blake2b
+from itertools import compress
 from typing import Any
 
 from msgspec import Struct, msgpack
@@ -331,7 +332,7 @@ def keys_by_argument(
 ) -> dict[int | str, tuple[str, ...]]:
     """Return `Call.keys` by the position or the name of each argument that can be a key."""
     arguments: tuple[int | str, ...] = (*range(positional), *keywords)
-    return {argument: column for argument, column in zip(arguments, keys, strict=False) if column}
+    return dict(compress(zip(arguments, keys, strict=False), keys))
 
 
 def _items_of(spec: JobSpec) -> int | None:
