@@ -4,7 +4,7 @@ Unlike a time, this count hardly depends on the load of the machine. It leaves o
 number of log entries, and the followers, which repeat a part of the leader's work. Each operation is repeated, and
 the third lowest count of each function is taken, so that no heartbeat or other periodic work is included.
 
-tests/system/clients/test_python_calls.py holds the totals to their budgets.
+tests/system/clients/test_python_calls.py fails if the totals of `submit` and `start` grow.
 """
 
 import mmap
