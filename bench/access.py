@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
 from tiflow.rpc import api
 
@@ -65,7 +66,7 @@ def main() -> None:
         options = {} if kind == "loopback" else {kind: True}
         with Cluster(masters=1, executors=0, patches={"m1": PATCH}, **options) as cluster:
             admin = cluster.client()
-            admin.command(["true"], id="job")
+            start_command(admin, ["true"], id="job")
             callers = {"certificate": admin} if kind == "tls" else {}
             for name, projects in (("token", []), ("token for one project", ["default"])):
                 token = admin.tokens.create("user", "viewer", projects=projects)

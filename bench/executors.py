@@ -28,7 +28,7 @@ from rich.table import Table
 import tiflow
 from bench.failover import WORK
 from bench.processes import rss_mb, tree
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.network import Network, enter_own_network
 from tests.support.work import marks
@@ -186,7 +186,7 @@ def leader_killed(trials: int, network: Network) -> Outcome:
         for _ in range(trials):
             directory = tempfile.mkdtemp(dir=cluster.directory)
             seconds = [f"{random.uniform(0.5, 4):.2f}" for _ in range(200)]
-            job = client.command(["sh", "-c", script, directory], items=seconds)
+            job = start_command(client, ["sh", "-c", script, directory], items=seconds)
             eventually(lambda directory=directory: len(os.listdir(directory)) == 200, within_s=30)
             leader = cluster.wait_leader()
             cluster.kill(leader)

@@ -11,7 +11,7 @@ import click
 from rich.console import Console
 from rich.table import Table
 
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually
 
 WORK = [str(Path(__file__).resolve().parents[1] / "tests/support/work")]
@@ -31,7 +31,7 @@ def leader_killed(trials: int) -> Table:
             leader = cluster.wait_leader()
             cluster.kill(leader)
             killed_s = time.monotonic()
-            after = client.command(["true"], id=f"after-{trial}")
+            after = start_command(client, ["true"], id=f"after-{trial}")
             elected_s = time.monotonic() - killed_s
             after.wait()
             dispatched_s = time.monotonic() - killed_s

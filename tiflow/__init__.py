@@ -16,9 +16,9 @@ Example::
     def square(x):
         return x * x
 
-    with tiflow.connect() as client:
+    with tiflow.connect():
         print(tiflow.gather(square.map(range(10))))
-        client.command(["gzip", "{item}"], items=["a.log", "b.log"]).wait()
+        tiflow.command(["gzip", "{item}"]).start_map(["a.log", "b.log"]).wait()
 """
 
 from importlib import import_module
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from tiflow.errors import Canceled, NotFound, RemoteError, TaskFailed, TiflowError
     from tiflow.python.future import Future
     from tiflow.python.scheduled import SCHEDULED
+    from tiflow.sdk.command import command
     from tiflow.sdk.current import current
     from tiflow.sdk.task import Task, task
     from tiflow.sdk.waiting import as_completed, gather, wait
@@ -57,6 +58,7 @@ __all__ = [
     "TiflowError",
     "Workflow",
     "as_completed",
+    "command",
     "connect",
     "continue_as_new",
     "current",
@@ -89,6 +91,7 @@ _MODULES = {
     "TiflowError": "tiflow.errors",
     "Workflow": "tiflow.sdk.workflow",
     "as_completed": "tiflow.sdk.waiting",
+    "command": "tiflow.sdk.command",
     "connect": "tiflow.client.connect",
     "current": "tiflow.sdk.current",
     "gather": "tiflow.sdk.waiting",

@@ -212,23 +212,25 @@ class TaskFailed(Exception):
 
     Attributes:
         error: Why the task has no result.
-        job_id: Id of the job.
-        group: Name of the task's group.
-        index: Index of the task in its group.
-        function: Name of the function, if the task was created by `submit`; otherwise "".
+        job_id: Id of the job; "" for a command that ran outside the cluster.
+        index: Index of the task in its job. In a workflow, 0 is the function, and other indexes are step numbers.
+        function: Name of the function or the program, unless the task was created by `start` or is a step.
+        exit_code: The exit code of the task's process, or the negative number of the signal that killed it; 0 if the
+            task has failed in another way.
     """
 
-    def __init__(self, error: str, job_id: str, group: str, index: int, function: str = "") -> None:
-        super().__init__(error, job_id, group, index)
-        self.function = function
-        self.error, self.job_id, self.group, self.index = error, job_id, group, index
+    def __init__(self, error: str, job_id: str = "", index: int = 0, function: str = "", exit_code: int = 0) -> None:
+        super().__init__(error, job_id, index)
+        self.error, self.job_id, self.index = error, job_id, index
+        self.function, self.exit_code = function, exit_code
 
     def __str__(self) -> str:
-        log = f"tiflow job logs {self.job_id} --group {self.group} --task {self.index}"
-        error = escape(self.error, keep="\n\t")  # tracebacks are printed on terminals
+        text = escape(self.error, keep="\n\t")  # tracebacks are printed on terminals
+        if self.job_id:
+            text += f" (its log: `tiflow job logs {self.job_id} --task {self.index}`)"
         if self.function:
-            return f"a call of {escape(self.function)} has failed: {error} (its log: `{log}`)"
-        return f"task {self.index} of group {self.group} of job {self.job_id}: {error} (its log: `{log}`)"
+            return f"a call of {escape(self.function)} has failed: {text}"
+        return f"task {self.index} of job {self.job_id}: {text}"
 
 
 class Canceled(BaseException):

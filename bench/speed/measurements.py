@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 
 import tiflow
 from bench.processes import cpu_s, tree
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster
 
 Figures: TypeAlias = dict[str, float]
@@ -71,7 +71,7 @@ class Measurements:
         return self._single("one Python task", lambda: run_job(self._client))
 
     def command(self) -> Figures:
-        return self._single("one command", lambda: list(self._client.command(["true"]).results()))
+        return self._single("one command", lambda: list(start_command(self._client, ["true"]).results()))
 
     def _single(self, what: str, action: Callable[[], object]) -> Figures:
         times = latencies_ms(action)

@@ -8,6 +8,7 @@ from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
@@ -31,7 +32,7 @@ def growth_mb(pid: int, download: Callable[[], int], size_bytes: int) -> float:
 def measure() -> list[tuple[str, float, float]]:
     with Cluster(masters=1, executors=1, executor_config={"log-bytes-max": 2 * LOG_BYTES}) as cluster:
         client = cluster.client()
-        job = client.command(["sh", "-c", f"yes a line of a log | head -c {LOG_BYTES}"])
+        job = start_command(client, ["sh", "-c", f"yes a line of a log | head -c {LOG_BYTES}"])
 
         def http(query: str) -> int:
             with closing(HTTPConnection(cluster.http_addresses["m1"])) as connection:

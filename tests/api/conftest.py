@@ -15,7 +15,7 @@ from contextlib import suppress
 import pytest
 
 import tiflow
-from tests.support.calls import spec_of
+from tests.support.calls import spec_of, start_command
 from tests.support.cluster import Cluster, eventually
 
 RESIDENT = "resident"  #: the name of the project and of the schedule that belong to no test
@@ -29,10 +29,10 @@ def shared_cluster() -> Iterator[tuple[Cluster, tiflow.Client]]:
         client = cluster.client(token=cluster.admin_token())
         client.projects.set(TENANT)
         client.projects.set(RESIDENT)
-        finished = client.command(["true"], project=RESIDENT)
+        finished = start_command(client, ["true"], project=RESIDENT)
         finished.wait()
         client.schedules.create(RESIDENT, spec_of(client.job(finished.id)), "@yearly", paused=True)
-        client.command(["true"], project=RESIDENT, selectors=["nowhere"]).pause()
+        start_command(client, ["true"], project=RESIDENT, selectors=["nowhere"]).pause()
         yield cluster, client
 
 

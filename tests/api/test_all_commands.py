@@ -8,6 +8,7 @@ import click
 import pytest
 
 from tests.support import commands
+from tests.support.calls import start_command
 from tests.support.cluster import SLOWDOWN, Cluster
 from tests.support.commands import LINES, OTHERS
 from tests.support.ports import free_ports
@@ -76,7 +77,7 @@ def test_without_a_master_each_command_says_so(text: str, run, tmp_path, monkeyp
 def test_the_shell_completes_names(cluster: Cluster, capfd, monkeypatch: pytest.MonkeyPatch):
     client = cluster.client()
     for id in ("nightly-1", "nightly-2", "at-night"):
-        client.command(["true"], id=id)
+        start_command(client, ["true"], id=id)
 
     def complete(words: str, addresses: str = cluster.master_addrs) -> set[str]:
         line = f"tiflow --master-addrs {addresses} {words}"

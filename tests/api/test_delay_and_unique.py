@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster
 from tiflow.errors import InvalidArgument
 
@@ -41,20 +42,20 @@ def test_a_delayed_job_says_when_it_starts_is_joined_and_can_be_canceled(
     job = client.start(file)
 
     assert job.info().start_at_ms == at.timestamp() * 1_000
-    assert client.command(["false"], unique="report").id == job.id
+    assert start_command(client, ["false"], unique="report").id == job.id
     assert "starts in 39d23h" in cluster.cli("job", "get", job.id).stdout
     assert "starts in 39d23h" in cluster.cli("job", "list").stdout
 
     job.cancel()
     assert job.wait(timeout=60).state == "canceled"
-    again = client.command(["true"], unique="report")
+    again = start_command(client, ["true"], unique="report")
     assert again.id != job.id
     assert again.wait(timeout=60).state == "succeeded"
 
 
 def test_a_time_without_a_zone_is_refused(client: tiflow.Client):
     with pytest.raises(InvalidArgument, match='delay = "2030-05-01T00:00:00": has no time zone'):
-        client.command(["true"], delay=datetime.fromisoformat("2030-05-01"))
+        start_command(client, ["true"], delay=datetime.fromisoformat("2030-05-01"))
 
 
 def test_more_calls_than_the_planner_sees_all_run(client: tiflow.Client):

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
 from tests.support.webhooks import Receiver, receiving
 
@@ -36,7 +37,7 @@ def test_secrets_commands_and_jobs_follow_a_job(cluster: Cluster, receiver: Rece
 
     first = client.start(tiflow.load_job(tmp_path / "first.toml", id="first"))
     command = ["sh", "-c", 'echo "$TIFLOW_EVENT" > "$0"', tmp_path / "event.json"]
-    stuck = client.command(["true"], selectors=["gpu"], expires=0.01, on_failure=command)
+    stuck = start_command(client, ["true"], selectors=["gpu"], expires=0.01, on_failure=command)
 
     assert [(result.group, result.state) for result in first.results(details=True)] == [("main", "succeeded")]
     second = client.job(first.info().follow_up.id)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import tiflow
-from tests.support.calls import start, start_map
+from tests.support.calls import start, start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.errors import NotFound
 
@@ -43,11 +43,11 @@ def client(cluster: Cluster) -> Iterator[tiflow.Client]:
 
 
 def test_a_deleted_job_is_not_confused_with_a_newer_one_that_has_its_id(client: tiflow.Client):
-    old = client.command(["true"], id="nightly", selectors=NOWHERE)
+    old = start_command(client, ["true"], id="nightly", selectors=NOWHERE)
     old.cancel()
     old.wait()
     old.delete()
-    new = client.command(["true"], id="nightly", selectors=NOWHERE)
+    new = start_command(client, ["true"], id="nightly", selectors=NOWHERE)
     before = new.info()
 
     for operation in OPERATIONS:
@@ -66,15 +66,15 @@ def test_any_process_knows_whether_the_result_is_a_value_or_a_list(client: tiflo
         start_map(client, abs, [-1]): [1],
         start_map(client, abs, []): [],
         start_map(client, pow, [2, 3], iter([3, 2])): [8, 9],
-        client.command(echo, result="stdout"): "a",
-        client.command(echo, result="stdout", items=["x"]): ["a"],
-        client.command(["true"], count=2): [None, None],
+        start_command(client, echo, result="stdout"): "a",
+        start_command(client, echo, result="stdout", items=[0]): ["a"],
+        start_command(client, ["true"], count=2): [None, None],
     }
     assert [client.job(job.id).result() for job in expected] == list(expected.values())
 
 
 def test_a_wait_that_times_out_changes_nothing(client: tiflow.Client):
-    job = client.command(["true"], selectors=NOWHERE)
+    job = start_command(client, ["true"], selectors=NOWHERE)
     for timeout in (0, 0.01, "10ms", timedelta(milliseconds=10)):
         with pytest.raises(TimeoutError, match="is still waiting"):
             job.result(timeout)
@@ -109,7 +109,7 @@ async def test_a_canceled_wait_for_the_next_result_loses_no_result(client: tiflo
 
 @pytest.mark.tier(2)
 async def test_a_thousand_waits_need_no_thread_each(client: tiflow.Client):
-    jobs = [client.command(["true"], selectors=NOWHERE) for _ in range(50)]
+    jobs = [start_command(client, ["true"], selectors=NOWHERE) for _ in range(50)]
     threads = threading.active_count()
     waits = asyncio.gather(*(asyncio.ensure_future(job) for job in jobs * 20), return_exceptions=True)
     assert await start(client, abs, -1) == 1

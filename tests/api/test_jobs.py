@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.calls import spec_of, start_map
+from tests.support.calls import spec_of, start_command, start_map
 from tests.support.cluster import REPOSITORY, Cluster, eventually
 from tests.support.work import marks
 from tiflow.client import job as job_module
@@ -66,8 +66,12 @@ def test_a_large_result_is_fetched_from_its_executor(cluster: Cluster):
 
 def test_a_command_runs_once_per_index_and_its_output_can_be_read(cluster: Cluster, tmp_path: Path):
     client = cluster.client()
-    job = client.command(
-        ["sh", "-c", "echo task {index}; echo $WHO > {index}"], count=3, cwd=str(tmp_path), env={"WHO": "w{index}"}
+    job = start_command(
+        client,
+        ["sh", "-c", "echo task {index}; echo $WHO > {index}"],
+        count=3,
+        cwd=str(tmp_path),
+        env={"WHO": "w{index}"},
     )
 
     assert job.wait(timeout=20).state == "succeeded"
@@ -177,7 +181,7 @@ def test_a_missing_function_is_not_retried(cluster: Cluster):
 def test_a_task_that_times_out_fails(cluster: Cluster):
     client = cluster.client()
     python = start_map(client, "marks:slow", [600], path=WORK, timeout=0.3, retries=0)
-    command = client.command(["sleep", "600"], timeout=0.3, retries=0)
+    command = start_command(client, ["sleep", "600"], timeout=0.3, retries=0)
 
     assert python.wait(timeout=60).state == "failed"
     assert command.wait(timeout=60).state == "failed"
@@ -191,7 +195,7 @@ def test_a_job_that_is_canceled_does_not_wait_for_its_tasks_to_finish(cluster: C
     if kind == "python":
         job = start_map(client, "marks:slow", [600] * 10, path=WORK)
     else:
-        job = client.command(["sh", "-c", "trap '' TERM; sleep 600"], count=10)
+        job = start_command(client, ["sh", "-c", "trap '' TERM; sleep 600"], count=10)
     eventually(lambda: job.info().running == 2)
 
     job.cancel()
@@ -207,7 +211,7 @@ def test_a_job_id_is_in_use_until_the_job_is_deleted(cluster: Cluster, tmp_path:
     job = start_map(client, "marks:gated", [str(gate)], path=WORK, id="taken")
 
     with pytest.raises(AlreadyExists):
-        client.command(["true"], id="taken")
+        start_command(client, ["true"], id="taken")
     with pytest.raises(FailedPrecondition):
         client.job("taken").delete()
     gate.touch()
@@ -215,11 +219,11 @@ def test_a_job_id_is_in_use_until_the_job_is_deleted(cluster: Cluster, tmp_path:
     client.job("taken").delete()
     with pytest.raises(NotFound):
         client.job("taken").info()
-    assert client.command(["true"], id="taken").wait(timeout=60).state == "succeeded"
+    assert start_command(client, ["true"], id="taken").wait(timeout=60).state == "succeeded"
 
 
 def test_every_master_answers_requests_for_the_leader(cluster: Cluster):
-    job = cluster.client().command(["true"])
+    job = start_command(cluster.client(), ["true"])
     job.wait(timeout=60)
 
     for name in cluster.masters:
@@ -277,7 +281,7 @@ def test_every_example_runs(cluster: Cluster, example: str):
 @pytest.mark.tier(2)
 def test_tasks_can_be_listed_from_an_index_and_show_their_items(cluster: Cluster):
     client = cluster.client()
-    job = client.command(["test", "{item}", "!=", "file-270"], items=[f"file-{i}" for i in range(300)])
+    job = start_command(client, ["test", "{item}", "!=", "file-270"], items=[f"file-{i}" for i in range(300)])
     job.wait(timeout=60)
 
     assert [(task.index, task.item) for task in job.tasks(start=270, limit=2)] == [

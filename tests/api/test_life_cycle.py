@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import tiflow
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.work import marks
 
@@ -24,7 +24,7 @@ def test_a_paused_job_starts_nothing_until_it_is_resumed(cluster: Cluster, tmp_p
     gate.touch()
     eventually(lambda: job.info().state == "paused")
     paused = job.info()
-    assert client.command(["true"]).wait(timeout=60).state == "succeeded", "other jobs continue"
+    assert start_command(client, ["true"]).wait(timeout=60).state == "succeeded", "other jobs continue"
 
     assert job.info().succeeded == paused.succeeded < 12
     assert paused.waiting == (f"main: {12 - paused.succeeded} of 12 tasks wait: the job is paused",)
@@ -35,7 +35,7 @@ def test_a_paused_job_starts_nothing_until_it_is_resumed(cluster: Cluster, tmp_p
 
 def test_a_retry_runs_only_the_failed_tasks_again(cluster: Cluster, tmp_path: Path):
     script = f"echo {{index}} >> {tmp_path}/ran; [ {{index}} != 3 ] || [ -e {tmp_path}/fixed ]"
-    job = cluster.client().command(["sh", "-c", script], count=5, retries=0)
+    job = start_command(cluster.client(), ["sh", "-c", script], count=5, retries=0)
     assert job.wait(timeout=20).failed == 1
     (tmp_path / "fixed").touch()
 
@@ -63,14 +63,14 @@ def test_a_paused_job_and_one_that_waits_for_a_retry_can_be_canceled(cluster: Cl
     for job in (paused, backing_off):
         assert job.cancel().state == "canceled"
     client.job("paused").delete()
-    assert client.command(["true"], id="paused").wait(timeout=60).state == "succeeded"
+    assert start_command(client, ["true"], id="paused").wait(timeout=60).state == "succeeded"
 
 
 def test_final_errors_are_not_retried(cluster: Cluster):
     client = cluster.client()
-    command = client.command(["sh", "-c", "exit 3"], retries=4, backoff=0.01, retry_on=(4,))
+    command = start_command(client, ["sh", "-c", "exit 3"], retries=4, backoff=0.01, retry_on=(4,))
     python = start_map(client, "marks:fail", ["x"], path=WORK, retries=4, backoff=0.01, retry_on=("KeyError",))
-    other = client.command(["sh", "-c", "exit 4"], retries=2, backoff=0.01, retry_on=(4, tiflow.TaskFailed))
+    other = start_command(client, ["sh", "-c", "exit 4"], retries=2, backoff=0.01, retry_on=(4, tiflow.TaskFailed))
 
     assert [next(job.results(details=True)).attempt for job in (command, python, other)] == [1, 1, 3]
 
@@ -78,7 +78,7 @@ def test_final_errors_are_not_retried(cluster: Cluster):
 def test_a_job_with_too_many_failures_fails_and_its_other_tasks_are_canceled(cluster: Cluster):
     client = cluster.client()
     script = "test {index} = 0 && exit 1; sleep 600"
-    job = client.command(["sh", "-c", script], count=100, retries=0, max_failures=1)
+    job = start_command(client, ["sh", "-c", script], count=100, retries=0, max_failures=1)
 
     info = job.wait(timeout=60)
 
@@ -95,5 +95,5 @@ def test_a_job_that_exceeds_its_timeout_fails(cluster: Cluster, tmp_path: Path):
     shown = cluster.cli("job", "get", "late", check=True).stdout
     assert "failed" in shown
     assert "timed out after 1500 ms (deadline)" in shown
-    queued = cluster.client().command(["true"], id="queued", expires=60)
+    queued = start_command(cluster.client(), ["true"], id="queued", expires=60)
     assert queued.wait(timeout=60).state == "succeeded"

@@ -9,6 +9,7 @@ from uuid import UUID
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.spec.job_file import parse_job
@@ -136,9 +137,9 @@ def test_calls_cannot_escape_a_limit_or_wait_for_their_own(cluster: Cluster):
 def test_a_limit_is_paused_and_resumed_while_it_is_used(cluster: Cluster):
     client = cluster.client()
     with pytest.raises(tiflow.NotFound, match="limit gate not found"):
-        client.command(["true"], limit="gate")
+        start_command(client, ["true"], limit="gate")
     client.limits.set("gate", rate="100/m", paused=True)
-    job = client.command(["true"], count=3, limit="gate")
+    job = start_command(client, ["true"], count=3, limit="gate")
 
     eventually(lambda: "paused" in str(job.info().waiting))
     (gate,) = (one for one in client.limits.list() if one.name == "gate")

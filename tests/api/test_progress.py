@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.rest import Http
 from tiflow.types import Progress
@@ -68,7 +69,7 @@ def test_each_task_of_a_map_has_its_own_report_without_secrets(client: tiflow.Cl
         "attempt.report(attempt.task_index / 2, message='.' * (190 * attempt.task_index) + os.environ['KEY']);"
         "time.sleep(600)"
     )
-    job = client.command([sys.executable, "-c", code], count=2, secrets={"KEY": "tenant/progress"})
+    job = start_command(client, [sys.executable, "-c", code], count=2, secrets={"KEY": "tenant/progress"})
 
     eventually(lambda: all(task.progress for task in job.tasks()), within_s=60)
 

@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 import tiflow
-from tests.support.calls import spec_of, start_map
+from tests.support.calls import spec_of, start_command, start_map
 from tests.support.cluster import Cluster
 from tiflow.spec.data import packs
 
@@ -122,7 +122,7 @@ def test_an_edit_that_keeps_size_and_time_is_an_output(cluster: Cluster, project
     client, options = cluster.client(), {"inputs": ["m.py", "b", "{item}"], "outputs": ["a", "b"]}
 
     for job in (
-        client.command(argv, items=["a"], **options),
+        start_command(client, argv, items=["a"], **options),
         start_map(client, "m:f", ["a"], working_dir=".", **options),
     ):
         job.wait()
@@ -134,7 +134,7 @@ def test_inputs_behind_a_link_leave_the_link_as_it_is(cluster: Cluster, project:
     os.symlink("real", "link")
     os.symlink("loop", "loop")
 
-    job = cluster.client().command(["ls", "link/"], working_dir=".", inputs=["link/a"], result="stdout")
+    job = start_command(cluster.client(), ["ls", "link/"], working_dir=".", inputs=["link/a"], result="stdout")
 
     assert next(job.results()) == "a\nb\n"
 
@@ -202,7 +202,7 @@ def test_a_task_cannot_change_a_large_file_for_others(cluster: Cluster, project:
     write({"large": "x" * 2_000_000})
     argv = ["sh", "-c", "wc -c; wc -c < large; (echo > large) 2> /dev/null; true"]
 
-    job = cluster.client().command(argv, count=4, inputs=["large"], stdin=Path("large"), result="stdout")
+    job = start_command(cluster.client(), argv, count=4, inputs=["large"], stdin=Path("large"), result="stdout")
     shutil.rmtree(project)
 
     assert list(job.results()) == ["2000000\n2000000\n"] * 4
@@ -255,7 +255,7 @@ def test_a_schedule_keeps_the_code_of_its_last_update(cluster: Cluster, project:
 
 def test_a_description_without_its_files_is_refused(cluster: Cluster, project: Path):
     client = cluster.client()
-    job = client.command(["cat"], stdin="text", result="stdout")
+    job = start_command(client, ["cat"], stdin=b"text", result="stdout")
 
     with pytest.raises(tiflow.errors.InvalidArgument, match="have not been sent"):
         client.start(replace(spec_of(client.job(job.id)), id=""))

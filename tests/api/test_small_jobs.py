@@ -5,7 +5,7 @@ import gc
 import pytest
 
 import tiflow
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.base import ids
 from tiflow.rpc import api
@@ -42,4 +42,4 @@ def test_a_generated_id_that_is_taken_is_replaced(cluster: Cluster, monkeypatch:
     generated = iter(["same", "same", "other"])
     monkeypatch.setattr(ids, "new_id", lambda *_: next(generated))
 
-    assert [cluster.client().command(["true"]).id for _ in range(2)] == ["same", "other"]
+    assert [start_command(cluster.client(), ["true"]).id for _ in range(2)] == ["same", "other"]

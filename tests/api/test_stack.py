@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import Http
 from tiflow.errors import FailedPrecondition, NotFound, PermissionDenied
@@ -107,7 +108,7 @@ def test_errors_say_why_there_is_no_stack(client: tiflow.Client, tmp_path: Path)
         (tmp_path / "began").touch()
         os.kill(os.getpid(), signal.SIGSTOP)
 
-    command, stopped = client.command(["sleep", "600"]), stop.start()
+    command, stopped = start_command(client, ["sleep", "600"]), stop.start()
     wait_until_running(command)
     wait_until_running(stopped, tmp_path / "began")
 

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
 from tests.support.metrics import samples
 from tests.support.rest import Http
@@ -40,7 +41,7 @@ def client(cluster: Cluster) -> Iterator[tiflow.Client]:
 
 
 def test_all_descendants_of_a_command_count_once_and_are_shown_everywhere(client: tiflow.Client, cluster: Cluster):
-    job = client.command([sys.executable, "-c", DAEMON], cpu=0.5, memory="512MiB")
+    job = start_command(client, [sys.executable, "-c", DAEMON], cpu=0.5, memory="512MiB")
 
     def is_busy() -> bool:
         usage = job.info().usage

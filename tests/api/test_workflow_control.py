@@ -16,7 +16,7 @@ from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.rest import Http
 from tests.support.work.durable import Basket, note, run, same, wait_for
 from tiflow.errors import FailedPrecondition
-from tiflow.testing import eager
+from tiflow.testing import EagerClient, eager
 
 LONG_S = 60 * SLOWDOWN
 CLUSTER = pytest.param("cluster", marks=pytest.mark.tier(2))
@@ -394,3 +394,57 @@ def test_a_step_that_handles_sigterm_in_the_process_of_its_workflow_has_no_outco
         job.result(LONG_S)
     assert names(log) == ["training", "canceled", "cleaned"]
     assert steps_of(job).steps[0].state == "canceled"
+
+
+def test_a_started_job_works_as_a_future():
+    def use_jobs():
+        job = same.start("a")
+        failing = tiflow.task(lambda: int("x")).start()
+        passed = [same([job]), same.submit(job).result(), run.submit(str, job).result(), same.start(job).result()]
+        errors = [*tiflow.gather([failing], return_exceptions=True), same.submit(failing).exception()]
+        large = run.start(lambda: "x" * 100_000)
+        tiflow.sleep(0.1)
+        return tiflow.gather([job, job]), passed, list(map(type, errors)), same.submit(large).result().count("x"), job
+
+    job = run.start(use_jobs)
+
+    assert job.result(LONG_S) == (["a", "a"], [["a"], "a", "a", "a"], [ValueError, ValueError], 100_000, "a")
+
+
+def test_a_wait_for_a_started_job_can_time_out_and_leaves_the_job_alone(client: tiflow.Client):
+    def wait_twice():
+        job = run.options(id="slow").start(lambda: tiflow.signal("go").result())
+        done, _ = tiflow.wait([job], timeout=0.01)
+        same(0)
+        return len(done), job.result()
+
+    job = run.start(wait_twice)
+    with suppress(TimeoutError, FailedPrecondition):  # eager mode skips the timeout, and then cannot go on
+        job.wait(0.01)
+    eventually(lambda: any(one.id == "slow" for one in client.jobs()))
+    if not isinstance(client, EagerClient):
+        eventually(lambda: any(step.name == "same" for step in steps_of(job).steps))
+    client.job("slow").signal("go", 7)
+
+    assert job.result(LONG_S) == (0, 7)
+
+
+@only_on_a_cluster
+def test_a_replay_has_the_result_of_a_deleted_job_only_if_it_has_waited_for_that_job(client: tiflow.Client):
+    def read_later():
+        awaited, forgotten = (same.options(id=id).start("x" * 10_000) for id in ("awaited", "forgotten"))
+        before = awaited.result()
+        tiflow.signal("deleted").result()
+        (error,) = tiflow.gather([forgotten], return_exceptions=True)
+        return before == awaited.result() == "x" * 10_000, error.error
+
+    job = run.start(read_later)
+    eventually(lambda: any(step.kind == "signal" for step in steps_of(job).steps), within_s=30)
+    for id in ("awaited", "forgotten"):
+        client.job(id).wait(LONG_S)
+        client.job(id).delete()
+    job.signal("deleted")
+
+    has_value, error = job.result(LONG_S)
+    assert has_value
+    assert error.endswith("forgotten has no result: it was deleted or has expired before the workflow waited for it")

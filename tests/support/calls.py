@@ -8,6 +8,7 @@ from tiflow.client import starting
 from tiflow.client.client import Client
 from tiflow.client.job import Job
 from tiflow.client.results import Result
+from tiflow.sdk.command import command
 from tiflow.spec.model import JobSpec
 from tiflow.views.steps import JobSteps
 
@@ -23,6 +24,16 @@ def start_map(
     if path is not None:
         path = [os.path.abspath(entry) for entry in (path if isinstance(path, list | tuple) else [path])]
     return starting.start_map(client, function, iterables, {}, options, path)
+
+
+def start_command(
+    client: Client, argv: Any, /, *, items: Iterable[Any] | None = None, count: int = 1, **options: Any
+) -> Job[Any]:
+    """Run a command once, `count` times, or once for each item."""
+    task = command(argv, **options)
+    if items is None and count == 1:
+        return starting.start_command(client, task, (), {})
+    return starting.start_command_map(client, task, [range(count) if items is None else items], {})
 
 
 def spec_of(job: Job[Any]) -> JobSpec:

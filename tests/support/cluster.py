@@ -1,7 +1,7 @@
 """A cluster of real processes on this machine.
 
     with Cluster(masters=3, executors=2) as cluster:
-        job = cluster.client().command(["true"], count=10)
+        job = start_command(cluster.client(), ["true"], count=10)
         cluster.kill(cluster.wait_leader())
         cluster.wait_leader()
 

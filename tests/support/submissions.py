@@ -4,6 +4,7 @@ import itertools
 import threading
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
 from tiflow.errors import TiflowError
 
@@ -24,7 +25,7 @@ class Submissions(threading.Thread):
                 return
             self._stopping.wait(0.02)
             try:
-                self.acknowledged.append(self._client.command(["true"], id=f"job-{number}").id)
+                self.acknowledged.append(start_command(self._client, ["true"], id=f"job-{number}").id)
             except TiflowError:
                 continue
 

@@ -1,7 +1,7 @@
 """The client, which starts and finds jobs. All operations on a job are methods of `Job`."""
 
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, Unpack, overload
 
 from tiflow.base.arguments import check_type
@@ -45,7 +45,7 @@ class Client(Connection):
     Example::
 
         client = tiflow.connect("ip0:10240,ip1:10240,ip2:10240")
-        print(client.command(["hostname"], result="stdout").result())
+        print(client.job("wordcount").result())
     """
 
     projects: Projects  #: projects with their quotas; see `Projects`
@@ -232,40 +232,3 @@ class Client(Connection):
             NotFound, FailedPrecondition: `from_job` does not exist, or cannot be copied.
         """
         return starting.start_spec(self, spec, from_job, options, dry_run=dry_run)
-
-    def command(
-        self,
-        argv: Sequence[str | os.PathLike[str]],
-        *,
-        items: Iterable[Any] | None = None,
-        count: int | None = None,
-        cwd: str | os.PathLike[str] = "",
-        stdin: str | bytes | os.PathLike[str] | None = None,
-        result: str = "",
-        **options: Unpack[Options],
-    ) -> Job[Any]:
-        """Start a job that runs a program once, `count` times, or once for each item.
-
-        Example::
-
-            client.command(["gzip", "{item}"], items=["a.log", "b.log"], retries=2).result()
-
-        Args:
-            argv: The program and its arguments. `{index}` and `{item}` are replaced by the index and the item of the
-                task, here and in the values of `env` and in `cwd`.
-            items: Strings, or values that are inserted as JSON.
-            count: Number of tasks, instead of `items`. Default: 1.
-            cwd: Directory in which tasks start. Default: the current directory if it exists on the executor, and
-                otherwise an empty directory.
-            stdin: Standard input for each task: text, bytes, or the `pathlib.Path` of a file on this machine.
-                `{index}` and `{item}` are replaced in the text or the path. Default: no input.
-            result: With "stdout", each task's result is its output: a string, or bytes if it is not valid UTF-8. By
-                default, the result is None.
-            options: Call options and job options; see `Options`.
-
-        Raises:
-            InvalidArgument: An argument is invalid. The message names the argument, its value and the remedy.
-            AlreadyExists: Another job has the same id.
-            ResourceExhausted: A quota of the project is reached.
-        """
-        return starting.start_command(self, argv, items, count, cwd, stdin, result, options)

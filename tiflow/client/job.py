@@ -60,7 +60,7 @@ class Job(HasFuture[R_co]):
 
     Example::
 
-        job = client.command(["make", "test"])
+        job = tiflow.command(["make", "test"]).start()
         print(job.wait().state)
     """
 

@@ -30,6 +30,7 @@ class Outcome(Struct, frozen=True, gc=False):
     #: the encoded value or exception, or its location; b"" if it is unknown; None if the task has failed without an
     #: exception, or if its value is lost
     data: bytes | Kept | None
+    exit_code: int = 0
 
     def load_exception(self) -> BaseException | None:
         """Return what the task has raised, if anything. Without valid data, only its description is known."""
@@ -59,7 +60,7 @@ def outcomes_in(row: Ended, *, pickles: bool = True) -> list[Outcome]:
     for index, data in enumerate(values, start=row.start):
         if isinstance(data, KeptResult):
             data = Kept(row, index, data)
-        outcomes.append(Outcome(row.group, index, row.attempt, error, data))
+        outcomes.append(Outcome(row.group, index, row.attempt, error, data, row.exit_code))
     return outcomes
 
 

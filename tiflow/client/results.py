@@ -58,6 +58,7 @@ class Result:
 
     #: the exception that was raised, with its own type or as a RemoteError; None after a success, crash or timeout
     exception: BaseException | None = field(compare=False)
+    exit_code: int = field(compare=False)  #: see `TaskFailed.exit_code`
 
     def __init__(
         self,
@@ -68,10 +69,18 @@ class Result:
         attempt: int,
         state: str,
         exception: BaseException | None = None,
+        exit_code: int = 0,
     ) -> None:
         # three times as fast as the generated method of a frozen class
         self.__dict__.update(
-            group=group, index=index, value=value, error=error, attempt=attempt, state=state, exception=exception
+            group=group,
+            index=index,
+            value=value,
+            error=error,
+            attempt=attempt,
+            state=state,
+            exception=exception,
+            exit_code=exit_code,
         )
 
     @property
@@ -143,7 +152,7 @@ class JobReader:
         reason = record.error
         if record.state == "canceled" or job.durable:
             reason = job.error or reason
-        return TaskFailed(reason, self._id, record.group, record.index)
+        return TaskFailed(reason, self._id, record.index, exit_code=record.exit_code)
 
     def _arrivals(self) -> Iterator[Result]:
         """Yield the results of the tasks that have a row, in the order of the rows."""
@@ -228,7 +237,9 @@ class JobReader:
     def _result_of(self, outcome: Outcome) -> Result:
         group, index, attempt = outcome.group, outcome.index, outcome.attempt
         if outcome.error:
-            return Result(group, index, None, outcome.error, attempt, "failed", outcome.load_exception())
+            return Result(
+                group, index, None, outcome.error, attempt, "failed", outcome.load_exception(), outcome.exit_code
+            )
         try:
             value = self._decode(outcome.data) if outcome.data else None  # type: ignore[arg-type]  # it was fetched
         except NoJson as error:

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Siz
 from functools import partial
 from pathlib import Path
 from threading import Event
-from typing import Any
+from typing import Any, cast
 
 from msgspec.structs import replace
 
@@ -17,8 +17,9 @@ from tiflow.client.job import Job
 from tiflow.client.shipping import refs, ship
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import AlreadyExists, InvalidArgument, OutcomeUnknown, Unavailable
-from tiflow.python import texts
+from tiflow.python import commands, texts
 from tiflow.python.limits import KeyReader, with_own_limit
+from tiflow.python.runner import Function, options_for
 from tiflow.python.specs import current_directory, group_spec
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
@@ -110,35 +111,38 @@ def _noting_keys(items: Iterable[Any], reader: KeyReader, keys: list[tuple[str, 
         yield item
 
 
-def start_command(
-    client: Connection,
-    argv: Sequence[str | os.PathLike[str]],
-    items: Iterable[Any] | None,
-    count: int | None,
-    cwd: str | os.PathLike[str],
-    stdin: str | bytes | os.PathLike[str] | None,
-    result: str,
-    options: Mapping[str, Any],
+def start_command(client: Connection, task: Function, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Job[Any]:
+    """Start a job that runs a command once."""
+    commands.check_call(task, args, kwargs)
+    items = [commands.plain_item(item) for item in args]
+    return _start_command(client, task, 1, items_encode(items), arguments=texts.arguments_text(task, items, {}))
+
+
+def start_command_map(
+    client: Connection, task: Function, iterables: Sequence[Iterable[Any]], kwargs: Mapping[str, Any]
 ) -> Job[Any]:
-    """See `Client.command`."""
-    given = check_options(options, COMMAND)
-    check_type("count", count, int | None)
-    if not isinstance(cwd, str | os.PathLike):
-        raise InvalidArgument(f"cwd = {cwd!r}: must be a path")
-    if isinstance(argv, str):
-        raise InvalidArgument(f'argv = "{argv}": must be a list, for example ["sh", "-c", "{argv}"]')
-    if items is not None and count is not None:
-        raise InvalidArgument(f"count = {count}: conflicts with items; remove one of them")
-    blocks: tuple[bytes, ...] = ()
-    if items is not None:
-        blocks = items_encode(items)
-        count = items_count(blocks)
-    elif count is None:
-        count = 1
-    work = job_file.command(argv, os.fspath(cwd), result, current_directory())
+    """Start a job that runs a command for each item."""
+    items = iterables[0]
+    are_indexes = type(items) is range and len(items) > 1 and items == range(len(items))
+    if are_indexes and "limit" not in task.explicit_options:  # a task without an item receives its index
+        commands.check_call(task, [0] * len(iterables), kwargs)
+        return _start_command(client, task, len(cast("range", items)), ())
+    blocks = items_encode(commands.items_of(task, iterables, kwargs))
+    return _start_command(client, task, items_count(blocks), blocks)
+
+
+def _start_command(
+    client: Connection, task: Function, count: int, items: tuple[bytes, ...], *, arguments: str | None = None
+) -> Job[Any]:
+    """`arguments` is the preview of a single call, and None for a map."""
+    given = with_own_limit(check_options(options_for(task, COMMAND), COMMAND), task)
     submission.check_imported()
-    group = with_item_keys(_group(work, given, count=count, items=blocks, stdin=stdin))
-    return ship_and_submit(client, job_spec((group,), given), upload_for(client, given))
+    line, directory = commands.line_of(task), current_directory()
+    group = _group(line.work(directory), given, count=count, items=items, files=line.files(directory))
+    spec = job_spec((with_item_keys(group),), given, is_call=arguments is not None)
+    if arguments and group.show_values:
+        spec = replace(spec, arguments=arguments)
+    return ship_and_submit(client, spec, upload_for(client, given))
 
 
 def _group(work: Work, options: dict[str, Any], **fields: Any) -> GroupSpec:

@@ -54,30 +54,24 @@ def check(spec: JobSpec) -> None:
         raise InvalidArgument(f"spec = {spec!r:.80}: must be a job, as returned by tiflow.load_job")
     check_job(spec)
     for group in all_groups(spec):
-        if isinstance(group.work, Command) and (group.items or group.items_from or group.has_pages):
-            _warn_about_script(group.name, group.work)
         if isinstance(group.work, Command):
-            _warn_about_container(group.name, group.work)
+            warn_about(group.work, has_items=bool(group.items or group.items_from or group.has_pages))
 
 
-def _warn_about_container(group: str, command: Command) -> None:
+def warn_about(command: Command, *, has_items: bool) -> None:
+    """Log a warning for each likely mistake in a command."""
+    log = logging.getLogger(__name__)
+    if has_items and placeholders.has_item_in_script(command.argv):
+        log.warning(
+            "{item} is part of a script in argv, so tasks fail if their item has spaces or special characters; %s",
+            placeholders.REMEDY,
+        )
     engine = engine_in(command)
     if engine:
-        logging.getLogger(__name__).warning(
-            "group %s: tiflow cannot stop a container that `%s run` starts, so it may still run after a timeout and "
-            "alongside the next attempt; set the option `image` instead, and put only the command in argv",
-            group,
+        log.warning(
+            "tiflow cannot stop a container that `%s run` starts, so it may still run after a timeout and alongside "
+            "the next attempt; set the option `image` instead, and put only the command in argv",
             engine,
-        )
-
-
-def _warn_about_script(group: str, command: Command) -> None:
-    if placeholders.has_item_in_script(command.argv):
-        logging.getLogger(__name__).warning(
-            "group %s: {item} is part of a script in argv, so tasks fail if their item has spaces or special "
-            "characters; %s",
-            group,
-            placeholders.REMEDY,
         )
 
 

@@ -143,6 +143,8 @@ def _functions_in(module: ModuleType) -> Iterator[Function]:
             value = value.tiflow_task
         if not issubclass(type(value), Function):  # isinstance would evaluate lazy objects
             continue
+        if value.is_command:  # it has no code to deploy, and the app's functions send it with each call
+            continue
         if isinstance(value.target, Function):  # `value` may be a copy with other options
             value = value.target
             if not f"{value.__module__}.".startswith(f"{module.__name__}."):

@@ -10,7 +10,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
 from tiflow.python.runner import APP_VARIABLE, Function, layers, name_of
 from tiflow.spec import names
-from tiflow.spec.limit_option import key_of, parse_limits
+from tiflow.spec.limit_option import key_of, key_of_item, parse_limits
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.options import plain
 
@@ -32,6 +32,8 @@ def _limit_name(function: Any) -> str:
     its file, so that different scripts share no limit."""
     if isinstance(function, str):
         return function
+    if isinstance(function, Function) and function.is_command:
+        return function.function.limit_name  # type: ignore[no-any-return,union-attr]
     while isinstance(function, functools.partial):
         function = function.func
     module = getattr(function, "__module__", None) or type(function).__module__
@@ -55,12 +57,17 @@ class KeyReader:
         InvalidArgument: The key of a limit is not a parameter of the function.
     """
 
+    _of_items: Sequence[LimitSpec] = ()  #: for a command, the limits that have keys
+
     def __init__(self, function: Callable[..., Any] | str, given: Mapping[str, Any]) -> None:
         self.names: list[str] = []  #: the parameter of each limit that has keys
         self._signature: inspect.Signature | None = None  #: None if only the name of the function is known
         if "limit" in given:
             self.names = [limit.key for limit in parse_limits(given["limit"], "limit") if limit.key]
         if isinstance(function, Function):
+            if function.is_command and self.names:
+                self._of_items = [limit for limit in parse_limits(given["limit"], "limit") if limit.key]
+                return
             function = function.function
         if not self.names or isinstance(function, str):
             return
@@ -81,6 +88,8 @@ class KeyReader:
         """Return the keys of a call. Raises InvalidArgument."""
         if not self.names:
             return ()
+        if self._of_items:
+            return tuple(key_of_item(limit, args[0]) for limit in self._of_items)
         values = kwargs
         if self._signature is not None:
             try:

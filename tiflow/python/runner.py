@@ -54,6 +54,7 @@ class Function:
 
     __slots__ = ("__dict__", "__weakref__", "_method", "_wrapped", "caller_options", "explicit_options")
     is_workflow = False
+    is_command = False
     __name__: str
     __qualname__: str
 

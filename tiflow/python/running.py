@@ -77,8 +77,9 @@ class Attempt(NamedTuple):
     mask: Callable[[str], str] | None = None  #: hides secrets in a text
     #: the script's globals that are sent with the job's code, so that every process of the job has them
     definitions: Mapping[str, object] = {}
-    #: in eager mode: collects the functions of steps and children by name and pickle, so they need not be unpickled
-    functions: dict[tuple[str, tuple[bytes, ...]], Callable[..., Any]] | None = None
+    #: in eager mode: collects the functions of steps and children by name and pickle, so they need not be unpickled,
+    #: and the tasks of commands by their `Command`
+    functions: dict[Any, Callable[..., Any]] | None = None
     #: makes the calls of steps in the process of the workflow; eager mode moves them to the thread of the test
     call: Callable[..., Any] = operator.call
 

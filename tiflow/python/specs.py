@@ -14,21 +14,18 @@ from tiflow.spec.model import MASTER_GROUP, Command, Files, GroupSpec, Python, W
 from tiflow.spec.options import with_call_options
 
 
-def group_spec(name: str, work: Work, given: Mapping[str, Any], stdin: Any = None, **fields: Any) -> GroupSpec:
+def group_spec(name: str, work: Work, given: Mapping[str, Any], **fields: Any) -> GroupSpec:
     """Create a group of tasks. Functions that a task submits inherit the task's files and packages.
 
     Args:
         given: Options that `check_options` has returned.
-        stdin: The input of a command: text, bytes, or the path of a file.
         fields: Further fields of the group.
 
     Raises:
-        InvalidArgument: `stdin` or `packages` is invalid.
+        InvalidArgument: `packages` is invalid.
     """
     directory = current_directory()
     group = GroupSpec(name, work, **fields)
-    if stdin is not None:
-        group = replace(group, files=_with_stdin(Files(directory), stdin))
     if not isinstance(work, Command):
         if running.working_dir:
             given = {"working_dir": running.working_dir, **given}
@@ -50,22 +47,12 @@ def current_directory() -> str:
         return ""
 
 
-def _with_stdin(files: Files, stdin: Any) -> Files | None:
-    if isinstance(stdin, os.PathLike):
-        return replace(files, stdin_file=os.fspath(stdin))
-    if not isinstance(stdin, str | bytes):
-        raise InvalidArgument(f"stdin = {stdin!r:.80}: must be a string, bytes, or a pathlib.Path")
-    if not stdin:
-        return None
-    if isinstance(stdin, str):
-        return replace(files, stdin=stdin)
-    return replace(files, stdin_data=stdin)
-
-
-def dependent_group(owner: GroupSpec, work: Python, options: Mapping[str, Any]) -> GroupSpec:
+def dependent_group(owner: GroupSpec, work: Work, options: Mapping[str, Any]) -> GroupSpec:
     """Create a group with the files, packages, variables and secrets of the running task, whose group is `owner`.
     Nothing has to be uploaded for it. Raises InvalidArgument."""
-    _check_files(owner.files or Files(""), work.function, options)
+    assert isinstance(owner.work, Python)
+    name = work.function if isinstance(work, Python) else work.argv[0]
+    _check_files(owner.files or Files(""), name, options)
     group = group_spec(MASTER_GROUP, work, {**options, "working_dir": ""})
     group = with_inherited_image(group, owner)
     packages = group.packages
@@ -74,22 +61,27 @@ def dependent_group(owner: GroupSpec, work: Python, options: Mapping[str, Any]) 
     if packages is not None and packages.file:
         sent = owner.packages.file if owner.packages else ""
         if os.path.basename(packages.file) != os.path.basename(sent):
-            raise InvalidArgument(f"packages of {work.function}: set this file on the job, or list the packages")
+            raise InvalidArgument(f"packages of {name}: set this file on the job, or list the packages")
         packages = owner.packages
-    roles = ["value", "pack", "file"]
+    roles = ["pack", "file"]
+    if isinstance(work, Python):
+        roles.append("value")
+        group = replace(
+            group,
+            setup=group.setup or owner.setup,
+            keep_warm_ms=group.keep_warm_ms if "keep_warm" in options else owner.keep_warm_ms,
+            isolated=options.get("isolated", owner.isolated),
+        )
     if packages == owner.packages:
         roles.append("packages")
     group = replace(
         group,
-        selectors=(*work.program.selectors, *group.selectors),
+        selectors=(*owner.work.program.selectors, *group.selectors),
         files=owner.files,
-        directory=owner.directory,
+        directory="" if group.outputs else owner.directory,
         packages=packages,
         secrets=owner.secrets | group.secrets,
         env=owner.env | group.env,
-        setup=group.setup or owner.setup,
-        keep_warm_ms=group.keep_warm_ms if "keep_warm" in options else owner.keep_warm_ms,
-        isolated=options.get("isolated", owner.isolated),
         show_values=options.get("show_values", owner.show_values),
         attachments=tuple(one for one in owner.attachments if not one.stop and one.role in roles),
     )

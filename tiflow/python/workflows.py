@@ -54,15 +54,19 @@ class Input:
     number: int
 
     def step_number(self) -> int:
-        """Return the step whose value replaces this future."""
+        """Return the step by which a replay compares this future."""
         return self.number
+
+    def input_number(self) -> int:
+        """Return the step whose value replaces this future."""
+        return self.step_number()
 
     def __reduce__(self) -> tuple[Any, ...]:
         if (found := _found.get()) is None:
             raise TypeError(
-                "the future of a step can only be passed as an argument, and not in a closure or a result"
+                "the future of a step, or a job, can only be passed as an argument, and not in a closure or a result"
             )
-        number = self.step_number()
+        number = self.input_number()
         found[number] = None
         return _input, (number,)
 

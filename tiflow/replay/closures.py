@@ -10,6 +10,7 @@ from functools import lru_cache, partial
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
+from tiflow.python.commands import CommandLine
 from tiflow.python.pickling import singletons
 from tiflow.python.runner import Function, layers
 from tiflow.python.workflows import Input
@@ -64,11 +65,13 @@ def _constant_part(value: Any) -> object:
 
 
 def bound_arguments(function: Any) -> list[Any]:
-    """Return the arguments of a partial, the object of a method, and the defaults of a local function."""
+    """Return the arguments of a partial or a command, the object of a method, and a local function's defaults."""
     values: list[Any] = []
     for layer in layers(function):
         if isinstance(layer, partial):
             values += [*layer.args, *sorted(layer.keywords.items())]
+        elif type(layer) is CommandLine:
+            values.append(layer)
         elif type(layer) is MethodType:
             values.append(layer.__self__)
         elif type(layer) is FunctionType and "<" in layer.__qualname__:

@@ -10,7 +10,7 @@ from weakref import WeakSet, WeakValueDictionary
 from msgspec.structs import replace
 
 from tiflow.errors import Canceled, FailedPrecondition
-from tiflow.python.future import Future
+from tiflow.python.future import Future, HasFuture
 from tiflow.python.runner import wait_ms
 from tiflow.python.texts import Summarized
 from tiflow.python.workflows import Input
@@ -20,6 +20,7 @@ from tiflow.replay.perform import value_of
 from tiflow.spec.model import Millis
 from tiflow.spec.steps import (
     ANY,
+    AWAIT,
     CALL,
     CANCEL,
     FORCE,
@@ -123,17 +124,44 @@ class SignalFuture(StepFuture):
         return f"<signal {self.name}>"
 
 
-class StartedJob(Summarized):
-    """What `start` returns in a workflow. Only the id of the job is the same in each replay."""
+class StartedJob(Input, Summarized, HasFuture[Any]):
+    """What `start` returns in a workflow. `number` is the step that has started the job.
 
-    def __init__(self, id: str) -> None:
-        self.id = id
+    The first use of its result begins a step of the kind AWAIT, which keeps the outcome for all replays. So a job
+    whose result the function never needs takes only one step.
+    """
+
+    def __init__(self, waiter: "Waiter", number: int, name: str, id: str) -> None:
+        self.number, self.id = number, id
+        self._waiter, self._name = waiter, name
+        self._future: StepFuture | None = None
+        waiter.jobs.add(self)
+
+    def result(self, timeout: Any = None) -> Any:
+        """See `Job.result`."""
+        return self._as_future().result(timeout)
+
+    def _as_future(self) -> Any:
+        if self._future is None:
+            self._future = StepFuture(self._waiter, self._waiter.begin(AWAIT, self._name, needs=(self.number,)))
+            self._waiter.jobs.discard(self)
+        return self._future
+
+    def input_number(self) -> int:
+        number: int = self._as_future().number
+        return number
+
+    def __await__(self) -> Never:
+        raise FailedPrecondition("a workflow cannot await a job, because a replay would differ; use job.result()")
 
     def __getattr__(self, name: str) -> Never:
         raise AttributeError(
-            f"a job that a workflow has started has only an id, and no {name}; use `submit` to wait for a result, or "
-            "pass the id to a task"
+            f"in a workflow, a job has only id and result, because {name} could differ in a replay; pass the id to a "
+            "task, and use client.job(id) there"
         )
+
+    def __hash__(self) -> int:
+        return self.number  # sets of jobs have the same order in each replay
 
     def __repr__(self) -> str:
         return f"<started job {self.id}>"
@@ -152,6 +180,7 @@ class Waiter:
         self.expired: dict[int, int] = {}  #: by timer: `Ledger.count` when the timer ended a wait
         self.was_read: set[int] = set()  #: steps whose outcome the function has received
         self.signals: WeakSet[SignalFuture] = WeakSet()  #: the futures of signals that have no step yet
+        self.jobs: WeakSet[StartedJob] = WeakSet()  #: the started jobs for which no step waits yet
         #: for each signal step that the function has only used as an argument: the steps that received it
         self._receivers: dict[int, set[int]] = {}
         #: the futures of the signal steps above

@@ -92,5 +92,5 @@ def value_of(step: Step, store: data.Store) -> Any:
         variables = task_variables()
         own_id = key_of(variables.get("TIFLOW_PROJECT", DEFAULT_PROJECT), variables.get("TIFLOW_JOB_ID", ""))
         job_id = step.child_id or own_id
-        raise TaskFailed(step.outcome.error, job_id, step.group or "master", step.index)
+        raise TaskFailed(step.outcome.error, job_id, step.index, exit_code=step.outcome.exit_code)
     return calls.decode(store.read(step.outcome.data))

@@ -8,10 +8,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Never
 
+from msgspec import Raw
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, Canceled, FailedPrecondition, TaskStopped
-from tiflow.python import running, texts, workflows
+from tiflow.python import commands, running, texts, workflows
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import Function, callable_of, options_for, workflow_threads
@@ -88,7 +89,8 @@ class Replay:
         """Return the value of a step. The step runs in this process if that makes no difference to it."""
         master = self._attempt.spec
         options = options_for(function, STEP)
-        if not _LOCAL_OPTIONS.issuperset(options) or master.isolated or master.ulimits != Ulimits():
+        needs_own_process = function.is_command or master.isolated or master.ulimits != Ulimits()
+        if needs_own_process or not _LOCAL_OPTIONS.issuperset(options):
             return self._submit(function, args, kwargs, is_plain=True).result()
         spec = self._next(CALL, function, args, kwargs)
         if spec.number not in self.ledger.steps:
@@ -177,7 +179,8 @@ class Replay:
         return [self._submit(function, *call) for call in calls]
 
     def _submit(self, task: Function, args: Any, kwargs: Any, *, is_plain: bool = False) -> StepFuture:
-        function = callable_of(task)
+        if task.is_command:
+            commands.check_call(task, args, kwargs)
         options = with_own_limit(check_options(options_for(task, STEP), STEP), task)
         reader = KeyReader(task, options)
         keys = dict(zip(reader.names, reader.keys(args, kwargs), strict=True))
@@ -186,14 +189,17 @@ class Replay:
         known = self.ledger.steps.get(spec.number)
         if known is not None:
             self._inputs[spec.number] = known.spec.needs
+        elif task.is_command:
+            self._add_command(spec, task, options, args, keys)
         else:
-            self._add(spec, function, options, given, keys)
+            self._add(spec, callable_of(task), options, given, keys)
         return StepFuture(self._waiter, spec.number)
 
     def _next(self, kind: str, function: Function, args: Any, kwargs: Any) -> StepSpec:
         self.ledger.check_caller()
         inputs: tuple[int, ...] = ()
-        if self._waiter.signals or self._waiter.forwarded:  # signals take their steps now, also in a replay
+        waiter = self._waiter
+        if waiter.signals or waiter.forwarded or waiter.jobs:  # these take their steps now, also in a replay
             with suppress(Exception):  # `_dump` records the error
                 _, inputs = workflows.dump((args, kwargs))
         values = [len(args), *args, kwargs or None, *bound_values(function.function)]
@@ -225,7 +231,41 @@ class Replay:
         if group is None:
             return
         pickled, needs = dumped
-        step = self._remote_step(replace(spec, needs=needs), group, pickled, keys)
+        self._queue(self._remote_step(replace(spec, needs=needs), group, pickled, keys))
+
+    def _add_command(self, spec: StepSpec, task: Function, options: Mapping[str, Any], args: Any, keys: Any) -> None:
+        """Like `_add`. No Python code runs before a command, so the replay itself reads the futures in its item."""
+        dumped = self._dump(spec, args)
+        if dumped is None:
+            return
+        pickled, needs = dumped
+        spec = replace(spec, needs=needs)
+        self._inputs[spec.number] = needs
+        if needs and not self._wait_for_inputs(spec, needs):
+            return
+        try:
+            item = commands.encode_item(self._load(pickled))
+        except Exception as error:  # noqa: BLE001  as above
+            self._fail(spec, error)
+            return
+        group = self._group_for(spec, task, options)
+        if group is not None:
+            self._queue(RemoteStep(spec, group, items_encode([Raw(item)])[0], None, keys))
+
+    def _wait_for_inputs(self, spec: StepSpec, needs: tuple[int, ...]) -> bool:
+        """Return whether all inputs of a new step have succeeded. Otherwise the step is recorded as skipped."""
+        self._waiter.wait_for_all(needs)
+        skipped = outcome_if_skipped([self.ledger.steps[number] for number in needs])
+        if skipped is not None:
+            self.ledger.record(replace(spec, needs=needs), skipped)
+        return skipped is None
+
+    def _load(self, pickled: bytes) -> Any:
+        """Load arguments whose inputs have succeeded."""
+        return workflows.load(pickled, lambda number: value_of(self.ledger.steps[number], self._store))
+
+    def _queue(self, step: RemoteStep) -> None:
+        spec, needs = step.spec, step.spec.needs
         self._inputs[spec.number] = needs
         self._unsent.append(step)
         self._unsent_bytes += len(step.item) + len(spec.name) + len(spec.arguments or "") + 200
@@ -281,11 +321,9 @@ class Replay:
     def _start_child(self, function: Function, args: Any, kwargs: Any, kind: str = JOB) -> StepFuture:
         """Start another job, once the futures among its arguments have ended."""
         spec = self._next(kind, function, args, kwargs)
-        if spec.number not in self.ledger.steps and (dumped := self._dump(spec, (args, kwargs))):
-            self._waiter.wait_for_all(dumped[1])
-            if skipped := outcome_if_skipped([self.ledger.steps[number] for number in dumped[1]]):
-                self.ledger.record(replace(spec, needs=dumped[1]), skipped)
-            else:
+        if spec.number not in self.ledger.steps:
+            dumped = self._dump(spec, (args, kwargs))
+            if dumped is not None and self._wait_for_inputs(spec, dumped[1]):
                 self._start(spec, function, dumped[0])
         self._inputs[spec.number] = self.ledger.steps[spec.number].spec.needs
         return StepFuture(self._waiter, spec.number)
@@ -293,7 +331,7 @@ class Replay:
     def _start(self, spec: StepSpec, function: Function, pickled: bytes) -> None:
         id = spec.child_id(self._attempt.job_key)
         try:
-            args, kwargs = workflows.load(pickled, lambda number: value_of(self.ledger.steps[number], self._store))
+            args, kwargs = self._load(pickled)
             if spec.kind == JOB:
                 item = replace(workflows.job_arguments(args, kwargs, self._store.keep), is_child=True)
                 child = specs.child(self._attempt, function, item, id)
@@ -308,9 +346,12 @@ class Replay:
 
     def start(self, function: Function, args: Any, kwargs: Any) -> StartedJob:
         """Start a job that does not end with the workflow."""
+        if function.is_command:
+            commands.check_call(function, args, kwargs)
         future = self._start_child(function, args, kwargs, START)
         future.result()
-        return StartedJob(names.bare(self.ledger.steps[future.number].child_id))
+        step = self.ledger.steps[future.number]
+        return StartedJob(self._waiter, future.number, step.spec.name, names.bare(step.child_id))
 
     def start_map(self, function: Function, iterables: Any, kwargs: Any) -> Never:
         if function.explicit_options.get("gang"):

@@ -3,9 +3,10 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from msgspec import Raw
 from msgspec.structs import replace
 
-from tiflow.python import calls
+from tiflow.python import calls, commands
 from tiflow.python.encoding import call_item
 from tiflow.python.pickling import packing, pickler
 from tiflow.python.runner import Function, callable_of
@@ -16,12 +17,24 @@ from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.call_options import argument_keys, recorded
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import job_spec
-from tiflow.spec.model import MASTER_GROUP, Blob, Call, GroupSpec, JobSpec, Python
+from tiflow.spec.model import MASTER_GROUP, Blob, Call, GroupSpec, JobSpec, Python, Work
 from tiflow.spec.steps import Data
 from tiflow.spec.validate import check_starts_at_once
 
 
-def work_of(attempt: Attempt, function: Callable[..., Any]) -> Python:
+def work_of(attempt: Attempt, function: Callable[..., Any]) -> Work:
+    """Return what a step runs. Raises InvalidArgument, and the errors of pickling."""
+    if not (isinstance(function, Function) and function.is_command):
+        return _python_work(attempt, function)
+    line = commands.line_of(function)
+    if line.files("") is not None:
+        raise InvalidField("stdin", 'must be a short text in a workflow; write stdin="{item}", and pass the text')
+    if attempt.functions is not None:
+        attempt.functions[line.work()] = function
+    return line.work()
+
+
+def _python_work(attempt: Attempt, function: Callable[..., Any]) -> Python:
     """Refer to a function by name if it is in the job's code, or else pickle it. Raises the errors of pickling."""
     module, name = getattr(function, "__module__", ""), getattr(function, "__qualname__", name_of(function))
     is_in_code = calls.has_name(function) or (module == "__main__" and attempt.definitions.get(name) is function)
@@ -32,17 +45,18 @@ def work_of(attempt: Attempt, function: Callable[..., Any]) -> Python:
     return replace(attempt.spec.work, function=f"{module}:{name}", functions=functions)
 
 
-def group_of_steps(master: GroupSpec, work: Python, options: Mapping[str, Any]) -> GroupSpec:
+def group_of_steps(master: GroupSpec, work: Work, options: Mapping[str, Any]) -> GroupSpec:
     """Return the group of a step, without its item, for checked options. Raises InvalidArgument."""
-    group = dependent_group(master, replace(work, code=b"", deployed=""), options)  # the leader adds both
-    return replace(group, name="main")
+    if isinstance(work, Python):
+        work = replace(work, code=b"", deployed="")  # the leader adds both
+    return replace(dependent_group(master, work, options), name="main")
 
 
 def child(attempt: Attempt, workflow: Function, item: Arguments, id: str = "") -> JobSpec:
     """Return the job of a workflow; `id` is its default id. Raises InvalidArgument, and the errors of pickling."""
     function = callable_of(workflow)
     given = _job_options(attempt, workflow, id)
-    work = work_of(attempt, function)
+    work = _python_work(attempt, function)
     call = _call_by_name(work, workflow, given)
     group = dependent_group(attempt.spec, replace(work, deployed=""), given)
     spec = job_spec((with_items(group, MASTER_GROUP, [item]),), given, open=True, call=call)
@@ -60,6 +74,11 @@ def started(
     """
     if function.is_workflow:
         return child(attempt, function, job_arguments(args, kwargs, keep), id)
+    if function.is_command:
+        given = _job_options(attempt, function, id)
+        group = group_of_steps(attempt.spec, work_of(attempt, function), given)
+        items = items_encode([Raw(commands.encode_item(args))] if args else [])
+        return job_spec((replace(group, items=items),), given, is_call=True)
     return _started_call(attempt, function, Arguments(pickled=keep(dump((args, kwargs))[0])), id)
 
 
@@ -73,7 +92,7 @@ def with_call(spec: JobSpec, args: Any, kwargs: Any) -> JobSpec:
 
 def _started_call(attempt: Attempt, task: Function, arguments: Arguments, id: str) -> JobSpec:
     given = _job_options(attempt, task, id)
-    work = work_of(attempt._replace(definitions={}), callable_of(task))  # only steps get the globals of the script
+    work = _python_work(attempt._replace(definitions={}), callable_of(task))  # only steps get the script's globals
     call = _call_by_name(work, task, given)
     pickled = arguments.pickled
     if isinstance(pickled, Blob):

@@ -34,16 +34,17 @@ _CONTAINERS = (list, tuple, range, dict, set, frozenset)  #: iterating over thes
 
 
 class Task(Function, Generic[P, R]):
-    """A function that can run on the cluster. Created by `tiflow.task`.
+    """A function that can run on the cluster. Created by `tiflow.task` and `tiflow.command`.
 
     Futures, jobs and references in the arguments are replaced by their values, even inside lists and objects.
     """
 
     __slots__ = ()
+    _place = TASK
 
     def __init__(self, function: Callable[P, R] | str, options: Options) -> None:
         super().__init__(function, options)
-        given = check_options({**self.explicit_options, **options}, TASK)
+        given = check_options({**self.explicit_options, **options}, self._place)
         KeyReader(self, given)  # check now, so that errors point to the line with the mistake
         if "calls_per_worker" in self.explicit_options and not isinstance(self.function, str):
             check_async(self.__name__, self.function, InvalidArgument)
@@ -113,6 +114,9 @@ class Task(Function, Generic[P, R]):
 
         When this method returns, a majority of the masters has the job on disk. If TIFLOW_APP is set, the deployed
         function is called by name, as with `Client.function`.
+
+        In a workflow, this is a step that starts the job once. The returned job then has only `id` and `result`, and
+        can be gathered and passed as an argument.
 
         Raises:
             FailedPrecondition: No cluster is configured or connected.
@@ -213,4 +217,6 @@ def task(function: Callable[..., Any] | str | None = None, /, **options: Unpack[
     if wraps_workflow(function):
         name = name_of(function)
         raise TypeError(f"{name} is a workflow, so it cannot be a task; write {name}.start()")
+    if isinstance(function, Task) and function.is_command:
+        return function.options(**options)
     return Task(function, options)

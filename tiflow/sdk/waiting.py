@@ -122,7 +122,7 @@ def _completed(
             yield left.pop(future), future
     finally:
         for future, one in left.items():
-            if future is not one:  # this cancels the wait for a job, not the job itself
+            if future is not one and replay is None:  # this cancels the wait for a job, not the job itself
                 future.cancel()
 
 

@@ -69,7 +69,8 @@ class Workflow(Function, Generic[P, T]):
     def start(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[T]":
         """Start a job on the cluster, and return it. The job keeps running if this process exits.
 
-        In a workflow, this is a step that starts the job once, and the returned object provides only the job's `id`.
+        In a workflow, this is a step that starts the job once. The returned job then has only `id` and `result`, and
+        can be gathered and passed as an argument.
 
         Raises:
             FailedPrecondition: No cluster is configured or connected.

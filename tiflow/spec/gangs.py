@@ -28,7 +28,7 @@ def gang_variables(size: int, host: str, port: int) -> dict[str, str]:
 def check_gang(group: GroupSpec) -> None:
     """Raise InvalidField unless the tasks of a group can start together."""
     key, work = "gang", group.work
-    if isinstance(work, Python) and (work.durable or work.attached):
+    if work.attached or (isinstance(work, Python) and work.durable):
         raise InvalidField(key, "applies only to start_map, commands and job files; remove it", True)
     if group.count > GANG_TASKS_MAX:
         reason = f"must have at most {GANG_TASKS_MAX} tasks, got {group.count}; let each task start several processes"

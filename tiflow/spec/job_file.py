@@ -281,7 +281,7 @@ def _refuse_keys(table: Mapping[str, Any], keys: Sequence[str], at: str, reason:
 def _check_absolute(file: TasksFile, table: Mapping[str, Any], at: str) -> None:
     """Raise InvalidArgument if a job needs files of the client's machine."""
     reason = "needs a client that sends the files; use `tiflow job run`"
-    _refuse_keys(table, ("working-dir", "stdin", "stdin-file"), at, reason)
+    _refuse_keys(table, ("working-dir", "stdin-file"), at, reason)
     if any(isinstance(entry, str) for entry in table.get("inputs") or ()):
         raise InvalidArgument(f"{at}inputs: {reason}")
     names = [("cwd", file.cwd or None), ("items-glob", file.items_glob), ("items-file", file.items_file)]
@@ -303,8 +303,8 @@ def _group(file: TasksFile, table: Mapping[str, Any], at: str, directory: Path |
         _check_absolute(file, table, at)
     work = _work(file, table, at, directory)
     files = None
-    if file.stdin or file.stdin_file:
-        files = Files(str(directory), stdin=file.stdin, stdin_file=file.stdin_file)
+    if file.stdin_file:
+        files = Files(str(directory), stdin_file=file.stdin_file)
     items = _items(file, at, directory)
     group = GroupSpec("main", work, directory=str(directory or ""), files=files, **items)
     return _with_table(group, table, at, directory)
@@ -320,7 +320,7 @@ def _with_table(group: GroupSpec, table: Mapping[str, Any], at: str, directory: 
 
 def _work(file: TasksFile, table: Mapping[str, Any], at: str, directory: Path | None) -> Work:
     if file.function:
-        _refuse_keys(table, ("argv", "cwd", "result"), at, "has no effect with function; remove one of them")
+        _refuse_keys(table, ("argv", "cwd", "result", "stdin"), at, "has no effect with function; remove one of them")
         path = file.path
         if path is None and directory is not None:
             path = (".",)
@@ -330,7 +330,7 @@ def _work(file: TasksFile, table: Mapping[str, Any], at: str, directory: Path | 
             f'{at}argv or function is missing; write argv = ["sleep", "1"], or function = "wordcount:count_words"'
         )
     _refuse_keys(table, ("path",), at, "has no effect with argv; remove one of them")
-    return command(file.argv, file.cwd, file.result, str(directory or "/"))
+    return replace(command(file.argv, file.cwd, file.result, str(directory or "/")), stdin=file.stdin)
 
 
 def command(argv: Sequence[str | os.PathLike[str]], cwd: str, result: str, directory: str) -> Command:

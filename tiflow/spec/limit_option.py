@@ -194,6 +194,11 @@ def with_item_keys(group: GroupSpec) -> GroupSpec:
     return with_keys(group, rows)
 
 
+def key_of_item(limit: LimitSpec, item: Any) -> str:
+    """Return the key of one call of a command. Raises InvalidArgument."""
+    return _item_key(item, 0, _field_of(limit))
+
+
 def _field_of(limit: LimitSpec) -> str | None:
     """Return the field of the items that is the key of a limit; None if the whole item is the key."""
     match = _ITEM_KEY.fullmatch(limit.key)

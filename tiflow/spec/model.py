@@ -109,12 +109,15 @@ class Selector(Record, frozen=True):
 
 
 class Command(Record, frozen=True, tag="command", tag_field="work"):
-    """A program that each task runs. `{index}` and `{item}` are replaced in argv, cwd and `GroupSpec.env`."""
+    """A program that each task runs. `{index}` and `{item}` are replaced in argv, cwd, stdin and `env`."""
 
     argv: tuple[str, ...]
     cwd: str = ""
     #: with "stdout", the program's output is the result of the task; with "", there is no result
     result: Annotated[str, OneOf(("", "stdout"))] = ""
+    stdin: str = ""  #: the text that the program reads; `Files` has the other kinds of input
+    attached: bool = False  #: see `Python.attached`
+    reader: str = ""  #: see `Python.reader`
 
 
 class Program(Record, frozen=True):
@@ -299,13 +302,12 @@ class Attachment(Record, frozen=True, array_like=True):
 class Files(Record, frozen=True):
     """Client files that tasks receive. The client sends them as attachments when it submits the job.
 
-    `{item}` and `{index}` are replaced in `inputs`, `stdin` and `stdin_file`.
+    `{item}` and `{index}` are replaced in `inputs` and `stdin_file`.
     """
 
     base: str  #: absolute path to which `inputs` and `stdin_file` are relative; "" if the job has no client machine
     working_dir: str = ""  #: absolute path of the project's directory
     inputs: Annotated[tuple[str, ...], Length(0, INPUTS_MAX)] = ()  #: patterns of further files
-    stdin: str = ""
     stdin_data: bytes = b""
     stdin_file: str = ""
     #: whether the attachments contain the files. If so, relative paths in `GroupSpec.work` are relative to `start`
@@ -398,6 +400,9 @@ class GroupSpec(Record, frozen=True):
     image: str = ""  #: name of the container image in which the tasks run; "": they run on the machine
     preemptible: bool = False  #: whether a more urgent task may stop an attempt, which then runs again
     show_values: bool = True  #: whether users see previews of the tasks' arguments and results
+    #: Whether a workflow may record the result as the value of a step. The leader sets this. A large result then
+    #: becomes a blob even if there is a shared store, because it must outlive its job.
+    is_replayed: bool = False
 
     @property
     def threads(self) -> int:
@@ -421,7 +426,7 @@ class GroupSpec(Record, frozen=True):
     @property
     def is_attached(self) -> bool:
         """See `Python.attached`."""
-        return type(self.work) is Python and self.work.attached
+        return self.work.attached
 
     @property
     def checks(self) -> CheckedRun | None:

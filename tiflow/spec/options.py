@@ -146,8 +146,8 @@ class Options(TypedDict, total=False):
     #: The concurrency and rate limits that each attempt must acquire before it starts. Pass a `Limit`, the name of an
     #: existing limit, or a list of these. By default, no limits apply.
     limit: Limit | str | Sequence[Limit | str] | None
-    #: The maximum number of calls of the function that run at the same time across the project. For a command, the
-    #: maximum applies to the tasks of one job. By default, there is no maximum.
+    #: The maximum number of calls of the function or the command that run at the same time across the project.
+    #: For a command in a job file, the maximum applies to the tasks of one job. By default, there is no maximum.
     concurrency: int | None
     #: The number of calls of an ``async def`` function that run concurrently in one worker process. These calls share
     #: one event loop, one slot, and one reservation of `cpu`, `memory` and `gpu`. The default is 1, and the maximum
@@ -158,8 +158,8 @@ class Options(TypedDict, total=False):
     keep_warm: Duration | None
     #: If True, each call runs in a new process. The default is False, which reuses worker processes.
     isolated: bool | None
-    #: If True, all tasks of a `start_map` job or of a command start together and restart together. Each task receives
-    #: ``RANK`` and the other environment variables that ``torch.distributed`` reads. The default is False.
+    #: If True, all tasks of a `start_map` job or of a job file start together and restart together. Each task
+    #: receives ``RANK`` and the other environment variables that ``torch.distributed`` reads. The default is False.
     gang: bool | None
     #: If True, a task with a higher priority may stop a running attempt and take its place. The stopped task runs
     #: again later, and this does not count as a failure. The default is False.
@@ -421,6 +421,7 @@ SUBMIT = Place(
 EXECUTOR = SUBMIT._replace(name="an executor", options=SUBMIT.options | {"id", "on_failure"})
 START = Place("a started job", _CALL - {"output"} | _JOB)
 COMMAND = Place("a command", START.options - _PROCESS - {"calls_per_worker"})
+COMMAND_TASK = COMMAND._replace(options=COMMAND.options | {"output"})
 STEP = Place(
     "a task in a workflow",
     _CALL - {"inputs", "outputs", "output", "gang"},
@@ -495,7 +496,7 @@ GANG_IN_WORKFLOW = (
 )
 _REMEDIES = {
     "calls_per_worker": "only the calls of an async def task can share a process",
-    "gang": "a gang is one group of a job, so use start_map, a command or a job file",
+    "gang": "the tasks of a gang are one job, so use start_map or a job file",
     "output": "the output is in the logs of the job",
     **dict.fromkeys(SCHEDULE_KINDS, "deploy the app or the job file to run it on a schedule"),
 }

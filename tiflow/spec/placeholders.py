@@ -9,8 +9,12 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import pairwise
 
-from tiflow.spec.model import ScheduledTime
+from msgspec.structs import replace
 
+from tiflow.spec.model import Command, ScheduledTime
+
+COMMAND_CHARS_MAX = 6 << 20  #: limit of Linux on arguments and environment together
+STDIN_CHARS_MAX = 32 << 20  #: of the items in the text of stdin, which the executor holds in memory
 REMEDY = """pass it as an argument, as in ["sh", "-c", 'wc -l "$1"', "sh", "{item}"]"""
 
 _PLACEHOLDER = re.compile(r"(?<!\$)\{(item|index)\}")  # ${item} is a variable of the shell
@@ -67,6 +71,39 @@ def expand(key: str, template: str, variables: Mapping[str, str], fill: Callable
                 "used here, and $$ is a dollar sign"
             )
     return "".join(parts)
+
+
+def fill_command(
+    work: Command,
+    env: Mapping[str, str],
+    variables: Mapping[str, str],
+    item: str,
+    index: int,
+    scheduled: ScheduledTime | None,
+) -> tuple[Command, dict[str, str]]:
+    """Return a command and its `env` without placeholders. The values of `env` may refer to `variables`.
+
+    Raises:
+        ValueError: The task does not describe a valid command.
+    """
+    chars = len(item) * sum(map(count_items, (*work.argv, *env.values(), work.cwd)))
+    if chars > COMMAND_CHARS_MAX:
+        raise ValueError(f"the command must be at most {COMMAND_CHARS_MAX} characters, got {chars} from its item")
+    chars = len(item) * count_items(work.stdin)
+    if chars > STDIN_CHARS_MAX:
+        raise ValueError(f"stdin must be at most {STDIN_CHARS_MAX} characters, got {chars} from its item")
+    if not is_safe(work.argv, item):
+        raise ValueError(
+            f"its item {item!r:.80} would be split or run as code, because {{item}} is part of a script in argv; "
+            f"{REMEDY}"
+        )
+
+    def filled(template: str) -> str:
+        return fill(fill_time(template, scheduled), item, index)
+
+    env = {name: expand(name, value, variables, filled) for name, value in env.items()}
+    stdin = fill(work.stdin, item, index)
+    return replace(work, argv=tuple(map(filled, work.argv)), cwd=filled(work.cwd), stdin=stdin), env
 
 
 def has_any(template: str) -> bool:

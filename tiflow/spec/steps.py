@@ -19,11 +19,13 @@ JOB: Final = "job"
 SLEEP: Final = "sleep"
 SIGNAL: Final = "signal"
 START: Final = "start"  #: starts a job that does not belong to the workflow
+AWAIT: Final = "await"  #: waits for the job that the step in `needs` has started, and records its outcome
 CANCEL: Final = "cancel"  #: cancels the step in `needs`
 CANCELED: Final = "canceled"  #: the position at which `Canceled` was raised in the function
 #: `continue_as_new`, whose outcome holds the new arguments. This step ends one round and becomes step 1 of the next
 CONTINUE: Final = "continue"
 END: Final = "end"  #: the outcome of the function, unless the result of its task is sufficient
+KINDS = (CALL, JOB, SLEEP, SIGNAL, START, AWAIT, CANCEL, CANCELED, CONTINUE, END)
 
 ANY: Final = -1  #: as the number of an awaited step, means whichever step ends next
 TIMEOUT: Final = "timeout"  #: the name of a sleep that limits the wait for other steps
@@ -79,9 +81,7 @@ class StepSpec(Record, frozen=True):
     """A step as the workflow function requests it. A replay must request the same `kind`, `name` and `digest`."""
 
     number: Number
-    kind: Annotated[
-        str, Meta(pattern=f"^({CALL}|{JOB}|{SLEEP}|{SIGNAL}|{START}|{CANCEL}|{CANCELED}|{CONTINUE}|{END})$")
-    ]
+    kind: Annotated[str, Meta(pattern=f"^({'|'.join(KINDS)})$")]
     name: Name = ""  #: name of the task, the job or the signal
     digest: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] = 0  #: digest of the arguments
     line: Name = ""  #: FILE:LINE at which the workflow function began the step
@@ -164,6 +164,7 @@ class Outcome(Record, frozen=True):
     #: if the step was skipped: the step that has failed. A replay raises the exception of that step, which is
     #: stored only once, however many steps depend on it
     cause: Annotated[int, Meta(ge=0, le=1 << 32)] = 0
+    exit_code: int = 0  #: see `TaskFailed.exit_code`; only the leader sets it
 
     @classmethod
     def of_error(cls, error: str) -> "Outcome":
@@ -256,7 +257,7 @@ class RemoteStep(Record, frozen=True):
 
     spec: StepSpec
     group: Annotated[int, Meta(ge=0)]  #: the position of its function and options in `StepRequest.groups`
-    item: bytes  #: a block with its only item, which is a `python.workflows.Arguments`
+    item: bytes  #: a block with its only item: a `python.workflows.Arguments`, or the item of a command
     blob: Blob | None = None  #: holds the arguments if they are large
     keys: dict[str, str] = {}  #: the keys of its limits, by the name of the parameter
     #: why a first attempt in the workflow's process has failed, which uses up a retry; "" if there was none

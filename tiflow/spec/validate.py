@@ -248,8 +248,8 @@ def _check_work(group: GroupSpec) -> None:
         raise InvalidField("setup", 'must be MODULE:FUNCTION, for example "django:setup"', group.setup)
     if isinstance(work, Python):
         check_fields(work.program, "program.")
-        if work.reader:
-            check_id("reader", work.reader)
+    if work.reader:
+        check_id("reader", work.reader)
     if isinstance(work, Command):
         if not work.argv or not work.argv[0]:
             raise InvalidField(
@@ -386,7 +386,7 @@ def check_files(group: GroupSpec) -> None:
             raise InvalidField(key, "must be an absolute path", path)
     if files.start and not packs.is_below(files.start):
         raise InvalidField("start", "must be a relative path below the task's directory", files.start)
-    stdins = sum(map(bool, (files.stdin, files.stdin_data, files.stdin_file)))
+    stdins = sum(map(bool, (getattr(work, "stdin", ""), files.stdin_data, files.stdin_file)))
     if stdins > 1:
         raise InvalidField("stdin", "cannot be both a text and a file; remove one of them")
     if stdins and not isinstance(work, Command):
@@ -397,7 +397,12 @@ def check_files(group: GroupSpec) -> None:
         for pattern in files.inputs:
             if placeholders.has_any(pattern):
                 reason = "submitted calls have no items; list the files explicitly"
+                if isinstance(work, Command):
+                    reason = "submit and map send the same files to all calls; use start or start_map"
                 raise InvalidField("inputs", reason, pattern)
+        if placeholders.has_any(files.stdin_file):
+            reason = "submit and map send the same file to all calls; use start or start_map"
+            raise InvalidField("stdin", reason, files.stdin_file)
 
 
 def _check_retry_on(group: GroupSpec, key: str) -> None:

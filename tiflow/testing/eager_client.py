@@ -19,7 +19,7 @@ from tiflow.client.outcomes import OutcomeReader
 from tiflow.client.threads import resolve
 from tiflow.client.workflows.submission import pickling_arguments
 from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.python import calls, runner, running, workflows
+from tiflow.python import calls, commands, runner, running, workflows
 from tiflow.python.future import Future, JobFuture
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.pickling import pickler
@@ -33,11 +33,11 @@ from tiflow.spec.failures import describe
 from tiflow.spec.job_file import job_spec
 from tiflow.spec.limit_option import parse_limits
 from tiflow.spec.limits import LimitUse
-from tiflow.spec.model import MASTER_GROUP, JobSpec, Python
+from tiflow.spec.model import MASTER_GROUP, Command, JobSpec, Python
 from tiflow.spec.options import FOLLOW_UPS, START, SUBMIT, WORKFLOW, check_options
 from tiflow.spec.steps import GRACE
 from tiflow.testing.eager_calls import MemoryStore, to_test_thread
-from tiflow.testing.eager_executor import Work
+from tiflow.testing.eager_executor import Work, command_function
 from tiflow.testing.eager_masters import NEEDS_CLUSTER, EagerMasters
 
 #: options that are validated but otherwise ignored, because they need files or machines, or start other jobs
@@ -50,7 +50,8 @@ def eager(*, now: datetime | None = None) -> Iterator["EagerClient"]:
 
     `start`, `submit` and `map` run their calls before they return, and `tiflow.connect` returns the client of the
     block. Arguments, results and exceptions are copied as on a cluster, and retries do not wait. Timeouts of tasks,
-    limits, resources, `env`, `secrets`, `setup` and follow-ups have no effect.
+    limits, resources, `secrets`, `setup` and follow-ups have no effect. Commands run in child processes, and `env`
+    applies only to them.
 
     Delays, sleeps and the timeouts of waits follow a simulated clock. It begins at `now`, which needs a time zone,
     and moves only when the test waits for a job or calls `EagerClient.skip_time`.
@@ -139,7 +140,7 @@ class EagerClient(Client):
         raise FailedPrecondition(f"an executor {NEEDS_CLUSTER}")
 
     def _new_upload(self, project: str, *, dry_run: bool = False) -> Never:
-        raise FailedPrecondition(f"storing a value or starting a command or a function by its name {NEEDS_CLUSTER}")
+        raise FailedPrecondition(f"storing a value or starting a job file or a function by its name {NEEDS_CLUSTER}")
 
     @property
     def _calls(self) -> "_Runner":
@@ -189,13 +190,15 @@ class _Runner:
         self._failed: list[tuple[str, _EagerFuture]] = []
 
     def submit(self, function: Function, arguments: Iterable[Arguments]) -> list[Any]:
-        if running.shared_call.get() is None:  # the caller is the test, and not a task
+        if running.shared_call.get() is None and not function.is_command:  # the caller is the test, and not a task
             runner.refuse_submit_in_app(function)
         given = check_options(options_for(function, SUBMIT), SUBMIT)
         keys, futures = KeyReader(function, given), []
         valid: dict[_EagerFuture, bytes] = {}  #: with the pickled arguments
         spec = _spec_of(function, given, is_call=False)
         for args, kwargs in arguments:
+            if function.is_command:
+                commands.check_call(function, args, kwargs)
             future = _EagerFuture()
             futures.append(future)
             with self._resolving(function, future):
@@ -204,7 +207,8 @@ class _Runner:
         if not valid:
             return futures
 
-        work = Work(callable_of(function), spec.groups[0], list(valid.values()))
+        work = _work_of(function, spec)
+        work.arguments = list(valid.values())
         ended = self._masters.submit(_with_items(replace(spec, max_failures=0), [None] * len(valid)), work)
         for future, data in zip(valid, ended, strict=True):
             with self._resolving(function, future):
@@ -238,12 +242,13 @@ class _Runner:
             raise InvalidArgument("gang: needs tasks that run side by side, unlike eager calls; use a local cluster")
         spec = _spec_of(function, given, is_call=is_call)
         keys, pickles = KeyReader(function, given), []
+        check = commands.check_call if function.is_command else check_arguments
         for args, kwargs in arguments:
-            check_arguments(function, args, kwargs)
+            check(function, args, kwargs)
             keys.keys(args, kwargs)
             pickles.append(_pickled(args, kwargs))
 
-        work = Work(callable_of(function), spec.groups[0])
+        work = _work_of(function, spec)
         items: list[Any] = [None] * len(pickles)
         if function.is_workflow:
             items = [workflows.Arguments(pickled=self._masters.executor.store.keep(pickles[0]))]
@@ -265,12 +270,22 @@ class _Runner:
         return found
 
 
+def _work_of(function: Function, spec: JobSpec) -> Work:
+    (group,) = spec.groups
+    if function.is_command:
+        return Work(command_function(function, group), group)
+    return Work(callable_of(function), group)
+
+
 def _spec_of(function: Function, given: dict[str, Any], *, is_call: bool) -> JobSpec:
     if function.is_workflow:
         given = {"grace": GRACE, **given}
     applied = {name: value for name, value in given.items() if name not in _NOT_APPLIED}
-    work = Python(f"{function.__module__}:{function.__qualname__}")
-    spec = job_spec((group_spec("main", Python("any:function"), applied),), applied, is_call=is_call)
+    work: Command | Python = Python(f"{function.__module__}:{function.__qualname__}")
+    checked: Command | Python = Python("any:function")
+    if function.is_command:
+        work = checked = commands.line_of(function).work()
+    spec = job_spec((group_spec("main", checked, applied),), applied, is_call=is_call)
     submission.check(replace(spec, id=spec.id or "any"))
     # The limits are only needed to enforce the rule that a plain call must not bypass them.
     limits = parse_limits(with_own_limit(given, function).get("limit", []), "limit")

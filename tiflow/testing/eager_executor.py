@@ -6,6 +6,7 @@ linear in the number of steps. A wait inside `with` or before `finally` is the e
 process there, and this module pauses the thread.
 """
 
+import pickle
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -15,10 +16,11 @@ from typing import Any, Never
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.errors import Rejected
+from tiflow.errors import Rejected, TaskFailed
 from tiflow.master.work import payloads, step_requests, steps
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.step_requests import EXIT, Steps
+from tiflow.python.commands import line_of, replacement_of
 from tiflow.python.encoding import call_parts
 from tiflow.python.handlers import stack_has_handlers
 from tiflow.python.raised import CallFailed, Raised
@@ -103,18 +105,30 @@ class Executor:
 
         assert call.count == 1, "no run time is reported, so the scheduler grants the items of a map one by one"
         try:
-            run = partial(call_function, work.function, work.arguments[index])
+            run = partial(call_function, work.function, work.arguments[index if call.kind is Kind.ITEMS else 0])
             return self.outcome_of(as_attempt(variables, work.group, run))
         except KeyboardInterrupt:
             raise
         except BaseException as error:  # noqa: BLE001  whatever the user raises
-            return self.failure_of(Raised.capture(error), is_final=not is_retried(error, work.group.retry))
+            return self.failure_of(Raised.capture(error), is_final=not _is_retried(error, work.group))
 
     def outcome_of(self, data: bytes, error: str = "") -> Outcome:
         return steps.stored(records.Outcome(self.store.keep(data, DURABLE_INLINE_BYTES_MAX), error))
 
     def failure_of(self, raised: Raised, *, is_final: bool) -> Outcome:
         return replace(self.outcome_of(raised.encode(), raised.description), is_final=is_final)
+
+
+def _is_retried(error: BaseException, group: GroupSpec) -> bool:
+    retry = group.retry
+    if isinstance(group.work, Python) or not isinstance(error, TaskFailed) or not retry.retry_on:
+        return is_retried(error, retry)
+    return error.exit_code in retry.retry_on or (error.exit_code <= 0 and retry.retries_crashes)
+
+
+def command_function(task: Any, group: GroupSpec) -> Callable[..., Any]:
+    """Return `Work.function` for the task of a command."""
+    return replacement_of(task) or partial(line_of(task), env=group.env)
 
 
 class _Process:
@@ -223,14 +237,18 @@ class _Process:
 
     def _note_work(self, state: State, request: StepRequest) -> None:
         """Tell the executor what the new calls of a request run."""
-        begun = [(remote.spec, request.groups[remote.group]) for remote in request.calls]
+        begun = [(one.spec, replace(request.groups[one.group], items=(one.item,))) for one in request.calls]
         if request.begin is not None and request.child is not None:
             begun.append((request.begin, request.child.groups[0]))
         for spec, group in begun:
             row = state.steps.get((self._call.uid, spec.number))
             if row is None or row.call in self._executor.work:
                 continue
-            assert isinstance(group.work, Python)
+            if not isinstance(group.work, Python):
+                args = [item for block in group.items for item in msgpack.decode(block) if item is not None]
+                function = command_function(self._work.functions[group.work], group)
+                self._executor.work[row.call] = Work(function, group, [pickle.dumps((args, {}))])
+                continue
             work = Work(self._work.functions[group.work.function, group.work.functions], group)
             if not group.work.durable:
                 (item,) = msgpack.decode(group.items[0])

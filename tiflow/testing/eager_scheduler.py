@@ -100,11 +100,13 @@ def plain_group(group: GroupSpec, function: Callable[..., Any] | None = None) ->
 
     With `function`, the template differs for each function, even if two functions have the same name.
     """
-    assert isinstance(group.work, Python)
+    work = group.work
+    if isinstance(work, Python):
+        work = Python(work.function, functions=(b"%d" % id(function),), durable=work.durable)
     attempts = UNLIMITED_ATTEMPTS_MAX if group.retry.attempts == 0 else group.retry.attempts
     return GroupSpec(
         group.name,
-        Python(group.work.function, functions=(b"%d" % id(function),), durable=group.work.durable),
+        work,
         group.count,
         group.items,
         retry=RetryPolicy(attempts, 0, 1, 0, group.retry.retry_on),

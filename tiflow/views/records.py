@@ -280,6 +280,7 @@ class Ended(Struct, frozen=True):
     results: bytes = b""  #: msgpack array with a `model.Result` for each task; b"" if the tasks returned no results
     #: a `model.Result` that holds the exception that each of the tasks raised; b"" if they did not raise
     exception: bytes = b""
+    exit_code: int = 0  #: see `TaskFailed.exit_code`
 
 
 class Placed(Struct, frozen=True):

@@ -15,7 +15,8 @@ class StepInfo(Struct, frozen=True):
     """A step of a workflow. A call that runs in the workflow's own process is recorded only after it ends."""
 
     number: int  #: number of the step, counted from 1 in the order in which the workflow began its steps
-    #: one of "call", "job" (a child workflow), "start" (an independent job), "sleep", "signal", "cancel" (the
+    #: one of "call", "job" (a child workflow), "start" (an independent job), "await" (a wait for such a job),
+    #: "sleep", "signal", "cancel" (the
     #: workflow canceled a future), "canceled" (`Canceled` was raised here), "continue" (`continue_as_new`) or "end"
     #: (the outcome of the function itself)
     kind: str
@@ -28,7 +29,7 @@ class StepInfo(Struct, frozen=True):
     attempt: int = 0  #: the latest or next attempt of a call; 0 for other steps
     group: str = ""  #: with `index`, identifies the task that holds the output of a call; "" for other steps
     index: int = 0  #: index of that task in `group`
-    child: str = ""  #: id of the job that the step started; "" if it started no job
+    child: str = ""  #: id of the job that the step started or waits for; "" if there is none
     #: the arguments of a call or a job as a short text with secrets masked, such as ``region='asia', rows=<step 2>``.
     #: Like `result`, it is "" with the option ``show_values=False``
     arguments: str = ""

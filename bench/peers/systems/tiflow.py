@@ -34,7 +34,7 @@ class TiflowClient(Client):
         return self._count_to.start(steps).result()
 
     def run_commands(self, argv: list[str], count: int) -> None:
-        self._client.command(argv, count=count).result()
+        tiflow.command(argv).start_map(range(count)).result()
 
 
 class Tiflow(System):

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, NewType
 
 import tiflow
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 
 SCALE = 10
 
@@ -89,7 +89,7 @@ def everyday(user: UserId) -> Any:
 
 def nested(item: int) -> str:
     """Use the client of the script in a call."""
-    return client.command(["true"], count=item).wait(timeout=60).state
+    return start_command(client, ["true"], count=item).wait(timeout=60).state
 
 
 connection = None

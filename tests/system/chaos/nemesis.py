@@ -13,6 +13,7 @@ from typing import Any
 
 from rich.console import Console
 
+from tests.support.calls import start_command
 from tests.support.clocks import WrongClocks
 from tests.support.cluster import Cluster, descendants
 from tests.support.hanging import HangingShare
@@ -244,7 +245,7 @@ class Nemesis:
         return "a task stops and kills the process that started it"
 
     def _harm(self, script: str) -> None:
-        self.harmful.append(self._client.command(["sh", "-c", script], timeout=2.0, keep=KEEP_S))
+        self.harmful.append(start_command(self._client, ["sh", "-c", script], timeout=2.0, keep=KEEP_S))
 
 
 def _signal_all(pids: Iterable[int], number: signal.Signals) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster
 from tiflow.cli.main import main
 from tiflow.client.contexts import edit_config
@@ -37,7 +38,7 @@ def test_a_context_has_a_default_project_and_its_client_works_in_tasks(
         client.schedules.create("own", spec, "@yearly")
         ids = pool.id, client.start(spec).id, client.schedules.trigger("own").id
         assert {client.job(id).info().project for id in ids} == {"research"}
-        assert client.job(client.command(["true"], project="default").id).info().project == "default"
+        assert client.job(start_command(client, ["true"], project="default").id).info().project == "default"
 
     def project(line: str) -> str:
         assert main(f"--context prod {line} -q".split()) == 0

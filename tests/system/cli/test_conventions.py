@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 
 #: task 1 fails twice, and writes only in its first attempt
@@ -20,7 +21,7 @@ SCRIPT = '[ {index} = 0 ] || { [ "$TIFLOW_ATTEMPT" = 2 ] || echo early; exit 3; 
 def cluster() -> Iterator[Cluster]:
     with Cluster(masters=1, executors=1) as one:
         for id in ("a", "b", "c"):
-            one.client().command(["sh", "-c", SCRIPT], id=id, count=2, retries=1, backoff=0.01).wait()
+            start_command(one.client(), ["sh", "-c", SCRIPT], id=id, count=2, retries=1, backoff=0.01).wait()
         yield one
 
 
@@ -39,7 +40,7 @@ def test_the_gone_executor_of_the_latest_attempt_is_named(new_cluster: Callable[
     cluster = new_cluster(masters=1, executors=2)
     client = cluster.client()
     client.admin.drain("e2")
-    client.command(["sh", "-c", "echo text; exit 3"], id="j", retries=0).wait()
+    start_command(client, ["sh", "-c", "echo text; exit 3"], id="j", retries=0).wait()
     client.admin.drain("e1")
     client.admin.undrain("e2")
     client.job("j").retry()

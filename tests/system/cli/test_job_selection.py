@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import SLOWDOWN, Cluster, eventually, leader_overview
 from tiflow.cli.main import main
 
@@ -47,7 +48,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 def submit(client: tiflow.Client, id: str, **options: Any) -> tiflow.Job[Any]:
-    return client.command(["true"], id=id, **options)
+    return start_command(client, ["true"], id=id, **options)
 
 
 def test_filters_find_active_and_archived_jobs(cluster: Cluster):

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
 from tiflow.cli.common import connection
 from tiflow.cli.common.output import BROKEN_PIPE
@@ -25,8 +26,8 @@ Run = Callable[..., tuple[bytes, bytes]]
 def cluster() -> Iterator[Cluster]:
     with Cluster(masters=1, executors=1, slots=3) as one:
         client = one.client()
-        client.command(["sh", "-c", "echo a > out"], id="done", outputs=["out"]).wait()
-        client.command(["sh", "-c", "echo hi; exec sleep 600"], id="long")
+        start_command(client, ["sh", "-c", "echo a > out"], id="done", outputs=["out"]).wait()
+        start_command(client, ["sh", "-c", "echo hi; exec sleep 600"], id="long")
         yield one
         client.job("long").cancel()
         client.job("long").wait()

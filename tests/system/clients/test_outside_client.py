@@ -12,6 +12,7 @@ import grpc
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import REPOSITORY, Cluster, eventually
 from tests.support.network import OUTSIDE, Network, enter_own_network
 from tests.unit.client.conftest import FakeExecutor
@@ -85,9 +86,9 @@ def scenario(store: Path) -> None:
 
 def read_everything(client: tiflow.Client, name: str) -> None:
     argv = ["sh", "-c", "seq 500 | tee out"]
-    client.command(argv, id=name, selectors=[name], outputs=["out"]).wait()
+    start_command(client, argv, id=name, selectors=[name], outputs=["out"]).wait()
     # the result of a single task would be in the log of the masters
-    batch = client.command(["seq", "500"], id=f"{name}-batch", count=2, selectors=[name], result="stdout")
+    batch = start_command(client, ["seq", "500"], id=f"{name}-batch", count=2, selectors=[name], result="stdout")
     assert [result.strip() for result in batch.results()] == [NUMBERS.strip()] * 2
     assert b"".join(chunk.data for chunk in client.job(name).logs(0)).decode() == NUMBERS
     assert [b"".join(file.read()).decode() for file in client.job(name).files()] == [NUMBERS]
@@ -101,11 +102,11 @@ def read_everything(client: tiflow.Client, name: str) -> None:
 def continue_after_the_relay_died(cluster: Cluster, client: tiflow.Client) -> None:
     gate = cluster.directory / "gate"
     os.mkfifo(gate)
-    large = client.command(["sh", "-c", "truncate -s 40M out"], outputs=["out"])
+    large = start_command(client, ["sh", "-c", "truncate -s 40M out"], outputs=["out"])
     large.wait()
     parts = client.job(large.id).files()[0].read()
     size = len(next(parts))
-    chunks = client.job(client.command(["sh", "-c", f"echo before; cat {gate}"]).id).logs(0, follow=True)
+    chunks = client.job(start_command(client, ["sh", "-c", f"echo before; cat {gate}"]).id).logs(0, follow=True)
     assert next(chunks).data == b"before\n"
     cluster.kill(next(name for name, one in cluster.addresses.items() if one == client._executors._router.last_relay))
     gate.write_text("after\n")

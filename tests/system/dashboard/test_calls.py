@@ -3,6 +3,7 @@
 import pytest
 from playwright.sync_api import expect
 
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster
 from tests.system.dashboard.browser import Person
 from tiflow.client import starting
@@ -22,7 +23,7 @@ def test_lists_show_the_call_and_the_arguments_of_a_failed_item(cluster: Cluster
     client = cluster.client()
     call = starting.start_call(client, transform, [HOSTILE, "hunter2"], {}, {})
     regions = starting.start_map(client, transform, [["eu", "asia"]], {}, {})
-    for job in (call, regions, client.command(["echo", "--token", "hunter2"])):
+    for job in (call, regions, start_command(client, ["echo", "--token", "hunter2"])):
         job.wait()
     shown = r"(region='<img src=x onerror=alert(1)>\x1b[2J', password=******)"
 

@@ -13,6 +13,7 @@ from playwright.sync_api import Browser, expect
 
 import tiflow
 from bench.scale.__main__ import simulated
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import WAITS, Http
 from tests.system.dashboard.browser import DESKTOP, Person
@@ -324,7 +325,7 @@ def test_a_viewer_logs_in_sees_no_actions_and_is_logged_out_with_its_token(brows
 
 @pytest.mark.tier(3)
 def test_ui_opens_a_job_and_shows_the_token_only_on_request(browser: Browser, cluster: Cluster, tmp_path: Path):
-    cluster.client().command(["true"], id="opened")
+    start_command(cluster.client(), ["true"], id="opened")
     argv = [sys.executable, "-m", "tiflow", "ui", "opened", "--master-addrs", cluster.master_addrs]
     env = os.environ | {"BROWSER": f"ln -s %s {tmp_path}/link", "XDG_RUNTIME_DIR": str(tmp_path)}
     printed = check_output(argv, env=env | {"TIFLOW_TOKEN": cluster.admin_token()}, text=True)

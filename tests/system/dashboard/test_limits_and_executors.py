@@ -8,6 +8,7 @@ from playwright.sync_api import expect
 
 import tiflow
 from tests.support import nvml
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import Http
 from tests.system.dashboard.browser import Person
@@ -91,9 +92,9 @@ def test_an_executor_shows_use_beside_requests_and_its_reservations(person: Pers
     http("PUT", "projects/other", {})
     client = cluster.client()
     argv = [sys.executable, "-c", "import time; kept = b'x' * (200 << 20); time.sleep(600)", "--password", "hunter2"]
-    holder = client.command(argv, id="holder", gpu=0.5, memory="1GiB")
+    holder = start_command(client, argv, id="holder", gpu=0.5, memory="1GiB")
     eventually(lambda: holder.info().running)
-    large = client.command(["true"], id="large", gpu=2, priority=5)
+    large = start_command(client, ["true"], id="large", gpu=2, priority=5)
 
     person.opens("executors", "e1 Reserved for large", "unknown of 2")
     person.finds_it_accessible()

@@ -12,6 +12,7 @@ import urllib.request
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tiflow.errors import Unauthenticated
 
 LINES = "".join(f"{number}\n" for number in range(1, 20_001))
@@ -25,7 +26,7 @@ def main(address: str, http_address: str, ca_path: str, token: str) -> None:
                 socket.getaddrinfo(executor.address.partition(":")[0], None)
 
         script = f"seq 20000; head -c {LARGE_BYTES} /dev/zero >out"
-        job = client.command(["sh", "-c", script], result="stdout", outputs=["out"])
+        job = start_command(client, ["sh", "-c", script], result="stdout", outputs=["out"])
         assert [result.strip() for result in job.results()] == [LINES.strip()]
         assert b"".join(chunk.data for chunk in client.job(job.id).logs(0)).decode() == LINES
         assert [b"".join(file.read()) for file in client.job(job.id).files()] == [bytes(LARGE_BYTES)]

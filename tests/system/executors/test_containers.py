@@ -16,6 +16,7 @@ from uuid import uuid4
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster, descendants, eventually
 from tests.support.images import Engine, podman_in, require
 from tests.system.deploy.engine import SCRIPT as PRIVATE_DOCKER
@@ -64,7 +65,7 @@ def cluster(podman: Engine) -> Iterator[Cluster]:
 
 
 def shell(cluster: Cluster, script: str, **options: object) -> tiflow.Job:
-    return cluster.client().command(["sh", "-ec", script], image=SHELL, result="stdout", **options)
+    return start_command(cluster.client(), ["sh", "-ec", script], image=SHELL, result="stdout", **options)
 
 
 def logs_of(cluster: Cluster, job: tiflow.Job) -> str:
@@ -237,7 +238,9 @@ def test_an_unpacked_image_does_not_wait_for_other_pulls(new_cluster, podman: En
         registry = stack.enter_context(socket.create_server(("127.0.0.1", 0)))  # it never answers
         registry.settimeout(60)
         for number in range(PULLS_MAX):
-            pulling = cluster.client().command(["true"], image=f"127.0.0.1:{registry.getsockname()[1]}/app{number}")
+            pulling = start_command(
+                cluster.client(), ["true"], image=f"127.0.0.1:{registry.getsockname()[1]}/app{number}"
+            )
             stack.callback(pulling.cancel)
         for _ in range(PULLS_MAX):
             stack.enter_context(registry.accept()[0])
@@ -259,7 +262,7 @@ def test_an_unpacked_image_needs_no_free_disk_space(cluster: Cluster, new_cluste
 
     assert shell(short, "echo cached").result(60) == "cached\n"
     with pytest.raises(tiflow.TaskFailed, match="disk of the executor is full"):
-        short.client().command(["true"], image=PYTHON).result(60)
+        start_command(short.client(), ["true"], image=PYTHON).result(60)
 
 
 @pytest.mark.tier(3)
@@ -285,7 +288,7 @@ def test_an_executor_refuses_an_image_even_if_its_label_allows_it(new_cluster, p
 
 
 def test_a_failed_pull_is_repeated_twice_and_the_history_keeps_the_end_of_its_error(cluster: Cluster):
-    job = cluster.client().command(["true"], image=f"localhost:1/{'long' * 40}", retries=0)
+    job = start_command(cluster.client(), ["true"], image=f"localhost:1/{'long' * 40}", retries=0)
     job.wait(60)
 
     reasons = [step.reason for step in job.history().tasks if step.kind == "failed"]
@@ -299,10 +302,10 @@ def test_a_digest_does_not_reach_an_image_that_is_not_allowed(cluster: Cluster, 
     digest = podman("image", "inspect", "--format={{.Digest}}", "private.example/app:1").strip()
 
     with pytest.raises(tiflow.TaskFailed, match="cannot be pulled"):
-        cluster.client().command(["true"], image=f"localhost:1/app@{digest}").result(60)
+        start_command(cluster.client(), ["true"], image=f"localhost:1/app@{digest}").result(60)
 
     digest = podman("image", "inspect", "--format={{.Digest}}", SHELL).strip()
-    cluster.client().command(["true"], image=f"localhost/shell@{digest}").result(60)
+    start_command(cluster.client(), ["true"], image=f"localhost/shell@{digest}").result(60)
 
 
 @pytest.fixture
@@ -322,9 +325,9 @@ def test_docker_can_provide_the_images(docker: Engine, new_cluster):
     cluster = new_cluster(masters=1, executors=1, env=docker.env, executor_config={"images": {"engine": "docker"}})
     client = cluster.client()
 
-    assert client.command(["cat", "/app/greeting"], image="shell:1", result="stdout").result(60) == "hello\n"
+    assert start_command(client, ["cat", "/app/greeting"], image="shell:1", result="stdout").result(60) == "hello\n"
     with pytest.raises(tiflow.TaskFailed, match=r"cannot be pulled: Error response from daemon: .*refused"):
-        client.command(["true"], image="localhost:1/app").result(60)
+        start_command(client, ["true"], image="localhost:1/app").result(60)
     assert docker("ps", "--all", "--quiet") + docker("volume", "ls", "--quiet") == ""
 
 
@@ -374,7 +377,7 @@ def test_a_container_has_no_more_rights_than_other_tasks(new_cluster, podman: En
         mount -t tmpfs none a || echo cannot mount
     """
 
-    outside = cluster.client().command(["sh", "-ec", script], result="stdout", cwd="/").result(60)
+    outside = start_command(cluster.client(), ["sh", "-ec", script], result="stdout", cwd="/").result(60)
 
     assert shell(cluster, script).result(60) == outside
     assert "cannot mount" in outside

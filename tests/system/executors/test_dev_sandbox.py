@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import tiflow
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import eventually
 from tiflow.errors import NotFound
 from tiflow.exec.sandbox.policy import Kernel, Requirements, decide
@@ -37,7 +37,7 @@ def test_dev_keeps_its_jobs_and_ignores_the_modules_of_the_current_directory(
         assert dev.wait() == 0
 
     with started("--executors=0") as client:
-        id = client.command(["echo", "kept"], result="stdout").id
+        id = start_command(client, ["echo", "kept"], result="stdout").id
     with started("--executors=1") as client:
         assert [result.strip() for result in client.job(id).results()] == ["kept"]
     with started("--executors=0", "--fresh") as client, pytest.raises(NotFound):
@@ -59,7 +59,7 @@ def test_at_level_user_tasks_run_and_their_errors_name_the_sandbox(popen: Callab
         try:
             with tiflow.connect(json.loads(dev.stdout.readline())["master_addrs"]) as client:
                 has_own_tmp = client.admin.executors()[0].labels["sandbox"] == "user"
-                denied = client.command(["touch", "/etc/new"], retries=0)
+                denied = start_command(client, ["touch", "/etc/new"], retries=0)
                 missing = start_map(client, "os:stat", ["/tmp/missing"], retries=0)
                 (denied_end,), (missing_end,) = (job.results(details=True) for job in (denied, missing))
             readable = {path.name for path in Path(top).iterdir() if path.stat().st_mode & 0o044}
@@ -80,7 +80,7 @@ def test_ctrl_c_gives_tasks_their_grace_period_and_a_second_one_kills_them(popen
     address = json.loads(dev.stdout.readline())["master_addrs"]
     script = f"trap '' TERM; touch {tmp_path}/ready; while :; do sleep 0.1; done"
     with tiflow.connect(address) as client:
-        job = client.command(["sh", "-c", script], grace="1h")
+        job = start_command(client, ["sh", "-c", script], grace="1h")
         eventually((tmp_path / "ready").exists)
 
     dev.send_signal(signal.SIGINT)

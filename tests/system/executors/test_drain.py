@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.work import marks
 
@@ -75,8 +75,12 @@ def test_tasks_that_run_at_the_deadline_of_a_drain_are_stopped_and_run_elsewhere
     cluster = new_cluster(masters=1, executors=2, slots=2)
     client, path = cluster.client(), str(tmp_path / "marks")
     one_each = {"max_per_executor": 1}
-    stubborn = client.command(
-        ["sh", "-c", "trap '' TERM; echo on; sleep 600 & wait; sleep 600"], count=2, retries=0, placement=one_each
+    stubborn = start_command(
+        client,
+        ["sh", "-c", "trap '' TERM; echo on; sleep 600 & wait; sleep 600"],
+        count=2,
+        retries=0,
+        placement=one_each,
     )
     polite = start_map(client, "marks:hold", [[path, 600]] * 2, path=WORK, retries=0)
     eventually(lambda: tasks_per_executor(cluster, stubborn.id) == {"e1": 1, "e2": 1})
@@ -102,7 +106,7 @@ def test_an_idle_executor_is_drained_at_once_and_invalid_drains_are_refused(clus
     client = cluster.client()
 
     assert "is drained" in cluster.cli("executor", "drain", "e1", "--deadline", "0s", "--wait", check=True).stdout
-    assert client.command(["true"], count=4).wait(timeout=20).succeeded == 4
+    assert start_command(client, ["true"], count=4).wait(timeout=20).succeeded == 4
     assert client.admin.executors()[0].running == 0
     assert (
         json.loads(cluster.cli("executor", "drain", "--undo", "e1", "--json", check=True).stdout)["state"] == "alive"

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.work import marks
 from tiflow.errors import NotFound
@@ -40,7 +40,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 def test_the_resource_usage_of_tasks_is_shown_for_jobs_and_tasks_and_in_metrics(cluster: Cluster):
     client = cluster.client()
-    job = client.command([sys.executable, "-c", BURN], count=2)
+    job = start_command(client, [sys.executable, "-c", BURN], count=2)
     python = start_map(client, "marks:burn", [80] * 2, path=WORK)
     job.wait(timeout=30)
     python.wait(timeout=30)
@@ -87,7 +87,7 @@ def test_recent_output_of_a_task_can_be_read_and_followed(cluster: Cluster, tmp_
     client = cluster.client()
     go = tmp_path / "go"
     script = f"echo early; sleep 2; echo between; while ! test -e {go}; do sleep 0.1; done; echo late"
-    job = client.command(["sh", "-c", script])
+    job = start_command(client, ["sh", "-c", script])
     eventually(lambda: "between" in cluster.cli("job", "logs", job.id).stdout)
     (task,) = job.tasks()
     log = next(cluster.data_dir(task.executor).glob(f"logs/{job.uid}/main/0.1.out"))
@@ -124,7 +124,7 @@ def test_a_report_of_the_death_of_another_incarnation_changes_nothing(cluster: C
 
     (after,) = (one for one in client.admin.executors() if one.uid == executor.uid)
     assert (after.state, after.incarnation) == ("alive", executor.incarnation)
-    assert client.command(["true"]).wait(timeout=60).state == "succeeded"
+    assert start_command(client, ["true"]).wait(timeout=60).state == "succeeded"
 
 
 def test_a_canceled_function_ends_before_its_grace_period_is_over(cluster: Cluster, tmp_path: Path):
@@ -174,7 +174,7 @@ def test_an_assignment_that_an_executor_has_forgotten_is_sent_again(new_cluster:
     config = {"keepalive-interval": "100ms"}
     cluster = new_cluster(masters=1, executors=1, master_config=config, patches={"e1": FORGET_FIRST_ASSIGNMENT})
 
-    job = cluster.client().command(["true"])
+    job = start_command(cluster.client(), ["true"])
 
     assert job.wait(timeout=20).state == "succeeded"
     eventually(lambda: "session_diverged" in cluster.log("m1"))
@@ -197,11 +197,11 @@ def test_an_executor_that_dies_repeatedly_is_excluded_and_its_job_succeeds(new_c
         tmp_path / "go",
     )
     client, wait = cluster.client(), ["sh", "-c", f"while ! test -e {go}; do sleep 0.05; done"]
-    long = client.command(wait)
+    long = start_command(client, wait)
     eventually(lambda: [task.state for task in long.tasks()] == ["running"])
     cluster.add_executor("sick")
     cluster.wait_executors(2)
-    job = client.command(wait)
+    job = start_command(client, wait)
     eventually(lambda: [task.state for task in job.tasks()] == ["running"])
 
     for count in range(1, 4):

@@ -11,7 +11,7 @@ import pytest
 
 import tiflow
 from tests.support import nvml
-from tests.support.calls import start, start_map
+from tests.support.calls import start, start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.metrics import samples
 
@@ -30,7 +30,7 @@ class Holder:
     def __init__(self, cluster: Cluster, path: Path, gpu: float) -> None:
         script = f'echo "${VISIBLE}" >{path}.new; mv {path}.new {path}; while test -e {path}; do sleep 0.02; done'
         self.path = path
-        self.job = cluster.client().command(["sh", "-c", script], gpu=gpu, retries=0)
+        self.job = start_command(cluster.client(), ["sh", "-c", script], gpu=gpu, retries=0)
 
     def devices(self) -> str:
         eventually(self.path.exists)
@@ -80,7 +80,7 @@ def test_tasks_with_one_gpu_each_get_different_devices_and_other_tasks_get_none(
     assert sorted(start_map(client, meet, ["a", "b"], gpu=1).result(60)) == ["0", "1"]
     assert start(client, meet, "c", gpu=2).result(60) == "0,1"
     assert start(client, meet, "d").result(60) == ""
-    assert client.command(["printenv", VISIBLE], result="stdout").result(60) == "\n"
+    assert start_command(client, ["printenv", VISIBLE], result="stdout").result(60) == "\n"
     assert set(start_map(client, shared, range(4), gpu=1, calls_per_worker=4).result(60)) in ({"0"}, {"1"})
 
 
@@ -144,11 +144,11 @@ def test_a_warm_process_keeps_its_device_and_has_exited_before_another_program_g
     eventually(lambda: "until an idle process has left its GPU" in str(canceled.job.info()))
     canceled.job.cancel()
     canceled.job.wait(timeout=60)
-    other = client.command(
-        ["sh", "-c", f"test ! -e /proc/{pid} && printenv {VISIBLE}"], gpu=1, retries=0, result="stdout"
+    other = start_command(
+        client, ["sh", "-c", f"test ! -e /proc/{pid} && printenv {VISIBLE}"], gpu=1, retries=0, result="stdout"
     )
     eventually(lambda: client.admin.executors()[0].requested.get("gpu") == 2_000)
-    client.command(["true"]).result(60)  # it was sent after the other one, and needs no device
+    start_command(client, ["true"]).result(60)  # it was sent after the other one, and needs no device
     may_exit.touch()
 
     assert other.result(60) == f"{device}\n"
@@ -200,7 +200,7 @@ def test_an_indirect_wait_for_its_own_device_is_a_deadlock(cluster: Cluster, thr
 def test_a_gang_uses_the_devices_beside_a_blocked_task_or_is_a_deadlock(tmp_path: Path):
     def outer(size):
         argv = ["sh", "-c", f"touch {tmp_path}/{size}-$RANK"]
-        tiflow.Client().command(argv, count=size, gang=True, gpu=1).result()
+        start_command(tiflow.Client(), argv, count=size, gang=True, gpu=1).result()
 
     with Cluster(masters=1, executors=2, slots=4, executor_config={"resources": {"gpu": 3}}) as cluster:
         # either executor may get the task, and 4 members do not fit without the last device of its executor
@@ -220,7 +220,7 @@ def test_a_process_that_does_not_exit_is_killed_before_any_member_starts(cluster
     client = cluster.client()
     pid = start(client, model, gpu=1, keep_warm="10m", grace="1h").result(60)
 
-    gang = client.command(["test", "!", "-e", f"/proc/{pid}"], count=2, gang=True, gpu=1, retries=0)
+    gang = start_command(client, ["test", "!", "-e", f"/proc/{pid}"], count=2, gang=True, gpu=1, retries=0)
 
     eventually(lambda: "makes room for its members" in str(gang.info()))
     gang.result(60)
@@ -242,7 +242,7 @@ def test_tasks_in_the_strict_sandbox_can_open_the_files_of_devices(tmp_path: Pat
     cluster.directory.chmod(0o755)
     with cluster:
         argv = ["sh", "-c", f"exec 3<>/dev/nvidia0 && printenv {VISIBLE}"]
-        assert cluster.client().command(argv, gpu=1, retries=0, result="stdout").result(60) == "0\n"
+        assert start_command(cluster.client(), argv, gpu=1, retries=0, result="stdout").result(60) == "0\n"
 
         mode.write_text("600")
         cluster.restart("e1")

@@ -18,7 +18,7 @@ import pytest
 from uv import find_uv_bin
 
 import tiflow
-from tests.support.calls import start, start_map
+from tests.support.calls import start, start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.client.shipping import program
 from tiflow.exec.prepare.envs.cache import BUILDS_MAX
@@ -112,7 +112,7 @@ def test_an_environment_is_built_once_for_each_project_and_survives_a_restart(cl
 
     def run(**options) -> tuple[int, set[str]]:
         argv = ["sh", "-c", "shop; echo $MODE $VIRTUAL_ENV; echo >> $VIRTUAL_ENV/pyvenv.cfg && echo changed; true"]
-        job = client.command(argv, count=6, packages=["shop"], env={"MODE": "x"}, result="stdout", **options)
+        job = start_command(client, argv, count=6, packages=["shop"], env={"MODE": "x"}, result="stdout", **options)
         outputs = set(job.results())
         return builds(cluster, job.id), outputs
 
@@ -176,7 +176,7 @@ def child(_): return subprocess.check_output([sys.executable, "-Ic", "import app
     monkeypatch.chdir(top)
     subprocess.run([find_uv_bin(), "lock", "-qn", "--no-index", "-f", wheels, "-p", sys.executable], check=True)
     client = cluster.client()
-    jobs = [client.command(["app"], working_dir=".", packages=env, env={"PATH": "/bin"}, result="stdout")]
+    jobs = [start_command(client, ["app"], working_dir=".", packages=env, env={"PATH": "/bin"}, result="stdout")]
     (top / "libs/large/large.py").write_text("VERSION = 'edited'")
     jobs += [start_map(client, "app:child", [0], working_dir=".", packages=env, path=[])]
     top.rename(tmp_path / "moved")
@@ -188,7 +188,7 @@ def child(_): return subprocess.check_output([sys.executable, "-Ic", "import app
 def test_programs_import_from_src_without_an_environment(cluster: Cluster, tmp_path: Path):
     write(tmp_path, {"src/app.py": "import other", "more/other.py": "print(1)"})
     options = {"working_dir": tmp_path, "env": {"PYTHONPATH": "more"}}
-    job = cluster.client().command([sys.executable, "-m", "app"], result="stdout", **options)
+    job = start_command(cluster.client(), [sys.executable, "-m", "app"], result="stdout", **options)
 
     assert next(job.results()) == "1\n"
 
@@ -206,7 +206,7 @@ def test_settings_of_uv_are_followed_or_refused(cluster: Cluster, tmp_path: Path
     own = project("app", ["shop"], f"[tool.uv]\n{settings}")
     write(tmp_path, {"app/pyproject.toml": own, "shop/pyproject.toml": project("shop", [])})
     options = {"working_dir": tmp_path / "app", "packages": tmp_path / "app/pyproject.toml"}
-    job = cluster.client().command(["shop"], result="stdout", **options)
+    job = start_command(cluster.client(), ["shop"], result="stdout", **options)
 
     assert outcome in (job.wait(timeout=60).error or next(job.results()))
 
@@ -219,16 +219,16 @@ def test_builds_that_hang_do_not_delay_other_projects(new_cluster, wheels: Path,
     client.projects.set("other")
     for number in range(BUILDS_MAX):
         make_source(wheels, f"stuck{number}", code)
-        client.command(["true"], packages=[f"stuck{number}"])
+        start_command(client, ["true"], packages=[f"stuck{number}"])
     eventually(lambda: len(os.listdir(tmp_path)) == BUILDS_MAX)
 
-    assert not client.command(["till"], packages=["till"], project="other").wait(timeout=30).error
+    assert not start_command(client, ["till"], packages=["till"], project="other").wait(timeout=30).error
     cluster.kill("e1")
 
 
 def test_a_build_on_a_full_disk_offers_the_tasks_to_other_executors(cluster: Cluster, wheels: Path):
     make_source(wheels, "full", "open('/dev/full', 'wb', 0).write(b'x')")
-    job = cluster.client().command(["true"], packages=["full"], retries=0)
+    job = start_command(cluster.client(), ["true"], packages=["full"], retries=0)
 
     eventually(lambda: builds(cluster, job.id, "no_room_for_tasks"))
     job.cancel()
@@ -306,7 +306,9 @@ def test_errors_say_what_the_job_lacks(cluster: Cluster, wheels: Path, tmp_path:
         client.executor(outputs=["*"])
 
     Path("pyproject.toml").write_text('[project]\nname = "a"\nversion = "1"\nrequires-python = ">=4"')
-    assert 'requires-python = ">=4"' in client.command(["true"], packages="pyproject.toml").wait(timeout=60).error
+    assert (
+        'requires-python = ">=4"' in start_command(client, ["true"], packages="pyproject.toml").wait(timeout=60).error
+    )
 
 
 def test_a_build_that_was_lost_with_its_executor_is_no_failed_attempt(cluster: Cluster, wheels: Path, tmp_path: Path):
@@ -320,7 +322,7 @@ def build_wheel(directory, *_, **__):
 """
     make_wheel(tmp_path, "again", "1")
     make_source(wheels, "again", code)
-    job = cluster.client().command(["again"], packages=["again"], result="stdout", retries=0)
+    job = start_command(cluster.client(), ["again"], packages=["again"], result="stdout", retries=0)
     eventually((tmp_path / "began").exists)
     cluster.kill("e1")
     cluster.restart("e1")
@@ -332,7 +334,7 @@ def test_the_least_recently_used_environments_are_removed_unless_a_worker_uses_t
     client, prefix = cluster.client(), "__import__('sys').prefix"
 
     def build(name: str) -> Path:
-        job = client.command(["printenv", "VIRTUAL_ENV"], packages=[name], result="stdout")
+        job = start_command(client, ["printenv", "VIRTUAL_ENV"], packages=[name], result="stdout")
         return Path(next(job.results()).strip())
 
     with client.executor(packages=["large"]) as pool:
@@ -354,8 +356,8 @@ def test_prebuilt_environments_and_the_packages_of_the_client(cluster: Cluster, 
         return next(start_map(client, "builtins:eval", [f"__import__('{name}').__file__"], **options).results())
 
     assert file_of("click", packages="mine") == file_of("click", packages=venv) == f"{venv}/{SITE}/click.py"
-    assert "cannot run its bin/python" in client.command(["true"], packages="/none").wait(timeout=60).error
-    assert 'use a list: ["shop"]' in client.command(["true"], packages="shop").wait(timeout=60).error
+    assert "cannot run its bin/python" in start_command(client, ["true"], packages="/none").wait(timeout=60).error
+    assert 'use a list: ["shop"]' in start_command(client, ["true"], packages="shop").wait(timeout=60).error
 
     monkeypatch.setattr("site.getusersitepackages", lambda: f"{venv}/{SITE}")
     monkeypatch.setattr(sys, "path", [*sys.path, f"{venv}/{SITE}"])
@@ -386,14 +388,14 @@ def test_a_build_uses_an_index_without_knowing_its_password(new_cluster, tmp_pat
         cluster = new_cluster(masters=1, executors=1, executor_config=config)
         client = cluster.client()
         argv = ["sh", "-c", "shop; env; grep -r s3cret $VIRTUAL_ENV; true"]
-        output = next(client.command(argv, packages=["shop"], result="stdout").results())
+        output = next(start_command(client, argv, packages=["shop"], result="stdout").results())
         unlisted = "shop @ ${UV_DEFAULT_INDEX}/../shop-1-py3-none-any.whl"
-        errors = [client.command(["true"], packages=[one]).wait(timeout=60).error for one in ("spy", unlisted)]
+        errors = [start_command(client, ["true"], packages=[one]).wait(timeout=60).error for one in ("spy", unlisted)]
         own = []
         for place in ("simple", "corp"):  # the first needs the password of the executor
             index = f'[[tool.uv.index]]\nurl = "http://127.0.0.1:{server.server_port}/{place}"\ndefault = true'
             write(tmp_path, {"pyproject.toml": project("app", ["shop"], index)})
-            own.append(client.command(["shop"], packages=tmp_path / "pyproject.toml").wait(timeout=60).error)
+            own.append(start_command(client, ["shop"], packages=tmp_path / "pyproject.toml").wait(timeout=60).error)
         server.shutdown()
 
     assert output.startswith("1\n")

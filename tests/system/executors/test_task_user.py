@@ -9,7 +9,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, channel_of, eventually
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
@@ -55,7 +55,7 @@ def test_tasks_cannot_access_the_files_of_masters_and_executors(cluster: Cluster
     """
     client, user = cluster.client(), pwd.getpwnam("nobody")
 
-    (command,) = client.command(["sh", "-c", script], result="stdout", retries=0).results(details=True)
+    (command,) = start_command(client, ["sh", "-c", script], result="stdout", retries=0).results(details=True)
     reads = [f"open('/proc/self/{name}').read()" for name in ("status", "environ")]
     status, environ = start_map(client, "builtins:eval", reads, retries=0).results()
 
@@ -67,7 +67,7 @@ def test_tasks_cannot_access_the_files_of_masters_and_executors(cluster: Cluster
 
 def test_the_executor_does_not_read_its_own_files_for_a_job(cluster: Cluster):
     client, top = cluster.client(), cluster.directory
-    job = client.command(["ln", "-s", str(top), "../files.0.1"], outputs=["x"], retries=0).wait(timeout=60)
+    job = start_command(client, ["ln", "-s", str(top), "../files.0.1"], outputs=["x"], retries=0).wait(timeout=60)
     assert (top / f"e1/files/{job.uid}/main/0.1").is_symlink()
     (results := top / f"e1/results/{job.uid}/main").mkdir(parents=True)
     (results / "0.1").symlink_to(top / "key")  # a Python task can swap its result just before it is moved
@@ -86,11 +86,11 @@ def test_a_task_cannot_lock_later_tasks_out_of_their_directories(cluster: Cluste
     client, parts = cluster.client(), [str(cluster.data_dir("e1") / name) for name in ("work", "results", "files")]
     script = 'chmod 0 "$@"; chmod 0 ../tmp ..'  # only the last two are its own
 
-    job = client.command(["sh", "-c", script, "sh", *parts], outputs=[], retries=0).wait(timeout=60)
+    job = start_command(client, ["sh", "-c", script, "sh", *parts], outputs=[], retries=0).wait(timeout=60)
 
     assert job.state == "succeeded"
     script = "touch x $TMPDIR/x; seq 99999"
-    later = client.command(["sh", "-ec", script], result="stdout", outputs=["x"], retries=0)
+    later = start_command(client, ["sh", "-ec", script], result="stdout", outputs=["x"], retries=0)
     assert later.wait(timeout=60).state == "succeeded"
     boxes = cluster.data_dir("e1") / "work"
     eventually(lambda: all(os.path.exists(box / "tmp") for box in boxes.glob("*/")))  # the locked one is removed
@@ -99,8 +99,8 @@ def test_a_task_cannot_lock_later_tasks_out_of_their_directories(cluster: Cluste
 def test_private_files_of_tasks_are_kept_and_removed(cluster: Cluster):
     client, data = cluster.client(), cluster.data_dir("e1")
     script = "umask 077; mkdir a b; echo kept >a/x; touch b/y; chmod 500 a b; head -c 2000000 /dev/zero"
-    client.command(["chmod", "500", ".."], outputs=[]).wait(timeout=60)
-    job = client.command(["sh", "-ec", script], result="stdout", outputs=["a"], retries=0)
+    start_command(client, ["chmod", "500", ".."], outputs=[]).wait(timeout=60)
+    job = start_command(client, ["sh", "-ec", script], result="stdout", outputs=["a"], retries=0)
 
     assert [len(result) for result in job.results()] == [2_000_000]
     assert [b"".join(file.read()) for file in client.job(job.id).files()] == [b"kept\n"]
@@ -111,7 +111,7 @@ def test_private_files_of_tasks_are_kept_and_removed(cluster: Cluster):
 def test_tasks_die_with_their_executor(cluster: Cluster):
     (mark := cluster.directory / "pid").touch()
     mark.chmod(0o666)
-    job = cluster.client().command(["sh", "-c", f"echo $$ >{mark}; exec sleep 600"])
+    job = start_command(cluster.client(), ["sh", "-c", f"echo $$ >{mark}; exec sleep 600"])
     pid = int(eventually(lambda: mark.read_text()))
 
     cluster.kill("e1", signal.SIGKILL)
@@ -119,7 +119,7 @@ def test_tasks_die_with_their_executor(cluster: Cluster):
     eventually(lambda: not Path(f"/proc/{pid}").exists())
     job.cancel()
     cluster.restart("e1")
-    assert cluster.client().command(["true"]).wait(timeout=60).state == "succeeded"
+    assert start_command(cluster.client(), ["true"]).wait(timeout=60).state == "succeeded"
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ import sys
 from pathlib import Path
 from typing import Any, cast
 
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
 
 NAMES = ("m1", "m2", "m3")
@@ -40,7 +41,7 @@ def main(file: Path) -> None:
         eventually(lambda: len(connected(cluster)) == 3)
         cluster.kill("m1")
         assert cluster.wait_leader() in ("m2", "m3")
-        cluster.client().command(["true"], id="j")
+        start_command(cluster.client(), ["true"], id="j")
         assert cluster.client().job("j").info().state == "waiting"
 
 

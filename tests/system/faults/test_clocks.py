@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
+from tests.support.calls import start_command
 from tests.support.clocks import WrongClocks
 from tests.support.cluster import Cluster, eventually
 from tiflow.errors import Unavailable
@@ -43,7 +44,7 @@ def test_a_cluster_that_formed_two_days_ahead_works_after_the_correction(new_clu
 
     clocks.set(0, "m1")
 
-    assert cluster.client().command(["true"]).wait(timeout=30).state == "succeeded"
+    assert start_command(cluster.client(), ["true"]).wait(timeout=30).state == "succeeded"
     wait_for_a_timely_run(runs)
     cluster.restart("m1")
     with cluster.client().executor() as pool:

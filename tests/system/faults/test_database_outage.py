@@ -14,7 +14,7 @@ from uuid import uuid4
 import pytest
 import sqlalchemy as sa
 
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import SLOWDOWN, Cluster, eventually, leader_overview
 from tests.support.mysql import Server
 from tiflow.client.client import Client
@@ -141,7 +141,7 @@ def test_a_database_may_be_started_after_the_masters(
     own_server.kill()
     cluster = new_cluster(masters=1, executors=1, metadata_url=url, data_dir=tmp_path)
     client = cluster.client()
-    ids = [client.command(["true"]).wait(timeout=20).id for _ in range(3)]
+    ids = [start_command(client, ["true"]).wait(timeout=20).id for _ in range(3)]
     eventually(lambda: metadata(client).state == "unavailable", within_s=20)
     assert "Can't connect to MySQL server" in metadata(client).error
     assert "secret" not in cluster.cli("status", "-o", "wide", check=True).stdout

@@ -8,6 +8,7 @@ import pytest
 
 import tiflow
 from tests.support import strace
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
 from tests.support.submissions import Submissions, assert_no_job_was_lost
 from tests.support.volumes import MIB, Ballast, PowerCut, small_disks
@@ -66,7 +67,7 @@ def test_masters_without_disk_space_refuse_commands_and_recover_by_themselves(
 ):
     cluster = new_cluster(executors=1, data_dir=tmp_path, master_config=RESERVE | {"keepalive-ttl": "3s"})
     client = cluster.client(timeout=3.0)
-    running = client.command(["sleep", "8"])
+    running = start_command(client, ["sleep", "8"])
     eventually(lambda: running.info().running == 1)
     submissions = Submissions(client)
     submissions.wait_for_more()
@@ -78,7 +79,7 @@ def test_masters_without_disk_space_refuse_commands_and_recover_by_themselves(
 
     def refusal() -> str:
         with pytest.raises(TiflowError) as caught:
-            client.command(["true"])
+            start_command(client, ["true"])
         return str(caught.value) if caught.type is NoSpace else ""
 
     text = eventually(refusal, within_s=20, retry=())
@@ -99,7 +100,7 @@ def test_masters_without_disk_space_refuse_commands_and_recover_by_themselves(
 def test_cancel_delete_and_drain_work_without_disk_space(disks: Disks, new_cluster: NewCluster, tmp_path: Path):
     cluster = new_cluster(executors=1, slots=2, data_dir=tmp_path, master_config=RESERVE)
     client = cluster.client()
-    canceled, moved = (client.command(["sleep", "600"]) for _ in range(2))
+    canceled, moved = (start_command(client, ["sleep", "600"]) for _ in range(2))
     eventually(lambda: canceled.info().running == moved.info().running == 1)
     # a schedule that is always due, and cannot fire, must not keep the leader from stopping tasks
     (tmp_path / "job.toml").write_text('argv = ["true"]\n')
@@ -211,4 +212,4 @@ def test_a_task_leaves_an_executor_whose_disk_hangs_and_the_executor_returns(tmp
             with disks.frozen("hanging"):
                 assert job.result(timeout=150) == 2
 
-            client.command(["true"], selectors=["disk=bad"]).result(timeout=100)
+            start_command(client, ["true"], selectors=["disk=bad"]).result(timeout=100)

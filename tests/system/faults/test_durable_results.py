@@ -10,7 +10,7 @@ from urllib.request import Request, urlopen
 import pytest
 
 import tiflow
-from tests.support.calls import start_map, steps_of
+from tests.support.calls import start_command, start_map, steps_of
 from tests.support.cluster import SLOWDOWN, Cluster, eventually, leader_overview
 from tests.support.volumes import MIB, PowerCut, small_disks
 from tests.support.work import single
@@ -73,7 +73,7 @@ def test_results_survive_a_power_cut_and_then_their_executor(
     eventually(lambda: sum(step.kind == "signal" for step in steps_of(waiting).steps), within_s=LONG_S)
     script = f"echo 9000 >> {runs}; head -c 9000 /dev/zero | tr '\\0' x"
     jobs = {size: run_function(client, runs, size) for size in (300, 4_000, 700_000)}
-    jobs[9_000] = client.command(["sh", "-c", script], result="stdout")
+    jobs[9_000] = start_command(client, ["sh", "-c", script], result="stdout")
     ended = [job.wait(timeout=LONG_S).ended_at_ms for job in jobs.values()]
     sizes = sorted([*jobs, *STEP_SIZES])
 
@@ -136,7 +136,7 @@ def test_a_result_waits_for_the_quota_of_its_project(new_cluster: NewCluster, tm
 
     for job in (second, canceled):
         eventually(lambda job=job: any("--data-max" in reason for reason in job.info().waiting), within_s=LONG_S)
-    assert client.command(["true"]).wait(timeout=LONG_S).state == "succeeded", "the slot is free"
+    assert start_command(client, ["true"]).wait(timeout=LONG_S).state == "succeeded", "the slot is free"
     canceled.cancel()
     assert canceled.wait(timeout=LONG_S).state == "canceled"
     cluster.restart("m1")
@@ -163,7 +163,7 @@ def test_a_result_waits_for_a_full_disk(full_store: Path, new_cluster: NewCluste
         tmp_path / "runs",
     )
     script = f"echo 9000 >> {runs}; head -c 9000 /dev/zero"
-    jobs = [run_function(client, runs, 8_000), client.command(["sh", "-c", script], result="stdout")]
+    jobs = [run_function(client, runs, 8_000), start_command(client, ["sh", "-c", script], result="stdout")]
 
     for job in jobs:
         eventually(lambda job=job: b"waiting for room" in log_of(job), within_s=LONG_S)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import tiflow
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.work import marks
 from tiflow.client import job as job_module
@@ -81,7 +81,7 @@ def test_the_death_of_the_leader_restarts_no_task_and_new_tasks_start_at_once(
 
     cluster.kill(cluster.wait_leader())
 
-    assert client.command(["true"]).wait(timeout=60).state == "succeeded"
+    assert start_command(client, ["true"]).wait(timeout=60).state == "succeeded"
     cluster.wait_executors(2)
     assert job.finish() == [1, 1], "the running attempts were not restarted"
     assert set(spans(job.file)) == {(0, 1), (1, 1)}
@@ -376,7 +376,7 @@ def test_a_master_without_its_data_is_restored_by_its_peers(new_cluster: NewClus
         if name != wiped and name != cluster.leader():
             cluster.kill(name)
 
-    assert client.command(["true"]).wait(timeout=60).state == "succeeded"
+    assert start_command(client, ["true"]).wait(timeout=60).state == "succeeded"
     assert list(job.results()) == list(range(100))
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
 
 
@@ -66,7 +67,9 @@ def test_a_failed_member_restarts_the_others_after_they_have_ended(cluster: Clus
             2) trap 'sleep 0.5; echo stopped >> record; exit' TERM; touch ready; while :; do sleep 0.05; done ;;
         esac
     """
-    job = cluster.client().command(["sh", "-c", script], count=3, gang=True, cwd=tmp_path, retries=1, backoff=0)
+    job = start_command(
+        cluster.client(), ["sh", "-c", script], count=3, gang=True, cwd=tmp_path, retries=1, backoff=0
+    )
 
     job.result(120)
 
@@ -80,7 +83,7 @@ def test_a_failed_gang_points_at_the_member_that_broke_it(new_cluster):
     eventually(lambda: client.admin.executors(state=["gone"]))
     script = "test $RANK = 1 && exit 3; sleep 600"
 
-    job = client.command(["sh", "-c", script], count=3, gang=True, retries=1, backoff=0)
+    job = start_command(client, ["sh", "-c", script], count=3, gang=True, retries=1, backoff=0)
     job.wait(120)
 
     assert f"tiflow job logs {job.id} --task main/1" in cluster.cli("job", "get", job.id).stderr
@@ -122,10 +125,14 @@ def test_a_workflow_is_told_how_to_start_a_gang_and_that_starts_it_once(cluster:
 def test_two_gangs_of_three_tasks_do_not_deadlock_on_four_slots(new_cluster, tmp_path: Path):
     cluster = new_cluster(masters=1, executors=1, slots=4, executor_config={"resources": {"cpu": 4}})
     client = cluster.client()
-    fill = client.command(["sh", "-c", "touch full; until [ -e go ]; do sleep 0.05; done"], cpu=4, cwd=tmp_path)
+    fill = start_command(
+        client, ["sh", "-c", "touch full; until [ -e go ]; do sleep 0.05; done"], cpu=4, cwd=tmp_path
+    )
     eventually((tmp_path / "full").exists)
     meet = "touch $0-$RANK; until [ -e $0-0 -a -e $0-1 -a -e $0-2 ]; do sleep 0.05; done"
-    gangs = [client.command(["sh", "-c", meet, name], count=3, cpu=1, gang=True, cwd=tmp_path) for name in "ab"]
+    gangs = [
+        start_command(client, ["sh", "-c", meet, name], count=3, cpu=1, gang=True, cwd=tmp_path) for name in "ab"
+    ]
 
     (tmp_path / "go").touch()
 
@@ -137,7 +144,7 @@ def test_members_wait_for_an_executor_that_is_not_ready_also_across_a_failover(n
     cluster = new_cluster(masters=3, executors=2, master_config={"keepalive-ttl": "60s"})
     client = cluster.client()
     cluster.pause("e2")
-    job = client.command(["sh", "-c", "echo $MASTER_PORT > $RANK"], count=2, gang=True, cwd=tmp_path)
+    job = start_command(client, ["sh", "-c", "echo $MASTER_PORT > $RANK"], count=2, gang=True, cwd=tmp_path)
     eventually(lambda: "waits for the other executors of the gang" in cluster.cli("job", "get", job.id).stdout)
     leader = cluster.wait_leader()
     cluster.kill(leader)

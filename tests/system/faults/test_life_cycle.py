@@ -5,6 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 from tempfile import mkdtemp
 
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
@@ -47,17 +48,17 @@ def test_backoffs_and_timeouts_continue_under_a_new_leader(new_cluster: NewClust
     cluster = new_cluster(executors=1)
     client = cluster.client()
     began_s = time.monotonic()
-    failing = client.command(["false"], retries=1, backoff=4)
+    failing = start_command(client, ["false"], retries=1, backoff=4)
     eventually(lambda: "failed" in [step.kind for step in client.job(failing.id).history().tasks])
-    queued = client.command(["true"], selectors=["nowhere"], expires=2.5)
+    queued = start_command(client, ["true"], selectors=["nowhere"], expires=2.5)
     deadline_ms = queued.info().submitted_at_ms + 2_500
 
     cluster.kill(cluster.wait_leader())
 
     # The deadline of `later` is just after that of `queued`. A restarted timeout would reverse their order.
-    now_ms = client.command(["true"], selectors=["nowhere"]).info().submitted_at_ms
+    now_ms = start_command(client, ["true"], selectors=["nowhere"]).info().submitted_at_ms
     left_ms = max(deadline_ms - now_ms, 0) + 50
-    later = client.command(["true"], selectors=["nowhere"], expires=left_ms / 1_000)
+    later = start_command(client, ["true"], selectors=["nowhere"], expires=left_ms / 1_000)
     expired = queued.wait(timeout=60)
     assert expired.error == "timed out after 2500 ms without a placed task (expires)"
     assert expired.ended_at_ms <= later.wait(timeout=60).ended_at_ms

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import tiflow
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.volumes import small_disks
 from tests.system.faults.test_blob_faults import CONFIG, FULL_DISK, LONG_S, MIB
@@ -61,7 +61,7 @@ def test_values_wait_for_room_on_the_disks_without_their_slots(new_cluster: NewC
     for job in jobs.values():
         wait_for_reason(client, job.id, "has no room for")
 
-    assert client.command(["true"], project="other").wait().state == "succeeded"
+    assert start_command(client, ["true"], project="other").wait().state == "succeeded"
     assert "no room: a value of a step" in cluster.cli("job", "get", jobs["call"].id).stdout
     eventually(lambda: "has no room for" in cluster.cli("status").stdout)
     jobs["gone"].cancel()
@@ -95,7 +95,7 @@ def test_jobs_wait_at_the_quotas_of_their_project_and_continue(new_cluster: NewC
     steps = client.projects.get("steps")
     assert steps.memory_quota_bytes == 512 << 10 < steps.memory_bytes < 576 << 10
     with pytest.raises(tiflow.errors.ResourceExhausted, match="tiflow project set steps --memory-max"):
-        client.command(["true"], project="steps")
+        start_command(client, ["true"], project="steps")
     assert start(export, "victim", "victim", 60_000, 3).result() == 180_000
     client.projects.set("steps", memory_max="2MiB")
     for name in ("tiny", "values", "jobs"):
@@ -195,7 +195,7 @@ main.bounds_of = lambda config: replace(bounds_of(config), stalled_max=1)
     )
     waiting = submit(client, export.options(), ("waits", 600_000), {})
     wait_for_reason(client, waiting.id, "--data-max")
-    wait_for_reason(client, client.command(["true"], selectors=["none"]).id, "waiting for room")
+    wait_for_reason(client, start_command(client, ["true"], selectors=["none"]).id, "waiting for room")
     holder.signal("go")
 
     assert [job.result(timeout=LONG_S / 3) for job in (holder, waiting)] == [600_000] * 2
@@ -217,17 +217,17 @@ def test_a_project_that_fills_an_executor_stops_only_itself(small_executor: Path
     talk = ["sh", "-c", "head -c 1000000 /dev/zero; sleep 0.2"]
     batch = start_map(client, bytes, [4 * MIB] * 9, project="greedy")
     batch.wait(timeout=LONG_S)
-    waiting = client.command(talk, count=40, project="greedy")
+    waiting = start_command(client, talk, count=40, project="greedy")
 
     def waits(job: tiflow.Job[Any]) -> bool:
         return any("logs of project greedy" in one.reason for one in client.job(job.id).info().explanations)
 
     eventually(lambda: waits(waiting) and "delete ended jobs" in cluster.cli("status").stdout, LONG_S)
-    assert client.command(talk).wait(timeout=LONG_S).state == "succeeded"
+    assert start_command(client, talk).wait(timeout=LONG_S).state == "succeeded"
     client.job(waiting.id).cancel()
     cluster.restart("e1")
     cluster.wait_executors(1, LONG_S)
-    late = client.command(["sleep", "0.2"], count=20, project="greedy")
+    late = start_command(client, ["sleep", "0.2"], count=20, project="greedy")
     eventually(lambda: waits(late), LONG_S)
     batch.delete()
     assert late.wait(timeout=LONG_S).state == "succeeded"

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tests.support.network import Network, enter_own_network
 from tests.support.work import marks
@@ -36,7 +36,7 @@ def scenario() -> None:
 
         cut: list[str] = []
         relay = eventually(relayed)
-        assert client.command(["true"], count=5).wait(timeout=30).state == "succeeded"
+        assert start_command(client, ["true"], count=5).wait(timeout=30).state == "succeeded"
         assert f"caller=e1 relay={relay}" in cluster.log(cut[0]), "the leader learns the name in the certificate"
 
         cluster.kill(relay)

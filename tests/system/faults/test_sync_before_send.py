@@ -12,6 +12,7 @@ from pathlib import Path
 from google.protobuf.message import DecodeError
 
 from tests.support import strace
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster
 from tiflow.raft.network.direct import TICKET_BYTES
 from tiflow.raft.storage.journal import MAGIC, Recovered, decode_record
@@ -173,12 +174,12 @@ def run(new_cluster: NewCluster, directory: Path, env: dict[str, str]) -> list[C
     cluster = new_cluster(executors=0, env=env, before=lambda name: traced(directory / f"{name}.trace"))
     client = cluster.client()
     for _ in range(10):
-        client.command(["true"])
+        start_command(client, ["true"])
     leader = cluster.wait_leader()
     cluster.kill(leader)
     cluster.wait_leader(other_than=leader)
     for _ in range(10):
-        client.command(["true"])
+        start_command(client, ["true"])
     cluster.stop()
     return [examine(directory / f"{name}.trace", cluster.addresses[name]) for name in cluster.masters]
 

@@ -5,6 +5,7 @@ import re
 import signal
 from collections.abc import Callable
 
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
 
 NewCluster = Callable[..., Cluster]
@@ -33,7 +34,7 @@ queued.QueuedStream.drain = lambda self, _: waiting.set() or drain(self, 60)
 
 
 def runs_a_job(cluster: Cluster) -> bool:
-    return cluster.client().command(["true"]).wait(timeout=60).state == "succeeded"
+    return start_command(cluster.client(), ["true"]).wait(timeout=60).state == "succeeded"
 
 
 def test_a_full_disk_under_the_log_file_ends_no_process(new_cluster: NewCluster):

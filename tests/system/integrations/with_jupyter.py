@@ -141,7 +141,7 @@ def test_cells_redefine_tasks_their_helpers_and_classes(notebook: Notebook):
 
 
 def test_no_cell_waits_for_a_cluster_that_is_down_and_threads_are_limited(notebook: Notebook, cluster: Cluster):
-    notebook.run("future = gated.submit('1'); job = cluster.command(['sleep', '600'])")
+    notebook.run("future = gated.submit('1'); job = tiflow.command(['sleep', '600']).start()")
     cluster.signal("m1", signal.SIGSTOP)
     try:
         job, future, connection = map(notebook.run, ("job", "future", "cluster"))

@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster, descendants, eventually
 from tiflow.exec.worker.unfinished import in_pools, is_busy
 
@@ -290,7 +291,7 @@ def test_tasks_run_again_if_sigterm_reaches_all_processes_of_their_executor(new_
     paths = [tmp_path / name for name in ("command", "function", "step")]
     with tiflow.connect(cluster.master_addrs) as client:
         jobs = [
-            client.command(["sh", "-c", run_once(str(paths[0]))]),
+            start_command(client, ["sh", "-c", run_once(str(paths[0]))]),
             run_unchecked.start(str(paths[1])),
             unchecked_step.start(str(paths[2])),
         ]

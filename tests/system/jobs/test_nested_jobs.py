@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import tiflow
-from tests.support.calls import start
+from tests.support.calls import start, start_command
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.work.nested import submit_and_leave, submit_with_kept_client, tree
 
@@ -42,10 +42,10 @@ def test_calls_that_are_queued_behind_a_waiting_call_run_elsewhere(cluster: Clus
 
 
 def test_commands_can_wait_for_jobs_like_calls(cluster: Cluster):
-    script = "import os, tiflow; print(tiflow.connect(os.environ['TIFLOW_MASTER_ADDRS']).command(['true']).wait(%s))"
+    script = "import tiflow; print(tiflow.command(['true']).start().wait(%s))"
     client = cluster.client()
     for how in ("", "timeout=60"):
-        job = client.command([sys.executable, "-c", script % how], count=2)
+        job = start_command(client, [sys.executable, "-c", script % how], count=2)
         assert job.wait(timeout=LONG_S).succeeded == 2
 
 

@@ -9,7 +9,7 @@ import pytest
 
 import tiflow
 from tests.support.apps import write_app
-from tests.support.calls import steps_of
+from tests.support.calls import start_command, steps_of
 from tests.support.cluster import Cluster
 from tests.support.rest import Http
 from tiflow.client import starting
@@ -137,7 +137,7 @@ def test_a_started_call_shows_its_input_and_its_outcome_however_it_was_started(c
     large.wait(), failed.wait()
     assert large.info().result == "Report(day=2026-03-01, rows=[0, 1, 2, 3, 4, 5, 6, 7, …])"
     assert "in report" in failed.info().traceback
-    command = client.command(["/bin/echo", "--token", "hunter2"])
+    command = start_command(client, ["/bin/echo", "--token", "hunter2"])
     assert (command.id[:5], command.info().command) == ("echo-", "/bin/echo --token ******")
     assert client.start(None, from_job=command.id).id.startswith("echo-")
 

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
 from tiflow.errors import InvalidArgument
 
@@ -166,7 +167,7 @@ def test_the_option_is_refused_where_it_cannot_apply(client):
     with pytest.raises(InvalidArgument, match="calls_per_worker = 40: conflicts with isolated"):
         together.options(isolated=True)
     with pytest.raises(InvalidArgument, match="calls_per_worker: does not apply to a command"):
-        client.command(["true"], calls_per_worker=2)
+        start_command(client, ["true"], calls_per_worker=2)
     with pytest.raises(tiflow.TaskFailed, match="not an async def"):
         tiflow.task("math:sqrt", calls_per_worker=2).start(4).result(timeout=100)
 

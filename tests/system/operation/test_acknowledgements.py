@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.rest import Http
 from tiflow.errors import FailedPrecondition, PermissionDenied
@@ -38,7 +39,7 @@ def test_acknowledgements_survive_the_leader_and_later_failures_show_again(new_c
     ada = cluster.client(token=client.tokens.create("ada", "submitter"))
     cluster.kill("e2")
     eventually(lambda: problems(client) == ["e2 gone"], 30)
-    jobs = [client.command(["false"], id=f"bad{number}") for number in range(7)]
+    jobs = [start_command(client, ["false"], id=f"bad{number}") for number in range(7)]
     before = [job.wait() for job in jobs]
     eventually(lambda: leader_overview(client).archived == 7)
 
@@ -61,9 +62,9 @@ def test_acknowledgements_survive_the_leader_and_later_failures_show_again(new_c
 
 
 def test_a_failure_after_the_overview_was_read_stays(cluster: Cluster, client: tiflow.Client):
-    client.command(["false"], id="seen").wait()
+    start_command(client, ["false"], id="seen").wait()
     revision = leader_overview(client).revision
-    client.command(["false"], id="unseen").wait()
+    start_command(client, ["false"], id="unseen").wait()
 
     Http.of(cluster)("POST", "overview/acknowledge-all", {"revision": revision})
     Http.of(cluster)("POST", "overview/acknowledge", {"name": "unseen", "revision": revision})
@@ -87,7 +88,7 @@ def test_an_older_run_does_not_replace_an_acknowledged_one(client: tiflow.Client
 
 def test_a_failing_job_shows_again_when_another_task_fails(client: tiflow.Client, tmp_path: Path):
     script = f"until [ -e {tmp_path}/{{index}} ]; do sleep 0.05; done; false"
-    job = client.command(["sh", "-c", script], count=3, id="slow")
+    job = start_command(client, ["sh", "-c", script], count=3, id="slow")
     with pytest.raises(FailedPrecondition, match="slow has no failure to acknowledge"):
         client.admin.acknowledge("slow")
     for index in range(2):
@@ -116,7 +117,7 @@ def test_a_tenant_acknowledges_and_sees_only_its_own_failures(cluster: Cluster, 
     for name in ("red", "blue"):
         client.projects.set(name)
         tenants.append(cluster.client(token=client.tokens.create(name, "submitter", projects=[name])))
-        tenants[-1].command(["false"], id="load").wait()
+        start_command(tenants[-1], ["false"], id="load").wait()
     red, blue = tenants
 
     with pytest.raises(PermissionDenied):
@@ -132,7 +133,7 @@ def test_a_delivery_that_keeps_failing_stays_with_its_job_and_is_acknowledged_fo
     client: tiflow.Client, tmp_path: Path
 ):
     hook = {"url": "http://127.0.0.1:1/", "backoff": "50ms"}
-    job = client.command(["test", "-e", str(tmp_path / "fixed")], id="mended", retries=0, on_failure=hook)
+    job = start_command(client, ["test", "-e", str(tmp_path / "fixed")], id="mended", retries=0, on_failure=hook)
     job.wait()
     delivery = client.job(job.info().follow_up.id)
     (tmp_path / "fixed").touch()
@@ -155,7 +156,7 @@ def test_a_delivery_that_keeps_failing_stays_with_its_job_and_is_acknowledged_fo
 def test_a_failed_delivery_is_no_job_of_its_own_but_is_noticed(cluster: Cluster, client: tiflow.Client):
     http, counts = Http.of(cluster), leader_overview(client).jobs
     hook = {"url": "http://127.0.0.1:1/", "retries": 1, "backoff": "1ms"}
-    job = client.command(["true"], id="report", on_success=hook)
+    job = start_command(client, ["true"], id="report", on_success=hook)
     expected = counts.get("failed"), counts.get("succeeded", 0) + 1
 
     def check() -> None:
@@ -208,7 +209,7 @@ def test_many_failures_hide_no_other_failure_without_a_warning(new_cluster: Call
 @pytest.mark.tier(3)
 def test_the_failed_deliveries_of_a_schedule_hide_no_job(cluster: Cluster, client: tiflow.Client):
     http = Http.of(cluster)
-    client.command(["false"], id="payroll").wait()
+    start_command(client, ["false"], id="payroll").wait()
     job = {"argv": ["true"], "on-success": {"url": "http://127.0.0.1:1/", "retries": 0}}
     http("POST", "schedules", {"name": "hook", "cron": "* * 1 1 *", "overlap": "allow", "job": job})
     http("POST", "schedules/hook/pause", {})

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.metrics import samples
 from tests.support.work import marks
@@ -82,11 +82,11 @@ def test_a_draining_executor_waits_for_a_leader_to_report_its_last_task(new_clus
         patches={"e1": SHORT_HANDOVER},
     )
     client, gate, log = cluster.client(), tmp_path / "gate", tmp_path / "log"
-    job = client.command(
-        ["sh", "-c", f"echo start >>{log}; until [ -e {gate} ]; do sleep 0.02; done; echo end >>{log}"]
+    job = start_command(
+        client, ["sh", "-c", f"echo start >>{log}; until [ -e {gate} ]; do sleep 0.02; done; echo end >>{log}"]
     )
     if lease_expires:  # only a running task makes an executor give up its lease
-        other = client.command(["sleep", "600"])
+        other = start_command(client, ["sleep", "600"])
         eventually(lambda: client.job(other.id).tasks()[0].state == "running")
     eventually(log.exists)
     cluster.signal("e1", signal.SIGTERM)

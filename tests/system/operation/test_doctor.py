@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
 from tests.support.ports import free_ports
 from tiflow.cli.main import main
@@ -33,7 +34,8 @@ def test_a_cluster_is_diagnosed_until_its_last_master_is_gone(new_cluster, tmp_p
     token = client.tokens.create("ann", "viewer")
     client.secrets.put("default/key", "planted-secret")
     leak = ["sh", "-c", "echo $OF_JOB $OF_EXECUTOR >&2; exit 3", "planted-argument"]
-    job = client.command(
+    job = start_command(
+        client,
         leak,
         env={"OF_JOB": "planted-env"},
         retries=0,
@@ -96,7 +98,7 @@ def test_invalid_settings_of_the_client_are_explained(tmp_path: Path, capsys):
 def test_executors_are_shown_selected_and_drained(new_cluster):
     cluster: Cluster = new_cluster(masters=1, executors=2, executor_config={"labels": {"zone": "eu"}})
     client = cluster.client()
-    job = client.command(["sleep", "600"], id="long")
+    job = start_command(client, ["sleep", "600"], id="long")
     name = eventually(lambda: job.tasks()[0].executor)
     other = "e1" if name == "e2" else "e2"
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.calls import start_command
 from tests.support.cluster import REPOSITORY, SLOWDOWN, eventually
 
 COUNT = 110
@@ -21,9 +22,9 @@ def test_after_an_election_tasks_continue_and_none_runs_twice(new_cluster, tmp_p
         cluster.wait_executors(COUNT)
         client, marks = cluster.client(), tmp_path / "marks"
         script = f"exec 9> {tmp_path}/lock; (flock -n 9 && echo start || echo twice) >> {marks}; exec sleep 600"
-        client.command(["true"], count=COUNT, id="endless")
+        start_command(client, ["true"], count=COUNT, id="endless")
         eventually(lambda: all(one.running for one in client.admin.executors()))
-        job = client.command(["sh", "-c", script], selectors=["real"])
+        job = start_command(client, ["sh", "-c", script], selectors=["real"])
         cluster.add_executor("e1", labels={"real": "yes"})
         eventually(marks.exists)
         before = {(one.name, one.incarnation) for one in client.admin.executors() if one.name != "e1"}

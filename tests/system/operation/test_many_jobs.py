@@ -12,6 +12,7 @@ from uuid import uuid4
 import pytest
 from msgspec.structs import replace
 
+from tests.support.calls import start_command
 from tests.support.cluster import SLOWDOWN, eventually
 from tests.support.many_jobs import COPIES, ROWS
 from tests.system.security import probe
@@ -48,8 +49,8 @@ def test_each_request_is_answered_in_short_steps(new_cluster, step_s_max: float)
     config = {"keepalive-ttl": "60s", "metadata": {"retention": "1h"}}
     cluster = new_cluster(masters=1, executors=1, patches={"m1": PATCH}, master_config=config)
     client = cluster.client(timeout=120)
-    client.command(["false"], id="failed", retries=0).wait()
-    client.command(["true"], id="ended").wait()
+    start_command(client, ["false"], id="failed", retries=0).wait()
+    start_command(client, ["true"], id="ended").wait()
     client.start(JobSpec("large", (replace(NOWHERE, count=ROWS + 1),))).cancel()
     for id in ("waiting", "fill"):
         client.start(JobSpec(id, (NOWHERE,)))
@@ -84,7 +85,7 @@ def test_each_request_is_answered_in_short_steps(new_cluster, step_s_max: float)
             manage,
         ):
             requests(ask)
-        measured("a job runs", lambda: client.command(["true"], priority=99).wait())
+        measured("a job runs", lambda: start_command(client, ["true"], priority=99).wait())
         best_s = {name: min(times_s.values()) for name, times_s in steps_s.items()}
         if max(best_s.values()) <= step_s_max:  # on a busy machine, even CPU times have outliers
             break

@@ -6,6 +6,7 @@ from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
 
+from tests.support.calls import start_command
 from tests.support.cluster import REPOSITORY, Cluster, eventually
 from tests.support.metrics import samples
 from tests.support.ports import free_port
@@ -67,9 +68,9 @@ def test_monitoring_from_a_healthy_cluster_to_one_without_a_majority(new_cluster
     cluster = new_cluster(executors=1, slots=2, patches=patches, metadata_url=f"sqlite:///{tmp_path}/db", **configs)
     client, http = cluster.client(), cluster.http_addresses
     client._masters.call(api.CreateToken(*parse(TOKEN), "prometheus", "metrics"))
-    client.command(["true"], count=5, id="done").wait()
+    start_command(client, ["true"], count=5, id="done").wait()
     client.job("done").delete()
-    client.command(["true"], count=3, selectors=["nowhere"])
+    start_command(client, ["true"], count=3, selectors=["nowhere"])
 
     # each event and each gauge is reported once
     eventually(lambda: total(cluster, 'placement_refusals_total{filter="selector"}'))

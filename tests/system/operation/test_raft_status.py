@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import SLOWDOWN, Cluster
 from tiflow.views.records import MasterInfo
 
@@ -45,7 +46,7 @@ def test_the_leadership_is_transferred_without_an_outage(cluster: Cluster):
 
     assert cluster.addresses[to] in done.stdout
     assert cluster.wait_leader() == to
-    assert cluster.client().command(["true"]).wait(timeout=60).state == "succeeded"
+    assert start_command(cluster.client(), ["true"]).wait(timeout=60).state == "succeeded"
     unknown = cluster.cli("raft", "transfer", "m9")
     assert unknown.returncode == 2
     assert "m9" in unknown.stderr

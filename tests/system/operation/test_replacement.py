@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import tiflow
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, Process, eventually
 from tests.support.dns import serve_names
 from tests.support.network import Network, enter_own_network
@@ -67,7 +67,7 @@ def test_a_dead_master_is_replaced_at_another_address_while_a_task_runs(entry):
             assert accepts(old_token), "nothing is final yet"
             restart(cluster, name, peers=peers())
             cluster.wait_leader()
-            assert client.command(["true"]).wait(timeout=30 * SLOWDOWN).state == "succeeded"
+            assert start_command(client, ["true"]).wait(timeout=30 * SLOWDOWN).state == "succeeded"
         eventually(lambda: all(can_vote(one) and not one.missing for one in client.admin.raft_status()), within_s=30)
         eventually(lambda: accepts(cluster.admin_token("m3")) and not accepts(old_token))
 
@@ -113,7 +113,7 @@ def scenario() -> None:
         (before,) = only_there.admin.executors()
 
         def works() -> bool:
-            return client.command(["true"]).wait(timeout=30 * SLOWDOWN).state == "succeeded"
+            return start_command(client, ["true"]).wait(timeout=30 * SLOWDOWN).state == "succeeded"
 
         assert works()
         network.unplug(name)  # first, so that no connection is closed

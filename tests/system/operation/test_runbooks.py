@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.master.archive import backup
 from tiflow.sched.state.cluster import FORMAT
@@ -42,7 +42,7 @@ def test_one_master_is_replaced_by_three(new_cluster: Callable[..., Cluster], tm
     one = new_cluster(masters=1, executors=1)
     ended = start_map(one.client(), "operator:neg", KEPT, id="ended")
     assert ended.wait(timeout=20).state == "succeeded"
-    waiting = one.client().command(["sleep", "600"], count=3, id="waiting")
+    waiting = start_command(one.client(), ["sleep", "600"], count=3, id="waiting")
     one.client().job("waiting").pause()
     before = one.client().job("waiting").info()
     stop_all(one)
@@ -56,7 +56,7 @@ def test_one_master_is_replaced_by_three(new_cluster: Callable[..., Cluster], tm
         assert (after.uid, after.state in ("pausing", "paused")) == (before.uid, True)
         three.add_executor("e9")
         three.kill(three.wait_leader())
-        assert client.command(["true"]).wait(timeout=20).state == "succeeded"
+        assert start_command(client, ["true"]).wait(timeout=20).state == "succeeded"
         assert waiting.uid == client.job("waiting").cancel().uid
 
 
@@ -67,7 +67,7 @@ def test_three_masters_move_to_new_addresses(new_cluster: Callable[..., Cluster]
     behind = next(name for name in old.masters if name != leader)
     old.kill(behind)
     for number in range(20):
-        old.client().command(["true"], id=f"job-{number}")
+        start_command(old.client(), ["true"], id=f"job-{number}")
     stop_all(old, signal.SIGKILL)
     ahead = next(name for name in old.masters if name not in (leader, behind))
 
@@ -81,7 +81,7 @@ def test_three_masters_move_to_new_addresses(new_cluster: Callable[..., Cluster]
 
 def test_a_backup_of_a_minority_is_restored_only_with_allow_loss(new_cluster: Callable[..., Cluster], tmp_path: Path):
     old = new_cluster(masters=3, executors=0)
-    old.client().command(["true"], id="j")
+    start_command(old.client(), ["true"], id="j")
     eventually(lambda: len({status.applied_index for status in old.status().values()}) == 1)
     stop_all(old, signal.SIGKILL)
     file = str(tmp_path / "backup")
@@ -110,7 +110,7 @@ def test_clusters_and_restores_neither_see_nor_delete_the_data_of_each_other(
         script = f"echo >>{tmp_path}/runs; echo {name} >&2; touch {name}.txt; yes {name} | head -300"
         client = cluster.client()
         jobs = [
-            client.command(["sh", "-c", script], id=f"{name}-{number}", outputs=["*.txt"], result="stdout")
+            start_command(client, ["sh", "-c", script], id=f"{name}-{number}", outputs=["*.txt"], result="stdout")
             for number in range(count)
         ]
         if not cluster.running("e1"):
@@ -173,7 +173,7 @@ def test_a_dead_master_is_replaced_at_its_address(new_cluster: Callable[..., Clu
     cluster.kill(cluster.wait_leader())
     cluster.wait_leader(within_s=20)
     assert list(cluster.client().job("before").results(ordered=True)) == [-i for i in KEPT]
-    assert cluster.client().command(["true"]).wait(timeout=20).state == "succeeded"
+    assert start_command(cluster.client(), ["true"]).wait(timeout=20).state == "succeeded"
 
 
 @pytest.mark.tier(3)
@@ -184,7 +184,7 @@ def test_a_rolling_upgrade_can_be_finalized_automatically(new_cluster: Callable[
         cluster.kill(name, signal.SIGTERM)
         cluster.restart(name)
         cluster.wait_leader()
-    assert cluster.client().command(["true"]).wait(timeout=20).state == "succeeded"
+    assert start_command(cluster.client(), ["true"]).wait(timeout=20).state == "succeeded"
     eventually(lambda: [format_of(cluster, name) for name in cluster.masters] == [FORMAT] * 3, retry=(OSError,))
 
     cluster.patch("m3", NEWER)
@@ -197,4 +197,4 @@ def test_a_rolling_upgrade_can_be_finalized_automatically(new_cluster: Callable[
     cluster.restart("m3")
     assert cluster.wait_exit("m3") == 5
     assert "upgrade it" in cluster.log("m3")
-    assert cluster.client().command(["true"]).wait(timeout=20).state == "succeeded"
+    assert start_command(cluster.client(), ["true"]).wait(timeout=20).state == "succeeded"

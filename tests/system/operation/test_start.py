@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import sqlalchemy as sa
 
+from tests.support.calls import start_command
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tests.support.mysql import Server
 
@@ -144,8 +145,8 @@ def test_jobs_are_in_mysql_with_their_counts(new_cluster: Callable[..., Cluster]
     url = mysql.create_database("cluster")
     cluster = new_cluster(metadata_url=url)
     client = cluster.client()
-    good = client.command(["true"], count=5, id="good")
-    bad = client.command(["false"], count=1, id="bad")
+    good = start_command(client, ["true"], count=5, id="good")
+    bad = start_command(client, ["false"], count=1, id="bad")
     client.job("bad").cancel()
     good.wait(timeout=20)
     cluster.kill(cluster.wait_leader())
@@ -165,7 +166,7 @@ def test_jobs_are_in_mysql_with_their_counts(new_cluster: Callable[..., Cluster]
 def test_jobs_run_while_the_database_does_not_answer(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(masters=1, executors=1, metadata_url="mysql+pymysql://tiflow:hunter2@127.0.0.1:1/tiflow")
 
-    assert cluster.client().command(["true"]).wait(timeout=20).state == "succeeded"
+    assert start_command(cluster.client(), ["true"]).wait(timeout=20).state == "succeeded"
 
     eventually(lambda: "metadata_unavailable" in cluster.log("m1"))
     assert "hunter2" not in cluster.log("m1")

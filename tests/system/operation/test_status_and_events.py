@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tiflow.cli.main import main
 from tiflow.client.admin.events import EventReader
@@ -43,7 +44,7 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path:
 
     shows("status", 0, "healthy", f"{first} leader", "1 alive")
     shows("raft status", 0, "a majority needs any 2 of the 3 masters")
-    client.command(["sh", "-c", "echo no file >&2; exit 3"], id="a", retries=0).wait()
+    start_command(client, ["sh", "-c", "echo no file >&2; exit 3"], id="a", retries=0).wait()
     shows("status", 0, "needs attention", "job a failed", "tiflow job get a")
     shows("events --job a", 0, "submitted 1 task;", "failed exit code 3: no file")
     eventually(lambda: "a failed" in followed("job"))
@@ -52,7 +53,7 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path:
     leader = cluster.wait_leader(other_than=first)
     shows("status", 0, f"master {first} is down; a majority needs {second} and {third}", f"{leader} leader")
     with tiflow.connect([cluster.addresses[second], cluster.addresses[third]]) as others:
-        others.command(["true"], id="b", selectors=["gpu=1"]).cancel()
+        start_command(others, ["true"], id="b", selectors=["gpu=1"]).cancel()
     eventually(lambda: "b canceled" in followed("job"))
 
     cluster.kill(first)  # a follower by now
@@ -101,7 +102,7 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path:
     cluster.restart(last)
     shows("status", 1, f"Last known state, from {last}")
     cluster.restart(leader)
-    client.command(["true"], id="c", selectors=["gpu=1"])
+    start_command(client, ["true"], id="c", selectors=["gpu=1"])
     eventually(lambda: "c submitted" in followed("job"))
 
     changes = {"a": "submitted started failed", "b": "submitted canceling canceled", "c": "submitted"}
@@ -116,7 +117,7 @@ def test_a_reader_learns_that_events_are_missing(new_cluster: Callable[..., Clus
     behind = EventReader(client._masters, "", 0)
     assert list(behind.read(follow=False)) == []
     for number in range(6):
-        client.command(["true"], id=f"j{number}")
+        start_command(client, ["true"], id=f"j{number}")
 
     assert [event.name or event.change for event in behind.read(follow=False)] == ["reset", "j2", "j3", "j4", "j5"]
 

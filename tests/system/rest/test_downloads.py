@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from bench.web.relay import growth_mb
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.errors import InvalidArgument, Unavailable
 from tiflow.master.archive import backup as backup_file
@@ -45,7 +45,7 @@ def get(cluster: Cluster, path: str, status: int = 200, **headers: str) -> bytes
 
 def test_logs_are_followed_and_resumed(cluster, tmp_path):
     os.mkfifo(gate := tmp_path / "gate")
-    job = cluster.client().command(["sh", "-c", rf"printf 'one \303'; cat {gate}; echo error >&2"])
+    job = start_command(cluster.client(), ["sh", "-c", rf"printf 'one \303'; cat {gate}; echo error >&2"])
     path = f"jobs/{job.id}/logs"
     with begin(cluster, f"{path}?follow=true", **SSE) as events, begin(cluster, f"{path}?follow=true") as text:
         assert next(line for line in events if line.startswith(b"id")) == b"id: 1-4-\n"
@@ -65,7 +65,7 @@ def test_logs_are_followed_and_resumed(cluster, tmp_path):
 
 
 def test_a_reader_that_pauses_does_not_fill_the_memory_of_the_master(cluster):
-    job = cluster.client().command(["head", "-c", "30M", "/dev/zero"])
+    job = start_command(cluster.client(), ["head", "-c", "30M", "/dev/zero"])
     job.wait()
 
     def download() -> int:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.calls import start_command
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.system.security.target import TIMEOUT_S, Target
 from tiflow.security import certificates
@@ -47,7 +48,7 @@ def target(cluster: Cluster, attacker: Tls, tmp_path: Path) -> Iterator[Target]:
     with ExitStack() as stack:
         opener = stack.enter_context(gate.open("r+b", buffering=0))
         client = stack.enter_context(cluster.client())
-        job = client.command(["sh", "-c", f"echo start >> {marks}; read line < {gate}; echo end >> {marks}"])
+        job = start_command(client, ["sh", "-c", f"echo start >> {marks}; read line < {gate}; echo end >> {marks}"])
         eventually(marks.exists)
         target = Target(cluster, attacker, stack)
         term, logged = cluster.status()[target.leader].term, len(cluster.log("e1"))

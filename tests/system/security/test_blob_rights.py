@@ -10,6 +10,7 @@ import grpc
 import pytest
 
 from tests.support import stores
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster
 from tests.support.principals import named
 from tests.system.security.test_rights import Callers
@@ -62,7 +63,7 @@ def test_only_submitters_of_its_project_reach_a_blob(callers: Callers):
         assert callers.walk(proof, callers.follower, bodies) == dict.fromkeys(bodies, code)
     assert blue._masters.call(api.FindBlobs("blue", (blob,))).holders == ((),), "knowing its SHA-256 is not enough"
 
-    for_job = red._masters.call(api.GetTicket(red.command(["true"]).uid, route.holder))
+    for_job = red._masters.call(api.GetTicket(start_command(red, ["true"]).uid, route.holder))
     assert at_executor(callers, route, api.ReadBlobs(route.holder, "blue", (own_blob,))) == "OK"
     assert at_executor(callers, route, read) == "PERMISSION_DENIED"
     assert at_executor(callers, Route(route.holder, route.address, for_job), read) == "PERMISSION_DENIED"

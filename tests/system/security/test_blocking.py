@@ -7,7 +7,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
@@ -28,7 +28,7 @@ def test_own_uids_are_not_reused_and_cannot_splice_into_their_output():
         os.chmod(directory, 0o755)
         cluster = stack.enter_context(Cluster(masters=1, executors=1, data_dir=directory, executor_config=settings))
         client = cluster.client()
-        uids = client.command(["id", "-u"], count=3, result="stdout").results()
+        uids = start_command(client, ["id", "-u"], count=3, result="stdout").results()
         (spliced,) = start_map(client, "builtins:exec", [SPLICE], retries=0).results(details=True)
 
         assert len(set(uids)) == 3

@@ -5,6 +5,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port
 from tests.support.rest import Http
@@ -40,7 +41,7 @@ def test_an_insecure_cluster_accepts_any_caller_but_only_insecure_executors(
 ):
     cluster = new_cluster(masters=1, executors=1, insecure=True)
     assert anonymous_statuses(cluster) == [200, 200]
-    job = cluster.client().command(["echo", "hello"])
+    job = start_command(cluster.client(), ["echo", "hello"])
     job.wait()
     assert [chunk.data for chunk in job.logs()] == [b"hello\n"]
 

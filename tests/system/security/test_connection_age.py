@@ -6,6 +6,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster
 
 #: the master has room for 30 gRPC connections, and renews them after a second
@@ -42,5 +43,5 @@ def test_idle_connections_are_closed_and_sessions_continue(new_cluster: Callable
         accepted = [connection for connection in idle if receive_until_closed(connection)]
 
         assert 0 < len(accepted) <= 30
-        assert cluster.client().command(["true"]).wait().state == "succeeded"
+        assert start_command(cluster.client(), ["true"]).wait().state == "succeeded"
     assert cluster.log("m1").count("session_opened") == sessions

@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 import tiflow
-from tests.support.calls import start
+from tests.support.calls import start, start_command
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.principals import issue_without_role, named
 from tests.system.security.test_rights import ALLOWED, PATHS, Callers, is_refused
@@ -60,7 +60,7 @@ def served(callers: Callers, tls: Tls, ticket: bytes, job_uid: int) -> set[str]:
 
 def test_the_port_of_an_executor_serves_masters_and_tickets(callers: Callers):
     admin, executor = callers.admin, callers.admin.admin.executors()[0].uid
-    job, other = (admin.command(["echo", "hello"], project=name) for name in ("red", "blue"))
+    job, other = (start_command(admin, ["echo", "hello"], project=name) for name in ("red", "blue"))
     ticket = callers.client(callers.token("viewer", "red"))._masters.call(api.GetTicket(job.uid, executor))
     forged = sign_ticket(b"x" * 32, Ticket(job.uid, 1 << 50, 1 << 50))
 
@@ -109,7 +109,7 @@ def test_a_viewer_cannot_fetch_a_large_exception(callers: Callers):
 
 def test_a_revocation_ends_only_the_logs_that_the_revoked_caller_follows(callers: Callers, tmp_path: Path):
     script = f"echo one; until test -e {tmp_path}/go; do sleep 0.05; done; echo two"
-    job, token = callers.admin.command(["sh", "-c", script]), callers.token("viewer")
+    job, token = start_command(callers.admin, ["sh", "-c", script]), callers.token("viewer")
     revoked, other = (callers.client(one).job(job.id).logs(follow=True) for one in (token, callers.token("viewer")))
     assert next(revoked).data == next(other).data == b"one\n"
 
@@ -123,7 +123,7 @@ def test_a_revocation_ends_only_the_logs_that_the_revoked_caller_follows(callers
 
 def test_an_executor_cannot_be_another_one(callers: Callers):
     admin = callers.admin
-    job, victim = admin.command(["sleep", "600"]), admin.admin.executors()[0]
+    job, victim = start_command(admin, ["sleep", "600"]), admin.admin.executors()[0]
     eventually(lambda: admin.job(job.id).tasks()[0].state == "running")
     own = {
         "boot_id": "b",
@@ -158,7 +158,7 @@ def test_a_task_is_a_submitter_in_its_project_until_its_attempt_ends(callers: Ca
         f"cd {tmp_path}; trap '' TERM; cp $TIFLOW_TOKEN_FILE new; mv new token; until [ -e end ]; do sleep .1; done"
     )
     job, theirs = (
-        callers.admin.command(["sh", "-c", one], project=name, grace=3_600)
+        start_command(callers.admin, ["sh", "-c", one], project=name, grace=3_600)
         for one, name in ((script, "red"), ("sleep 600", "blue"))
     )
     token = eventually((tmp_path / "token").read_text, retry=(OSError,))
@@ -176,10 +176,10 @@ def test_a_task_is_a_submitter_in_its_project_until_its_attempt_ends(callers: Ca
     for forged in (task_token(b"x" * 32, placement, start, stop), f"tt_{placement + 1:016x}{token[19:]}"):
         assert is_refused(callers.client(forged))
     theirs.cancel()
-    child = task.command(["sleep", "600"])
+    child = start_command(task, ["sleep", "600"])
     job.cancel()
     with pytest.raises(tiflow.errors.PermissionDenied, match="it was canceled"):
-        task.command(["true"])
+        start_command(task, ["true"])
     child.cancel()
     (tmp_path / "end").touch()
     eventually(partial(is_refused, task))
@@ -187,19 +187,23 @@ def test_a_task_is_a_submitter_in_its_project_until_its_attempt_ends(callers: Ca
 
 def test_tasks_of_all_kinds_submit_to_their_own_project(callers: Callers):
     submitter = callers.client(callers.token("submitter", "red"))
-    code = "import tiflow; print(tiflow.connect().command(['true']).wait().project, end='')"
+    code = "import tiflow; print(tiflow.command(['true']).start().wait().project, end='')"
 
     def nested(_: object) -> tuple[str, int]:
         with tiflow.connect() as client, client.executor(id="inner") as pool:
             size = len(pool.submit(bytes, 1_000).result())
             return client.job("inner").info().project, size
 
-    assert next(submitter.command([sys.executable, "-c", code], result="stdout").results()) == "red"
+    assert next(start_command(submitter, [sys.executable, "-c", code], result="stdout").results()) == "red"
     assert tuple(start(submitter, nested, None).result()) == ("red", 1_000)
 
 
 def test_a_request_is_not_awaited_before_its_caller_is_known_and_not_many_at_once(callers: Callers):
-    job, executor, done = callers.admin.command(["true"]), callers.admin.admin.executors()[0], threading.Event()
+    job, executor, done = (
+        start_command(callers.admin, ["true"]),
+        callers.admin.admin.executors()[0],
+        threading.Event(),
+    )
     ticket = (TICKET, callers.admin._masters.call(api.GetTicket(job.uid, executor.uid)))
     token = "authorization", f"Bearer {callers.token('viewer')}"
     ports = (
@@ -223,7 +227,7 @@ def test_a_request_is_not_awaited_before_its_caller_is_known_and_not_many_at_onc
 
 
 def test_an_executor_cannot_report_errors_of_tasks_that_run_elsewhere(callers: Callers):
-    job = callers.admin.command(["sleep", "600"], count=2)
+    job = start_command(callers.admin, ["sleep", "600"], count=2)
     eventually(lambda: job.info().running == 2)
     hello = pb.Hello(uid="e8", boot_id="b", name="e8", address="127.0.0.1:1", slots=1, draining=True)
     events = [pb.TaskEvent(placement=number, stop=1, kind="failed", error="forged") for number in placements(callers)]

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
 from tests.support.ports import free_port
 from tests.support.principals import issue_without_role, named
@@ -197,7 +198,7 @@ def test_a_stream_ends_with_its_token(web: Web):
     created = json.loads(web.send(web.cluster.tls, "POST /api/v1/tokens", settings)[1])
     token = created["token"]
     assert json.loads(web.send(token, "GET /api/v1/whoami")[1]).items() >= (settings | {"kind": "user"}).items()
-    web.admin.command(["true"], id="own", project="blue", selectors=["never"], env={"A": "hunter2"})
+    start_command(web.admin, ["true"], id="own", project="blue", selectors=["never"], env={"A": "hunter2"})
     assert "hunter2" not in web.send(token, "GET /api/v1/jobs/own?include_config=true")[1]
     with web.open(token, "GET /api/v1/jobs/own/results?follow=true") as results:
         web.send(web.cluster.tls, f"POST /api/v1/tokens/{created['id']}/revoke")

@@ -14,7 +14,7 @@ import pytest
 from cryptography.x509 import load_pem_x509_certificate
 
 import tiflow
-from tests.support.calls import start
+from tests.support.calls import start, start_command
 from tests.support.cluster import Cluster, eventually
 from tests.support.ports import free_port
 from tests.support.principals import named
@@ -55,7 +55,7 @@ def test_an_executor_joins_once_renews_its_certificate_and_can_be_revoked(cluste
     cluster.restart("e7")
     assert start(admin, bytes, 1_000).result() == bytes(1_000)
 
-    job = admin.command(["sleep", "600"])
+    job = start_command(admin, ["sleep", "600"])
     eventually(lambda: job.info().running)
     used.rename(file)
     admin.admin.revoke_certificates("e7")

@@ -16,7 +16,7 @@ import grpc
 import pytest
 from msgspec import msgpack
 
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, channel_of, eventually
 from tiflow import Client, Job
 from tiflow.raft.wire import raft_pb2 as raft
@@ -121,7 +121,7 @@ def test_idle_connections_do_not_block_clients(attacked: Cluster):
                 connection = stack.enter_context(socket.create_connection((host, int(port)), timeout=60))
                 connection.sendall((PREFACE if number % 2 else b"GET ")[: number % 24])
 
-        assert attacked.client().command(["true"]).wait(timeout=20).state == "succeeded"
+        assert start_command(attacked.client(), ["true"]).wait(timeout=20).state == "succeeded"
 
 
 def methods() -> list[tuple[str, bool, bool]]:

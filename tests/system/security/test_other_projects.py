@@ -8,7 +8,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
@@ -26,8 +26,8 @@ def test_a_task_reads_the_files_of_its_project_and_no_others(tmp_path: Path, mon
 
         def readable(project: str, paths: list[Path]) -> list[bool]:
             script = "cat data >&2 && test -r {item}"
-            job = client.command(
-                ["sh", "-c", script], items=[*map(str, paths)], inputs=["data"], project=project, retries=0
+            job = start_command(
+                client, ["sh", "-c", script], items=[*map(str, paths)], inputs=["data"], project=project, retries=0
             )
             return [not one.error for one in job.results(details=True)]
 
@@ -35,9 +35,9 @@ def test_a_task_reads_the_files_of_its_project_and_no_others(tmp_path: Path, mon
         assert next(job.results()) == "mine"
         paths = [next(public.glob("blobs/other.*/*"))]
         if all(one.stat().st_mode & 1 for one in Path(sys.base_prefix).parents):  # a build needs Python
-            assert not client.command(["python", "-V"], packages=[], project="other").wait(timeout=60).error
+            assert not start_command(client, ["python", "-V"], packages=[], project="other").wait(timeout=60).error
             (environment,) = public.glob("envs/*")
-            assert client.command(["true"], packages=environment, retries=0).wait(timeout=60).error
+            assert start_command(client, ["true"], packages=environment, retries=0).wait(timeout=60).error
             paths.append(environment / "pyvenv.cfg")
 
         assert all(readable("other", paths))

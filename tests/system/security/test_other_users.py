@@ -14,6 +14,7 @@ import grpc
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import eventually
 from tests.system.security.test_rights import FORGED, PATHS
 from tiflow.security.local_key import LocalKey
@@ -68,7 +69,7 @@ def test_an_executor_restarts_on_its_port_which_no_other_process_can_take(
         os.kill(int(Path(f"/proc/{reaper}/task/{reaper}/children").read_text()), signal.SIGKILL)
         eventually(lambda starts=starts: len(reapers()) == starts)
     with tiflow.connect(cluster["master_addrs"]) as client:
-        assert client.command(["true"]).wait(timeout=60).state == "succeeded"
+        assert start_command(client, ["true"]).wait(timeout=60).state == "succeeded"
 
     os.kill(executor["pid"], signal.SIGKILL)
     eventually(lambda: not Path(f"/proc/{executor['pid']}").exists())

@@ -15,7 +15,7 @@ from grpc_reflection.v1alpha import reflection_pb2
 from msgspec.structs import fields
 
 import tiflow
-from tests.support.calls import steps_of
+from tests.support.calls import start_command, steps_of
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.principals import issue_without_role, named
 from tiflow.client.workflows.submission import submit
@@ -178,8 +178,8 @@ def test_each_kind_and_role_can_call_only_its_methods(callers: Callers, who: str
 def test_no_method_reaches_an_object_of_another_project(callers: Callers, archived: bool):
     admin = callers.admin
     before = leader_overview(admin).archived
-    job = admin.command(["true"] if archived else ["sleep", "600"], project="red")
-    own = admin.command(["true"], project="blue", selectors=["never"])
+    job = start_command(admin, ["true"] if archived else ["sleep", "600"], project="red")
+    own = start_command(admin, ["true"], project="blue", selectors=["never"])
     admin._masters.call(schedule("theirs", "red"))
     eventually(lambda: not archived or (job.info().ended_at_ms and leader_overview(admin).archived > before))
     spec = JobSpec(job.id, (GROUP,), project="red")
@@ -210,14 +210,14 @@ def test_lists_show_only_the_own_projects_and_viewers_see_no_input(callers: Call
     admin, submitter = callers.admin, callers.client(callers.token("submitter", "green"))
     viewer, before = callers.client(callers.token("viewer", "green")), leader_overview(admin).archived
     theirs: dict[str, Any] = {"project": "red", "labels": {"project": "green"}, "retries": 0}
-    first = submitter.command(["true"], items=["hunter2"], env={"PASSWORD": "hunter2"})
+    first = start_command(submitter, ["true", "{item}"], items=["hunter2"], env={"PASSWORD": "hunter2"})
     for number in range(5):
-        admin.command(["false"], id=f"hidden-{number}", **theirs).wait()
+        start_command(admin, ["false"], id=f"hidden-{number}", **theirs).wait()
     with submitter.executor(id="pool") as pool:
         assert pool.submit(abs, -1).result() == 1
         assert viewer.job("pool").info().project == "green"
-    long = submitter.command(["true"], env={"WORD": "hunter2"}, selectors=["never"])
-    running = admin.command(["sleep", "600"], id="hidden-running", **theirs)
+    long = start_command(submitter, ["true"], env={"WORD": "hunter2"}, selectors=["never"])
+    running = start_command(admin, ["sleep", "600"], id="hidden-running", **theirs)
     admin._masters.call(schedule("hidden", "red"))
     eventually(lambda: leader_overview(admin).archived >= before + 6 and running.info().running)
 
@@ -270,25 +270,25 @@ def test_viewers_see_neither_the_signals_nor_the_arguments_of_a_durable_job(call
 def test_a_project_cannot_fill_the_masters(callers: Callers):
     callers.admin.projects.set("greedy")
     greedy = callers.client(callers.token("submitter", "greedy"))
-    greedy.command(["true"], id="archived", selectors=["never"]).cancel()
+    start_command(greedy, ["true"], id="archived", selectors=["never"]).cancel()
 
     def all_ended_jobs_are_archived() -> bool:
         status = leader_overview(callers.admin)
         return status.archived == sum(status.jobs.get(state, 0) for state in ("succeeded", "failed", "canceled"))
 
     eventually(all_ended_jobs_are_archived)
-    greedy.command(["true"], env={"LARGE": "x" * 3_000_000}, selectors=["never"])
+    start_command(greedy, ["true"], env={"LARGE": "x" * 3_000_000}, selectors=["never"])
     callers.admin.projects.set("greedy", memory_max=3_000_000)
 
     for add in (
-        lambda: greedy.command(["true"]),
+        lambda: start_command(greedy, ["true"]),
         lambda: greedy._masters.call(schedule("more", "greedy")),
         lambda: greedy.job("archived").retry(),
-        lambda: callers.admin.command(["true"], project="greedy"),
+        lambda: start_command(callers.admin, ["true"], project="greedy"),
     ):
         with pytest.raises(tiflow.errors.ResourceExhausted, match="tiflow project set greedy --memory-max"):
             add()
-    assert callers.client(callers.token("submitter", "blue")).command(["true"]).wait().state == "succeeded"
+    assert start_command(callers.client(callers.token("submitter", "blue")), ["true"]).wait().state == "succeeded"
 
 
 def test_deleting_a_project_ends_its_certificates_and_the_streams_that_see_it(callers: Callers):
@@ -311,7 +311,7 @@ def test_deleting_a_project_ends_its_certificates_and_the_streams_that_see_it(ca
 
 
 def test_a_revocation_ends_open_streams(callers: Callers):
-    job, token = callers.admin.command(["true"], selectors=["never"]), callers.token("viewer")
+    job, token = start_command(callers.admin, ["true"], selectors=["never"]), callers.token("viewer")
     certificate = callers.certificate(Principal("user", "reader", "viewer"))
     request = partial(api.WatchJob, job.id)
     streams = [callers.client(proof)._masters.stream(request, limit_s=None) for proof in (token, certificate)]

@@ -16,7 +16,7 @@ import grpc
 import pytest
 
 import tiflow
-from tests.support.calls import start
+from tests.support.calls import start, start_command
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tiflow.exec.data.layout import public_dir
 from tiflow.rpc import api
@@ -102,7 +102,7 @@ class Workload:
 
     def _stream(self) -> None:
         while not self._stopping.wait(0.3):
-            job = self._client.command(["sh", "-c", 'test "$PASSWORD" = hunter2'], secrets=SECRETS)
+            job = start_command(self._client, ["sh", "-c", 'test "$PASSWORD" = hunter2'], secrets=SECRETS)
             assert job.wait(timeout=WAIT_S).state == "succeeded"
             self._streamed += 1
 

@@ -22,6 +22,7 @@ import pytest
 from msgspec import msgpack
 
 from tests.support import calls, imports
+from tests.support.calls import start_command
 from tests.support.cluster import SLOWDOWN, Cluster
 from tests.support.forked import Forked
 from tests.support.ports import free_port
@@ -338,7 +339,7 @@ def test_tasks_cannot_read_a_master_with_other_settings_or_the_keys_of_a_rotatio
         assert all(map(os.path.isfile, paths))
 
         script = 'for path; do if cat "$path" >/dev/null; then echo "$path"; fi; done'
-        job = cluster.client().command(["sh", "-c", script, "sh", *paths], result="stdout")
+        job = start_command(cluster.client(), ["sh", "-c", script, "sh", *paths], result="stdout")
 
         assert next(job.results()).split() == paths[-1:]
 
@@ -356,6 +357,6 @@ def test_a_task_at_level_strict_can_use_its_cluster(top: Path):
     patches = {"e1": "from tests.system.security import machine; machine.enter('root')"}
     config = {"sandbox": {"level": "strict"}, "env": {"PYTHONPATH": str(Path(__file__).parents[3])}}
     with Cluster(1, 1, 2, top, executor_config=config, tls=True, patches=patches) as cluster:
-        job = cluster.client().command([sys.executable, "-c", code], result="stdout", retries=0)
+        job = start_command(cluster.client(), [sys.executable, "-c", code], result="stdout", retries=0)
 
         assert list(job.results()) == ["3\n"]

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import tiflow
-from tests.support.calls import failures, start, start_map
+from tests.support.calls import failures, start, start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.rpc import api
 
@@ -62,12 +62,12 @@ def test_tasks_get_a_secret_and_nothing_stores_or_shows_it(cluster: Cluster, tmp
             repr(pool.submit(careless, None).exception()) == "ValueError('cannot connect with [secret payroll/db]')"
         )
         assert "[secret payroll/db]" in str(pool.submit(lambda: os.stat(os.environ["DB"])).exception())
-    long = client.command(["sleep", "600"], count=2, **ONCE)
+    long = start_command(client, ["sleep", "600"], count=2, **ONCE)
     eventually(lambda: sum(f"DB={PASSWORD}".encode() in environ(pid) for pid in cluster._left_behind()) == 2)
     long.cancel()
     for job in (
         start_map(client, careless, [0], keep_warm=0, **ONCE),
-        client.command(["sh", "-c", "printf $DB >&2; false"], **ONCE),
+        start_command(client, ["sh", "-c", "printf $DB >&2; false"], **ONCE),
     ):
         job.wait()
         assert "[secret payroll/db]" in failures(client.job(job.id))[0].error
@@ -101,9 +101,9 @@ def test_an_idle_worker_process_exits_when_its_secret_is_changed_or_deleted(clus
 def test_a_job_cannot_name_the_secret_or_the_file_of_another_project(cluster: Cluster):
     client, echo = cluster.client(), ["sh", "-c", "echo $DB"]
     with pytest.raises(tiflow.errors.PermissionDenied, match='set project = "payroll"'):
-        client.command(echo, secrets={"DB": "payroll/db"})
+        start_command(client, echo, secrets={"DB": "payroll/db"})
     with pytest.raises(tiflow.NotFound, match="tiflow secret put default/db"):
-        client.command(echo, secrets={"DB": "default/db"})
+        start_command(client, echo, secrets={"DB": "default/db"})
     with client.executor(secrets={"DB": "payroll/db"}) as pool, pytest.raises(Exception, match="belongs to project"):
         pool.submit(os.getenv, "DB").result()
 
@@ -121,20 +121,20 @@ def test_a_secret_named_tiflow_token_gives_a_task_its_role(cluster: Cluster):
     client = cluster.client()
     client.secrets.put("default/ops", client.tokens.create("ops", "operator"))
     secrets = {"TIFLOW_TOKEN": "default/ops"}
-    job = client.command([sys.executable, "-m", "tiflow", "status"], secrets=secrets, result="stdout")
+    job = start_command(client, [sys.executable, "-m", "tiflow", "status"], secrets=secrets, result="stdout")
 
     assert "ops, operator in all projects" in next(job.results())
     assert start(client, lambda: tiflow.connect().admin.whoami().role, secrets=secrets).result() == "operator"
     assert start(client, lambda: tiflow.connect().admin.whoami().role).result() == "submitter"
     with pytest.raises(tiflow.errors.InvalidArgument, match="TIFLOW_TOKEN_FILE"):
-        client.command(["true"], secrets={"TIFLOW_TOKEN_FILE": "default/ops"})
+        start_command(client, ["true"], secrets={"TIFLOW_TOKEN_FILE": "default/ops"})
 
 
 def test_the_audit_log_names_a_clone_and_the_owner_of_a_revoked_token(cluster: Cluster):
     admin = cluster.client()
     token = admin.tokens.create("mallory", "submitter")
     with cluster.client(token=token) as mallory:
-        mallory.command(["true"], id="original", **ONCE).wait()
+        start_command(mallory, ["true"], id="original", **ONCE).wait()
         mallory._masters.call(api.CloneJob("payroll:original", "copy", "token of copy", time.time_ns() // 1_000_000))
         admin.tokens.revoke(mallory.admin.whoami().proof_id)
 
@@ -154,7 +154,7 @@ def test_the_audit_log_has_writes_refusals_and_readings(cluster: Cluster):
     ops, viewer = (
         cluster.client(token=admin.tokens.create(*who)) for who in (("ops", "submitter"), ("eve", "viewer"))
     )
-    ops.command(["true"], id="audited", **ONCE).wait()
+    start_command(ops, ["true"], id="audited", **ONCE).wait()
     list(ops.job("payroll:audited").results())
     viewed = viewer.job("payroll:audited")
     ops.job("payroll:audited").delete()
@@ -176,7 +176,7 @@ def test_tasks_wait_for_a_secret_that_is_gone(cluster: Cluster):
     client = cluster.client()
     client.secrets.put("default/late", "old")
     client.admin.drain("e1")
-    job = client.command(["sh", "-c", 'test "$A" = new'], secrets={"A": "default/late"})
+    job = start_command(client, ["sh", "-c", 'test "$A" = new'], secrets={"A": "default/late"})
     client.secrets.delete("default/late")
     client.admin.undrain("e1")
 
@@ -198,7 +198,7 @@ def test_a_new_leader_gets_the_key_and_tasks_wait_for_a_lost_key(cluster: Cluste
         cluster.restart(name)
     cluster.wait_leader()
     cluster.wait_executors(1)
-    job = client.command(["sh", "-c", 'test -n "$DB"'], count=9, **ONCE)
+    job = start_command(client, ["sh", "-c", 'test -n "$DB"'], count=9, **ONCE)
     eventually(
         lambda: any("no running master has its key" in one.held for one in client.job(job.id).info().explanations)
     )

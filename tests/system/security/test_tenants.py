@@ -14,7 +14,7 @@ import pytest
 
 import tiflow
 from tests.support.apps import write_app
-from tests.support.calls import steps_of
+from tests.support.calls import start_command, steps_of
 from tests.support.cluster import SLOWDOWN, Cluster, eventually, leader_overview
 from tests.support.rest import WAITS, Http
 from tiflow.rpc import api
@@ -63,7 +63,9 @@ def archived(admin: tiflow.Client, *jobs: tiflow.Job[Any]) -> None:
 def test_each_project_has_its_own_job_with_an_id(admin: tiflow.Client, projects: tuple[str, str], tenant: Tenant):
     script = "import os,tiflow;j=tiflow.connect().job(os.getenv('TIFLOW_JOB_ID'))\nprint(j.info().project, j.id)"
     clients = {name: tenant(name) for name in projects}
-    jobs = [one.command([sys.executable, "-c", script], id="order-42", result="stdout") for one in clients.values()]
+    jobs = [
+        start_command(one, [sys.executable, "-c", script], id="order-42", result="stdout") for one in clients.values()
+    ]
     archived(admin, *jobs)
 
     for name, client in clients.items():
@@ -71,14 +73,14 @@ def test_each_project_has_its_own_job_with_an_id(admin: tiflow.Client, projects:
         assert list(client.job("order-42").results()) == [f"{name} order-42\n"]
         assert admin.job(f"{name}:order-42").info().uid == client.job(f"{name}:order-42").info().uid
         with pytest.raises(tiflow.errors.AlreadyExists):
-            client.command(["true"], id="order-42")
+            start_command(client, ["true"], id="order-42")
         assert admin.start(from_job=f"{name}:order-42", id="copy").id == f"{name}:copy"
     with pytest.raises(tiflow.NotFound):
         admin.job("order-42").info()
     with pytest.raises(tiflow.errors.InvalidArgument, match="write PROJECT:order-42"):
         tenant(*projects).job("order-42")
     with pytest.raises(tiflow.errors.InvalidArgument, match="names a project other than"):
-        admin.command(["true"], id=f"{projects[0]}:new", project=projects[1])
+        start_command(admin, ["true"], id=f"{projects[0]}:new", project=projects[1])
     first, second = clients.values()
     first.job("order-42").delete()
     assert second.job("order-42").info().state == "succeeded"
@@ -86,8 +88,8 @@ def test_each_project_has_its_own_job_with_an_id(admin: tiflow.Client, projects:
 
 def test_an_error_does_not_tell_whether_another_project_has_an_id(projects: tuple[str, str], tenant: Tenant):
     spy, victim = map(tenant, projects)
-    own = spy.command(["true"], selectors=["never"])
-    victim.command(["true"], id="taken", selectors=["never"])
+    own = start_command(spy, ["true"], selectors=["never"])
+    start_command(victim, ["true"], id="taken", selectors=["never"])
     victim.schedules.create("taken", SPEC, "@yearly")
     calls: list[Callable[[str], object]] = [
         spy.job,
@@ -107,7 +109,7 @@ def test_an_error_does_not_tell_whether_another_project_has_an_id(projects: tupl
     for call in calls:
         for prefix in ("", f"{projects[1]}:"):
             assert error(call, f"{prefix}taken") == error(call, f"{prefix}free")
-    spy.command(["true"], id="taken-20990101T000000Z", selectors=["never"])
+    start_command(spy, ["true"], id="taken-20990101T000000Z", selectors=["never"])
 
 
 def test_a_submission_token_of_one_project_does_not_affect_another(projects: tuple[str, str], tenant: Tenant):
@@ -179,10 +181,10 @@ def test_a_new_project_inherits_nothing_from_a_deleted_one(
     for project in projects:
         admin.secrets.put(f"{project}/db", "hunter2")
         admin.schedules.create("nightly", SPEC, "@yearly", project=project)
-        archived(admin, admin.command(["true"], id="archived", project=project))
+        archived(admin, start_command(admin, ["true"], id="archived", project=project))
     value = old.put(os.urandom(200_000))
     assert len(value.get()) == 200_000
-    waiting = old.command(["true"], id="waiting", selectors=["never"])
+    waiting = start_command(old, ["true"], id="waiting", selectors=["never"])
     with pytest.raises(tiflow.errors.FailedPrecondition, match="cancel them first"):
         admin.projects.delete(name)
     assert old.admin.whoami().projects == (name,)
@@ -200,7 +202,7 @@ def test_a_new_project_inherits_nothing_from_a_deleted_one(
     assert (list(new.jobs()), new.schedules.list()) == ([], ())
     assert not [event for event in new.admin.cluster_events(tail=10_000) if event.project]
     for id in ("archived", "waiting"):
-        new.command(["true"], id=id, selectors=["never"])
+        start_command(new, ["true"], id=id, selectors=["never"])
     assert [both.job("archived").info().state, both.schedules.get("nightly").project] == ["succeeded", other]
     blobs = api.FindBlobs(name, tuple(value._package.blobs()))
     eventually(lambda: not any(new._masters.call(blobs).holders), within_s=60)
@@ -219,7 +221,7 @@ def test_a_deleted_project_leaves_no_expired_job_in_the_metadata_database(tmp_pa
         admin = cluster.client()
         for name in ("a", "a.b", "b"):
             admin.projects.set(name)
-            admin.command(["true"], id="old", project=name).cancel()
+            start_command(admin, ["true"], id="old", project=name).cancel()
         eventually(lambda: (status := leader_overview(admin)).pruned == 3 and not status.archived, within_s=30)
 
         admin.projects.delete("a")

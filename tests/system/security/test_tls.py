@@ -13,7 +13,7 @@ import pytest
 from cryptography import x509
 
 import tiflow
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.principals import named
 from tiflow.errors import PermissionDenied, Unavailable
@@ -54,7 +54,7 @@ def test_everything_works_over_tls_even_after_the_leader_and_an_executor_have_di
     results = start_map(cluster.client(), "operator:neg", list(range(200)))
     assert sorted(results.results()) == [-i for i in reversed(range(200))]
     mark = tmp_path / "mark"
-    job = cluster.client().command(["sh", "-c", f"echo x >> {mark}; test $(wc -l < {mark}) -gt 1 || sleep 60"])
+    job = start_command(cluster.client(), ["sh", "-c", f"echo x >> {mark}; test $(wc -l < {mark}) -gt 1 || sleep 60"])
     eventually(mark.exists)
 
     cluster.kill(cluster.wait_leader())
@@ -102,7 +102,7 @@ def test_the_events_of_a_job_name_the_certificate_of_each_client(secure: Cluster
     forged = ((FORWARDED, follower), (USER, b"ada"), (ON_BEHALF, api.encode((named("ada"), "::1"))))
 
     with tiflow.connect([secure.addresses[follower]], **ada._asdict()) as client:
-        client.command(["sleep", "600"], id="whose")
+        start_command(client, ["sleep", "600"], id="whose")
     with open_channel(secure.addresses[leader], Tls(*guest), []) as channel:
         channel.unary_unary(api.path(api.CancelJob))(
             api.encode(api.CancelJob(id="whose")), timeout=60, metadata=forged
@@ -117,7 +117,7 @@ def test_only_clients_with_an_allowed_common_name_are_served(new_cluster: Callab
     cluster = new_cluster(masters=1, executors=1, tls=True, master_config=allowed)
     guest = certificates.issue(cluster.certificates, named("guest"), [], days=1)
 
-    assert cluster.client().command(PRINT).wait().state == "succeeded"
+    assert start_command(cluster.client(), PRINT).wait().state == "succeeded"
     with tiflow.connect(cluster.master_addrs, **guest._asdict()) as client, pytest.raises(PermissionDenied) as caught:
         client.admin.executors()
     assert "guest" in str(caught.value)
@@ -140,7 +140,7 @@ def test_certificates_are_renewed_without_a_restart(new_cluster: Callable[..., C
     assert eventually(lambda: shown() != before)
     cluster.kill(cluster.wait_leader(), signal.SIGTERM)
     cluster.wait_leader()
-    assert cluster.client().command(PRINT).wait().state == "succeeded"
+    assert start_command(cluster.client(), PRINT).wait().state == "succeeded"
 
 
 def test_http_uses_tls(secure: Cluster):

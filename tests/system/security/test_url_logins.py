@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import tiflow
-from tests.support.calls import failures, spec_of, start, start_map
+from tests.support.calls import failures, spec_of, start, start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.rpc import api
 
@@ -35,7 +35,7 @@ def test_a_viewer_sees_no_secret_of_a_url(tmp_path: Path):
         packages = f"private @ http://{LOGIN}/{wheel}", f"private @ http://127.0.0.1:1/{wheel}?sig={SECRET}", "other"
         hook = {"url": f"http://{LOGIN}/?token={SECRET}", "retries": 0}
         for package in packages:
-            admin.command(["true", package], packages=[package], retries=0, on_failure=hook).wait(timeout=120)
+            start_command(admin, ["true", package], packages=[package], retries=0, on_failure=hook).wait(timeout=120)
         large = start_map(admin, "builtins:bytes", [1_000], retries=0)
         assert large.wait(timeout=60).state == "succeeded"
         eventually(lambda: len(viewer.jobs(type="notification", state="failed")) == len(packages))

@@ -12,7 +12,7 @@ import pytest
 
 import tiflow
 from tests.support.apps import write_app
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tiflow.security.certificates import Authority, create_authority
 
@@ -220,7 +220,7 @@ def test_incomplete_scheduled_backups_are_reported_and_leave_the_last_complete_o
     cluster = new_cluster(masters=1, executors=1, master_config=config)
     client = cluster.client()
     argv = ["sh", "-c", "touch out; exit {index}"]  # the second task waits for its retry, so the job does not end
-    job = client.command(argv, id="rerun", count=2, outputs=["out"], retries=1, backoff="1h")
+    job = start_command(client, argv, id="rerun", count=2, outputs=["out"], retries=1, backoff="1h")
     eventually(lambda: job.info().groups[0].succeeded)
     start_map(client, "builtins:len", [os.urandom(200_000)], id="lost", selectors=["nowhere"])
     for path in (*blob_files(cluster, "m1"), *blob_files(cluster, "e1")):

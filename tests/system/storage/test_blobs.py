@@ -15,7 +15,7 @@ import pytest
 
 import tiflow
 from tests.support import stores
-from tests.support.calls import start, start_map
+from tests.support.calls import start, start_command, start_map
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tiflow.spec.model import Attachment, Command, GroupSpec, JobSpec
 
@@ -224,7 +224,7 @@ def test_long_lists_of_items_are_pages_whose_items_are_still_shown(cluster: Clus
     ]
 
     items = [letter * 30_000 for letter in "abc"]
-    job = client.command(["printf", "%.2s", "{item}"], items=items, result="stdout")
+    job = start_command(client, ["printf", "%.2s", "{item}"], items=items, result="stdout")
     assert list(job.results()) == ["aa", "bb", "cc"]
     assert list(client.start(from_job=job.id).results()) == ["aa", "bb", "cc"]
 

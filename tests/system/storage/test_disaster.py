@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.apps import write_app
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, channel_of, eventually, leader_overview
 from tests.support.mysql import Server
 from tests.system.faults.test_database_outage import metadata
@@ -77,16 +77,16 @@ def test_a_new_cluster_restores_the_jobs_from_the_database(
     ran, go = tmp_path / "ran", tmp_path / "go"
     done = start_map(client, "operator:neg", [1, 2, 3], id="done")
     assert list(done.results()) == [-1, -2, -3]
-    half = client.command([sys.executable, "-c", MARK, str(ran), str(go)], id="half")
+    half = start_command(client, [sys.executable, "-c", MARK, str(ran), str(go)], id="half")
     eventually(ran.exists)
     was_paused = tmp_path / "was-paused"
-    client.command(["sh", "-c", f"until test -e {was_paused}; do sleep 0.05; done"], count=5, id="paused")
+    start_command(client, ["sh", "-c", f"until test -e {was_paused}; do sleep 0.05; done"], count=5, id="paused")
     client.job("paused").pause()
     was_paused.touch()
     eventually(lambda: client.job("paused").info().state == "paused")
-    client.command(["sleep", "600"], count=5, id="canceled")
+    start_command(client, ["sleep", "600"], count=5, id="canceled")
     client.job("canceled").cancel()
-    client.command(["true"], id="gone")
+    start_command(client, ["true"], id="gone")
     client.job("gone").wait(timeout=20)
     client.job("gone").delete()
     client.secrets.put("default/db", "password")
@@ -125,7 +125,7 @@ def test_a_new_cluster_restores_the_jobs_from_the_database(
     assert client.job("paused").wait(timeout=20).state == "succeeded"
     kinds = [event.kind for event in client.job("half").history().events]
     assert kinds == ["submitted", "started", "restored", "started", "ended"]
-    assert client.command(["true"]).wait(timeout=20).state == "succeeded"
+    assert start_command(client, ["true"]).wait(timeout=20).state == "succeeded"
 
     leader = cluster.wait_leader()
     cluster.kill(leader)
@@ -144,7 +144,7 @@ def test_a_lost_data_directory_is_not_replaced_silently(
     config = {"metadata": {"on-lost-data": choice}}
     cluster = new_cluster(masters=1, executors=0, metadata_url=f"sqlite:///{database}/db", master_config=config)
     client = cluster.client()
-    client.command(["true"], id="waiting")
+    start_command(client, ["true"], id="waiting")
     eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0)
 
     lose_all_disks(cluster)
@@ -236,7 +236,7 @@ def test_a_backup_of_a_running_cluster_is_restored_as_another_cluster(
     one = new_cluster(masters=3, executors=1)
     client = one.client()
     start_map(client, "operator:neg", [1, 2], id="done").wait(timeout=20)
-    client.command(["sleep", "600"], count=2, id="running")
+    start_command(client, ["sleep", "600"], count=2, id="running")
     eventually(lambda: client.job("running").info().running)
     file = str(tmp_path / "online.backup")
     follower = next(name for name in one.masters if name != one.wait_leader())
@@ -244,7 +244,7 @@ def test_a_backup_of_a_running_cluster_is_restored_as_another_cluster(
     shown = one.cli("cluster", "backup", file, "--master-addrs", asked, "--json", check=True).stdout
     again = one.cli("cluster", "backup", file)
     assert (again.returncode, "choose another file" in again.stderr) == (4, True)
-    client.command(["true"], id="later")
+    start_command(client, ["true"], id="later")
     assert json.loads(shown)["jobs"] == 2
     assert Path(file).stat().st_mode & 0o777 == 0o600
     assert {one.data_dir(name).stat().st_mode & 0o777 for name in ("m1", "e1")} == {0o700}
@@ -266,7 +266,7 @@ def test_a_backup_of_a_running_cluster_is_restored_as_another_cluster(
         assert "stray" not in [executor.name for executor in clone.admin.executors()]
         two.add_executor("e9")
         clone.job("running").cancel()
-        assert clone.command(["true"], id="new").wait(timeout=30).state == "succeeded"
+        assert start_command(clone, ["true"], id="new").wait(timeout=30).state == "succeeded"
     assert client.job("running").info().state == "running"
     client.job("running").cancel()
     client.job("running").wait(timeout=20)

@@ -8,7 +8,7 @@ import pymysql
 import pytest
 
 import tiflow
-from tests.support.calls import start, start_map
+from tests.support.calls import start, start_command, start_map
 from tests.support.cluster import eventually, leader_overview
 from tests.support.rest import Http
 
@@ -40,7 +40,7 @@ def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_clu
         masters=3, executors=1, master_config=config, patches=dict.fromkeys(("m1", "m2", "m3"), FAST)
     )
     client = cluster.client()
-    client.command(["false"], id="failed", retries=0).wait(timeout=30)
+    start_command(client, ["false"], id="failed", retries=0).wait(timeout=30)
     start_map(client, "operator:neg", [1], id="succeeded").wait(timeout=30)
     eventually(lambda: leader_overview(client).archived == 2)
     before = client.job("succeeded").info(), list(client.job("succeeded").history().events)
@@ -52,7 +52,7 @@ def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_clu
         cluster.restart(name)
         cluster.wait_leader()
     for id in ("large", "larger"):
-        client.command(["true"], id=id, selectors=["nowhere"], env=LARGE_ENV)
+        start_command(client, ["true"], id=id, selectors=["nowhere"], env=LARGE_ENV)
         client.job(id).cancel()
 
     for name in cluster.masters:
@@ -68,11 +68,11 @@ def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_clu
     ):
         with pytest.raises(tiflow.errors.FailedPrecondition, match="has expired on the masters"):
             needs_masters()
-    assert client.command(["true"], id="failed").wait(timeout=30).state == "succeeded"
+    assert start_command(client, ["true"], id="failed").wait(timeout=30).state == "succeeded"
     only_failed = {"action": "delete", "filter": {"state": ["failed"]}, "expect": 1}
     assert not Http.of(cluster, "m1")("POST", "jobs/bulk", only_failed)["errors"]
     assert [job.state for job in client.jobs() if job.id == "failed"] == ["succeeded"], "only the older job matches"
-    newer = client.command(["true"], id="large")
+    newer = start_command(client, ["true"], id="large")
     newer.wait(timeout=30)
     row = f"SELECT uid FROM added_later.jobs WHERE uid = {newer.uid} AND state = 'succeeded'"
     eventually(lambda: mysql.execute(row))

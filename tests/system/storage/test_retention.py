@@ -9,7 +9,7 @@ from uuid import uuid4
 
 import pytest
 
-from tests.support.calls import failures, start_map
+from tests.support.calls import failures, start_command, start_map
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tiflow.client import job as job_module
 from tiflow.client.client import Client
@@ -71,7 +71,7 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
     good = start_map(client, "builtins:bytes", values, id="good")
     good.wait()
     script = f"test {{index}} = 0 -o -e {mended} && echo {{index}} >> {cluster.directory}/ran"
-    bad = client.command(["sh", "-c", script], count=2, id="bad", retries=0)
+    bad = start_command(client, ["sh", "-c", script], count=2, id="bad", retries=0)
     large = start_map(client, "builtins:bytes", [9_000], id="large")
     submission = api.SubmitJob(JobSpec("repeated", TRUE), "token", int(time.time() * 1_000))
     repeated = client._masters.call(submission)
@@ -79,7 +79,7 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
     client.schedules.trigger("s")
     for job in client.jobs():
         client.job(job.id).wait(timeout=20)
-    client.command(["true"], id="waiting", selectors=["nowhere"])
+    start_command(client, ["true"], id="waiting", selectors=["nowhere"])
     before = everything(cluster, client)
 
     archive(cluster, client, 5)
@@ -89,7 +89,7 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
     assert client._masters.call(submission).uid == repeated.uid
     for job in client.jobs():
         with pytest.raises(AlreadyExists):
-            client.command(["true"], id=job.id)
+            start_command(client, ["true"], id=job.id)
 
     with pytest.raises(FailedPrecondition, match="no task to retry"):
         client.job("good").retry()
@@ -118,4 +118,4 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
                 call()
     assert client._masters.call(submission).uid == repeated.uid
     assert leader_overview(client).jobs == {"waiting": 1, "succeeded": 2}
-    assert client.command(["true"], id="bad").wait(timeout=20).uid > bad.uid
+    assert start_command(client, ["true"], id="bad").wait(timeout=20).uid > bad.uid

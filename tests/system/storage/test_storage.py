@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import tiflow
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tiflow.master.archive import backup as backup_file
 from tiflow.sched.actions.calls import NOTES_KEPT
@@ -33,7 +33,7 @@ backup.page_parts = fail
 
 def add_job(client: tiflow.Client, id: str) -> None:
     """Submit a job that never starts, with more events than a job keeps."""
-    client.command(["true"], id=id, selectors=["nowhere"])
+    start_command(client, ["true"], id=id, selectors=["nowhere"])
     for _ in range(35):
         client.job(id).pause()
         client.job(id).resume()
@@ -137,7 +137,7 @@ def test_backups_contain_the_history(new_cluster, tmp_path):
 
 
 def add_archived_job(client: tiflow.Client) -> None:
-    client.command(["true"], selectors=["nowhere"]).cancel()
+    start_command(client, ["true"], selectors=["nowhere"]).cancel()
     eventually(lambda: leader_overview(client).pruned == 1)
 
 

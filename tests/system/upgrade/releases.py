@@ -11,6 +11,7 @@ from signal import SIGTERM
 from threading import Event
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import REPOSITORY, Cluster, eventually
 
 
@@ -80,7 +81,7 @@ def _load(client: tiflow.Client, stop: Event) -> list[str]:
     """Submit jobs until `stop` is set. Return their ids."""
     ids = []
     while not stop.is_set():
-        ids.append(client.command(["true"], count=20).id)
+        ids.append(start_command(client, ["true"], count=20).id)
         client.job(ids[-1]).wait(timeout=60)
     return ids
 

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 from signal import SIGTERM
 
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster
 
 
@@ -14,7 +15,7 @@ def contents(directory: Path) -> dict[Path, bytes]:
 
 def test_masters_and_executors_refuse_such_a_directory_and_do_not_change_it(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(masters=1, executors=1)
-    cluster.client().command(["echo", "hello"]).wait()
+    start_command(cluster.client(), ["echo", "hello"]).wait()
 
     for name, file in (("e1", "executor.json"), ("m1", "raft/identity.json")):
         cluster.kill(name, SIGTERM)

@@ -10,6 +10,7 @@ from signal import SIGTERM
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import REPOSITORY, Cluster, eventually, leader_overview
 from tests.system.upgrade.releases import changed, cli, lead, patch, restart, roll_masters
 from tiflow.sched.entries import UnreadableEntry
@@ -74,7 +75,7 @@ def test_a_job_that_a_newer_leader_has_accepted_runs_under_an_older_leader(
     large.write_text(f'argv = ["touch", "149.txt"]\noutputs = {OUTPUTS}')
 
     lead(cluster, "m3")
-    cluster.client().command(["true"], id="plain")
+    start_command(cluster.client(), ["true"], id="plain")
     # directly to the leader, because an older follower would reject it
     submitted = cli(
         next_release, "--master-addrs", cluster.addresses["m3"], "job", "run", "-d", str(large), "--id", "large"

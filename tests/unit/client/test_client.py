@@ -18,7 +18,7 @@ import pytest
 from msgspec import msgpack
 
 import tiflow
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.clocks import VirtualTime
 from tiflow.client.client import Client
 from tiflow.errors import (
@@ -67,7 +67,7 @@ def test_a_job_with_calls_of_a_function_is_submitted(client: Client, master: Any
 
 
 def test_a_job_with_commands_is_submitted(client: Client, master: Any):
-    job = client.command(["echo", "{index}"], count=4, env={"A": "b"}, cwd="/tmp")
+    job = start_command(client, ["echo", "{index}"], count=4, env={"A": "b"}, cwd="/tmp")
 
     group = master.specs[job.id].groups[0]
     assert job.id.startswith("echo-")
@@ -90,7 +90,7 @@ def test_options_have_the_same_effect_in_all_kinds_of_jobs(client: Client, maste
         "grace": 2,
         "ulimits": {"memory": 1 << 30},
     }
-    client.command(["true"], **common)
+    start_command(client, ["true"], **common)
     start_map(client, len, ["a"], **common)
     client.start({"argv": ["true"]}, **common)
 
@@ -118,7 +118,7 @@ def test_options_have_the_same_effect_in_all_kinds_of_jobs(client: Client, maste
 )
 def test_an_invalid_option_is_refused(client: Client, options: Any, kind: type[Exception], message: str):
     with pytest.raises(kind, match=message):
-        client.command(["true"], **options)
+        start_command(client, ["true"], **options)
 
 
 @pytest.mark.parametrize("name", ["slots", "tasks", "jobs"])
@@ -172,9 +172,9 @@ def test_a_value_that_equals_its_default_is_not_sent():
 
 
 def test_a_tiny_timeout_is_not_unlimited(client: Client, master: Any):
-    assert master.specs[client.command(["true"], timeout=0.0004).id].groups[0].timeout_ms == 1
+    assert master.specs[start_command(client, ["true"], timeout=0.0004).id].groups[0].timeout_ms == 1
     with pytest.raises(InvalidArgument, match="deadline"):
-        client.command(["true"], deadline=-0.0004)
+        start_command(client, ["true"], deadline=-0.0004)
 
 
 @pytest.mark.parametrize(
@@ -215,14 +215,14 @@ def test_a_module_cannot_submit_jobs_while_it_is_imported_for_a_task(client: Cli
     else:
         monkeypatch.setattr(running, "is_importing", True)
 
-    for submit in (client.executor, lambda: client.command(["true"])):
+    for submit in (client.executor, lambda: start_command(client, ["true"])):
         with pytest.raises(RuntimeError, match='move the submission below `if __name__ == "__main__":`'):
             submit()
 
 
 def test_a_job_without_items_has_no_tasks(client: Client, master: Any, tmp_path: Path):
     start_map(client, "a:b", [], id="python")
-    client.command(["a"], items=[], id="command")
+    start_command(client, ["a"], items=[], id="command")
     client.start(JobSpec("glob", (GroupSpec("g", Command(("a",)), 0, items_glob=f"{tmp_path}/*"),)))
 
     groups = [spec.groups[0] for spec in master.specs.values()]
@@ -231,13 +231,13 @@ def test_a_job_without_items_has_no_tasks(client: Client, master: Any, tmp_path:
 
 def test_argv_must_be_a_list(client: Client):
     with pytest.raises(InvalidArgument, match="must be a list"):
-        client.command("echo a")
+        start_command(client, "echo a")
 
 
 def test_a_submission_is_repeated_with_the_same_token(client: Client, master: Any):
     master.errors = [lose_connection, lose_connection]
 
-    job = client.command(["true"], id="once")
+    job = start_command(client, ["true"], id="once")
 
     assert job.id == "once"
     assert master.calls == ["SubmitJob"] * 3
@@ -247,7 +247,7 @@ def test_a_refusal_is_not_repeated(client: Client, master: Any):
     master.errors = [AlreadyExists("job a exists")]
 
     with pytest.raises(AlreadyExists, match="job a exists"):
-        client.command(["true"], id="a")
+        start_command(client, ["true"], id="a")
     assert master.calls == ["SubmitJob"]
 
 
@@ -327,7 +327,7 @@ def test_a_write_without_an_answer_has_an_unknown_outcome(master: Any):
         Client(master.address) as client,
         pytest.raises(OutcomeUnknown, match="may or may not have taken effect"),
     ):
-        client.command(["true"])
+        start_command(client, ["true"])
 
 
 def test_a_repeated_deletion_succeeds(client: Client, master: Any):
@@ -647,7 +647,7 @@ def test_a_result_that_is_lost_with_its_executor_is_computed_again(
 
 
 def test_a_lost_result_is_reported_only_while_its_job_runs(client: Client, master: Any):
-    job = client.command(["true"], id="a")
+    job = start_command(client, ["true"], id="a")
     master.add_job("a", 1)
     master.add_row("a", 0, 1, values([4, "0" * 64]), executor="dead")
     master.enter = _refuse_rerun

@@ -12,6 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from tiflow.testing import eager
 
@@ -70,7 +71,7 @@ def test_calls_return_ordinary_jobs_and_futures(tiflow_eager):
     with pytest.raises(AlreadyExists):
         echo.options(id="one").start(2)
     with pytest.raises(FailedPrecondition, match="not available in eager mode"):
-        tiflow_eager.command(["true"])
+        start_command(tiflow_eager, ["true"])
 
 
 async def test_calls_work_in_an_event_loop(tiflow_eager):

@@ -18,6 +18,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import eventually
 from tests.unit.master.test_submitted_calls import ADA, Masters
 from tiflow.base.clock import SystemClock
@@ -295,19 +296,19 @@ def test_a_template_that_the_leader_has_deleted_is_sent_again(servers: Servers, 
 def test_a_refused_start_leaves_its_stream_open(servers: Servers, client: Client):
     with pytest.raises(NotFound, match="app shop not found"):
         client.function("shop/missing").start()
-    client.command(["true"], items=[1], id="taken")
+    start_command(client, ["true"], items=[1], id="taken")
     with pytest.raises(AlreadyExists):
-        client.command(["true"], items=[1], id="taken")
+        start_command(client, ["true"], items=[1], id="taken")
 
     assert not any(method == "StartJobs" for method, _ in servers.leader.counts.requests)
 
 
 def test_each_message_of_a_stream_is_authenticated(servers: Servers, client: Client):
-    client.command(["true"], items=[1])
+    start_command(client, ["true"], items=[1])
     assert same.submit(1).result(LONG_S) == 1
 
     servers.leader.is_revoked = True
 
     with pytest.raises(Unauthenticated, match="revoked"):
-        client.command(["true"], items=[1])
+        start_command(client, ["true"], items=[1])
     assert isinstance(same.submit(2).exception(LONG_S), Unauthenticated)

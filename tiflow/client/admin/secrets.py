@@ -14,7 +14,7 @@ class Secrets:
     Example::
 
         client.secrets.put("payroll/db", password)
-        client.command(["./export.sh"], project="payroll", secrets={"DB_PASSWORD": "payroll/db"})
+        tiflow.command(["./export.sh"], project="payroll", secrets={"DB_PASSWORD": "payroll/db"}).start()
     """
 
     def __init__(self, masters: MasterChannel) -> None:

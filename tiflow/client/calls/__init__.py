@@ -17,6 +17,7 @@ A call passes through these stages. Only the first one runs in the user's thread
 The leader keeps a part until the client has its outcomes and releases it. After that, the job has only the counts and
 the failures. `tiflow.master.leader.clients` is the other side.
 
-`executor` offers the same calls as a `concurrent.futures.Executor`. All objects of one connection share one lock,
-which is never held during a request or a callback.
+`commands` takes the place of pickling for a command. `executor` offers the same calls as a
+`concurrent.futures.Executor`. All objects of one connection share one lock, which is never held during a request or a
+callback.
 """

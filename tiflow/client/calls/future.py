@@ -93,7 +93,9 @@ class CallFuture(InputFuture):
             elif isinstance(outcome, Outcome) and outcome.error:
                 error = outcome.load_exception()
                 if error is None:
-                    error = TaskFailed(outcome.error, self.job.id, outcome.group, outcome.index, self.function_name)
+                    error = TaskFailed(
+                        outcome.error, self.job.id, outcome.index, self.function_name, outcome.exit_code
+                    )
             elif isinstance(outcome, Outcome):
                 value = self._decode(cast("bytes", outcome.data))
         except BaseException as problem:  # noqa: BLE001  unpickling may raise anything

@@ -42,6 +42,7 @@ from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.status import CallError, from_rpc_error, is_ours, no_answer
 from tiflow.rpc.to_masters import ATTEMPT_S_MAX
+from tiflow.spec.model import Python
 
 RETRY_S = 0.1
 SILENT_S = 10.0  #: time without a reply after which a notebook says that no master answers
@@ -358,7 +359,8 @@ class Link:
         assert call is not None
         with self._lock:
             group = conversation.parts.template_of(call, pickler.dump_main()).group
-        usable_slots(self._masters, group.selectors, self.stopped)  # refuses other versions of Python
+        if isinstance(group.work, Python):
+            usable_slots(self._masters, group.selectors, self.stopped)  # refuses other versions of Python
         group = replace(group, secrets={}, limits=())  # a missing secret or limit fails only the calls that need it
         spec = replace(job.lane.spec, groups=(group,), open=False)
 

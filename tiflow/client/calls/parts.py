@@ -2,7 +2,9 @@
 
 from collections import deque
 from dataclasses import dataclass
+from typing import Any
 
+from msgspec import Raw
 from msgspec.structs import replace
 
 from tiflow.client.calls.inputs import Call
@@ -11,7 +13,7 @@ from tiflow.client.shipping.refs import Attachments
 from tiflow.python.encoding import call_item
 from tiflow.rpc import api
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.model import GroupSpec
+from tiflow.spec.model import GroupSpec, Python
 from tiflow.spec.record import share_defaults
 
 #: A part takes no further calls at this size. Each lease of its calls takes its functions and blobs to an executor.
@@ -32,7 +34,9 @@ class SentTemplate:
 
 def _sent_template(call: Call, main: bytes, reader: str) -> SentTemplate:
     template = call.template
-    work = replace(template.group.work, functions=(call.function,), main=main)
+    work = template.group.work
+    if type(work) is Python:
+        work = replace(work, functions=(call.function,), main=main)
     if template.shows_output:
         work = replace(work, reader=reader)
     group = replace(template.group, name="main", work=work, count=0)
@@ -76,7 +80,11 @@ class Part:
 
     def message(self, job_uid: int) -> api.CallsPart:
         calls, template = self.calls, self.template
-        items = [call_item(self._functions[call.function], call.arguments, [("", call.text)]) for call in calls]
+        items: list[Any]
+        if type(template.group.work) is Python:
+            items = [call_item(self._functions[call.function], call.arguments, [("", call.text)]) for call in calls]
+        else:
+            items = [Raw(call.arguments) for call in calls]
         arguments = api.EncodedArguments(items_encode(items), 0)
         if len(calls) > 1:
             arguments = replace(arguments, map_count=len(calls))

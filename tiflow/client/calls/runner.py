@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from tiflow.client import by_name, starting
+from tiflow.client.calls import commands
 from tiflow.client.calls.future import CallFuture, Unread
 from tiflow.client.calls.inputs import Call, Inputs
 from tiflow.client.calls.queue import CLIENT_TTL_S, LABEL_CHARS_MAX, Queue
@@ -18,6 +19,7 @@ from tiflow.client.submission import check_imported
 from tiflow.client.workflows import submission as workflow_submission
 from tiflow.errors import FailedPrecondition
 from tiflow.python import calls, texts
+from tiflow.python.commands import line_of
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.pickling import pickler
 from tiflow.python.runner import Arguments, Function, callable_of, name_of, options_for, refuse_submit_in_app
@@ -56,6 +58,8 @@ class ClusterRunner:
         return queue
 
     def submit(self, function: Function, calls: Iterable[Arguments]) -> list[Any]:
+        if function.is_command:
+            return self._submit_command(function, calls)
         refuse_submit_in_app(function)
         explicit, key = function.explicit_options, None
         if _SIMPLE.issuperset(map(type, explicit.values())):  # other values may change, or look alike
@@ -70,6 +74,25 @@ class ClusterRunner:
             if key is not None:
                 self._checked[key] = options
         return self.send(self.queue, function, callable_of(function), options, calls)
+
+    def _submit_command(self, task: Function, arguments: Iterable[Arguments]) -> list[Any]:
+        queue, given = self.queue, check_options(options_for(task, SUBMIT), SUBMIT)
+        given["labels"] = {"function": task.__name__[:LABEL_CHARS_MAX], **given.get("labels", {})}
+        project, call_options, job_options = self.split(given)
+        check_imported()
+        self._check_open(queue)
+        self.client._end_with_task()
+        template = queue.templates.of_command(line_of(task), project, with_own_limit(call_options, task))
+        with self.lock:
+            lane = queue.lane_for(task.__name__, job_options)
+        upload = Upload(self.client._blobs, project, is_deferred=True)
+        ready = commands.calls_of(task, arguments, queue, lane, template, KeyReader(task, call_options), upload)
+        with self.lock:
+            self._check_open(queue)
+            staged = queue.add(lane, ready)
+        for call in staged:
+            self._inputs.add(call)
+        return [call.future for call in ready]
 
     def split(self, options: Mapping[str, Any]) -> SplitOptions:
         """Separate checked options into those of the calls and those of their job."""
@@ -200,6 +223,8 @@ class ClusterRunner:
             queue.detach(FailedPrecondition(self._refusal))
 
     def start(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        if function.is_command:
+            return starting.start_command(self.client, function, args, kwargs)
         named = by_name.named_function(self.client, function)
         if named is not None:
             return named.start(*args, **kwargs)
@@ -208,6 +233,8 @@ class ClusterRunner:
         return starting.start_call(self.client, function.target, args, kwargs, options_for(function, START))
 
     def start_map(self, function: Function, iterables: Sequence[Iterable[Any]], kwargs: dict[str, Any]) -> Any:
+        if function.is_command:
+            return starting.start_command_map(self.client, function, iterables, kwargs)
         named = by_name.named_function(self.client, function)
         if named is not None:
             return named.start_map(*iterables, **kwargs)

@@ -15,7 +15,9 @@ from tiflow.client.shipping.blobs import Blobs
 from tiflow.client.shipping.refs import Attachments, Packer
 from tiflow.client.shipping.ship import ship, with_modules
 from tiflow.client.shipping.uploads import Upload
+from tiflow.client.submission import warn_about
 from tiflow.python import calls, running, versions
+from tiflow.python.commands import CommandLine
 from tiflow.python.specs import current_directory, dependent_group, group_spec
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.limit_option import with_keys
@@ -34,7 +36,7 @@ class Template:
     """Calls with the same template can share a part of a message."""
 
     name: str  #: name of the function
-    group: GroupSpec  #: its work is an attached `Python` without functions
+    group: GroupSpec  #: its work is attached, and has no pickled functions
     upload: Upload | None  #: holds the blobs of `group`, and must be flushed before the first call is sent
     shows_output: bool
 
@@ -77,6 +79,22 @@ class Templates:
             group = replace(group, selectors=group.selectors + base.selectors)
         return _remember(self._complete, key, _checked(name, group, upload, options))
 
+    def of_command(self, line: CommandLine, project: str, options: Mapping[str, Any]) -> Template:
+        """Like `get`, for a command."""
+        directory = current_directory()
+        patterns = [*options.get("inputs", ()), glob.escape(os.path.expanduser(line.stdin_file))]
+        key = line, project, directory, repr(options), repr(_versions_of(patterns))
+        template = self._complete.get(key)
+        if template is not None and _is_usable(template.upload, options):
+            return template
+        work = replace(line.work(directory), attached=True)
+        group = group_spec("any", work, options, directory=directory, files=line.files(directory))
+        upload = Upload(self.blobs, project, is_deferred=True)
+        group = ship(group, upload)
+        warn_about(work, has_items=True)
+        template = _checked(line.__name__, group, upload if group.attachments else None, options)
+        return _remember(self._complete, key, template)
+
     def clear(self) -> None:
         self._shipped.clear()
         self._complete.clear()
@@ -113,7 +131,7 @@ class Templates:
 
 
 def _checked(name: str, group: GroupSpec, upload: Upload | None, options: Mapping[str, Any]) -> Template:
-    any_call = Python("a:b", attached=True)
+    any_call = Python("a:b", attached=True) if isinstance(group.work, Python) else group.work
     any_keys = [("",) * len(group.limits)]
     check_group(with_keys(replace(group, work=any_call, items=items_encode([None])), any_keys))
     return Template(name, group, upload, options.get("output") != "log")

@@ -29,15 +29,15 @@ def shared_inputs(files: Files, start: str) -> list[Source]:
     found = _matches(patterns, files.base, start)
     if files.stdin_data:
         found.append(Source(packs.STDIN, "", size_bytes=len(files.stdin_data), data=files.stdin_data))
-    elif not placeholders.has_any(files.stdin + files.stdin_file):
-        found += _stdin(files.stdin, files.stdin_file, files.base)
+    elif files.stdin_file and not placeholders.has_any(files.stdin_file):
+        found.append(_stdin(files.stdin_file, files.base))
     return found
 
 
 def own_inputs(group: GroupSpec, files: Files, start: str) -> list[list[Source]]:
     """Return the additional inputs of each task, or [] if no input depends on the task."""
     patterns = [_expanded(one, files.base) for one in files.inputs if placeholders.has_any(one)]
-    has_stdin = placeholders.has_any(files.stdin + files.stdin_file)
+    has_stdin = placeholders.has_any(files.stdin_file)
     if not (patterns or has_stdin):
         return []
     key = "inputs" if patterns else "stdin"
@@ -45,11 +45,10 @@ def own_inputs(group: GroupSpec, files: Files, start: str) -> list[list[Source]]
         raise InvalidField(key, "cannot have {item} or {index} if a schedule reads its items at each run; list them")
     tasks: list[list[Source]] = []
     count = 0
-    for index, item in enumerate(_items(group, [*patterns, files.stdin, files.stdin_file])):
+    for index, item in enumerate(_items(group, [*patterns, files.stdin_file])):
         found = _matches([placeholders.fill(one, glob.escape(item), index) for one in patterns], files.base, start)
         if has_stdin:
-            text, file = (placeholders.fill(one, item, index) for one in (files.stdin, files.stdin_file))
-            found += _stdin(text, file, files.base)
+            found.append(_stdin(placeholders.fill(files.stdin_file, item, index), files.base))
         tasks.append(found)
         count += len(found)
         if count > FILES_MAX or group.count > FILES_MAX:
@@ -96,15 +95,12 @@ class _PathLoader(pickle.Unpickler):
         return super().find_class(module, name)
 
 
-def _stdin(text: str, file: str, base: str) -> list[Source]:
-    if file:
-        path = os.path.join(base, os.path.expanduser(file))
-        status = os.stat(path)
-        if not stat.S_ISREG(status.st_mode):
-            raise InvalidField("stdin_file", "must be a regular file", path)
-        return [Source(packs.STDIN, "", path, status.st_size)]
-    data = text.encode(errors="surrogateescape")
-    return [Source(packs.STDIN, "", size_bytes=len(data), data=data)] if data else []
+def _stdin(file: str, base: str) -> Source:
+    path = os.path.join(base, os.path.expanduser(file))
+    status = os.stat(path)
+    if not stat.S_ISREG(status.st_mode):
+        raise InvalidField("stdin_file", "must be a regular file", path)
+    return Source(packs.STDIN, "", path, status.st_size)
 
 
 def _matches(patterns: Sequence[str], base: str, start: str) -> list[Source]:

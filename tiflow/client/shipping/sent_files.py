@@ -61,7 +61,7 @@ def ship_files(group: GroupSpec, upload: Upload) -> GroupSpec:
         group,
         work=work,
         directory="" if files.has_directory else group.directory,
-        files=replace(files, stdin="", stdin_data=b"", start=places.start, is_sent=True),
+        files=replace(files, stdin_data=b"", start=places.start, is_sent=True),
         attachments=(*group.attachments, *packer.attachments),
     )
 

@@ -20,6 +20,7 @@ from tiflow.spec.model import (
     TRACEBACK_CHARS_MAX,
     BatchResult,
     ErrorText,
+    GroupSpec,
     KeptResult,
     Result,
 )
@@ -69,6 +70,12 @@ class ResultWriter(Struct, frozen=True):
     result_bytes_max: int
     #: The URL of the shared store. Without it, large results are written to the box, from which the agent moves them.
     results_url: str = ""
+
+    def for_group(self, group: GroupSpec) -> "ResultWriter":
+        """See `GroupSpec.is_replayed`."""
+        if group.is_replayed:
+            return ResultWriter(self.box, self.result_bytes_max)
+        return self
 
     def write(
         self,

@@ -34,7 +34,7 @@ def become(
     """Replace this process by the program of a command.
 
     Args:
-        fds: The descriptors of stdout, stderr and the file with secrets.
+        fds: The descriptors that `StartCommand` lists.
         usual_files: The soft limit on open files, unless `command` has a limit.
         enter_box: Restricts this process. Raises OSError.
         bounded: Whether a cgroup limits the total memory. Otherwise each process gets a memory limit.
@@ -44,11 +44,12 @@ def become(
     """
     program, cwd = command.argv[0], command.cwd
     try:
-        for number, fd in enumerate((os.open(os.devnull, os.O_RDONLY), *fds[:2])):
+        stdin = fds[2] if command.has_stdin else os.open(os.devnull, os.O_RDONLY)
+        for number, fd in enumerate((stdin, *fds[:2])):
             os.dup2(fd, number)
         env = command.env
         if command.has_secrets:
-            env |= marshal.loads(os.pread(fds[2], os.fstat(fds[2]).st_size, 0))
+            env |= marshal.loads(os.pread(fds[-1], os.fstat(fds[-1]).st_size, 0))
         for signum in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and the program would inherit that
             procs.set_handler(signum, procs.DEFAULT_HANDLER)
         limits = command.ulimits

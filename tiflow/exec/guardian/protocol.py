@@ -63,7 +63,7 @@ class Unpack(Struct, frozen=True):
 
 
 class StartCommand(Message, frozen=True):
-    """Execute a program. Descriptors: stdout, stderr and a file with secrets."""
+    """Execute a program. Descriptors: stdout, stderr, and optionally stdin and a file with secrets."""
 
     token: str
     box: BoxSpec
@@ -82,6 +82,7 @@ class StartCommand(Message, frozen=True):
     #: its memory becomes the memory of later worker processes.
     has_secrets: bool = False
     container: Container | None = None
+    has_stdin: bool = False
 
 
 class CollectOutputs(Message, frozen=True):

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 
 from msgspec import msgpack
 
+from tiflow.base.files import memory_file
 from tiflow.exec.agent.actions import Action, Perform, Run
 from tiflow.exec.agent.outbox import Used
 from tiflow.exec.boxes.pool import clear
@@ -38,12 +39,11 @@ from tiflow.spec.data.items import item_text
 from tiflow.spec.failures import cut, stop_reason_for_task
 from tiflow.spec.model import ERROR_CHARS_MAX, EXECUTOR_FAULT, NOT_STARTED, Command, Result
 
-COMMAND_CHARS_MAX = 6 << 20  #: limit of Linux on arguments and environment together
 STOP_FILE_VARIABLE = "TIFLOW_STOP_FILE"  #: names the file that appears, with the reason, when a command is stopped
 _IN_MEMORY_BYTES = 1 << 20  #: a larger result is buffered in a file
 _HEADER = struct.Struct(">BI")
 _TEXT, _BYTES = 0xDB, 0xC6  #: msgpack types str 32 and bin 32
-NOTHING = msgpack.encode(None)  #: result of a command with output files, so that the leader records its executor
+NOTHING = msgpack.encode(None)  #: result of a submitted command, and of one whose output files need its executor
 
 
 class StdoutResult:
@@ -110,6 +110,7 @@ class CommandProcess:
         self.box.write_token(run)
         self.work_dir = self.box.work_dir
         self._boxes = context.boxes
+        self._recent_output = context.recent_output
         self.last_line = LastLine()
         self._masks = [run.assignment.mask() for _ in streams.NAMES]
         self._logs = [open_log(context, run, run.start, stream) for stream in streams.NAMES]
@@ -148,7 +149,8 @@ class CommandProcess:
         if self._stdout_result is not None:
             task, is_durable = persist.task_of(run, run.start), run.assignment.spec.has_durable_result
             return await asyncio.to_thread(self._stdout_result.store, result_writer, task, is_durable=is_durable)
-        return NOTHING if run.assignment.spec.outputs else None
+        spec = run.assignment.spec
+        return NOTHING if spec.outputs or spec.is_attached else None
 
     def close(self, *, may_run: bool = False) -> None:
         self.read_remaining()
@@ -185,6 +187,12 @@ class CommandProcess:
         self._logs[number].write(data)
         if streams.NAMES[number] == "stderr":
             self.last_line.write(data)
+        elif self._stdout_result is not None:
+            return  # the caller receives this output as the result
+        assignment = self.run.assignment
+        reader = assignment.spec.work.reader
+        if data and reader:
+            self._recent_output.add(reader, assignment.job_uid, self.run.start, streams.NAMES[number], data)
 
 
 @dataclass
@@ -239,10 +247,13 @@ class CommandDriver(Driver[CommandProcess]):
         assert isinstance(spec.work, Command)
         variables = assignment.base_env(self._context.settings.env) | self._variables(run)
         try:
-            argv, own_env, cwd = expand_command(run, variables)
+            work, own_env = expand_command(run, variables)
         except CannotStart as error:
             return self._agent.command_ended(run.slot, run.number, 127, str(error), True, 0, now())
         command = CommandProcess(self._context, f"c{next(self._numbers)}", run, has_result=bool(spec.work.result))
+        if work.stdin:
+            command.child_fds.append(_file_with(work.stdin))
+        argv, cwd = list(work.argv), work.cwd
         env = self._environment(command, own_env)
         env |= task_paths.completed(spec, command.work_dir, env, assignment.variables)
         env[STOP_FILE_VARIABLE] = layout.stop_path(command.box.path)
@@ -251,7 +262,7 @@ class CommandDriver(Driver[CommandProcess]):
             if assignment.start_in_copy is not None and argv[0].startswith("./"):
                 argv[0] = f"{command.start_dir}/{argv[0]}"
         task = None
-        if not (spec.work.result or spec.outputs):  # the exit code is the whole outcome
+        if not (work.result or spec.outputs or work.attached):  # the exit code is the whole outcome
             task = (assignment.placement, run.start)
         self._launch(command, argv, env, cwd=cwd, task=task)
         return []
@@ -291,6 +302,7 @@ class CommandDriver(Driver[CommandProcess]):
             timeout_ms=spec.timeout_ms,
             unpack=process.files_to_unpack(),
             container=run.assignment.container,
+            has_stdin=len(process.child_fds) > len(streams.NAMES),
         )
         self._context.guardian.start_command(command, process.child_fds, run.assignment.secrets)
         for fd in process.child_fds:
@@ -335,7 +347,7 @@ class CommandDriver(Driver[CommandProcess]):
             if run.assignment.spec.outputs or command.has_left_files():
                 await self._outputs.collect(run, run.start, command.box, command.note)
             if not outcome.error and self._is_current(command):
-                writer = self._context.settings.result_writer(command.box.path)
+                writer = self._context.settings.result_writer(command.box.path).for_group(run.assignment.spec)
                 outcome.result = await self._store_result(command, lambda: command.store(writer))
         except Exception as problem:  # noqa: BLE001  see `_describe_problem`
             error = self._describe_problem(run, problem)
@@ -412,31 +424,25 @@ class CannotStart(Exception):
     """The task does not describe a valid command; a retry would not help."""
 
 
-def expand_command(run: Run, variables: dict[str, str]) -> tuple[list[str], dict[str, str], str]:
-    """Return argv, env and cwd of a command, with the placeholders replaced. The values of env may
-    refer to `variables`. Raises CannotStart."""
-    work, env = run.assignment.spec.work, run.assignment.spec.env
-    assert isinstance(work, Command)
+def expand_command(run: Run, variables: dict[str, str]) -> tuple[Command, dict[str, str]]:
+    """Return a command and its env, with the placeholders replaced. The values of env may refer to `variables`.
+    Raises CannotStart."""
+    spec = run.assignment.spec
+    assert isinstance(spec.work, Command)
     try:
         text = item_text(run.items[0]) if run.items else str(run.start)
     except ValueError as error:
         raise CannotStart(f"its item {error}") from None
-
-    chars = len(text) * sum(placeholders.count_items(part) for part in (*work.argv, *env.values(), work.cwd))
-    if chars > COMMAND_CHARS_MAX:
-        raise CannotStart(f"the command must be at most {COMMAND_CHARS_MAX} characters, got {chars} from its item")
-
-    if not placeholders.is_safe(work.argv, text):
-        raise CannotStart(
-            f"its item {text!r:.80} would be split or run as code, because {{item}} is part of a script in argv; "
-            f"{placeholders.REMEDY}"
-        )
-
-    def fill(template: str) -> str:
-        return placeholders.fill(placeholders.fill_time(template, run.assignment.spec.scheduled), text, run.start)
-
     try:
-        env = {name: placeholders.expand(name, value, variables, fill) for name, value in env.items()}
-        return [fill(arg) for arg in work.argv], env, fill(work.cwd)
+        return placeholders.fill_command(spec.work, spec.env, variables, text, run.start, spec.scheduled)
     except ValueError as error:
         raise CannotStart(str(error)) from None
+
+
+def _file_with(text: str) -> int:
+    """Return the descriptor of a file in memory, from which a program can read this text."""
+    fd = memory_file("tiflow-stdin")
+    with open(fd, "wb", closefd=False) as file:
+        file.write(text.encode())
+    os.lseek(fd, 0, os.SEEK_SET)
+    return fd

@@ -705,9 +705,10 @@ class Worker:
         if len(value) <= RESULT_INLINE_BYTES_MAX:
             return value
         task, is_durable = (batch.job_uid, batch.spec.name, index, batch.attempt), batch.spec.has_durable_result
+        writer = self._result_writer.for_group(batch.spec)
         while True:
             try:
-                kept = self._result_writer.write(*task, value, is_durable=is_durable, placement=batch.result_owner)
+                kept = writer.write(*task, value, is_durable=is_durable, placement=batch.result_owner)
                 break
             except OSError as error:
                 if not (is_durable and is_out_of_room(error)):

@@ -81,6 +81,8 @@ def _group_of(state: State, call: Call, job: Call, arguments: Arguments) -> Grou
     elif job.kind is Kind.WORKFLOW:
         group = steps.group_of_step(state, call, group)
 
+    if request.is_replayed:
+        group = replace(group, is_replayed=True)
     if request.scheduled is not None:
         group = replace(group, scheduled=request.scheduled)
     if request.cause is not None:

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from functools import partial
 
 from msgspec import msgpack
+from msgspec.structs import replace
 
 from tiflow.daemon.offload import INLINE_BYTES_MAX, offload
 from tiflow.errors import (
@@ -35,7 +36,7 @@ from tiflow.sched.state.loads import add_to
 from tiflow.sched.state.state import State
 from tiflow.spec.keys import id_is_taken
 from tiflow.spec.model import CheckedRun
-from tiflow.spec.steps import StepReply, StepRequest
+from tiflow.spec.steps import AWAIT, StepReply, StepRequest
 
 TOLD_MAX = 4  #: queued steps of one lease for which no process waits; a correct executor sends at most two
 RETRY_PAUSE_S = 0.2  #: before a request is repeated that may succeed in a moment
@@ -142,6 +143,8 @@ class StepRequests:
 
         if admitted.child is not None:
             await self._begin_child(admitted, admitted.child.request.id)
+        elif request.begin is not None and request.begin.kind == AWAIT:
+            await self._begin_await(admitted)
         elif admitted.has_changes:
             await self._proposer.propose_internal(step_requests.take_steps, admitted)
         elif call.kind is Kind.WORKFLOW:
@@ -191,6 +194,16 @@ class StepRequests:
             await self._archive.unarchive(job_id, archived.uid, take_steps)
         except FailedPrecondition as error:  # it has just expired, so the next try begins it again
             raise Unavailable(str(error)) from None
+
+    async def _begin_await(self, admitted: Steps) -> None:
+        """Commit a step that waits for a job, which may be in the archive."""
+        state = self._term.state
+        start = step_requests.start_of_awaited(state, admitted)
+        job = state.calls.get(start.call)
+        if job is None or job.request.id != start.job_id:
+            archived = await self._archive.job(start.job_id, start.call)
+            admitted = replace(admitted, archived=step_requests.source_in_archive(archived, start))
+        await self._proposer.propose_internal(step_requests.take_steps, admitted)
 
     async def _compared_steps(self, check: Call, checked: CheckedRun, after: int) -> StepReply:
         """Answer the job that checks a repair. It can only read the steps of a run in its own project."""

@@ -237,6 +237,7 @@ def _ended(state: State, job: Call, result: Result, row: int, start: int, stop: 
         stop=stop,
         attempt=attempt.number,
         outcome=name,
+        exit_code=outcome.exit_code,
         executor=attempt.executor,
         ended_at_ms=attempt.ended_at_ms,
         error=error,

@@ -19,7 +19,20 @@ from tiflow.sched.state import parts
 from tiflow.sched.state.calls import Call, Phase
 from tiflow.sched.state.state import State
 from tiflow.spec.model import TEXT_CHARS_MAX
-from tiflow.spec.steps import CALL, END, JOB, PAGE_BYTES, PAGE_STEPS, SLEEP, START, Fold, Step, StepFilter, StepPage
+from tiflow.spec.steps import (
+    AWAIT,
+    CALL,
+    END,
+    JOB,
+    PAGE_BYTES,
+    PAGE_STEPS,
+    SLEEP,
+    START,
+    Fold,
+    Step,
+    StepFilter,
+    StepPage,
+)
 from tiflow.views.schedule_grid import row_of
 from tiflow.views.steps import state_of
 
@@ -60,7 +73,7 @@ def all_steps(captured: Captured) -> tuple[list[Step], dict[int, tuple[str, int]
         elif job.stop is not None or job.outcome is not None:
             pending[row.number] = "canceled", step.attempt
         else:
-            pending[row.number] = "running" if row.job_id else "waiting", step.attempt
+            pending[row.number] = "running" if row.job_id and row.call else "waiting", step.attempt
     return steps, pending
 
 
@@ -208,7 +221,7 @@ def _links(shown: Mapping[int, list[Step]], entries: Mapping[int, list[Step]]) -
     for number, members in shown.items():
         needed: set[int] = set()
         for step in members:
-            if step.spec.kind in (CALL, JOB, START):
+            if step.spec.kind in (CALL, JOB, START, AWAIT):
                 needed.update(step.spec.needs)
         others = {entry_of[one] for one in needed if one in entry_of} - {number}
         links[number] = tuple(sorted(others)[:LINKS_MAX])

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from tiflow.base.counting import VALUES_MAX, has_more_values
 from tiflow.base.parts import in_parts
-from tiflow.errors import AlreadyExists, InvalidArgument, Rejected, TiflowError
+from tiflow.errors import AlreadyExists, InvalidArgument, Rejected, TiflowError, Unavailable
 from tiflow.master.work import admission, children, outcomes, payloads, steps
 from tiflow.master.work.admission import Admitted
 from tiflow.sched.actions import attempts, workflows
@@ -24,18 +24,19 @@ from tiflow.sched.actions.inputs import Source
 from tiflow.sched.actions.lookup import key_of, leased_call
 from tiflow.sched.actions.quotas import Level, QuotaExceeded, check_quota
 from tiflow.sched.actions.workflows import Holder, history
-from tiflow.sched.state import calls, sizes
+from tiflow.sched.state import calls, parts, sizes
 from tiflow.sched.state.calls import Call, Code, Kind
 from tiflow.sched.state.state import State
 from tiflow.spec import validate
 from tiflow.spec.arguments import Arguments
 from tiflow.spec.data.blocks import items_in
-from tiflow.spec.data.items import check_items
+from tiflow.spec.data.items import check_items, check_texts
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.keys import derive_key
 from tiflow.spec.limits import check_keys
-from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, MASTER_GROUP, Attachment, GroupSpec, Python
+from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, MASTER_GROUP, Attachment, GroupSpec, Python, Work
 from tiflow.spec.steps import (
+    AWAIT,
     CALL,
     CANCEL,
     CANCELED,
@@ -62,6 +63,10 @@ EXIT = StepReply(must_exit=True)
 #: A workflow that has met a quota tries again after this multiple of `linger_ms`, so its replays cost little.
 QUOTA_PAUSE_FACTOR = 20
 
+_IS_GONE = calls.Outcome(Code.CANNOT_RUN, message="it was deleted or has expired before the workflow waited for it")
+#: only a `unique` key can make a workflow join a map
+_IS_MAP = calls.Outcome(Code.CANNOT_RUN, message="it is a map, whose results only a task can read")
+
 _FINISHED_KINDS = frozenset({CALL, JOB, START, CANCELED, CONTINUE, END})
 _decode = msgpack.Decoder(StepRequest).decode
 
@@ -73,6 +78,7 @@ class Steps(Struct, frozen=True):
     request: StepRequest
     calls: tuple[Admitted, ...] = ()  #: one for each of `request.calls`
     child: Admitted | None = None
+    archived: Source | None = None  #: for an AWAIT whose job has left the state; see `source_in_archive`
 
     @property
     def has_changes(self) -> bool:
@@ -124,7 +130,7 @@ def admit(state: State, call: Call, request: StepRequest) -> Steps:
             spec = remote.spec
             if remote.group not in groups:
                 groups[remote.group] = _admit_group(request.groups[remote.group], call.request.project)
-            admitted_calls.append(_with_arguments(groups[remote.group], remote))
+            admitted_calls.append(_with_arguments(groups[remote.group], remote, request.groups[remote.group].work))
     except Rejected as error:
         assert spec is not None
         raise _naming(spec, error) from None
@@ -145,22 +151,25 @@ def _has_matching_kinds(request: StepRequest) -> bool:
     spec = request.begin
     if spec is None:
         return request.child is None
-    kinds = (SLEEP, SIGNAL, CANCEL) if request.child is None else (JOB, START)
+    kinds = (SLEEP, SIGNAL, CANCEL, AWAIT) if request.child is None else (JOB, START)
     has_matching_wait = (spec.wait_ms is not None) == (spec.kind == SLEEP)
-    return spec.kind in kinds and has_matching_wait and len(spec.needs) == int(spec.kind == CANCEL)
+    return spec.kind in kinds and has_matching_wait and len(spec.needs) == int(spec.kind in (CANCEL, AWAIT))
 
 
 def _admit_group(group: GroupSpec, project: str) -> Admitted:
     work = group.work
-    if not isinstance(work, Python) or not work.durable or work.checks or group.name == MASTER_GROUP:
+    is_step = not isinstance(work, Python) or (work.durable and not work.checks)
+    if not is_step or work.attached or group.name == MASTER_GROUP:
         raise InvalidField("groups", "must consist of steps")
     if group.count != 1 or group.gang:
         raise InvalidField("groups", "must have one task for each step")
     return admission.admit_group(validate.with_any_keys(group), project)  # each call brings its own keys
 
 
-def _with_arguments(group: Admitted, remote: RemoteStep) -> Admitted:
+def _with_arguments(group: Admitted, remote: RemoteStep, work: Work) -> Admitted:
     check_items((remote.item,), "item")
+    if not isinstance(work, Python):
+        check_texts((remote.item,), "item")
     if items_in(remote.item) != 1:
         raise InvalidField("item", "must be a block with one item")
     attachments: tuple[Attachment, ...] = ()
@@ -185,6 +194,29 @@ def key_of_child(state: State, admitted: Steps) -> str:
     so that the step can adopt it."""
     assert admitted.request.begin is not None
     return derive_key(key_of(state, state.calls[admitted.holder.uid]), admitted.request.begin.path)
+
+
+def start_of_awaited(state: State, admitted: Steps) -> parts.Step:
+    """Return the step that has started the job for which a request waits. A workflow can wait for no other job.
+
+    Raises:
+        InvalidArgument: The request names another kind of step.
+    """
+    assert admitted.request.begin is not None
+    start = state.steps.get((admitted.holder.uid, admitted.request.begin.needs[0]))
+    if start is None or start.spec.kind != START or not start.call:
+        raise InvalidField("needs", "must be a step that has started a job")
+    return start
+
+
+def source_in_archive(archived: State | None, start: parts.Step) -> Source:
+    """Return an awaited job with its outcome, given what the archive has for its uid."""
+    job = None
+    if archived is not None and not archived.is_expired:
+        job = archived.calls.get(start.call)
+    if job is None or job.outcome is None or job.request.id != start.job_id:
+        return Source(start.call, outcome=_IS_GONE)
+    return Source(job.uid, outcome=_IS_MAP if job.kind is Kind.MAP else job.outcome)
 
 
 # ---- actions
@@ -244,7 +276,7 @@ def _try_to_begin(
     since = len(state.journal)
     try:
         if work is None:
-            _begin_without_work(state, holder, spec)
+            _begin_without_work(state, admitted, spec)
         else:
             _begin_work(state, holder, spec, remote, work)
     except QuotaExceeded as error:
@@ -259,11 +291,24 @@ def _try_to_begin(
     return True
 
 
-def _begin_without_work(state: State, holder: Holder, spec: StepSpec) -> None:
-    if spec.kind == CANCEL:
+def _begin_without_work(state: State, admitted: Steps, spec: StepSpec) -> None:
+    holder = admitted.holder
+    if spec.kind == AWAIT:
+        start = start_of_awaited(state, admitted)
+        workflows.await_job(state, holder, spec, _source_of(state, start, admitted.archived), start.job_id)
+    elif spec.kind == CANCEL:
         workflows.cancel_step(state, holder, spec, spec.needs[0], stops_running=spec.name == FORCE)
     else:
         workflows.begin_wait(state, holder, spec)
+
+
+def _source_of(state: State, start: parts.Step, archived: Source | None) -> Source:
+    job = state.calls.get(start.call)
+    if job is not None and job.request.id == start.job_id:
+        return Source(job.uid, outcome=_IS_MAP if job.kind is Kind.MAP else None)
+    if archived is None:
+        raise Unavailable(f"job {start.job_id} has only just moved to the archive; try again")
+    return archived
 
 
 def _begin_work(state: State, holder: Holder, spec: StepSpec, remote: RemoteStep | None, work: Admitted) -> None:

@@ -13,13 +13,13 @@ from tiflow.sched.state import calls, parts
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code
 from tiflow.sched.state.state import State
 from tiflow.spec.model import Attachment, Blob, GroupSpec, KeptResult, Python
-from tiflow.spec.steps import END, FUTURE_CANCELED, JOB_CANCELED, Outcome, Step, workflow_warnings
+from tiflow.spec.steps import AWAIT, END, FUTURE_CANCELED, JOB_CANCELED, Outcome, Step, workflow_warnings
 
 WARNED_SIGNALS_MAX = 8  #: names of signals in the warning of a job
 
 #: Like `outcomes.decode_result`, but a step keeps larger values in the log than a call does.
 _decode_value = msgpack.Decoder(bytes | KeptResult).decode
-_NO_VALUE = Outcome(error="its task has not recorded its result")
+_NO_VALUE = Outcome(error="its result was not stored in the cluster, so a replay could not read it")
 
 
 def is_step(state: State, call: Call) -> bool:
@@ -33,9 +33,10 @@ def group_of_step(state: State, call: Call, group: GroupSpec) -> GroupSpec:
     The template of a step has no code, because each closure has a template of its own, and all of them would repeat
     the code of the workflow. The executor also fetches the large values that the step takes as inputs.
     """
+    if not isinstance(group.work, Python):
+        return replace(group, is_replayed=True)
     workflow = payloads.group_of(state, state.calls[call.owner]).work
     assert isinstance(workflow, Python)
-    assert isinstance(group.work, Python)
     blobs: dict[Blob, None] = {}
     for row in inputs_of(state, call):
         assert row.outcome is not None
@@ -85,6 +86,8 @@ def outcome_of(row: parts.Step) -> Outcome | None:
         return Outcome()
     if row.cause:
         return Outcome(error=f"step {row.cause} has failed", cause=row.cause)
+    if code in CANCELLATIONS and row.spec.kind == AWAIT:
+        return Outcome.of_error(f"job {row.job_id} was canceled")
     if code is Code.OWNER_CANCELED:
         return JOB_CANCELED
     if code in CANCELLATIONS and row.job_id and not row.canceled_by:
@@ -97,9 +100,11 @@ def outcome_of(row: parts.Step) -> Outcome | None:
         error = outcomes.code_text(outcome)
     if outcome.values:
         return _with_value(Outcome.of_error(error), outcome.values[0])
-    if row.job_id:
+    if row.spec.kind == AWAIT and code is Code.CANNOT_RUN:
+        error = f"job {row.job_id} has no result: {error}"
+    elif row.job_id:
         error = f"job {row.job_id} has failed: {error}"
-    return Outcome.of_error(error)
+    return replace(Outcome.of_error(error), exit_code=outcome.exit_code)
 
 
 def _with_value(outcome: Outcome, encoded: bytes) -> Outcome:

@@ -58,7 +58,8 @@ def admit_template(group: GroupSpec, project: str) -> Admitted | Rejected:
 
 def _check_attached(group: GroupSpec) -> None:
     work = group.work
-    if not isinstance(work, Python) or not work.attached or work.deployed or work.durable or group.count:
+    is_plain = not isinstance(work, Python) or not (work.deployed or work.durable)
+    if not work.attached or not is_plain or group.count:
         raise InvalidArgument("work: must describe submitted calls, and have no tasks")
 
 

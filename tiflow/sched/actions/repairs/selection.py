@@ -20,7 +20,7 @@ from tiflow.sched.actions.lookup import newest_step
 from tiflow.sched.state.calls import Code
 from tiflow.sched.state.parts import Rewind, Step, Workflow
 from tiflow.sched.state.state import State
-from tiflow.spec.steps import CALL, CANCELED, END, JOB, SLEEP, Renewal
+from tiflow.spec.steps import AWAIT, CALL, CANCELED, END, JOB, SLEEP, Renewal
 
 RENEWALS_MAX = 1_000  #: a replay compares each step with all renewals of its workflow
 _LAST_STEPS = 3  #: enough for END, the position of a cancellation, and the newest step that the function has taken
@@ -72,9 +72,10 @@ class Selection:
             return True
         if outcome is None:
             return spec.kind != SLEEP or spec.is_timeout  # a sleep continues, but a timeout begins anew
-        if outcome.code is Code.OWNER_CANCELED:
+        if outcome.code is Code.OWNER_CANCELED and spec.kind != AWAIT:
             return True
-        if outcome.code is Code.FUTURE_CANCELED:  # this time, the function may not cancel it or its input
+        if outcome.code is Code.FUTURE_CANCELED and spec.kind != AWAIT:
+            # this time, the function may not cancel it or its input
             return self.is_later(step.canceled_by) or (has_lost_input and not step.canceled_by)
         if outcome.code is Code.SUCCEEDED:
             return spec.is_timeout and (step == self._newest_taken or self._is_ignored(step))
@@ -83,7 +84,7 @@ class Selection:
     def renews(self, step: Step) -> bool:
         """Whether a step that is repeated gets a new key. A call that has failed may still have had its effect, which
         must not be repeated, so such a call keeps its key."""
-        if not self.is_later(step.number):
+        if not self.is_later(step.number) or step.spec.kind == AWAIT:
             return False
         return bool(step.job_id) or (step.spec.kind == CALL and _has_succeeded(step))
 

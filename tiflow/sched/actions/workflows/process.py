@@ -113,17 +113,17 @@ def start_job(state: State, holder: Holder, spec: StepSpec, request: Request, so
     request = _request_of_step(state, workflow, spec, request)
     job = children.find_earlier(state, request) or jobs.find_same_job(state, request)
     if job is None:
-        job = jobs.create(state, request, sources, Level.ADDED)
+        job = jobs.create(state, replace(request, is_replayed=True), sources, Level.ADDED)
     step = replace(new_step(state, workflow, spec), outcome=Outcome(), call=job.uid, job_id=job.request.id)
     add_step(state, step, Level.ADDED)
 
 
-def await_job(state: State, holder: Holder, spec: StepSpec, source: Source) -> None:
+def await_job(state: State, holder: Holder, spec: StepSpec, source: Source, job_id: str = "") -> None:
     """Begin a step that ends with the outcome of a job which the workflow does not own. See also `inputs.link`."""
     workflow = _admit_step(state, holder, spec)
     if workflow is None:
         return
-    step = add_step(state, new_step(state, workflow, spec), Level.ADDED)
+    step = add_step(state, replace(new_step(state, workflow, spec), job_id=job_id), Level.ADDED)
     inputs.link(state, workflow.uid, step.project, [source], spec.number)
     outcome = state.inputs[workflow.uid, spec.number, 0].outcome
     if outcome is not None:

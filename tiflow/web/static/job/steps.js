@@ -17,7 +17,7 @@ const RUNNING = "The workflow is running. A plain call appears as a step once it
 const CLOSED = { step: "", attempt: "" };
 const ATTEMPTS_MAX = 10;
 const WORST_FIRST = ["failed", "running", "waiting", "canceled", "skipped", "succeeded"];
-const VERBS = { signal: "wait for", start: "start", continue: "continue as new" };
+const VERBS = { signal: "wait for", start: "start", await: "wait for job", continue: "continue as new" };
 
 export const useSteps = (job, query) =>
   useData(query && withQuery(pathOf("jobs", job.id, "steps"), query), {
@@ -156,7 +156,7 @@ function OneStep({ job, query }) {
   </div>`;
 }
 
-const isWait = (step) => ["sleep", "signal"].includes(step.kind);
+const isWait = (step) => ["sleep", "signal", "await"].includes(step.kind);
 const endOf = (job, step) => (step.fold ?? step).ended_at_ms ?? job.ended_at_ms ?? now.value;
 const isOf = (step) => (bar) =>
   bar.group === step.group &&
