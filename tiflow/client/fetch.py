@@ -79,6 +79,7 @@ class Fetcher:
         self._is_retry = is_retry
         self.job_has_ended = False  #: as far as the caller knows; then the masters need not be told of a loss
         self._warned: set[str] = set()  #: executors whose lost results were logged
+        self._gone: set[str] = set()  #: executors that were gone when the masters were last asked
         #: the executor that read the store when this process could not
         self._store_reader: ExecutorInfo | None = None
         self._store: str | None = None  #: URL of the shared store according to the masters; None: not yet known
@@ -107,6 +108,8 @@ class Fetcher:
         pause_s, give_up_s = 0.1, time.monotonic() + FETCH_S_MAX
         attempt: Callable[[Kept, str], bytes | str] = self._from_store if kept.file.url else self._from_executor
         address, damaged = kept.row.address, 0
+        if kept.row.executor in self._gone:  # trying all routes takes seconds, and many results may be lost
+            address = ""
         while not stop.is_set():
             try:
                 found = attempt(kept, address)
@@ -236,7 +239,12 @@ class Fetcher:
 
     def _executor(self, uid: str) -> ExecutorInfo | None:
         executors = self._masters.call(api.ListExecutors())
-        return next((executor for executor in executors if executor.uid == uid), None)
+        found = next((executor for executor in executors if executor.uid == uid), None)
+        if found is None or found.state == "gone":
+            self._gone.add(uid)
+        else:
+            self._gone.discard(uid)
+        return found
 
     def _lost(self, kept: Kept) -> str | None:
         place = "the shared store" if kept.file.url else "its executor"

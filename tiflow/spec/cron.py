@@ -117,6 +117,15 @@ def time_in(job_id: str) -> Millis | None:
     return round(at.timestamp() * 1_000)
 
 
+def knows_zone(timezone: str) -> bool:
+    """Whether this machine knows a time zone."""
+    try:
+        _zone(timezone)
+    except InvalidArgument:
+        return False
+    return True
+
+
 def show_local(at_ms: Millis, timezone: str) -> str:
     """Format a time in a time zone: `2026-11-25 02:30:00 CET`."""
     return f"{datetime.fromtimestamp(at_ms / 1_000, _zone(timezone)):%Y-%m-%d %H:%M:%S %Z}"

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from tiflow.exec.data import logs
 from tiflow.exec.data.logs import BoundedLog, LogReader
+from tiflow.spec.keys import FIRST_FENCE_MAX
 
 STEPS = st.lists(st.one_of(st.integers(1, 3_000), st.just("read")), max_size=30)
 
@@ -110,3 +111,10 @@ def test_expired_logs_are_removed_and_then_the_oldest_until_the_rest_fits(tmp_pa
     assert 0 < left <= 260_000
     assert (old, large) == ([], [1, 2, 3])
     assert logs.job_uids(str(tmp_path / "logs")) == [4, 5]
+
+
+def test_the_directory_of_every_possible_uid_is_listed(tmp_path):
+    for name in (FIRST_FENCE_MAX, 2**64, "other"):
+        (tmp_path / str(name)).mkdir()
+
+    assert logs.job_uids(str(tmp_path)) == [FIRST_FENCE_MAX]

@@ -15,11 +15,13 @@ from tiflow.sched.actions.admin import cluster as cluster_actions
 from tiflow.sched.actions.admin import projects
 from tiflow.sched.actions.schedules import backfills, definitions, firing, history
 from tiflow.sched.actions.schedules.runs import Items
+from tiflow.sched.leader import BUG_PAUSE_MS
 from tiflow.sched.state.calls import Call, Code, Phase, Request, Role
 from tiflow.sched.state.cluster import Project, Template
 from tiflow.sched.state.options import FollowUp
 from tiflow.sched.state.schedules import BackfillStop, Schedule
 from tiflow.sched.state.state import Clock
+from tiflow.spec import cron
 from tiflow.spec.deployed.apps import Timing
 
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
@@ -316,6 +318,35 @@ def test_the_leader_supplies_the_items_of_each_run() -> None:
     cluster.advance(MINUTE_MS)
     supply(Items(error="permission denied"))
     assert cluster.alerts() == [Code.ITEMS_UNREADABLE]
+
+
+def test_a_trigger_with_an_idempotency_key_is_recognized_after_its_receipt_is_gone() -> None:
+    cluster = Scheduled(cron="@yearly")
+
+    def trigger(key: str) -> int:
+        return cluster.run(firing.trigger, "s", jobs.Token(key, 7, cluster.now_ms, is_idempotency_key=True)).uid
+
+    first = trigger("key")
+    cluster.put(cron="@monthly")
+    cluster.run(lambda state: state.receipts.delete("key"))
+
+    assert trigger("key") == first
+    assert list(cluster.state.calls) == [first]
+    assert trigger("another key") != first
+
+
+def test_an_unknown_time_zone_is_reported_once_and_loses_no_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Scheduled(alerts=True, checks=False)  # the leader logs the paused timer as a bug
+
+    with monkeypatch.context() as patch:
+        patch.setattr(cron, "ZoneInfo", {}.__getitem__)
+        cluster.advance(MINUTE_MS)
+        cluster.advance(BUG_PAUSE_MS)
+    assert cluster.alerts() == [Code.UNKNOWN_ZONE]
+    assert cluster.schedule.last_firing.refusal.code is Code.UNKNOWN_ZONE
+
+    cluster.advance(BUG_PAUSE_MS)
+    assert cluster.schedule.last_firing.job_id == "s-20270115T080100Z"
 
 
 def test_a_schedule_lists_its_newest_runs_until_they_are_deleted(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -287,7 +287,7 @@ def job_uids(directory: str) -> list[int]:
 
 
 def _is_number(name: str) -> bool:
-    return name.isascii() and name.isdigit() and len(name) <= 15
+    return name.isascii() and name.isdigit() and int(name) < 2**53  # uids begin at the clock in microseconds
 
 
 def _disk_usage(path: str) -> tuple[int, float]:

@@ -20,6 +20,7 @@ _OUTCOMES = {
     Code.OVERLAPPED: "skipped",
     Code.TOO_MANY_RUNS: "skipped",
     Code.ITEMS_UNREADABLE: "failed",
+    Code.UNKNOWN_ZONE: "failed",
 }
 _STOPS = {
     BackfillStop.TIMES_CHANGED: "the times of the schedule were changed",

@@ -71,6 +71,7 @@ _SENTENCES = {
     Code.TOO_MANY_RUNS: "too many runs have not ended",
     Code.QUOTA_EXCEEDED: "its project has reached a quota",
     Code.ITEMS_UNREADABLE: "its items cannot be read",
+    Code.UNKNOWN_ZONE: "the leader does not know its time zone; update the package tzdata on all masters",
 }
 
 ENDINGS = {

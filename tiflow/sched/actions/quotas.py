@@ -52,10 +52,14 @@ def check_quota(state: State, name: str, level: Level, memory_bytes: int, jobs: 
         remedy = f"raise the quota with `tiflow project set {name} --memory-max SIZE`"
         if quota_bytes < _own_memory_quota(state, project):
             remedy = "raise [metadata] memory-max of the masters, which all projects share"
+        if memory_bytes > allowed_bytes:
+            remedy = f"it can never fit, so {remedy}"
+        else:
+            remedy = f"cancel some of its jobs or wait for them to end, or {remedy}"
         raise QuotaExceeded(
             f"project {name} uses {size(usage.memory_bytes)} of the masters' memory, this needs "
             f"{size(memory_bytes)} more, and such work may fill {size(allowed_bytes)} of its quota of "
-            f"{size(quota_bytes)}; cancel some of its jobs or wait for them to end, or {remedy}"
+            f"{size(quota_bytes)}; {remedy}"
         )
 
 

@@ -97,12 +97,13 @@ def close(state: State, uid: int) -> None:
 
 
 def expire_client(state: State, client: str) -> None:
-    """Stop all calls of a client whose lease has run out."""
+    """Stop all calls of a client whose lease has run out.
+
+    A job fails even if all its calls have ended. The client may still have outcomes to read or calls to send, and if
+    it was only paused, it must learn why it has lost them.
+    """
     for _, uid in state.index.clients.with_prefix((client,)):
-        if state.maps[uid].unfinished:
-            calls.stop(state, state.calls[uid], Outcome(Code.CLIENT_GONE))
-        else:
-            close(state, uid)
+        calls.stop(state, state.calls[uid], Outcome(Code.CLIENT_GONE))
 
 
 def _find(state: State, uid: int) -> Call:

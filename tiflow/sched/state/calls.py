@@ -91,6 +91,7 @@ class Code(IntEnum):
     TOO_MANY_RUNS = 53
     QUOTA_EXCEEDED = 54
     ITEMS_UNREADABLE = 55
+    UNKNOWN_ZONE = 56  #: the leader's database of time zones lacks the zone of the schedule
 
 
 CANCELLATIONS = frozenset({Code.CANCELED, Code.KILLED, Code.OWNER_ENDED, Code.OWNER_CANCELED, Code.FUTURE_CANCELED})

@@ -4,6 +4,7 @@ from enum import IntEnum
 from typing import Literal, TypeAlias
 
 from tiflow.sched.state.calls import Outcome, Phase, Request
+from tiflow.sched.state.cluster import Receipt
 from tiflow.spec.deployed.apps import Timing
 from tiflow.spec.model import DEFAULT_PROJECT, Millis
 from tiflow.spec.record import Record
@@ -59,6 +60,9 @@ class Schedule(Record, frozen=True):
     last_firing: Firing = Firing()
     follow_up: str = ""  #: the id of the newest `on_failure` job for a run that could not start
     ended_runs: tuple[EndedRun, ...] = ()  #: the newest few that are not deleted, in the order of their ends
+    #: The answers to the newest few triggers that had an idempotency key. The cluster drops its own receipts, and the
+    #: id of a run does not follow from the key, so nothing else would recognize a late repeat.
+    receipts: tuple[Receipt, ...] = ()
 
     #: Sorted periods that do not overlap. The period of a run lasts from its time to the next time of the cron line,
     #: so that runs with the same state merge into one period. A time in the history never gets a regular run, which

@@ -59,6 +59,15 @@ def test_the_calls_of_a_client_that_is_gone_are_stopped() -> None:
     assert cluster[other].phase is Phase.OPEN
 
 
+def test_the_job_of_a_client_that_is_gone_fails_although_no_call_is_unfinished() -> None:
+    client = Client()
+    client.cluster.report(client.submit(0))
+
+    client.cluster.run(submissions.expire_client, "laptop")
+
+    assert client.cluster[client.job].outcome.code is Code.CLIENT_GONE
+
+
 @pytest.mark.parametrize(
     ("code", "phase"), [(Code.SUCCEEDED, Phase.SUCCEEDED), (Code.RAISED, Phase.FAILED), (None, Phase.CANCELED)]
 )

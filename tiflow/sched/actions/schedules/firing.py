@@ -20,12 +20,18 @@ from tiflow.spec.model import Millis, ScheduledTime
 MISSED_AFTER_MS = 60_000  #: a run that is later than this was missed; an election takes less time
 #: A run counts as stuck once it has blocked this many scheduled times, or all times in this span.
 STUCK_TIMES, STUCK_MS = 10, 3_600_000
+RECEIPTS_KEPT = 20  #: see `Schedule.receipts`
+_UNKNOWN_ZONE = Outcome(Code.UNKNOWN_ZONE)
 
 
 def fire(state: State, name: str, items: Items | None = None) -> None:
     """Handle the time that a schedule has been waiting for, and let the schedule wait for its next time."""
     schedule, wall_ms = state.schedules[name], state.clock.wall_ms
     timing, at_ms = schedule.timing, schedule.next_at_ms
+    if not cron.knows_zone(timing.timezone) and schedule.last_firing.refusal != _UNKNOWN_ZONE:
+        _report_unknown_zone(state, schedule)
+        return
+
     is_missed = wall_ms - at_ms > MISSED_AFTER_MS
     if is_missed and timing.missed == "run-once":
         at_ms = cron.last_fire_ms(timing.cron, timing.timezone, wall_ms) or at_ms
@@ -97,6 +103,20 @@ def _start(state: State, schedule: Schedule, request: Request, items: Items | No
 
 
 # ---- runs that could not start
+
+
+def _report_unknown_zone(state: State, schedule: Schedule) -> None:
+    """Tell the users that this leader cannot compute the times of a schedule.
+
+    The time stays due, so that the schedule continues once a leader knows the zone. Until then, `fire` raises an
+    error, and the leader pauses the timer.
+    """
+    at_ms = schedule.next_at_ms
+    schedule = state.schedules.put(
+        replace(schedule, last_firing=Firing(at_ms, state.revision + 1, "", _UNKNOWN_ZONE))
+    )
+    key = derive_key(state.cluster_row.origin, schedule.project, "zone", schedule.name, at_ms)
+    _report(state, schedule, replace(schedule.request, key=key), _UNKNOWN_ZONE)
 
 
 def _firing_of(state: State, schedule: Schedule, time: ScheduledTime, refusal: Outcome | None) -> Firing:
@@ -172,12 +192,19 @@ def trigger(state: State, name: str, token: jobs.Token, by: str = "", items: Ite
         FailedPrecondition: The items could not be read, or the schedule has changed since they were read.
     """
     schedule = find_schedule(state, name)
+    for receipt in schedule.receipts:
+        if (receipt.client, receipt.number) == (token.client, token.number):
+            return receipt
     if schedule.reads_items != (items is not None):
         raise FailedPrecondition(f"schedule {name} was changed in the meantime; run the command again")
     if items is not None and items.error:
         raise FailedPrecondition(f"schedule {name}: cannot read its items: {items.error}")
     time = replace(runs.scheduled_time(state, schedule, state.clock.wall_ms), at_ms=0, until_ms=0)
-    return jobs.start(state, replace(runs.request_of(schedule, time, items), by=by), token)
+    receipt = jobs.start(state, replace(runs.request_of(schedule, time, items), by=by), token)
+    if token.is_idempotency_key:
+        receipts = (*schedule.receipts, receipt)[-RECEIPTS_KEPT:]
+        state.schedules.put(replace(state.schedules[name], receipts=receipts))
+    return receipt
 
 
 def rewind_slice(state: State) -> None:
