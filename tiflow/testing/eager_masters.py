@@ -22,6 +22,7 @@ from tiflow.sched.actions.lookup import find_job
 from tiflow.sched.state.calls import Call, Code, Kind, Outcome, Phase
 from tiflow.sched.state.state import State
 from tiflow.spec.model import JobSpec, KeptResult
+from tiflow.spec.steps import AWAIT
 from tiflow.testing.eager_executor import Executor, Work
 from tiflow.testing.eager_scheduler import Scheduler, plain_job
 from tiflow.views.records import JobInfo, JobPage, JobUpdate
@@ -105,10 +106,13 @@ class EagerMasters:
                     yield job_info(self._state, job), outcomes.code_text(outcome), self._data_of(outcome)
 
     def _unread_failure(self, job: Call) -> Outcome | None:
-        """A parent receives the failure of its child. The failed cleanup of a canceled workflow is never visible."""
+        """A workflow receives the failure of its child, and of a job that it waits for. The failed cleanup of a
+        canceled workflow is never visible."""
         if job.phase is Phase.CANCELED and job.outcome is not None and job.outcome.caused_by is Code.RAISED:
             return job.outcome
         if job.phase is not Phase.FAILED or job.owner or job.uid in self._read:
+            return None
+        if any(step.spec.kind == AWAIT and step.job_id == job.request.id for step in self._state.steps.values()):
             return None
         failures = (result.outcome for _, result in results.results_from(self._state, job.uid, 0))
         return next((outcome for outcome in failures if outcome.code is Code.RAISED), job.outcome)

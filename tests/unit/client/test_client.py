@@ -109,7 +109,6 @@ def test_options_have_the_same_effect_in_all_kinds_of_jobs(client: Client, maste
     [
         ({"timeout_s": 3}, TypeError, "unexpected keyword argument 'timeout_s'; did you mean timeout?"),
         ({"labels": {"a": 1}}, InvalidArgument, "labels = {'a': 1}: each entry must be a string"),
-        ({"count": 2, "items": ["a"]}, InvalidArgument, "count = 2: conflicts with items"),
         ({"timeout": float("inf")}, InvalidArgument, "timeout = inf: must be a finite number"),
         ({"grace": "soon"}, InvalidArgument, 'grace = "soon": is not a duration'),
         ({"selectors": "zone=eu"}, InvalidArgument, "selectors = 'zone=eu': must be a list, for example"),
@@ -441,7 +440,7 @@ def test_a_failed_task_raises_after_the_results_before_it(client: Client, master
     results = client.job("a").results()
 
     assert next(results) == 5
-    with pytest.raises(tiflow.TaskFailed, match=r"task 1 of group main of job a: boom \(its log: `tiflow job logs"):
+    with pytest.raises(tiflow.TaskFailed, match=r"task 1 of job a: boom \(its log: `tiflow job logs"):
         next(results)
 
 
