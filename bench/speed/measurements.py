@@ -93,15 +93,15 @@ class Measurements:
             "a bare fork and exit, CPU ms": float(subprocess.check_output([sys.executable, "-c", _FORK]))
         }
 
-    def pool(self) -> Figures:
+    def submit(self) -> Figures:
         def submit_all() -> None:
             futures = [pool.submit(operator.neg, number) for number in range(TASKS)]
             assert sum(future.result() for future in futures) == -sum(range(TASKS))
 
         with self._client.executor() as pool:
             times = latencies_ms(lambda: pool.submit(operator.neg, 1).result())
-            return {"one call of a pool, p50 ms": statistics.median(times)} | rate(
-                "calls of a pool", TASKS, submit_all
+            return {"one submitted call, p50 ms": statistics.median(times)} | rate(
+                "submitted calls", TASKS, submit_all
             )
 
     def array(self) -> Figures:
@@ -121,7 +121,7 @@ class Measurements:
         }
 
 
-NAMES = ("idle", "task", "command", "jobs", "pool", "array")
+NAMES = ("idle", "task", "command", "jobs", "submit", "array")
 
 
 def serve() -> None:

@@ -71,7 +71,7 @@ def remove_jobs(client: tiflow.Client) -> list[str]:
     """Cancel the running jobs of tests, and delete their ended jobs. Return the ids of the jobs that were found."""
     jobs = [job for job in client.jobs(limit=1_000) if job.project != RESIDENT]
     for job in jobs:
-        with suppress(tiflow.NotFound):  # pools delete their own jobs
+        with suppress(tiflow.NotFound):  # executors of `concurrent.futures` delete their own jobs
             if job.ended:
                 client.job(job.id).delete()
             else:

@@ -1,5 +1,5 @@
-"""Pools behave like executors of `concurrent.futures`. These tests check the same as CPython's own tests of executors
-(Lib/test/test_concurrent_futures), and additional features of pools."""
+"""`Client.executor()` behaves like the executors of `concurrent.futures`. These tests check the same as CPython's own
+tests (Lib/test/test_concurrent_futures), and additional features."""
 
 import asyncio
 import copyreg

@@ -73,7 +73,7 @@ class MetadataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     url: str = ""  #: SQLAlchemy URL of a database that mirrors all jobs; "": none
     #: how long finished jobs stay in memory; after that, they are archived
     retention: Annotated[Duration, Between("0s", "3650d")] = Duration("5m")
-    #: memory that the records of all projects may use in each master; see `sched.state.quota`
+    #: memory that the records of all projects may use in each master; see `sched.actions.quotas`
     memory_max: Annotated[Size, Between("1MiB", "1024TiB")] = Size("4GiB")
     #: what masters without data do if the database has unfinished jobs of another cluster
     on_lost_data: Annotated[str, rules.OneOf(("refuse", "restore"))] = "refuse"

@@ -317,7 +317,7 @@ class WaitJobs(Request[tuple[JobInfo, ...]], frozen=True):
 
 
 class GetGrid(Request[tuple[int, bytes]], frozen=True):
-    """Return the number of tasks of a group, and their states (`sched/query/grid.py`) as gzip."""
+    """Return the number of tasks of a group, and their states (`master/views/task_states.py`) as gzip."""
 
     right = Right(VIEWER, job="id")
     reads = True

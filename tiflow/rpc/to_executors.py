@@ -136,7 +136,7 @@ class ExecutorChannels:
     def output(
         self, address: str, request: pb.OutputRequest, timeout_s: float | None, on_call: Callable[[Any], None]
     ) -> Iterator[pb.OutputPiece]:
-        """Yield the output of a pool's calls. See `_read`."""
+        """Yield the output of submitted calls. See `_read`."""
         return self._read(address, "", "Output", request, timeout_s, on_call)
 
     def ask_holder(self, holder: Route, request: api.HolderRequest[Reply]) -> Reply:

@@ -12,5 +12,5 @@ what can start, and logs the rows that have changed. Every master then stores th
 4. The leader sends the new leases to the executors, and the replies to the clients.
 
 Because the log contains rows and not requests, a release can change any rule or message without changing what an old
-log means, and a bug in an action cannot make the masters differ. docs/contributing/core.md has a longer tour.
+log means, and a bug in an action cannot make the masters differ. docs/contributing/sched.md has a longer tour.
 """

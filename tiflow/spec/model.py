@@ -76,10 +76,10 @@ SECRET_BYTES_MAX = 32 << 10
 SECRET_FILE = "file:"  #: prefix of a secret that is a file on the executor
 INLINE_BYTES_MAX = 64 << 10  #: size of a value, or of a list of items, in the log; larger ones are blobs
 BLOB_BYTES_MAX = 1 << 40
-ATTACHMENTS_MAX = 5_000  #: per job, or per group of a pool
+ATTACHMENTS_MAX = 5_000  #: per job, or per batch of submitted calls
 ARGUMENTS_MAX = 10_000  #: positional or named arguments of a call by name
 REQUIREMENTS_MAX = 1_000
-BY_CHARS_MAX = 128  #: length of the name of a command's caller
+BY_CHARS_MAX = 128  #: length of the name of a request's caller
 #: the variables that set the number of threads of OpenMP, BLAS and similar libraries
 THREAD_VARIABLES = (
     "OMP_NUM_THREADS",
@@ -414,7 +414,7 @@ class GroupSpec(Record, frozen=True):
     def has_durable_result(self) -> bool:
         """Whether the task succeeds only once its result can survive a power cut or the loss of a machine.
 
-        This is true for a group of one task. Other groups, and the calls of a pool, are batches.
+        This is true for a group of one task. Other groups, and submitted calls, are batches.
         """
         return self.count == 1 and not self.is_attached
 
@@ -545,8 +545,8 @@ class JobSpec(Record, frozen=True):
         return getattr(self.groups[0].work, "function", "") == WEBHOOK
 
     @property
-    def is_pool(self) -> bool:
-        """Whether a client adds groups to the job while it runs, as `submit` and `map` do."""
+    def has_submitted_calls(self) -> bool:
+        """Whether a client adds calls to the job while it runs, as `submit` and `map` do."""
         return self.open and not self.durable
 
 
@@ -576,9 +576,9 @@ class KeptResult(Struct, frozen=True, gc=False, array_like=True):
 Result: TypeAlias = Annotated[bytes, Meta(max_length=DURABLE_INLINE_BYTES_MAX)] | KeptResult
 BatchResult: TypeAlias = Annotated[bytes, Meta(max_length=RESULT_INLINE_BYTES_MAX)] | KeptResult
 
-#: decoder for `TaskEvent.results` and `ResultRow.results`. Raises ValueError
+#: decoder for `TaskEvent.results`. Raises ValueError
 decode_results = msgpack.Decoder(tuple[Result, ...]).decode
-#: decoder for `TaskEvent.exception` and `ResultRow.exception`. Raises ValueError
+#: decoder for `TaskEvent.exception`. Raises ValueError
 decode_exception = msgpack.Decoder(Result).decode
 
 

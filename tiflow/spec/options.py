@@ -80,8 +80,8 @@ class Options(TypedDict, total=False):
     #: The longest delay between two attempts, as a duration. The default is 5 minutes, or `backoff` if that is
     #: longer. This option requires `retries`.
     backoff_max: Duration | None
-    #: The maximum run time of each attempt, as a duration. An attempt that runs longer is stopped and counts as a
-    #: failure. By default, there is no limit.
+    #: The maximum run time of each attempt, as a duration counted from the start of the function or the command. An
+    #: attempt that runs longer is stopped and counts as a failure. By default, there is no limit.
     timeout: Duration | None
     #: How long a stopped attempt may take to clean up between SIGTERM and SIGKILL, as a duration. The default is 5
     #: seconds. For a workflow, this is the time allowed for cleanup after a cancellation, and the default is 5

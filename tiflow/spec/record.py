@@ -1,8 +1,8 @@
 """The base class of the records in the log and in snapshots, and the tracking of their format versions.
 
 Fields that have their default value are not written, so older masters can read a record unless it uses a newer
-command, field or value. The leader rejects such records until the upgrade is finalized (`check_format`). Every new
-command, field or value must therefore declare the format that introduced it:
+record, field or value. The leader rejects such records until the upgrade is finalized (`check_format`). Every new
+record, field or value must therefore declare the format that introduced it:
 
     class Ulimits(Record, frozen=True):
         nice: Annotated[int, Since(2)] = 0
@@ -25,8 +25,8 @@ from msgspec.structs import FieldInfo, fields, force_setattr
 from tiflow.base.values import elided
 from tiflow.errors import FailedPrecondition, InvalidArgument
 
-#: Levels of records in a command. Encoding, decoding and comparing all recurse, so without a limit the leader could
-#: accept a command that no master can read back from a snapshot.
+#: Levels of records in a row. Encoding, decoding and comparing all recurse, so without a limit the leader could
+#: accept a row that no master can read back from a snapshot.
 DEPTH_MAX = 32
 
 #: short keys for the fields that are written most often; other fields are written with their names
@@ -74,7 +74,7 @@ class Since(Struct, frozen=True):
 def check_format(record: Record, format: int) -> None:
     """Raise FailedPrecondition if masters of a format version cannot read the record.
 
-    The leader checks each command before it appends it to the log.
+    The leader checks each row before it appends it to the log.
     """
     for needed, what, _, _ in _introduced_after(record, format):
         raise FailedPrecondition(

@@ -83,7 +83,7 @@ def _check_follow_up(spec: JobSpec, project: str) -> None:
         raise InvalidField("project", "must match the project of the job that it follows; remove it", spec.project)
     if spec.unique:
         raise InvalidField("unique", "does not apply to a follow-up, which starts once; remove it", spec.unique)
-    if spec.client_ttl_ms or spec.is_pool:
+    if spec.client_ttl_ms or spec.has_submitted_calls:
         raise InvalidField("open", "submitted calls cannot follow a job, because they need a client")
     for group in spec.groups:
         if group.items_from:
@@ -110,7 +110,7 @@ def _check_one(spec: JobSpec, check: Callable[[GroupSpec], None]) -> None:
         _check_call(spec, spec.call)
     if spec.delay_ms and spec.start_at_ms:
         raise InvalidField("delay", "must be either a duration or a time")
-    if spec.is_pool or spec.client_ttl_ms:
+    if spec.has_submitted_calls or spec.client_ttl_ms:
         check_starts_at_once(spec, "submitted calls", "remove it")
     _check_durable(spec)
 

@@ -3,7 +3,7 @@
     <root>/<project>.<secret>.<history>/<sha256>     a complete blob
     <root>/<project>.<secret>.<history>/….tmp        a blob that is still arriving
 
-Each directory belongs to one history of one cluster (`sched.state.model.History`), and only that history uses and
+Each directory belongs to one history of one cluster (`sched.state.cluster.History`), and only that history uses and
 removes its files. A restored cluster gets hard links to the blobs of the histories from which it descends. A restore
 writes directories whose history is empty; they belong to the first history that opens the store.
 

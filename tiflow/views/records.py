@@ -152,8 +152,6 @@ class JobInfo(Struct, frozen=True):
     #: reasons why tasks are waiting. Lists of jobs give at most one reason, and only if no task is running
     waiting: tuple[str, ...] = ()
     error: str = ""  #: why the job failed early. `Job.info` also reports the error of the first failed task here
-    #: task counts for the `submit` calls that are no longer listed in `groups`
-    dropped: GroupProgress = GroupProgress()
     revision: int = 0  #: a number that changes whenever the job changes; a later number is not always higher
     result_rows: int = 0  #: a number above the `Ended.row` of all task completions that have been recorded
     spec: JobSpec | None = None  #: description of the job without its items; None unless requested
@@ -218,22 +216,22 @@ class JobInfo(Struct, frozen=True):
     @property
     def total(self) -> int:
         """The number of tasks in all groups."""
-        return sum(group.total for group in self.groups) + self.dropped.total
+        return sum(group.total for group in self.groups)
 
     @property
     def succeeded(self) -> int:
         """The number of tasks that succeeded."""
-        return sum(group.succeeded for group in self.groups) + self.dropped.succeeded
+        return sum(group.succeeded for group in self.groups)
 
     @property
     def failed(self) -> int:
         """The number of tasks that failed after their last retry."""
-        return sum(group.failed for group in self.groups) + self.dropped.failed
+        return sum(group.failed for group in self.groups)
 
     @property
     def canceled(self) -> int:
         """The number of tasks that were canceled."""
-        return sum(group.canceled for group in self.groups) + self.dropped.canceled
+        return sum(group.canceled for group in self.groups)
 
     @property
     def skipped(self) -> int:
@@ -413,7 +411,7 @@ class JobEvent(Struct, frozen=True):
     #: "retried", "updated", "ended" or "follow-up"
     kind: str
     message: str  #: details of the event
-    by: str = ""  #: caller of the command that caused the event; "" if it was tiflow itself
+    by: str = ""  #: caller of the request that caused the event; "" if it was tiflow itself
     seq: int = 0  #: position among the events of the same revision
 
 

@@ -1,4 +1,4 @@
-"""Limits for random programs. The simulator of the core checks that limits hold."""
+"""Limits for random programs. The simulator of the scheduler checks that limits hold."""
 
 from collections.abc import Iterator
 from random import Random

@@ -1,7 +1,7 @@
 """Run everyday Python code on an executor of `concurrent.futures`, and print a line with the outcome of each call.
 
     python everyday.py                      on a ProcessPoolExecutor
-    python everyday.py 127.0.0.1:10240      on a pool of that cluster
+    python everyday.py 127.0.0.1:10240      on that cluster
 
 `test_everyday_python_gives_the_same_results_as_in_a_process_pool` compares the two.
 """

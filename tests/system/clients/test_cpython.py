@@ -1,4 +1,4 @@
-"""Run CPython's own tests of `concurrent.futures` on a pool: Lib/test/test_concurrent_futures.py of version 3.11.
+"""Run CPython's own tests of `concurrent.futures` on a cluster: Lib/test/test_concurrent_futures.py of version 3.11.
 
 They mostly sleep, so several of them run in parallel.
 """

@@ -1,4 +1,4 @@
-"""Pools and results after the death of leaders, executors, hosts and clients."""
+"""Submitted calls and results after the death of leaders, executors, hosts and clients."""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""The Python calls that the core makes on the leader for one started call. Never raise a budget to pass a test."""
+"""The Python calls that the scheduler makes on the leader for one started call. Never raise a budget."""
 
 import sys
 from collections import Counter

@@ -30,7 +30,7 @@ def project() -> None:
 @project.command(name="set")
 @click.argument("name", type=PROJECT)
 @click.option(
-    "--slots", type=QUOTA, metavar="N", help="Maximum number of running tasks; the rest wait. 0 means unlimited."
+    "--slots", type=QUOTA, metavar="N", help="Maximum number of slots in use; other tasks wait. 0 means unlimited."
 )
 @click.option("--tasks", type=QUOTA, metavar="N", help="Maximum number of waiting tasks. 0 means unlimited.")
 @click.option("--jobs", type=QUOTA, metavar="N", help="Maximum number of unfinished jobs. 0 means unlimited.")

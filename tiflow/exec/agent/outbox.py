@@ -25,7 +25,7 @@ class Used(TypedDict, total=False):
 
 
 class Report(Struct, array_like=True):
-    """An event of tasks [start, stop) of a placement; see `sched.state.commands.TaskEvent`."""
+    """An event of tasks [start, stop) of a placement; see `TaskEvent` in tiflow.proto."""
 
     placement: int
     start: int

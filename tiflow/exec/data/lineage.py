@@ -1,4 +1,4 @@
-"""Keeps apart the data of different clusters, and of different histories of a cluster (`sched.state.model.History`).
+"""Keeps apart the data of different clusters, and of the histories of a cluster (`sched.state.cluster.History`).
 
 Each history numbers its jobs independently, so one uid can refer to different jobs. The executor records the
 histories to which its data belongs. If a leader has different histories, the directories of jobs that it cannot know

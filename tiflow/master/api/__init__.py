@@ -12,7 +12,7 @@ Handlers follow three rules:
 
 - A handler that reads calls `Context.read`, which waits for a Raft barrier. So an answer is never older than its
   request, unless the caller has asked for a stale answer.
-- A handler that writes proposes a command, and returns when the command has been applied. It never changes the state
-  itself. Commands carry tokens or uids, so a client can repeat a request whose outcome is unknown.
+- A handler that writes proposes an action, and returns when its entry has been applied. It never changes the state
+  itself. Requests carry tokens or uids, so a client can repeat a request whose outcome is unknown.
 - If this master has lost the leadership, `Context.leader` raises `NotLeader`, and the router forwards the request.
 """

@@ -16,7 +16,7 @@ from tiflow.rpc.to_peers import Channels
 from tiflow.security.principal import ADMIN, Caller
 
 STREAMS_MAX = 256  #: per method, so that readers that wait for output cannot block results
-OUTPUT_STREAMS_MAX = 2_048  #: a pool has up to 64, which are mostly idle
+OUTPUT_STREAMS_MAX = 2_048  #: a job of submitted calls has up to 64, which are mostly idle
 #: a fixed window: gRPC would let the buffer of a stream grow with the speed of the network
 _OPTIONS = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 256 << 10))
 

@@ -76,7 +76,7 @@ def write_limits(page: MetricsPage, state: State) -> None:
     running = {labels: state.index.held_by_limit[limit.id] for labels, limit in limits.items()}
     page.gauge("tiflow_limit_running", "Attempts that hold a limit", running, "project", "limit")
     waiting = {labels: calls[limit.id] for labels, limit in limits.items()}
-    page.gauge("tiflow_limit_waiting", "Calls that need a limit and have not started", waiting, "project", "limit")
+    page.gauge("tiflow_limit_waiting", "Queued calls that need a limit", waiting, "project", "limit")
     paused = {labels: limit.is_paused for labels, limit in limits.items()}
     page.gauge("tiflow_limit_paused", "1 if a limit is paused", paused, "project", "limit")
 
@@ -98,7 +98,7 @@ def write_jobs(page: MetricsPage, state: State, job_counts: Mapping[str, int], w
     jobs = {name: job_counts.get(name, 0) for name in STATES}
     page.gauge("tiflow_jobs", "Jobs, including archived ones", jobs, "state")
     page.gauge("tiflow_jobs_archived", "Jobs in the archive", sum(state.cluster_row.archived.values()))
-    page.gauge("tiflow_jobs_queued", "Jobs with waiting tasks that are neither paused nor held", _queued_jobs(state))
+    page.gauge("tiflow_jobs_queued", "Queued calls, and maps with queued items", _queued_jobs(state))
 
     times_ms = [schedule.next_at_ms for schedule in state.schedules.values() if schedule.next_at_ms]
     late_ms = max(0, wall_ms - min(times_ms, default=wall_ms))

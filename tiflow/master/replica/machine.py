@@ -15,7 +15,7 @@ log = structlog.get_logger()
 
 
 class Machine(machine.Machine):
-    """The machine of the core, with callbacks.
+    """The machine of the scheduler, with callbacks.
 
     Attributes:
         listeners: They receive the changes of each entry, after the changes are stored. A listener that raises an

@@ -336,15 +336,12 @@ class _PackedProgress(GroupProgress, frozen=True, omit_defaults=True):
     pass
 
 
-_NO_PROGRESS = _PackedProgress()
-
-
 def pack_info(state: State, job: Call, info: JobInfo) -> bytes:
     """Return `JobRow.info`, given the result of `job_info`. Empty fields are left out, which halves its size."""
     (counts,) = info.groups
     packed, groups = _PackedInfo(*astuple(info)), (_PackedProgress(*astuple(counts)),)
     arguments = payloads.preview_of(state, job)
-    return msgpack.encode(replace(packed, groups=groups, dropped=_NO_PROGRESS, arguments=arguments))
+    return msgpack.encode(replace(packed, groups=groups, arguments=arguments))
 
 
 def archived_info(row: JobRow) -> JobInfo:

@@ -140,7 +140,7 @@ def is_expensive(spec: JobSpec | GroupSpec) -> bool:
 def _admit_job(spec: JobSpec, by: str) -> Admitted:
     is_by_name = deployed_work(spec) is not None
     validate.check_job(spec, validate.check_group if is_by_name else validate.check_tasks)
-    if spec.is_pool or spec.client_ttl_ms:
+    if spec.has_submitted_calls or spec.client_ttl_ms:
         raise InvalidField("open", "applies only to workflows; use submit or map for calls that belong to a client")
     _check_limits_agree(spec)
     (group,) = spec.groups

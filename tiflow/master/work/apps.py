@@ -185,7 +185,12 @@ def _check_declaration(app: str, name: str, function: AppFunction) -> None:
             check_keys((parameter.default_key,), f"{name}.{parameter.name[:100]}")
     function.check_json(f"{name}.options")
     job, work = function.job, apps.deployed_work(function.job)
-    if work is None or work.deployed != f"{names.bare(app)}/{name}" or job.is_pool or job.call is not None:
+    if (
+        work is None
+        or work.deployed != f"{names.bare(app)}/{name}"
+        or job.has_submitted_calls
+        or job.call is not None
+    ):
         raise InvalidField("function", "must have a job with one group that calls it", name)
     if job.project != names.project_in(app):
         raise InvalidField(f"{name}.project", "must be the project of the app", job.project)

@@ -1,4 +1,4 @@
-"""Counts and joins blocks of items by their headers. The state machine uses this, so no item is ever parsed."""
+"""Counts and joins blocks of items by their headers. The masters use this, so no item is ever parsed."""
 
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import ITEMS_PER_BLOCK

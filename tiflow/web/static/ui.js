@@ -67,7 +67,7 @@ export const Meter = ({ parts, total, title, children }) =>
 /** Return the numbers of tasks of a job by state, in the form of a group. */
 export function countsOf(job) {
   const keys = ["total", "succeeded", "failed", "canceled", "skipped", "running", "waiting", "cpu_s"];
-  return Object.fromEntries(keys.map((key) => [key, sum([...job.groups, job.dropped], (group) => group[key])]));
+  return Object.fromEntries(keys.map((key) => [key, sum(job.groups, (group) => group[key])]));
 }
 
 export const isWorkflow = (job) => job.type === "workflow";
