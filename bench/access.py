@@ -42,7 +42,7 @@ def install() -> None:
             samples.clear()
         return await real(*args)
 
-    GrpcGate.caller, requests.RequestRouter._admit = timed(GrpcGate.caller), timed(requests.RequestRouter._admit)
+    GrpcGate.caller, requests.RequestRouter.admit = timed(GrpcGate.caller), timed(requests.RequestRouter.admit)
     requests.check_projects, requests.RequestRouter.answer = timed(requests.check_projects), answer
 
 

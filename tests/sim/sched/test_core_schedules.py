@@ -39,7 +39,7 @@ def test_schedules_make_progress_and_break_no_promise():
 @pytest.mark.parametrize("name", PLANTS)
 def test_a_planted_bug_is_found(name):
     """If this test has become slow, run it with `-s`, and put the printed seeds into planted.py."""
-    task = find_planted_bug("core", name, SHORT_STEPS, (AssertionError, UnreadableEntry))
+    task = find_planted_bug("sched", name, SHORT_STEPS, (AssertionError, UnreadableEntry))
 
     task._replace(bug=None).run()
 
