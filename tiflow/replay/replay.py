@@ -50,6 +50,9 @@ from tiflow.spec.steps import (
 
 UNSENT_BYTES_MAX = 512 << 10
 UNSENT_NEEDS_MAX = 10_000
+#: A larger value is recorded before the function continues. If it did not fit into the project's quota, the job could
+#: otherwise end without its last step, instead of waiting for room.
+UNCONFIRMED_BYTES_MAX = 1 << 10
 #: if a task has any option other than these, a plain call of it runs in a separate task
 _LOCAL_OPTIONS = frozenset({"retries", "retry_on", "backoff", "backoff_max", "output", "show_values"})
 
@@ -141,7 +144,8 @@ class Replay:
     def _record(self, spec: StepSpec, outcome: Outcome, run_us: int) -> Outcome | None:
         """See `_call_here`. The function must not react to a failure that is not durable, and the upload of a large
         value ends with this task, so only a small value is recorded later."""
-        if outcome.error or isinstance(outcome.data, Blob) or self.ledger.cancel_order:
+        is_large = isinstance(outcome.data, Blob) or len(outcome.data) > UNCONFIRMED_BYTES_MAX
+        if outcome.error or is_large or self.ledger.cancel_order:
             was_skipped = outcome.cause or outcome.is_canceled
             self.ledger.record(spec, outcome, 0 if was_skipped else run_us)
             return None

@@ -133,7 +133,8 @@ def change_jobs(ask: Ask) -> None:
         ask(kind("new"))
     for request in (api.CloneJob("waiting", "new", *token()), api.CancelJob("new"), api.DeleteJob("new")):
         ask(request)
-    ask(api.RerunLost("large", ask(api.RetryJob("large", token()[0])).uid, 0, 0, others_from=0))
+    uid = ask(api.RetryJob("large", token()[0])).uid
+    ask(api.RerunLost("large", uid, row=1, index=0, others_from=0))  # row 0 is the cancellation
     ask(api.CancelJob("large"))
 
 

@@ -115,7 +115,7 @@ def test_an_archived_job_is_read_until_its_executor_is_gone(cluster, tmp_path):
     def is_archived() -> bool:
         (tmp_path / "backup").write_bytes(get(cluster, "cluster/backup"))
         with closing(backup_file.Reader(tmp_path / "backup")) as backup:
-            return "values" not in backup.machine.state.jobs
+            return "values" not in backup.machine.state.index.jobs
 
     eventually(is_archived, every_s=0.3)
     assert backup_file.verify(tmp_path / "backup", tmp_path / "scratch")[1] >= 1

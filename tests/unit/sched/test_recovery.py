@@ -199,7 +199,7 @@ def test_a_workflow_is_archived_although_the_deletion_of_its_project_has_removed
 # ---- a lost cluster
 
 
-def _take_over(lost: Cluster) -> Cluster:
+def take_over(lost: Cluster) -> Cluster:
     cluster = Cluster()
     cluster.now_ms = lost.now_ms
     unfinished = [uid for uid in sorted(lost.state.index.jobs.values()) if lost[uid].outcome is None]
@@ -230,7 +230,7 @@ def test_restored_jobs_start_from_their_beginning_with_their_keys_unless_they_ne
     newest_start = lost.starting()
     lost.run(newest_start)
 
-    cluster = _take_over(lost)
+    cluster = take_over(lost)
 
     assert {uid: cluster[uid].phase for uid in phases} == phases
     assert key_of(cluster.state, cluster[running]) == key_of(lost.state, lost[running])
@@ -246,7 +246,7 @@ def test_a_restored_workflow_that_is_resumed_adopts_and_resumes_its_child() -> N
     lost = cluster_with_workflow()
     lost_run = Run.start(lost, id="run")
     child_uid = lost_run.child(1).uid
-    cluster = _take_over(lost)
+    cluster = take_over(lost)
     run = Run(cluster, lost_run.uid)
 
     cluster.run(jobs.set_paused, "run", is_paused=False)
