@@ -246,7 +246,7 @@ def answer_with_garbage(rogue: Rogue, client: Client) -> Job[Any]:
         placement = rogue.assigned["main"].placement
         if placement not in answered:
             answered.add(placement)
-            rogue.end("main", "succeeded", results=b"\xc1")
+            rogue.end("main", "succeeded", results=b"\x91\xc1")
         return job.info().ended
 
     eventually(has_ended)

@@ -63,7 +63,7 @@ def test_everything_works_over_tls_even_after_the_leader_and_an_executor_have_di
     cluster.kill(running)  # its guardian reports it over TLS, too, so that the leader does not wait for the lease
 
     assert job.wait(timeout=30).state == "succeeded"
-    assert "reported to the leader: expired" in eventually(lambda: cluster.log(running))
+    eventually(lambda: "reported to the leader: expired" in cluster.log(running))
     assert cluster.cli("raft", "status", check=True).stdout
 
 
