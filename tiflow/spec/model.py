@@ -76,10 +76,10 @@ SECRET_BYTES_MAX = 32 << 10
 SECRET_FILE = "file:"  #: prefix of a secret that is a file on the executor
 INLINE_BYTES_MAX = 64 << 10  #: size of a value, or of a list of items, in the log; larger ones are blobs
 BLOB_BYTES_MAX = 1 << 40
-ATTACHMENTS_MAX = 5_000  #: per job, or per group of a pool
+ATTACHMENTS_MAX = 5_000  #: per job, or per batch of submitted calls
 ARGUMENTS_MAX = 10_000  #: positional or named arguments of a call by name
 REQUIREMENTS_MAX = 1_000
-BY_CHARS_MAX = 128  #: length of the name of a command's caller
+BY_CHARS_MAX = 128  #: length of the name of a request's caller
 #: the variables that set the number of threads of OpenMP, BLAS and similar libraries
 THREAD_VARIABLES = (
     "OMP_NUM_THREADS",
@@ -109,12 +109,15 @@ class Selector(Record, frozen=True):
 
 
 class Command(Record, frozen=True, tag="command", tag_field="work"):
-    """A program that each task runs. `{index}` and `{item}` are replaced in argv, cwd and `GroupSpec.env`."""
+    """A program that each task runs. `{index}` and `{item}` are replaced in argv, cwd, stdin and `env`."""
 
     argv: tuple[str, ...]
     cwd: str = ""
     #: with "stdout", the program's output is the result of the task; with "", there is no result
     result: Annotated[str, OneOf(("", "stdout"))] = ""
+    stdin: str = ""  #: the text that the program reads; `Files` has the other kinds of input
+    attached: bool = False  #: see `Python.attached`
+    reader: str = ""  #: see `Python.reader`
 
 
 class Program(Record, frozen=True):
@@ -299,13 +302,12 @@ class Attachment(Record, frozen=True, array_like=True):
 class Files(Record, frozen=True):
     """Client files that tasks receive. The client sends them as attachments when it submits the job.
 
-    `{item}` and `{index}` are replaced in `inputs`, `stdin` and `stdin_file`.
+    `{item}` and `{index}` are replaced in `inputs` and `stdin_file`.
     """
 
     base: str  #: absolute path to which `inputs` and `stdin_file` are relative; "" if the job has no client machine
     working_dir: str = ""  #: absolute path of the project's directory
     inputs: Annotated[tuple[str, ...], Length(0, INPUTS_MAX)] = ()  #: patterns of further files
-    stdin: str = ""
     stdin_data: bytes = b""
     stdin_file: str = ""
     #: whether the attachments contain the files. If so, relative paths in `GroupSpec.work` are relative to `start`
@@ -398,6 +400,9 @@ class GroupSpec(Record, frozen=True):
     image: str = ""  #: name of the container image in which the tasks run; "": they run on the machine
     preemptible: bool = False  #: whether a more urgent task may stop an attempt, which then runs again
     show_values: bool = True  #: whether users see previews of the tasks' arguments and results
+    #: Whether a workflow may record the result as the value of a step. The leader sets this. A large result then
+    #: becomes a blob even if there is a shared store, because it must outlive its job.
+    is_replayed: bool = False
 
     @property
     def threads(self) -> int:
@@ -414,14 +419,14 @@ class GroupSpec(Record, frozen=True):
     def has_durable_result(self) -> bool:
         """Whether the task succeeds only once its result can survive a power cut or the loss of a machine.
 
-        This is true for a group of one task. Other groups, and the calls of a pool, are batches.
+        This is true for a group of one task. Other groups, and submitted calls, are batches.
         """
         return self.count == 1 and not self.is_attached
 
     @property
     def is_attached(self) -> bool:
         """See `Python.attached`."""
-        return type(self.work) is Python and self.work.attached
+        return self.work.attached
 
     @property
     def checks(self) -> CheckedRun | None:
@@ -545,8 +550,8 @@ class JobSpec(Record, frozen=True):
         return getattr(self.groups[0].work, "function", "") == WEBHOOK
 
     @property
-    def is_pool(self) -> bool:
-        """Whether a client adds groups to the job while it runs, as `submit` and `map` do."""
+    def has_submitted_calls(self) -> bool:
+        """Whether a client adds calls to the job while it runs, as `submit` and `map` do."""
         return self.open and not self.durable
 
 
@@ -576,9 +581,9 @@ class KeptResult(Struct, frozen=True, gc=False, array_like=True):
 Result: TypeAlias = Annotated[bytes, Meta(max_length=DURABLE_INLINE_BYTES_MAX)] | KeptResult
 BatchResult: TypeAlias = Annotated[bytes, Meta(max_length=RESULT_INLINE_BYTES_MAX)] | KeptResult
 
-#: decoder for `TaskEvent.results` and `ResultRow.results`. Raises ValueError
+#: decoder for `TaskEvent.results`. Raises ValueError
 decode_results = msgpack.Decoder(tuple[Result, ...]).decode
-#: decoder for `TaskEvent.exception` and `ResultRow.exception`. Raises ValueError
+#: decoder for `TaskEvent.exception`. Raises ValueError
 decode_exception = msgpack.Decoder(Result).decode
 
 

@@ -91,6 +91,7 @@ class Code(IntEnum):
     TOO_MANY_RUNS = 53
     QUOTA_EXCEEDED = 54
     ITEMS_UNREADABLE = 55
+    UNKNOWN_ZONE = 56  #: the leader's database of time zones lacks the zone of the schedule
 
 
 CANCELLATIONS = frozenset({Code.CANCELED, Code.KILLED, Code.OWNER_ENDED, Code.OWNER_CANCELED, Code.FUTURE_CANCELED})
@@ -147,6 +148,7 @@ class Request(Record, frozen=True):
     cause: Cause | None = None
     schedule: str = ""  #: for a run of a schedule, the name of the schedule
     scheduled: ScheduledTime | None = None  #: also set in the steps, children and follow-ups of a run
+    is_replayed: bool = False  #: whether a workflow has started this job; see `GroupSpec.is_replayed`
 
 
 class Seat(Record, frozen=True):
