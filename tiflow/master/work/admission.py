@@ -10,6 +10,7 @@ set: `by`, `key`, `cause`, `schedule`, `scheduled` and `client`.
 import re
 from collections.abc import Container, Hashable, Mapping, Sequence
 from hashlib import blake2b
+from itertools import compress
 from typing import Any
 
 from msgspec import Struct, msgpack
@@ -140,7 +141,7 @@ def is_expensive(spec: JobSpec | GroupSpec) -> bool:
 def _admit_job(spec: JobSpec, by: str) -> Admitted:
     is_by_name = deployed_work(spec) is not None
     validate.check_job(spec, validate.check_group if is_by_name else validate.check_tasks)
-    if spec.is_pool or spec.client_ttl_ms:
+    if spec.has_submitted_calls or spec.client_ttl_ms:
         raise InvalidField("open", "applies only to workflows; use submit or map for calls that belong to a client")
     _check_limits_agree(spec)
     (group,) = spec.groups
@@ -331,7 +332,7 @@ def keys_by_argument(
 ) -> dict[int | str, tuple[str, ...]]:
     """Return `Call.keys` by the position or the name of each argument that can be a key."""
     arguments: tuple[int | str, ...] = (*range(positional), *keywords)
-    return {argument: column for argument, column in zip(arguments, keys, strict=False) if column}
+    return dict(compress(zip(arguments, keys, strict=False), keys))
 
 
 def _items_of(spec: JobSpec) -> int | None:
