@@ -129,7 +129,7 @@ class _Master:
         self._upgrade_timer = UpgradeTimer(directory, machine, clocks.own, config.raft.finalize_after)
 
         # authentication and authorization
-        audit = AuditLog(config.name, lambda: (clocks.own.now_ms(), machine.state.revision))
+        audit = AuditLog(config.name, clocks.own, machine)
         authenticator = Authenticator(identity, machine, clocks.now_ms)
         secrets = SecretStore(replica, SecretKeys(Path(config.data_dir, "secret-keys"), others, channels), audit)
         callers = Connections(identity.credentials, (config.addr, config.advertise_addr))

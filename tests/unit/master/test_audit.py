@@ -8,9 +8,11 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from tiflow.base.clock import SystemClock
 from tiflow.daemon.log import background, queued
 from tiflow.master.auth import audit as module
 from tiflow.master.auth.audit import LOST, UNKNOWN, AuditLog
+from tiflow.sched.machine import Machine
 from tiflow.security.principal import STRANGER, USER, Principal
 
 OPS = Principal(USER, "ops")
@@ -46,7 +48,9 @@ def log(monkeypatch: pytest.MonkeyPatch) -> Log:
 
 @asynccontextmanager
 async def recording() -> AsyncIterator[Callable[..., None]]:
-    audit = AuditLog("m1", lambda: (1, 2))
+    machine = Machine()
+    machine.state.revision = 2
+    audit = AuditLog("m1", SystemClock(), machine)
     running = asyncio.create_task(audit.run())
     await asyncio.sleep(0)
     yield audit.record

@@ -5,7 +5,6 @@ Calls never wait for it. Records are queued, and wait in the queue while the mas
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import lru_cache
@@ -14,8 +13,10 @@ from itertools import islice
 from msgspec import Struct
 from msgspec.structs import replace
 
+from tiflow.base.clock import Clock
 from tiflow.daemon.log import offer_records
 from tiflow.errors import escape
+from tiflow.sched.machine import Machine
 from tiflow.security.principal import MASTER, STRANGER, Principal
 
 UNKNOWN = "UNKNOWN"  #: outcome of a write that may have taken effect, for example because the caller disconnected
@@ -46,11 +47,12 @@ class QueuedLine(Struct, frozen=True, gc=False):
 
 
 class AuditLog:
-    """`position` returns the wall clock in milliseconds and the revision of the state."""
+    """Each record has the time of `clock`, and the revision of the state of `machine`."""
 
-    def __init__(self, name: str, position: Callable[[], tuple[int, int]]) -> None:
+    def __init__(self, name: str, clock: Clock, machine: Machine) -> None:
         self._own = Principal(MASTER, name)
-        self._position = position
+        self._clock = clock
+        self._machine = machine
         self._queue: deque[QueuedLine] = deque()
         self._written = 0
         self._lost = 0
@@ -121,8 +123,7 @@ class AuditLog:
         if len(self._queue) >= QUEUE_MAX:
             self._lost += entry.count
             return
-        at_ms, revision = self._position()
-        self._queue.append(replace(entry, at_ms=at_ms, revision=revision))
+        self._queue.append(replace(entry, at_ms=self._clock.now_ms(), revision=self._machine.state.revision))
         if self._timer is None and self._loop is not None:
             self._timer = self._loop.call_later(GATHER_S, self._keep_writing)
 
