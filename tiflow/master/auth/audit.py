@@ -23,6 +23,7 @@ UNKNOWN = "UNKNOWN"  #: outcome of a write that may have taken effect, for examp
 LOST = "AuditLost"  #: method of the record whose `count` is the number of calls that did not fit into the queue
 GATHER_S = 0.05  #: records that arrive within this time wake the thread of the log only once
 BATCH_MAX = 500  #: records that are written without yielding to the event loop
+OFFERED_MAX = 100  #: records that the log takes at once; even the longest ones leave it room for other lines
 STOP_S_MAX = 5.0
 WINDOW_S = 60.0  #: identical records within this time are counted instead of repeated
 KINDS_MAX = 10_000  #: different records that are counted in a window
@@ -140,9 +141,14 @@ class AuditLog:
             self._write_batch()
 
     def _write_batch(self) -> None:
-        """docs/operate/security.md describes the fields."""
+        for _ in range(BATCH_MAX // OFFERED_MAX):
+            if not self._queue or not self._offer():
+                return
+
+    def _offer(self) -> bool:
+        """Pass the oldest records to the log, unless it is busy. docs/operate/security.md describes their fields."""
         records: list[dict[str, object]] = []
-        for number, entry in enumerate(islice(self._queue, BATCH_MAX), self._written + 1):
+        for number, entry in enumerate(islice(self._queue, OFFERED_MAX), self._written + 1):
             who = entry.principal
             fields = {
                 "number": number,
@@ -160,14 +166,15 @@ class AuditLog:
                 "count": entry.count,
             }
             records.append(fields)
-        if not records or not offer_records("audit", records):
-            return
+        if not offer_records("audit", records):
+            return False
         for _ in records:
             self._queue.popleft()
         self._written += len(records)
         if self._lost:
             lost, self._lost = self._lost, 0
             self._add(QueuedLine(self._own, "", LOST, "OK", count=lost))
+        return True
 
 
 def _text(text: str) -> str:
