@@ -120,8 +120,10 @@ class Stage:
         self.tasks.append(asyncio.create_task(self.listen(self.session)))
 
     async def listen(self, session: Session) -> None:
-        async for message in session.messages():
+        async def write(message: pb.LeaderMessage) -> None:
             self.received.append(message)
+
+        await session.write_to(write)
 
     async def start(self, job_id: str, *, delay_ms: int = 0, **fields: Any) -> Call:
         """Start a command. `fields` are those of its group."""

@@ -107,9 +107,10 @@ def check_plain_call(function: Function) -> None:
     Two kinds of plain calls are allowed: the worker's own call of the function, and a call whose limits the running
     attempt already holds. A rate limit or a keyed limit cannot be shared in this way.
     """
-    options, group = function.explicit_options, running.own_group()
+    options = function.explicit_options
     if not ("limit" in options or "concurrency" in options):
         return
+    group = running.own_group()
     if group is None:
         return
     if is_callee(function):

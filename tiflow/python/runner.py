@@ -98,10 +98,10 @@ class Function:
         """Call the undecorated function in this process."""
         if replacements and self._origin in replacements:
             return replacements[self._origin](*args, **kwargs)
-        if isinstance(self.function, str):
-            return pkgutil.resolve_name(self.function)(*args, **kwargs)
-        kwargs = with_scheduled(self.function, args, kwargs)
-        return self.function(*args, **kwargs)
+        function = self.function
+        if isinstance(function, str):
+            return pkgutil.resolve_name(function)(*args, **kwargs)
+        return function(*args, **with_scheduled(function, args, kwargs))
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         return self.run_here(*args, **kwargs)

@@ -224,7 +224,8 @@ class World:
 
     def start_process(self, call: Call) -> None:
         self.model.check_start(call.lease.fence)
-        assignment, _ = assignment_of(self.state, call)
+        assignment, group = assignment_of(self.state, call)
+        assignment.group = group.data
         self.processes.append(Process(self.model, self.calls[call.lease.seat.executor], call.lease.seat, assignment))
 
     def enqueue(self, action: Action, *, is_urgent: bool = True) -> asyncio.Future[Any]:

@@ -528,7 +528,7 @@ def test_a_batch_of_reports_never_changes_and_is_kept_until_it_is_acknowledged()
     second = agent.outbox.take()
 
     assert list(agent.outbox.in_flight.values()) == [first, second]
-    agent.acknowledge(first.seq)
+    agent.outbox.acknowledge(first.seq)
     assert list(agent.outbox.in_flight.values()) == [second]
 
 
@@ -785,7 +785,7 @@ def check_events(events, slots):
                 known = agent.held()[:1]
                 world.do(agent.forget(known, now))
             case "ack":
-                agent.acknowledge(max(agent.outbox.in_flight, default=0))
+                agent.outbox.acknowledge(max(agent.outbox.in_flight, default=0))
             case "take":
                 world.take()
             case "unhealthy" if amount < 15:
@@ -839,9 +839,9 @@ def check_events(events, slots):
                 world.do(agent.succeeded(slot, run.number, [b"x"] * count, 1, world.now))
                 world.do(agent.batch_ended(slot, run.number, world.now))
         world.take()
-        agent.acknowledge(1 << 60)
+        agent.outbox.acknowledge(1 << 60)
     for _ in range(3):  # two batches of reports were in flight, and there may be one more after them
         world.take()
-        agent.acknowledge(1 << 60)
+        agent.outbox.acknowledge(1 << 60)
     assert agent.held() == []
     assert agent.busy_slots == 0

@@ -139,7 +139,7 @@ async def test_a_signal_that_comes_too_late_for_its_task_cannot_hit_the_next_bat
 
     if signum:
         driver.signal(0, signum)
-    driver.workers.batch_ended(0)
+    driver.workers.put_back(driver.busy.pop(0))
     driver.start(Run(0, 2, assignment, 1, 2, ()))
 
     assert (driver.busy[0] is first) == (signum is None)

@@ -4,7 +4,7 @@ import asyncio
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from msgspec.msgpack import encode
+from msgspec.msgpack import decode, encode
 from msgspec.structs import replace
 
 from tests.unit.exec.conftest import alive, context_in
@@ -14,10 +14,16 @@ from tiflow.exec.net.templates import ReceivedTemplates
 from tiflow.exec.prepare.pipeline import Preparer
 from tiflow.exec.reports import convert
 from tiflow.master.sessions import templates
-from tiflow.master.sessions.templates import SentTemplates
-from tiflow.spec.model import Attachment, Blob
+from tiflow.master.sessions.templates import EncodedGroup, SentTemplates
+from tiflow.spec.model import Attachment, Blob, GroupSpec
 
 DATA = (Attachment(Blob("a" * 64, 1)),)
+
+
+def shorten(sent, message):
+    group = EncodedGroup.of(decode(message.group, type=GroupSpec))
+    message.ClearField("group")
+    sent.attach(message, group)
 
 
 def test_both_ends_agree_while_the_list_overflows(monkeypatch):
@@ -26,7 +32,7 @@ def test_both_ends_agree_while_the_list_overflows(monkeypatch):
     with_template = ""
     for name in "aabacadabb":
         message = python(1, f"tasks:{name}", project="shop")
-        sent.shorten(message)
+        shorten(sent, message)
         if message.group:
             with_template += name
         template = received.find(message)
@@ -39,7 +45,7 @@ def test_projects_never_share_a_template():
     sent, received = SentTemplates(), ReceivedTemplates()
     for project in ("shop", "bank", "shop", "bank"):
         message = python(1, "tasks:same", project=project)
-        sent.shorten(message)
+        shorten(sent, message)
         assert convert.assignment(message, (), received.find(message)).project == project
 
 
@@ -71,17 +77,17 @@ async def prepared_template(tmp_path, **fields):
 async def test_a_preparation_is_reused_until_a_file_changes(tmp_path):
     preparer, second = await prepared_template(tmp_path)
 
-    assert preparer.reuse(second) == replace(second, is_ready=True, blob_dir="shop")
+    assert preparer.reuse([second]) == [replace(second, is_ready=True, blob_dir="shop")]
     assert not second.template.prepared.secrets
 
     preparer.blobs.store.is_unchanged.return_value = False
-    assert not preparer.reuse(second).is_ready
+    assert not preparer.reuse([second])[0].is_ready
 
 
 async def test_each_job_resolves_its_image(tmp_path):
     preparer, second = await prepared_template(tmp_path, image="python:latest")
 
-    assert not preparer.reuse(second).is_ready
+    assert not preparer.reuse([second])[0].is_ready
 
 
 async def test_calls_of_one_template_keep_their_own_identity(start, leader, tmp_path):
@@ -93,7 +99,7 @@ async def test_calls_of_one_template_keep_their_own_identity(start, leader, tmp_
 
     for fence in (1, 2, 3):
         message = python(fence, "own:names", path=[tmp_path], env={"A": "$TIFLOW_CLUSTER_ID"}, job_key=f"k{fence}")
-        sent.shorten(message)
+        shorten(sent, message)
         leader.assign(message)
         await leader.until(lambda fence=fence: leader.ends(fence))
         assert leader.results(fence) == {0: [f"k{fence}", str(fence), "c1"]}

@@ -56,7 +56,8 @@ def test_a_job_is_refused_or_can_run(sent: Any):
     agent = Agent(9)
     agent.grant(9.0, 0.0)
     for call in cluster.running():
-        message, _ = assignment_of(cluster.state, call)
+        message, group = assignment_of(cluster.state, call)
+        message.group = group.data
         start(agent.assign([executors.assignment(message)], 1.0))
 
 

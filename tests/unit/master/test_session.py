@@ -1,3 +1,4 @@
+import asyncio
 import math
 
 import pytest
@@ -6,6 +7,12 @@ from tiflow.master.sessions.session import OUTBOX_MAX, Session
 from tiflow.master.sessions.usage import Sample
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.views.usage import ATTEMPTS_MAX
+
+
+async def written(session: Session) -> list[pb.LeaderMessage]:
+    messages = asyncio.Queue[pb.LeaderMessage]()
+    await session.write_to(messages.put)
+    return [messages.get_nowait() for _ in range(messages.qsize())]
 
 
 def test_a_difference_counts_if_it_occurs_twice_in_a_row():
@@ -25,7 +32,7 @@ async def test_queued_messages_and_the_last_one_are_written_in_order():
     session.close(pb.LeaderMessage(expired=pb.Expired()))
     session.send(pb.LeaderMessage(events_ack=pb.EventsAck(seq=3)))
 
-    kinds = [message.WhichOneof("body") async for message in session.messages()]
+    kinds = [message.WhichOneof("body") for message in await written(session)]
 
     assert kinds == ["events_ack", "events_ack", "expired"]
 
@@ -38,21 +45,24 @@ async def test_an_executor_that_does_not_read_loses_its_session():
     session.send(pb.LeaderMessage())
 
     assert session.closed
-    assert [message async for message in session.messages()] == []
+    assert await written(session) == []
 
 
 async def test_a_message_that_is_not_urgent_is_written_with_the_next_one_or_later_alone():
     session = Session("u1", 1, term=1)
     session.merges = True
-    messages = session.messages()
+    messages = asyncio.Queue[pb.LeaderMessage]()
+    writer = asyncio.create_task(session.write_to(messages.put))
     session.send(pb.LeaderMessage(events_ack=pb.EventsAck(seq=1)), urgent=False)
     session.send(pb.LeaderMessage(events_ack=pb.EventsAck(seq=2)))
 
-    merged = await anext(messages)
+    merged = await messages.get()
     session.send(pb.LeaderMessage(events_ack=pb.EventsAck(seq=3)), urgent=False)
 
     assert [one.events_ack.seq for one in (merged, *merged.more)] == [1, 2]
-    assert (await anext(messages)).events_ack.seq == 3
+    assert (await messages.get()).events_ack.seq == 3
+    session.close()
+    await writer
 
 
 @pytest.mark.parametrize(

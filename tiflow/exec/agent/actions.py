@@ -36,6 +36,9 @@ class Template(Struct, eq=False):
     #: An earlier assignment after its preparation, without its arguments and secrets. Later assignments reuse that
     #: preparation; see `tiflow.exec.prepare.pipeline`.
     prepared: "Assignment | None" = None
+    #: How many calls may follow the first call of a batch. It grows while batches are completed, and starts again at
+    #: 1 when followers come back, so that calls which always end their batch do not drag others back and forth.
+    followers_max: int = 8
 
 
 class Assignment(Struct, frozen=True):
@@ -71,6 +74,19 @@ class Assignment(Struct, frozen=True):
 
     def mask(self) -> Mask:
         return Mask(self.spec.secrets, self.secrets)
+
+    def runs_like(self, other: "Assignment") -> bool:
+        """Whether a worker process needs nothing but their identities and arguments to tell the two apart."""
+        return (
+            self.spec is other.spec
+            and self.spec.cause is None  # the variables of an event depend on the job
+            and self.project == other.project
+            and self.secrets == other.secrets
+            and self.variables == other.variables
+            and self.packs == other.packs
+            and self.container == other.container
+            and self.gid == other.gid
+        )
 
     def base_env(self, of_executor: dict[str, str]) -> dict[str, str]:
         """Return the base environment of the tasks. `of_executor` is the base for tasks without an image."""
@@ -143,10 +159,13 @@ class Run(Struct, frozen=True):
     stop: int
     items: tuple[Raw, ...]  #: items of [start, stop); empty: tasks get their index
     devices: tuple[str, ...] = ()  #: its GPUs, by their numbers or UUIDs on this machine
+    #: Batches of other placements that the same process runs next, with consecutive numbers. If there are any, this
+    #: batch and each follower have one task.
+    followers: tuple["Run", ...] = ()
 
 
 class Skip(Struct, frozen=True):
-    """Start no further tasks of the slot's batch."""
+    """Start no further tasks of the slot's batch, and none of its followers."""
 
     slot: int
     number: int

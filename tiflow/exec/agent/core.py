@@ -10,6 +10,10 @@ the leader can start them on other executors shortly afterwards.
 
 A task that takes longer than expected ends its batch. The tasks behind it wait again, for another slot or executor.
 
+Short calls of one template go to a worker process together, even if they belong to different jobs. Each is a batch of
+its own, which *follows* the batch in the slot and takes its place when the process moves on. The agent learns of that
+move late, so it never sends a signal to such a process without `_cut`, which settles the last call that may begin.
+
 A task begins with its function. Until then, its start is not reported and its timeout does not run; see `Stage`.
 
 Async calls that share a process are not split into batches. They all run at once in the process that the leader has
@@ -40,6 +44,7 @@ from itertools import chain
 from typing import Unpack
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from tiflow.exec.agent.actions import (
     Action,
@@ -78,6 +83,7 @@ LARGE_BACKLOG, STALE_S = 512, 3.0
 TRUNCATE_AFTER_S = 0.002  #: time after which a worker process has certainly seen a Skip
 #: how many worker processes of a placement may die in a row while no task runs, before the next task is failed
 DEATHS_BETWEEN_TASKS_MAX = 3
+FOLLOWERS_MAX = 64
 
 
 class _Unreported(Struct):
@@ -140,6 +146,7 @@ class _Batch(Struct):
     resumed_at: float = 0.0
     has_time_limit: bool = True  #: see `end_time_limit`
     devices: tuple[str, ...] = ()
+    followers: list["_Batch"] = []  #: see `Run.followers`; only the batch in the slot has them
 
     @property
     def timeout_s(self) -> float:
@@ -166,9 +173,11 @@ class Agent:
         self.warm_for: Callable[[Assignment], Warm] = lambda _: Warm()  #: asks the pool of worker processes
         #: Asks how many tasks of a batch (slot, number) have ended, including those whose outcomes are on their way.
         self.count_ended: Callable[[int, int], int] = lambda _slot, _number: 0
+        #: Lets the process in a slot begin no further follower. Returns the number of the last batch that may begin.
+        self.hold_followers: Callable[[int], int] = lambda _slot: 0
+        self.slots = slots
         self._devices = devices
         self._killing = False  #: whether a KillAll is in progress
-        self._slots = slots
         self._batches: list[_Batch | None] = [None] * slots  #: by slot; longer than `slots` once tasks were blocked
         self._shared: dict[int, SharedProcess] = {}  #: by slot, which is negative
         self._blocked: dict[int, set[int]] = {}  #: placement → tasks that wait for other jobs
@@ -193,10 +202,10 @@ class Agent:
         actions = self._check_lease(now)
         if self.lapsed:
             return actions
-        reported = self.outbox.placements() if self.outbox else {}
+        reported = self.outbox.placements()
         for assignment in assignments:
             if assignment.placement not in self._placements and assignment.placement not in reported:
-                waiting = deque(_left(assignment))
+                waiting = deque(_left(assignment) if assignment.left else [(assignment.start, assignment.stop)])
                 if waiting:
                     placement = self._placements[assignment.placement] = _Placement(assignment, waiting, now)
                     if self.draining or self.unhealthy:  # the leader did not know this yet when it placed the tasks
@@ -229,10 +238,8 @@ class Agent:
             if placement is not None:
                 placement.is_outdated = True
                 self._end_waiting(placement, "released")
-        for slot, batch in enumerate(self._batches):
-            if batch is not None and batch.placement.is_outdated:
-                actions.append(Skip(slot, batch.number))
-        return actions
+                actions += [Skip(slot, batch.number) for slot, batch in self._isolate(placement)]
+        return actions + self._fill(now)
 
     def revoke_tasks(
         self, placement_id: int, indexes: Iterable[int], now: float, why: str = "canceled"
@@ -249,12 +256,8 @@ class Agent:
         for process in self._processes_of(placement):
             calls = [call for call in process.calls_of(placement_id) if call.index in placement.revoked]
             actions += process.stop(calls, "canceled", why, now)
-        for slot, batch in enumerate(self._batches):
-            if (
-                batch is None
-                or batch.placement is not placement
-                or placement.revoked.isdisjoint(range(batch.next, batch.stop))
-            ):
+        for slot, batch in self._isolate(placement):
+            if placement.revoked.isdisjoint(range(batch.next, batch.stop)):
                 continue
             running = max(batch.current, self._first_unended(slot, batch))
             if min(running, batch.stop - 1) in placement.revoked:
@@ -291,6 +294,8 @@ class Agent:
         for slot, batch in enumerate(self._batches):
             if batch is not None and batch.next + 1 < batch.stop and self._is_blocked(batch):
                 actions += self._truncate(slot, batch, now)
+            elif batch is not None and self._is_blocked(batch):
+                self._cut(slot, batch)
         for batch in filter(None, self._batches):
             is_stalled = batch.placement.assignment.placement in stalled and self._is_blocked(batch)
             batch.resumed_at = math.inf if is_stalled else min(batch.resumed_at, now)
@@ -312,10 +317,6 @@ class Agent:
 
     def _stalled_projects(self) -> set[str]:
         return {one.placement.assignment.project for one in self._batches if one and one.resumed_at == math.inf}
-
-    def acknowledge(self, seq: int) -> None:
-        """Drop the reports up to batch `seq`: they are committed."""
-        self.outbox.acknowledge(seq)
 
     def begin_incarnation(self) -> None:
         """Start a new incarnation after `expire`, once everything is killed."""
@@ -442,6 +443,14 @@ class Agent:
                 self._paces.measure(pace_key(assignment), batch.next - batch.start, batch.run_us)
             self._free_slot(slot, batch)
         return actions + self._fill(now)
+
+    def moved_on(self, slot: int, number: int) -> None:
+        """Give the slot of a completed batch to its first follower, which the worker process has reached."""
+        batch = self._batch_in(slot, number)
+        if batch is not None:
+            follower = self._batches[slot] = batch.followers.pop(0)
+            follower.followers = batch.followers
+            self._close(batch)
 
     def worker_died(
         self,
@@ -703,7 +712,9 @@ class Agent:
 
     def next_tick(self) -> float | None:
         """Return when `tick` must be called next, if no other event comes first; None: never."""
-        times = [min(self.lease_until, process.tick_at) for process in self._shared.values()]
+        times = []
+        for process in self._shared.values():
+            times.append(min(self.lease_until, process.tick_at))
         for batch in self._batches:
             if batch is not None:
                 times.append(self.lease_until)
@@ -737,15 +748,12 @@ class Agent:
 
     def grace_left_s(self, now: float) -> float:
         """Return the time until the grace periods of all stopped tasks are over."""
-        times = [batch.kill_at for batch in self._batches if batch is not None and batch.kill_at is not None]
+        batches = [batch for first in filter(None, self._batches) for batch in (first, *first.followers)]
+        times = [batch.kill_at for batch in batches if batch.kill_at is not None]
         times += [call.kill_at for process in self._shared.values() for call in process.calls.values() if call.reason]
         return max([now, *times]) - now
 
     # ---- state
-
-    @property
-    def slots(self) -> int:
-        return self._slots
 
     @property
     def busy_slots(self) -> int:
@@ -753,7 +761,11 @@ class Agent:
 
     @property
     def waiting_tasks(self) -> int:
-        return sum(stop - start for placement in self._placements.values() for start, stop in placement.waiting)
+        count = 0
+        for placement in self._placements.values():
+            for start, stop in placement.waiting:
+                count += stop - start
+        return count
 
     @property
     def killing(self) -> bool:
@@ -873,10 +885,13 @@ class Agent:
                     if ahead.slow_index == ahead.current:
                         behind_long_tasks.append(placement)
                     break
-                devices = self._devices_for(placement.assignment)
+                devices = self._devices_for(placement.assignment) if placement.assignment.spec.resources else ()
                 if devices is None:
                     break
-                actions.append(self._start(placement, devices, now))
+                run = self._start(placement, devices, now)
+                if len(self._placements) > 1 and _may_lead(run):
+                    run = self._with_followers(run, now)
+                actions.append(run)
                 free -= 1
             if placement.waiting and free <= 0:
                 oldest = oldest or placement
@@ -941,7 +956,7 @@ class Agent:
         if self._blocked:
             batches -= sum(map(self._is_blocked, filter(None, self._batches)))
         claims = sum(map(len, self._claims.values()))
-        return self._slots - batches - claims - sum(map(self._has_slot, self._shared.values()))
+        return self.slots - batches - claims - sum(map(self._has_slot, self._shared.values()))
 
     def _release_backlog(self, oldest: _Placement, now: float) -> None:
         """Release tasks that the leader queued here based on a wrong estimate. Another slot may be free sooner."""
@@ -954,7 +969,7 @@ class Agent:
                 self._end_waiting(placement, "released")
 
     def _is_backlog_large(self, oldest: _Placement) -> bool:
-        per_slot = self.waiting_tasks / self._slots
+        per_slot = self.waiting_tasks / self.slots
         return per_slot > LARGE_BACKLOG or per_slot * self._paces.task_s(pace_key(oldest.assignment)) > STALE_S
 
     def _is_blocked(self, batch: _Batch) -> bool:
@@ -979,6 +994,55 @@ class Agent:
         )
         return run
 
+    def _with_followers(self, run: Run, now: float) -> Run:
+        """Let waiting calls follow a call that has just got its slot. The other slots keep their share of them."""
+        first, batch = run.assignment, self._batches[run.slot]
+        template = first.template
+        assert batch is not None
+        assert template is not None
+        most = template.followers_max
+        if not first.seat:
+            most = min(most, (len(self._placements) - 1) // self.slots)
+        runs: list[Run] = []
+        for placement in self._placements.values():
+            if len(runs) == most:
+                break
+            call = placement.assignment
+            if placement.waiting and call.template is template and _may_follow(call, first):
+                start, stop = placement.waiting.popleft()
+                runs.append(self._run(run.slot, call, start, stop, ()))
+                placement.batches += 1
+                batch.followers.append(_Batch(self._number, placement, start, start, stop, start, now, batch.check_at))
+        if len(runs) == template.followers_max:
+            template.followers_max = min(2 * len(runs), FOLLOWERS_MAX)
+        return replace(run, followers=tuple(runs))
+
+    def _cut(self, slot: int, batch: _Batch) -> _Batch:
+        """Take back the followers that have not begun. Return the last batch that the process of the slot runs.
+
+        All earlier batches have ended, even if their outcomes were not read yet. So a signal can hit no other."""
+        if batch.followers:
+            self._take_back(batch, after=self.hold_followers(slot))
+        return batch.followers[-1] if batch.followers else batch
+
+    def _take_back(self, batch: _Batch, after: int) -> None:
+        """Let the followers with a number greater than `after` wait again, or release them."""
+        while batch.followers and batch.followers[-1].number > after:
+            self._close(batch.followers.pop())
+            template = batch.placement.assignment.template
+            assert template is not None
+            template.followers_max = 1
+
+    def _isolate(self, placement: _Placement) -> list[tuple[int, _Batch]]:
+        """Return the slots in which tasks of a placement may still run, and make sure that no other call follows."""
+        found = []
+        for slot, first in enumerate(self._batches):
+            if first is not None and any(batch.placement is placement for batch in (first, *first.followers)):
+                last = self._cut(slot, first)
+                if last.placement is placement:
+                    found.append((slot, last))
+        return found
+
     def _run(self, slot: int, assignment: Assignment, start: int, stop: int, devices: tuple[str, ...]) -> Run:
         self._number += 1
         items = assignment.items[start - assignment.start : stop - assignment.start]
@@ -1002,8 +1066,13 @@ class Agent:
             batch.check_at = now + STARTED_AFTER_S
 
     def _free_slot(self, slot: int, batch: _Batch) -> None:
-        """End a batch; its tasks that did not start wait again, or are released."""
         self._batches[slot] = None
+        if batch.followers:
+            self._take_back(batch, after=batch.number)
+        self._close(batch)
+
+    def _close(self, batch: _Batch) -> None:
+        """End a batch; its tasks that did not start wait again, or are released."""
         batch.placement.batches -= 1
         if batch.next < batch.stop:
             self._put_back(batch, batch.next)
@@ -1045,9 +1114,8 @@ class Agent:
         for process in self._processes_of(placement):
             calls = process.calls_of(placement.assignment.placement)
             actions += process.stop(calls, placement.ending, placement.stop_reason, now, at_once=at_once)
-        for slot, batch in enumerate(self._batches):
-            if batch is not None and batch.placement is placement:
-                actions += self._stop_slot(slot, batch, placement.ending, grace_s, now, placement.stop_reason)
+        for slot, batch in self._isolate(placement):
+            actions += self._stop_slot(slot, batch, placement.ending, grace_s, now, placement.stop_reason)
         return actions
 
     def _stop_slot(self, slot: int, batch: _Batch, reason: str, grace_s: float, now: float, why: str) -> list[Action]:
@@ -1088,7 +1156,10 @@ class Agent:
         if batch.reported_index != batch.current and now >= batch.check_at:
             self._check_start(batch, now)
         # the time limit counts from the start of the task, not of its worker process
-        if batch.timeout_s and batch.seen and now >= batch.timeout_at:
+        is_overdue = batch.timeout_s and batch.seen and now >= batch.timeout_at
+        if (is_overdue or batch.slow_index == batch.current) and self._cut(slot, batch) is not batch:
+            return []  # it has just ended
+        if is_overdue:
             batch.timed_out, batch.timeout_error = batch.current, f"timed out after {batch.timeout_s:g} s"
             if batch.stage is Stage.LOADING:
                 batch.timeout_error += " while its code was being imported"
@@ -1191,6 +1262,26 @@ def pace_key(assignment: Assignment) -> Key:
     return assignment.job_uid, assignment.group
 
 
+def _may_lead(run: Run) -> bool:
+    """Whether other calls may follow a batch. What is excluded here needs the agent between two calls."""
+    call = run.assignment
+    spec, work = call.spec, call.spec.work
+    if call.template is None or call.stop - call.start > 1 or run.devices:
+        return False
+    return type(work) is Python and not (work.durable or spec.isolated or spec.outputs)
+
+
+def _may_follow(call: Assignment, first: Assignment) -> bool:
+    """Whether a call may run after another one in its process. The leader sends only short calls as `tentative`."""
+    if not (call.tentative and call.is_ready and call.stop - call.start == 1 and call.seat == first.seat):
+        return False
+    if call.losses or call.worker:  # after a crash without a known culprit, a call chooses its process
+        return False
+    work = call.spec.work
+    assert type(work) is Python
+    return bool(work.program.id or call.job_uid == first.job_uid) and call.runs_like(first)
+
+
 def _outcome(batch: _Batch, error: str) -> tuple[str, str]:
     """Return the event kind and the error of a task that did not succeed."""
     match batch.reason:
@@ -1206,8 +1297,6 @@ def _outcome(batch: _Batch, error: str) -> tuple[str, str]:
 
 def _left(assignment: Assignment) -> Iterable[tuple[int, int]]:
     """Return the ranges of tasks that have not ended."""
-    if not assignment.left:
-        return [(assignment.start, assignment.stop)]
     mask = int.from_bytes(assignment.left, "little")
     ranges: list[tuple[int, int]] = []
     for offset in range(assignment.stop - assignment.start):

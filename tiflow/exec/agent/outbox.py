@@ -6,6 +6,7 @@ reconnect the same batch must be sent again.
 """
 
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import TypedDict
 
 from msgspec import Struct
@@ -15,6 +16,8 @@ from tiflow.spec.model import Result
 BATCHES_IN_FLIGHT_MAX = 2
 BATCH_REPORTS_MAX = 512
 BATCH_BYTES_MAX = 1 << 20
+
+_placement_of = attrgetter("placement")
 
 
 class Used(TypedDict, total=False):
@@ -55,7 +58,7 @@ class Outbox:
         self._number = 0  #: number of the newest report
         self._open: dict[tuple[int, int], int] = {}  #: (placement, stop) → pending report that can be extended
         self._started: dict[tuple[int, int], int] = {}  #: (placement, index) → its pending `started` report
-        self._unjournaled: dict[int, Report] = {}  #: ended tasks that are not in the journal yet
+        self.unjournaled: dict[int, Report] = {}  #: ended tasks that are not in the journal yet
         self._seq = 0
         self.totals = dict.fromkeys(("succeeded", "failed", "canceled", "released"), 0)  #: ended tasks, for metrics
 
@@ -71,8 +74,10 @@ class Outbox:
         return bool(self._pending) and len(self.in_flight) < BATCHES_IN_FLIGHT_MAX
 
     def placements(self) -> dict[int, None]:
-        reports = [r for batch in self.in_flight.values() for r in batch.reports]
-        return dict.fromkeys(report.placement for report in (*reports, *self._pending.values()))
+        reports: list[Report] = []
+        for batch in self.in_flight.values():
+            reports += batch.reports
+        return dict.fromkeys(map(_placement_of, (*reports, *self._pending.values())))
 
     def started(self, placement: int, start: int, stop: int) -> None:
         self._append(Report(placement, start, stop, "started"))
@@ -141,7 +146,7 @@ class Outbox:
 
     def take_unjournaled(self) -> list[Report]:
         """Return the ended tasks that were added since the last call, for the journal."""
-        reports, self._unjournaled = list(self._unjournaled.values()), {}
+        reports, self.unjournaled = list(self.unjournaled.values()), {}
         return reports
 
     def unacknowledged(self) -> list[Report]:
@@ -151,8 +156,9 @@ class Outbox:
 
     def acknowledge(self, seq: int) -> None:
         """Drop all batches up to `seq`: they are committed."""
-        for sent in [sent for sent in self.in_flight if sent <= seq]:
-            del self.in_flight[sent]
+        for sent in list(self.in_flight):
+            if sent <= seq:
+                del self.in_flight[sent]
 
     def forget(self, placements: Sequence[int]) -> None:
         """Drop the pending reports of placements. Batches in flight stay; the leader ignores such reports in them."""
@@ -166,7 +172,7 @@ class Outbox:
         self._pending.clear()
         self._open.clear()
         self._started.clear()
-        self._unjournaled.clear()
+        self.unjournaled.clear()
 
     def _end(self, report: Report) -> None:
         self.totals[report.kind] = self.totals.get(report.kind, 0) + report.stop - report.start
@@ -185,13 +191,13 @@ class Outbox:
             if last.results is not None and report.results is not None:
                 last.results += report.results
                 last.bytes += report.bytes - 64
-            if number not in self._unjournaled:  # the journal has the first part of the report
+            if number not in self.unjournaled:  # the journal has the first part of the report
                 self._number += 1
-                self._unjournaled[self._number] = report
+                self.unjournaled[self._number] = report
         else:
             self._append(report)
             number = self._number
-            self._unjournaled[number] = report
+            self.unjournaled[number] = report
         self._open[report.placement, report.stop] = number
 
     def _append(self, report: Report) -> None:

@@ -83,8 +83,10 @@ class Box:
 
     def write_token(self, run: Run) -> None:
         """Give the tasks of a batch their token, in a file. A variable would end up in logs."""
-        with suppress(OSError):
+        try:  # noqa: SIM105  `suppress` takes longer than the write
             os.pwrite(self._token_fd, self.token_of(run).encode(), 0)
+        except OSError:
+            pass
 
     def write_stop_reason(self, reason: str) -> None:
         """Tell a command why it is stopped. The file makes the box unclean, so no later task can find it."""
@@ -102,7 +104,7 @@ class Box:
     def open(self, name: str) -> None:
         self.work_dir = f"{self.path}/{name}"
         with suppress(OSError):
-            self._token_fd = os.open(layout.token_path(self.path), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o400)
+            self._token_fd = os.open(layout.token_path(self.path), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
             task_user.give(self._token_fd, self.uid)
 
     def close(self) -> bool:

@@ -556,7 +556,7 @@ class Session:
             case "step_answer":
                 self._runner.workers.step_calls.answer(message.step_answer)
             case "events_ack":
-                self._agent.acknowledge(message.events_ack.seq)
+                self._agent.outbox.acknowledge(message.events_ack.seq)
                 self._journal.trim(self._agent.outbox)
                 self._on_change()
             case "deleted" if message.deleted.secrets:

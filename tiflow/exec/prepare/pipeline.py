@@ -5,14 +5,14 @@ once, after a check that the files are still in place.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import islice
 
 import structlog
 from msgspec.structs import replace
 
 from tiflow.errors import NoSpace, TiflowError
-from tiflow.exec.agent.actions import Assignment, Perform
+from tiflow.exec.agent.actions import Assignment, Perform, Template
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.blobs import Blobs
@@ -65,25 +65,20 @@ class Preparer:
         found = {uid: activities[-1] for uid, activities in self._activities.values() if activities}
         return dict(islice(found.items(), ACTIVITIES_MAX))
 
-    def reuse(self, assignment: Assignment) -> Assignment:
-        """Return the assignment with the preparation of its template, or unchanged if it needs its own."""
-        template = assignment.template
-        if template is None or template.prepared is None:
-            return assignment
-        prepared = template.prepared
-        if not self._is_intact(prepared):
-            template.prepared = None
-            return assignment
-        return replace(
-            assignment,
-            is_ready=True,
-            spec=prepared.spec,
-            blob_dir=prepared.blob_dir,
-            packs=prepared.packs,
-            reserve_bytes=prepared.reserve_bytes,
-            variables=prepared.variables,
-            gid=prepared.gid,
-        )
+    def reuse(self, assignments: Iterable[Assignment]) -> list[Assignment]:
+        """Return the assignments with the preparations of their templates, or unchanged if they need their own."""
+        checked: set[Template] = set()
+        reused = []
+        for assignment in assignments:
+            template = assignment.template
+            if template is not None and template.prepared is not None and template not in checked:
+                checked.add(template)
+                if not self._is_intact(template.prepared):
+                    template.prepared = None
+            if template is not None and template.prepared is not None:
+                assignment = _prepared_like(assignment, template.prepared)
+            reused.append(assignment)
+        return reused
 
     def _is_intact(self, prepared: Assignment) -> bool:
         """Whether the steps would have nothing to do. If in doubt, they run again and report what is wrong."""
@@ -173,6 +168,19 @@ class Preparer:
         except TiflowError:
             await asyncio.sleep(NO_LEADER_S)
             return True  # the tasks may come back, and then the next leader decides
+
+
+def _prepared_like(assignment: Assignment, prepared: Assignment) -> Assignment:
+    return replace(
+        assignment,
+        is_ready=True,
+        spec=prepared.spec,
+        blob_dir=prepared.blob_dir,
+        packs=prepared.packs,
+        reserve_bytes=prepared.reserve_bytes,
+        variables=prepared.variables,
+        gid=prepared.gid,
+    )
 
 
 def _is_reusable(spec: GroupSpec) -> bool:

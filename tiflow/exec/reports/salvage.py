@@ -12,6 +12,7 @@ from msgspec import Struct
 from tiflow.exec.agent.actions import Run, is_only_here
 from tiflow.exec.agent.outbox import Report
 from tiflow.exec.data import layout, persist
+from tiflow.exec.data.results import End
 from tiflow.exec.guardian.protocol import EndedCommand
 from tiflow.exec.worker import main
 from tiflow.spec.model import ERROR_CHARS_MAX
@@ -33,22 +34,28 @@ def commands(fd: int) -> list[Report]:
     return found
 
 
-class _Batch(Struct, array_like=True):
+class _Tasks(Struct, array_like=True):
     placement: int
     start: int
     stop: int
     job_uid: int
-    group: str
     attempt: int
+
+
+class _Batch(Struct, array_like=True):
+    parts: list[_Tasks]  #: of the batch itself and of its followers
+    group: str
     has_outputs: bool
     has_durable_result: bool
 
 
 def record(run: Run) -> bytes:
     """Encode the agent's copy of what a worker process runs. A task can write anything into the shared memory."""
-    task = run.assignment
-    flags = bool(task.spec.outputs), task.spec.has_durable_result
-    batch = _Batch(task.placement, run.start, run.stop, task.job_uid, task.group, task.attempt, *flags)
+    spec = run.assignment.spec
+    batch = _Batch([], spec.name, bool(spec.outputs), spec.has_durable_result)
+    for part in (run, *run.followers):
+        task = part.assignment
+        batch.parts.append(_Tasks(task.placement, part.start, part.stop, task.job_uid, task.attempt))
     return msgspec.json.encode(batch) + b"\n"
 
 
@@ -61,23 +68,34 @@ def reports(memory_fd: int, box: str) -> list[Report]:
         try:
             with open(layout.batch_path(box), "rb") as file:
                 batch = msgspec.json.decode(file.readline(), type=_Batch)
-            ends = main.ends(memory, 0, filled, batch.stop - batch.start, is_durable=batch.has_durable_result)
+            count = sum(part.stop - part.start for part in batch.parts)
+            ends = main.ends(memory, 0, filled, count, is_durable=batch.has_durable_result)
         except (OSError, ValueError, main.Damaged):
             return []
-    if (placement, start) != (batch.placement, batch.start):  # this also happens if the copy could not be written
+    # this also happens if the copy could not be written
+    if not batch.parts or (placement, start) != (batch.parts[0].placement, batch.parts[0].start):
         return []
-    first = persist.Task(batch.job_uid, batch.group, start, batch.attempt)
     found = []
-    for at, end in enumerate(persist.store_ends(box, first, ends, has_outputs=batch.has_outputs), start=start):
+    for part in batch.parts:
+        count = part.stop - part.start
+        found += _reports_of(box, batch, part, ends[:count])
+        ends = ends[count:]
+    return found
+
+
+def _reports_of(box: str, batch: _Batch, part: _Tasks, ends: list[End]) -> list[Report]:
+    first = persist.Task(part.job_uid, batch.group, part.start, part.attempt)
+    found = []
+    for at, end in enumerate(persist.store_ends(box, first, ends, has_outputs=batch.has_outputs), start=part.start):
         if batch.has_durable_result and is_only_here(end.result or end.exception):
             continue  # the task does not count as ended until its outcome is on two machines
         if end.result is not None:
-            report = Report(placement, at, at + 1, "succeeded", [end.result])
+            report = Report(part.placement, at, at + 1, "succeeded", [end.result])
         elif end.stopped:
             continue  # only the agent knew the reason
         else:
             report = Report(
-                placement, at, at + 1, "failed", error=end.error, exit_code=end.exit_code, final=end.final
+                part.placement, at, at + 1, "failed", error=end.error, exit_code=end.exit_code, final=end.final
             )
             report.exception = end.exception
         report.run_us, report.cpu_us, report.memory_bytes = end.run_us, end.cpu_us, end.memory_bytes

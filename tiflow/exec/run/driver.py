@@ -108,10 +108,11 @@ class Driver(ABC, Generic[P]):
 
     def running_tasks(self) -> list[RunningTasks]:
         found = []
-        for slot, (_, index, _) in self.positions().items():
+        for slot, (number, index, _) in self.positions().items():
             process = self.busy[slot]
             run = process.run
-            if run is not None and run.start <= index < run.stop:  # a task may have overwritten its position
+            # a task may have overwritten its position
+            if run is not None and run.number == number and run.start <= index < run.stop:
                 found.append(RunningTasks(run, [index], process))
         return found
 
@@ -200,7 +201,7 @@ def identity_variables(run: Run) -> dict[str, str]:
         "TIFLOW_PROJECT": names.project_in(assignment.job_id),
         "TIFLOW_JOB_UID": str(assignment.job_uid),
         "TIFLOW_JOB_KEY": assignment.job_key,
-        "TIFLOW_GROUP": assignment.group,
+        "TIFLOW_GROUP": assignment.spec.name,
         "TIFLOW_INDEX": str(run.start),
         "TIFLOW_ITEM_KEY": item_key(run.items[0]) if has_item_key else "",
         "TIFLOW_ATTEMPT": str(assignment.attempt),

@@ -42,9 +42,9 @@ class OutputPipes:
 
     def drain(self) -> None:
         """Copy the available output, but at most the capacity of the pipes, because a daemon may still write."""
-        ready = [fd for fd, events in self._poll.poll(0) if events & select.POLLIN]
+        events = dict(self._poll.poll(0))
         for number, fd in enumerate(self._read_ends):
-            if fd not in ready:
+            if not events.get(fd, 0) & select.POLLIN:
                 continue
             left = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
             while left > 0 and (size := self._copy(number)):

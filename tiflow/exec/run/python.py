@@ -2,7 +2,6 @@
 
 import asyncio
 import signal
-from itertools import groupby
 
 import structlog
 
@@ -34,12 +33,21 @@ class PythonDriver(Driver[WorkerProcess]):
 
     def start(self, run: Run) -> list[Action]:
         self._outputs.reset(run.slot)
-        self.workers.start(run, self._variables(run, run.assignment.spec.env))
+        worker = self.busy[run.slot] = self.workers.take(run)
+        variables = None
+        if worker.template is None or not run.assignment.runs_like(worker.template):
+            variables = self._variables(run, run.assignment.spec.env)
+        worker.start(run, variables)
         return []
 
     def skip(self, slot: int, number: int) -> None:
         if slot in self.busy:
             self.busy[slot].skip(number)
+
+    def hold_followers(self, slot: int) -> int:
+        """See `Agent.hold_followers`. A process that has died was read to its end, and begins no follower."""
+        worker = self.busy.get(slot)
+        return 0 if worker is None else worker.hold_followers()
 
     def terminate(self, slot: int, reason: str) -> None:
         if slot in self.busy:
@@ -64,9 +72,7 @@ class PythonDriver(Driver[WorkerProcess]):
 
     def count_ended(self, slot: int, number: int) -> int:
         worker = self.busy.get(slot)
-        if worker is None or worker.run is None or worker.run.number != number:
-            return 0
-        return worker.ends_written
+        return 0 if worker is None else worker.ends_written(number)
 
     def stages(self) -> dict[int, Stage]:
         return {slot: process.stage for slot, process in self.busy.items()}
@@ -75,8 +81,9 @@ class PythonDriver(Driver[WorkerProcess]):
         positions = {}
         for slot, worker in self.busy.items():
             position = worker.position()
-            if worker.run is not None and position is not None:
-                positions[slot] = (worker.run.number, *position)
+            if position is not None:
+                run, index, since = position
+                positions[slot] = (run.number, index, since)
         return positions
 
     def _on_ends(self, worker: WorkerProcess) -> None:
@@ -85,30 +92,45 @@ class PythonDriver(Driver[WorkerProcess]):
             self._perform(self._read_ends(worker.run.slot))
 
     def _read_ends(self, slot: int, *, blocks: bool = False) -> list[Action]:
-        """Pass the outcomes in the shared memory of a worker process to the agent. Consecutive successes are passed
-        together, because there may be thousands."""
+        """Pass the outcomes in the shared memory of a worker process to the agent."""
         agent, worker = self._agent, self.busy[slot]
-        run = worker.run
-        assert run is not None
         done = worker.done  # read before the ends: if `done` is set, the ends are complete
         try:
-            ends = worker.ends(blocks=blocks)
+            worker.read()
         except Damaged as error:
-            log.warning("worker_memory_damaged", job=run.assignment.job_id, error=str(error))
+            log.warning("worker_memory_damaged", job=worker.job_id, error=str(error))
             self.signal(slot, signal.SIGKILL)  # `_worker_died` fails the running task
             return []
-        if worker.lacks_room:
-            agent.end_time_limit(slot, run.number)
         actions: list[Action] = []
-        for has_succeeded, consecutive in groupby(ends, lambda end: end.result is not None):
-            if has_succeeded:
-                actions += self._report_successes(run, list(consecutive))
-                continue
-            for end in consecutive:
-                actions += self._report_failure(run, end)
-        if done and not (worker.is_persisting or worker.holds_back_end):
-            self.workers.batch_ended(slot)
+        while True:
+            run = worker.run
+            assert run is not None
+            ends = worker.ends(blocks=blocks)
+            if not ends and worker.lacks_room:
+                agent.end_time_limit(slot, run.number)
+            actions += self._report(run, ends)
+            if not worker.move_on():
+                break
+            agent.moved_on(slot, run.number)
+        if done and not worker.holds_back_ends:
+            self.workers.put_back(self.busy.pop(slot))
             actions += agent.batch_ended(slot, run.number, now())
+        return actions
+
+    def _report(self, run: Run, ends: list[End]) -> list[Action]:
+        """Consecutive successes are passed together, because there may be thousands."""
+        actions: list[Action] = []
+        successes: list[End] = []
+        for end in ends:
+            if end.result is not None:
+                successes.append(end)
+                continue
+            if successes:
+                actions += self._report_successes(run, successes)
+                successes = []
+            actions += self._report_failure(run, end)
+        if successes:
+            actions += self._report_successes(run, successes)
         return actions
 
     def _report_successes(self, run: Run, ends: list[End]) -> list[Action]:
@@ -172,7 +194,9 @@ class PythonDriver(Driver[WorkerProcess]):
         """Report the death of a worker process that had not completed its batch."""
         position, step = worker.position(), worker.step
         is_shared = worker.has_left_threads
-        running = position[0] if position is not None and isinstance(end, Exited) else None
+        running = None
+        if position is not None and position[0] is run and isinstance(end, Exited):
+            running = position[1]
         # a task can exit with the same code, but only in a process that has started
         is_unusable = isinstance(end, Exited) and end.exit_code == UNUSABLE_EXIT_CODE and not worker.has_started
         error = kill_reason or self._describe_death(end)

@@ -68,6 +68,7 @@ class Runner:
         self.workers = self._python_driver.workers
         self._agent.warm_for = self.workers.warm_for
         self._agent.count_ended = self._count_ended
+        self._agent.hold_followers = self._python_driver.hold_followers
         self.gpu_gate = DeviceGate(context, self.workers, self._started_slots)
         self.shares = DiskShares(context.data_dir, context.config.retention.disk_reserve.bytes)
         self.preparer = Preparer(context, self.perform, self._assignments_in_use, self.gpu_gate.secure)
@@ -76,7 +77,10 @@ class Runner:
         self._is_warm = False  #: whether the drivers have warmed up since the start, or since all were killed
         self._kill_reasons: dict[str, str] = {}  #: token → why the attempt was killed for exceeding a limit
         self._stuck: dict[str, str] = {}  #: token → killed processes that hang in the kernel
+        self._lease_until = float("-inf")  #: as last told to the guardian
+        self._with_background_work: set[int] = set()  #: placements for which a preparation or a copy has begun
         self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = 0.0
         self._killed = asyncio.Event()  #: set unless a KillAll is in progress
         self._killed.set()
 
@@ -85,22 +89,22 @@ class Runner:
     def assign(self, assignments: Sequence[Assignment]) -> None:
         """Accept placements, and prepare those that are not ready."""
         self.shares.note(assignments)
-        accepted, unprepared = [], []
-        for assignment in assignments:
-            if not assignment.is_ready:
-                assignment = self.preparer.reuse(assignment)
+        accepted, unprepared = self.preparer.reuse(assignments), []
+        for assignment in accepted:
             if not (assignment.is_ready or self._agent.has(assignment.placement)):
                 unprepared.append(assignment)
-            accepted.append(assignment)
         self.perform(self._agent.assign(accepted, now()))
         for assignment in unprepared:
             if self._agent.has(assignment.placement):
+                self._with_background_work.add(assignment.placement)
                 self.preparer.begin(assignment)
 
     def perform(self, actions: Iterable[Action]) -> None:
         """Perform actions of the agent in order, and record what the agent has reported."""
         agent, context = self._agent, self._context
-        self._guardian.renew(agent.lease_until)  # before any task starts
+        if self._lease_until != agent.lease_until:  # before any task starts
+            self._lease_until = agent.lease_until
+            self._guardian.renew(agent.lease_until)
         if not self._is_warm and now() < agent.lease_until:
             self._is_warm = True
             for driver in self._drivers:
@@ -135,10 +139,14 @@ class Runner:
                     self._killed.clear()
                     context.tasks.spawn(self._kill_all())
                 case Replicate(assignment, result):
+                    self._with_background_work.add(assignment.placement)
                     self._result_copies.begin(assignment, result)
-        self.preparer.cancel_unless(agent.has)
-        self._result_copies.cancel_unless(agent.has)
-        context.journal.keep(agent.outbox)  # before the reports are sent, and with one write for all actions
+        if self._with_background_work:
+            self._with_background_work = set(filter(agent.has, self._with_background_work))
+            self.preparer.cancel_unless(agent.has)
+            self._result_copies.cancel_unless(agent.has)
+        if agent.outbox.unjournaled:
+            context.journal.keep(agent.outbox)  # before the reports are sent, and with one write for all actions
         if agent.ended:
             context.ended_attempts.add(context.cluster.id, agent.ended, now())
             agent.ended.clear()
@@ -245,15 +253,19 @@ class Runner:
     # ---- timeouts
 
     def _set_timer(self) -> None:
+        """A timer that is too early stays, because one needless tick costs less than a timer for each call."""
+        at = self._agent.next_tick()
+        if at is None or (self._timer is not None and self._timer_at <= at):
+            return
         if self._timer is not None:
             self._timer.cancel()
-            self._timer = None
-        at = self._agent.next_tick()
-        if at is not None:
-            delay = max(0.001, at - now())
-            self._timer = asyncio.get_running_loop().call_later(delay, self._tick)
+        self._timer_at = at
+        self._timer = asyncio.get_running_loop().call_later(max(0.001, at - now()), self._tick)
 
     def _tick(self) -> None:
+        self._timer = None
+        if not self._agent.busy_slots:
+            return
         actions: list[Action] = []
         positions: dict[int, Position] = {}
         stages: dict[int, Stage] = {}

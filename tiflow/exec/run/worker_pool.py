@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import os
 import socket
-from collections.abc import Callable, Collection, Iterator, Set
+from collections.abc import Callable, Collection, Set
 
 import structlog
 from msgspec.structs import replace
@@ -57,41 +57,46 @@ class WorkerPool:
         self._refilling: asyncio.TimerHandle | None = None
         self._guardian.set_up_workers(context.settings)
 
-    def start(self, run: Run, variables: dict[str, str]) -> None:
-        """Run a batch in an idle process of its program, or in a clean one."""
-        process = self.busy[run.slot] = self.take(run)
-        process.start(run, variables)
-
     def take(self, run: Run) -> WorkerProcess:
         """Return a process for a batch. The caller owns it until `put_back` or `remove`."""
-        assignment, key = run.assignment, _key(run.assignment)
-        process = next((one for one in self._idle_for(assignment, key) if one.gpus.devices == run.devices), None)
-        if process is not None:
-            self._idle.remove(process)
-        else:
-            process = self._take_clean(assignment)
-            process.key = key
-            process.gpus = Share.of(assignment, run.devices)
-            process.assignment = replace(assignment, items=())
+        assignment = run.assignment
+        key = self._key_of(assignment)
+        for process in self._idle_for(assignment, key):
+            if process.gpus.devices == run.devices:
+                self._idle.remove(process)
+                return process
+        process = self._take_clean(assignment)
+        process.key = key
+        process.gpus = Share.of(assignment, run.devices)
+        process.assignment = replace(assignment, items=())
         self.refill()
         return process
+
+    def _key_of(self, assignment: Assignment) -> object:
+        """Most calls have the template of the call before them, whose key need not be built again."""
+        if self._idle and not assignment.worker:
+            last = self._idle[-1]
+            if last.template is not None and assignment.runs_like(last.template):
+                return last.key
+        return _key(assignment)
 
     def can_run(self, process: WorkerProcess, assignment: Assignment) -> bool:
         """Whether a process that is running calls can also accept the calls of another assignment."""
         is_current = not (process.has_old_secret or process.stopping)
         return is_current and process.key == _key(assignment) and assignment.gid in (0, process.box.gid)
 
-    def _idle_for(self, assignment: Assignment, key: object) -> Iterator[WorkerProcess]:
-        """Yield the idle processes that can run the tasks of an assignment, the most recently used one first."""
+    def _idle_for(self, assignment: Assignment, key: object) -> list[WorkerProcess]:
+        """Return the idle processes that can run the tasks of an assignment, the most recently used one first."""
         if assignment.spec.isolated or assignment.spec.gang:
-            return
-        now_s = now()
+            return []
+        now_s, found = now(), []
         for process in reversed(self._idle):
             if assignment.losses and process.has_left_threads:
                 continue  # the task must run alone, so that another crash has a known culprit
             is_available = now_s < process.idle_until_s and process.bound_job in (0, assignment.job_uid)
             if is_available and process.key == key and assignment.gid in (0, process.box.gid):
-                yield process
+                found.append(process)
+        return found
 
     def warm_for(self, assignment: Assignment) -> Warm:
         """Return the GPUs of the processes that have no batch."""
@@ -153,10 +158,6 @@ class WorkerPool:
         for fd in process.child_fds:
             os.close(fd)
         return process
-
-    def batch_ended(self, slot: int) -> None:
-        """Free the process of a slot after its batch."""
-        self.put_back(self.busy.pop(slot))
 
     def put_back(self, process: WorkerProcess) -> None:
         """Let a process become idle, or exit if it must be recycled."""

@@ -6,6 +6,7 @@ import fcntl
 import mmap
 import os
 import re
+import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -25,6 +26,7 @@ from tiflow.exec.data.logs import LastLine
 from tiflow.exec.data.results import NO_ROOM_PAUSE_S, End, is_out_of_room
 from tiflow.exec.linux import procs
 from tiflow.exec.reports import salvage
+from tiflow.exec.run.driver import identity_variables
 from tiflow.exec.run.pipes import OutputPipes, open_log
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.worker import functions, streams
@@ -43,36 +45,29 @@ _STACK_LINE = re.compile(rb'^(?:Thread 0x|Current thread 0x|  File "|  \.\.\.).*
 
 PERSIST_THREADS = ThreadPoolExecutor(8, thread_name_prefix="tiflow-persist")
 _encode = msgpack.Encoder().encode
+_barrier = threading.Lock()  #: a processor may reorder a write and a later read, unless a lock changes hands between
 
 
-def batch_of(run: Run, variables: dict[str, str]) -> functions.Batch:
+def template_of(assignment: Assignment, variables: dict[str, str]) -> functions.Template:
+    files = assignment.packs, assignment.blob_dir, assignment.reserve_bytes
+    return assignment.spec, assignment.project, variables | assignment.secrets, *files
+
+
+def tasks_of(run: Run, variables: dict[str, str], token: str = "") -> functions.Tasks:
     assignment = run.assignment
-    return functions.Batch(
+    return functions.Tasks(
         run.number,
+        assignment.placement,
         assignment.job_uid,
-        assignment.spec,
+        assignment.job_key,
         run.start,
         run.stop,
         assignment.attempt,
-        run.items,
-        assignment.packs,
-        variables | assignment.secrets,
-        assignment.blob_dir,
-        assignment.reserve_bytes,
         assignment.failures,
-        assignment.project,
-        assignment.job_key,
-        assignment.placement,
-        is_shared=bool(assignment.worker),
+        run.items,
+        variables,
+        token,
     )
-
-
-def _have_files(ends: list[End]) -> bool:
-    """Whether some of these tasks have stored their result or exception outside the shared memory."""
-    for end in ends:  # noqa: SIM110  a generator is slower, and there may be thousands
-        if type(end.result or end.exception) is KeptResult:
-            return True
-    return False
 
 
 class WorkerProcess:
@@ -96,7 +91,12 @@ class WorkerProcess:
         self.key: object = None  #: identifies the tasks that it serves; None: it is clean
         self.assignment: Assignment | None = None  #: the assignment of its first batch
         self.gpus = Share((), 0)  #: the devices of its first batch, which it has until it exits
-        self.run: Run | None = None  #: current batch; None: idle or clean
+        self.template: Assignment | None = None  #: the assignment whose template was sent last, without its items
+        #: The current batch; None: idle or clean. The process itself may have reached a follower; see `move_on`.
+        self.run: Run | None = None
+        self._followers: list[Run] = []  #: the batches after `run` that the process may still reach
+        self._first_number = 0  #: of the batch that they have followed at first
+        self._is_durable = False  #: `has_durable_result` of `template`
         #: Whether the process was sent a signal, or is exiting. It then gets no further batch, even if its task has
         #: ended in time: the signal may still be on its way, and would hit a task that nobody has stopped.
         self.stopping = False
@@ -113,10 +113,11 @@ class WorkerProcess:
         self._on_output: Callable[[str, bytes], bool] | None = None
         self._on_ends = on_ends
         self._read = 0  #: value of FILLED up to which the Ends were read
-        self._ends = 0  #: number of these Ends
+        self._unreported: list[End] = []  #: those of them that `ends` has not returned yet
+        self._ends = 0  #: number of the Ends of `run` that it has returned
         self._damaged = False  #: whether a task has overwritten the shared memory
-        self._logs: dict[tuple[int, str], logs.BoundedLog] = {}  #: of the batch, by task and stream
-        self._logged_index = -1  #: task whose logs are open; -1: none
+        self._logs: dict[tuple[int, int, str], logs.BoundedLog] = {}  #: by batch, task and stream
+        self._logged: tuple[Run, int] | None = None  #: the task whose logs are open
         self._last_line = LastLine()  #: last stderr line of that task
         self._stack_readers: dict[object, bytearray] = {}  #: stderr since each call of `dump_stack` began
         self._sending = Scope("worker process")  #: sends the messages that did not fit into the socket
@@ -132,11 +133,16 @@ class WorkerProcess:
         self.child_fds = [process_end.detach(), memory_fd, *self._pipes.write_ends]  #: for the guardian
         asyncio.get_running_loop().add_reader(self.sock, self._on_notification)
 
-    def start(self, run: Run, variables: dict[str, str]) -> None:
-        """Send a batch."""
-        self.run = run
+    def start(self, run: Run, variables: dict[str, str] | None) -> None:
+        """Send a batch and its followers. `variables` is None if the process has their template already."""
+        self.run, self._followers, self._first_number = run, list(run.followers), run.number
         self._read = self._ends = 0
+        self._unreported = []
         assignment = run.assignment
+        template = None
+        if variables is not None:
+            template = template_of(assignment, variables | self.box.variables)
+            self.template, self._is_durable = replace(assignment, items=()), assignment.spec.has_durable_result
         self.note_job(assignment)
         self.box.write_token(run)
         self._words[worker.FILLED] = 0
@@ -147,11 +153,38 @@ class WorkerProcess:
             # task's time limit and log, and the task fails if the interpreter exits.
             self._words[worker.STARTED_NS] = procs.boot_ns()
             self._words[worker.POSITION] = run.number << 32 | run.start
-        with contextlib.suppress(OSError):  # a full disk
+        try:
             if self._batch_fd < 0:
                 self._batch_fd = os.open(layout.batch_path(self.box.path), os.O_WRONLY | os.O_CREAT, 0o600)
             os.pwrite(self._batch_fd, salvage.record(run), 0)
-        self._send(_encode(batch_of(run, variables | self.box.variables)))
+        except OSError:  # a full disk
+            pass
+        parts = [tasks_of(run, identity_variables(run))]
+        for follower in run.followers:
+            parts.append(tasks_of(follower, identity_variables(follower), self.box.token_of(follower)))
+        self._send(_encode((template, parts)))
+
+    def move_on(self) -> bool:
+        """Make the next follower the current batch, if the process has reached it and `ends` has nothing before it."""
+        assert self.run is not None
+        if not (self._followers and self._ends) or self._words[worker.POSITION] >> 32 <= self.run.number:
+            return False
+        self.run, self._ends = self._followers.pop(0), 0
+        self.note_job(self.run.assignment)
+        return True
+
+    def hold_followers(self) -> int:
+        """Let the process begin no further follower, and return the number of the last batch that may begin.
+
+        The process writes its position before it reads SKIP. So either it sees SKIP, or this method sees it move."""
+        assert self.run is not None
+        with _barrier:
+            self.skip(self.run.number)
+        with _barrier:
+            position = self.position()
+        last = self.run if position is None else position[0]
+        del self._followers[last.number - self.run.number :]
+        return last.number
 
     def note_job(self, assignment: Assignment) -> None:
         """Record the job of a new batch."""
@@ -229,23 +262,25 @@ class WorkerProcess:
 
     @property
     def done(self) -> bool:
-        """Whether the batch is completed."""
-        return self.run is not None and self._words[worker.DONE] == self.run.number and not self._damaged
+        """Whether the process has ended the batch and all followers that it will run."""
+        return self.run is not None and self._words[worker.DONE] == self._first_number and not self._damaged
+
+    def ends_written(self, number: int) -> int:
+        """Return how many tasks of a batch have Ends in the shared memory, whether or not they were read."""
+        if self.run is None or not 0 <= number - self.run.number <= len(self._followers):
+            return 0
+        count = max(self._words[worker.FILLED], self._words[worker.FILLED_AT_EXIT]) >> 32
+        return max(0, count - (number - self._first_number))
 
     @property
-    def ends_written(self) -> int:
-        """The number of tasks of the batch whose Ends are in the shared memory, whether or not they were read."""
-        return max(self._words[worker.FILLED], self._words[worker.FILLED_AT_EXIT]) >> 32
-
-    @property
-    def holds_back_end(self) -> bool:
-        """Whether `ends` holds back a task because there is no room to move its durable result out of the box."""
-        return self._next_try is not None
+    def holds_back_ends(self) -> bool:
+        """Whether `ends` holds back tasks whose files are not durable yet, or whose result lacks room."""
+        return bool(self._persisting) or self._next_try is not None
 
     @property
     def lacks_room(self) -> bool:
         """Whether the task has returned, and its durable result has had to wait for room."""
-        return self.holds_back_end or (self.run is not None and self._words[worker.NO_ROOM] == self.run.number)
+        return self._next_try is not None or (self.run is not None and self._words[worker.NO_ROOM] == self.run.number)
 
     @property
     def must_recycle(self) -> bool:
@@ -274,17 +309,20 @@ class WorkerProcess:
         """The stage of the current task. In a shared process, it is the stage of the first call."""
         return Stage(min(self._words[worker.STAGE], Stage.RUNNING))  # a task may have overwritten the word
 
-    def position(self) -> tuple[int, float] | None:
-        """Return the current or last task of the batch and its start time (s, CLOCK_BOOTTIME); None: no task has
-        started. If a task has overwritten the memory, the index may be outside of the batch, and the time may be
-        wrong, but not in the future."""
+    def position(self) -> tuple[Run, int, float] | None:
+        """Return the batch that the process has reached, its current or last task, and the start time of that task
+        (s, CLOCK_BOOTTIME); None: no task has started. If a task has overwritten the memory, the index may be outside
+        of the batch, and the time may be wrong, but not in the future."""
         for _ in range(100):  # not forever: a task may overwrite the memory all the time
             position, started_ns = self._words[worker.POSITION], self._words[worker.STARTED_NS]
             if position == self._words[worker.POSITION]:
                 break
-        if self.run is None or position >> 32 != self.run.number or self._damaged:
+        if self.run is None or self._damaged:
             return None
-        return position & 0xFFFFFFFF, min(started_ns, procs.boot_ns()) / 1e9
+        for run in (self.run, *self._followers):
+            if run.number == position >> 32:
+                return run, position & 0xFFFFFFFF, min(started_ns, procs.boot_ns()) / 1e9
+        return None
 
     @property
     def step(self) -> int:
@@ -305,18 +343,54 @@ class WorkerProcess:
     async def wait_until_persisted(self) -> None:
         await asyncio.wait([asyncio.wrap_future(one) for one in self._persisting])
 
-    def ends(self, *, blocks: bool = False) -> list[End]:
-        """Return the new Ends whose results and files have been moved out of the box.
-
-        With `blocks`, wait for these moves. Raises worker.Damaged once, if the shared memory is invalid."""
+    def read(self) -> None:
+        """Fetch the new Ends for `ends`. Raises worker.Damaged once, if the shared memory is invalid."""
         assert self.run is not None
-        ends = self._read_ends()
-        has_outputs = bool(self.run.assignment.spec.outputs)
-        if not (has_outputs or _have_files(ends)):
-            return ends
-        first = persist.task_of(self.run, self.next_index - len(ends))
-        if not has_outputs:
-            return persist.store_ends(self.box.path, first, ends, has_outputs=False)
+        if self._damaged:
+            return
+        filled = self._words[worker.FILLED]
+        if self._words[worker.TOLD]:  # after FILLED, so that a step is never sent later than the end of its task
+            self.pass_on_told()
+        self._pipes.drain()  # the logs must be complete before the end of a task is reported
+        most = self.run.stop - self.run.start + len(self._followers) - self._ends - len(self._unreported)
+        try:
+            self._unreported += worker.ends(self._memory, self._read, filled, most, is_durable=self._is_durable)
+        except worker.Damaged:
+            self._damaged = True
+            raise
+        self._read = filled
+
+    def ends(self, *, blocks: bool = False) -> list[End]:
+        """Return the next Ends of the current batch whose results and files have been moved out of the box.
+
+        With `blocks`, wait for these moves."""
+        run = self.run
+        assert run is not None
+        first = run.start + self._ends
+        ends = self._unreported[: run.stop - first]
+        if ends and self._is_durable and type(ends[0].result) is KeptResult and self._must_wait_for_room(run, ends[0]):
+            return []
+        del self._unreported[: len(ends)]
+        self._ends += len(ends)
+        if ends and self._masks and self._logged and self._logged[0] is run and self._logged[1] < first + len(ends):
+            self._flush_masks()
+        has_stored = False
+        for at, end in enumerate(ends):
+            has_stored |= type(end.result or end.exception) is KeptResult
+            if end.trace:  # not through the pipe, whose data a client prints even if it handles the exception
+                log = self._log_of(run, first + at, "stderr")
+                log.write(end.trace.encode())
+                log.close()
+            if end.error:
+                ends[at] = replace(end, error=cut(self.box.explain(end.error, run.assignment.spec.directory)))
+        if run.assignment.spec.outputs:
+            return self._persist(persist.task_of(run, first), ends, blocks=blocks)
+        if has_stored:
+            return persist.store_ends(self.box.path, persist.task_of(run, first), ends, has_outputs=False)
+        return ends
+
+    def _persist(self, first: persist.Task, ends: list[End], *, blocks: bool) -> list[End]:
+        """Store the output files of tasks in a thread. Return the Ends of the tasks for which that is complete."""
         if ends:
             self._persisting.append(
                 PERSIST_THREADS.submit(persist.store_ends, self.box.path, first, ends, has_outputs=True)
@@ -326,34 +400,6 @@ class WorkerProcess:
         while self._persisting and (blocks or self._persisting[0].done()):
             kept += self._persisting.popleft().result()
         return kept
-
-    def _read_ends(self) -> list[End]:
-        assert self.run is not None
-        if self._damaged:
-            return []
-        filled = self._words[worker.FILLED]
-        if self._words[worker.TOLD]:  # after FILLED, so that a step is never sent later than the end of its task
-            self.pass_on_told()
-        self._pipes.drain()  # the logs must be complete before the end of a task is reported
-        most, is_durable = self.run.stop - self.run.start - self._ends, self.run.assignment.spec.has_durable_result
-        try:
-            ends = worker.ends(self._memory, self._read, filled, most, is_durable=is_durable)
-        except worker.Damaged:
-            self._damaged = True
-            raise
-        if ends and is_durable and self._must_wait_for_room(self.run, ends[0]):
-            return []
-        if ends and self._masks and self._logged_index < self.run.start + self._ends + len(ends):
-            self._flush_masks()
-        for index, end in enumerate(ends, self.next_index):
-            if end.trace:  # not through the pipe, whose data a client prints even if it handles the exception
-                log = self._log_of(self.run, index, "stderr")
-                log.write(end.trace.encode())
-                log.close()
-        self._read = filled
-        self._ends += len(ends)
-        explain, directory = self.box.explain, self.run.assignment.spec.directory
-        return [replace(end, error=cut(explain(end.error, directory))) if end.error else end for end in ends]
 
     def pass_on_told(self) -> None:
         """Queue the request that a workflow has left in the shared memory; see `running.Process.tell`."""
@@ -367,9 +413,7 @@ class WorkerProcess:
 
     def _must_wait_for_room(self, run: Run, end: End) -> bool:
         """Try to move a durable result out of the box. If the disk is full, call `on_ends` again later."""
-        if self._next_try is None and type(end.result) is not KeptResult:
-            return False
-        has_waited = self.holds_back_end
+        has_waited = self._next_try is not None
         self._cancel_next_try()
         try:
             persist.store_result(self.box.path, persist.task_of(run, run.start), end.result)
@@ -378,7 +422,7 @@ class WorkerProcess:
                 self._next_try = asyncio.get_running_loop().call_later(NO_ROOM_PAUSE_S, self._on_ends, self)
                 if not has_waited:
                     self.note(f"tiflow: waiting for room: {error}")
-        return self.holds_back_end
+        return self._next_try is not None
 
     def _cancel_next_try(self) -> None:
         if self._next_try is not None:
@@ -403,14 +447,15 @@ class WorkerProcess:
         if self._on_output is not None and self._on_output(stream, data):
             return
         position = self.position()
-        if self.run is None or position is None or not self.run.start <= position[0] < self.run.stop:
+        if position is None or not position[0].start <= position[1] < position[0].stop:
             if self._masks:
                 data = self._masks[stream].feed(data, is_last=True)
             logs.write_worker_log(self._context.data_dir, data, self._context.settings.log_bytes_max)
             return
-        if position[0] != self._logged_index:
+        run, index, _ = position
+        if not self._is_logged(run, index):
             self._close_logs()
-            self._logged_index, self._last_line = position[0], LastLine()
+            self._logged, self._last_line = (run, index), LastLine()
         if self._masks:
             data = self._masks[stream].feed(data)
         self._log(stream, data)
@@ -419,36 +464,41 @@ class WorkerProcess:
         for stream, mask in self._masks.items():
             self._log(stream, mask.flush())
 
+    def _is_logged(self, run: Run | None, index: int | None) -> bool:
+        return self._logged is not None and self._logged[0] is run and self._logged[1] == index
+
     def _log(self, stream: str, data: bytes) -> None:
-        if self.run is None or not data:
+        if self._logged is None or not data:
             return
+        run, index = self._logged
         if stream == "stderr":
             self._last_line.write(data)
-        self._log_of(self.run, self._logged_index, stream).write(data)
-        work = self.run.assignment.spec.work
+        self._log_of(run, index, stream).write(data)
+        work = run.assignment.spec.work
         if isinstance(work, Python) and work.reader:
-            job_uid = self.run.assignment.job_uid
-            self._context.recent_output.add(work.reader, job_uid, self._logged_index, stream, data)
+            self._context.recent_output.add(work.reader, run.assignment.job_uid, index, stream, data)
 
     def _log_of(self, run: Run, index: int, stream: str) -> logs.BoundedLog:
-        if (index, stream) not in self._logs:
-            self._logs[index, stream] = open_log(self._context, run, index, stream)
-        return self._logs[index, stream]
+        key = run.number, index, stream
+        if key not in self._logs:
+            self._logs[key] = open_log(self._context, run, index, stream)
+        return self._logs[key]
 
     def last_line(self, index: int | None) -> str:
         """Return the last line of stderr of the current task."""
         self._flush_masks()
-        return self._last_line.text() if index == self._logged_index else ""
+        return self._last_line.text() if self._is_logged(self.run, index) else ""
 
     def _close_logs(self) -> None:
-        if self._logged_index < 0:  # no task has written anything
+        if self._logged is None:  # no task has written anything
             return
         self._flush_masks()
+        run, index = self._logged
         for stream in streams.NAMES:
-            log = self._logs.get((self._logged_index, stream))
+            log = self._logs.get((run.number, index, stream))
             if log is not None:
                 log.close()
-        self._logged_index = -1
+        self._logged = None
 
     def end_batch(self) -> None:
         assert self.assignment is not None
@@ -457,12 +507,14 @@ class WorkerProcess:
         if self._words[worker.LEFTOVERS] or not spec.work.program.id:
             self.bound_job = self.job_uid
         self.idle_until_s = procs.now() + self._keep_warm_s
-        self._close_logs()
+        if self._logged is not None:
+            self._close_logs()
         self._logs.clear()
         self._words[worker.TOLD] = 0
-        self._step_calls.forget(self._call_id)
+        if self._call_id:
+            self._step_calls.forget(self._call_id)
         self._received.clear()
-        self.run = None
+        self.run, self._followers = None, []
 
     def note(self, text: str) -> None:
         """Add a line to the stderr log of the current task."""
@@ -509,7 +561,7 @@ class WorkerProcess:
             if len(self._received) < start + size:
                 return is_notified
             self._step_calls.forget(self._call_id)
-            request, index = bytes(self._received[start : start + size]), position[0]
+            request, index = bytes(self._received[start : start + size]), position[1]
             if run.start <= index < run.stop:  # a task may have overwritten it
                 # The request may suspend the workflow, whose last report is shown while it waits.
                 self._context.progress.read(self.box, {run.assignment.placement: run.assignment})

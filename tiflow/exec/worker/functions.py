@@ -5,7 +5,7 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from msgspec import Raw, Struct, msgpack
 from msgspec.structs import replace
@@ -36,24 +36,31 @@ PAUSED = (
 _decode = msgpack.Decoder().decode
 
 
-class Batch(Struct, array_like=True, frozen=True):
-    """Tasks [start, stop) of a group, for a worker process."""
+class Tasks(Struct, array_like=True, frozen=True):
+    """The part of a batch that is not its template: tasks [start, stop) of a placement. See `Assignment`."""
 
     number: int
+    placement: int
     job_uid: int
-    spec: GroupSpec  #: `spec.work` is a Python
+    job_key: str
     start: int
     stop: int
     attempt: int
+    failures: int
     items: tuple[Raw, ...]  #: items of [start, stop); empty: tasks get their index
-    packs: tuple[Pack, ...] = ()  #: as in Assignment
-    variables: dict[str, str] = {}  #: environment variables
-    blob_dir: str = ""  #: see `Assignment`
-    reserve_bytes: int = 0  #: see `Assignment`
-    failures: int = 0  #: see `Assignment`
+    own_variables: dict[str, str]  #: the environment variables that identify the tasks
+    token: str  #: of a follower, for which the process writes the token file itself; otherwise ""
+
+
+class Batch(Tasks, frozen=True):
+    """Tasks with their template, for a worker process."""
+
+    spec: GroupSpec  #: `spec.work` is a Python
     project: str = ""
-    job_key: str = ""  #: see `Assignment`
-    placement: int = 0
+    variables: dict[str, str] = {}  #: environment variables
+    packs: tuple[Pack, ...] = ()
+    blob_dir: str = ""
+    reserve_bytes: int = 0
     is_shared: bool = False  #: whether its calls run concurrently with each other and with other batches
 
     @property
@@ -72,13 +79,18 @@ class Batch(Struct, array_like=True, frozen=True):
         return Mask(self.spec.secrets, {name: self.variables[name] for name in self.spec.secrets}).text(text)
 
 
+#: the fields that `Batch` adds to `Tasks`, up to `reserve_bytes`
+Template: TypeAlias = tuple[GroupSpec, str, dict[str, str], tuple[Pack, ...], str, int]
+
+
 class Functions:
     """Finds and caches the functions of tasks. The cache needs no limit: the process serves a single program."""
 
     def __init__(self) -> None:
         self.is_reusable = True  #: False: a new process must run the remaining tasks
-        self._modules: Modules | None = None  #: created for the first task
-        self._group = 0, ""  #: job uid and name of the group for which `_modules` were checked
+        self.modules: Modules | None = None  #: created for the first task
+        self._spec: GroupSpec | None = None  #: the template for which `modules` were checked
+        self._group = 0, ""  #: job uid and name of the group for which `modules` were checked
         self._workflow_uid = 0  #: the job of the last replay or step
         self._checked: Python | None = None  #: the last work that `check_named` has accepted
         self._blob_dir = ""
@@ -90,30 +102,30 @@ class Functions:
 
     def check_code(self, batch: Batch) -> None:
         """Clear `is_reusable` if a batch needs a different version of a module than this process has imported."""
-        if not self.is_reusable or self._modules is None or self._group == (batch.job_uid, batch.spec.name):
+        if not self.is_reusable or self.modules is None or self._group == (batch.job_uid, batch.spec.name):
             return
         if self._group[0] != batch.job_uid:
-            self._modules.expect_new_files()
+            self.modules.expect_new_files()
+        if batch.spec is self._spec and self.modules.are_private:
+            self._group = batch.job_uid, batch.spec.name
+            return
         try:
             sources = _code_of(batch)[1]
         except Exception:  # noqa: BLE001  the first task of a new process reports that the code is damaged
             self.is_reusable = False
             return
-        self._group = batch.job_uid, batch.spec.name
-        self.is_reusable = self._modules.are_current(sources)
-        self._modules.use(sources)
-
-    def note_imports(self) -> None:
-        if self._modules is not None:
-            self._modules.note_imports()
+        self._group, self._spec = (batch.job_uid, batch.spec.name), batch.spec
+        self.is_reusable = self.modules.are_current(sources)
+        self.modules.use(sources)
 
     def _set_up(self, batch: Batch, work: Python) -> None:
         """Prepare the import path, and call `setup`. If that fails, the process may be half set up, so it ends."""
         self.is_reusable = False
         python_path = batch.spec.env.get("PYTHONPATH", "")
         has_packages = batch.spec.packages is not None or bool(batch.spec.image)
-        self._modules = Modules(work.path, work.program, python_path, has_packages=has_packages)
-        self._modules.use(_code_of(batch)[1])
+        has_copy = batch.spec.files is not None and bool(batch.spec.files.working_dir)
+        self.modules = Modules(work.path, work.program, python_path, has_packages=has_packages, has_copy=has_copy)
+        self.modules.use(_code_of(batch)[1])
         self._group = batch.job_uid, batch.spec.name
         if batch.spec.setup:
             setup = self._find(batch.spec.setup)
@@ -135,7 +147,7 @@ class Functions:
         work = batch.spec.work
         assert type(work) is Python  # isinstance takes longer than a short task
         self._blob_dir = batch.blob_dir
-        if self._modules is None:
+        if self.modules is None:
             self._set_up(batch, work)
         if work.durable:
             return self._durable(batch, work, _decode(batch.items[index - batch.start]), process)

@@ -1,6 +1,7 @@
 """A worker process: it is forked from the guardian and runs batches of `python` tasks of one program.
 
-Batches arrive over a socket. The outcomes of tasks are written to memory that is shared with the agent, so that none
+Batches arrive over a socket, and their template only when it changes. One message may bring several batches of one
+call each, for different jobs (`Run.followers`). The outcomes of tasks are written to memory that is shared with the agent, so that none
 is lost when a task crashes the process. A byte on the socket notifies the agent. Workflows also send their
 requests to the leader through the socket, and read the replies.
 """
@@ -19,17 +20,18 @@ from contextlib import suppress
 from typing import Any, Never
 
 from msgspec import Struct, msgpack
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from tiflow.errors import TaskStopped
 from tiflow.exec.agent.actions import Stage
+from tiflow.exec.agent.batch_size import BATCH_S
 from tiflow.exec.data import layout, outputs
 from tiflow.exec.data.results import NO_ROOM_PAUSE_S, DurableEnd, End, ResultTooLarge, ResultWriter, is_out_of_room
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker import env_entry, functions, task_paths, unfinished
-from tiflow.exec.worker.functions import Batch, Functions
-from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits, resident_bytes
+from tiflow.exec.worker.functions import Batch, Functions, Tasks, Template
+from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits
 from tiflow.exec.worker.sent_directory import SentDirectory
 from tiflow.exec.worker.streams import Streams
 from tiflow.python import handlers, loop_state, running, texts
@@ -68,9 +70,11 @@ STACK_SIGNAL = signal.SIGURG
 #: words at the beginning of the shared memory
 POSITION = 0  #: batch number << 32 | index of the current or last task
 STARTED_NS = 1  #: when that task entered its stage, CLOCK_BOOTTIME
-FILLED = 2  #: number of the Ends << 32 | their size; updated by the worker after the data, reset to 0 by the agent
-DONE = 3  #: number of the last completed batch
-SKIP = 4  #: set by the agent: batches up to this number start no further tasks
+#: The number of the Ends of a batch and its followers << 32 | their size. The worker updates it after the data, and the
+#: agent resets it to 0.
+FILLED = 2
+DONE = 3  #: number of the last batch that has ended together with its followers
+SKIP = 4  #: set by the agent: batches up to this number, and their followers, start no further tasks
 #: Set by the agent before SIGTERM: 1 + the position of the reason in STOP_REASONS. This word, not the signal, tells
 #: whether the task was stopped, because the task may handle the signal itself. It is never reset: the process exits.
 STOP = 5
@@ -124,7 +128,9 @@ _ARRAY = struct.Struct(">BI")  #: header of an array in msgpack
 _decode_ends = msgpack.Decoder(list[End]).decode
 _decode_durable_ends = msgpack.Decoder(list[DurableEnd]).decode
 _encode = msgpack.Encoder().encode
-_decode_batch = msgpack.Decoder(Batch).decode  # slow to create, so not in each worker process
+#: A message has the template, unless it is the same as before, and the tasks of a batch and of its followers. A decoder
+#: is slow to create, so each worker process inherits this one.
+_decode_message = msgpack.Decoder(tuple[Template | None, list[Tasks]]).decode
 
 
 _UNLIMITED = Ulimits()
@@ -136,8 +142,9 @@ def _set_variables(variables: dict[str, str]) -> None:
     """Set environment variables. Setting one through `os.environ` takes as long as the rest of a short task."""
     for name, value in variables.items():
         encoded_name, encoded_value = name.encode(), value.encode()
-        os.putenv(encoded_name, encoded_value)
-        _variables[encoded_name] = encoded_value
+        if _variables.get(encoded_name) != encoded_value:
+            os.putenv(encoded_name, encoded_value)
+            _variables[encoded_name] = encoded_value
 
 
 class _NoFiles(Exception):
@@ -187,10 +194,10 @@ def serve(fd: int, memory_fd: int, settings: Settings) -> "Worker":
     waiting.register(fd, select.POLLIN)
     if not waiting.poll(0):
         warm_up()
-    while not worker.stopped and (body := worker.receive()):
+    while not worker.words[STOP] and (body := worker.receive()):
         if body == SHARE:
             return worker
-        worker.run(_decode_batch(body))
+        worker.run(*_decode_message(body))
     return exit_process(join_threads=not worker.stopped)
 
 
@@ -205,16 +212,19 @@ def _log_at_info() -> None:
 
 def warm_up() -> None:
     """Run the code that the first task needs."""
-    example = _decode_batch(_EXAMPLE)
+    template, (tasks,) = _decode_message(_EXAMPLE)
+    assert template is not None
     with suppress(CannotRun):  # the user of tasks may not read the files of tiflow
-        functions.warm_up(example)
+        functions.warm_up(Batch(*astuple(tasks), *template))
     meter = Meter()
     meter.begin()
     _encode(End(b"", 0, "", False, False, *meter.read()))
-    resident_bytes()
+    meter.resident_bytes()
 
 
-_EXAMPLE = _encode(Batch(1, 1, GroupSpec(name="main", work=Python(function="a:b"), count=1), 0, 1, 1, ()))
+_EXAMPLE = _encode(
+    ((GroupSpec("main", Python("a:b")), "", {}, (), "", 0), [Tasks(1, 1, 1, "", 0, 1, 1, 0, (), {}, "")])
+)
 
 
 class Worker:
@@ -251,7 +261,10 @@ class Worker:
         self._is_interrupted = False  #: whether SIGTERM has interrupted the task, which happens only once
         self.unwinds = True  #: see `running.Process`
         self._pid = os.getpid()
-        self._number = 0  #: number of the current batch
+        self._template: Template | None = None  #: of the last message
+        self._number = 0  #: number of the first batch of that message
+        self._filled = 0  #: the own copy of FILLED
+        self._notify_ns = 0  #: when the agent should learn of the Ends so far
         self._stoppable = False  #: whether a task is running
         self._handler = self._on_sigterm
         procs.set_handler(signal.SIGTERM, self._handler)
@@ -412,39 +425,70 @@ class Worker:
         finally:
             os._exit(0)
 
-    def run(self, batch: Batch) -> None:
-        """Run the tasks of a batch in order, until the agent skips the rest."""
-        words, memory, streams = self.words, self._memory, self._streams
-        work_dir = self._start_batch(batch)
-        number, has_outputs, last = batch.number, bool(batch.spec.outputs), batch.stop - 1
+    def run(self, template: Template | None, parts: list[Tasks]) -> None:
+        """Run a batch and its followers, until the agent skips the rest, or until the rest should run elsewhere."""
+        template = self._template = template or self._template
+        assert template is not None
+        first, last = parts[0], parts[-1]
+        self._number, self._filled = first.number, 0
+        began_ns = boot_ns()
+        self._notify_ns = began_ns + NOTIFY_NS
+        for tasks in parts:
+            batch = Batch(*astuple(tasks), *template)
+            self._start_batch(batch)
+            if tasks is first:  # the followers were submitted before this check, too
+                self.functions.check_code(batch)
+            end = self._run_batch(batch, has_follower=tasks is not last)
+            if end is not None and end.stopped and self.stopped:
+                return  # the batch is not completed: the agent takes the rest back when this process has exited
+            if tasks is last or end is None or not self._may_go_on(end, began_ns):
+                break
+        self._become_idle(is_spent=batch.spec.isolated)
+        self.words[DONE] = self._number
+        os.write(self.fd, b".")
+
+    def _may_go_on(self, end: End, began_ns: int) -> bool:
+        """Whether the call of another job may follow a call that has ended."""
+        if type(end.result or end.exception) is KeptResult:
+            return False  # the next call would store its result under the same name
+        if 0 < self._settings.tasks_max <= self._tasks or self._is_bound_to_job():
+            return False
+        return boot_ns() - began_ns < BATCH_S * 1e9  # slower calls are worth spreading over the slots
+
+    def _run_batch(self, batch: Batch, *, has_follower: bool) -> End | None:
+        """Run the tasks of a batch in order. Return the End of the last one, or None if some must run later."""
+        words, memory, streams, work_dir = self.words, self._memory, self._streams, self._work_dir
+        assert work_dir is not None
+        has_outputs, last = bool(batch.spec.outputs), batch.stop - 1
         if batch.spec.isolated:
             last = batch.start
-        self.functions.check_code(batch)
         has_item_keys = batch.spec.keys_by_item and bool(batch.items)
-        notify_ns = boot_ns() + NOTIFY_NS
-        at = ENDS_AT
-        for count, index in enumerate(range(batch.start, last + 1), 1):
+        for index in range(batch.start, last + 1):
             if not self._is_reusable():
-                break  # a new process runs the rest
+                return None  # a new process runs the rest
             if self._left_threads:
                 self._check_left_threads()
-            if count > 1:
-                self._restore_handler()
             words[STAGE] = Stage.LOADING
             words[STARTED_NS] = boot_ns()
-            words[POSITION] = number << 32 | index  # before SKIP is read, for `Agent.tick`
-            if words[SKIP] >= number or at > SHARED_BYTES - END_BYTES_MAX:
-                break
-            _set_variables({"TIFLOW_INDEX": str(index)})
-            if has_item_keys:
-                _set_variables({"TIFLOW_ITEM_KEY": item_key(batch.items[index - batch.start])})
+            words[POSITION] = batch.number << 32 | index  # before SKIP is read, for `Agent.tick` and `Agent._cut`
+            if batch.token and not self._switch_token(batch):  # its system calls also keep that order
+                return None
+            count, size = divmod(self._filled, 1 << 32)
+            if words[SKIP] >= self._number or ENDS_AT + size > SHARED_BYTES - END_BYTES_MAX:
+                return None
+            if index != batch.start:
+                self._restore_handler()
+                _set_variables({"TIFLOW_INDEX": str(index)})
+                if has_item_keys:
+                    _set_variables({"TIFLOW_ITEM_KEY": item_key(batch.items[index - batch.start])})
             result = self._run_stoppable_task(batch, index)
+            self._tasks += 1
             streams.flush()  # before the agent can read its End
             is_intact = streams.check()
             has_files = not is_intact or work_dir.go_back() or has_outputs
-            notify = index != last and boot_ns() >= notify_ns
+            notify = (has_follower or index != last) and boot_ns() >= self._notify_ns
             try:
-                search = has_files or notify or index == last or count == 1
+                search = has_files or notify or index in (batch.start, last)
                 self._files.flush(search=search, may_have_raised=result.result is None)
             except OSError as error:
                 result = self._fail(result, f"a file that this task has left open cannot be written: {error}")
@@ -455,26 +499,33 @@ class Worker:
             if notify or index == last:  # the usage of short tasks is measured together
                 result = self.with_usage(result)
             end = _encode(result)
-            start, at = at, at + len(end)
-            memory[start:at] = end
-            filled = count << 32 | at - ENDS_AT
+            memory[ENDS_AT + size : ENDS_AT + size + len(end)] = end
+            self._filled = count + 1 << 32 | size + len(end)
             has_failed = result.result is None and not result.leaves
             if has_failed and self._has_leftovers(is_strict=_is_stopped_or_retried(batch, result)):
-                words[FILLED_AT_EXIT] = filled
+                words[FILLED_AT_EXIT] = self._filled
                 self._exit_within(batch.spec.grace_ms / 1_000 if self.stopped else 0, join_threads=False)
-            words[FILLED] = filled  # last, so that the agent reads complete data only
+            words[FILLED] = self._filled  # last, so that the agent reads complete data only
             if not is_intact:  # the agent reads the End when this process has exited
                 self._exit_within(batch.spec.grace_ms / 1_000, join_threads=True)
             streams.prepare_next()
             if result.stopped and self.stopped:
-                return  # the batch is not completed: the agent takes the rest back when this process has exited
+                break
             if notify:
-                notify_ns = boot_ns() + NOTIFY_NS
+                self._notify_ns = boot_ns() + NOTIFY_NS
                 os.write(self.fd, b".")
-        self._tasks += batch.stop - batch.start
-        self._become_idle(is_spent=batch.spec.isolated)
-        words[DONE] = batch.number
-        os.write(self.fd, b".")
+        return result
+
+    def _switch_token(self, batch: Batch) -> bool:
+        """Put the token of a follower into the token file. Return False if only the agent can still write it."""
+        try:
+            fd = os.open(batch.variables["TIFLOW_TOKEN_FILE"], os.O_WRONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+            try:
+                return os.write(fd, batch.token.encode()) == len(batch.token)
+            finally:
+                os.close(fd)
+        except OSError:
+            return False
 
     def begin_shared(self, batch: Batch) -> None:
         """Prepare for the calls of a batch. Calls of other batches may be running."""
@@ -500,11 +551,17 @@ class Worker:
 
     def _become_idle(self, *, is_spent: bool) -> None:
         words = self.words
-        self.functions.note_imports()
-        words[RESIDENT] = resident_bytes()
-        self._check_left_threads()
-        words[LEFTOVERS] = self._has_unjoined_threads or not unfinished.children() <= (self._kept_children or set())
+        if self.functions.modules is not None:
+            self.functions.modules.note_imports()
+        words[RESIDENT] = self._meter.resident_bytes()
+        if self._left_threads:
+            self._check_left_threads()
+        words[LEFTOVERS] = self._is_bound_to_job()
         words[RECYCLE] = is_spent or self._must_recycle()
+
+    def _is_bound_to_job(self) -> bool:
+        """Whether a task has left child processes or threads, which must end with its job."""
+        return self._has_unjoined_threads or not unfinished.children() <= (self._kept_children or set())
 
     def _check_left_threads(self) -> None:
         self._left_threads.intersection_update(unfinished.threads.copy().values())
@@ -522,8 +579,8 @@ class Worker:
         self._rss_before = self._rss_before or rss
         return 0 < self._settings.growth_bytes_max < rss - self._rss_before
 
-    def _start_batch(self, batch: Batch) -> WorkDirectory | SentDirectory:
-        self._number, running.group = batch.number, batch.spec
+    def _start_batch(self, batch: Batch) -> None:
+        running.group = batch.spec
         self._mask = batch.mask
         texts.mask_secrets = batch.mask if batch.spec.secrets else None
         procs.set_handler(signal.SIGTERM, self._handler)  # an earlier task may have replaced the handler
@@ -550,13 +607,12 @@ class Worker:
                 event_loop.current()
             self._files.watch()
         self._meter.begin()
-        before, self._variables = self._variables, batch.variables | self._paths
+        before, self._variables = self._variables, batch.variables | batch.own_variables | self._paths
         for name in before.keys() - self._variables.keys():  # variables of another job, such as TIFLOW_EVENT
             os.environ.pop(name, None)
         _set_variables(self._variables)
         if not before:
             time.tzset()  # the C library has read TZ when the guardian started
-        return self._work_dir
 
     def _collect_files(self, batch: Batch, index: int, end: End) -> End:
         """Store the output files of a task."""
@@ -624,7 +680,8 @@ class Worker:
         if self._sent is not None and not self._has_files:
             self._sent.keep_imports()
         self._has_files = batch.is_shared
-        self.functions.note_imports()
+        if self.functions.modules is not None:
+            self.functions.modules.note_imports()
         if self._kept_children is None:
             self._kept_children = unfinished.children()
         self.words[STARTED_NS] = boot_ns()

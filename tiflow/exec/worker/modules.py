@@ -40,8 +40,13 @@ class _CacheInvalidator:
 class Modules:
     """Puts the directories of a program on sys.path. All tasks of a worker process have the same directories."""
 
-    def __init__(self, path: tuple[str, ...], program: Program, python_path: str, *, has_packages: bool) -> None:
-        """`python_path` is the job's own PYTHONPATH, which this interpreter could not read at its start."""
+    def __init__(
+        self, path: tuple[str, ...], program: Program, python_path: str, *, has_packages: bool, has_copy: bool = False
+    ) -> None:
+        """`python_path` is the job's own PYTHONPATH, which this interpreter could not read at its start. `has_copy`
+        means that the process has its own copy of `working_dir`."""
+        #: Whether all modules are in that copy. `SentDirectory` watches it, so their files need no other check.
+        self.are_private = has_copy and not any(os.path.isabs(part) or ".." in part for part in path)
         self._directories = list(map(os.path.abspath, path))  # relative ones are in the copy of `working_dir`
         self._imported: dict[str, _Imported] = {}
         self._module_count = 0

@@ -14,11 +14,6 @@ _MTIME_NS = 50_000_000  #: upper bound of the resolution of modification times
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
-def resident_bytes() -> int:
-    """Return the resident memory of this process."""
-    return int(procs.read("/proc/self/statm").split()[1]) * _PAGE_BYTES
-
-
 def apply_ulimits(ulimits: Ulimits, cgroup: str, lent: tuple[int, ...]) -> None:
     """Limit this process and its future children permanently.
 
@@ -94,15 +89,26 @@ def remove(path: str) -> None:
 
 
 class Meter:
-    """Measures CPU time and peak memory of this process and of the children that it has waited for."""
+    """Measures the CPU time and the memory of this process and of the children that it has waited for.
+
+    The files of /proc cost more than a short call. Memory grows only by page faults, so these files are left alone
+    for as long as the process has had none.
+    """
 
     def __init__(self) -> None:
-        self._cpu_us = self._cpu()
+        self._cpu_us = 0
         self._largest_child = 0  #: peak memory of the largest child so far, in bytes
+        self._faults = 0  #: at the last reading
+        self._faults_at_reset = self._faults_at_resident = -1
+        self._resident_bytes = 0
+        self.read()
 
     def begin(self) -> None:
         """Start the measurement of a batch."""
-        self._cpu_us = self._cpu()
+        self.read()
+        if self._faults == self._faults_at_reset:
+            return
+        self._faults_at_reset = self._faults
         with contextlib.suppress(OSError):
             fd = os.open("/proc/self/clear_refs", os.O_WRONLY | os.O_CLOEXEC)
             try:
@@ -112,16 +118,19 @@ class Meter:
 
     def read(self) -> tuple[int, int]:
         """Return the CPU time (us) since the last call, and the peak memory (bytes) since `begin`."""
-        cpu_us = self._cpu()
+        own, children = resource.getrusage(resource.RUSAGE_SELF), resource.getrusage(resource.RUSAGE_CHILDREN)
+        cpu_us = time.process_time_ns() // 1_000 + int((children.ru_utime + children.ru_stime) * 1e6)
         used_us, self._cpu_us = cpu_us - self._cpu_us, cpu_us
-        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10
-        child = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss << 10
+        self._faults = own.ru_minflt + own.ru_majflt
+        peak, child = own.ru_maxrss << 10, children.ru_maxrss << 10
         if child > self._largest_child:  # else it may be a child of an earlier batch
             self._largest_child = child
             peak = max(peak, child)
         return used_us, peak
 
-    @staticmethod
-    def _cpu() -> int:
-        children = resource.getrusage(resource.RUSAGE_CHILDREN)
-        return time.process_time_ns() // 1_000 + int((children.ru_utime + children.ru_stime) * 1e6)
+    def resident_bytes(self) -> int:
+        """Return the resident memory of this process, as of the last reading or later."""
+        if self._faults != self._faults_at_resident:
+            self._faults_at_resident = self._faults
+            self._resident_bytes = int(procs.read("/proc/self/statm").split()[1]) * _PAGE_BYTES
+        return self._resident_bytes

@@ -23,6 +23,7 @@ from tiflow.exec.linux import procs
 from tiflow.python.exiting import BUFFERS, open_files
 
 WATCHED = 8  #: number of free descriptors to watch; a task that temporarily uses more is noticed at the next search
+_DESCRIPTORS = "/proc/self/fd"  #: its size is the number of its entries
 #: the running threads; `threading.enumerate` would slow down short tasks
 threads: dict[int, threading.Thread] = threading._active  # type: ignore[attr-defined]
 #: modules whose threads also wait for further work; joblib uses the second one
@@ -111,6 +112,7 @@ class Files:
         self._count = 0  #: number of files that the last search found
         self._watched = select.poll()
         self._all_free: list[tuple[int, int]] = []
+        self._own_count = 0  #: number of all descriptors before the first task; 0 before Linux 6.2
 
     def watch(self) -> None:
         """Call this before the first task. A new file gets the lowest free descriptor, so one system call shows
@@ -118,10 +120,13 @@ class Files:
         for fd in islice(filterfalse(_is_open, count()), WATCHED):
             self._watched.register(fd)
         self._all_free = self._watched.poll(0)
+        self._own_count = os.stat(_DESCRIPTORS).st_size
 
     def flush(self, *, search: bool, may_have_raised: bool) -> None:
         """Flush the files after a task. `search`: look for new ones even if nothing seems to be open, which takes
         longer than a short task. Raises OSError."""
+        if search and self._own_count and self._descriptors == self._own:
+            search = os.stat(_DESCRIPTORS).st_size != self._own_count
         if search or self._count or self._watched.poll(0) != self._all_free:
             descriptors = _written_files()
             if may_have_raised and not descriptors <= self._descriptors:
@@ -168,7 +173,7 @@ def _written_files() -> set[tuple[int, int]]:
     """Return descriptor and inode of the regular files that are open for writing."""
     found = set()
     with suppress(OSError):  # a task has used up the descriptors
-        for fd in map(int, os.listdir("/proc/self/fd")):
+        for fd in map(int, os.listdir(_DESCRIPTORS)):
             try:
                 if not fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE:
                     continue

@@ -1,10 +1,13 @@
 """Describes a lease to the executor that holds it."""
 
-from msgspec import msgpack
+from collections.abc import Hashable
+
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
+from tiflow.master.sessions.templates import EncodedGroup
 from tiflow.master.work import outcomes, payloads, steps
+from tiflow.master.work.cache import Cache
 from tiflow.master.work.locations import location_of
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions.lookup import key_of
@@ -14,11 +17,12 @@ from tiflow.spec.arguments import Arguments
 from tiflow.spec.data.items import items_slice
 from tiflow.spec.model import GRACE_MS, Attachment, GroupSpec, Python
 
-_encode = msgpack.Encoder().encode
+#: A key only finds a candidate, which is then compared. That is fast, because equal groups share their fields.
+_encoded_groups = Cache[Hashable, EncodedGroup](64 << 20)
 
 
-def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, dict[str, str]]:
-    """Return the assignment for the lease of a call, and the sources of the secrets that it still lacks, by variable.
+def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedGroup]:
+    """Return the assignment for the lease of a call, and its group. The assignment lacks that group and its secrets.
 
     Raises:
         InvalidArgument: The version of a deployed function that was granted does not take the call's arguments.
@@ -31,12 +35,20 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, dict[str, st
         if refusal:
             raise InvalidArgument(refusal)
 
-    job, _, index = location_of(state, call)
+    job, index = call, 0
+    if not call.request.id:
+        job, _, index = location_of(state, call)
     first = call.position if call.kind is Kind.ITEMS else 0  # among the items of the arguments
-    group = _group_of(state, call, job, arguments)
+    common = payloads.group_of(state, call)
+    group = _completed(common, state, call, job, arguments)
     if arguments.attachments:
         needed = [one for one in arguments.attachments if one.is_for(first, first + call.count)]
         group = replace(group, attachments=(*group.attachments, *(_shifted(one, index - first) for one in needed)))
+    key = id(common), group.count, group.attachments, arguments.functions
+    encoded = _encoded_groups.get(key)
+    if encoded is None or encoded.spec != group:
+        encoded = EncodedGroup.of(group)
+        _encoded_groups.add(key, encoded, 2 * len(encoded.data))
 
     seat = lease.seat
     message = pb.Assignment(
@@ -45,7 +57,6 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, dict[str, st
         job_uid=job.uid,
         job_key=key_of(state, job),
         project=job.request.project,
-        group=_encode(group),
         start=index,
         stop=index + call.count,
         attempt=call.attempt,
@@ -66,12 +77,12 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, dict[str, st
         message.items = items_slice(arguments.items, first, first + call.count)
     if lease.left != (1 << call.count) - 1:
         message.left = lease.left.to_bytes((call.count + 7) // 8, "little")
-    return message, group.secrets
+    return message, encoded
 
 
-def _group_of(state: State, call: Call, job: Call, arguments: Arguments) -> GroupSpec:
+def _completed(group: GroupSpec, state: State, call: Call, job: Call, arguments: Arguments) -> GroupSpec:
     """Return the code and the options of a call, with the fields that no template can know."""
-    group, request = payloads.group_of(state, call), call.request
+    request = call.request
     if call.kind is Kind.ITEMS:
         whole = state.calls[call.owner]
         group, request = replace(group, count=whole.count, keys_by_item=arguments.keys_by_item), whole.request

@@ -11,7 +11,6 @@ from functools import partial
 import structlog
 
 from tiflow.base.bitsets import runs
-from tiflow.base.parts import in_parts
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import Rejected
 from tiflow.master.auth.identity import MasterIdentity
@@ -120,7 +119,7 @@ class Dispatcher:
 
     def _assign(self, session: Session, calls: list[Call]) -> None:
         state, executor = self._machine.state, session.executor_uid
-        assignments = []
+        message, size_bytes = pb.LeaderMessage(), 0
         for call in calls:
             try:
                 assignment = self._assignment(state, session, call)
@@ -134,27 +133,34 @@ class Dispatcher:
             if assignment is None:
                 self._end_lease(call, Outcome(Code.GIVEN_BACK))
                 continue
-            session.templates.shorten(assignment)
-            assignments.append(assignment)
+            more_bytes = assignment.ByteSize()
+            if size_bytes and size_bytes + more_bytes > ASSIGNMENTS_BYTES:
+                session.send(message)
+                message, size_bytes = pb.LeaderMessage(), 0
+            message.assignments.term = self._term.number
+            message.assignments.assignments.append(assignment)
+            size_bytes += more_bytes
             if not assignment.is_whole_job:
                 self._executors_of_job.setdefault(assignment.job_uid, set()).add(executor)
             if call.version:
                 self._executors_of_version.setdefault((call.request.function, call.version), set()).add(executor)
 
-        for part in in_parts(assignments, pb.Assignment.ByteSize, ASSIGNMENTS_BYTES):
-            session.send(pb.LeaderMessage(assignments=pb.Assignments(term=self._term.number, assignments=part)))
-        self._term.review_session(session)
+        if size_bytes:
+            session.send(message)
+        if session.congested or session.closed:
+            self._term.review_session(session)
 
     def _assignment(self, state: State, session: Session, call: Call) -> pb.Assignment | None:
         """Return None if the call must wait for another lease. Raises Rejected if it cannot run."""
         if predates_restore(state, call):
             return None
-        assignment, secrets = assignment_of(state, call)
-        if not secrets:
-            return assignment
-        if not all(is_usable(state, self._secrets.key_ids, name) for name in options_of(state, call).secrets):
-            return None
-        assignment.secrets.update(self._secrets.reveal(state.calls[assignment.job_uid], secrets, session.caller))
+        assignment, group = assignment_of(state, call)
+        if group.spec.secrets:
+            if not all(is_usable(state, self._secrets.key_ids, name) for name in options_of(state, call).secrets):
+                return None
+            job = state.calls[assignment.job_uid]
+            assignment.secrets.update(self._secrets.reveal(job, group.spec.secrets, session.caller))
+        session.templates.attach(assignment, group)  # last, because the assignment must be sent now
         return assignment
 
     def _end_lease(self, call: Call, outcome: Outcome) -> None:

@@ -161,7 +161,7 @@ class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
             )
             reading.add_done_callback(lambda _: session.close())
             try:
-                async for message in session.messages():
-                    await context.write(message)
+                # in a task of its own, so that a message does not resume all the layers around this method
+                await tasks.spawn_contained(session.write_to(context.write), expected=STREAM_ERRORS)
             finally:
                 leader.registration.close_session(session)

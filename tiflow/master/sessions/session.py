@@ -1,7 +1,7 @@
 """The leader's side of an executor session: the messages to send, and what the executor has reported."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from itertools import islice
 
 import structlog
@@ -60,7 +60,8 @@ class Session:
         self._unsent_bytes = 0
         self._delay: asyncio.TimerHandle | None = None
         self._warn_at_s = float("-inf")
-        self._ready = asyncio.Event()
+        self._is_due = False  #: whether the queued messages must be written now
+        self._writer_wakeup: asyncio.Future[None] | None = None  #: set while `write_to` waits for `_is_due`
 
     @property
     def congested(self) -> bool:
@@ -117,7 +118,13 @@ class Session:
 
     def flush(self) -> None:
         """Send the queued messages now."""
-        self._turns.call(self._ready.set)
+        if not self._is_due and (self._outbox or self.closed):
+            self._turns.call(self._wake_writer)
+
+    def _wake_writer(self) -> None:
+        self._is_due = True
+        if self._writer_wakeup is not None and not self._writer_wakeup.done():
+            self._writer_wakeup.set_result(None)
 
     def close(self, last: pb.LeaderMessage | None = None) -> None:
         """End the stream after all queued messages and `last`."""
@@ -127,11 +134,14 @@ class Session:
         self.closed = True
         self.flush()
 
-    async def messages(self) -> AsyncIterator[pb.LeaderMessage]:
-        """Yield the messages to write to the stream, until the session is closed and its queue is empty."""
+    async def write_to(self, write: Callable[[pb.LeaderMessage], Awaitable[None]]) -> None:
+        """Write the messages to a stream, until the session is closed and its queue is empty."""
+        loop = asyncio.get_running_loop()
         while True:
-            await self._ready.wait()
-            self._ready.clear()
+            if not self._is_due:
+                self._writer_wakeup = loop.create_future()
+                await self._writer_wakeup
+            self._is_due = False
             if self._delay is not None:
                 self._delay.cancel()
                 self._delay = None
@@ -139,11 +149,11 @@ class Session:
             # each write to a gRPC stream costs both sides more than most messages do
             if self.merges and len(batch) > 1 and size <= MERGED_BYTES_MAX and not batch[0].HasField("welcome"):
                 batch[0].more.extend(batch[1:])
-                yield batch[0]
+                await write(batch[0])
                 self._unsent_bytes -= size
             else:
                 for message in batch:
-                    yield message
+                    await write(message)
                     self._unsent_bytes -= message.ByteSize()
             if self.closed and not self._outbox:
                 return

@@ -6,10 +6,26 @@ decides what the list holds. The stream is reliable and ordered, so the executor
 
 from hashlib import sha256
 
+from msgspec import Struct, msgpack
+
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.spec.model import GroupSpec
 
 #: Bounds on the memory of the executor. A full list is emptied, and the templates that are in use are sent again.
 TEMPLATES_MAX, TEMPLATES_BYTES_MAX = 256, 32 << 20
+
+
+class EncodedGroup(Struct, frozen=True):
+    """The code and the options of calls, ready to be sent. Sessions remember only the digest."""
+
+    spec: GroupSpec
+    data: bytes
+    digest: bytes
+
+    @classmethod
+    def of(cls, spec: GroupSpec) -> "EncodedGroup":
+        data = msgpack.encode(spec)
+        return cls(spec, data, sha256(data).digest())
 
 
 class SentTemplates:
@@ -21,16 +37,15 @@ class SentTemplates:
         self._numbers: dict[tuple[str, bytes], int] = {}
         self._size_bytes = 0
 
-    def shorten(self, assignment: pb.Assignment) -> None:
-        """Number the template of an assignment, and remove it if it is known. The caller must send the assignment."""
-        group = assignment.group
-        key = assignment.project, sha256(group).digest()
+    def attach(self, assignment: pb.Assignment, group: EncodedGroup) -> None:
+        """Give an assignment its template, or only the number if it is known. The caller must send the assignment."""
+        key = assignment.project, group.digest
         if key in self._numbers:
-            assignment.template = self._numbers[key]
-            assignment.group, assignment.project = b"", ""
+            assignment.template, assignment.project = self._numbers[key], ""
             return
-        if len(self._numbers) >= TEMPLATES_MAX or self._size_bytes + len(group) > TEMPLATES_BYTES_MAX:
+        if len(self._numbers) >= TEMPLATES_MAX or self._size_bytes + len(group.data) > TEMPLATES_BYTES_MAX:
             self._numbers.clear()
             self._size_bytes = 0
         assignment.template = self._numbers[key] = len(self._numbers) + 1
-        self._size_bytes += len(group)
+        assignment.group = group.data
+        self._size_bytes += len(group.data)

@@ -30,6 +30,7 @@ class TaskReports:
         self._is_waiting_for_space = False
 
     def take(self, batch: pb.Events) -> None:
+        self._session.flush()  # an acknowledgement that is still queued would hold the executor's next batch up
         self.pending.append(batch)
         if not self._is_waiting_for_space:
             self._propose(batch)
@@ -61,11 +62,9 @@ class TaskReports:
         if self.pending and self.pending[0] is batch:
             self.pending.popleft()
             acknowledgement = pb.LeaderMessage(events_ack=pb.EventsAck(seq=batch.seq))
-            load = self._term.machine.state.index.loads.get(session.executor_uid)
-            has_tasks = load is not None and bool(load.seats)
-            if has_tasks or session.draining or not session.merges:
+            if self.pending or session.draining or not session.merges:
                 session.send(acknowledgement)
-            else:  # an idle executor waits for nothing, so this goes with its next assignment or lease
+            else:  # the executor can send another batch without it, so it goes with the next assignment or lease
                 session.queue(acknowledgement)
 
     def _wait_for_space(self) -> None:
