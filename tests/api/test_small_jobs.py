@@ -1,6 +1,9 @@
 """What makes single tasks fast, checked by counts and by order instead of by time."""
 
 import gc
+import os
+import time
+from pathlib import Path
 
 import pytest
 
@@ -10,6 +13,7 @@ from tests.support.cluster import Cluster, eventually
 from tiflow.base import ids
 from tiflow.rpc import api
 from tiflow.rpc.channel import Call
+from tiflow.security.signed import claim_of
 
 
 @pytest.mark.tier(2)
@@ -43,3 +47,44 @@ def test_a_generated_id_that_is_taken_is_replaced(cluster: Cluster, monkeypatch:
     monkeypatch.setattr(ids, "new_id", lambda *_: next(generated))
 
     assert [cluster.client().command(["true"]).id for _ in range(2)] == ["same", "other"]
+
+
+@pytest.mark.tier(2)
+def test_short_calls_of_different_callers_stay_apart_around_a_cancel_and_a_crash(cluster: Cluster, tmp_path: Path):
+    def call(what: str) -> tuple[str, str, int, str]:
+        own = tiflow.current()
+        print(own.job_id)
+        if what == "crash":
+            os._exit(3)
+        if what == "hang":
+            (tmp_path / "hangs").touch()
+            time.sleep(600)
+        return own.job_id, own.key, own.fence, Path(os.environ["TIFLOW_TOKEN_FILE"]).read_text()
+
+    admin, task = cluster.client(token=cluster.admin_token()), tiflow.task(call)
+    tokens = [admin.tokens.create(name, "submitter", projects=["tenant"]) for name in ("ann", "bob")]
+    with tiflow.connect(cluster.master_addrs) as client:
+        for _ in range(8):  # the leader learns that the function is short
+            task.start("").result()
+        blockers = [client.command(["sleep", "600"]) for _ in cluster.executors]
+        eventually(lambda: all(task.state == "running" for job in blockers for task in job.tasks()))
+        whats, jobs = ["", "", "crash", "", "hang", "", "", ""] + [""] * 8, []
+        for token, part in zip(tokens, (whats[:4], whats[4:]), strict=True):
+            with tiflow.connect(cluster.master_addrs, token=token):
+                jobs += [client.job(task.start(what).id) for what in part]
+        for blocker in blockers:
+            blocker.cancel()
+        eventually((tmp_path / "hangs").exists)
+        jobs[4].cancel()
+
+        states = [job.wait().state for job in jobs]
+        assert states == [{"crash": "failed", "hang": "canceled", "": "succeeded"}[what] for what in whats]
+        keys = set()
+        for what, job in zip(whats, jobs, strict=True):
+            name = job.id.rpartition("/")[2]
+            assert b"".join(chunk.data for chunk in job.logs(stream="stdout")) == f"{name}\n".encode()
+            if not what:
+                job_id, key, fence, token = job.result()
+                assert (job_id, claim_of(token)) == (name, (fence, 0, 1))
+                keys.add(key)
+        assert len(keys) == whats.count("")

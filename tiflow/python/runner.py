@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 from concurrent.futures import Future
 from contextvars import ContextVar
 from datetime import timedelta
-from types import MethodType
+from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Never, Protocol, Self, TypeAlias
 from weakref import WeakSet
 
@@ -179,6 +179,16 @@ def callable_of(function: Callable[..., Any] | str) -> Callable[..., Any]:
     if isinstance(target, str):
         return functools.partial(call_by_name, target, tuple(options_of(function)))
     return target
+
+
+def undecorated(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return the function of a task if the task would only pass the call of a worker on, and otherwise the task."""
+    if not isinstance(function, Function) or function.is_workflow or replacements:
+        return function
+    has_limits = "limit" in function.explicit_options or "concurrency" in function.explicit_options
+    if has_limits or type(function._wrapped) is not FunctionType:
+        return function
+    return function._wrapped
 
 
 def call_by_name(name: str, given: Collection[str], /, *args: Any, **kwargs: Any) -> Any:

@@ -4,6 +4,7 @@ import inspect
 import re
 from collections.abc import Callable
 from datetime import date, datetime
+from types import FunctionType
 from typing import Any, NoReturn
 
 from tiflow.base.task_variables import task_variables
@@ -55,7 +56,7 @@ def _has_scheduled_default(function: Callable[..., Any]) -> bool:
     inner = function
     if hasattr(inner, "__wrapped__"):
         inner = inspect.unwrap(inner)
-    if not inspect.isfunction(inner) or not (inner.__defaults__ or inner.__kwdefaults__):
+    if not isinstance(inner, FunctionType) or not (inner.__defaults__ or inner.__kwdefaults__):
         return False
     defaults = [*(inner.__defaults__ or ()), *(inner.__kwdefaults__ or {}).values()]
     return any(default is SCHEDULED for default in defaults)

@@ -1,20 +1,25 @@
-"""A gRPC stream in which both sides keep sending messages. Python calls travel over such streams.
+"""A gRPC stream in which both sides keep sending messages. Python calls and the sessions of executors use it.
 
 The stream has a connection of its own, so it needs only a small part of HTTP/2 (RFC 9113). This module reads and
 writes those frames itself, because h2 makes dozens of Python calls for each message. Servers and proxies see an
 ordinary gRPC call. Like `channel`, the stream has no thread, so it works with forks and with gevent.
+
+A server may announce that it reads only so many messages of a call. The next message then cancels that call and
+begins a new one on the same connection.
 """
 
+import math
 import socket
 import struct
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
 from hpack import Decoder, Encoder, HPACKError
 
+from tiflow.rpc.metadata import MESSAGES_MAX
 from tiflow.rpc.options import MESSAGE_BYTES_MAX
 from tiflow.rpc.status import CallError, StatusCode, error_in, no_answer
 from tiflow.rpc.wire import PREFIX, READ_BYTES, WINDOW_BYTES, Wire, time_until
@@ -26,54 +31,197 @@ _DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PING, _GOAWAY, _WINDOW_UPDATE, _CONTIN
 _END_STREAM = _ACK = 0x1
 _END_HEADERS, _PADDED, _PRIORITY = 0x4, 0x8, 0x20
 _ENABLE_PUSH, _INITIAL_WINDOW_SIZE, _MAX_FRAME_SIZE = 2, 4, 5
-_CONNECTION, _STREAM = 0, 1  #: the stream ids in frames
+_CONNECTION, _STREAM = 0, 1  #: indexes of the two windows; the first is also the stream id of the connection
+_CANCEL = 8  #: an error code
 _DEFAULT_WINDOW_BYTES, _DEFAULT_FRAME_BYTES = 65_535, 16_384
 _NUMBER_MAX = (1 << 31) - 1
 _IDLE_READS_MAX = 4  #: a stream is not reused if the server keeps sending
-_BROKEN = (OSError, HPACKError, struct.error, IndexError, UnicodeError)  #: also what malformed frames raise
+BROKEN = (OSError, HPACKError, struct.error, IndexError, ValueError)  #: also what malformed frames raise
 
 
-class Duplex:
-    """One thread uses a stream at a time, but any thread can cancel it. After a CallError, the stream is closed.
+class Frames:
+    """The protocol without any waiting. `write` takes the bytes for the server, and `parse` the bytes from it.
 
     Attributes:
         messages: The messages that have arrived, and that `receive` has not returned yet.
         has_ended: Whether the server has ended the stream, which `receive` reports after the last message.
+        messages_left: How many more messages the server reads in this call. It is known once a message has arrived.
         is_draining: Whether the server has asked for a new connection. This stream continues nevertheless.
     """
 
-    def __init__(self, wire: Wire) -> None:
-        self.socket = wire.socket
+    def __init__(self, write: Callable[[bytes], None]) -> None:
         self.messages: deque[bytes] = deque()
         self.has_ended = self.is_draining = False
-        self._wire = wire
+        self.messages_left = math.inf
+        self._write = write
+        self._request_headers = b""
+        self._stream_id = -1  #: of the present call
+        self._sent = 0  #: the messages of that call
         self._frames = bytearray()  #: the beginning of the next frame
         self._data = bytearray()  #: the beginning of the next message
         self._header_block = b""
         self._header_decoder = Decoder()
         self._headers: dict[str, str] = {}
-        self._has_settings = False
+        self.has_settings = False
         self._frame_bytes = _DEFAULT_FRAME_BYTES
         self._initial_window = _DEFAULT_WINDOW_BYTES
-        self._windows = [_DEFAULT_WINDOW_BYTES, _DEFAULT_WINDOW_BYTES]  #: by stream id, how much may still be sent
+        self._windows = [_DEFAULT_WINDOW_BYTES, _DEFAULT_WINDOW_BYTES]  #: how much may still be sent
         self._consumed_bytes = 0  #: what has arrived since the server's windows were last raised
+
+    def greet(self) -> None:
+        """Send the settings. `has_settings` shows when those of the server have arrived."""
+        own = {_ENABLE_PUSH: 0, _INITIAL_WINDOW_SIZE: WINDOW_BYTES, _MAX_FRAME_SIZE: READ_BYTES}
+        settings = _frame(_SETTINGS, 0, _CONNECTION, b"".join(_SETTING.pack(*pair) for pair in own.items()))
+        self._write(_PREFACE + settings + _frame(_WINDOW_UPDATE, 0, _CONNECTION, _NUMBER.pack(WINDOW_BYTES)))
+
+    def begin(self, headers: Sequence[tuple[str, Any]]) -> None:
+        """Begin the first call."""
+        self._request_headers = Encoder().encode(headers, huffman=False)  # it refers to no earlier header block
+        self._begin_call()
+
+    def _begin_call(self) -> None:
+        """Begin a call. Whatever the server still sends in the previous call is dropped."""
+        frames = b""
+        if self._stream_id > 0 and not self.has_ended:
+            frames = _frame(_RST_STREAM, 0, self._stream_id, _NUMBER.pack(_CANCEL))
+        self._stream_id += 2
+        self._windows[_STREAM] = self._initial_window
+        self._headers, self._sent, self.messages_left, self.has_ended = {}, 0, math.inf, False
+        self._data.clear()
+        self.messages.clear()
+        self._write(frames + _frame(_HEADERS, _END_HEADERS, self._stream_id, self._request_headers))
+
+    def send_part(self, left: memoryview) -> memoryview:
+        """Send as much of a message with its prefix as the server accepts now, and return the rest."""
+        windows = self._windows
+        while left and not self.has_ended:
+            size = min(len(left), self._frame_bytes, *windows)
+            if size <= 0:
+                break
+            windows[_CONNECTION] -= size
+            windows[_STREAM] -= size
+            self._write(_HEAD.pack(size << 8 | _DATA, 0, self._stream_id) + left[:size])
+            left = left[size:]
+        return left
+
+    def finish(self) -> None:
+        """Tell the server that no more messages follow."""
+        self._write(_frame(_DATA, _END_STREAM, self._stream_id, b""))
+
+    def status(self) -> CallError | None:
+        """Return the error with which the server has ended the stream, or None for a success."""
+        return error_in(self._headers)
+
+    def parse(self, data: bytes) -> None:
+        """Handle the frames that these bytes complete. Raises one of BROKEN."""
+        frames = self._frames
+        frames += data
+        while len(frames) >= _HEAD.size:
+            size_and_type, flags, stream = _HEAD.unpack_from(frames)
+            size, kind = divmod(size_and_type, 256)
+            if size > READ_BYTES:
+                raise ConnectionError(f"Failed parsing HTTP/2: a frame has {size} bytes")
+            end = _HEAD.size + size
+            if len(frames) < end:
+                return
+            payload = bytes(frames[_HEAD.size : end])
+            del frames[:end]
+            if kind in (_DATA, _HEADERS) and flags & _PADDED:
+                payload = payload[1 : size - payload[0]]
+            if kind == _DATA:
+                self._take_data(flags, stream, payload, size)
+            elif kind in (_HEADERS, _CONTINUATION):
+                self._take_headers(kind, flags, stream, payload)
+            else:
+                self._take_control(kind, flags, stream, payload)
+
+    def _take_data(self, flags: int, stream: int, payload: bytes, frame_bytes: int) -> None:
+        self._consumed_bytes += frame_bytes
+        if self._consumed_bytes >= WINDOW_BYTES // 4:
+            increment, self._consumed_bytes = _NUMBER.pack(self._consumed_bytes), 0
+            for window in (_CONNECTION, self._stream_id):
+                self._write(_frame(_WINDOW_UPDATE, 0, window, increment))
+        if stream != self._stream_id:
+            return
+        self.has_ended |= bool(flags & _END_STREAM)
+        if self._headers.get(":status") != "200":  # the error page of a proxy
+            return
+
+        data = self._data
+        data += payload
+        while len(data) >= PREFIX.size:
+            is_compressed, size = PREFIX.unpack_from(data)
+            if is_compressed or size > MESSAGE_BYTES_MAX:
+                raise ConnectionError(f"the reply is too large: {size} bytes")
+            end = PREFIX.size + size
+            if len(data) < end:
+                return
+            self.messages.append(bytes(data[PREFIX.size : end]))
+            del data[:end]
+
+    def _take_headers(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
+        if kind == _HEADERS and flags & _PRIORITY:
+            payload = payload[5:]
+        self._header_block += payload
+        if len(self._header_block) > READ_BYTES:
+            raise ConnectionError("Failed parsing HTTP/2: the headers are too large")
+        if not flags & _END_HEADERS:
+            return
+        headers = self._header_decoder.decode(self._header_block, raw=True)  # later blocks may refer to any block
+        self._header_block = b""
+        if stream != self._stream_id:
+            return
+        is_trailer = bool(self._headers)
+        for name, value in headers:
+            self._headers[name.decode("latin-1")] = value.decode("latin-1")
+        if MESSAGES_MAX in self._headers:
+            self.messages_left = int(self._headers[MESSAGES_MAX]) - self._sent
+        self.has_ended |= is_trailer or "grpc-status" in self._headers or self._headers.get(":status") != "200"
+
+    def _take_control(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
+        if kind == _WINDOW_UPDATE and stream in (_CONNECTION, self._stream_id):
+            self._windows[_STREAM if stream else _CONNECTION] += _NUMBER.unpack(payload)[0] & _NUMBER_MAX
+        elif kind == _PING and not flags & _ACK:
+            self._write(_frame(_PING, _ACK, _CONNECTION, payload))
+        elif kind == _SETTINGS and not flags & _ACK:
+            self._take_settings(dict(_SETTING.iter_unpack(payload)))
+        elif kind == _GOAWAY:
+            self.is_draining = True
+            if _NUMBER.unpack_from(payload)[0] & _NUMBER_MAX < max(self._stream_id, 1):
+                raise ConnectionError("Connection reset: the server no longer accepts calls")
+        elif kind == _RST_STREAM and stream == self._stream_id and not self.has_ended:
+            raise ConnectionError("Connection reset: the server has dropped the call")
+
+    def _take_settings(self, settings: dict[int, int]) -> None:
+        initial_window = settings.get(_INITIAL_WINDOW_SIZE, self._initial_window)
+        self._windows[_STREAM] += initial_window - self._initial_window
+        self._initial_window = initial_window
+        self._frame_bytes = max(settings.get(_MAX_FRAME_SIZE, self._frame_bytes), _DEFAULT_FRAME_BYTES)
+        self.has_settings = True
+        self._write(_frame(_SETTINGS, _ACK, _CONNECTION, b""))
+
+
+class Duplex(Frames):
+    """One thread uses a stream at a time, but any thread can cancel it. After a CallError, the stream is closed."""
+
+    def __init__(self, wire: Wire) -> None:
+        super().__init__(wire.write)
+        self.socket = wire.socket
+        self._wire = wire
 
     def open(self, headers: Sequence[tuple[str, Any]], timeout_s: float) -> None:
         """Exchange the settings, and begin the call. Raises OSError, after which no request has left this process."""
-        own = {_ENABLE_PUSH: 0, _INITIAL_WINDOW_SIZE: WINDOW_BYTES, _MAX_FRAME_SIZE: READ_BYTES}
-        settings = _frame(_SETTINGS, 0, _CONNECTION, b"".join(_SETTING.pack(*pair) for pair in own.items()))
-        self._wire.write(_PREFACE + settings + _frame(_WINDOW_UPDATE, 0, _CONNECTION, _NUMBER.pack(WINDOW_BYTES)))
+        self.greet()
         deadline_s = time.monotonic() + timeout_s
-        while not self._has_settings:
+        while not self.has_settings:
             data = self._wire.read(time_until(deadline_s))
             if data.startswith(b"HTTP/1."):
                 raise ConnectionError("it is an http1.x server")
             try:
-                self._parse(data)
-            except _BROKEN as error:
+                self.parse(data)
+            except BROKEN as error:
                 raise ConnectionError(f"Failed parsing HTTP/2: {error}") from None
-        block = Encoder().encode(headers, huffman=False)
-        self._wire.write(_frame(_HEADERS, _END_HEADERS, _STREAM, block))
+        self.begin(headers)
 
     def send(self, message: bytes, timeout_s: float) -> None:
         """Send a message. `timeout_s` is the time for which the server may accept nothing. Raises CallError."""
@@ -81,18 +229,16 @@ class Duplex:
             details = f"the request has {len(message)} bytes, which is larger than max {MESSAGE_BYTES_MAX}"
             self.close()
             raise CallError(StatusCode.RESOURCE_EXHAUSTED, details)
-        left, windows = memoryview(PREFIX.pack(0, len(message)) + message), self._windows
         try:
+            if self.messages_left <= 0:
+                self._begin_call()
+            self._sent += 1
+            self.messages_left -= 1
+            left = self.send_part(memoryview(PREFIX.pack(0, len(message)) + message))
             while left and not self.has_ended:  # `receive` reports why it has ended
-                size = min(len(left), self._frame_bytes, *windows)
-                if size <= 0:
-                    self._parse(self._wire.read(timeout_s))
-                    continue
-                windows[_CONNECTION] -= size
-                windows[_STREAM] -= size
-                self._wire.write(_HEAD.pack(size << 8 | _DATA, 0, _STREAM) + left[:size])
-                left = left[size:]
-        except _BROKEN as error:
+                self.parse(self._wire.read(timeout_s))
+                left = self.send_part(left)
+        except BROKEN as error:
             raise self._broken(error) from None
 
     def receive(self, timeout_s: float) -> bytes | None:
@@ -102,17 +248,17 @@ class Duplex:
             while not (self.messages or self.has_ended):
                 if timeout_s < 0:
                     return None
-                self._parse(self._wire.read(timeout_s))
+                self.parse(self._wire.read(timeout_s))
                 timeout_s = deadline_s - time.monotonic()
         except (TimeoutError, BlockingIOError):
             return None
-        except _BROKEN as error:
+        except BROKEN as error:
             if not (self.messages or self.has_ended):  # a server may close the connection right after its status
                 raise self._broken(error) from None
         if self.messages:
             return self.messages.popleft()
         self.close()
-        raise error_in(self._headers) or CallError(StatusCode.UNAVAILABLE, "the server has ended the stream")
+        raise self.status() or CallError(StatusCode.UNAVAILABLE, "the server has ended the stream")
 
     def is_reusable(self) -> bool:
         """Drop the messages that have arrived while the stream was idle, and return whether it can take another."""
@@ -120,11 +266,11 @@ class Duplex:
             return False  # gevent replaces the class, and an older socket would block all greenlets
         try:
             for _ in range(_IDLE_READS_MAX):
-                self._parse(self._wire.read(0))
+                self.parse(self._wire.read(0))
         except BlockingIOError:
             self.messages.clear()
             return not (self.has_ended or self.is_draining)
-        except _BROKEN:
+        except BROKEN:
             return False
         return False
 
@@ -141,89 +287,6 @@ class Duplex:
         if isinstance(error, TimeoutError):
             return no_answer()
         return CallError(StatusCode.UNAVAILABLE, str(error))
-
-    # ---- frames
-
-    def _parse(self, data: bytes) -> None:
-        """Handle the frames that these bytes complete."""
-        frames = self._frames
-        frames += data
-        while len(frames) >= _HEAD.size:
-            size_and_type, flags, stream = _HEAD.unpack_from(frames)
-            size, kind = divmod(size_and_type, 256)
-            if size > READ_BYTES:
-                raise ConnectionError(f"Failed parsing HTTP/2: a frame has {size} bytes")
-            end = _HEAD.size + size
-            if len(frames) < end:
-                return
-            payload = bytes(frames[_HEAD.size : end])
-            del frames[:end]
-            if kind in (_DATA, _HEADERS) and flags & _PADDED:
-                payload = payload[1 : size - payload[0]]
-            if kind == _DATA:
-                self._take_data(payload, size)
-                self.has_ended |= bool(flags & _END_STREAM)
-            elif kind in (_HEADERS, _CONTINUATION):
-                self._take_headers(kind, flags, payload)
-            else:
-                self._take_control(kind, flags, stream, payload)
-
-    def _take_data(self, payload: bytes, frame_bytes: int) -> None:
-        self._consumed_bytes += frame_bytes
-        if self._consumed_bytes >= WINDOW_BYTES // 4:
-            increment, self._consumed_bytes = _NUMBER.pack(self._consumed_bytes), 0
-            for stream in (_CONNECTION, _STREAM):
-                self._wire.write(_frame(_WINDOW_UPDATE, 0, stream, increment))
-        if self._headers.get(":status") != "200":  # the error page of a proxy
-            return
-
-        data = self._data
-        data += payload
-        while len(data) >= PREFIX.size:
-            is_compressed, size = PREFIX.unpack_from(data)
-            if is_compressed or size > MESSAGE_BYTES_MAX:
-                raise ConnectionError(f"the reply is too large: {size} bytes")
-            end = PREFIX.size + size
-            if len(data) < end:
-                return
-            self.messages.append(bytes(data[PREFIX.size : end]))
-            del data[:end]
-
-    def _take_headers(self, kind: int, flags: int, payload: bytes) -> None:
-        if kind == _HEADERS and flags & _PRIORITY:
-            payload = payload[5:]
-        self._header_block += payload
-        if len(self._header_block) > READ_BYTES:
-            raise ConnectionError("Failed parsing HTTP/2: the headers are too large")
-        if not flags & _END_HEADERS:
-            return
-        is_trailer = bool(self._headers)
-        for name, value in self._header_decoder.decode(self._header_block, raw=True):
-            self._headers[name.decode("latin-1")] = value.decode("latin-1")
-        self._header_block = b""
-        self.has_ended |= is_trailer or "grpc-status" in self._headers or self._headers.get(":status") != "200"
-
-    def _take_control(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
-        if kind == _WINDOW_UPDATE:
-            self._windows[stream] += _NUMBER.unpack(payload)[0] & _NUMBER_MAX
-        elif kind == _PING and not flags & _ACK:
-            self._wire.write(_frame(_PING, _ACK, _CONNECTION, payload))
-        elif kind == _SETTINGS and not flags & _ACK:
-            self._take_settings(dict(_SETTING.iter_unpack(payload)))
-        elif kind == _GOAWAY:
-            self.is_draining = True
-            if _NUMBER.unpack_from(payload)[0] & _NUMBER_MAX < _STREAM:
-                raise ConnectionError("Connection reset: the server no longer accepts calls")
-        elif kind == _RST_STREAM and not self.has_ended:
-            raise ConnectionError("Connection reset: the server has dropped the call")
-
-    def _take_settings(self, settings: dict[int, int]) -> None:
-        initial_window = settings.get(_INITIAL_WINDOW_SIZE, self._initial_window)
-        self._windows[_STREAM] += initial_window - self._initial_window
-        self._initial_window = initial_window
-        self._frame_bytes = max(settings.get(_MAX_FRAME_SIZE, self._frame_bytes), _DEFAULT_FRAME_BYTES)
-        self._has_settings = True
-        self._wire.write(_frame(_SETTINGS, _ACK, _CONNECTION, b""))
 
 
 def _frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:

@@ -15,6 +15,7 @@ RENEWS = "tiflow-renewal-bin"  #: the proof of an executor that renews its certi
 PROJECT = "tiflow-project"  #: see `Caller.project`
 STALE = "tiflow-stale"  #: the caller accepts an answer from a follower's copy of the state
 USER = "tiflow-user-bin"  #: name of a caller in an insecure cluster, in UTF-8
+MESSAGES_MAX = "tiflow-messages-max"  #: in a reply, how many messages of this stream the master reads; default: all
 
 
 def own_name() -> str:

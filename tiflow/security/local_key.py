@@ -35,12 +35,17 @@ class LocalKey(Struct, frozen=True, tag=True):
         return cls(str(path), kind, name)
 
     def channel_options(self, address: str, *, to_master: bool = True) -> list[tuple[str, str]]:
-        """The proof is valid for a single port, so a process that takes over a free port cannot reuse it
-        elsewhere."""
+        proof = self.proof_for(address)
+        return [("grpc.secondary_user_agent", proof)] if proof else []
+
+    def proof_for(self, address: str) -> str:
+        """Return the end of the user agent; "" for another machine.
+
+        The proof is valid for a single port, so a process that takes over a free port cannot reuse it elsewhere."""
         if not is_local_address(address):
-            return []
+            return ""
         claim = f"{self.kind}/{self.name}"
-        return [("grpc.secondary_user_agent", f"{MARK}{claim}/{self._signature(claim, address_port(address))}")]
+        return f"{MARK}{claim}/{self._signature(claim, address_port(address))}"
 
     def identify(self, user_agent: str, ports: tuple[int, ...]) -> Principal:
         """Return the process that has called one of these ports. Raises Unauthenticated if its proof is wrong."""

@@ -305,8 +305,9 @@ async def start(tmp_path: Path) -> AsyncIterator[Callable[..., Any]]:
     executors: list[Executor] = []
 
     async def start(
-        *leaders: FakeLeader, wait: bool = True, data_dir: Path | None = None, **settings: Any
+        *leaders: FakeLeader, wait: bool = True, data_dir: Path | None = None, preamble: str = "", **settings: Any
     ) -> Executor:
+        """`preamble` is code that the agent runs first."""
         address = f"127.0.0.1:{free_port()}"
         data_dir = data_dir or tmp_path / f"executor-{len(executors)}"
         config = {
@@ -319,7 +320,7 @@ async def start(tmp_path: Path) -> AsyncIterator[Callable[..., Any]]:
         with open(tmp_path / f"output-{len(executors)}", "wb") as output:
             process = Forked(
                 imports.AGENT,
-                ["-c", _START, msgspec.json.encode(config).decode()],
+                ["-c", preamble + _START, msgspec.json.encode(config).decode()],
                 cwd=Path(__file__).parents[3],
                 env=os.environ,
                 stdout=output,

@@ -10,6 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 from msgspec import msgpack
+from msgspec.structs import replace
 
 from tests.unit.exec.conftest import context_in
 from tests.unit.exec.fake_leader import eventually
@@ -87,6 +88,15 @@ def test_salvage_reports_a_single_task_only_if_its_result_is_durable(box: str, m
     write(memory, [main.End(result, 1)], {main.PLACEMENT: 5, main.START: 0})
 
     assert [report.kind for report in salvage.reports(memory, box)] == kinds
+
+
+def test_salvage_gives_each_follower_its_own_outcome(box: str, memory: int):
+    spec = GroupSpec("g", Python("a:b"))
+    first, *followers = (Run(0, n, Assignment(n, "j", n, spec, 0, 1, 1), 0, 1, ()) for n in (5, 6, 7))
+    Path(layout.batch_path(box)).write_bytes(salvage.record(replace(first, followers=tuple(followers))))
+    write(memory, [main.End(b"a", 1), main.End(None, 1, "error")], {main.PLACEMENT: 5, main.START: 0})
+
+    assert [(one.placement, one.kind) for one in salvage.reports(memory, box)] == [(5, "succeeded"), (6, "failed")]
 
 
 @pytest.mark.parametrize(("placement", "start", "count"), [(6, 3, 1), (5, 0, 1), (5, 3, 3)])

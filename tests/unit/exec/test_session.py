@@ -87,7 +87,7 @@ async def test_executors_on_one_machine_send_heartbeats_together_only_in_a_small
         wait = AsyncMock(side_effect=EOFError)
         session._wake = Mock(wait=wait)
         with pytest.raises(EOFError):
-            await session._send(AsyncMock())
+            await session._send(Mock())
         next_beats_s.add(began_s + wait.call_args.args[0])
 
     assert next_beats_s == expected_s

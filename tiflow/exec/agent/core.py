@@ -713,8 +713,8 @@ class Agent:
     def next_tick(self) -> float | None:
         """Return when `tick` must be called next, if no other event comes first; None: never."""
         times = []
-        for process in self._shared.values():
-            times.append(min(self.lease_until, process.tick_at))
+        if self._shared:
+            times = [self.lease_until, *(process.tick_at for process in self._shared.values())]
         for batch in self._batches:
             if batch is not None:
                 times.append(self.lease_until)
@@ -1012,7 +1012,9 @@ class Agent:
                 start, stop = placement.waiting.popleft()
                 runs.append(self._run(run.slot, call, start, stop, ()))
                 placement.batches += 1
-                batch.followers.append(_Batch(self._number, placement, start, start, stop, start, now, batch.check_at))
+                batch.followers.append(
+                    _Batch(self._number, placement, start, start, stop, start, now, batch.check_at)
+                )
         if len(runs) == template.followers_max:
             template.followers_max = min(2 * len(runs), FOLLOWERS_MAX)
         return replace(run, followers=tuple(runs))

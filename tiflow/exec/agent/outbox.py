@@ -54,7 +54,7 @@ class Batch(Struct, frozen=True):
 class Outbox:
     def __init__(self) -> None:
         self.in_flight: dict[int, Batch] = {}  #: sent batches by sequence number, ascending
-        self._pending: dict[int, Report] = {}  #: reports that are in no batch yet, by number, ascending
+        self.pending: dict[int, Report] = {}  #: reports that are in no batch yet, by number, ascending
         self._number = 0  #: number of the newest report
         self._open: dict[tuple[int, int], int] = {}  #: (placement, stop) → pending report that can be extended
         self._started: dict[tuple[int, int], int] = {}  #: (placement, index) → its pending `started` report
@@ -63,21 +63,21 @@ class Outbox:
         self.totals = dict.fromkeys(("succeeded", "failed", "canceled", "released"), 0)  #: ended tasks, for metrics
 
     def __len__(self) -> int:
-        return len(self._pending) + sum(len(batch.reports) for batch in self.in_flight.values())
+        return len(self.pending) + sum(len(batch.reports) for batch in self.in_flight.values())
 
     def __bool__(self) -> bool:
         """Whether there are reports that are not committed yet."""
-        return bool(self.in_flight or self._pending)
+        return bool(self.in_flight or self.pending)
 
     @property
     def sendable(self) -> bool:
-        return bool(self._pending) and len(self.in_flight) < BATCHES_IN_FLIGHT_MAX
+        return bool(self.pending) and len(self.in_flight) < BATCHES_IN_FLIGHT_MAX
 
     def placements(self) -> dict[int, None]:
         reports: list[Report] = []
         for batch in self.in_flight.values():
             reports += batch.reports
-        return dict.fromkeys(map(_placement_of, (*reports, *self._pending.values())))
+        return dict.fromkeys(map(_placement_of, (*reports, *self.pending.values())))
 
     def started(self, placement: int, start: int, stop: int) -> None:
         self._append(Report(placement, start, stop, "started"))
@@ -130,12 +130,12 @@ class Outbox:
         self._seq += 1
         taken: list[Report] = []
         size = 0
-        while self._pending and len(taken) < BATCH_REPORTS_MAX:
-            number = next(iter(self._pending))
-            size += self._pending[number].bytes
+        while self.pending and len(taken) < BATCH_REPORTS_MAX:
+            number = next(iter(self.pending))
+            size += self.pending[number].bytes
             if taken and size > BATCH_BYTES_MAX:
                 break
-            report = self._pending.pop(number)
+            report = self.pending.pop(number)
             taken.append(report)
             if report.kind == "started":
                 self._started.pop((report.placement, report.start), None)
@@ -152,7 +152,7 @@ class Outbox:
     def unacknowledged(self) -> list[Report]:
         """Return all ended tasks that are not known to be committed."""
         sent = (report for batch in self.in_flight.values() for report in batch.reports)
-        return [report for report in (*sent, *self._pending.values()) if report.kind != "started"]
+        return [report for report in (*sent, *self.pending.values()) if report.kind != "started"]
 
     def acknowledge(self, seq: int) -> None:
         """Drop all batches up to `seq`: they are committed."""
@@ -163,13 +163,13 @@ class Outbox:
     def forget(self, placements: Sequence[int]) -> None:
         """Drop the pending reports of placements. Batches in flight stay; the leader ignores such reports in them."""
         unwanted = set(placements)
-        self._pending = {n: r for n, r in self._pending.items() if r.placement not in unwanted}
+        self.pending = {n: r for n, r in self.pending.items() if r.placement not in unwanted}
         self._open = {k: n for k, n in self._open.items() if k[0] not in unwanted}
         self._started = {k: n for k, n in self._started.items() if k[0] not in unwanted}
 
     def clear(self) -> None:
         self.in_flight.clear()
-        self._pending.clear()
+        self.pending.clear()
         self._open.clear()
         self._started.clear()
         self.unjournaled.clear()
@@ -180,10 +180,10 @@ class Outbox:
             for index in range(report.start, report.stop):
                 number = self._started.pop((report.placement, index), None)
                 if number is not None:  # the end replaces a `started` that was not sent
-                    del self._pending[number]
+                    del self.pending[number]
         number = self._open.pop((report.placement, report.start), None)
-        if number is not None and _may_merge(self._pending[number], report):
-            last = self._pending[number]
+        if number is not None and _may_merge(self.pending[number], report):
+            last = self.pending[number]
             last.stop = report.stop
             last.run_us += report.run_us
             last.cpu_us += report.cpu_us
@@ -202,7 +202,7 @@ class Outbox:
 
     def _append(self, report: Report) -> None:
         self._number += 1
-        self._pending[self._number] = report
+        self.pending[self._number] = report
 
 
 def _size(result: Result) -> int:

@@ -67,10 +67,11 @@ class AttemptStore:
         """Record attempts that have just ended. `now`: the clock of the agent."""
         cluster, now_ms = crc32(cluster_id.encode()), time.time_ns() // 1_000_000
         for one in ended[: PENDING_MAX - len(self._pending)]:
-            task = (one.assignment.job_uid, cluster, one.assignment.group, one.start, one.tasks)
+            task = (one.assignment.job_uid, cluster, one.assignment.spec.name, one.start, one.tasks)
             placed_ms = now_ms - int((now - one.assigned_at) * 1_000)
             times = (placed_ms, max(placed_ms, now_ms - one.run_us // 1_000), now_ms)
-            end = (one.run_us, one.cpu_us, one.memory_bytes, one.exit_code, elided(one.error, REASON_CHARS_MAX))
+            reason = one.error and elided(one.error, REASON_CHARS_MAX)
+            end = (one.run_us, one.cpu_us, one.memory_bytes, one.exit_code, reason)
             self._pending.append((*task, one.assignment.attempt, one.kind, *times, *end, ",".join(one.devices)))
         if self._writing is None or self._writing.done():
             self._writing = self._tasks.spawn(self._write_soon())

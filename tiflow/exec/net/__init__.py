@@ -8,6 +8,7 @@ The executor also has a gRPC port of its own. Masters and clients read large res
 and other executors fetch blobs.
 
     session      finds the leader, renews the lease, passes the leader's messages to the runner, and sends reports
+    stream       the gRPC stream of a session, which the event loop reads and writes without a thread
     templates    the code and the options that the leader has sent in this session
     pace         the intervals and timeouts of a session
     server       the gRPC service of the executor

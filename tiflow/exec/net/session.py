@@ -9,14 +9,12 @@ If the executor cannot reach the leader, another master relays the stream until 
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import Iterable
-from math import ceil
+from operator import attrgetter
 from random import Random
-from typing import Any, TypeAlias
 
-import grpc
-import grpc.aio
 import structlog
 
 from tiflow import errors
@@ -29,16 +27,14 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
 from tiflow.exec.net.gate import Gate
 from tiflow.exec.net.pace import BACKOFF, Pace
+from tiflow.exec.net.stream import Stream, connect
 from tiflow.exec.net.templates import ReceivedTemplates
 from tiflow.exec.reports import convert, journal, reporter
 from tiflow.exec.run.job_data import JobData
 from tiflow.exec.run.runner import Runner
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.leader_search import LeaderSearch
-from tiflow.rpc.options import MESSAGE_BYTES_MAX
-from tiflow.rpc.status import is_ours
-from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
-from tiflow.security.tls import open_aio_channel
+from tiflow.rpc.status import CallError, is_ours
 from tiflow.spec.deployed.calls import OUTDATED
 
 FAILURES_USUAL = 20  #: failed connections in a row before a warning is logged; about 3 s
@@ -55,7 +51,7 @@ PROGRESS_S = 0.25  #: interval at which the progress of running tasks is read
 #: the leader expires an executor after GIVE_UP_TTLS * TTL + GIVE_UP_EXTRA_S; until then its name stays in use
 GIVE_UP_TTLS, GIVE_UP_EXTRA_S = 1.1, 0.5
 
-_Stream: TypeAlias = Any  #: grpc.aio.StreamStreamCall[pb.ExecutorMessage, pb.LeaderMessage]; gRPC has no types
+_is_tentative = attrgetter("tentative")
 
 log = structlog.get_logger()
 
@@ -84,15 +80,6 @@ class _Disconnect(Exception):
 
 class _Unreachable(_Disconnect):
     """The master does not answer."""
-
-
-async def _connected_or_failed(channel: grpc.aio.Channel) -> None:
-    """Wait until the channel is connected or has failed, for example because the port is closed. A call then fails
-    immediately, with the reason."""
-    state = channel.get_state(try_to_connect=True)
-    while state not in (grpc.ChannelConnectivity.READY, grpc.ChannelConnectivity.TRANSIENT_FAILURE):
-        await channel.wait_for_state_change(state)
-        state = channel.get_state(try_to_connect=True)
 
 
 class Session:
@@ -131,6 +118,8 @@ class Session:
         self._seq = 0  #: number of the last heartbeat
         self._sent: dict[int, float] = {}  #: heartbeat → time when it was sent
         self._wake = Wakeup()
+        self._stream: Stream | None = None  #: set while reports may be sent
+        self._reports_due_at = math.inf  #: when `_send` must send the reports that are being collected
         self._collect_until = 0.0  #: until then, reports wait for the end of a backlog of short jobs
         self._flushed_at = 0.0
         self._refused_since: float | None = None
@@ -205,41 +194,18 @@ class Session:
 
     # ---- one stream
 
-    def _open(self, address: str) -> grpc.aio.Channel:
-        options = [
-            ("grpc.use_local_subchannel_pool", 1),  # avoids gRPC's backoff after earlier failures; ours is shorter
-            ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
-            ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
-        ]
-        try:
-            return open_aio_channel(address, self._credentials, options)
-        except errors.InvalidArgument as error:
-            raise _Disconnect(str(error)) from None
-
     async def _connect(self, address: str) -> None:
-        async with self._open(address) as channel:
-            try:
-                async with asyncio.timeout(self._pace.connect_s_max):
-                    await _connected_or_failed(channel)
-                stream = SessionsStub(channel).Session()
-                try:
-                    await self._run_stream(address, stream)
-                except grpc.aio.AioRpcError as error:
-                    if error.code() is grpc.StatusCode.INTERNAL:  # a write has failed; a read has the reason
-                        async with asyncio.timeout(self._pace.connect_s_max):
-                            await stream.read()
-                    raise
-                finally:
-                    stream.cancel()
-            except TimeoutError:
-                self._pace.take_timeout()
-                raise _Unreachable("no connection") from None
-            except grpc.aio.AioRpcError as error:
-                if is_ours(error):  # for example the certificate has expired, and the next stream has a new one
-                    raise _Disconnect(error.details()) from None
-                raise _Unreachable(await self._explain(address, error.code().name, error.details() or "")) from None
-            except asyncio.InvalidStateError:  # what grpc.aio raises for a write to a call that has ended
-                raise _Unreachable("the stream has ended") from None
+        try:
+            async with connect(address, self._credentials, self._pace.connect_s_max) as stream:
+                stream.begin(address, self._credentials)
+                await self._run_stream(address, stream)
+        except TimeoutError:
+            self._pace.take_timeout()
+            raise _Unreachable("no connection") from None
+        except CallError as error:
+            if is_ours(error):  # for example the certificate has expired, and the next stream has a new one
+                raise _Disconnect(error.details()) from None
+            raise _Unreachable(await self._explain(address, error.code().name, error.details())) from None
 
     async def _explain(self, address: str, code: str, details: str) -> str:
         """Return why the connection failed. The same error details are examined only once."""
@@ -250,14 +216,14 @@ class Session:
         return self._explained[address][1] or f"{code}: {details}"
 
     async def _send_old_journal(
-        self, address: str, stream: _Stream, hello: pb.Hello, batches: list[pb.Events]
+        self, address: str, stream: Stream, hello: pb.Hello, batches: list[pb.Events]
     ) -> None:
         """Send the journal of a previous incarnation. Registering a new one would end the unreported tasks."""
         hello.unreachable[:] = self._hello().unreachable
         for message in reporter.final_report(hello, batches):
-            await stream.write(message)
+            stream.send(message)
         async with asyncio.timeout(self._pace.welcome_s_max):
-            while (answer := await stream.read()) is not grpc.aio.EOF:
+            while (answer := await stream.read()) is not None:
                 match answer.WhichOneof("body"):
                     case "events_ack":
                         continue
@@ -270,12 +236,12 @@ class Session:
                         raise _Redirect(address)  # connect again, to register the new incarnation
         raise _Disconnect("no reply to the journal")
 
-    async def _run_stream(self, address: str, stream: _Stream) -> None:
+    async def _run_stream(self, address: str, stream: Stream) -> None:
         hello, batches = self._old_journal
         if hello is not None and batches:
             await self._send_old_journal(address, stream, hello, batches)
         self._sent.clear()
-        await stream.write(pb.ExecutorMessage(hello=self._hello()))
+        stream.send(pb.ExecutorMessage(hello=self._hello()))
         async with asyncio.timeout(self._pace.welcome_s_max):
             welcome = await self._read_welcome(stream)
         self._welcome(address, welcome)
@@ -288,7 +254,7 @@ class Session:
         try:
             await first(*loops)
         finally:
-            self.is_open = False
+            self.is_open, self._stream = False, None
             if now() - opened_at >= STABLE_S:
                 self._search.reset()
             log.info("session_closed", address=address)
@@ -319,11 +285,10 @@ class Session:
         hello.gone = True
         return hello
 
-    async def _read_welcome(self, stream: _Stream) -> pb.Welcome:
-        message = await stream.read()
-        if message is grpc.aio.EOF:
+    async def _read_welcome(self, stream: Stream) -> pb.Welcome:
+        answer = await stream.read()
+        if answer is None:
             raise _Disconnect("no welcome")
-        answer: pb.LeaderMessage = message
         if answer.WhichOneof("body") == "welcome":
             return answer.welcome
         self._handle(answer)
@@ -376,13 +341,19 @@ class Session:
 
     def _on_change(self) -> None:
         agent = self._agent
-        if agent.outbox.sendable or agent.draining or agent.lapsed or agent.unhealthy != self._sent_unhealthy:
-            self._wake.set()
+        if agent.draining or agent.lapsed or agent.unhealthy != self._sent_unhealthy:
+            self._wake.set()  # `_send` tells the leader first, or the leader would refill the slots
+        elif self._stream is not None and agent.outbox.pending:
+            due_at = self._reports_due_at
+            self._send_reports(self._stream)
+            if self._reports_due_at < due_at:
+                self._wake.set()
 
-    async def _send(self, stream: _Stream) -> None:
-        """Send heartbeats and reports, starting with the unacknowledged batches of the previous stream."""
-        for batch in list(self._agent.outbox.in_flight.values()):
-            await self._send_events(stream, batch)
+    async def _send(self, stream: Stream) -> None:
+        """Send the unacknowledged reports of the previous stream, and then all messages that depend on the time."""
+        for batch in self._agent.outbox.in_flight.values():
+            self._send_events(stream, batch)
+        self._stream = stream
         kept_at = progress_at = now()
         held_at = now() + HELD_BEATS * self._pace.interval_s  # the hello has just listed the placements
         last_beat_at = float("-inf")
@@ -391,66 +362,74 @@ class Session:
         while True:
             if self._agent.draining and not sent_draining:
                 sent_draining = True
-                await stream.write(pb.ExecutorMessage(draining=pb.Draining()))
+                stream.send(pb.ExecutorMessage(draining=pb.Draining()))
             if now() >= held_at:
                 held_at = now() + HELD_BEATS * self._pace.interval_s
-                await stream.write(pb.ExecutorMessage(held=pb.Held(placements=self._agent.held())))
+                stream.send(pb.ExecutorMessage(held=pb.Held(placements=self._agent.held())))
             if now() >= last_beat_at + self._pace.interval_s or self._sent_unhealthy != self._agent.unhealthy:
                 last_beat_at = self._beat_time()
                 self._sent_unhealthy = self._agent.unhealthy
-                await self._send_heartbeat(stream)
+                self._send_heartbeat(stream)
             if now() >= kept_at:
                 kept_at = now() + KEPT_S
                 kept = await asyncio.to_thread(self._job_data.job_uids)
                 if len(kept) > KEPT_MAX:  # at random, so that each job gets its turn
                     kept = Random().sample(kept, KEPT_MAX)
-                await stream.write(pb.ExecutorMessage(kept=pb.Kept(job_uids=kept)))
+                stream.send(pb.ExecutorMessage(kept=pb.Kept(job_uids=kept)))
             if steps.has_unsent and now() >= asked_at + steps.gather_s:
                 asked_at = now()
-                await self._send_step_calls(stream)
+                self._send_step_calls(stream)
             if now() >= progress_at:
                 progress_at = now() + PROGRESS_S
                 self._context.progress.read_all(self._runner.boxes())
                 for worker in self._runner.workers.busy.values():
                     worker.pass_on_told()
-            for progress in self._context.progress.take_messages():  # before the ends of their placements
-                await stream.write(pb.ExecutorMessage(progress=progress))
-            outbox = self._agent.outbox
-            beat_at = last_beat_at + self._pace.interval_s
-            wait_s = beat_at - now()
+            self._send_progress(stream)
+            self._send_reports(stream)
+            wake_at = min(last_beat_at + self._pace.interval_s, self._reports_due_at)
             if self._agent.busy_slots:
-                wait_s = min(wait_s, progress_at - now())
+                wake_at = min(wake_at, progress_at)
             if steps.has_unsent:
-                wait_s = min(wait_s, asked_at + steps.gather_s - now())
-            if outbox.sendable and not self._agent.lapsed:
-                flush_at = self._flush_at()
-                if now() >= flush_at:
-                    self._flushed_at = now()
-                    await self._send_events(stream, outbox.take())
-                    continue
-                wait_s = min(wait_s, flush_at - now())
+                wake_at = min(wake_at, asked_at + steps.gather_s)
             if self._closing:
-                await stream.write(pb.ExecutorMessage(goodbye=pb.Goodbye()))
-                await stream.done_writing()
+                self._stream = None
+                stream.send(pb.ExecutorMessage(goodbye=pb.Goodbye()))
+                stream.finish()
                 await asyncio.sleep(GOODBYE_S_MAX)  # `_receive` ends sooner if the leader closes the stream
                 return
             if self._agent.lapsed:
                 raise _Disconnect("the lease is lost")
-            await self._wake.wait(max(0.0, wait_s))
+            await self._wake.wait(max(0.0, wake_at - now()))
 
-    async def _send_events(self, stream: _Stream, batch: Batch) -> None:
-        """Send reports. The last step of a workflow goes first, because the leader ignores it after the report."""
+    def _send_reports(self, stream: Stream) -> None:
+        """Send the pending reports, or set the time until which they are collected."""
+        outbox = self._agent.outbox
+        self._reports_due_at = math.inf
+        while outbox.pending and outbox.sendable and not self._agent.lapsed:
+            flush_at = self._flush_at()
+            if now() < flush_at:
+                self._reports_due_at = flush_at
+                return
+            self._flushed_at = now()
+            self._send_events(stream, outbox.take())
+
+    def _send_events(self, stream: Stream, batch: Batch) -> None:
+        """Send reports. Progress and the last step of a workflow go first, because the leader ignores them later."""
         if self._runner.workers.step_calls.has_told:
-            await self._send_step_calls(stream)
-        await stream.write(pb.ExecutorMessage(events=convert.events(batch)))
+            self._send_step_calls(stream)
+        if self._context.progress.unsent:
+            self._send_progress(stream)
+        stream.send(pb.ExecutorMessage(events=convert.events(batch)))
 
-    async def _send_step_calls(self, stream: _Stream) -> None:
+    def _send_step_calls(self, stream: Stream) -> None:
         """Progress goes first, because a request may suspend its workflow, and the leader ignores it after that."""
-        messages = list(self._runner.workers.step_calls.take_messages())
+        self._send_progress(stream)
+        for calls in self._runner.workers.step_calls.take_messages():
+            stream.send(pb.ExecutorMessage(step_calls=calls))
+
+    def _send_progress(self, stream: Stream) -> None:
         for progress in self._context.progress.take_messages():
-            await stream.write(pb.ExecutorMessage(progress=progress))
-        for calls in messages:
-            await stream.write(pb.ExecutorMessage(step_calls=calls))
+            stream.send(pb.ExecutorMessage(progress=progress))
 
     def _beat_time(self) -> float:
         """Return the time from which the interval until the next heartbeat counts.
@@ -465,7 +444,7 @@ class Session:
     def _flush_at(self) -> float:
         """Return when to send the pending reports. Each batch costs a commit, so a busy executor collects them."""
         agent = self._agent
-        if now() < self._collect_until and any(one.tentative for one in agent.assignments()):
+        if now() < self._collect_until and any(map(_is_tentative, agent.assignments())):
             return self._collect_until
         if agent.waiting_tasks >= agent.slots:
             return self._flushed_at + BUSY_FLUSH_S
@@ -473,12 +452,12 @@ class Session:
             return self._flushed_at + FLUSH_S
         return 0.0
 
-    async def _send_heartbeat(self, stream: _Stream) -> None:
+    def _send_heartbeat(self, stream: Stream) -> None:
         self._seq += 1
         self._sent[self._seq] = now()  # before sending: the lease must expire here before it expires at the leader
         beat = pb.Heartbeat(seq=self._seq, unhealthy=self._agent.unhealthy, stuck=self._runner.stuck)
         beat.clock_offset_ms, beat.hold = self._clock_offset_ms, self._hold.revision
-        beat.lease_left_ms = ceil(self._lease_left_s() * 1_000)
+        beat.lease_left_ms = math.ceil(self._lease_left_s() * 1_000)
         beat.full_projects.extend(self._runner.shares.full_projects)
         preparing = self._runner.preparer.activities() | self._runner.gpu_gate.activities()
         if preparing:
@@ -486,7 +465,7 @@ class Session:
         usage = self._context.usage.take()
         if usage:
             beat.usage.CopyFrom(usage)
-        await stream.write(pb.ExecutorMessage(heartbeat=beat))
+        stream.send(pb.ExecutorMessage(heartbeat=beat))
 
     async def _watch_leader(self) -> None:
         """Disconnect from an unresponsive leader early enough to find another one before the lease expires."""
@@ -499,26 +478,22 @@ class Session:
         while True:
             await asyncio.sleep(PROBE_S)
             self._unreachable[leader] = now()
-            async with self._open(leader) as channel:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(self._pace.connect_s_max):
-                        await _connected_or_failed(channel)
-                if channel.get_state() is grpc.ChannelConnectivity.READY:
+            with contextlib.suppress(TimeoutError, CallError):
+                async with connect(leader, self._credentials, self._pace.connect_s_max):
                     raise _Redirect(leader)
 
     # ---- messages from the leader
 
-    async def _receive(self, stream: _Stream) -> None:
-        while True:
-            message = await stream.read()
-            if message is grpc.aio.EOF:
-                if self._closing:
-                    return
-                raise _Disconnect("the leader closed the stream")
-            self._received_at = now()
-            self._handle(message)
-            for following in message.more:
-                self._handle(following)
+    async def _receive(self, stream: Stream) -> None:
+        await stream.deliver(self._on_message)
+        if not self._closing:
+            raise _Disconnect("the leader closed the stream")
+
+    def _on_message(self, message: pb.LeaderMessage) -> None:
+        self._received_at = now()
+        self._handle(message)
+        for following in message.more:
+            self._handle(following)
 
     def _handle(self, message: pb.LeaderMessage) -> None:
         match message.WhichOneof("body"):

@@ -73,7 +73,7 @@ def assignment(message: pb.Assignment, secret_files: Sequence[str] = (), known: 
 
 
 def events(batch: Batch) -> pb.Events:
-    return pb.Events(seq=batch.seq, events=[event(report) for report in batch.reports])
+    return pb.Events(seq=batch.seq, events=map(event, batch.reports))
 
 
 def event(report: Report) -> pb.TaskEvent:

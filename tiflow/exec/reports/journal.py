@@ -127,7 +127,7 @@ def _write(fd: int, data: bytes) -> None:
 
 
 def _records(reports: Sequence[Report]) -> list[bytes]:
-    parts = [reports[at : at + BATCH_REPORTS_MAX] for at in range(0, len(reports), BATCH_REPORTS_MAX)]
+    parts = [reports] if reports else []
     records: list[bytes] = []
     while parts:
         part = parts.pop(0)

@@ -20,7 +20,7 @@ class ProgressReader:
 
     def __init__(self) -> None:
         self._read_ns: dict[tuple[int, int], int] = {}  #: time of the newest known report, by placement and index
-        self._unsent: dict[tuple[int, int], pb.TaskProgress] = {}
+        self.unsent: dict[tuple[int, int], pb.TaskProgress] = {}
 
     def read_all(self, running: Iterable[tuple[Box, Assignment]]) -> None:
         """Read the files of all running tasks. Several tasks may share a box."""
@@ -41,7 +41,7 @@ class ProgressReader:
             found.append(task)
             if report.at_ns > self._read_ns.get(task, -1):
                 self._read_ns[task] = report.at_ns
-                self._unsent[task] = pb.TaskProgress(
+                self.unsent[task] = pb.TaskProgress(
                     placement=report.placement,
                     index=report.task_index,
                     done=report.done,
@@ -55,7 +55,7 @@ class ProgressReader:
         self._read_ns.clear()
 
     def take_messages(self) -> Iterator[pb.Progress]:
-        unsent, self._unsent = iter(self._unsent.values()), {}
+        unsent, self.unsent = iter(self.unsent.values()), {}
         while part := list(islice(unsent, TASKS_PER_MESSAGE)):
             yield pb.Progress(tasks=part)
 

@@ -89,10 +89,8 @@ class Runner:
     def assign(self, assignments: Sequence[Assignment]) -> None:
         """Accept placements, and prepare those that are not ready."""
         self.shares.note(assignments)
-        accepted, unprepared = self.preparer.reuse(assignments), []
-        for assignment in accepted:
-            if not (assignment.is_ready or self._agent.has(assignment.placement)):
-                unprepared.append(assignment)
+        accepted = self.preparer.reuse(assignments)
+        unprepared = [one for one in accepted if not (one.is_ready or self._agent.has(one.placement))]
         self.perform(self._agent.assign(accepted, now()))
         for assignment in unprepared:
             if self._agent.has(assignment.placement):

@@ -160,12 +160,12 @@ class WorkerProcess:
         except OSError:  # a full disk
             pass
         parts = [tasks_of(run, identity_variables(run))]
-        for follower in run.followers:
-            parts.append(tasks_of(follower, identity_variables(follower), self.box.token_of(follower)))
+        if run.followers:
+            parts += [tasks_of(one, identity_variables(one), self.box.token_of(one)) for one in run.followers]
         self._send(_encode((template, parts)))
 
     def move_on(self) -> bool:
-        """Make the next follower the current batch, if the process has reached it and `ends` has nothing before it."""
+        """Make the next follower the current batch, if the process has reached it and the current one has ended."""
         assert self.run is not None
         if not (self._followers and self._ends) or self._words[worker.POSITION] >> 32 <= self.run.number:
             return False
@@ -368,7 +368,12 @@ class WorkerProcess:
         assert run is not None
         first = run.start + self._ends
         ends = self._unreported[: run.stop - first]
-        if ends and self._is_durable and type(ends[0].result) is KeptResult and self._must_wait_for_room(run, ends[0]):
+        if (
+            ends
+            and self._is_durable
+            and type(ends[0].result) is KeptResult
+            and self._must_wait_for_room(run, ends[0])
+        ):
             return []
         del self._unreported[: len(ends)]
         self._ends += len(ends)

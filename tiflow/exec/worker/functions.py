@@ -17,7 +17,7 @@ from tiflow.exec.worker.pages import Pages
 from tiflow.python import code, hints, texts
 from tiflow.python.encoding import ARGUMENTS, CALL, JSON, SCALARS, encode_plain, json_text_of
 from tiflow.python.pickling import packing
-from tiflow.python.runner import check_named, is_async
+from tiflow.python.runner import check_named, is_async, undecorated
 from tiflow.python.running import Attempt, Process, importing, run
 from tiflow.spec.data.packs import Pack
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
@@ -293,19 +293,18 @@ def warm_up(example: Batch) -> None:
 
 def _result(function: Callable[..., object], args: Sequence[Any], kwargs: dict[str, Any], batch: Batch) -> bytes:
     """Call the function and encode its return value; see `calls.encode`. Raises the errors of pickling, too."""
-    return encode_result(run(function, *args, **kwargs), batch)
+    return encode_result(run(undecorated(function), *args, **kwargs), batch)
 
 
 def encode_result(value: object, batch: Batch) -> bytes:
-    is_readable = not batch.spec.is_attached
-    if (is_readable or type(value) in SCALARS) and not batch.spec.secrets:
+    if (type(value) in SCALARS or not batch.spec.is_attached) and not batch.spec.secrets:
         data = encode_plain(value)
         if data is not None:
             return data
     from tiflow.python import calls
 
     try:
-        return calls.encode(value, is_readable=is_readable, has_text=batch.has_texts)
+        return calls.encode(value, is_readable=not batch.spec.is_attached, has_text=batch.has_texts)
     except Exception as error:  # whatever a __reduce__ raises
         error.add_note(f"tiflow: the result, of type {type(value).__name__}, cannot be pickled")
         raise

@@ -1,9 +1,9 @@
 """A worker process: it is forked from the guardian and runs batches of `python` tasks of one program.
 
 Batches arrive over a socket, and their template only when it changes. One message may bring several batches of one
-call each, for different jobs (`Run.followers`). The outcomes of tasks are written to memory that is shared with the agent, so that none
-is lost when a task crashes the process. A byte on the socket notifies the agent. Workflows also send their
-requests to the leader through the socket, and read the replies.
+call each, for different jobs (`Run.followers`). The outcomes of tasks are written to memory that is shared with the
+agent, so that none is lost when a task crashes the process. A byte on the socket notifies the agent. Workflows also
+send their requests to the leader through the socket, and read the replies.
 """
 
 import faulthandler
@@ -70,8 +70,8 @@ STACK_SIGNAL = signal.SIGURG
 #: words at the beginning of the shared memory
 POSITION = 0  #: batch number << 32 | index of the current or last task
 STARTED_NS = 1  #: when that task entered its stage, CLOCK_BOOTTIME
-#: The number of the Ends of a batch and its followers << 32 | their size. The worker updates it after the data, and the
-#: agent resets it to 0.
+#: The number of the Ends of a batch and its followers << 32 | their size. The worker updates it after the data, and
+#: the agent resets it to 0.
 FILLED = 2
 DONE = 3  #: number of the last batch that has ended together with its followers
 SKIP = 4  #: set by the agent: batches up to this number, and their followers, start no further tasks
@@ -128,8 +128,8 @@ _ARRAY = struct.Struct(">BI")  #: header of an array in msgpack
 _decode_ends = msgpack.Decoder(list[End]).decode
 _decode_durable_ends = msgpack.Decoder(list[DurableEnd]).decode
 _encode = msgpack.Encoder().encode
-#: A message has the template, unless it is the same as before, and the tasks of a batch and of its followers. A decoder
-#: is slow to create, so each worker process inherits this one.
+#: A message has the template, unless it is the same as before, and the tasks of a batch and of its followers. A
+#: decoder is slow to create, so each worker process inherits this one.
 _decode_message = msgpack.Decoder(tuple[Template | None, list[Tasks]]).decode
 
 
@@ -464,6 +464,8 @@ class Worker:
             last = batch.start
         has_item_keys = batch.spec.keys_by_item and bool(batch.items)
         for index in range(batch.start, last + 1):
+            if self._sent is not None:
+                self._sent.refresh()
             if not self._is_reusable():
                 return None  # a new process runs the rest
             if self._left_threads:
@@ -561,7 +563,9 @@ class Worker:
 
     def _is_bound_to_job(self) -> bool:
         """Whether a task has left child processes or threads, which must end with its job."""
-        return self._has_unjoined_threads or not unfinished.children() <= (self._kept_children or set())
+        if self._has_unjoined_threads:
+            return True
+        return unfinished.has_children() and not unfinished.children() <= (self._kept_children or set())
 
     def _check_left_threads(self) -> None:
         self._left_threads.intersection_update(unfinished.threads.copy().values())
@@ -570,7 +574,7 @@ class Worker:
     def _is_reusable(self) -> bool:
         if loop_state.loop is not None and loop_state.loop.is_closed():  # with the connections and tasks of `setup`
             return False
-        return self.functions.is_reusable and (self._sent is None or self._sent.is_reusable())
+        return self.functions.is_reusable and (self._sent is None or not self._sent.is_spent)
 
     def _must_recycle(self) -> bool:
         if 0 < self._settings.tasks_max <= self._tasks or not self._is_reusable():
@@ -696,7 +700,7 @@ class Worker:
             running.keep_context()
             started_ns = time.monotonic_ns()  # without the import time, which the next tasks do not have
             older = self._older_threads = unfinished.threads.copy()
-            self._older_children = unfinished.children_of_this_thread()
+            self._older_children = unfinished.children_of_this_thread() if unfinished.has_children() else set()
             try:
                 with running.at_end_of_task():
                     value = running.in_new_context(function, *arguments)

@@ -12,6 +12,7 @@ import select
 import stat
 import sys
 from contextlib import suppress
+from operator import attrgetter
 from types import ModuleType
 from typing import TypeAlias
 
@@ -25,6 +26,7 @@ from tiflow.python import running
 from tiflow.spec.data import packs
 
 _CHANGES = 0xFCE  #: all inotify events except reads
+_stop_of = attrgetter("stop")  #: 0 for a pack that all tasks share
 
 #: by name: the mode, the inode and, except for directories, the size and the time of the last change
 State: TypeAlias = dict[str, tuple[int, ...]]
@@ -45,19 +47,17 @@ class SentDirectory:
         self._modules = set(sys.modules)
         self._has_loaded = False
         self._has_imported = False  #: whether the running function has imported a module of the copy
-        self._is_spent = False
+        self.is_spent = False  #: whether this process must not run another task
         self._watcher = _Watcher()
 
-    def is_reusable(self) -> bool:
-        """Whether this process can run another task."""
-        # a thread or child that a task left behind may also cause events
+    def refresh(self) -> None:
+        """Handle the changes since the last task, which may come from a thread or a child that it has left behind."""
         if self._state and self._watcher.has_events():
             self.clear()
-        return not self._is_spent
 
     def begin(self, batch: Batch, index: int) -> None:
         """Provide the files of a task, and enter the directory. Raises OSError."""
-        self._is_spent = True  # until the copy is complete
+        self.is_spent = True  # until the copy is complete
         if not self._state:
             make_work_dir(self.root)
             shared = unpacking.read([one.path for one in batch.packs if not one.stop])
@@ -67,14 +67,14 @@ class SentDirectory:
             if batch.spec.files is not None and batch.spec.files.working_dir:
                 running.working_dir = self._inside
         self._before_load = None
-        own = self._inputs_of(batch, index)
+        own = self._inputs_of(batch, index) if any(map(_stop_of, batch.packs)) else []
         if own:
             unpacking.unpack(own, self.root, batch.reserve_bytes)
             if batch.spec.outputs:
                 unpacking.mark_end(self.root)
             self._before_load = self._scan()
         os.chdir(self._cwd)
-        self._is_spent = self._has_imported = False
+        self.is_spent = self._has_imported = False
 
     def keep_imports(self) -> None:
         """Keep the changes made while the function was loaded, such as a new directory for its results.
@@ -87,30 +87,30 @@ class SentDirectory:
             before, now = self._before_load or self._state, self._scan()
             changed = {name for name in before.keys() | now.keys() if before.get(name) != now.get(name)}
             own = {name for name in before if before[name] != self._state.get(name)}
-            self._is_spent |= not changed.isdisjoint(own)
+            self.is_spent |= not changed.isdisjoint(own)
             self.spared |= changed
             unpacking.await_tick(self.root)
             kept = {name: found for name, found in now.items() if name not in own}
             self._expect(kept | {name: self._state[name] for name in own if name in self._state})
             self._watcher.is_stale = bool(own)
         if self._new_modules() or is_first:
-            self._is_spent |= _maps_for_writing(self._inside)  # inotify does not report such writes
+            self.is_spent |= _maps_for_writing(self._inside)  # inotify does not report such writes
 
     def go_back(self) -> bool:
         """Return whether the task may have changed something."""
         if len(self._modules) != len(sys.modules) and self._new_modules():
             self._has_imported = True
             try:
-                self._is_spent |= not os.path.samefile(".", self._cwd) or _maps_for_writing(self._inside)
+                self.is_spent |= not os.path.samefile(".", self._cwd) or _maps_for_writing(self._inside)
             except OSError:
-                self._is_spent = True
+                self.is_spent = True
         return self._watcher.has_events()
 
     def clear(self) -> None:
         """Remove the files that a task has added, unless this process must be replaced."""
-        if self._is_spent:
+        if self.is_spent:
             return
-        self._is_spent = True
+        self.is_spent = True
         with suppress(OSError):
             self._watcher.forget_events()
             now = self._scan(only_expected=True)
@@ -125,7 +125,7 @@ class SentDirectory:
                 remove(f"{self.root}/{name}")
             self._watcher.forget_events()
             is_left = any(os.path.lexists(f"{self.root}/{name}") for name in added)
-            self._is_spent = is_left or (bool(added) and _has_removed_file_open(self._inside))
+            self.is_spent = is_left or (bool(added) and _has_removed_file_open(self._inside))
 
     def _new_modules(self) -> bool:
         """Return whether modules of the copy were imported since the last call."""
@@ -135,7 +135,7 @@ class SentDirectory:
                 file = object.__getattribute__(module, "__dict__").get("__file__")  # does not load a lazy module
                 if isinstance(file, str) and file.startswith(self._inside):
                     is_found = True
-                    self._is_spent |= self._is_temporary(os.path.realpath(file))
+                    self.is_spent |= self._is_temporary(os.path.realpath(file))
         self._modules = set(modules)
         return is_found
 

@@ -83,18 +83,17 @@ def running_children(since_ns: int = 0) -> set[int]:
 
 def children() -> set[int]:
     """Return the pids of the child processes, including the orphans that this process has adopted."""
-    return set(procs.children()) if _has_children() else set()
+    return set(procs.children()) if has_children() else set()
 
 
 def children_of_this_thread() -> set[int]:
     """Like `children`, but fast even in a process with many threads."""
-    if _has_children():
-        with suppress(OSError):  # no CONFIG_PROC_CHILDREN
-            return set(map(int, procs.read("/proc/thread-self/children").split()))
+    with suppress(OSError):  # no CONFIG_PROC_CHILDREN
+        return set(map(int, procs.read("/proc/thread-self/children").split()))
     return set()
 
 
-def _has_children() -> bool:
+def has_children() -> bool:
     try:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # much faster than reading /proc
     except ChildProcessError:

@@ -1,0 +1,239 @@
+"""Short calls of different jobs go to a worker process together, and each keeps its own identity and outcome."""
+
+import re
+
+import pytest
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tests.unit.exec.fake_leader import assignment as message_of
+from tests.unit.exec.fake_leader import eventually
+from tests.unit.exec.test_agent import leased, reports
+from tests.unit.exec.test_templates import shorten
+from tiflow.exec.agent.actions import Assignment, Kill, Skip, Template
+from tiflow.master.sessions.templates import SentTemplates
+from tiflow.security.signed import task_token
+from tiflow.spec.model import GroupSpec, Program, Python
+
+WORK = Python("m:f", program=Program("v1"))
+
+
+def calls(count, work=WORK, **options):
+    template = Template(GroupSpec("main", work, grace_ms=0, **options), "shop", is_ready=True)
+    return [
+        Assignment(fence, "j", fence, template.spec, 0, 1, 1, tentative=True, template=template)
+        for fence in range(1, count + 1)
+    ]
+
+
+def placements(run):
+    return [one.assignment.placement for one in (run, *run.followers)]
+
+
+def succeed(agent, run, *, moves_on):
+    agent.succeeded(run.slot, run.number, [b""], 1, 0.0)
+    if moves_on:
+        return agent.moved_on(run.slot, run.number)
+    return agent.batch_ended(run.slot, run.number, 0.0)
+
+
+# ---- the decisions of the agent
+
+
+@pytest.mark.parametrize(("seat", "expected"), [(0, [[1, 2, 3], [4, 5, 6]]), (7, [[1, 2, 3, 4, 5, 6]])])
+def test_calls_are_divided_among_the_free_slots_unless_they_share_a_seat(seat, expected):
+    runs = leased(slots=2).assign([replace(call, seat=seat) for call in calls(6)], 0.0)
+
+    assert list(map(placements, runs)) == expected
+
+
+@pytest.mark.parametrize(
+    "difference",
+    [{"secrets": {"A": "b"}}, {"project": "bank"}, {"variables": {"A": "b"}}, {"tentative": False}, {"losses": 1}],
+)
+def test_a_call_that_differs_does_not_follow(difference):
+    first, second, third = calls(3)
+
+    (run,) = leased().assign([first, replace(second, **difference), third], 0.0)
+
+    assert placements(run) == [1, 3]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"isolated": True}, {"outputs": ("*",)}, {"work": Python("m:f")}, {"work": replace(WORK, durable=True)}],
+)
+def test_some_templates_have_no_followers(options):
+    (run,) = leased().assign(calls(2, **options), 0.0)
+
+    assert not run.followers
+
+
+@pytest.mark.parametrize(
+    ("reached", "is_killed", "canceled"), [(1, False, [("canceled", 2, 0, 1)]), (2, True, []), (3, False, [])]
+)
+def test_a_stop_sends_a_signal_only_while_the_process_cannot_get_past_its_call(reached, is_killed, canceled):
+    agent = leased()
+    (run,) = agent.assign(calls(4), 0.0)
+    agent.hold_followers = lambda _: reached
+
+    actions = agent.revoke([2], 0.0)
+
+    assert actions == ([Skip(run.slot, 2), Kill(run.slot)] if is_killed else [])
+    assert reports(agent) == canceled
+    assert agent.waiting_tasks == 4 - max(reached, 2)
+
+
+def test_a_timeout_does_not_hit_the_follower_of_a_call_that_has_just_ended():
+    agent = leased()
+    (run,) = agent.assign(calls(2, timeout_ms=10), 0.0)
+    agent.hold_followers = lambda _: run.number + 1
+
+    assert agent.tick({run.slot: (run.number, 0, 0.0)}, 0.02) == []
+
+
+def test_the_followers_of_a_slow_or_blocked_call_go_elsewhere():
+    slow, blocked = leased(), leased()
+    (run,) = slow.assign(calls(3), 0.0)
+    blocked.assign(calls(3), 0.0)
+
+    slow.tick({run.slot: (run.number, 0, 0.0)}, 0.06)
+    (moved,) = blocked.block([(1, 0)], 0.0)
+
+    assert reports(slow) == [("started", 1, 0, 1), ("released", 2, 0, 1), ("released", 3, 0, 1)]
+    assert placements(moved) == [2, 3]
+
+
+def test_an_outdated_follower_is_released_at_once():
+    agent = leased()
+    agent.assign(calls(3), 0.0)
+
+    assert agent.release_outdated([2], 0.0) == []
+    assert reports(agent) == [("released", 2, 0, 1)]
+
+
+def test_batches_grow_while_they_are_completed_and_shrink_when_followers_come_back():
+    agent = leased()
+    (first,) = agent.assign(calls(60), 0.0)
+    for run in (first, *first.followers[:-1]):
+        succeed(agent, run, moves_on=True)
+    (second,) = succeed(agent, first.followers[-1], moves_on=False)
+    (third,) = succeed(agent, second, moves_on=False)
+
+    assert [len(run.followers) for run in (first, second, third)] == [8, 16, 1]
+    assert placements(third) == [11, 12]
+
+
+# ---- a real executor
+
+#: No batch ends because this machine is slow.
+PATIENT = """
+from tiflow.exec.agent import core
+core.STARTED_AFTER_S = 3_600
+"""
+CALLS = """
+import os, pathlib, subprocess, sys, time
+import tiflow
+from tiflow.exec.worker import main
+
+main.BATCH_S = 3_600
+HERE = pathlib.Path(__file__).parent
+
+def call(what):
+    own = tiflow.current()
+    batch = next(frame.f_locals["self"]._number for frame in frames() if frame.f_code.co_name == "_run_batch")
+    print("out of", own.fence); print("err of", own.fence, file=sys.stderr)
+    with open(HERE / "ran", "a") as file: file.write(f"{own.fence} ")
+    if what == "crash": os._exit(3)
+    if what == "raise": raise ValueError(own.fence)
+    if what == "large": return str(own.fence) * 10_000
+    if what == "child": subprocess.Popen(["sleep", "60"])
+    if what == "meddle": os.environ["MODE"] = "changed"
+    if what == "wait":
+        (HERE / "waiting").touch()
+        while not (HERE / "go").exists(): time.sleep(0.01)
+    token = pathlib.Path(os.environ["TIFLOW_TOKEN_FILE"]).read_text()
+    names = own.job_id, os.environ["TIFLOW_JOB_KEY"], os.environ["MODE"]
+    return {"batch": batch, "pid": os.getpid(), "token": token, "names": list(names)}
+
+def frames():
+    frame = sys._getframe()
+    while frame := frame.f_back: yield frame
+"""
+
+
+@pytest.fixture
+def send(leader, tasks):
+    """Return a function that assigns calls with the fences 1, 2, and so on, in one message."""
+    (tasks / "calls.py").write_text(CALLS)
+
+    def send(*whats, count=1):
+        work, sent, messages = Python("calls:call", (str(tasks),), program=Program("v1")), SentTemplates(), []
+        for fence, what in enumerate(whats, 1):
+            own = {"job_id": f"j{fence}", "job_key": f"k{fence}", "items": msgpack.encode([what])}
+            messages.append(message_of(fence, work, 0, 1, count=count, env={"MODE": "a"}, tentative=True, **own))
+            shorten(sent, messages[-1])
+        leader.assign(*messages)
+
+    return send
+
+
+def outcomes(leader):
+    return [event.kind for _, event in sorted(leader.ends().items())]
+
+
+async def test_each_call_keeps_its_identity_and_outcome_around_a_cancel_and_a_crash(start, leader, send, tasks):
+    executor = await start(leader, preamble=PATIENT)
+    send("meddle", "raise", "", "wait", "", "crash", "", "")
+    await eventually((tasks / "waiting").exists)
+    leader.revoke(4)
+    await leader.until(lambda: len(leader.ends()) == 8)
+
+    done, failed = "succeeded", "failed"
+    assert outcomes(leader) == [done, failed, done, "canceled", done, failed, done, done]
+    assert leader.ends()[2, 0].error == "ValueError: 2"
+    assert leader.ends()[6, 0].error.endswith("code 3: err of 6")
+    assert (tasks / "ran").read_text() == "1 2 3 4 5 6 7 8 "
+    for fence in range(1, 9):
+        logs = executor.data_dir / f"logs/{fence}/g"
+        assert (logs / "0.1.out").read_text() == f"out of {fence}\n"
+        assert re.findall(r"err of \d", (logs / "0.1.err").read_text()) == [f"err of {fence}"]
+    results = {fence: leader.results(fence)[0] for fence in (1, 3, 5, 7, 8)}
+    for fence, result in results.items():
+        assert result["token"] == task_token(leader.hellos[0].key, fence, 0, 1)
+        assert result["names"] == [f"j{fence}", f"k{fence}", "changed" if fence == 1 else "a"]
+    assert results[1]["batch"] == results[3]["batch"]
+    assert results[7]["batch"] == results[8]["batch"]
+
+
+async def test_the_cancel_of_a_follower_leaves_the_running_call_alone(start, leader, send, tasks):
+    await start(leader, preamble=PATIENT)
+    send("", "wait", "", "")
+    await eventually((tasks / "waiting").exists)
+    leader.revoke(1, 3)
+    await leader.until(lambda: leader.ends(3))
+    (tasks / "go").touch()
+    await leader.until(lambda: len(leader.ends()) == 4)
+
+    assert outcomes(leader) == ["succeeded", "succeeded", "canceled", "succeeded"]
+    assert (tasks / "ran").read_text() == "1 2 4 "
+    assert leader.results(1)[0]["batch"] == leader.results(2)[0]["batch"]
+    assert leader.results(1)[0]["pid"] == leader.results(4)[0]["pid"]
+
+
+async def test_the_child_of_a_call_keeps_other_jobs_out_of_its_process(start, leader, send):
+    await start(leader, preamble=PATIENT)
+    send("", "child", "")
+    await leader.until(lambda: len(leader.ends()) == 3)
+
+    first, second, third = (leader.results(fence)[0]["pid"] for fence in (1, 2, 3))
+    assert first == second != third
+
+
+async def test_large_results_do_not_replace_each_other(start, leader, send):
+    executor = await start(leader, preamble=PATIENT)
+    send("large", "large", "large", count=2)
+    await leader.until(lambda: len(leader.ends()) == 3)
+
+    for fence in (1, 2, 3):
+        assert str(fence).encode() * 10_000 in (executor.data_dir / f"results/{fence}/g/0.1").read_bytes()

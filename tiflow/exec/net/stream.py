@@ -1,0 +1,203 @@
+"""The gRPC stream of a session, on a connection that the event loop reads and writes itself.
+
+grpc.aio passes every read and every write through a thread of its own, which costs more than the call that a message
+brings. Here, a message from the leader reaches its handler, and a report reaches the socket, without any wake-up.
+"""
+
+import asyncio
+import random
+import socket
+import ssl
+from collections import deque
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+
+from google.protobuf.message import DecodeError
+
+from tiflow.base.values import address_host, address_port
+from tiflow.errors import InvalidArgument
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.duplex import BROKEN, Frames
+from tiflow.rpc.status import CallError, StatusCode
+from tiflow.rpc.wire import PREFIX
+from tiflow.security.local_key import LocalKey
+from tiflow.security.principal import MASTER_HOST
+from tiflow.security.tls import Credentials, Tls
+
+PATH = "/tiflow.internal.Sessions/Session"
+
+
+class Stream(asyncio.Protocol):
+    """`send` never waits and never fails; a broken stream shows in `read` and `deliver`, which raise CallError.
+
+    Messages that the leader does not accept yet are queued. They are few, because it must answer reports and
+    heartbeats before many more are sent, and because the session ends if it is silent.
+    """
+
+    def __init__(self) -> None:
+        self._frames = Frames(self._write)
+        self._transport: asyncio.Transport | None = None
+        self._unsent: deque[memoryview] = deque()
+        self._handle: Callable[[pb.LeaderMessage], None] | None = None  #: set during `deliver`
+        self._error: Exception | None = None  #: what has ended the connection or the delivery
+        self._changed = asyncio.Event()
+
+    def begin(self, address: str, credentials: Credentials) -> None:
+        """Begin the call on a new connection."""
+        headers = [
+            (":method", "POST"),
+            (":scheme", "https" if isinstance(credentials, Tls) else "http"),
+            (":path", PATH),
+            (":authority", address),
+            ("te", "trailers"),
+            ("content-type", "application/grpc"),
+        ]
+        if isinstance(credentials, LocalKey):
+            headers.append(("user-agent", credentials.proof_for(address) or "tiflow"))
+        self._frames.begin(headers)
+
+    async def greet(self) -> None:
+        """Exchange the settings of HTTP/2."""
+        self._frames.greet()
+        while not self._frames.has_settings:
+            await self._wait()
+
+    def send(self, message: pb.ExecutorMessage) -> None:
+        data = message.SerializeToString()
+        self._unsent.append(memoryview(PREFIX.pack(0, len(data)) + data))
+        self._send_unsent()
+
+    async def read(self) -> pb.LeaderMessage | None:
+        """Return the next message; None if the leader has ended the stream without an error."""
+        while not self._frames.messages:
+            if self._has_ended():
+                return None
+            await self._wait()
+        return _parse(self._frames.messages.popleft())
+
+    async def deliver(self, handle: Callable[[pb.LeaderMessage], None]) -> None:
+        """Pass each message to `handle` as it arrives, until the stream ends. Raises the errors of `handle`, too."""
+        self._handle = handle
+        try:
+            self._deliver_messages()
+            while self._handle is None or not self._has_ended():
+                await self._wait()
+        finally:
+            self._handle = None
+
+    def finish(self) -> None:
+        """Tell the leader that no more messages follow, unless some are still queued."""
+        if not self._unsent:
+            self._frames.finish()
+
+    def close(self) -> None:
+        if self._transport is not None:
+            self._transport.abort()
+
+    def _has_ended(self) -> bool:
+        """Whether the leader has ended the stream. Raises the error in its status."""
+        if not self._frames.has_ended:
+            return False
+        error = self._frames.status()
+        if error is not None:
+            raise error
+        return True
+
+    async def _wait(self) -> None:
+        if self._error is not None:
+            raise self._error
+        self._changed.clear()
+        await self._changed.wait()
+
+    def _deliver_messages(self) -> None:
+        messages = self._frames.messages
+        try:
+            while messages and self._handle is not None:
+                self._handle(_parse(messages.popleft()))
+        except Exception as error:  # noqa: BLE001  `deliver` raises it
+            self._handle, self._error = None, error
+            self._changed.set()
+
+    def _send_unsent(self) -> None:
+        while self._unsent:
+            self._unsent[0] = self._frames.send_part(self._unsent[0])
+            if self._unsent[0]:
+                return
+            self._unsent.popleft()
+
+    def _write(self, data: bytes) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.write(data)
+
+    def _fail(self, reason: str) -> None:
+        self._error = self._error or CallError(StatusCode.UNAVAILABLE, reason)
+        self._changed.set()
+
+    # ---- called by the event loop
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = transport  # type: ignore[assignment]  # the classes of uvloop have no such base
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            self._frames.parse(data)
+        except BROKEN as error:
+            self._fail(str(error))
+            self.close()
+        if self._unsent:
+            self._send_unsent()
+        self._deliver_messages()
+        if self._handle is None or self._frames.has_ended:
+            self._changed.set()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._fail("Socket closed" if error is None else _describe(error))
+
+
+@asynccontextmanager
+async def connect(address: str, credentials: Credentials, timeout_s: float) -> AsyncIterator[Stream]:
+    """Connect to a master, without beginning the call.
+
+    Raises:
+        CallError: The connection has failed.
+        TimeoutError: The master has not answered in time.
+    """
+    stream = Stream()
+    try:
+        async with asyncio.timeout(timeout_s):
+            await _attach(stream, address, credentials)
+            await stream.greet()
+        yield stream
+    finally:
+        stream.close()
+
+
+async def _attach(stream: Stream, address: str, credentials: Credentials) -> None:
+    loop = asyncio.get_running_loop()
+    try:
+        context, name = None, None
+        if isinstance(credentials, Tls):
+            context, name = credentials.grpc_context(), MASTER_HOST
+        found = await loop.getaddrinfo(address_host(address), address_port(address), type=socket.SOCK_STREAM)
+        # in a random order, so that one silent host of a name cannot use up the time of every attempt
+        *others, last = random.sample([(str(one[4][0]), int(one[4][1])) for one in found], len(found))
+        for host, port in others:
+            with suppress(OSError):
+                await loop.create_connection(lambda: stream, host, port, ssl=context, server_hostname=name)
+                return
+        await loop.create_connection(lambda: stream, *last, ssl=context, server_hostname=name)
+    except (OSError, ValueError, InvalidArgument) as error:
+        raise CallError(StatusCode.UNAVAILABLE, _describe(error)) from None
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, ssl.SSLError):
+        return f"handshake failed: {error}"  # `Tls.explain` looks for this word
+    return str(error) or type(error).__name__
+
+
+def _parse(data: bytes) -> pb.LeaderMessage:
+    try:
+        return pb.LeaderMessage.FromString(data)
+    except DecodeError as error:
+        raise CallError(StatusCode.INTERNAL, f"a message cannot be parsed ({error})") from None
