@@ -9,7 +9,7 @@ from functools import partial
 
 import structlog
 from msgspec import msgpack
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from tiflow.base.task_variables import CALL_TOKEN
 from tiflow.exec.agent.actions import Action, CallEnd, Perform, Run, Stage, call_id
@@ -26,7 +26,6 @@ from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.exec.run.worker_process import WorkerProcess, tasks_of, template_of
 from tiflow.exec.worker import main as worker
 from tiflow.exec.worker import shared_protocol as protocol
-from tiflow.exec.worker.functions import Batch
 from tiflow.exec.worker.streams import NAMES
 from tiflow.spec.failures import cut, stop_reason_for_task
 from tiflow.spec.model import RESULT_INLINE_BYTES_MAX, Python
@@ -192,7 +191,7 @@ class _Channel:
         self._renew_token()
         own = own | {CALL_TOKEN: box.token_of(run)}
         template = template_of(run.assignment, common | box.variables)
-        self.send(protocol.Begin(Batch(*astuple(tasks_of(run, {})), *template, True), own, boot_ns()))
+        self.send(protocol.Begin(tasks_of(run, {}).batch(template, is_shared=True), own, boot_ns()))
 
     def runs(self) -> list[Run]:
         return list({call.run.number: call.run for call in self.calls.values()}.values())

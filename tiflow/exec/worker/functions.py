@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from msgspec import Raw, Struct, msgpack
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.exec.agent.mask import Mask
@@ -36,6 +36,10 @@ PAUSED = (
 _decode = msgpack.Decoder().decode
 
 
+#: the fields that `Batch` adds to `Tasks`, up to `reserve_bytes`
+Template: TypeAlias = tuple[GroupSpec, str, dict[str, str], tuple[Pack, ...], str, int]
+
+
 class Tasks(Struct, array_like=True, frozen=True):
     """The part of a batch that is not its template: tasks [start, stop) of a placement. See `Assignment`."""
 
@@ -50,6 +54,10 @@ class Tasks(Struct, array_like=True, frozen=True):
     items: tuple[Raw, ...]  #: items of [start, stop); empty: tasks get their index
     own_variables: dict[str, str]  #: the environment variables that identify the tasks
     token: str  #: of a follower, for which the process writes the token file itself; otherwise ""
+
+    def batch(self, template: Template, *, is_shared: bool = False) -> "Batch":
+        fields: tuple[Any, ...] = (*astuple(self), *template, is_shared)
+        return Batch(*fields)
 
 
 class Batch(Tasks, frozen=True):
@@ -77,10 +85,6 @@ class Batch(Tasks, frozen=True):
     def mask(self, text: str) -> str:
         """Mask the secrets in an error here, because it may reach the masters without the agent (`salvage`)."""
         return Mask(self.spec.secrets, {name: self.variables[name] for name in self.spec.secrets}).text(text)
-
-
-#: the fields that `Batch` adds to `Tasks`, up to `reserve_bytes`
-Template: TypeAlias = tuple[GroupSpec, str, dict[str, str], tuple[Pack, ...], str, int]
 
 
 class Functions:

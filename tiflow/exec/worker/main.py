@@ -20,7 +20,7 @@ from contextlib import suppress
 from typing import Any, Never
 
 from msgspec import Struct, msgpack
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from tiflow.errors import TaskStopped
 from tiflow.exec.agent.actions import Stage
@@ -215,7 +215,7 @@ def warm_up() -> None:
     template, (tasks,) = _decode_message(_EXAMPLE)
     assert template is not None
     with suppress(CannotRun):  # the user of tasks may not read the files of tiflow
-        functions.warm_up(Batch(*astuple(tasks), *template))
+        functions.warm_up(tasks.batch(template))
     meter = Meter()
     meter.begin()
     _encode(End(b"", 0, "", False, False, *meter.read()))
@@ -434,7 +434,7 @@ class Worker:
         began_ns = boot_ns()
         self._notify_ns = began_ns + NOTIFY_NS
         for tasks in parts:
-            batch = Batch(*astuple(tasks), *template)
+            batch = tasks.batch(template)
             self._start_batch(batch)
             if tasks is first:  # the followers were submitted before this check, too
                 self.functions.check_code(batch)
