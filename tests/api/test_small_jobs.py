@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import tiflow
-from tests.support.calls import start_map
+from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.base import ids
 from tiflow.rpc import api
@@ -46,7 +46,7 @@ def test_a_generated_id_that_is_taken_is_replaced(cluster: Cluster, monkeypatch:
     generated = iter(["same", "same", "other"])
     monkeypatch.setattr(ids, "new_id", lambda *_: next(generated))
 
-    assert [cluster.client().command(["true"]).id for _ in range(2)] == ["same", "other"]
+    assert [start_command(cluster.client(), ["true"]).id for _ in range(2)] == ["same", "other"]
 
 
 @pytest.mark.tier(2)
@@ -66,7 +66,7 @@ def test_short_calls_of_different_callers_stay_apart_around_a_cancel_and_a_crash
     with tiflow.connect(cluster.master_addrs) as client:
         for _ in range(8):  # the leader learns that the function is short
             task.start("").result()
-        blockers = [client.command(["sleep", "600"]) for _ in cluster.executors]
+        blockers = [start_command(client, ["sleep", "600"]) for _ in cluster.executors]
         eventually(lambda: all(task.state == "running" for job in blockers for task in job.tasks()))
         whats, jobs = ["", "", "crash", "", "hang", "", "", ""] + [""] * 8, []
         for token, part in zip(tokens, (whats[:4], whats[4:]), strict=True):

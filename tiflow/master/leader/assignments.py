@@ -92,6 +92,8 @@ def _completed(group: GroupSpec, state: State, call: Call, job: Call, arguments:
     elif job.kind is Kind.WORKFLOW:
         group = steps.group_of_step(state, call, group)
 
+    if request.is_replayed:
+        group = replace(group, is_replayed=True)
     if request.scheduled is not None:
         group = replace(group, scheduled=request.scheduled)
     if request.cause is not None:
