@@ -124,7 +124,8 @@ class Leader:
             if state.chores:
                 writes = len(state.journal) - before
                 self._run_chores(transaction, CHORE_WRITES_MIN + CHORE_WRITES_PER_WRITE * writes)
-            if self.is_granting and _PLANNER not in self._paused_until_ms:
+            needs_plan = state.index.lanes or not self.planner.is_idle
+            if needs_plan and self.is_granting and _PLANNER not in self._paused_until_ms:
                 self._plan(transaction)
             is_needed = bool(replies or state.journal or (state.starts and idle_ms >= IDLE_MS_MAX))
         finally:

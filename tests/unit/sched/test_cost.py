@@ -48,9 +48,9 @@ def calls_for_one_start(cluster: Cluster, **fields: Any) -> Counter[str]:
 @pytest.mark.parametrize(
     ("options", "fields", "budget"),
     [
-        pytest.param({}, {}, 177, id="plain"),
-        pytest.param({}, {"overrides": own(retries=3)}, 191, id="options of the caller"),
-        pytest.param({"retries": 3, "timeout_ms": 9_000, "limits": (LIMIT,)}, {}, 210, id="limit"),
+        pytest.param({}, {}, 173, id="plain"),
+        pytest.param({}, {"overrides": own(retries=3)}, 187, id="options of the caller"),
+        pytest.param({"retries": 3, "timeout_ms": 9_000, "limits": (LIMIT,)}, {}, 207, id="limit"),
     ],
 )
 def test_a_call_stays_within_its_budget_while_others_wait(options: Any, fields: Any, budget: int) -> None:
@@ -77,4 +77,4 @@ def test_a_submitted_call_stays_within_its_budget() -> None:
         uid = commit_counted(cluster, submit, calls).value
         commit_counted(cluster, cluster.reporting(cluster[uid], values=(b"1",), run_us=50), calls)
 
-    assert calls.total() <= 190, calls.most_common()
+    assert calls.total() <= 186, calls.most_common()

@@ -60,7 +60,8 @@ def wait(state: State, call: Call) -> Call:
     elif call.kind in OWNER_KINDS:
         phase = Phase.OPEN
     else:
-        return state.calls.put(replace(call, phase=Phase.QUEUED, keys=_queue_keys(state, call)))
+        keys = _queue_keys(state, call) if state.limits else ()
+        return state.calls.put(replace(call, phase=Phase.QUEUED, keys=keys))
     if call.kind in OWNER_KINDS:
         review_owned(state, call.uid)
     return state.calls.put(replace(call, phase=phase, keys=()))
@@ -68,8 +69,6 @@ def wait(state: State, call: Call) -> Call:
 
 def _queue_keys(state: State, call: Call) -> tuple[str, ...]:
     """Return the keys for the current version. The planner checks them again, because a deploy may come first."""
-    if not state.limits:
-        return ()
     template = template_of(state, call)
     if template is None:
         return ()

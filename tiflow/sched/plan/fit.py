@@ -232,9 +232,10 @@ def free_quota(state: State, name: str) -> int:
 def project_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obstacle | None:
     """Return the quota that keeps a call from taking new seats. The call may still join a seat."""
     lane, reservations = demand.lane, conditions.reservations
-    free = free_quota(state, lane.project)
-    if free == UNLIMITED:
+    project = state.projects.get(lane.project)
+    if project is None or not project.slots_max:
         return None
+    free = free_quota(state, lane.project)
     for reservation in reservations.by_lane.values():
         if reservation.lane.project == lane.project and reservations.binds(state, reservation, lane):
             free -= reservation.seat_count

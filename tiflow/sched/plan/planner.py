@@ -34,12 +34,14 @@ class Planner:
 
     Attributes:
         is_behind: Whether the last plan has left work undone, so that another plan should follow at once.
+        is_idle: Whether the last plan has left no queue and no alarm, so that the planner remembers nothing.
         next_alarm_ms: The log time at which an obstacle ends by itself; None if there is no such obstacle.
         visits: How often the planner has tried to serve a queue, which is the measure of its cost.
     """
 
     def __init__(self, state: State, conditions: Conditions) -> None:
         self.is_behind = True
+        self.is_idle = False
         self.next_alarm_ms: Millis | None = None
         self.visits = 0
         self._state = state
@@ -52,7 +54,6 @@ class Planner:
         self._shares = Shares(state)
         self._contenders = Contenders(state, conditions, self._turns)
         self._old_queues: Iterator[Path] | None = _paths_of_queues(state)  #: None once all of them are in the tree
-        self._has_left_queues = True  #: False if the last plan has left no queue, so that the tree is empty
 
         # These three belong to the present plan.
         self._followed_writes = 0  #: a position in the journal
@@ -62,21 +63,24 @@ class Planner:
     def wake_all(self) -> None:
         """Try all blocked queues again."""
         self._waker.wake_groups(*self._turns.closed)
-        self.is_behind = True
+        self.is_behind, self.is_idle = True, False
 
     def lanes_by_function(self) -> Iterator[Collection[Lane]]:
         """Yield the lanes of each function and priority, for `scaling`."""
         return self._turns.siblings(depth=3)
 
     def plan(self, transaction: Transaction) -> None:
-        """Grant what can start now. The planner must see every transaction, as its last participant."""
+        """Grant what can start now.
+
+        The planner must be the last participant of every transaction, except while it is idle and no call is queued.
+        """
         state, waker = self._state, self._waker
         self._followed_writes = 0
         self._visits_max = self.visits + VISITS_MAX
         self._writes_max = len(state.journal) + WRITES_MAX
-        if state.index.lanes and not self._has_left_queues:
+        if self.is_idle:
             self._serve_only_queue(transaction)
-        if state.index.lanes or self._has_left_queues:
+        if state.index.lanes or not self.is_idle:
             self._follow_writes()
         if self._old_queues is not None:
             self._find_old_queues(self._old_queues)
@@ -89,10 +93,10 @@ class Planner:
         if state.index.lanes and not state.index.free:
             self._serve_without_slots(transaction)
 
-        self._has_left_queues = bool(state.index.lanes)
-        is_cut_short = self._has_left_queues and not self._has_budget()
+        is_cut_short = bool(state.index.lanes) and not self._has_budget()
         self.is_behind = is_cut_short or bool(waker.pending) or self._old_queues is not None
         self.next_alarm_ms = waker.alarms[0][0] if waker.alarms else None
+        self.is_idle = not (state.index.lanes or waker.alarms or self.is_behind)
 
     def _has_budget(self) -> bool:
         return self.visits < self._visits_max and len(self._state.journal) < self._writes_max
