@@ -96,7 +96,7 @@ def test_a_rare_failure_is_on_the_first_page_of_a_clone(http: Http):
     assert ([task["index"] for task in page["tasks"]], page["next_page_token"]) == ([4_095, 4_096, 9_000], "")
     assert http("GET", "search?q=again/9000")["hits"][0] == {
         "kind": "task",
-        "name": "again/main/9000",
+        "name": "again/9000",
         "state": "failed",
         "call": "-1",
     }

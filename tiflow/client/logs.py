@@ -84,9 +84,7 @@ def read_logs(
                 raise unanswered
             gone = [executor.name for executor in masters.call(api.ListExecutors()) if executor.state == "gone"]
             reason = why_no_output(_task(masters, id, request), request.attempt, gone)
-            missing = NoOutput(
-                f"task {request.index} of group {request.group} of job {id} has no output: {reason.text}"
-            )
+            missing = NoOutput(f"task {request.index} of job {id} has no output: {reason.text}")
             missing.reason = reason
             raise missing
         time.sleep(POLL_S)
@@ -97,9 +95,9 @@ def _has_ended(task: TaskInfo | None, attempt: int) -> bool:
 
 
 def _task(masters: MasterChannel, id: str, request: pb.LogsRequest) -> TaskInfo | None:
-    tasks = masters.call(api.ListTasks(id, request.group, request.index, 1, own_task(), uid=request.job_uid))
+    tasks = masters.call(api.ListTasks(id, request.index, 1, own_task(), uid=request.job_uid))
     task = next((task for task in tasks if task.index == request.index), None)
     if task is not None and 0 < request.attempt < task.attempt:
-        steps = masters.call(api.GetJobStory(id, task.group, task.index, uid=request.job_uid)).steps
+        steps = masters.call(api.GetJobStory(id, task.index, uid=request.job_uid)).steps
         return at_attempt(task, steps, request.attempt)
     return task

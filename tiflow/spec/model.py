@@ -179,11 +179,17 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
 
 
 Work: TypeAlias = Command | Python
-MASTER_GROUP = "master"  #: name of the group whose only task runs the function of a workflow
+#: Executors file the logs and results of a task under one of these two names; see `group_name`. Users never see them.
+MASTER_GROUP, MAIN_GROUP = "master", "main"
 GROUP_LABEL = "group"  #: the label that holds the name of an executor's `ExecutorGroup`
 CONTAINERS_LABEL = "containers"  #: set on executors that can run tasks with an image
 IMAGES_LABEL = "images.allowed"  #: the patterns of the setting with this name, separated by spaces
 IMAGES_LABEL_CHARS_MAX = 4_096
+
+
+def group_name(is_workflow: bool, index: int) -> str:
+    """Return the name by which executors know a task. Task 0 of a workflow is its function."""
+    return MASTER_GROUP if is_workflow and not index else MAIN_GROUP
 
 
 def is_automatic(label: str) -> bool:

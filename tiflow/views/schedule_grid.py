@@ -10,13 +10,13 @@ WORST_FIRST = ("failed", "running", "waiting", "canceled", "skipped", "succeeded
 
 
 class GridCell(Struct, frozen=True):
-    """A cell of a `ScheduleGrid`. It covers the steps of a run that share a name, or the tasks of one group."""
+    """A cell of a `ScheduleGrid`. It covers the steps of a run that share a name, or all tasks of another job."""
 
     #: the worst state of these steps or tasks. From worst to best, the states are "failed", "running", "waiting",
     #: "canceled", "skipped" and "succeeded"
     state: str
     counts: dict[str, int]  #: number of these steps or tasks in each state, worst state first
-    step: int = 0  #: number of the first step that is in this state; 0 for a group
+    step: int = 0  #: number of the first step that is in this state; 0 for tasks
 
 
 class GridColumn(Struct, frozen=True):
@@ -42,7 +42,7 @@ class GridColumn(Struct, frozen=True):
 class ScheduleGrid(Struct, frozen=True):
     """A page of a schedule's run times, with the state of each step in each run."""
 
-    rows: tuple[str, ...]  #: up to 50 names of steps or groups, in the order in which the runs begin them
+    rows: tuple[str, ...]  #: up to 50 names of steps, or "tasks", in the order in which the runs begin them
     columns: tuple[GridColumn, ...]  #: one column per scheduled time, oldest first
     #: value to pass as `before_ms` to get the page of older times; None on the last page
     next_before_ms: Millis | None

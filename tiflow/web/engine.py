@@ -10,13 +10,13 @@ from msgspec import Meta, Struct, ValidationError, convert, json
 from msgspec.structs import asdict, replace
 
 from tiflow.base.counting import VALUES_MAX, has_too_many_values
-from tiflow.base.masking import masked
 from tiflow.errors import InvalidArgument
 from tiflow.spec.job_file import parse_job
 from tiflow.spec.model import DEFAULT_PROJECT, JobSpec, Selector
 from tiflow.views import stale
 from tiflow.views.job_filter import STATES, JobFilter
 from tiflow.views.records import ExecutorInfo, JobInfo, MasterInfo
+from tiflow.views.specs import shown_spec
 from tiflow.web.route import Parameters
 
 FAKE_JOB = "FakeJob"
@@ -101,7 +101,7 @@ def job_view(info: JobInfo) -> Job:
         more["detail"] = json.encode({"workers": info.total, "ended": info.succeeded})
         more["state"] = _THEIR_STATES.get(info.state, info.state)
     if info.spec is not None:
-        more["spec"] = masked(info.spec)
+        more["spec"] = shown_spec(info.spec)
         if info.function == FAKE_FUNCTION:
             more["config"] = info.labels.get(CONFIG_LABEL, "").encode()
         for group in info.spec.groups[:1]:

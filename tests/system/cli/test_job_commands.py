@@ -55,7 +55,7 @@ def test_a_failed_job_is_examined(job: Job, cluster: Cluster):
     (executor,) = cluster.executors
     assert job("run job.toml --id j -q", 1)[0] == "j\n"
 
-    assert "example: main/1" in job("get j nope", 3)[0]
+    assert "example: task 1" in job("get j nope", 3)[0]
     spec = job("get j --spec")[0] + job("get j --spec --json")[0]
     assert (spec.count("PASSWORD"), spec.count("hunter2")) == (2, 0)
     assert job(f"tasks j --state failed,canceled --executor {executor} -q")[0] == "main/1\nmain/3\n"
@@ -64,9 +64,9 @@ def test_a_failed_job_is_examined(job: Job, cluster: Cluster):
     assert job("results j -o table", 1)[0].splitlines()[2].split()[:3] == ["main", "1", "bad1"]
     assert len(list(map(json.loads, job("results j", 1)[0].splitlines()))) == 4
 
-    assert job("logs j --tail 1")[0] == "[main/1] bad1 2\n[main/3] bad2 2\n"
+    assert job("logs j --tail 1")[0] == "[1] bad1 2\n[3] bad2 2\n"
     assert job("logs j --task 1 --previous") == ("first\nbad1 1", "no bad1\n")
-    assert job("logs j --all --stdout --tail 1") == ("[main/0] good 1\n[main/1] bad1 2\n[main/3] bad2 2\n", "")
+    assert job("logs j --all --stdout --tail 1") == ("[0] good 1\n[1] bad1 2\n[3] bad2 2\n", "")
     (attempt,) = cluster.client().job("j").history(0, attempts=True).attempts
     written = datetime.fromisoformat(job("logs j --task 0 --timestamps")[0].split()[0])
     assert attempt.placed_at_ms - 2_000 < written.timestamp() * 1_000 < attempt.ended_at_ms + 2_000
@@ -78,8 +78,8 @@ def test_a_failed_job_is_examined(job: Job, cluster: Cluster):
 
     assert job("run -d --from j --id copy")[0] == "copy\n"
     followed = job("logs copy --all -f --stdout")[0].splitlines()
-    assert {"[main/0] good 1", "[main/1] bad1 2", "[main/3] bad2 2"} <= set(followed)
-    assert followed.count("[main/0] first") == 1
+    assert {"[0] good 1", "[1] bad1 2", "[3] bad2 2"} <= set(followed)
+    assert followed.count("[0] first") == 1
 
 
 def test_a_command_prints_the_output_of_all_its_attempts(job: Job):
@@ -87,7 +87,7 @@ def test_a_command_prints_the_output_of_all_its_attempts(job: Job):
     out, err = job("run --id tries --set retries=1 --set backoff=1ms -- sh -c 'echo try; exit 3'", 1)
     assert out == "try\ntry\n"
     assert re.fullmatch(r"started job tries\njob tries failed after \S+: .*exit code 3\n", err)
-    lines = ["[main/0] 0", "[main/1] 1"]
+    lines = ["[0] 0", "[1] 1"]
     assert sorted(job("run --id two --set count=2 -- echo {index}")[0].splitlines()) == lines
     assert job("logs two")[0].splitlines() == lines
 

@@ -78,14 +78,14 @@ def test_one_failure_among_many_tasks_is_reached_in_the_grid_and_by_search(perso
     person.presses("ArrowRight", "ArrowRight")
     person.sees("Tasks 10 to 19: task 13 failed on e1, attempt 1")
     person.presses("Enter", "Enter")
-    person.sees("--task main/13", "ValueError")
+    person.sees("--task 13", "ValueError")
 
     person.presses("/")
     person.page.get_by_role("combobox", name="Search").fill("roots/9000")
-    person.sees("Task roots/main/9000*Succeeded")
+    person.sees("Task roots/9000*Succeeded")
     person.finds_it_accessible()
     person.presses("Enter")
-    person.sees("--task main/9000")
+    person.sees("--task 9000")
 
 
 @pytest.mark.tier(3)

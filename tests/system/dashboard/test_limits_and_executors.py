@@ -100,7 +100,7 @@ def test_an_executor_shows_use_beside_requests_and_its_reservations(person: Pers
     person.finds_it_accessible()
     person.chooses("e1", "link")
     person.sees("large 1 slot, gpu=2", "0 NVIDIA A100-SXM4-80GB 0.5 90 %", "1 Tesla T4 0 unknown 1 GiB of 15 GiB")
-    person.sees("holder/main/0*time.sleep*Running*20*MiB of 1 GiB*gpu=0.5 · device 0")
+    person.sees("holder/0*time.sleep*Running*20*MiB of 1 GiB*gpu=0.5 · device 0")
     person.finds_it_accessible()
     printed = cluster.cli("executor", "get", "e1").stdout
     for text in ("1 slot, gpu=2 for job large", "90% busy", "use unknown", "MiB of 1 GiB", "gpu=0.5, device 0"):
@@ -114,4 +114,4 @@ def test_an_executor_shows_use_beside_requests_and_its_reservations(person: Pers
 
     holder.cancel()
     large.result(60)
-    assert http("GET", "jobs/large/tasks/main/0")["attempts"][0]["gpus"] == "0,1"
+    assert http("GET", "jobs/large/tasks/0")["attempts"][0]["gpus"] == "0,1"

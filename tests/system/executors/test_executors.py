@@ -49,7 +49,7 @@ def test_the_resource_usage_of_tasks_is_shown_for_jobs_and_tasks_and_in_metrics(
         (group,) = one.info().groups
         assert 0.02 < group.cpu_s < 20
         assert 80 << 20 < group.memory_bytes < 400 << 20
-    for task in python.tasks(group="main"):
+    for task in python.tasks():
         assert task.cpu_s is not None
         assert 0.01 < task.cpu_s < 10
         assert task.memory_bytes is not None
@@ -228,6 +228,6 @@ def test_an_executor_that_dies_repeatedly_is_excluded_and_its_job_succeeds(new_c
         (one.attempt, one.kind, one.executor) for one in client.job(job.id).history().tasks if one.kind != "started"
     ]
     assert steps == [(1, "placed", "sick"), (1, "lost", "sick"), (2, "placed", "e1"), (2, "succeeded", "e1")]
-    assert "its agent died" in cluster.cli("job", "history", job.id, "--task", "main/0", check=True).stdout
-    with pytest.raises(NotFound, match="the group has 1 tasks, numbered from 0"):
-        client.job(job.id).history(group="main", index=7)
+    assert "its agent died" in cluster.cli("job", "history", job.id, "--task", "0", check=True).stdout
+    with pytest.raises(NotFound, match="the job has 1 tasks, numbered from 0"):
+        client.job(job.id).history(index=7)

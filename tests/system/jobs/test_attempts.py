@@ -38,7 +38,7 @@ def test_executors_know_the_attempts_that_the_history_leaves_out(cluster: Cluste
         job = start_map(client, "builtins:int", items, retries=0)
         job.wait()
         assert client.job(job.id).history().omitted
-        assert client.job(job.id).history(group="main", index=1).tasks[-1].kind == "failed"
+        assert client.job(job.id).history(index=1).tasks[-1].kind == "failed"
         (attempt,) = client.job(job.id).history(1, attempts=True).attempts
         assert (attempt.outcome, attempt.reason[:10], attempt.exit_code) == ("failed", "ValueError", None)
         assert all(task.executor and task.duration_ms is not None for task in client.job(job.id).tasks())
@@ -69,11 +69,11 @@ def test_running_attempts_are_listed(cluster: Cluster, http: Http):
     http("POST", "jobs", {"id": "long", "argv": ["sleep", "600"], "count": 2})
     path = f"executors/{cluster.executors[0]}/tasks?page_size=1"
     eventually(lambda: http.all(path, "tasks", "job_id", "index", "state") == ["long/0/running", "long/1/running"])
-    (attempt,) = http("GET", "jobs/long/tasks/main/1")["attempts"]
+    (attempt,) = http("GET", "jobs/long/tasks/1")["attempts"]
     assert (attempt["outcome"], bool(attempt["started_at_ms"]), attempt["ended_at_ms"]) == ("running", True, None)
     http("POST", "jobs/long/cancel")
     eventually(lambda: http.all("jobs/long/tasks?", "tasks", "state", "exit_code") == ["canceled/-15"] * 2)
-    for wrong in ("jobs/long/tasks/main/2", "jobs/long/tasks/main/x", "jobs/long/tasks/x/0", "executors/x/tasks"):
+    for wrong in ("jobs/long/tasks/2", "jobs/long/tasks/x", "jobs/long/tasks/x/0", "executors/x/tasks"):
         assert http.send("GET", wrong)[0] == 404
 
 
@@ -86,11 +86,11 @@ def test_failures_are_explained_while_their_executor_is_gone_and_after_it_return
     line = f"3 \N{MULTIPLICATION SIGN} exit code 3: cannot open file …, all on {name}\n"
     assert line in run.stderr
     logs = cluster.cli("job", "logs", "j", check=True).stderr
-    assert re.match(r"output of the 4 failed tasks.*\n\[main/3\] cannot open file /data/c\n", logs, re.DOTALL)
+    assert re.match(r"output of the 4 failed tasks.*\n\[3\] cannot open file /data/c\n", logs, re.DOTALL)
 
     cluster.kill(name, signal.SIGTERM)
     eventually(lambda: http("GET", "jobs/j/timeline")["missing"] == {name: f"executor {name} is gone"})
-    found = http("GET", "jobs/j/tasks/main/0")
+    found = http("GET", "jobs/j/tasks/0")
     assert [(one["executor"], one["reason"], one["duration_ms"]) for one in found["attempts"]] == [
         (name, "exit code 3: cannot open file /data/flaky", None),
         (name, "", None),
@@ -103,6 +103,6 @@ def test_failures_are_explained_while_their_executor_is_gone_and_after_it_return
     cluster.restart(name)
     eventually(lambda: not http("GET", "jobs/j/timeline")["missing"])
     assert http.all("jobs/j/tasks?", "tasks", "attempt", "exit_code") == ["2/0", "2/3", "2/3", "2/3", "2/-9"]
-    first, second = http("GET", "jobs/j/tasks/main/0")["attempts"]
+    first, second = http("GET", "jobs/j/tasks/0")["attempts"]
     assert first["placed_at_ms"] <= first["started_at_ms"] <= first["ended_at_ms"] <= second["ended_at_ms"]
     assert (first["exit_code"], first["duration_ms"] > 0) == (3, True)

@@ -63,7 +63,7 @@ def test_every_command_has_help(command: tuple[str, ...]):
 
 @pytest.mark.parametrize("command", ["logs", "history", "retry", "files"])
 def test_a_task_is_given_as_tiflow_prints_it(run: Run, command: str):
-    code, _, error = run("job", command, "nightly", "--task", "main/x")
+    code, _, error = run("job", command, "nightly", "--task", "x")
     assert code == 2
     assert "'main/x' is not a task; use INDEX or GROUP/INDEX, for example main/3" in error
 

@@ -503,8 +503,8 @@ def test_tasks_without_a_row_have_the_state_that_the_master_returns(client: Clie
     master.end("commands", succeeded=3)
     master.add_job("canceled", 3)
     master.tasks["canceled"] = [
-        TaskInfo(group="main", index=0, state="succeeded"),
-        TaskInfo(group="main", index=2, state="canceled"),
+        TaskInfo(index=0, state="succeeded"),
+        TaskInfo(index=2, state="canceled"),
     ]
     master.add_row("canceled", 1, 2, outcome="failed", error="boom")
     master.end("canceled", "canceled", canceled=1)
@@ -728,14 +728,10 @@ def test_logs_are_read_from_the_executor_that_has_them(client: Client, master: A
 
     assert [chunk.data for chunk in client.job("a").logs(2)] == [b"out\n", b"err\n"]
     assert [chunk.data for chunk in client.job("a").logs(2, stream="stderr")] == [b"err\n"]
-    master.tasks["a"] = [TaskInfo(group="main", index=1, state="waiting", attempt=1)]
-    with pytest.raises(
-        NotFound, match="task 1 of group main of job a has no output: it has not started yet: it is waiting"
-    ):
+    master.tasks["a"] = [TaskInfo(index=1, state="waiting", attempt=1)]
+    with pytest.raises(NotFound, match="task 1 of job a has no output: it has not started yet: it is waiting"):
         list(client.job("a").logs(1))
-    with pytest.raises(
-        NotFound, match="task 3 of group main of job a not found; the group has 3 tasks, numbered from 0"
-    ):
+    with pytest.raises(NotFound, match="task 3 of job a not found; the job has 3 tasks, numbered from 0"):
         client.job("a").logs(3)
     with pytest.raises(NotFound, match="group other of job a not found; its groups are main"):
         client.job("a").logs(group="other")
@@ -763,7 +759,7 @@ def test_logs_are_read_from_the_executor_that_has_them(client: Client, master: A
 def test_an_error_explains_why_a_task_has_no_output(
     state: str, attempt: int, executor: str, requested: int, reason: str
 ):
-    task = TaskInfo("main", 0, state, attempt, executor, "", "after a")
+    task = TaskInfo(0, state, attempt, executor, "", "after a")
 
     assert why_no_output(task, requested, ["e2"]).text.partition("; that was attempt")[0] == reason
 

@@ -12,22 +12,21 @@ from tiflow.cli.common.names import JOB
 from tiflow.cli.common.options import given
 from tiflow.cli.common.output import echo, plural, print_data, print_table
 from tiflow.cli.common.paths import OutputPath
-from tiflow.cli.common.tasks import Task, TaskType
+from tiflow.cli.common.tasks import TASK
 from tiflow.errors import FailedPrecondition
 
 
 @command()
 @click.argument("job_id", metavar="ID", type=JOB)
-@click.option("--task", type=TaskType(), help="Only files of this task.")
-@click.option("--group", default="", help="Only files of this group.")
+@click.option("--task", type=TASK, metavar="INDEX", help="Only files of this task.")
 @click.option(
     "--to",
     "directory",
     type=OutputPath(),
     metavar="DIR",
-    help="Copy the files to DIR, or to DIR/GROUP/TASK if there are several tasks.",
+    help="Copy the files to DIR, or to DIR/INDEX if there are several tasks.",
 )
-def files(job_id: str, task: Task | None, group: str, directory: str | None) -> int:
+def files(job_id: str, task: int | None, directory: str | None) -> int:
     """List or download the output files of a job.
 
     A job keeps the files that match its `outputs`, for example outputs = ["*.csv"], until it is deleted. The exit
@@ -40,13 +39,9 @@ def files(job_id: str, task: Task | None, group: str, directory: str | None) -> 
     """
     from tiflow.client.display.progress_bar import ProgressBar
 
-    index = None
-    if task is not None:
-        task = task.of(group)
-        group, index = task.group, task.index
     job = connect().job(job_id)
     found = job.files()
-    chosen = tuple(one for one in found if group in ("", one.group) and index in (None, one.index))
+    chosen = tuple(one for one in found if task in (None, one.index))
     total_bytes = sum(one.size_bytes for one in chosen)
     if directory is not None:
         alone, done_bytes = job.info().total == 1, 0
@@ -61,13 +56,13 @@ def files(job_id: str, task: Task | None, group: str, directory: str | None) -> 
                 _save(one.path_below(Path(directory), alone=alone), one.read(), advance)
     for line in found.missing:
         echo(line, err=True)
-    if print_data(chosen, (f"{one.group}/{one.index}/{one.name}" for one in chosen)):
+    if print_data(chosen, (f"{one.index}/{one.name}" for one in chosen)):
         pass
     elif directory is not None:
         echo(f"copied {plural(len(chosen), 'file')} ({size(total_bytes)}) to {directory}")
     else:
-        rows = [(one.group, one.index, one.name, size(one.size_bytes), one.executor) for one in chosen]
-        print_table(("GROUP", "TASK", "FILE", "SIZE", "EXECUTOR"), rows)
+        rows = [(one.index, one.name, size(one.size_bytes), one.executor) for one in chosen]
+        print_table(("TASK", "FILE", "SIZE", "EXECUTOR"), rows)
     return 1 if found.missing else 0
 
 

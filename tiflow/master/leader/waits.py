@@ -118,7 +118,7 @@ class Waits:
         """Return the call in which a client runs; None if that attempt has ended, or runs in another cluster."""
         if task.cluster_id != self._term.raft.cluster_id:
             return None
-        call = running_call(self._term.state, task.job_uid, task.group, task.index)
+        call = running_call(self._term.state, task.job_uid, task.index)
         if call is None or call.attempt != task.attempt:
             return None
         return call
@@ -145,7 +145,7 @@ class Waits:
             _check_limits(state, caller, job_uid)
         if wait.is_refused:
             raise ResourceExhausted(
-                f"task {task.index} of group {task.group} cannot wait for other tasks: the limit of waiting tasks on "
+                f"task {task.index} cannot wait for other tasks: the limit of waiting tasks on "
                 "its executor (100 plus one per slot) is reached, and no slot is free; let fewer tasks wait at a time"
             )
         if caller.lease.seat.devices:

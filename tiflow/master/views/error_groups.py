@@ -14,13 +14,11 @@ from tiflow.master.views.results import ROWS_PER_PAGE, ended_of, outcome_at
 from tiflow.master.views.tasks import executor_name
 from tiflow.master.views.values import TaskValues
 from tiflow.master.work import payloads
-from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.outcomes import TASK_FAILURES
 from tiflow.sched.actions import results
 from tiflow.sched.state.calls import Call, Code, Kind
 from tiflow.sched.state.parts import CHUNK_ITEMS, Result, Step
 from tiflow.sched.state.state import State
-from tiflow.spec.model import MASTER_GROUP
 from tiflow.views.attempts import ErrorGroup, JobErrors
 from tiflow.views.records import Ended
 
@@ -55,14 +53,14 @@ async def job_errors(state: State, job: Call) -> JobErrors:
 
     if job.kind is Kind.WORKFLOW:
         # A workflow that has only re-raised the exception of a step does not count as another failure.
-        if failed and failed[0].group == MASTER_GROUP and any(row.error == failed[0].error for row in failed[1:]):
+        if failed and not failed[0].start and any(row.error == failed[0].error for row in failed[1:]):
             del failed[0]
         total = len(failed)
     names = {uid: executor_name(state, uid) for uid in {row.executor for row in failed}}
     errors = await offload(lambda: grouped(failed, names))
     if is_gang and failed:  # the first row belongs to the member that has broken the gang
         errors = tuple(sorted(errors, key=lambda one: one.index != failed[0].start))
-    errors = tuple(replace(one, item=values.item(one.group, one.index)) for one in errors)
+    errors = tuple(replace(one, item=values.item(one.index)) for one in errors)
     return JobErrors(errors, max(0, total - sum(one.count for one in errors)))
 
 
@@ -91,8 +89,7 @@ def _failure_of_step(state: State, job: Call, step: Step) -> list[Ended]:
     outcome = step.outcome
     if outcome is None or outcome.code not in TASK_FAILURES or not step.attempts or not task_states.is_task(step):
         return []
-    (row,) = ended_of(state, job, Result(step.number, 1, outcome, step.attempts), 0)
-    return [replace(row, group=MAIN_GROUP)]
+    return ended_of(state, job, Result(step.number, 1, outcome, step.attempts), 0)
 
 
 def _pages_with_failures(state: State, job: Call) -> list[int]:
@@ -117,7 +114,6 @@ def grouped(rows: Iterable[Ended], names: dict[str, str]) -> tuple[ErrorGroup, .
             one.executors.total(),
             dict(one.executors.most_common(EXECUTORS_MAX)),
             one.first.error,
-            one.first.group,
             one.first.start,
         )
         for one in similar_rows(rows, names)

@@ -1,8 +1,8 @@
 """Finds the state and the attempts of each task of a job.
 
 The state has no row for a task. An item of a map is a part of a call's range until it ends, and then a bit in a chunk
-and a part of a result. So the functions here work on one chunk of tasks at a time. A workflow has two groups: its
-function is the only task of "master", and the steps that run in other processes are the tasks of "main".
+and a part of a result. So the functions here work on one chunk of tasks at a time. Task 0 of a workflow is its
+function, and each step that runs in another process is the task with the step's number.
 """
 
 from bisect import bisect_left
@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from tiflow.base import bitsets
 from tiflow.errors import Unavailable
 from tiflow.master.views.results import items_in_chunk, unqueued_items
-from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.outcomes import TASK_FAILURES
 from tiflow.sched.actions import results
 from tiflow.sched.actions.lookup import newest_step, rows_of_items
@@ -47,7 +46,6 @@ STATE_NAMES = ("waiting", "placed", "running", "succeeded", "failed", "canceled"
 class Task(Struct, frozen=True):
     """What the state knows about one task."""
 
-    group: str
     index: int
     cell: Cell
     call: Call | None = None  #: its row, if it has not ended
@@ -55,16 +53,16 @@ class Task(Struct, frozen=True):
     attempts: tuple[Attempt, ...] = ()  #: the newest attempts that have ended, also from before a retry of the job
 
 
-def chunk_count(state: State, job: Call, group: str) -> int:
-    """Return the number of chunks into which the tasks of a group are divided."""
-    if job.kind is Kind.WORKFLOW and group == MAIN_GROUP:
+def chunk_count(state: State, job: Call) -> int:
+    """Return the number of chunks into which the tasks of a job are divided."""
+    if job.kind is Kind.WORKFLOW:
         newest = newest_step(state, job.uid)
-        return 0 if newest is None else newest.number // CHUNK_ITEMS + 1
+        return 1 if newest is None else newest.number // CHUNK_ITEMS + 1
     return -(-task_count(state, job) // CHUNK_ITEMS)
 
 
 def task_count(state: State, job: Call) -> int:
-    """Return the number of tasks in the first group of a job."""
+    """Return the number of tasks of a job, without the steps of a workflow."""
     progress = state.maps.get(job.uid)
     return 1 if progress is None else progress.count
 
@@ -79,15 +77,13 @@ def present_job(state: State, job: Call) -> Call:
 # ---- states
 
 
-def cells_of_chunk(state: State, job: Call, group: str, first: int) -> dict[Cell, int]:
+def cells_of_chunk(state: State, job: Call, first: int) -> dict[Cell, int]:
     """Return the tasks in each state, as bit sets in which bit 0 is the task `first`. That task begins a chunk."""
     cells = dict.fromkeys(Cell, 0)
-    if job.kind is Kind.WORKFLOW and group == MAIN_GROUP:
-        for step in _steps_of_chunk(state, job, first):
-            cells[_task_of_step(state, step).cell] |= 1 << step.number - first
-        return cells
     if job.uid not in state.maps:
         cells[_cell_of_call(job)] = items_in_chunk(0, 1, first)
+        for step in _steps_of_chunk(state, job, first):
+            cells[_task_of_step(state, step).cell] |= 1 << step.number - first
         return cells
 
     everything = items_in_chunk(0, state.maps[job.uid].count, first)
@@ -196,13 +192,11 @@ def packed_cells(cells: dict[Cell, int], count: int) -> bytes:
 # ---- single tasks
 
 
-def tasks_of_chunk(
-    state: State, job: Call, group: str, start: int, most: int, states: Collection[str] = ()
-) -> list[Task]:
+def tasks_of_chunk(state: State, job: Call, start: int, most: int, states: Collection[str] = ()) -> list[Task]:
     """Return up to `most` tasks, from `start` to the end of its chunk. With `states`, return only such tasks."""
     first = start - start % CHUNK_ITEMS
     cells_by_index = {}
-    for cell, tasks in cells_of_chunk(state, job, group, first).items():
+    for cell, tasks in cells_of_chunk(state, job, first).items():
         if not states or STATE_NAMES[cell] in states:
             for run_start, run_stop in bitsets.runs(tasks >> start - first, start):
                 cells_by_index.update(dict.fromkeys(range(run_start, run_stop), cell))
@@ -210,28 +204,29 @@ def tasks_of_chunk(
     if not indexes:
         return []
 
-    if job.kind is Kind.WORKFLOW and group == MAIN_GROUP:
-        return [_task_of_step(state, state.steps[job.uid, number]) for number in indexes]
     if job.uid not in state.maps:
-        return [_task_of_call(group, 0, cells_by_index[0], job)]
-    tasks_by_index = {index: Task(group, index, cells_by_index[index]) for index in indexes}
+        steps = [_task_of_step(state, state.steps[job.uid, number]) for number in indexes if number]
+        if indexes[0]:
+            return steps
+        return [_task_of_call(0, cells_by_index[0], job), *steps]
+    tasks_by_index = {index: Task(index, cells_by_index[index]) for index in indexes}
     _add_details(state, job, indexes, 0, tasks_by_index)
     return list(tasks_by_index.values())
 
 
-def task_at(state: State, job: Call, group: str, index: int) -> Task | None:
+def task_at(state: State, job: Call, index: int) -> Task | None:
     """Return a task; None for a step that has not run in a process of its own."""
-    for task in tasks_of_chunk(state, job, group, index, 1):
+    for task in tasks_of_chunk(state, job, index, 1):
         if task.index == index:
             return task
     return None
 
 
-def _task_of_call(group: str, index: int, cell: Cell, call: Call) -> Task:
+def _task_of_call(index: int, cell: Cell, call: Call) -> Task:
     outcome = call.stop if call.phase is Phase.CLOSING else call.outcome
     if outcome is None:
-        return Task(group, index, cell, call, None, call.attempts)
-    return Task(group, index, cell, None, Result(index, 1, outcome, call.attempts), call.attempts)
+        return Task(index, cell, call, None, call.attempts)
+    return Task(index, cell, None, Result(index, 1, outcome, call.attempts), call.attempts)
 
 
 def _add_details(state: State, owner: Call, indexes: Sequence[int], offset: int, tasks: dict[int, Task]) -> None:
@@ -264,7 +259,7 @@ def _add_details(state: State, owner: Call, indexes: Sequence[int], offset: int,
 
 def _with_attempts(task: Task, call: Call | None, result: Result | None, attempts: tuple[Attempt, ...]) -> Task:
     new = tuple(attempt for attempt in attempts if attempt not in task.attempts)
-    return Task(task.group, task.index, task.cell, call, result, task.attempts + new)
+    return Task(task.index, task.cell, call, result, task.attempts + new)
 
 
 def _within(indexes: Sequence[int], start: int, stop: int) -> Sequence[int]:
@@ -309,8 +304,8 @@ def _task_of_step(state: State, step: Step) -> Task:
     if step.outcome is None:
         call = state.calls.get(step.call)
         if call is None:  # it was stopped with its workflow
-            return Task(MAIN_GROUP, step.number, Cell.CANCELED)
-        return _task_of_call(MAIN_GROUP, step.number, _cell_of_call(call), call)
+            return Task(step.number, Cell.CANCELED)
+        return _task_of_call(step.number, _cell_of_call(call), call)
     cell = Cell.SKIPPED if step.outcome.code is Code.INPUT_FAILED else _cell_of_outcome(step.outcome)
     result = Result(step.number, 1, step.outcome, step.attempts)
-    return Task(MAIN_GROUP, step.number, cell, None, result, step.attempts)
+    return Task(step.number, cell, None, result, step.attempts)

@@ -5,9 +5,7 @@ from typing import NamedTuple
 from tiflow.sched.actions.lookup import rows_of_items
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
-from tiflow.spec.model import MASTER_GROUP
-
-MAIN_GROUP = "main"  #: the group of all tasks except the function of a workflow
+from tiflow.spec.model import MAIN_GROUP, MASTER_GROUP
 
 
 class Location(NamedTuple):
@@ -29,10 +27,10 @@ def location_of(state: State, call: Call) -> Location:
     return Location(call, MAIN_GROUP, index)
 
 
-def running_call(state: State, job_uid: int, group: str, index: int) -> Call | None:
+def running_call(state: State, job_uid: int, index: int) -> Call | None:
     """Return the call whose lease covers a task; None if the task has no lease."""
     call = state.calls.get(job_uid)
-    if call is not None and group == MAIN_GROUP and call.kind in (Kind.WORKFLOW, Kind.SUBMISSIONS):
+    if call is not None and (call.kind is Kind.SUBMISSIONS or (call.kind is Kind.WORKFLOW and index)):
         key = state.index.owned.last_below((job_uid, index + 1, 0))
         if key is None or key[0] != job_uid:
             return None

@@ -17,7 +17,7 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import STORE_READERS_MAX, alive_first
 from tiflow.spec.failures import COPIES_ARE_AWAY, executor_is_away, lost_for_good, with_rerun_remedy
-from tiflow.spec.model import MASTER_GROUP, KeptResult, Result, decode_results
+from tiflow.spec.model import KeptResult, Result, decode_results, group_name
 from tiflow.views.records import Ended, JobInfo, JobUpdate
 from tiflow.web.handlers.downloads import read_executor
 from tiflow.web.route import Call, Parameters, Stream
@@ -42,7 +42,6 @@ class ResultQuery(Parameters, frozen=True):
 
 class Line(Struct, frozen=True):
     row: int
-    group: str
     index: int
     attempt: int
     state: str
@@ -77,8 +76,6 @@ async def _parts(call: Call) -> AsyncGenerator[bytes, None]:
 async def _page(call: Call, update: JobUpdate) -> AsyncGenerator[bytes, None]:
     part = b""
     for row in update.rows:
-        if update.job.durable and row.group != MASTER_GROUP:  # a workflow's only result is its return value
-            continue
         values = decode_results(row.results) if row.results else ()
         for index in range(row.start, row.stop):
             value = values[index - row.start] if values else b""
@@ -90,7 +87,7 @@ async def _page(call: Call, update: JobUpdate) -> AsyncGenerator[bytes, None]:
             else:
                 size, shown = value.size_bytes, await _kept(call, update.job, row, index, value)
             error = row.error or _why_unreadable(shown[0], value, row, update.job.id)
-            line = Line(row.row, row.group, index, row.attempt, row.outcome, error, size, *shown)
+            line = Line(row.row, index, row.attempt, row.outcome, error, size, *shown)
             part += json.encode(line) + b"\n"
     yield part
 
@@ -116,7 +113,7 @@ async def single_result(call: Call, job: JobInfo) -> tuple[Raw | None, str]:
 
 
 async def _last_row(call: Call, job: JobInfo) -> Ended | None:
-    """Return the newest success of a job's own function. The rows of a workflow's steps may follow it."""
+    """Return the newest success of a job with one call."""
     for from_row in (max(0, job.result_rows - 1), 0):
         found = None
         async with aclosing(call.master.stream(api.WatchJob(job.id, job.uid, from_row), call.by)) as updates:
@@ -124,7 +121,7 @@ async def _last_row(call: Call, job: JobInfo) -> Ended | None:
                 if update.job.revision != job.revision and not update.job.ended:
                     raise Unavailable(f"job {job.id} is running again; repeat the request")
                 for row in update.rows:
-                    if row.outcome == "succeeded" and (row.group == MASTER_GROUP or not job.durable):
+                    if row.outcome == "succeeded":
                         found = row
         if found is not None:
             return found
@@ -163,7 +160,7 @@ def as_json(data: bytes) -> tuple[str, Raw]:
 async def _kept(call: Call, job: JobInfo, row: Ended, index: int, kept: KeptResult) -> tuple[str, Raw]:
     if kept.size_bytes > VALUE_BYTES_MAX:
         return "large", _NULL
-    task = pb.FetchRequest(job_uid=job.uid, group=row.group, index=index, attempt=row.attempt)
+    task = pb.FetchRequest(job_uid=job.uid, group=group_name(job.durable, index), index=index, attempt=row.attempt)
     try:
         if kept.url:
             data = await _stored(call, row, task, kept)

@@ -31,7 +31,7 @@ export const withSession = (url) => withQuery(url, { session_key: sessionKey });
 
 export const href = (page, name = "", query = {}) =>
   withQuery(`#/${page}${name && `/${encodeURIComponent(name)}`}`, query);
-export const taskHref = (job, group, task, attempt = "") => href("jobs", job, { tab: "logs", group, task, attempt });
+export const taskHref = (job, task, attempt = "") => href("jobs", job, { tab: "logs", task, attempt });
 
 /** Return the address of the current view with some other parameters. */
 export function here(changes) {

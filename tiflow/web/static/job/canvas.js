@@ -44,9 +44,9 @@ export function roundTimeStep(leastMs) {
 }
 
 /** Show a part of [0, total): `size` from `start` on. */
-export function showRange(start, size, total, also = {}) {
+export function showRange(start, size, total) {
   const from = Math.round(Math.max(0, Math.min(total - size, start)));
-  setQuery({ ...also, page: "", from: from || "", to: size < total ? from + Math.ceil(size) : "" });
+  setQuery({ page: "", from: from || "", to: size < total ? from + Math.ceil(size) : "" });
 }
 
 const showAll = () => setQuery({ from: "", to: "", page: "" });

@@ -13,7 +13,6 @@ import {
   Note,
   Table,
   Took,
-  countsOf,
   isWorkflow,
   loaded,
   useStyle,
@@ -88,7 +87,7 @@ function Graph(props) {
 
 const hasTasks = (job) => !isWorkflow(job);
 
-/** `command` is the subcommand of `tiflow job` that shows the same. `count` is a key of `countsOf`. */
+/** `command` is the subcommand of `tiflow job` that shows the same. `count` is a key of `job.tasks`. */
 const TABS = [
   { tab: "", view: Summary, command: "get" },
   { tab: "graph", view: Graph, command: "get", only: isWorkflow },
@@ -103,7 +102,7 @@ const TABS = [
 const tabsOf = (job) => TABS.filter((one) => one.only?.(job) ?? true);
 
 function Tabs({ job, current }) {
-  const counts = countsOf(job);
+  const counts = job.tasks;
   const link = ({ tab, count = "" }) =>
     html`<a href=${href("jobs", job.id, { tab })} aria-current=${tab === current.tab && "page"}>
       ${capital(tab || "overview")}${counts[count] > 0 && html` <span>${number(counts[count])}</span>`}
@@ -114,7 +113,7 @@ function Tabs({ job, current }) {
   </nav>`;
 }
 
-function Byline({ job, specs }) {
+function Byline({ job, spec }) {
   const events = useData(pathOf("jobs", job.id, "events"), { version: job.ended_at_ms }).data?.events ?? [];
   const by = events[0]?.by;
   const [, schedule] = by?.match(/^schedule (\S+)$/) ?? [];
@@ -126,7 +125,7 @@ function Byline({ job, specs }) {
   const code = html`<code title=${work}>${app ? html`<a href=${href("functions", work)}>${work}</a>` : work}</code>`;
   const version = app ? html`<a href=${href("apps", app)}>${job.version}</a>` : job.version;
   const labels = Object.entries(job.labels).map((pair) => pair.join("="));
-  const secrets = [...new Set(specs.flatMap((one) => Object.values(one.secrets ?? {})))].join(", ");
+  const secrets = [...new Set(Object.values(spec?.tasks?.secrets ?? {}))].join(", ");
   return html`<p class="byline">
     ${work ? code : html`<span>${job.type}</span>`}
     <span>project <a href=${href("jobs", "", { project: job.project })}>${job.project}</a></span>
@@ -148,8 +147,8 @@ function Byline({ job, specs }) {
 
 function Body({ job, query }) {
   const current = tabsOf(job).find((one) => one.tab === query.tab) ?? TABS[0];
-  const specs = useData(withQuery(pathOf("jobs", job.id), { include_config: true })).data?.spec.groups ?? [];
-  return html`<${Byline} key=${Boolean(job.ended_at_ms)} job=${job} specs=${specs} />
+  const spec = useData(withQuery(pathOf("jobs", job.id), { include_config: true })).data?.spec;
+  return html`<${Byline} key=${Boolean(job.ended_at_ms)} job=${job} spec=${spec} />
     <${Tabs} job=${job} current=${current} />
     <${current.view} job=${job} query=${query} />`;
 }

@@ -19,7 +19,6 @@ import {
   Table,
   Time,
   Took,
-  countsOf,
   isWorkflow,
   loaded,
   shortReason,
@@ -27,11 +26,10 @@ import {
 
 /** `error` is the most frequent error of the tasks of a job. */
 function Reason({ kind, reason, explanation, error }) {
-  const namesGroup = explanation?.waiting > 0 && explanation.group !== "main";
   const addsError = error && !reason.includes(error.example);
   return html`<p>
     ${kind !== "job" && `${capital(kind)}: `}
-    ${namesGroup && `${explanation.group}: `}
+    ${explanation?.step && `${explanation.step}: `}
     ${explanation?.reason ?? reason}
     ${explanation?.limit && html`. <a href=${href("limits", "", { name: explanation.limit })}>Open the limit</a>`}
     ${addsError && html`; ${number(error.count)} × <code title=${error.example}>${error.message}</code>`}
@@ -174,7 +172,7 @@ function Reported({ done, total, message }) {
 /** What says most about a job: its own report, why it waits, or how many of its tasks are done. */
 function progressCell(job) {
   if (job.progress) return html`<${Reported} ...${job.progress} />`;
-  const [counts, reason] = [countsOf(job), shortReason(job)];
+  const [counts, reason] = [job.tasks, shortReason(job)];
   if (reason && !job.ended_at_ms) return html`<p class="muted small clamped" title=${reason}>${capital(reason)}</p>`;
   if (isWorkflow(job) || counts.total === 1) return html`<span class="muted">–</span>`;
   if (job.type === "calls") return html`<span class="muted">${counts.running} running</span>`;
