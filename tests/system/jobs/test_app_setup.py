@@ -59,8 +59,9 @@ def deploy(cluster: Cluster, tmp_path: Path) -> Iterator[Deploy]:
             client.job(job.id).cancel()
 
 
-def wait_until_running(*jobs: tiflow.Job[Any]) -> None:
-    eventually(lambda: all(job.tasks()[0].state == "running" for job in jobs), within_s=60)
+def wait_until_placed(*jobs: tiflow.Job[Any]) -> None:
+    """A call counts as running only once `setup` has returned."""
+    eventually(lambda: all(job.tasks()[0].state == "placed" for job in jobs), within_s=60)
 
 
 FAILING = """
@@ -82,7 +83,7 @@ def test_calls_that_wait_for_a_failing_setup_do_not_run_without_it(deploy: Deplo
     jobs = [work.start()]
     eventually((tmp_path / "connecting").exists, within_s=60)
     jobs += [work.start(), work.start()]
-    wait_until_running(*jobs)
+    wait_until_placed(*jobs)
     (tmp_path / "refused").touch()
 
     errors = tiflow.gather(jobs, timeout=100, return_exceptions=True)

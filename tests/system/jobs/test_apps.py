@@ -211,7 +211,7 @@ def test_rollback_and_delete(cluster: Cluster, tmp_path: Path):
         warning = cluster.cli("deploy", str(renamed), *flags, check=True).stderr
         assert "warning: back/word: the app back has no such function; 1 of its waiting calls will fail" in warning
     assert client.apps.rollback("back").warnings == ()
-    with pytest.raises(FailedPrecondition, match="unfinished jobs"):
+    with pytest.raises(FailedPrecondition, match="unfinished calls"):
         client.apps.delete("back")
     client.apps.delete("back", force=True)
 

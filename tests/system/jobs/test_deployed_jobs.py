@@ -166,7 +166,7 @@ def test_a_waiting_job_is_healthy_and_shows_its_steps_and_all_its_output(cluster
         assert "without receiving these signals: later (1)" in cluster.cli("job", "wait", id).stderr
         assert job.wait().state == "succeeded"
 
-    output = "charging\n[check-2/0] checking\ncharging\n"
+    output = "charging\n[main/2 check] checking\ncharging\n"
     assert followed.result().stdout == cluster.cli("job", "logs", id).stdout == output
     (line,) = http("GET", f"jobs/{id}/results").splitlines()
     assert json.loads(line)["value"] == [["book"], {"express": True}]

@@ -201,7 +201,7 @@ def test_the_calls_of_an_app_share_a_process_and_report_their_own_progress(clien
     eventually((tmp_path / "setting-up").exists, within_s=100)
     jobs |= {name: wait.start(str(tmp_path), name) for name in "bc"}  # they arrive while `setup` runs the event loop
     for job in jobs.values():
-        eventually(lambda job=job: job.tasks()[0].state == "running" or jobs["a"].info().ended_at_ms)
+        eventually(lambda job=job: job.tasks()[0].state == "placed" or jobs["a"].info().ended_at_ms)
     (tmp_path / "set-up").touch()
 
     for name, job in jobs.items():

@@ -207,6 +207,21 @@ def test_a_new_reservation_binds_only_lower_priorities(site: Site) -> None:
     assert site.is_running(site.start("small"))
 
 
+def test_room_is_reserved_although_no_slot_is_free(site: Site) -> None:
+    site.machine_with(slots=4)
+    site.start_many(8, "small")
+
+    assert site.why(site.start("large")).reservation is not None
+
+
+def test_no_room_is_reserved_because_of_calls_that_need_no_resources(site: Site) -> None:
+    site.machine_with()
+    site.start("large")
+    site.start("f")
+
+    assert site.why(site.start("large")).reservation is None
+
+
 def test_room_is_reserved_where_timeouts_promise_the_shortest_wait(site: Site) -> None:
     for name, timeout_ms in (("a", 90_000), ("b", 10_000), ("c", 50_000)):
         site.machine_with(name)

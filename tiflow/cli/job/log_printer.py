@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
+from functools import cache
 from queue import Empty, Queue
 from typing import Any
 
@@ -40,6 +41,7 @@ class LogPrinter:
         self._as_records = given().format in ("json", "jsonl", "yaml")
         self._names_tasks = names_tasks
         self._has_printed = self._is_incomplete = False
+        self._label: Callable[[Task], str] = task_name
 
     def print_task(self, task: Task, attempt: int, follow: bool) -> None:
         self._names_tasks = False
@@ -58,6 +60,7 @@ class LogPrinter:
     def print_attempts(self, info: JobInfo, follow: bool) -> int:
         """Print all attempts of a workflow in the order of their starts. Return the exit code."""
         printed: set[tuple[Task, int]] = set()
+        self._label = cache(self._label_of_step)
         while True:
             history = self._job.history()
             attempts = [one for one in _attempts(history) if one not in printed]
@@ -71,6 +74,13 @@ class LogPrinter:
             if info.ended or not follow:
                 return self._exit_code()
             info = next(one for one in watch(self._job) if one.ended or one.revision != info.revision)
+
+    def _label_of_step(self, task: Task) -> str:
+        """Add the name of the function, because the task of a step only has a number."""
+        page = self._job.info(details=True, steps_from=task.index, steps_limit=1).steps
+        if page is None or not page.steps or page.steps[0].number != task.index:
+            return task_name(task)
+        return f"{task_name(task)} {page.steps[0].name}"
 
     def follow_tasks(self, info: JobInfo, group: str, states: Collection[str], *, from_first: bool = False) -> int:
         """Print each attempt when it starts, until the job has ended. Return the exit code.
@@ -150,7 +160,7 @@ class LogPrinter:
             text = data.decode(errors="replace")
             print_record(LogRecord(part.stream, part.attempt, text, task.group, task.index, part.at_ms))
             return
-        prefix = f"[{task_name(task)}] " if self._names_tasks else ""
+        prefix = f"[{self._label(task)}] " if self._names_tasks else ""
         if self._timestamps and part.at_ms:
             prefix += f"{iso_time(part.at_ms)} "
         elif self._timestamps:

@@ -90,7 +90,8 @@ class Templates:
         assert isinstance(owner.work, Python)
         upload = Upload(self.blobs, project, is_deferred=True)
         work, attachments = self._work(owner.work.path, owner.work.program, upload)
-        group = dependent_group(owner, replace(work, function=name), options)
+        work = replace(work, function=name)  # the leader counts the calls for the app's function with this name
+        group = dependent_group(owner, work, options)
         group = replace(group, name="any", work=work, attachments=(*attachments, *group.attachments))
         return _remember(self._complete, key, _checked(name, group, upload if attachments else None, options))
 

@@ -56,7 +56,7 @@ def renew() -> None:
 
 @cache
 def _program() -> Program:
-    roots = _installation_roots()
+    roots = _installation_roots(tuple(sys.path))
     installed = [one for one in map(os.path.abspath, sys.path) if one in roots and one.endswith("-packages")]
     on_executors = tuple(one for one in installed if one.startswith("/"))  # drops Windows directories
     return Program(os.urandom(16).hex(), on_executors, versions.PYTHON)
@@ -75,13 +75,14 @@ def import_path(more: Sequence[str] = ()) -> tuple[str, ...]:
     The directories of Python and of installed packages are left out. They would hide the executor's own packages,
     which may belong to another version of Python.
     """
-    inside_roots = tuple(root + os.sep for root in _installation_roots())
+    inside_roots = tuple(root + os.sep for root in _installation_roots(tuple(sys.path)))
     found = [os.path.abspath(entry) for entry in (*sys.path, *more) if os.path.isdir(entry or ".")]
     return tuple(dict.fromkeys(entry for entry in found if not (entry + os.sep).startswith(inside_roots)))
 
 
-@cache
-def _installation_roots() -> frozenset[str]:
+@lru_cache(maxsize=1)
+def _installation_roots(_path: tuple[str, ...]) -> frozenset[str]:
+    """The directories change together with `sys.path`, for example if a virtual environment is activated."""
     roots = [sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")]
     roots += [*site.getsitepackages(), site.getusersitepackages()]
     roots.append(f"{tiflow.python.__path__[0]}/../exec")  # it is on the path of tasks with `packages`

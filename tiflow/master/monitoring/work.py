@@ -121,12 +121,15 @@ class WorkMetrics:
                 wait_ms = 0 if is_new else _wait_ms(state, old, call)
                 is_replay = call.kind is Kind.WORKFLOW and call.attempt > 1
                 tally.grants[request.project, "" if is_replay else function, wait_ms] += call.count
-            if request.id and call.ended_at_ms == wall_ms and (old is None or old.outcome is not call.outcome):
+            has_ended = call.ended_at_ms == wall_ms and (old is None or old.outcome is not call.outcome)
+            if has_ended and request.id:
                 tally.jobs[request.project, call.phase] += 1
                 if call.kind is Kind.CALL and call.phase is Phase.SUCCEEDED:
                     tally.tasks[request.project, function, "succeeded"] += 1
                 else:
                     self._count_job(state, call)
+            elif has_ended and call.kind is Kind.CALL and "/" in function and _is_submitted(state, call):
+                self._count_submitted(function, call.phase is Phase.SUCCEEDED, call.phase is Phase.FAILED)
 
         if "pages" in changes:
             ended += _attempts_in_pages(state, changes["pages"])
@@ -167,10 +170,14 @@ class WorkMetrics:
     def _count_items(self, state: State, changes: list[Change]) -> None:
         """Count the ended items of maps, and the ended calls of submissions."""
         for uid, old, new in changes:
-            if old is None or new is None or not state.calls[uid].request.id:
+            if old is None or new is None:
                 continue
             job = state.calls[uid]
             function = function_of(state, job) if state.apps else ""
+            if not job.request.id:
+                if function and _is_submitted(state, job):
+                    self._count_submitted(function, new.succeeded - old.succeeded, new.failed - old.failed)
+                continue
             for name, more in (
                 ("succeeded", new.succeeded - old.succeeded),
                 ("failed", new.failed - old.failed),
@@ -178,6 +185,12 @@ class WorkMetrics:
             ):
                 if more > 0:  # a retry lowers the counts
                     self._tally.tasks[job.request.project, function, name] += more
+
+    def _count_submitted(self, function: str, succeeded: int, failed: int) -> None:
+        """Count submitted calls for their function. Their job counts them for the project."""
+        calls = self.activity.calls(function, self._tally.wall_ms)
+        calls.succeeded += max(0, succeeded)
+        calls.failed += max(0, failed)
 
     def _count_steps(self, state: State, changes: list[Change]) -> list[tuple[str, Attempt, int]]:
         """Count the steps that have ended, and return their last attempts. The rows of their calls are gone."""
@@ -289,6 +302,11 @@ class WorkMetrics:
         page.gauge("tiflow_task_memory_peak_bytes", "Peak memory of an ended attempt", self._memory_bytes)
         page.counter("tiflow_schedule_runs_total", "Times at which a schedule was due", self._runs, "result")
         page.counter("tiflow_sessions_expired_total", "Executors that crashed or lost their lease", self._expired)
+
+
+def _is_submitted(state: State, call: Call) -> bool:
+    owner = state.calls.get(call.owner)
+    return owner is not None and owner.kind is Kind.SUBMISSIONS
 
 
 def _task_outcome(outcome: Outcome) -> str:

@@ -42,7 +42,7 @@ def function_of(state: State, call: Call) -> str:
     request = call.request
     if payloads.is_deployed(request.function):
         return request.function
-    if not state.apps or not (call.owner or call.kind is Kind.SUBMISSIONS):
+    if not state.apps or not call.owner:  # a job of submitted calls may have several functions
         return ""
     step = state.steps.get((call.owner, call.position))
     if step is not None:

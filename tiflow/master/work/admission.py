@@ -243,8 +243,25 @@ def _template_of(group: GroupSpec, project: str, job_id: str = "") -> Template:
         is_workflow=options.is_workflow(shared),
         is_notification=isinstance(shared.work, model.Python) and shared.work.function == WEBHOOK,
         project=project,
+        process_key=_process_key(shared, project),
     )
     return _templates.add(key, _named(template), 2 * len(template.payload))
+
+
+def _process_key(group: GroupSpec, project: str) -> str:
+    """Return a digest of what async calls must have in common to share a process.
+
+    It covers what the executor applies once per process, and what the scheduler holds once per seat.
+    """
+    work = group.work
+    if group.calls_per_worker == 1 or not isinstance(work, Python) or not work.program.id:
+        return ""
+    files = [one.blob for one in group.attachments if one.role in ("pack", "packages")]
+    code = project, work.program, work.path, group.directory, group.files, files, group.packages, group.image
+    serial = [use.limit.name for use in group.limits if use.limit.concurrency == 1 and not use.limit.key]
+    settings = group.setup, group.env, group.secrets, group.threads, group.ulimits, serial
+    seat = group.resources, group.selectors, group.calls_per_worker, group.preemptible
+    return blake2b(_encode((code, settings, seat)), digest_size=16).hexdigest()
 
 
 def _named(template: Template) -> Template:
@@ -304,6 +321,7 @@ def _follow_up_of(spec: JobSpec, job_id: str, templates: list[Template]) -> Foll
     template = _template_of(group, spec.project, job_id)
     values = options.job_options(spec) | follow_up_options(spec, job_id, templates)
     template = replace(template, options=replace(template.options, **values), blobs=blobs_of(group.attachments))
+    template = replace(template, process_key="")  # the event is in the variables of its process
     templates.append(_named(template))
 
     items = _items_of(spec)

@@ -9,7 +9,7 @@ from tiflow.sched.plan.blockers import Awaited, Waker, blocker_of
 from tiflow.sched.plan.contenders import Contenders
 from tiflow.sched.plan.fit import Conditions, Reason
 from tiflow.sched.plan.placing import Blocked
-from tiflow.sched.plan.reserving import may_preempt, reserve
+from tiflow.sched.plan.reserving import is_new_and_large, may_preempt, reserve
 from tiflow.sched.plan.shares import Shares
 from tiflow.sched.plan.turns import Path, Turns
 from tiflow.sched.state.calls import Call, Phase
@@ -108,12 +108,11 @@ class Planner:
         return True
 
     def _serve_without_slots(self, transaction: Transaction) -> None:
-        """Visit the lanes that need no free slot, because they can share a seat or preempt other calls."""
+        """Visit the lanes that need no free slot, because they can share a seat, preempt calls or reserve room."""
         state, conditions = self._state, self._conditions
-        if not state.index.shared_seats and not state.index.preemptible.size:
-            return
         for lane in self._contenders.lanes():
-            if not may_preempt(state, conditions, lane) and not seats.has_shared_seat(state, lane):
+            may_start = may_preempt(state, conditions, lane) or seats.has_shared_seat(state, lane)
+            if not may_start and not is_new_and_large(state, conditions, lane):
                 continue
             path = self._turns.first(_path_of(lane))
             while path is not None and self._has_budget():

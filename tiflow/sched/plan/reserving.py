@@ -39,6 +39,14 @@ def may_preempt(state: State, conditions: Conditions, lane: Lane) -> bool:
     return preemptible.first()[0] < lane.priority or lane in conditions.reservations.by_lane
 
 
+def is_new_and_large(state: State, conditions: Conditions, lane: Lane) -> bool:
+    """Whether a lane may need a reservation, and has not asked for one since it was last served."""
+    if lane in conditions.reservations.waiting_since_ms:
+        return False
+    demand = fit.demand_of(state, lane)
+    return demand is not None and (demand.seats > 1 or bool(demand.options.resources))
+
+
 def reserve(state: State, conditions: Conditions, blocked: Blocked) -> bool:
     """Make, renew or release the reservation of a blocked lane. Return whether other lanes may have gained room."""
     reservations, demand, reason = conditions.reservations, blocked.demand, blocked.obstacle.reason
@@ -190,6 +198,8 @@ def _has_smaller_seat(load: Load, demand: Demand) -> bool:
     """Whether the end of some call would free too little for this call, so that a smaller call could take it."""
     for use in load.seats.values():
         amounts = dict(use.seat.resources)
+        if not any(name in amounts for name, _ in demand.options.resources):
+            continue  # it competes only for a slot, for which the lanes take turns
         if any(amounts.get(name, 0) < amount for name, amount in demand.options.resources):
             return True
     return False

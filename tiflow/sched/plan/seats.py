@@ -96,7 +96,7 @@ def open_seat(state: State, conditions: Conditions, load: Load, demand: Demand, 
     if not is_shared:
         return seat
     turn_ms = PROCESS_TURN_MS if options.calls_per_worker > 1 else 0
-    key = sharing_key(demand.lane, demand.template.version)
+    key = sharing_key(demand.lane, demand.template)
     return replace(seat, sharing_key=key, refill_until_ms=state.clock.now_ms + turn_ms)
 
 
@@ -115,12 +115,14 @@ def _beside_reservation(
 
 
 def has_shared_seat(state: State, lane: Lane) -> bool:
+    if not state.index.shared_seats:
+        return False
     demand = fit.demand_of(state, lane)
     return demand is not None and count_shared(state, demand) > 0
 
 
 def count_shared(state: State, demand: Demand) -> int:
-    return len(state.index.shared_seats.get(sharing_key(demand.lane, demand.template.version), ()))
+    return len(state.index.shared_seats.get(sharing_key(demand.lane, demand.template), ()))
 
 
 def shared_seat(
@@ -136,7 +138,7 @@ def shared_seat(
     A seat that is always refilled would keep its slot forever. So after its turn, a seat takes no more calls while
     `is_wanted` says that other work waits for a slot of its executor.
     """
-    seats = state.index.shared_seats.get(sharing_key(demand.lane, demand.template.version))
+    seats = state.index.shared_seats.get(sharing_key(demand.lane, demand.template))
     if calls_max == 1 or seats is None:
         return None
     is_async = demand.options.calls_per_worker > 1

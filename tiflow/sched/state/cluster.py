@@ -88,6 +88,8 @@ class Template(Record, frozen=True):
     project: str = DEFAULT_PROJECT
     size_bytes: int = 0
     check_at_ms: Millis = 0
+    #: A digest that is equal for templates whose async calls may share a process; "" if it shares with no other.
+    process_key: str = ""
 
 
 class Release(Record, frozen=True):

@@ -6,6 +6,7 @@ from typing import Any
 from msgspec import Struct, msgpack
 
 from tiflow.sched.state.calls import Call, Kind
+from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.options import placement_of
 from tiflow.sched.state.sorted_set import SortedSet
 
@@ -84,7 +85,7 @@ def lane_of(call: Call) -> Lane:
     )
 
 
-def sharing_key(lane: Lane, version: str) -> bytes:
-    """Return a digest that is equal for calls which may share a seat. `version` is the version that they run with."""
-    alike = (lane.priority, lane.function, version, lane.placement, lane.map)
+def sharing_key(lane: Lane, template: Template) -> bytes:
+    """Return a digest that is equal for calls which may share a seat. `template` is the version that they run with."""
+    alike = (lane.priority, template.process_key or lane.function, template.version, lane.placement, lane.map)
     return blake2b(_encode(alike), digest_size=16).digest()

@@ -38,6 +38,7 @@ from tiflow.spec.model import (
     Files,
     GroupSpec,
     JobSpec,
+    Program,
     Python,
     ScheduledTime,
 )
@@ -331,3 +332,19 @@ def test_a_copy_has_its_own_concurrency():
     admitted = admission.admit_copy(job, payloads.spec_of(cluster.state, job), "copy", "bob")
     cluster.run(admission.start, admitted, admission.token_of("copy", cluster.now_ms, "copy"))
     assert sorted(cluster.state.limits) == ["default:job:copy/main", "default:job:job/main"]
+
+
+@pytest.mark.parametrize(
+    ("other", "shares"),
+    [({"timeout_ms": 3_000}, True), ({"env": {"A": "b"}}, False), ({"preemptible": True}, False)],
+    ids=["timeout", "env", "preemptible"],
+)
+def test_async_calls_of_a_script_share_a_process_unless_its_settings_differ(other: Any, shares: bool) -> None:
+    cluster = Cluster()
+    cluster.join(slots=2)
+    group = GroupSpec("main", Python("app:fetch", program=Program("0" * 32)), calls_per_worker=10)
+
+    first = start(cluster, JobSpec("first", (group,)))
+    second = start(cluster, JobSpec("second", (replace(group, **other),)))
+
+    assert (first.lease.seat == second.lease.seat) == shares
