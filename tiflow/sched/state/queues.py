@@ -86,6 +86,6 @@ def lane_of(call: Call) -> Lane:
 
 
 def sharing_key(lane: Lane, template: Template) -> bytes:
-    """Return a digest that is equal for calls which may share a seat. `template` is the version that they run with."""
+    """Return a digest that is equal for calls which may share a seat. They run with the version `template`."""
     alike = (lane.priority, template.process_key or lane.function, template.version, lane.placement, lane.map)
     return blake2b(_encode(alike), digest_size=16).digest()
