@@ -3,4 +3,4 @@
 from tests.sim.raft.__main__ import main
 
 if __name__ == "__main__":
-    main(obj="core")
+    main(obj="sched")

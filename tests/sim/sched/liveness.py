@@ -10,7 +10,8 @@ from tiflow.sched.plan.planner import Planner
 from tiflow.sched.state.state import State
 
 _LASTING_TABLES = ("cluster", "executors", "projects")
-_LASTING_ATTRIBUTES = ("connected", "_debts")  #: an entry for each executor or project
+#: They have an entry for each executor or project, or a fixed maximum size.
+_LASTING_ATTRIBUTES = ("connected", "_debts", "warmth")
 
 
 def check_nothing_could_start(state, conditions):

@@ -99,8 +99,8 @@ def test_the_steps_say_which_partition_has_failed_and_the_steps_after_it_are_ski
 
     info = job.info(details=True)
     assert [(one.count, one.item) for one in info.errors.errors] == [(1, "region='asia'")]
-    assert (info.errors.omitted, info.skipped, info.canceled) == (0, 1, 0)
-    assert [(one.state, one.executor) for one in job.tasks(group="load-4", state=["skipped"])] == [("skipped", "")]
+    assert (info.errors.omitted, info.canceled) == (0, 0)
+    assert [(one.state, one.executor) for one in job.tasks(group="main", state=["skipped"])] == [("skipped", "")]
     (task,) = job.tasks(group=asia.group, state=["failed"])
     assert (task.item, (task.duration_ms or 0) >= 500) == ("region='asia'", True)
     assert re.search(r'tiflow_tasks\w+\{[^}]*"skipped"[^}]*\} 1', cluster.get("m1"))
@@ -175,7 +175,7 @@ def test_the_calls_of_a_script_show_which_one_has_failed(cluster: Cluster):
 
     examples = [[one.item for one in job.info(details=True).errors.errors] for job in jobs]
     assert examples == [["number=3, token=******"], [""], [""]]
-    assert [one.result for one in jobs[0].tasks() if one.item.startswith("number=2,")] == ["1"]
+    assert [one.item for one in jobs[0].tasks(state=["failed"])] == ["number=3, token=******"]
 
 
 def test_secrets_are_masked_and_a_function_can_turn_its_texts_off(cluster: Cluster):

@@ -7,13 +7,14 @@ from msgspec.structs import replace
 
 from tiflow.base.counting import has_more_values
 from tiflow.base.masking import masked_text
+from tiflow.master.views.task_states import last_pages, rows_between
 from tiflow.master.work import payloads, steps
 from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.outcomes import decode_result
 from tiflow.python import texts
-from tiflow.sched.actions.results import outcome_of_item
+from tiflow.sched.actions import results
 from tiflow.sched.state.calls import Call, Code, Kind
-from tiflow.sched.state.parts import Result
+from tiflow.sched.state.parts import Page, Result
 from tiflow.sched.state.state import State
 from tiflow.spec.arguments import Arguments
 from tiflow.spec.data.items import item_text, items_slice
@@ -54,6 +55,7 @@ class TaskValues:
         self.arguments = payloads.arguments_of(state, job) if job.kind is Kind.MAP else Arguments()
         self._block_number = -1
         self._block: list[Raw] = []
+        self._failure_pages: list[Page] | None = None
 
     def item(self, group: str, index: int) -> str:
         """Return `TaskInfo.item`; "" if the items are in blobs, which `item_pages` reads."""
@@ -61,6 +63,8 @@ class TaskValues:
         if job.kind is Kind.WORKFLOW and group == MAIN_GROUP:
             step = self._state.steps.get((job.uid, index))
             return "" if step is None else step.spec.arguments or ""
+        if job.kind is Kind.SUBMISSIONS:
+            return self._submitted_item(index)
         if job.kind is not Kind.MAP or not self.arguments.items:
             return payloads.preview_of(self._state, job)
 
@@ -70,6 +74,22 @@ class TaskValues:
             stop = min(job.count, start + ITEMS_PER_BLOCK)
             self._block_number, self._block = number, _decode_items(items_slice(self.arguments.items, start, stop))
         return self.shown(self._block[offset])
+
+    def _submitted_item(self, index: int) -> str:
+        """A call that its client has read is forgotten, unless it has failed."""
+        for row in rows_between(self._state, self._job.uid, index, index + 1):
+            if row.position <= index < row.position + row.count:
+                blocks, offset = payloads.arguments_of(self._state, row).items, index - row.position
+                return self.shown(_decode_items(items_slice(blocks, offset, offset + 1))[0]) if blocks else ""
+        if self._failure_pages is None:
+            self._failure_pages = last_pages(self._state, self._job.uid, self._state.maps[self._job.uid].pages)
+        for page in self._failure_pages:
+            if not page.start <= index < page.stop:
+                continue
+            for result in map(results.decode_result, page.results):
+                if result.items and result.position <= index < result.position + result.count:
+                    return self.shown(_decode_items(result.items)[index - result.position])
+        return ""
 
     def shown(self, item: Raw) -> str:
         """Describe an encoded item of a map."""
@@ -91,4 +111,4 @@ class TaskValues:
             return "" if step is None else step_result(steps.step_of(self._state, step), show_values=True)
         if not self._spec.show_values or not isinstance(self._spec.work, Python):
             return ""
-        return texts.result_text(decode_result(outcome_of_item(result, index).values[0]))
+        return texts.result_text(decode_result(results.outcome_of_item(result, index).values[0]))

@@ -217,7 +217,8 @@ def _repeats_no_step(change: Change) -> bool:
     if change.preview is None or outcome is None or change.move.rewind.from_step:
         return False
     kinds = [row.spec.kind for row in change.preview.repeated if not (row.spec.kind == JOB and row.job_id)]
-    return kinds == [END] or (not kinds and outcome.code is Code.RAISED)
+    has_failed_itself = outcome.code in (Code.RAISED, Code.CRASHED)  # a replay that diverges leaves its process
+    return kinds == [END] or (not kinds and has_failed_itself)
 
 
 def check_spec(state: State, change: Change, key: str) -> JobSpec:

@@ -1,5 +1,7 @@
 """Maps: counts the items that have ended, ends a map after its last item, and cancels or requeues single items."""
 
+from contextlib import suppress
+
 from msgspec.structs import replace
 
 from tiflow.base import bitsets
@@ -9,8 +11,11 @@ from tiflow.sched.actions.lookup import options_of, rows_of_items
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome, Phase
 from tiflow.sched.state.parts import CHUNK_ITEMS, Chore, Map, Result, Work
 from tiflow.sched.state.state import State
+from tiflow.spec.arguments import decode_arguments
+from tiflow.spec.data.items import items_slice
 
 FAILURE_PAGES_KEPT = 1_000  #: of a client's submissions, which may stay open for months
+FAILED_ITEMS_BYTES_MAX = 2_000
 
 
 def count_ended(state: State, owner: Call, call: Call) -> None:
@@ -20,7 +25,7 @@ def count_ended(state: State, owner: Call, call: Call) -> None:
     if call.kind is Kind.MAP:
         return  # its items were counted one by one
     if call.kind is not Kind.ITEMS:
-        _count_submitted(state, owner, Result(call.position, 1, outcome, call.attempts))
+        _count_submitted(state, call, Result(0, 1, outcome, call.attempts))
         return
 
     start, stop = call.position, _end_of_slice(state, call, outcome)
@@ -38,7 +43,7 @@ def count_ended(state: State, owner: Call, call: Call) -> None:
     for position in inputs.awaited_positions(state, owner.uid, start, stop):
         inputs.announce(state, owner.uid, position, results.outcome_of_item(result, position))
     if owner.owner in state.maps:
-        _count_submitted(state, state.calls[owner.owner], replace(result, position=owner.position + start))
+        _count_submitted(state, owner, result)
 
     max_failures = options_of(state, owner).max_failures
     if 0 < max_failures <= progress.failed - progress.failed_before and calls.has_job_options(owner):
@@ -59,13 +64,27 @@ def _end_of_slice(state: State, call: Call, outcome: Outcome) -> int:
     return stop
 
 
-def _count_submitted(state: State, owner: Call, result: Result) -> None:
-    """Count submitted calls. Only their failures are kept, because the client reads the rest from their own rows."""
+def _count_submitted(state: State, submitted: Call, own: Result) -> None:
+    """Count a result of a submitted call or map for its job. Only failures are kept there, because the client reads
+    the rest from their own rows."""
+    owner = state.calls[submitted.owner]
+    result = replace(own, position=submitted.position + own.position)
     if result.outcome.code is not Code.SUCCEEDED and result.outcome.code not in CANCELLATIONS:
+        result = replace(result, items=_failed_items(submitted, own))
         oldest = (owner.uid, results.append(state, owner, result) - FAILURE_PAGES_KEPT)
         if oldest in state.pages:
             state.pages.delete(oldest)
     state.maps.put(results.counted(state, state.maps[owner.uid], result))
+
+
+def _failed_items(submitted: Call, own: Result) -> bytes:
+    """Return `Result.items`, so that users can still see the arguments once the client has released the call."""
+    with suppress(ValueError, IndexError):  # the scheduler has not checked the arguments
+        blocks = decode_arguments(submitted.request.arguments).items
+        items = items_slice(blocks, own.position, own.position + own.count)
+        if len(items) <= FAILED_ITEMS_BYTES_MAX:
+            return items
+    return b""
 
 
 def end_if_done(state: State, owner: Call) -> None:

@@ -74,6 +74,7 @@ class Result(Record, frozen=True, array_like=True):
     count: int
     outcome: Outcome
     attempts: tuple[Attempt, ...]
+    items: bytes = b""  #: of a submitted call that has failed, as a msgpack array; b"" if they are too large
 
 
 class Page(Record, frozen=True):

@@ -7,9 +7,11 @@ import pytest
 from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.sched import leader
-from tiflow.sched.actions import jobs, maps, retries, submissions
+from tiflow.sched.actions import jobs, maps, results, retries, submissions
 from tiflow.sched.actions.inputs import Source
 from tiflow.sched.state.calls import Code, Phase, Request
+from tiflow.spec.arguments import Arguments, encode_arguments
+from tiflow.spec.data.items import items_encode
 
 
 class Client:
@@ -144,3 +146,16 @@ def test_a_submitted_map_starts_nothing_after_its_job_was_halted_while_chores_ar
     cluster.commit(partial(halt, job_id=cluster.id_of(client.job)), cluster.reporting(item))
 
     assert not cluster.running()
+
+
+def test_the_job_keeps_the_item_of_a_call_that_has_failed() -> None:
+    client = Client()
+    cluster = client.cluster
+    arguments = encode_arguments(Arguments(items_encode(["good", "bad"])))
+    cluster.run(submissions.submit, client.job, 5, Request("f", items=2, arguments=arguments))
+
+    cluster.report(cluster.running()[0])
+    cluster.report(cluster.running()[0], Code.RAISED)
+
+    (result,) = map(results.decode_result, cluster.state.pages[client.job, 0].results)
+    assert (result.position, (result.items,)) == (6, items_encode(["bad"]))
