@@ -86,7 +86,7 @@ def test_tasks_that_were_never_placed_are_not_read(run: Run, cluster: Cluster, m
         return tasks(self, start=start, **options)
 
     monkeypatch.setattr(tiflow.Job, "tasks", first_tasks)
-    assert run(f"job tasks big --executor {executor} --limit 1000 -q")[0].startswith(b"main/0\n")
+    assert run(f"job tasks big --executor {executor} --limit 1000 -q")[0].startswith(b"0\n")
     assert b"[0] hi\n" in run("job logs big --all")[0]
     assert b"the first 1000 results" in run("job results big -o table", 1)[1]
 

@@ -50,8 +50,8 @@ def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, t
     assert download.value.path().read_bytes().count(b"\n") == 70_002
 
     for tab, text in {
-        "tasks&state=failed": "main/2 Failed exit code 3*e1 2",
-        "timeline": "Longest first*main/2 Failed e1",
+        "tasks&state=failed": "Task 2 Failed exit code 3*e1 2",
+        "timeline": "Longest first*Task 2 Failed e1",
         "events": "Submitted*Ended",
         "spec": '"KEY": "',
         "": "3 succeeded*1 failed*Slowest",

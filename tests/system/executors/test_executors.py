@@ -46,16 +46,16 @@ def test_the_resource_usage_of_tasks_is_shown_for_jobs_and_tasks_and_in_metrics(
     python.wait(timeout=30)
 
     for one in (job, python):
-        (group,) = one.info().groups
-        assert 0.02 < group.cpu_s < 20
-        assert 80 << 20 < group.memory_bytes < 400 << 20
+        tasks = one.info().tasks
+        assert 0.02 < tasks.cpu_s < 20
+        assert 80 << 20 < tasks.memory_bytes < 400 << 20
     for task in python.tasks():
         assert task.cpu_s is not None
         assert 0.01 < task.cpu_s < 10
         assert task.memory_bytes is not None
         assert task.memory_bytes > 80 << 20
     shown = cluster.cli("job", "get", python.id, "--json", check=True)
-    assert json.loads(shown.stdout)["groups"][0]["cpu_s"] > 0.02
+    assert json.loads(shown.stdout)["tasks"]["cpu_s"] > 0.02
     leader = cluster.wait_leader()
     lines = cluster.get(leader).splitlines()
     (line,) = [line for line in lines if line.startswith("tiflow_task_cpu_seconds_total ")]

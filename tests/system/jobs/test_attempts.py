@@ -44,7 +44,7 @@ def test_executors_know_the_attempts_that_the_history_leaves_out(cluster: Cluste
         assert all(task.executor and task.duration_ms is not None for task in client.job(job.id).tasks())
         assert [one.count for one in client.job(job.id).info(details=True).errors.errors] == [1_200]
     shown = cluster.cli("job", "tasks", job.id, "--state", "failed", "--start", "2", "--limit", "600", check=True)
-    assert [int(line.split()[1]) for line in shown.stdout.splitlines()[1:]] == list(range(3, 1_202, 2))
+    assert [int(line.split()[0]) for line in shown.stdout.splitlines()[1:]] == list(range(3, 1_202, 2))
     assert shown.stderr == "for more tasks: --start 1202\n"
     for limit in (2, 50, 5_000):
         bars = http("GET", f"jobs/{job.id}/timeline?limit={limit}")["bars"]

@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
+from functools import cache
 from queue import Empty, Queue
 from typing import Any
 
@@ -37,6 +38,7 @@ class LogPrinter:
         self._as_records = given().format in ("json", "jsonl", "yaml")
         self._names_tasks = names_tasks
         self._has_printed = self._is_incomplete = False
+        self._label: Callable[[int], str] = str
 
     def print_task(self, task: int, attempt: int, follow: bool) -> None:
         self._names_tasks = False
@@ -55,6 +57,7 @@ class LogPrinter:
     def print_attempts(self, info: JobInfo, follow: bool) -> int:
         """Print all attempts of a workflow in the order of their starts. Return the exit code."""
         printed: set[tuple[int, int]] = set()
+        self._label = cache(self._label_of_step)
         while True:
             history = self._job.history()
             attempts = [one for one in _attempts(history) if one not in printed]
@@ -68,6 +71,12 @@ class LogPrinter:
             if info.ended or not follow:
                 return self._exit_code()
             info = next(one for one in watch(self._job) if one.ended or one.revision != info.revision)
+
+    def _label_of_step(self, number: int) -> str:
+        page = self._job.info(details=True, steps_from=number, steps_limit=1).steps
+        if page is None or not page.steps or page.steps[0].number != number:
+            return f"step {number}"
+        return f"step {number} {page.steps[0].name}"
 
     def follow_tasks(self, info: JobInfo, states: Collection[str], *, from_first: bool = False) -> int:
         """Print each attempt when it starts, until the job has ended. Return the exit code.
@@ -143,7 +152,7 @@ class LogPrinter:
             text = data.decode(errors="replace")
             print_record(LogRecord(part.stream, part.attempt, text, task, part.at_ms))
             return
-        prefix = f"[{task}] " if self._names_tasks else ""
+        prefix = f"[{self._label(task)}] " if self._names_tasks else ""
         if self._timestamps and part.at_ms:
             prefix += f"{iso_time(part.at_ms)} "
         elif self._timestamps:

@@ -7,7 +7,7 @@ from tests.unit.master.views.support import Viewed, value
 from tiflow.errors import NotFound
 from tiflow.master.views import history, results
 from tiflow.master.views.error_groups import job_errors
-from tiflow.master.views.jobs import full_error, newly_placed
+from tiflow.master.views.jobs import full_error, placed_count
 from tiflow.master.views.values import with_outcome
 from tiflow.master.work import outcomes
 from tiflow.sched.actions import jobs, retries, workflows
@@ -115,7 +115,7 @@ async def test_the_rows_and_the_errors_of_a_large_map(cluster: Viewed, monkeypat
     uid = cluster.start(items=90)
     for index in range(90):
         if index == 10:
-            assert [one.cursor for one in newly_placed(cluster.state, cluster[uid], {})] == [11]
+            assert placed_count(cluster.state, cluster[uid]) == 11
         if index % 3:
             cluster.report(cluster.running()[0], values=(value(index),))
         else:
@@ -192,14 +192,14 @@ async def test_the_steps_of_a_workflow_are_its_tasks(cluster: Viewed):
     cluster.report(cluster.running()[0], Code.RAISED, message="KeyError")
 
     assert [one.summary for one in cluster.reasons(uid)] == ["waits for step 2: call f, at a.py:1"]
-    assert [(task.group, task.index, task.state, task.reason) for task in cluster.tasks(uid)] == [
-        ("master", 0, "waiting", "suspended until a step ends"),
-        ("main", 1, "failed", "KeyError"),
-        ("main", 2, "placed", ""),
+    assert [(task.index, task.state, task.reason) for task in cluster.tasks(uid)] == [
+        (0, "waiting", "suspended until a step ends"),
+        (1, "failed", "KeyError"),
+        (2, "placed", ""),
     ]
-    assert [(one.group, one.index) for one in (await job_errors(cluster.state, cluster[uid])).errors] == [("main", 1)]
+    assert [one.index for one in (await job_errors(cluster.state, cluster[uid])).errors] == [1]
     story = history.job_story(cluster.state, cluster[uid])
-    of_steps = [(step.start, step.stop, step.kind) for step in story.steps if step.group == "main"]
+    of_steps = [(step.start, step.stop, step.kind) for step in story.steps if step.start]
     assert of_steps == [(1, 3, "placed"), (1, 2, "failed")], "equal events of adjacent tasks are merged"
 
 

@@ -47,7 +47,7 @@ async def test_the_tasks_the_grid_and_the_counts_agree(seed: int):
     for _ in range(60):
         change_something(cluster, uid, random)
 
-        tasks, (counts,) = cluster.tasks(uid), cluster.info(uid).groups
+        tasks, counts = cluster.tasks(uid), cluster.info(uid).tasks
         assert [task.state for task in tasks] == await grid_of(cluster, uid)
         found = Counter("running" if task.state == "placed" else task.state for task in tasks)
         names = ("waiting", "running", "succeeded", "failed", "canceled")
