@@ -487,7 +487,7 @@ class JobSpec(Record, frozen=True):
 
     #: id of the job, which is unique in its project. If it is "", the client generates an id
     id: Annotated[str, InProject()]
-    #: the tasks of the job, as a single group. An open job may start without one, and gets more groups while it runs
+    #: one entry, which says what the tasks of the job run and need
     groups: Annotated[tuple[GroupSpec, ...], Length(0, 1)]
     priority: Annotated[int, Between(0, 100)] = 50  #: priority from 0 to 100; jobs with a higher priority run first
     #: key-value pairs by which lists of jobs can be filtered
@@ -501,8 +501,7 @@ class JobSpec(Record, frozen=True):
     #: how long the job is kept after it ends; None uses `[archive]` in the masters' settings
     keep_ms: Annotated[Millis | None, Between(0, KEEP_MS_MAX)] = None
     project: Id = DEFAULT_PROJECT  #: project whose quotas and share of the slots the job uses
-    #: whether groups can be added while the job runs, as in workflows and in the jobs that hold a client's
-    #: `submit` calls
+    #: whether tasks can be added while the job runs, as in workflows and in the jobs of a client's `submit` calls
     open: bool = False
     #: time without a request from the client after which the job fails; 0 if the job does not depend on a client
     client_ttl_ms: Annotated[Millis, Between(0, CLIENT_TTL_MS_MAX)] = 0

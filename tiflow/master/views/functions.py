@@ -136,7 +136,7 @@ def _failed_steps(state: State, job: Call, name: str, repeated: set[int]) -> Ite
 
 
 def _failure(error: str) -> Ended:
-    return Ended("", 0, 1, 1, "failed", error=error)
+    return Ended(0, 1, 1, "failed", error=error)
 
 
 class Retried(NamedTuple):

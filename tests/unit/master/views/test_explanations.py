@@ -30,7 +30,7 @@ def cluster() -> Viewed:
             "3 of 5 tasks wait: 1 of 1 have no gpu=0.6 free; it waits until a GPU",
         ),
         ({}, "executors", "1 of 5 tasks wait: 1 of 1 have no free slot"),
-        ({"max_per_executor": 2}, "executors", "0 of 1 have fewer than 2 tasks of the group"),
+        ({"max_per_executor": 2}, "executors", "0 of 1 have fewer than 2 tasks of the job"),
         ({"gang": True}, "executors", "the gang needs room for 5 tasks at once (at most 4 fit, even when idle)"),
         ({"limits": (LimitSpec("default:db", 2),)}, "limit", "limit db: 2 running, and its concurrency is 2"),
         (

@@ -1,23 +1,32 @@
 """The answers to the processes of workflows. Eager mode and tests/sim/durable cover whole runs."""
 
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
 import pytest
 from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
-from tiflow.errors import InvalidArgument
+from tiflow.errors import InvalidArgument, Unavailable
+from tiflow.exec.data.results import ResultWriter
 from tiflow.master.views.step_pages import capture, step_page
 from tiflow.master.work import admission, step_requests, steps
+from tiflow.master.work.outcomes import encode_result
 from tiflow.sched.actions.admin.projects import set_project
+from tiflow.sched.actions.archive import delete_job
 from tiflow.sched.actions.jobs import Token
 from tiflow.sched.state.calls import Call, Phase
 from tiflow.sched.state.cluster import Project
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.model import MASTER_GROUP, Blob, GroupSpec, JobSpec, Python
+from tiflow.spec.model import MASTER_GROUP, Blob, Command, GroupSpec, JobSpec, Python
 from tiflow.spec.steps import (
+    AWAIT,
     CALL,
     LINGER_MS_MAX,
     LINGER_MS_MIN,
     SLEEP,
+    START,
     FinishedStep,
     Outcome,
     RemoteStep,
@@ -28,6 +37,8 @@ from tiflow.spec.steps import (
 )
 
 GROUP = GroupSpec("main", Python("shop:charge", durable=True))
+COMMAND = GroupSpec("main", Command(("true",)))
+WAIT = StepSpec(2, AWAIT, "true", needs=(1,))
 ITEMS = items_encode([{}])
 LARGE = Blob("0" * 64, 100_000)
 
@@ -93,6 +104,50 @@ def test_a_workflow_keeps_the_calls_that_fit_into_its_quota_and_tries_again_late
     assert "its quota is 2 tasks" in cluster[workflow.uid].attempts[-1].message
 
 
+def start_job(cluster: Cluster, workflow: Call, **fields: Any) -> Call:
+    """Let step 1 start a command, and return the job."""
+    child = JobSpec("child", (COMMAND,), is_call=True, **fields)
+    ask(cluster, workflow, begin=StepSpec(1, START, "true"), child=child)
+    return call_of(cluster, workflow, 1)
+
+
+def test_a_large_result_that_a_workflow_may_record_never_goes_to_a_shared_store(tmp_path: Path):
+    cluster, workflow = start()
+    job = start_job(cluster, workflow)
+    writer = ResultWriter(str(tmp_path), 1 << 20, "s3://bucket")
+
+    assert job.request.is_replayed
+    assert not writer.for_group(steps.group_of_step(cluster.state, job, COMMAND)).results_url
+    assert writer.for_group(COMMAND).results_url
+
+
+def test_a_workflow_waits_for_a_job_that_has_moved_to_the_archive():
+    cluster, workflow = start()
+    job = start_job(cluster, workflow)
+    cluster.report(job, values=(encode_result(b"value"),))
+    archived = SimpleNamespace(is_expired=False, calls={job.uid: cluster[job.uid]})
+    cluster.run(delete_job, "child")
+    admitted = step_requests.admit(cluster.state, workflow, StepRequest(1, begin=WAIT))
+
+    with pytest.raises(Unavailable, match="only just moved to the archive"):
+        cluster.run(step_requests.take_steps, admitted)
+    source = step_requests.source_in_archive(archived, step_requests.start_of_awaited(cluster.state, admitted))
+    cluster.run(step_requests.take_steps, replace(admitted, archived=source))
+
+    assert steps.outcome_of(cluster.state.steps[workflow.uid, 2]) == Outcome(b"value")
+
+
+def test_a_workflow_that_has_joined_a_map_gets_an_error_instead_of_none():
+    cluster, workflow = start()
+    a_map = admission.admit(JobSpec("map", (replace(COMMAND, count=2),), unique="key"), "ada")
+    cluster.run(admission.start, a_map, Token("other", 1, cluster.now_ms))
+    start_job(cluster, workflow, unique="key")
+
+    (step,) = ask(cluster, workflow, after=1, begin=WAIT).steps
+
+    assert step.outcome.error == "job map has no result: it is a map, whose results only a task can read"
+
+
 def test_a_refusal_names_its_step():
     cluster, workflow = start()
     request = StepRequest(calls=(remote(1),), groups=(replace(GROUP, secrets={"KEY": "default/missing"}),))
@@ -107,6 +162,7 @@ def test_a_refusal_names_its_step():
         {"report": Outcome(b"a forged result")},
         {"begin": StepSpec(1, CALL)},
         {"begin": StepSpec(1, SLEEP)},
+        {"begin": WAIT},
         {"finished": (FinishedStep(StepSpec(1, SLEEP, wait_ms=1), Outcome()),)},
         {"calls": (replace(remote(1), group=1),)},
         {"calls": (replace(remote(1), item=items_encode([1, 2])[0]),)},
