@@ -284,14 +284,14 @@ def test_an_executor_refuses_an_image_even_if_its_label_allows_it(new_cluster, p
         shell(cluster, "true").result(60)
 
 
-def test_a_failed_pull_is_repeated_twice_and_the_history_keeps_the_end_of_its_error(cluster: Cluster):
+def test_a_failed_pull_is_repeated_twice_and_the_history_keeps_its_whole_error(cluster: Cluster):
     job = cluster.client().command(["true"], image=f"localhost:1/{'long' * 40}", retries=0)
     job.wait(60)
 
     reasons = [step.reason for step in job.history().tasks if step.kind == "failed"]
     assert len(reasons) == 3
-    assert "…" in reasons[-1]
-    assert job.info().error.endswith(reasons[-1].partition("…")[2])
+    assert "longlong" in reasons[-1]
+    assert job.info().error.endswith(reasons[-1])
 
 
 def test_a_digest_does_not_reach_an_image_that_is_not_allowed(cluster: Cluster, podman: Engine):

@@ -16,7 +16,7 @@ from tiflow.sched.plan import blockers, placing, planner, warmth
 from tiflow.sched.plan.fit import Reason
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.cluster import Faults
-from tiflow.sched.state.options import Overrides
+from tiflow.sched.state.options import FollowUp, Overrides
 from tiflow.spec.model import Blob, Selector
 
 EU = Selector("zone", "eq", ("eu",))
@@ -334,6 +334,15 @@ def test_no_call_is_sent_behind_a_call_that_lasts(site: Site) -> None:
     site.report(site.start(), None)
 
     assert not site.is_running(site.start())
+
+
+def test_async_follow_ups_do_not_share_a_process(site: Site) -> None:
+    site.function("alarm", calls_per_worker=3)
+    site.join(slots=2)
+    for _ in range(2):
+        site.report(site.call(on_success=FollowUp("alarm")))
+
+    assert len({call.lease.seat.id for call in site.running()}) == 2
 
 
 def test_async_calls_fill_one_process_before_they_take_another_slot(site: Site) -> None:

@@ -243,12 +243,12 @@ def _template_of(group: GroupSpec, project: str, job_id: str = "") -> Template:
         is_workflow=options.is_workflow(shared),
         is_notification=isinstance(shared.work, model.Python) and shared.work.function == WEBHOOK,
         project=project,
-        process_key=_process_key(shared, project),
+        process_key=process_key(shared, project),
     )
     return _templates.add(key, _named(template), 2 * len(template.payload))
 
 
-def _process_key(group: GroupSpec, project: str) -> str:
+def process_key(group: GroupSpec, project: str) -> str:
     """Return a digest of what async calls must have in common to share a process.
 
     It covers what the executor applies once per process, and what the scheduler holds once per seat.
@@ -321,7 +321,6 @@ def _follow_up_of(spec: JobSpec, job_id: str, templates: list[Template]) -> Foll
     template = _template_of(group, spec.project, job_id)
     values = options.job_options(spec) | follow_up_options(spec, job_id, templates)
     template = replace(template, options=replace(template.options, **values), blobs=blobs_of(group.attachments))
-    template = replace(template, process_key="")  # the event is in the variables of its process
     templates.append(_named(template))
 
     items = _items_of(spec)

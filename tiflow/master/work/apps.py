@@ -113,7 +113,8 @@ def _template_of(app: str, version: AppVersion, name: str, follow_ups: list[Temp
     function, key = version.functions[name], f"{app}/{name}"
     job = function.job
     values = options.job_options(job) | admission.follow_up_options(job, key, follow_ups)
-    group_options = options.group_options(apps.with_code(job.groups[0], version), job.project, key)
+    group = apps.with_code(job.groups[0], version)
+    group_options = options.group_options(group, job.project, key)
     parameters = []
     for position, parameter in enumerate(function.parameters):
         if parameter.kind <= POSITIONAL_OR_KEYWORD:
@@ -130,6 +131,7 @@ def _template_of(app: str, version: AppVersion, name: str, follow_ups: list[Temp
         is_workflow=function.is_workflow,
         timing=function.timing,
         project=job.project,
+        process_key=admission.process_key(group, job.project),
     )
 
 

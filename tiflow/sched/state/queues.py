@@ -80,7 +80,7 @@ def lane_of(call: Call) -> Lane:
         placement,
         map_uid,
         avoided,
-        call.is_alone,
+        call.is_alone or request.cause is not None,  # the event of a follow-up is in the variables of its process
         bool(call.holds),
     )
 
