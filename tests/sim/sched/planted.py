@@ -12,7 +12,7 @@ _WORKFLOWS = {"activities": ("start_workflow", "signal"), "functions": ("plain",
 PLANTS = {
     # requests and reports
     "receipt-ignored": Plant(
-        (Edit(jobs, "_check_not_forgotten", "token.number < receipt.number", "False"),),
+        (Edit(jobs, "check_not_forgotten", "token.number < receipt.number", "False"),),
         changes={"activities": ("start_call", "delete"), "functions": ("short",), "loss_rate": 0.3},
     ),
     "old-report-accepted": Plant(

@@ -394,8 +394,11 @@ def may_be_archived(job_id: str, wall_ms: Millis) -> bool:
     return not (is_generated_id(job_id) and is_new_id(job_id, wall_ms))
 
 
-def store(state: State, admitted: Admitted, level: Level = Level.NEW) -> None:
+def store(state: State, admitted: Admitted, level: Level = Level.NEW, version: str = "") -> None:
     """An action that stores the templates of a description, and defines their limits.
+
+    Args:
+        version: For a child workflow, the version of its parent. Any other call uses the current version.
 
     Raises:
         InvalidField: The caller's options conflict with those of the deployed function.
@@ -416,7 +419,7 @@ def store(state: State, admitted: Admitted, level: Level = Level.NEW) -> None:
         return
     _check_room_for_follow_ups(state, project, overrides.values)
     if admitted.needs_function:
-        template = find_template(state, admitted.request)
+        template = find_template(state, admitted.request, version)
         group = options.with_overrides(payloads.group_of_template(state, template), template.options, overrides)
         validate.check_group(validate.with_any_keys(replace(group, attachments=())))
 
@@ -476,6 +479,8 @@ def _earlier_job(state: State, request: Request, token: Token, holder: Call | No
             return None
     if request.unique and state.index.unique.get((request.project, request.unique)) == holder.uid:
         return None
+    if is_generated_id(request.id):  # after AlreadyExists, the client would start the same work with another id
+        jobs.check_not_forgotten(state, request, token, state.receipts.get(token.client))
     if not request.digest:
         raise id_is_taken(request.id)
     if (holder.request.function, holder.request.digest) != (request.function, request.digest):

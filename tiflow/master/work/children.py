@@ -36,7 +36,8 @@ def admit(state: State, parent: Call, spec: JobSpec, *, is_owned: bool) -> Admit
     labels = {key: value for key, value in options_of(state, parent).labels if key == "version"}
     spec = replace(spec, id=job_id, project=project, labels=labels | spec.labels)
     template = _deployed_template(state, parent, spec.groups[0])
-    if template is not None:
+    # A started job follows the current version. If a deploy has removed its function, it keeps its parent's code.
+    if template is not None and (is_owned or template.name in state.index.current):
         spec = _by_name(state, spec, template, is_owned=is_owned)
     return admission.admit(spec, parent.request.by)
 

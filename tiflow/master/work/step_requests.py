@@ -270,7 +270,8 @@ def _begin_work(state: State, holder: Holder, spec: StepSpec, remote: RemoteStep
     failure, run_us = None, 0
     if remote is not None and remote.failure:
         failure, run_us = calls.Outcome(Code.RAISED, message=remote.failure), remote.run_us
-    admission.store(state, work, Level.ADDED if failure is None else Level.DONE)
+    version = "" if spec.kind == START else state.calls[holder.uid].version
+    admission.store(state, work, Level.ADDED if failure is None else Level.DONE, version)
     if spec.kind == START:
         workflows.start_job(state, holder, spec, work.request)
         return

@@ -52,7 +52,7 @@ def start(state: State, request: Request, token: Token, sources: Sequence[Source
     receipt = state.receipts.get(token.client)
     if receipt is not None and receipt.number == token.number:
         return receipt
-    _check_not_forgotten(state, request, token, receipt)
+    check_not_forgotten(state, request, token, receipt)
     job = find_same_job(state, request)
     is_new = job is None
     if job is None:
@@ -69,7 +69,7 @@ def start(state: State, request: Request, token: Token, sources: Sequence[Source
     return state.receipts.put(Receipt(token.client, token.number, job.uid, job.request.id, is_new, check_at_ms))
 
 
-def _check_not_forgotten(state: State, request: Request, token: Token, receipt: Receipt | None) -> None:
+def check_not_forgotten(state: State, request: Request, token: Token, receipt: Receipt | None) -> None:
     """Refuse a request that may have been answered before, if its receipt no longer exists."""
     if receipt is not None and token.is_idempotency_key:
         raise key_was_reused(receipt.job_id)

@@ -305,6 +305,15 @@ def test_an_idempotency_key_is_recognized_after_its_receipt_was_dropped():
         start(cluster, spec, f"{KEY}=8")
 
 
+def test_a_repeat_without_its_receipt_does_not_make_the_client_generate_another_id():
+    cluster, spec = Cluster(receipts_max=1), JobSpec(new_id("f", Random(1), WALL_MS), (GROUP,))
+    start(cluster, spec, f"{KEY}#1")
+    start(cluster, JobSpec("other", (GROUP,)))
+
+    with pytest.raises(FailedPrecondition, match="cannot tell whether the job has already run"):
+        start(cluster, spec, f"{KEY}#1")
+
+
 def test_an_id_that_has_joined_a_job_does_not_start_the_work_again():
     cluster = Cluster()
     cluster.join()

@@ -1,0 +1,38 @@
+"""The jobs that a workflow of an app starts."""
+
+import pytest
+from msgspec.structs import replace
+
+from tests.unit.master.work.test_named_calls import call, deploy, function
+from tests.unit.sched.support import Cluster
+from tiflow.master.work import payloads, step_requests
+from tiflow.spec.deployed.apps import AppFunction
+from tiflow.spec.model import MASTER_GROUP, JobSpec
+from tiflow.spec.steps import JOB, START, StepRequest, StepSpec
+
+
+def workflow(name: str) -> AppFunction:
+    task = function(name)
+    (group,) = task.job.groups
+    group = replace(group, name=MASTER_GROUP, work=replace(group.work, function=f"m:{name}", durable=True))
+    return replace(task, target=f"m:{name}", job=JobSpec("", (group,), open=True))
+
+
+@pytest.mark.parametrize("kind", [JOB, START])
+def test_a_run_can_begin_a_workflow_that_a_later_deploy_has_removed(kind: str):
+    cluster = Cluster()
+    cluster.join()
+    deploy(cluster, "a", send=workflow("send"), ship=workflow("ship"))
+    parent = call(cluster, env={"REGION": "eu"})
+    cluster.report(parent.uid, None)
+    deploy(cluster, "b", send=workflow("send"))
+
+    parent = cluster[parent.uid]
+    own = payloads.group_of(cluster.state, parent)
+    items = payloads.arguments_of(cluster.state, parent).items
+    group = replace(own, work=replace(own.work, function="m:ship", deployed=""), items=items)
+    request = StepRequest(begin=StepSpec(1, kind, "ship"), child=JobSpec("child", (group,), open=True))
+    cluster.run(step_requests.take_steps, step_requests.admit(cluster.state, parent, request))
+
+    child = cluster[cluster.state.index.jobs["child"]]
+    assert payloads.group_of(cluster.state, child).env == {"VERSION": "a", "REGION": "eu"}
