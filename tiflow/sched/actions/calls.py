@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from tiflow.sched.actions import limits
 from tiflow.sched.actions.lookup import options_of, template_of
+from tiflow.sched.actions.quotas import has_much_code
 from tiflow.sched.state.calls import CANCELLATIONS, ENDED, Call, Code, Event, Kind, Note, Outcome, Phase
 from tiflow.sched.state.index import OWNER_KINDS
 from tiflow.sched.state.parts import WHOLE, Chore, Work
@@ -190,6 +191,21 @@ def discard(state: State, call: Call) -> None:
         state.workflows.delete(call.uid)
     if state.index.parts.with_prefix((call.uid,), 1):
         state.chores.put(Chore(call.uid, Work.PURGE))
+    if call.request.function not in state.index.function_uses:
+        _free_template(state, call.request.function)
+
+
+def _free_template(state: State, name: str) -> None:
+    """Delete the unused template of a script or a command before its timer does, if its project needs the room.
+
+    Each closure and each command line has a template of its own, so a loop can leave thousands of them behind.
+    """
+    template = state.templates.get((name, ""))
+    if template is None or not has_much_code(state, template.project):
+        return
+    state.templates.delete((name, ""))
+    if name in state.run_times:
+        state.run_times.delete(name)
 
 
 def is_unsettled(state: State, call: Call) -> bool:

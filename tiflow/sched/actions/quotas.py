@@ -84,6 +84,12 @@ def is_short_of_memory(state: State, name: str) -> bool:
     return state.index.usage[name].memory_bytes > memory_quota(state, project) // 2
 
 
+def has_much_code(state: State, name: str) -> bool:
+    """Whether templates and releases take more than a quarter of a project's quota."""
+    project = state.projects.get(name) or Project(name)
+    return state.index.usage[name].code_bytes > memory_quota(state, project) // 4
+
+
 def memory_quota(state: State, project: Project) -> int:
     """Return the memory quota that applies to a project now.
 

@@ -91,3 +91,15 @@ def test_nothing_is_left_after_the_last_call_and_nothing_is_deleted_before() -> 
     assert cluster.leader.idle_ms(cluster.clock) is None
     with pytest.raises(NotFound):
         cluster.start()
+
+
+def test_the_templates_of_finished_calls_do_not_fill_a_project() -> None:
+    cluster = Cluster(memory_bytes_max=2 << 20)
+    cluster.join()
+
+    for number in range(50):  # each closure has a template of its own, and 16 of these fill the quota
+        cluster.run(templates.put_template, Template(f"closure-{number}", payload=bytes(60_000)))
+        cluster.report(cluster.start(f"closure-{number}"))
+        cluster.advance(1_000)
+
+    assert len(cluster.state.templates) < 15
