@@ -111,7 +111,8 @@ const withLinks = (step) =>
     .map((part, at) => (at % 2 ? html`<a href=${here({ step: part, attempt: "" })}>step ${part}</a>` : part));
 
 function Details({ job, step, query }) {
-  const hasLog = step.task !== null && (step.started_at_ms || ["running", "succeeded", "failed"].includes(step.state));
+  const hasLog =
+    step.task !== null && (step.started_at_ms || ["running", "succeeded", "failed"].includes(step.state));
   const facts = [
     step.line && html`<code>${step.line}</code>`,
     `began ${absolute(step.began_at_ms)}`,

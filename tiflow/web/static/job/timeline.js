@@ -213,7 +213,11 @@ function Chart({ job, bars, length, from, to }) {
 
 function Attempts({ job, bars }) {
   const columns = [
-    ["Task", "", (bar) => (bar.attempt ? html`<${Name} href=${logOf(job, bar)} text=${nameOf(bar)} />` : nameOf(bar))],
+    [
+      "Task",
+      "",
+      (bar) => (bar.attempt ? html`<${Name} href=${logOf(job, bar)} text=${nameOf(bar)} />` : nameOf(bar)),
+    ],
     ["Outcome", "w3", (bar) => html`<${State} of=${bar.outcome} />`],
     ["Executor", "wide", (bar) => executorLink(bar.executor)],
     ["Attempt", "w2 number wide", (bar) => bar.attempt || "–"],
