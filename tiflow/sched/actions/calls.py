@@ -204,7 +204,7 @@ def discard(state: State, call: Call) -> None:
         state.workflows.delete(call.uid)
     if state.index.parts.with_prefix((call.uid,), 1):
         state.chores.put(Chore(call.uid, Work.PURGE))
-    if call.request.function not in state.index.function_uses:
+    if (call.request.function, "") not in state.index.template_uses:
         _free_template(state, call.request.function)
 
 
