@@ -107,20 +107,20 @@ def test_the_stdout_of_a_command_can_be_its_result_and_its_output_files_can_be_f
     cluster.cli("job", "files", "report", "--to", str(tmp_path / "all"), check=True)
     cluster.cli("job", "files", "report", "--task", "1", "--to", str(tmp_path / "one"), check=True)
 
-    assert re.search(r"main +0 +x +x\n", shown)
+    assert re.search(r"\n +0 +x +x\n", shown)
     assert [result["value"] for result in results] == ["x\n", "y\n"]
     assert [(file["index"], file["name"], file["size_bytes"]) for file in listed] == [
         (0, "a/0.csv", 2),
         (1, "a/1.csv", 2),
     ]
-    assert [(tmp_path / f"all/main/{index}/a/{index}.csv").read_text() for index in (0, 1)] == ["x\n", "y\n"]
+    assert [(tmp_path / f"all/{index}/a/{index}.csv").read_text() for index in (0, 1)] == ["x\n", "y\n"]
     assert [path.name for path in (tmp_path / "one").rglob("*.csv")] == ["1.csv"]
     client = cluster.client()
     assert b"`outputs` keeps files" in b"".join(chunk.data for chunk in client.job("report").logs(0, stream="stderr"))
     (_, file) = client.job("report").files()
     client.job("report").delete()
     eventually(lambda: not any(cluster.directory.glob("*/files/*")))
-    with pytest.raises(NotFound, match=r"file a/1\.csv of task 1 of group main"):
+    with pytest.raises(NotFound, match=r"file a/1\.csv of task 1"):
         list(file.read())
 
 

@@ -27,7 +27,7 @@ def test_a_paused_job_starts_nothing_until_it_is_resumed(cluster: Cluster, tmp_p
     assert start_command(client, ["true"]).wait(timeout=60).state == "succeeded", "other jobs continue"
 
     assert job.info().succeeded == paused.succeeded < 12
-    assert paused.waiting == (f"main: {12 - paused.succeeded} of 12 tasks wait: the job is paused",)
+    assert paused.waiting == (f"{12 - paused.succeeded} of 12 tasks wait: the job is paused",)
     shown = cluster.cli("job", "resume", "pausable", "--json", check=True)
     assert json.loads(shown.stdout)["state"] == "running"
     assert job.wait(timeout=20).succeeded == 12

@@ -58,11 +58,11 @@ def test_a_job_is_submitted_read_retried_and_deleted(http: Http):
     ended = http("GET", f"{path}?wait=30s&include_config=true")
 
     assert (again["uid"], ended["state"], ended["error"]["code"]) == (job["uid"], "failed", "JOB_FAILED")
-    assert ended["spec"]["groups"][0]["env"] == {"A": "******"}
+    assert ended["spec"]["tasks"]["env"] == {"A": "******"}
     assert http.all(f"{path}/tasks?page_size=2", "tasks", "item") == list("xyz")
-    assert http.all(f"{path}/tasks?group=main&start=1", "tasks", "item") == list("yz")
-    assert http.all(f"{path}/tasks?page_size=1&state=succeeded", "tasks", "group", "index") == ["main/0", "main/2"]
-    http("POST", f"{path}/retry", {"group": "main"})
+    assert http.all(f"{path}/tasks?start=1", "tasks", "item") == list("yz")
+    assert http.all(f"{path}/tasks?page_size=1&state=succeeded", "tasks", "index") == ["0", "2"]
+    http("POST", f"{path}/retry", {})
     http("GET", f"{path}?wait=30s")
     assert "retried/ada" in http.all(f"{path}/events?page_size=2", "events", "kind", "by")
     assert (http("DELETE", path), http.send("GET", path)[0]) == ({}, 404)
@@ -96,7 +96,7 @@ def test_a_rare_failure_is_on_the_first_page_of_a_clone(http: Http):
     assert ([task["index"] for task in page["tasks"]], page["next_page_token"]) == ([4_095, 4_096, 9_000], "")
     assert http("GET", "search?q=again/9000")["hits"][0] == {
         "kind": "task",
-        "name": "again/main/9000",
+        "name": "again/9000",
         "state": "failed",
         "call": "-1",
     }

@@ -112,7 +112,6 @@ class Task(Struct, frozen=True, forbid_unknown_fields=True):
 
     cluster_id: Text
     job_uid: Count
-    group: Text
     index: Count
     attempt: Count
 
@@ -268,8 +267,7 @@ class RetryJob(Request[JobInfo], frozen=True):
     right = Right(SUBMITTER, job="id")
     id: Text
     token: Text
-    group: Text = ""  #: only tasks of this group; "": all groups
-    tasks: tuple[tuple[Count, Count], ...] = ()  #: ranges [start, stop) of the group; (): all tasks
+    tasks: tuple[tuple[Count, Count], ...] = ()  #: ranges [start, stop) of indexes; (): all tasks
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
     same_version: bool = False  #: whether a workflow of an app keeps its version
     from_step: Count | Text | None = None  #: number or name of a step that is repeated, with all later steps
@@ -317,23 +315,21 @@ class WaitJobs(Request[tuple[JobInfo, ...]], frozen=True):
 
 
 class GetGrid(Request[tuple[int, bytes]], frozen=True):
-    """Return the number of tasks of a group, and their states (`master/views/task_states.py`) as gzip."""
+    """Return the number of tasks of a job, and their states (`master/views/task_states.py`) as gzip."""
 
     right = Right(VIEWER, job="id")
     reads = True
     id: Text
-    group: Text = ""
 
 
 class ListTasks(Request[tuple[TaskInfo, ...]], frozen=True):
     right = Right(VIEWER, job="id")
     reads = True
     id: Text
-    group: Text = ""
     start: Count = 0
     limit: Count = 100
     waiter: Task | None = None
-    states: Annotated[tuple[Text, ...], Meta(max_length=7)] = ()  #: only tasks of `group` in these states; (): all
+    states: Annotated[tuple[Text, ...], Meta(max_length=7)] = ()  #: only tasks in these states; (): all
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
@@ -341,7 +337,6 @@ class GetAttempts(Request[TaskAttempts], frozen=True):
     right = Right(VIEWER, job="id")
     reads = True
     id: Text
-    group: Text
     index: Count
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
@@ -353,7 +348,6 @@ class GetStack(Request[TaskStack], frozen=True):
     reads = True
     is_slow = True
     id: Text
-    group: Text = ""  #: "": the first group if `index` is set, otherwise any group
     index: Count | None = None  #: None: the running task that was placed first
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
@@ -417,7 +411,6 @@ class GetJobStory(Request[JobStory], frozen=True):
     right = Right(VIEWER, job="id")
     reads = True
     id: Text
-    group: Text = ""  #: required with `index`
     index: Count | None = None  #: None: all tasks
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 

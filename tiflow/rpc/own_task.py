@@ -16,7 +16,6 @@ def own_task() -> Task | None:
         return Task(
             cluster_id=cluster_id,
             job_uid=int(variables["TIFLOW_JOB_UID"]),
-            group=variables["TIFLOW_GROUP"],
             index=int(variables["TIFLOW_INDEX"]),
             attempt=int(variables["TIFLOW_ATTEMPT"]),
         )

@@ -18,7 +18,7 @@ LIMITS_PER_GROUP_MAX = 8
 CONCURRENCY_MAX = 10_000_000
 RATE_COUNT_MAX = 100_000  #: the state keeps the time of each start within the window
 WINDOW_MS_MAX = 31 * 86_400_000
-JOB_PREFIX = "job:"  #: prefix of the names of limits that belong to one group of one job
+JOB_PREFIX = "job:"  #: prefix of the names of limits that belong to one job
 
 
 class Rate(Record, frozen=True):
@@ -37,7 +37,7 @@ NO_RATE = Rate(0, 0)
 class LimitSpec(Record, frozen=True):
     """The definition of a limit. With neither `concurrency` nor `rate`, it refers to an existing limit."""
 
-    #: unique in the project. With "", the limit belongs to the group that uses it, and is named `job:ID/GROUP`
+    #: unique in the project. With "", the limit belongs to the job that uses it, and is named `job:ID`
     name: Annotated[str, Length(0, NAME_CHARS_MAX)]
     #: attempts that may run at the same time, per key; 0 means unlimited
     concurrency: Annotated[int, Between(1, CONCURRENCY_MAX, or_zero=True)] = 0

@@ -189,8 +189,7 @@ class Step(Record, frozen=True):
     attempt: int  #: the attempt that ended the step; until then, the running or the next attempt of its task
     outcome: Outcome | None = None
     ended_at_ms: Millis = 0
-    group: str = ""  #: with `index`, identifies the task that runs the step; "" if no task does
-    index: int = 0
+    index: int = 0  #: the number of the step if it runs as a task of its own; otherwise 0
     child_id: str = ""
     arrival: int = 0  #: for a signal that has arrived, a number that increases with each signal
     started_at_ms: Millis = 0  #: start of the first attempt of a call; 0 if no attempt has started

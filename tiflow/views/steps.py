@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 from tiflow.python import texts
-from tiflow.spec.model import MASTER_GROUP, Blob, KeptResult, Millis, Result
+from tiflow.spec.model import Blob, KeptResult, Millis, Result
 from tiflow.spec.steps import CALL, END, JOB, SIGNAL, Fold, Outcome, Step, StepPage
 
 NEEDS_SHOWN_MAX = 1_000
@@ -27,8 +27,9 @@ class StepInfo(Struct, frozen=True):
     ended_at_ms: Millis | None = None  #: time at which the step ended; None until then
     due_at_ms: Millis | None = None  #: end of the sleep or timeout, while the job waits for it
     attempt: int = 0  #: the latest or next attempt of a call; 0 for other steps
-    group: str = ""  #: with `index`, identifies the task that holds the output of a call; "" for other steps
-    index: int = 0  #: index of that task in `group`
+    #: index of the task that holds the output of a call: the number of the step, or 0 if the call ran in the
+    #: workflow's own process. None for other steps
+    task: int | None = None
     child: str = ""  #: id of the job that the step started or waits for; "" if there is none
     #: the arguments of a call or a job as a short text with secrets masked, such as ``region='asia', rows=<step 2>``.
     #: Like `result`, it is "" with the option ``show_values=False``
@@ -81,9 +82,9 @@ def state_of(step: Step, pending: Mapping[int, tuple[str, int]]) -> str:
 def _step_info(step: Step, page: StepPage) -> StepInfo:
     spec, outcome = step.spec, step.outcome or Outcome()
     state, attempt = page.states.get(spec.number) or (state_of(step, {}), step.attempt)
-    group = step.group or MASTER_GROUP
+    task: int | None = step.index
     if spec.kind != CALL or state == "skipped":  # the step has no task
-        group, attempt = "", 0
+        task, attempt = None, 0
     until_ms = step.ended_at_ms or page.now_ms
     started_at_ms, ran_ms = step.started_at_ms, step.ran_ms
     if spec.kind == JOB and step.child_id:
@@ -100,8 +101,7 @@ def _step_info(step: Step, page: StepPage) -> StepInfo:
         ended_at_ms=step.ended_at_ms or None,
         due_at_ms=step.due_at_ms if state == "waiting" else None,
         attempt=attempt,
-        group=group,
-        index=step.index,
+        task=task,
         child=step.child_id,
         arguments=spec.arguments or "",
         result=step_result(step, show_values=page.show_values),

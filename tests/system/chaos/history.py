@@ -120,9 +120,9 @@ def a_job(_: Sequence[Operation]) -> tuple[Hashable, Step]:
 
 
 def _submit(client: tiflow.Client, key: str, name: str) -> str:
-    group = GroupSpec(name=name, work=Command(("true",)), selectors=NOWHERE)
+    group = GroupSpec(name="main", work=Command(("true",)), selectors=NOWHERE)
     try:
-        client.start(JobSpec(id=key, groups=(group,), keep_ms=KEEP_S * 1_000))
+        client.start(JobSpec(id=key, groups=(group,), labels={"by": name}, keep_ms=KEEP_S * 1_000))
     except AlreadyExists:
         return "exists"
     return "done"
@@ -141,4 +141,4 @@ def _read(client: tiflow.Client, key: str) -> Any:
         job = client.job(key).info()
     except NotFound:
         return MISSING
-    return job.groups[0].name, job.state
+    return job.labels["by"], job.state

@@ -46,16 +46,16 @@ def test_the_resource_usage_of_tasks_is_shown_for_jobs_and_tasks_and_in_metrics(
     python.wait(timeout=30)
 
     for one in (job, python):
-        (group,) = one.info().groups
-        assert 0.02 < group.cpu_s < 20
-        assert 80 << 20 < group.memory_bytes < 400 << 20
-    for task in python.tasks(group="main"):
+        tasks = one.info().tasks
+        assert 0.02 < tasks.cpu_s < 20
+        assert 80 << 20 < tasks.memory_bytes < 400 << 20
+    for task in python.tasks():
         assert task.cpu_s is not None
         assert 0.01 < task.cpu_s < 10
         assert task.memory_bytes is not None
         assert task.memory_bytes > 80 << 20
     shown = cluster.cli("job", "get", python.id, "--json", check=True)
-    assert json.loads(shown.stdout)["groups"][0]["cpu_s"] > 0.02
+    assert json.loads(shown.stdout)["tasks"]["cpu_s"] > 0.02
     leader = cluster.wait_leader()
     lines = cluster.get(leader).splitlines()
     (line,) = [line for line in lines if line.startswith("tiflow_task_cpu_seconds_total ")]
@@ -228,6 +228,6 @@ def test_an_executor_that_dies_repeatedly_is_excluded_and_its_job_succeeds(new_c
         (one.attempt, one.kind, one.executor) for one in client.job(job.id).history().tasks if one.kind != "started"
     ]
     assert steps == [(1, "placed", "sick"), (1, "lost", "sick"), (2, "placed", "e1"), (2, "succeeded", "e1")]
-    assert "its agent died" in cluster.cli("job", "history", job.id, "--task", "main/0", check=True).stdout
-    with pytest.raises(NotFound, match="the group has 1 tasks, numbered from 0"):
-        client.job(job.id).history(group="main", index=7)
+    assert "its agent died" in cluster.cli("job", "history", job.id, "--task", "0", check=True).stdout
+    with pytest.raises(NotFound, match="the job has 1 tasks, numbered from 0"):
+        client.job(job.id).history(index=7)

@@ -38,7 +38,7 @@ def test_an_urgent_large_task_starts_before_the_small_tasks_that_wait(new_cluste
     assert "room is reserved on e1" in " ".join(cluster.cli("job", "get", "large", check=True).stdout.split())
     for ended, gate in enumerate(gates[:3], start=1):
         gate.touch()
-        eventually(lambda ended=ended: small.info().groups[0].succeeded == ended)
+        eventually(lambda ended=ended: small.info().tasks.succeeded == ended)
         assert "have reserved their room for job large" in small.info().explanations[0].summary
     assert len(started(log)) == 4
 

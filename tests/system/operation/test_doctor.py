@@ -105,7 +105,7 @@ def test_executors_are_shown_selected_and_drained(new_cluster):
     def run(*args: str) -> str:
         return cluster.cli("executor", *args, check=True).stdout
 
-    assert run("get", name).splitlines()[-1].split()[:3] == ["long", "main/0", "1"]
+    assert run("get", name).splitlines()[-1].split()[:3] == ["long", "0", "1"]
     assert "executor_started" in run("get", name, "--log")
     got = cluster.cli("executor", "get", name, "e9", other, "--json")
     assert (got.returncode, [one["running"] for one in json.loads(got.stdout)]) == (3, [1, 0])

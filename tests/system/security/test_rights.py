@@ -238,7 +238,7 @@ def test_lists_show_only_the_own_projects_and_viewers_see_no_input(callers: Call
         api.GetJob(first.id, True),
         api.GetJob(long.id, True),
         api.ListTasks(first.id),
-        api.GetAttempts(first.id, "main", 0),
+        api.GetAttempts(first.id, 0),
     )
     for request in inputs:
         assert ["hunter2" in repr(one._masters.call(request)) for one in (submitter, viewer)] == [True, False]

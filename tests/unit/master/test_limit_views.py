@@ -114,7 +114,7 @@ async def test_the_limit_of_a_job_is_listed_until_the_job_ends():
     cluster = Cluster()
     cluster.join()
     start(cluster, "j", [""] * 2, LimitSpec("", 1))
-    assert [one.name for one in await list_limits(cluster)] == ["job:j/main"]
+    assert [one.name for one in await list_limits(cluster)] == ["job:j"]
 
     cluster.drain_work()
 

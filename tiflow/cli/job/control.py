@@ -16,7 +16,7 @@ from tiflow.cli.common.names import JOB
 from tiflow.cli.common.options import given, timeout_option
 from tiflow.cli.common.output import echo, note, plural
 from tiflow.cli.common.several import for_each
-from tiflow.cli.common.tasks import Task, TaskType
+from tiflow.cli.common.tasks import TASK
 from tiflow.cli.job.selection import Action, read_ids, select, selection_options
 from tiflow.cli.job.text import verdict
 from tiflow.client.job import Job
@@ -101,16 +101,11 @@ def resume(reason: str, **options: Any) -> int:
 
 @command()
 @selection_options
-@click.option("--group", default="", help="Only tasks of this group.")
-@click.option(
-    "--task", "tasks", multiple=True, type=TaskType(), help="Only this task; may be repeated for one group."
-)
+@click.option("--task", "tasks", multiple=True, type=TASK, metavar="INDEX", help="Only this task; may be repeated.")
 @click.option("--same-version", is_flag=True, help="Continue workflows with the version that they ran before.")
 @click.option("--from", "from_step", metavar="STEP", help="Rerun workflows from this step: a number, a name, or 2.3.")
 @click.option("--wait", "waits", is_flag=True, help="Wait until the jobs have ended, like `tiflow job wait`.")
-def retry(
-    group: str, tasks: tuple[Task, ...], same_version: bool, from_step: str | None, waits: bool, **options: Any
-) -> int:
+def retry(tasks: tuple[int, ...], same_version: bool, from_step: str | None, waits: bool, **options: Any) -> int:
     """Retry the failed tasks of jobs that have ended.
 
     Tasks that failed or were canceled run again. Tasks that succeeded keep their results. Functions of an app run
@@ -128,14 +123,11 @@ def retry(
     \b
     Examples:
       tiflow job retry nightly
-      tiflow job retry nightly --task convert/3 --task convert/7 --wait
+      tiflow job retry nightly --task 3 --task 7 --wait
       tiflow job retry --all --function shop/send_invoice --since 2h
       tiflow job retry order-42 --from charge --same-version
     """
-    for task in tasks:
-        group = task.of(group).group
-    indexes = [task.index for task in tasks]
-    retry_job = partial(Job.retry, group=group, tasks=indexes, same_version=same_version, from_step=from_step)
+    retry_job = partial(Job.retry, tasks=tasks, same_version=same_version, from_step=from_step)
 
     def check(job: JobInfo) -> None:
         if job.durable:

@@ -24,10 +24,10 @@ from tiflow.cli.common.output import (
 )
 from tiflow.cli.common.several import for_each
 from tiflow.cli.job.records import JobDescription
-from tiflow.cli.job.text import acknowledged_by, long_cell, task_name, took
+from tiflow.cli.job.text import acknowledged_by, long_cell, took
 from tiflow.spec.steps import StepState
 from tiflow.views.attempts import ErrorGroup, JobDetails
-from tiflow.views.records import FollowUpInfo, JobInfo
+from tiflow.views.records import FollowUpInfo, JobInfo, TaskCounts
 from tiflow.views.steps import JobSteps, StepInfo
 
 SHOWN_ERRORS, SHOWN_EXECUTORS = 5, 3
@@ -75,14 +75,11 @@ def get(job_ids: tuple[str, ...], spec: bool, steps_from: int | None, steps_stat
 
 
 def _describe(id: str) -> JobDescription:
-    from tiflow.base.masking import masked
+    from tiflow.views.specs import shown_spec
 
     spec = connect().job(id).info(spec=True).spec
     assert spec is not None
-    shown = masked(spec)
-    for group in shown["groups"]:
-        del group["items"]  # masters do not send the items, and [] would suggest that there are none
-    return JobDescription(id, shown)
+    return JobDescription(id, shown_spec(spec))
 
 
 def _show_job(info: JobDetails) -> None:
@@ -123,7 +120,7 @@ def _show_job(info: JobDetails) -> None:
     if info.steps is not None:
         _show_steps(info.id, info.steps)
     else:
-        _show_groups(info)
+        _show_counts(info.tasks)
     _show_conditions(info)
     if info.failed and not info.durable:
         echo()
@@ -164,7 +161,7 @@ def print_errors(info: JobDetails, *, err: bool) -> None:
         return
     shown = info.errors.errors if is_wide() else info.errors.errors[:SHOWN_ERRORS]
     for one in shown:
-        example = f"{task_name(one)} ({one.item})" if one.item else task_name(one)
+        example = f"task {one.index} ({one.item})" if one.item else f"task {one.index}"
         if one.example.strip() != one.message:
             example += f": {one.example.strip()}"
         echo(f"{one.count} \N{MULTIPLICATION SIGN} {one.message}, {_places(one)}\nexample: {example}", err=err)
@@ -172,7 +169,7 @@ def print_errors(info: JobDetails, *, err: bool) -> None:
     if more > 0:
         echo(f"… and {more} more; see `tiflow job tasks {info.id} --state failed`", err=err)
     if shown:
-        note(f"to see the output: tiflow job logs {info.id} --task {task_name(shown[0])}")
+        note(f"to see the output: tiflow job logs {info.id} --task {shown[0].index}")
 
 
 def _places(error: ErrorGroup) -> str:
@@ -186,25 +183,13 @@ def _places(error: ErrorGroup) -> str:
     return ", ".join(places)
 
 
-def _show_groups(info: JobInfo) -> None:
-    counts = ("TASKS", "OK", "FAILED", "CANCELED", "SKIPPED", "RUNNING", "WAITING")
+def _show_counts(tasks: TaskCounts) -> None:
+    counts = tasks.total, tasks.succeeded, tasks.failed, tasks.canceled, tasks.skipped, tasks.running, tasks.waiting
+    cpu = span(tasks.cpu_s) if tasks.cpu_s else "-"
+    memory = size(tasks.memory_bytes) if tasks.memory_bytes else "-"
     print_table(
-        ("GROUP", *counts, "ENDED-CPU", "ENDED-MEMORY"),
-        [
-            (
-                one.name,
-                one.total,
-                one.succeeded,
-                one.failed,
-                one.canceled,
-                one.skipped,
-                one.running,
-                one.waiting,
-                span(one.cpu_s) if one.cpu_s else "-",
-                size(one.memory_bytes) if one.memory_bytes else "-",
-            )
-            for one in info.groups
-        ],
+        ("TASKS", "OK", "FAILED", "CANCELED", "SKIPPED", "RUNNING", "WAITING", "ENDED-CPU", "ENDED-MEMORY"),
+        [(*counts, cpu, memory)],
     )
 
 
@@ -212,7 +197,7 @@ def _show_conditions(info: JobInfo) -> None:
     for reason in info.explanations:
         if reason.executors and reason.filters and not reason.candidates:
             echo()
-            echo(f"executors for group {reason.group}:")
+            echo(f"executors for {reason.step}:" if reason.step else "executors:")
             rows = [(one.name, one.wants, one.removes, one.leaves) for one in reason.filters]
             print_table(
                 ("CONDITION", "REQUIRED", "EXCLUDED", "REMAINING"), [("alive", "", "-", reason.executors), *rows]
@@ -229,7 +214,7 @@ def _show_steps(job_id: str, page: JobSteps) -> None:
                 step.child or step.name or "-",
                 step.state,
                 step.attempt or "-",
-                task_name(step) if step.group else "-",
+                "-" if step.task is None else step.task,
                 step.line or "-",
                 when(step.began_at_ms),
                 *_step_times(step),
@@ -271,10 +256,10 @@ def _step_result(step: StepInfo) -> str:
 
 
 def _show_spec(job: JobDescription) -> None:
-    print_fields(_flat({**job.spec, "groups": None, "open": None}))
-    for group in job.spec["groups"]:
-        echo()
-        print_fields(_flat({"group": group["name"], **group["work"], **group, "name": None, "work": None}))
+    print_fields(_flat({**job.spec, "tasks": None, "open": None}))
+    tasks = job.spec["tasks"]
+    echo()
+    print_fields(_flat({**tasks["work"], **tasks, "work": None}))
 
 
 def _flat(table: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:

@@ -20,11 +20,10 @@ from tiflow.cli.common.output import (
     span,
     when,
 )
-from tiflow.cli.common.tasks import Task, TaskType
+from tiflow.cli.common.tasks import TASK
 from tiflow.cli.job.task_list import MEASURED, measured
-from tiflow.cli.job.text import cell_text, task_name
+from tiflow.cli.job.text import cell_text
 from tiflow.errors import escape
-from tiflow.spec.model import MASTER_GROUP
 from tiflow.views.attempts import Attempt, JobHistory
 from tiflow.views.steps import JobSteps
 
@@ -33,13 +32,13 @@ DRAWN_MAX = 100
 
 @command(reads=True, stale=True)
 @click.argument("job_id", metavar="ID", type=JOB)
-@click.option("--task", type=TaskType(), help="Show the attempts of this task, with their resources.")
+@click.option("--task", type=TASK, metavar="INDEX", help="Show the attempts of this task, with their resources.")
 @click.option(
     "--chart", is_flag=True, help="Draw a timeline of the attempts. Prints a table if stdout is not a terminal."
 )
 @click.option("--from", "from_s", type=Duration(), help="Begin the chart this long after the job was submitted.")
 @click.option("--to", "to_s", type=Duration(1), help="End the chart this long after the job was submitted.")
-def history(job_id: str, task: Task | None, chart: bool, from_s: float | None, to_s: float | None) -> None:
+def history(job_id: str, task: int | None, chart: bool, from_s: float | None, to_s: float | None) -> None:
     """Show the events of a job, and the attempts of its tasks.
 
     The table shows who changed the job, when and where each attempt ran, and why it ended. Consecutive tasks with the
@@ -48,10 +47,10 @@ def history(job_id: str, task: Task | None, chart: bool, from_s: float | None, t
     \b
     Examples:
       tiflow job history nightly
-      tiflow job history nightly --task convert/3
+      tiflow job history nightly --task 3
       tiflow job history nightly --chart --from 10m --to 12m
     """
-    if (from_s or to_s) and (task or not chart):
+    if (from_s or to_s) and (task is not None or not chart):
         raise click.UsageError("--from and --to need --chart, and cannot be used with --task")
     if from_s and to_s and to_s <= from_s:
         raise click.UsageError("--to must be later than --from")
@@ -60,8 +59,8 @@ def history(job_id: str, task: Task | None, chart: bool, from_s: float | None, t
     from_ms = info.submitted_at_ms + round((from_s or 0) * 1_000)
     to_ms = info.submitted_at_ms + round(to_s * 1_000) if to_s else 0
     now_ms = info.ended_at_ms or int(time.time() * 1_000)
-    if task:
-        found = job.history(task.index, group=task.group, attempts=True)
+    if task is not None:
+        found = job.history(task, attempts=True)
     else:
         found = job.history(attempts=chart, from_ms=from_ms if from_s else 0, to_ms=to_ms)
 
@@ -70,7 +69,7 @@ def history(job_id: str, task: Task | None, chart: bool, from_s: float | None, t
     elif chart and is_live():
         steps = job.info(details=True).steps if info.durable else None
         _draw(found.attempts, _step_names(steps), info.submitted_at_ms, from_ms, to_ms or now_ms, now_ms)
-    elif chart or task:
+    elif chart or task is not None:
         _show_attempts(found.attempts)
     else:
         _show_events(found)
@@ -83,7 +82,7 @@ def history(job_id: str, task: Task | None, chart: bool, from_s: float | None, t
 def _show_events(found: JobHistory) -> None:
     rows: list[tuple[int, int, str, str, object, str, str]] = []
     for step in found.tasks:
-        tasks = f"{step.group}/{step.start}"
+        tasks = str(step.start)
         if step.stop - step.start > 1:
             tasks += f"-{step.stop - 1}"
         details = [step.reason, "runs again" if step.again else ""]
@@ -134,12 +133,12 @@ def _show_attempts(attempts: Sequence[Attempt]) -> None:
 
 
 def _step_names(page: JobSteps | None) -> dict[str, str]:
-    """Map the task names of a workflow to its calls, including their arguments."""
+    """Map the tasks of a workflow to its calls, including their arguments."""
     if page is None:
         return {}
-    calls = (step for step in page.steps if step.group)
-    names = {task_name(step): f"{step.name}({cell_text(step.arguments)})" for step in calls}
-    return names | {f"{MASTER_GROUP}/0": "the workflow"}
+    calls = (step for step in page.steps if step.task)
+    names = {str(step.task): f"{step.name}({cell_text(step.arguments)})" for step in calls}
+    return names | {"0": "the workflow"}
 
 
 def _draw(
@@ -152,7 +151,9 @@ def _draw(
     for one in attempts[:DRAWN_MAX]:
         start_ms = one.started_at_ms or one.placed_at_ms or one.ended_at_ms or now_ms
         start, end = ((at_ms - from_ms) / length_ms for at_ms in (start_ms, one.ended_at_ms or now_ms))
-        name = names.get(_label(one), _label(one))
+        name = _label(one)
+        if one.attempt:
+            name = names.get(name, f"task {name}")
         bars.append((escape(f"{name} {one.outcome} on {one.executor}"), one.outcome, start, end))
     draw_bars(f"{span((from_ms - zero_ms) / 1_000)} to {span((to_ms - zero_ms) / 1_000)} after the submission", bars)
     if len(attempts) > DRAWN_MAX:
@@ -160,8 +161,8 @@ def _draw(
 
 
 def _label(attempt: Attempt) -> str:
-    if not attempt.group:
+    if not attempt.attempt:
         return f"{attempt.tasks} tasks"
     if attempt.tasks > 1:
-        return f"{task_name(attempt)} (+{attempt.tasks - 1})"
-    return task_name(attempt)
+        return f"{attempt.index} (+{attempt.tasks - 1})"
+    return str(attempt.index)

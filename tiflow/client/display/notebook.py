@@ -79,12 +79,7 @@ def show_futures(futures: Iterable[Future[Any]]) -> "_Display":
 
 
 def _job_table(job: JobInfo) -> Table:
-    groups = job.groups if len(job.groups) <= ROWS_MAX and job.type != "calls" else ()
-    named: list[tuple[str, Any]] = [(group.name, group) for group in groups] or [("tasks", job)]
-    rows = [
-        Row(name, one.total, one.running, one.succeeded, one.failed, one.canceled + one.skipped)
-        for name, one in named
-    ]
+    rows = [Row("tasks", job.total, job.running, job.succeeded, job.failed, job.canceled + job.skipped)]
     return Table(f"job {job.id}: {job.state}", rows, [*job.waiting[:ROWS_MAX], job.error], job.ended)
 
 

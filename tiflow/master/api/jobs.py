@@ -31,7 +31,6 @@ from tiflow.master.views.tasks import LIST_MAX, get_grid
 from tiflow.master.views.values import with_outcome
 from tiflow.master.work import admission, payloads
 from tiflow.master.work.admission import Admitted
-from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.steps import signal_value
 from tiflow.rpc import api
 from tiflow.sched.actions import archive as archiving
@@ -203,7 +202,7 @@ class JobService:
         shown = FollowUpInfo(job_id, info.state, "; ".join(filter(None, reasons)))
         if info.type != NOTIFICATION:
             return shown
-        return replace(shown, is_notification=True, attempts=job.attempt, group=MAIN_GROUP)
+        return replace(shown, is_notification=True, attempts=job.attempt)
 
     async def list_jobs(self, request: api.ListJobs, caller: Caller) -> JobPage:
         await self._context.read()
@@ -231,10 +230,10 @@ class JobService:
 
     async def get_job_story(self, request: api.GetJobStory, caller: Caller) -> JobStory:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
-        return history.job_story(state, job, request.group, request.index)
+        return history.job_story(state, job, request.index)
 
     async def get_grid(self, request: api.GetGrid, caller: Caller) -> tuple[int, bytes]:
-        return await get_grid(*await self._context.find(await self._context.read(), request.id), request.group)
+        return await get_grid(*await self._context.find(await self._context.read(), request.id))
 
     async def get_arguments(self, request: api.GetArguments, caller: Caller) -> bytes:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
@@ -322,10 +321,6 @@ class JobService:
         """Retry a job that is not a workflow. `state` is where the job was found."""
         job_id = job.request.id
         Length(1, TOKEN_CHARS_MAX).check("token", request.token)
-        if request.group not in ("", MAIN_GROUP):
-            raise InvalidArgument(
-                f"group {request.group[:140]} of job {job_id} not found; its groups are {MAIN_GROUP}"
-            )
         if job.retry_token != request.token and job.outcome is not None and job.kind is not Kind.SUBMISSIONS:
             self._context.leader.blobs.check_stored(state, job)
         await self.change(job_id, job.uid, retries.retry, job_id, job.uid, request.token, request.tasks, caller.name)

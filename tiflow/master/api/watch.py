@@ -9,7 +9,7 @@ from tiflow.daemon.eventloop import TIMER_STEP_S
 from tiflow.daemon.pacing import next_turn
 from tiflow.master.archive.archive import has_expired
 from tiflow.master.context import Context
-from tiflow.master.views.jobs import job_info, newly_placed
+from tiflow.master.views.jobs import job_info, placed_count
 from tiflow.master.views.results import next_row, rows_from
 from tiflow.rpc.api import WatchJob
 from tiflow.sched.state.calls import Call, Kind
@@ -35,7 +35,6 @@ class Watch:
         self._progress: Progress | None = None  #: at the last update
         self._sent_s = float("-inf")
         self._archived: tuple[State, Call] | None = None
-        self._cursors: dict[str, int] = {}  #: the last cursor sent for each group
 
     async def updates(self) -> AsyncIterator[JobUpdate]:
         """Yield the job now and whenever it changes, with its result rows, until it has ended and all rows were sent.
@@ -83,7 +82,7 @@ class Watch:
         self._revision, self._progress = info.revision, self._context.progress_of(job.uid)
         if self._progress is not None:
             info = replace(info, progress=self._progress)
-        return JobUpdate(info, rows, newly_placed(state, job, self._cursors), next_row=self._row)
+        return JobUpdate(info, rows, placed_count(state, job), next_row=self._row)
 
     async def _wait(self, loop: asyncio.AbstractEventLoop) -> None:
         """Wait until the next update is due."""

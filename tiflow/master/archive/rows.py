@@ -27,7 +27,7 @@ from tiflow.sched.state.cluster import Bounds, Release, Template
 from tiflow.sched.state.parts import Chunk, Input, Map, Page, Signal, Step, Workflow
 from tiflow.sched.state.state import State
 from tiflow.spec.model import NOTIFICATION
-from tiflow.views.records import GroupProgress, JobInfo
+from tiflow.views.records import JobInfo, TaskCounts
 
 ROW_BYTES = 150  #: approximate size of a row with its index entries, apart from its long values
 COMPRESSED_BYTES_MIN = 2_000  #: compressing less would take longer than storing it
@@ -104,7 +104,7 @@ def job_row(state: State, job: Call, code: str = "", change: int = 0) -> JobRow:
         log.exception("job_not_described", throttle="job_not_described", job_id=job.request.id)
         info = _bare_info(state, job)
         packed = None if job.outcome is None else _encode(info)
-    (counts,) = info.groups
+    counts = info.tasks
     kept_until_ms, keep_ms = 0, options_of(state, job).keep_ms
     if job.outcome is not None and keep_ms is not None:
         kept_until_ms = job.ended_at_ms + keep_ms
@@ -139,7 +139,7 @@ def _bare_info(state: State, job: Call) -> JobInfo:
         state=job_state(state, job),
         type=NOTIFICATION if is_notification else "python",
         project=job.request.project,
-        groups=(GroupProgress(total=job.count),),
+        tasks=TaskCounts(total=job.count),
         submitted_at_ms=job.submitted_at_ms,
         ended_at_ms=job.ended_at_ms or None,
     )

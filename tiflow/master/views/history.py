@@ -13,10 +13,9 @@ from msgspec.structs import replace
 
 from tiflow.base import bitsets
 from tiflow.master.views import task_states
-from tiflow.master.views.jobs import ENDED_STATES, check_task, early_error, group_name, task_counts
+from tiflow.master.views.jobs import ENDED_STATES, check_task, early_error, task_counts
 from tiflow.master.views.schedules import no_items_warning
 from tiflow.master.views.tasks import executor_name
-from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.outcomes import TASK_FAILURES, attempt_text, error_text, tasks_text
 from tiflow.master.work.steps import rows_of, warnings_of
 from tiflow.sched.actions import results
@@ -157,27 +156,26 @@ def outcomes_text(state: State, job: Call) -> str:
 
 class AttemptLog(NamedTuple):
     attempts: list[Attempt]
-    retried: set[tuple[str, int, int]]  #: group, index and number of the attempts after which another one follows
+    retried: set[tuple[int, int]]  #: index and number of the attempts after which another one follows
     omitted: int  #: about how many older attempts are left out
 
 
-def attempt_log(state: State, job: Call, group: str = "", index: int | None = None) -> AttemptLog:
+def attempt_log(state: State, job: Call, index: int | None = None) -> AttemptLog:
     """Return the newest attempts of all tasks of a job, or the attempts of one task. Raises NotFound."""
     log = AttemptLog([], set(), 0)
     if index is not None:
-        group = group or group_name(job)
-        check_task(state, job, group, index)
-        task = task_states.task_at(state, job, group, index)
+        check_task(state, job, index)
+        task = task_states.task_at(state, job, index)
         if task is None:
             return log
-        _add_ended(state, log, group, index, 1, task.attempts, is_unfinished=task.call is not None)
+        _add_ended(state, log, index, 1, task.attempts, is_unfinished=task.call is not None)
         if task.call is not None:
-            _add_lease(state, log, group, task.call, index - _offset_in_row(state, job, task.call, index), index)
+            _add_lease(state, log, task.call, index - _offset_in_row(state, job, task.call, index), index)
         return log
 
     if job.uid in state.maps:
         return log._replace(omitted=_add_map(state, log, job, 0))
-    _add_call(state, log, group_name(job), job, 0)
+    _add_call(state, log, job, 0)
     if job.kind is Kind.WORKFLOW:
         return log._replace(omitted=_add_steps(state, log, job))
     return log
@@ -198,7 +196,7 @@ def _add_map(state: State, log: AttemptLog, owner: Call, offset: int) -> int:
     for page in task_states.last_pages(state, owner.uid, PAGES_MAX):
         for result in map(results.decode_result, page.results):
             omitted -= result.count
-            _add_ended(state, log, MAIN_GROUP, offset + result.position, result.count, result.attempts)
+            _add_ended(state, log, offset + result.position, result.count, result.attempts)
 
     for _, position, uid in state.index.owned.with_prefix((owner.uid,), ROWS_MAX):
         row = state.calls[uid]
@@ -207,7 +205,7 @@ def _add_map(state: State, log: AttemptLog, owner: Call, offset: int) -> int:
         if row.kind is Kind.MAP:
             _add_map(state, log, row, position)
         elif row.phase is not Phase.FAILED or owner.kind is Kind.MAP:  # a page has the failure of a submitted call
-            _add_call(state, log, MAIN_GROUP, row, offset + position)
+            _add_call(state, log, row, offset + position)
     return max(0, omitted)
 
 
@@ -221,24 +219,23 @@ def _add_steps(state: State, log: AttemptLog, job: Call) -> int:
             continue
         call = state.calls.get(step.call)
         if call is None:
-            _add_ended(state, log, MAIN_GROUP, number, 1, step.attempts)
+            _add_ended(state, log, number, 1, step.attempts)
         else:
-            _add_call(state, log, MAIN_GROUP, call, number)
+            _add_call(state, log, call, number)
     return progress.steps - len(keys)
 
 
-def _add_call(state: State, log: AttemptLog, group: str, call: Call, start: int) -> None:
+def _add_call(state: State, log: AttemptLog, call: Call, start: int) -> None:
     is_unfinished = call.outcome is None and call.stop is None
     left = bitsets.runs(call.lease.left, start) if call.lease is not None else [(start, start + call.count)]
     for first, stop in left:
-        _add_ended(state, log, group, first, stop - first, call.attempts, is_unfinished=is_unfinished)
-    _add_lease(state, log, group, call, start)
+        _add_ended(state, log, first, stop - first, call.attempts, is_unfinished=is_unfinished)
+    _add_lease(state, log, call, start)
 
 
 def _add_ended(
     state: State,
     log: AttemptLog,
-    group: str,
     start: int,
     count: int,
     attempts: tuple[calls.Attempt, ...],
@@ -253,13 +250,13 @@ def _add_ended(
         name, times_ms = executor_name(state, attempt.executor), (attempt.granted_at_ms, started_at_ms)
         outcome, reason = outcome_name(attempt.code), attempt_text(attempt)
         log.attempts.append(
-            Attempt(name, group, start, count, attempt.number, outcome, *times_ms, attempt.ended_at_ms, reason=reason)
+            Attempt(name, start, count, attempt.number, outcome, *times_ms, attempt.ended_at_ms, reason=reason)
         )
         if attempt.code is not Code.SUCCEEDED and (is_unfinished or attempt is not attempts[-1]):
-            log.retried.add((group, start, attempt.number))
+            log.retried.add((start, attempt.number))
 
 
-def _add_lease(state: State, log: AttemptLog, group: str, call: Call, start: int, only: int | None = None) -> None:
+def _add_lease(state: State, log: AttemptLog, call: Call, start: int, only: int | None = None) -> None:
     """Add the running attempt of a call whose first task is `start`, or of `only` one of its tasks."""
     lease = call.lease
     if lease is None:
@@ -272,7 +269,7 @@ def _add_lease(state: State, log: AttemptLog, group: str, call: Call, start: int
     ):
         for first, stop in bitsets.runs(tasks & wanted, start):
             log.attempts.append(
-                Attempt(name, group, first, stop - first, call.attempt, outcome, lease.granted_at_ms, started_at_ms)
+                Attempt(name, first, stop - first, call.attempt, outcome, lease.granted_at_ms, started_at_ms)
             )
 
 
@@ -290,14 +287,16 @@ def outcome_name(code: Code) -> str:
     return "failed" if code in TASK_FAILURES else "canceled"
 
 
-def job_story(state: State, job: Call, group: str = "", index: int | None = None) -> JobStory:
+def job_story(state: State, job: Call, index: int | None = None) -> JobStory:
     """Return the placements, starts and ends of all tasks of a job, or of one task. Raises NotFound."""
-    log = attempt_log(state, job, group, index)
+    log = attempt_log(state, job, index)
     steps = [step for attempt in log.attempts for step in _steps_of(attempt, log)]
     merged: list[TaskStep] = []
     for step in sorted(steps, key=lambda step: (_details_of(step), step.start)):
         last = merged[-1] if merged else None
         is_adjacent = last is not None and last.stop == step.start and _details_of(last) == _details_of(step)
+        if job.kind is Kind.WORKFLOW and step.start == 1:  # the function shares no event with its steps
+            is_adjacent = False
         if last is not None and is_adjacent and abs(step.at_ms - last.at_ms) <= MERGED_MS:
             merged[-1] = replace(last, stop=step.stop)
         else:
@@ -307,14 +306,14 @@ def job_story(state: State, job: Call, group: str = "", index: int | None = None
 
 
 def _steps_of(attempt: Attempt, log: AttemptLog) -> Iterator[TaskStep]:
-    tasks = (attempt.group, attempt.index, attempt.index + attempt.tasks, attempt.attempt, attempt.executor)
+    tasks = (attempt.index, attempt.index + attempt.tasks, attempt.attempt, attempt.executor)
     for kind, at_ms in (("placed", attempt.placed_at_ms), ("started", attempt.started_at_ms)):
         if at_ms:
             yield TaskStep(at_ms, at_ms, kind, *tasks, "", again=False)
     if attempt.ended_at_ms:
-        again = (attempt.group, attempt.index, attempt.attempt) in log.retried
+        again = (attempt.index, attempt.attempt) in log.retried
         yield TaskStep(attempt.ended_at_ms, attempt.ended_at_ms, attempt.outcome, *tasks, attempt.reason, again)
 
 
-def _details_of(step: TaskStep) -> tuple[str, str, int, str, str, bool]:
-    return step.kind, step.group, step.attempt, step.executor, step.reason, step.again
+def _details_of(step: TaskStep) -> tuple[str, int, str, str, bool]:
+    return step.kind, step.attempt, step.executor, step.reason, step.again

@@ -7,7 +7,6 @@ from tiflow.base import bitsets
 from tiflow.errors import NotFound
 from tiflow.master.views.results import next_row, outcome_at, results_from, task_error
 from tiflow.master.work import payloads
-from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.outcomes import TASK_FAILURES, code_text, error_text
 from tiflow.master.work.steps import warnings_of
 from tiflow.meta.records import JobRow
@@ -18,8 +17,8 @@ from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Event, Kind, Phase
 from tiflow.sched.state.parts import Map
 from tiflow.sched.state.state import State
-from tiflow.spec.model import MASTER_GROUP, NOTIFICATION, WEBHOOK, Command, GroupSpec
-from tiflow.views.records import GroupProgress, JobInfo, Placed
+from tiflow.spec.model import NOTIFICATION, WEBHOOK, Command, GroupSpec
+from tiflow.views.records import JobInfo, TaskCounts
 
 ENDED_STATES = {
     Phase.SUCCEEDED: "succeeded",
@@ -66,7 +65,7 @@ def job_info(state: State, job: Call) -> JobInfo:
         state=job_state(state, job),
         type=job_type(job, group),
         project=request.project,
-        groups=(counts,),
+        tasks=counts,
         submitted_at_ms=job.submitted_at_ms,
         started_at_ms=job.started_at_ms or None,
         ended_at_ms=job.ended_at_ms or None,
@@ -129,22 +128,17 @@ def job_function(job: Call, group: GroupSpec, labels: dict[str, str]) -> str:
     return group.work.deployed or group.work.function
 
 
-def group_name(job: Call) -> str:
-    """Return the name of the only entry of `JobInfo.groups`."""
-    return MASTER_GROUP if job.kind is Kind.WORKFLOW else MAIN_GROUP
-
-
 # ---- counts
 
 
-def task_counts(state: State, job: Call) -> GroupProgress:
-    """Return the only entry of `JobInfo.groups`."""
+def task_counts(state: State, job: Call) -> TaskCounts:
+    """Return `JobInfo.tasks`."""
     if job.uid in state.maps:
         return _counts_of_map(state, job, state.maps[job.uid])
     return _counts_of_call(job)
 
 
-def _counts_of_call(job: Call) -> GroupProgress:
+def _counts_of_call(job: Call) -> TaskCounts:
     """The calls of a workflow's steps are not counted."""
     succeeded = failed = canceled = running = waiting = 0
     outcome = job.outcome
@@ -165,19 +159,17 @@ def _counts_of_call(job: Call) -> GroupProgress:
     for attempt in job.attempts:
         cpu_us += attempt.cpu_us
         memory_bytes = max(memory_bytes, attempt.memory_bytes)
-    name = MASTER_GROUP if job.kind is Kind.WORKFLOW else MAIN_GROUP
-    return GroupProgress(name, 1, succeeded, failed, canceled, running, waiting, 0, cpu_us / 1e6, memory_bytes)
+    return TaskCounts(1, succeeded, failed, canceled, running, waiting, 0, cpu_us / 1e6, memory_bytes)
 
 
-def _counts_of_map(state: State, job: Call, progress: Map) -> GroupProgress:
+def _counts_of_map(state: State, job: Call, progress: Map) -> TaskCounts:
     owned_running = state.index.owned_running
     running = owned_running.get(job.uid, 0)
     if job.kind is Kind.SUBMISSIONS:  # the items of a submitted map are counted under that map
         for owner, items in owned_running.items():
             if owner in state.calls and state.calls[owner].owner == job.uid:
                 running += items
-    return GroupProgress(
-        name=MAIN_GROUP,
+    return TaskCounts(
         total=progress.count,
         succeeded=progress.succeeded,
         failed=progress.failed,
@@ -195,17 +187,13 @@ def _version_of_map(state: State, job: Call, progress: Map) -> str:
     return progress.version
 
 
-def newly_placed(state: State, job: Call, sent: dict[str, int]) -> tuple[Placed, ...]:
-    """Return the cursors that have changed since they were last `sent`, and update `sent`."""
+def placed_count(state: State, job: Call) -> int:
+    """Return `JobUpdate.placed`."""
     if not job.started_at_ms:
-        return ()
-    name, cursor = group_name(job), 1
+        return 0
     if job.uid in state.maps:
-        cursor = _cursor_of_map(state, job)
-    if sent.get(name, 0) == cursor:
-        return ()
-    sent[name] = cursor
-    return (Placed(name, cursor),)
+        return _cursor_of_map(state, job)
+    return 1
 
 
 def _cursor_of_map(state: State, job: Call) -> int:
@@ -308,21 +296,16 @@ def data_bytes(state: State, job: Call) -> int:
     return sum(blob.size_bytes for blob in blobs.union(job.request.blobs))
 
 
-def check_task(state: State, job: Call, group: str, index: int) -> None:
-    """Raise NotFound if the job does not have this task. With the index -1, only the group is checked."""
+def check_task(state: State, job: Call, index: int) -> None:
+    """Raise NotFound if the job does not have this task."""
     job_id = job.request.id
-    if job.kind is Kind.WORKFLOW and group == MAIN_GROUP:
-        if index >= 0 and (job.uid, index) not in state.steps:
+    if job.kind is Kind.WORKFLOW:
+        if index and (job.uid, index) not in state.steps:
             raise NotFound(f"job {job_id} has no step {index}; `tiflow job get {job_id}` lists the steps")
         return
-    if group != group_name(job):
-        names = f"{MASTER_GROUP}, {MAIN_GROUP}" if job.kind is Kind.WORKFLOW else MAIN_GROUP
-        raise NotFound(f"group {group} of job {job_id} not found; its groups are {names}")
     count = state.maps[job.uid].count if job.uid in state.maps else 1
     if index >= count:
-        raise NotFound(
-            f"task {index} of group {group} of job {job_id} not found; the group has {count} tasks, numbered from 0"
-        )
+        raise NotFound(f"task {index} of job {job_id} not found; the job has {count} tasks, numbered from 0")
 
 
 # ---- archived jobs
@@ -332,16 +315,15 @@ class _PackedInfo(JobInfo, frozen=True, omit_defaults=True):
     pass
 
 
-class _PackedProgress(GroupProgress, frozen=True, omit_defaults=True):
+class _PackedCounts(TaskCounts, frozen=True, omit_defaults=True):
     pass
 
 
 def pack_info(state: State, job: Call, info: JobInfo) -> bytes:
     """Return `JobRow.info`, given the result of `job_info`. Empty fields are left out, which halves its size."""
-    (counts,) = info.groups
-    packed, groups = _PackedInfo(*astuple(info)), (_PackedProgress(*astuple(counts)),)
+    packed, tasks = _PackedInfo(*astuple(info)), _PackedCounts(*astuple(info.tasks))
     arguments = payloads.preview_of(state, job)
-    return msgpack.encode(replace(packed, groups=groups, arguments=arguments))
+    return msgpack.encode(replace(packed, tasks=tasks, arguments=arguments))
 
 
 def archived_info(row: JobRow) -> JobInfo:

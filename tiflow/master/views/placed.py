@@ -39,7 +39,6 @@ def _tasks_of(state: State, session: Session | None, call: Call) -> Iterator[Pla
         for index in range(start, stop):
             yield PlacedTask(
                 job_id=location.job.request.id,
-                group=location.group,
                 index=index,
                 attempt=call.attempt,
                 state="running" if bitsets.has_bit(lease.begun, index - location.index) else "placed",

@@ -9,13 +9,12 @@ from collections.abc import Iterator
 from itertools import islice
 
 from tiflow.base import bitsets
-from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.outcomes import TASK_FAILURES, decode_result, error_text, exception_of, results_of
 from tiflow.sched.actions import results
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome
 from tiflow.sched.state.parts import CHUNK_ITEMS, Result
 from tiflow.sched.state.state import State
-from tiflow.spec.model import MASTER_GROUP, KeptResult
+from tiflow.spec.model import KeptResult
 from tiflow.views.records import Ended
 
 ROWS_PER_PAGE = 1_000  #: more than the results that fit into a page
@@ -215,7 +214,6 @@ def task_error(state: State, job: Call, result: Result, index: int) -> str:
 
 
 def _ended(state: State, job: Call, result: Result, row: int, start: int, stop: int) -> Ended:
-    group = MASTER_GROUP if job.kind is Kind.WORKFLOW else MAIN_GROUP
     outcome = result.outcome
     name, error, values, exception = "succeeded", "", b"", b""
     if outcome.code is Code.SUCCEEDED:
@@ -223,7 +221,7 @@ def _ended(state: State, job: Call, result: Result, row: int, start: int, stop: 
     else:
         name, error, exception = "failed", task_error(state, job, result, start), exception_of(outcome)
     if not result.attempts:
-        return Ended(group, start, stop, 0, name, "", job.ended_at_ms, error, 0.0, 0, row, "", values, exception)
+        return Ended(start, stop, 0, name, "", job.ended_at_ms, error, 0.0, 0, row, "", values, exception)
 
     attempt = result.attempts[-1]
     # A later incarnation of the executor uses the same directory, and still has the large results.
@@ -232,7 +230,6 @@ def _ended(state: State, job: Call, result: Result, row: int, start: int, stop: 
     if executor is not None and executor.is_alive:
         address = executor.address
     return Ended(
-        group=group,
         start=start,
         stop=stop,
         attempt=attempt.number,

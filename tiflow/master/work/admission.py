@@ -21,7 +21,6 @@ from tiflow.daemon.offload import INLINE_BYTES_MAX
 from tiflow.errors import FailedPrecondition
 from tiflow.master.work import options, payloads
 from tiflow.master.work.cache import Cache
-from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.sched.actions import jobs, limits
 from tiflow.sched.actions.admin.secrets import find_secret
 from tiflow.sched.actions.inputs import Source
@@ -41,6 +40,7 @@ from tiflow.spec.follow_ups import all_groups, changed, follow_ups
 from tiflow.spec.keys import derive_key, id_is_taken
 from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import (
+    MAIN_GROUP,
     MASTER_GROUP,
     TOKEN_CHARS_MAX,
     WEBHOOK,
@@ -244,8 +244,25 @@ def _template_of(group: GroupSpec, project: str, job_id: str = "") -> Template:
         is_workflow=options.is_workflow(shared),
         is_notification=isinstance(shared.work, model.Python) and shared.work.function == WEBHOOK,
         project=project,
+        process_key=process_key(shared, project),
     )
     return _templates.add(key, _named(template), 2 * len(template.payload))
+
+
+def process_key(group: GroupSpec, project: str) -> str:
+    """Return a digest of what async calls must have in common to share a process.
+
+    It covers what the executor applies once per process, and what the scheduler holds once per seat.
+    """
+    work = group.work
+    if group.calls_per_worker == 1 or not isinstance(work, Python) or not work.program.id:
+        return ""
+    files = [one.blob for one in group.attachments if one.role in ("pack", "packages")]
+    code = project, work.program, work.path, group.directory, group.files, files, group.packages, group.image
+    serial = [use.limit.name for use in group.limits if use.limit.concurrency == 1 and not use.limit.key]
+    settings = group.setup, group.env, group.secrets, group.threads, group.ulimits, serial
+    seat = group.resources, group.selectors, group.calls_per_worker, group.preemptible
+    return blake2b(_encode((code, settings, seat)), digest_size=16).hexdigest()
 
 
 def _named(template: Template) -> Template:
@@ -377,8 +394,11 @@ def may_be_archived(job_id: str, wall_ms: Millis) -> bool:
     return not (is_generated_id(job_id) and is_new_id(job_id, wall_ms))
 
 
-def store(state: State, admitted: Admitted, level: Level = Level.NEW) -> None:
+def store(state: State, admitted: Admitted, level: Level = Level.NEW, version: str = "") -> None:
     """An action that stores the templates of a description, and defines their limits.
+
+    Args:
+        version: For a child workflow, the version of its parent. Any other call uses the current version.
 
     Raises:
         InvalidField: The caller's options conflict with those of the deployed function.
@@ -399,7 +419,7 @@ def store(state: State, admitted: Admitted, level: Level = Level.NEW) -> None:
         return
     _check_room_for_follow_ups(state, project, overrides.values)
     if admitted.needs_function:
-        template = find_template(state, admitted.request)
+        template = find_template(state, admitted.request, version)
         group = options.with_overrides(payloads.group_of_template(state, template), template.options, overrides)
         validate.check_group(validate.with_any_keys(replace(group, attachments=())))
 
@@ -459,6 +479,8 @@ def _earlier_job(state: State, request: Request, token: Token, holder: Call | No
             return None
     if request.unique and state.index.unique.get((request.project, request.unique)) == holder.uid:
         return None
+    if is_generated_id(request.id):  # after AlreadyExists, the client would start the same work with another id
+        jobs.check_not_forgotten(state, request, token, state.receipts.get(token.client))
     if not request.digest:
         raise id_is_taken(request.id)
     if (holder.request.function, holder.request.digest) != (request.function, request.digest):

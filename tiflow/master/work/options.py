@@ -110,7 +110,7 @@ def group_options(group: GroupSpec, project: str, job_id: str = "") -> Options:
 
 
 def _with_id(limit: LimitSpec, project: str, job_id: str) -> LimitSpec:
-    name = limit.name or f"{JOB_PREFIX}{bare(job_id)}/main"
+    name = limit.name or f"{JOB_PREFIX}{bare(job_id)}"
     return replace(limit, name=limit_id(project, name))
 
 

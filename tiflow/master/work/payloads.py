@@ -14,7 +14,6 @@ from msgspec.structs import asdict, replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.master.work.cache import Cache
-from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.options import JOB_OPTIONS, with_job_options, with_overrides
 from tiflow.master.work.outcomes import cause_text
 from tiflow.sched.actions.limits import decode_keys
@@ -28,7 +27,7 @@ from tiflow.spec.arguments import Arguments, decode_arguments
 from tiflow.spec.deployed.apps import AppFunction, AppVersion, with_code
 from tiflow.spec.deployed.calls import check_arguments, scheduled_arguments
 from tiflow.spec.follow_ups import DEPTH_MAX
-from tiflow.spec.model import MASTER_GROUP, TEXT_CHARS_MAX, GroupSpec, JobSpec, Program, Python
+from tiflow.spec.model import MAIN_GROUP, MASTER_GROUP, TEXT_CHARS_MAX, GroupSpec, JobSpec, Program, Python
 from tiflow.spec.names import bare
 
 _NOT_OF_GROUPS = frozenset({*JOB_OPTIONS, "on_failure", "on_success"})

@@ -3,23 +3,16 @@
 import gzip
 from collections.abc import AsyncGenerator
 from io import BufferedIOBase, BytesIO
-from typing import Annotated
-
-from msgspec import Meta
 
 from tiflow.rpc import api
-from tiflow.web.route import Call, Parameters, Stream, accepts_gzip
+from tiflow.web.route import Call, Stream, accepts_gzip
 
 GRID = "application/octet-stream"
 PART_BYTES = 64 << 10
 
 
-class GridQuery(Parameters, frozen=True):
-    group: Annotated[str, Meta(description="needed if the job has several groups")] = ""
-
-
 async def get_grid(call: Call) -> Stream:
-    total, packed = await call.ask(api.GetGrid(call.path["id"], call.query.group))
+    total, packed = await call.ask(api.GetGrid(call.path["id"]))
     headers = {"tiflow-tasks": str(total), "vary": "accept-encoding"}
     if accepts_gzip(call.headers):
         return Stream(_parts(BytesIO(packed)), GRID, headers | {"content-encoding": "gzip"})

@@ -38,6 +38,7 @@ from tiflow.spec.model import (
     Files,
     GroupSpec,
     JobSpec,
+    Program,
     Python,
     ScheduledTime,
 )
@@ -127,7 +128,7 @@ def test_the_scheduler_acts_on_the_options():
     job = start(cluster, SPECS["all kinds of options"])
     found = options_of(cluster.state, job)
     assert (job.priority, found.retries, found.timeout_ms, found.resources) == (7, 3, 9_000, (("cpu", 2_000),))
-    assert sorted(cluster.state.limits) == ["default:job:job/main", "default:per-item"]
+    assert sorted(cluster.state.limits) == ["default:job:job", "default:per-item"]
 
 
 def test_jobs_that_differ_in_their_tasks_and_job_options_share_a_template_that_is_checked_once(monkeypatch):
@@ -304,6 +305,15 @@ def test_an_idempotency_key_is_recognized_after_its_receipt_was_dropped():
         start(cluster, spec, f"{KEY}=8")
 
 
+def test_a_repeat_without_its_receipt_does_not_make_the_client_generate_another_id():
+    cluster, spec = Cluster(receipts_max=1), JobSpec(new_id("f", Random(1), WALL_MS), (GROUP,))
+    start(cluster, spec, f"{KEY}#1")
+    start(cluster, JobSpec("other", (GROUP,)))
+
+    with pytest.raises(FailedPrecondition, match="cannot tell whether the job has already run"):
+        start(cluster, spec, f"{KEY}#1")
+
+
 def test_an_id_that_has_joined_a_job_does_not_start_the_work_again():
     cluster = Cluster()
     cluster.join()
@@ -330,4 +340,20 @@ def test_a_copy_has_its_own_concurrency():
     job = start(cluster, job_file(items=["a"], concurrency=1))
     admitted = admission.admit_copy(job, payloads.spec_of(cluster.state, job), "copy", "bob")
     cluster.run(admission.start, admitted, admission.token_of("copy", cluster.now_ms, "copy"))
-    assert sorted(cluster.state.limits) == ["default:job:copy/main", "default:job:job/main"]
+    assert sorted(cluster.state.limits) == ["default:job:copy", "default:job:job"]
+
+
+@pytest.mark.parametrize(
+    ("other", "shares"),
+    [({"timeout_ms": 3_000}, True), ({"env": {"A": "b"}}, False), ({"preemptible": True}, False)],
+    ids=["timeout", "env", "preemptible"],
+)
+def test_async_calls_of_a_script_share_a_process_unless_its_settings_differ(other: Any, shares: bool) -> None:
+    cluster = Cluster()
+    cluster.join(slots=2)
+    group = GroupSpec("main", Python("app:fetch", program=Program("0" * 32)), calls_per_worker=10)
+
+    first = start(cluster, JobSpec("first", (group,)))
+    second = start(cluster, JobSpec("second", (replace(group, **other),)))
+
+    assert (first.lease.seat == second.lease.seat) == shares

@@ -6,7 +6,6 @@ from msgspec.structs import replace
 
 from tiflow.master.views.jobs import job_state
 from tiflow.master.views.results import ended_of, results_from
-from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.outcomes import error_text
 from tiflow.rpc.api import CallsOfJob
 from tiflow.sched.actions import calls
@@ -153,4 +152,4 @@ class FollowedJob:
             return []  # the job is being stopped, and its last news says why
         name = "canceled" if outcome.code is Code.CANCELED else "succeeded"
         rows = ended_of(state, part, result, 0)
-        return rows or [Ended(MAIN_GROUP, result.position, result.position + result.count, 0, name)]
+        return rows or [Ended(result.position, result.position + result.count, 0, name)]

@@ -4,7 +4,7 @@ import { get, pathOf, send } from "../api.js";
 import { Action, TYPED_FROM, confirm } from "../confirm.js";
 import { number, plural, sum } from "../format.js";
 import { href, route, setQuery } from "../route.js";
-import { countsOf, isWorkflow } from "../ui.js";
+import { isWorkflow } from "../ui.js";
 
 const NAMES_MAX = 10;
 const ORDERS = [
@@ -50,8 +50,8 @@ async function sendBulk({ verb, done, ids, reason }) {
 }
 
 function order({ verb, done, effect, states }, jobs, isList) {
-  const total = sum(jobs, (job) => countsOf(job).total);
-  const running = sum(jobs, (job) => countsOf(job).running);
+  const total = sum(jobs, (job) => job.tasks.total);
+  const running = sum(jobs, (job) => job.tasks.running);
   const ids = jobs.map((job) => job.id);
   const what = ids.length > 1 ? plural(ids.length, "job") : ids[0];
   confirm({
@@ -63,7 +63,7 @@ function order({ verb, done, effect, states }, jobs, isList) {
     fields: verb === "Delete" ? [] : [{ label: "Reason (optional)", name: "reason", maxlength: 200 }],
     async run({ reason }) {
       const left = await unchanged(jobs, states);
-      const runningNow = sum(left, (job) => countsOf(job).running);
+      const runningNow = sum(left, (job) => job.tasks.running);
       if (verb === "Cancel" && runningNow > (running > TYPED_FROM ? 2 * running : TYPED_FROM)) {
         throw new Error(
           `nothing was done: ${number(runningNow)} tasks are now running; close this dialog and try again`,
@@ -94,7 +94,7 @@ export const Orders = ({ jobs, isList = false }) =>
   });
 
 function retry(job) {
-  const { failed, canceled, skipped } = countsOf(job);
+  const { failed, canceled, skipped } = job.tasks;
   const kinds = Object.entries({ failed, canceled, skipped }).filter(([, count]) => count);
   const tasks = kinds.map(([state, count]) => plural(count, `${state} task`)).join(" and ");
   const code = job.function.includes("/") ? "the current version of its app" : "its original code";
@@ -114,7 +114,7 @@ function retry(job) {
 }
 
 function clone(job) {
-  const effect = `It runs ${isWorkflow(job) ? "all steps again" : plural(countsOf(job).total, "task")}.`;
+  const effect = `It runs ${isWorkflow(job) ? "all steps again" : plural(job.tasks.total, "task")}.`;
   confirm({
     title: `Clone ${job.id}?`,
     text: `This submits a new job with the same spec. ${effect}`,

@@ -27,8 +27,7 @@ export const useSteps = (job, query) =>
 
 export const stateOf = (step) => (step.fold ? WORST_FIRST.find((state) => step.fold.counts[state]) : step.state);
 /** Whether a plain call has failed in the process of its workflow, and was then retried as a task. */
-const hasMoved = (job, step) =>
-  step.attempt > 1 && step.started_at_ms === step.began_at_ms && step.group !== job.groups[0].name;
+const hasMoved = (step) => step.attempt > 1 && step.started_at_ms === step.began_at_ms && step.task > 0;
 export const sizeOf = (fold) => sum(Object.values(fold.counts));
 export const describeCounts = (counts) =>
   WORST_FIRST.filter((state) => counts[state])
@@ -80,16 +79,14 @@ const describeAttempt = ({ executor, duration_ms, reason }) =>
 
 /** The output of the attempt in the address, or of the last one. */
 function Output({ job, step, query }) {
-  const { group, index } = step;
-  const own = job.groups[0].name;
-  const answer = useData(group !== own && pathOf("jobs", job.id, `tasks/${group}/${index}`), untilEnd(job));
+  const index = step.task;
+  const answer = useData(index > 0 && pathOf("jobs", job.id, `tasks/${index}`), untilEnd(job));
   const attempts = answer.data?.attempts.filter((one) => (one.ended_at_ms ?? Infinity) >= step.began_at_ms) ?? [];
-  if (!attempts.length) attempts.push({ group, index, attempt: step.attempt, outcome: step.state });
-  if (hasMoved(job, step) && answer.data) attempts.unshift({ group: own, attempt: attempts[0].attempt - 1 });
+  if (!attempts.length) attempts.push({ index, attempt: step.attempt, outcome: step.state });
+  if (hasMoved(step) && answer.data) attempts.unshift({ index: 0, attempt: attempts[0].attempt - 1 });
   const chosen = attempts.find((one) => `${one.attempt}` === query.attempt) ?? attempts.at(-1);
-  const isShared = chosen.group === own;
+  const isShared = chosen.index === 0;
   const path = withQuery(pathOf("jobs", job.id, "logs"), {
-    group: chosen.group,
     task: chosen.index,
     attempt: chosen.attempt,
   });
@@ -114,7 +111,8 @@ const withLinks = (step) =>
     .map((part, at) => (at % 2 ? html`<a href=${here({ step: part, attempt: "" })}>step ${part}</a>` : part));
 
 function Details({ job, step, query }) {
-  const hasLog = step.group && (step.started_at_ms || ["running", "succeeded", "failed"].includes(step.state));
+  const hasLog =
+    step.task !== null && (step.started_at_ms || ["running", "succeeded", "failed"].includes(step.state));
   const facts = [
     step.line && html`<code>${step.line}</code>`,
     `began ${absolute(step.began_at_ms)}`,
@@ -159,14 +157,14 @@ function OneStep({ job, query }) {
 const isWait = (step) => ["sleep", "signal", "await"].includes(step.kind);
 const endOf = (job, step) => (step.fold ?? step).ended_at_ms ?? job.ended_at_ms ?? now.value;
 const isOf = (step) => (bar) =>
-  bar.group === step.group &&
-  step.index >= bar.index &&
-  step.index < bar.index + bar.tasks &&
+  bar.attempt > 0 &&
+  step.task >= bar.index &&
+  step.task < bar.index + bar.tasks &&
   bar.ended_at_ms >= step.began_at_ms;
 
 /** Return the ended attempts of the steps that may have had several, by number. Executors have measured them. */
 function useAttempts(job, steps) {
-  const retried = steps.filter((step) => !step.fold && step.attempt > 1 && step.group !== job.groups[0].name);
+  const retried = steps.filter((step) => !step.fold && step.attempt > 1 && step.task > 0);
   const from_ms = Math.min(...retried.map((step) => step.began_at_ms));
   const answer = useData(retried.length > 0 && withQuery(pathOf("jobs", job.id, "timeline"), { from_ms }), {
     ...untilEnd(job, 3000),
@@ -195,7 +193,7 @@ function barsOf(job, step, attempts) {
   const restMs = Math.max(0, step.ran_ms - sum(bars, (bar) => bar.end - bar.start));
   if (state === "running" || (state !== "waiting" && !bars.length))
     return [...bars, { ...whole, start: whole.end - restMs }];
-  if (!hasMoved(job, step)) return bars;
+  if (!hasMoved(step)) return bars;
   return [
     { ...whole, classes: "bad", end: whole.start + restMs, title: "Failed in the workflow's process" },
     ...bars,
@@ -315,7 +313,7 @@ export function Steps({ job, query }) {
       : html`<${Empty} title=${isFiltered ? "No matching steps" : "No steps recorded"} />`;
     return html`${isElsewhere && html`<div class="card"><${Step} job=${job} query=${query} /></div>`}
       ${chart}
-      ${job.groups[0].running > 0 && html`<${State} of="running">${RUNNING}<//>`}
+      ${job.tasks.running > 0 && html`<${State} of="running">${RUNNING}<//>`}
       <${Pager} next=${page.next_page_token}>${page.steps.length > 0 && html`<${Legend} />`}<//>
       ${signals.length > 0 && html`<p class="muted">Pending signals: ${signals.join(", ")}</p>`}`;
   };

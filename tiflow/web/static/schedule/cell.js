@@ -65,10 +65,9 @@ async function retryWorkflow(run, row, cell) {
   }
 }
 
-function retryGroup(run, row, cell) {
-  const what = cell ? `the tasks of ${row}` : "all tasks";
-  const text = `This runs ${what} that have not succeeded. Tasks that succeeded do not run again.`;
-  askToRetry(run, row, text, { group: cell ? row : "" });
+function retryTasks(run, row) {
+  const text = "This runs all tasks that have not succeeded. Tasks that succeeded do not run again.";
+  askToRetry(run, row, text, {});
 }
 
 function runAgain(run) {
@@ -80,13 +79,13 @@ function runAgain(run) {
   });
 }
 
-/** A run that has succeeded cannot be retried, nor can a group that has; only a new run repeats them. */
+/** A run that has succeeded cannot be retried; only a new run repeats its tasks. */
 function Remedy({ run, row, cell }) {
   const isWorkflow = run.type === "workflow";
   const isRetryable = isWorkflow || cell?.state !== "succeeded";
   if (run.id && ["failed", "canceled"].includes(run.state) && isRetryable) {
     const text = cell?.state === "succeeded" ? "Retry from here" : "Retry";
-    const retry = isWorkflow ? retryWorkflow : retryGroup;
+    const retry = isWorkflow ? retryWorkflow : retryTasks;
     return html`<${Action} needs="submitter" text=${text} onClick=${() => retry(run, cell ? row : "", cell)} />`;
   }
   const isOver = run.id ? run.ended_at_ms : run.state !== "planned";
@@ -110,15 +109,15 @@ function Members({ run, row, cell }) {
   const isWorkflow = run.type === "workflow";
   const total = sum(Object.values(cell.counts));
   const worst = cell.state === "running" && !isWorkflow ? ["placed", "running"] : cell.state;
-  const filter = { [isWorkflow ? "row" : "group"]: row, state: total > LINES_MAX ? worst : "", page_size: LINES_MAX };
+  const filter = { row: isWorkflow ? row : "", state: total > LINES_MAX ? worst : "", page_size: LINES_MAX };
   const path = withQuery(pathOf("jobs", run.id, isWorkflow ? "steps" : "tasks"), filter);
   const step = ({ number, state, arguments: input, error, result }) =>
     html`<${Line} state=${state} link=${href("jobs", run.id, { step: number })} name="Step ${number}"
       input=${input} error=${error} result=${result} />`;
   const task = ({ index, state, item, reason }) =>
-    html`<${Line} state=${state} link=${taskHref(run.id, row, index)} name="Task ${index}"
+    html`<${Line} state=${state} link=${taskHref(run.id, index)} name="Task ${index}"
       input=${item} error=${state === "failed" && reason} />`;
-  const all = href("jobs", run.id, isWorkflow ? { series: cell.step } : { tab: "tasks", group: row });
+  const all = href("jobs", run.id, isWorkflow ? { series: cell.step } : { tab: "tasks" });
   return loaded(useData(path, untilEnd(run, 3000)), (page) => {
     const lines = page.steps?.map(step) ?? page.tasks.map(task);
     return html`${lines.length > 0 && html`<ul class="card cell">${lines}</ul>`}
