@@ -237,7 +237,8 @@ class Worker:
         self._meter = Meter()
         self._tasks = 0
         self._logged: tuple[object, int] = None, 0  #: the last group that has raised, and the size of its exceptions
-        self._variables: dict[str, str] = {}  #: environment variables of the last batch
+        self._variables: dict[str, str] = {}  #: environment variables of the last template
+        self._encoded_variables: dict[bytes, bytes] = {}  #: the same, as `os.environ` stores them
         self._kept_children: set[int] | None = None  #: processes that `setup` and the first imports have started
         self._mask: Callable[[str], str] = str  #: hides the secrets of the last batch
         self._has_unjoined_threads = False  #: whether a task has left threads that are not daemons
@@ -427,6 +428,7 @@ class Worker:
 
     def run(self, template: Template | None, parts: list[Tasks]) -> None:
         """Run a batch and its followers, until the agent skips the rest, or until the rest should run elsewhere."""
+        is_new = template is not None
         template = self._template = template or self._template
         assert template is not None
         first, last = parts[0], parts[-1]
@@ -435,7 +437,8 @@ class Worker:
         self._notify_ns = began_ns + NOTIFY_NS
         for tasks in parts:
             batch = tasks.batch(template)
-            self._start_batch(batch)
+            self._start_batch(batch, is_new_template=tasks is first and is_new)
+            self._meter.begin(has_just_read=tasks is not first)
             if tasks is first:  # the followers were submitted before this check, too
                 self.functions.check_code(batch)
             end = self._run_batch(batch, has_follower=tasks is not last)
@@ -533,7 +536,8 @@ class Worker:
         """Prepare for the calls of a batch. Calls of other batches may be running."""
         self.words[BEGUN] = batch.number
         if self._work_dir is None or batch.variables | self._paths != self._variables:
-            self._start_batch(batch)
+            self._start_batch(batch, is_new_template=True)
+            self._meter.begin()
         self.functions.check_code(batch)
 
     def end_shared(self, calls_total: int) -> None:
@@ -583,7 +587,7 @@ class Worker:
         self._rss_before = self._rss_before or rss
         return 0 < self._settings.growth_bytes_max < rss - self._rss_before
 
-    def _start_batch(self, batch: Batch) -> None:
+    def _start_batch(self, batch: Batch, *, is_new_template: bool) -> None:
         running.group = batch.spec
         self._mask = batch.mask
         texts.mask_secrets = batch.mask if batch.spec.secrets else None
@@ -610,10 +614,19 @@ class Worker:
                 # A plain `setup` may create asyncio tasks, too. The loop's descriptors must not look like open files.
                 event_loop.current()
             self._files.watch()
-        self._meter.begin()
-        before, self._variables = self._variables, batch.variables | batch.own_variables | self._paths
-        for name in before.keys() - self._variables.keys():  # variables of another job, such as TIFLOW_EVENT
+        if is_new_template:
+            self._adopt_variables(batch)
+        elif not self._encoded_variables.items() <= _variables.items():  # an earlier task has changed some
+            _set_variables(self._variables)
+        _set_variables(batch.own_variables)
+
+    def _adopt_variables(self, batch: Batch) -> None:
+        """Set the environment variables of a new template."""
+        before, variables = self._variables, batch.variables | self._paths
+        for name in before.keys() - variables.keys():  # variables of another job, such as TIFLOW_EVENT
             os.environ.pop(name, None)
+        self._variables = {name: value for name, value in variables.items() if name not in batch.own_variables}
+        self._encoded_variables = {name.encode(): value.encode() for name, value in self._variables.items()}
         _set_variables(self._variables)
         if not before:
             time.tzset()  # the C library has read TZ when the guardian started

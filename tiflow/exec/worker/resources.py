@@ -103,9 +103,10 @@ class Meter:
         self._resident_bytes = 0
         self.read()
 
-    def begin(self) -> None:
+    def begin(self, *, has_just_read: bool = False) -> None:
         """Start the measurement of a batch."""
-        self.read()
+        if not has_just_read:
+            self.read()
         if self._faults == self._faults_at_reset:
             return
         self._faults_at_reset = self._faults

@@ -349,7 +349,8 @@ def keep(changed_globals: Mapping[str, Any], changed_attributes: Mapping[tuple[t
 
 def begin() -> None:
     """Prepare for the next call."""
-    if current().is_spent or len(current().variables) > VARIABLES_MAX:
+    copy = current()
+    if copy.is_spent or len(copy.variables) > VARIABLES_MAX:
         renew()
     elif _of_call.get() is None:
         _complete.clear()  # a class that only comes with a step or a fetched result may have changed
