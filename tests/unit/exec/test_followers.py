@@ -3,6 +3,8 @@
 import re
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 from msgspec import msgpack
 from msgspec.structs import replace
 
@@ -10,7 +12,7 @@ from tests.unit.exec.fake_leader import assignment as message_of
 from tests.unit.exec.fake_leader import eventually
 from tests.unit.exec.test_agent import leased, reports
 from tests.unit.exec.test_templates import shorten
-from tiflow.exec.agent.actions import Assignment, Kill, Skip, Template
+from tiflow.exec.agent.actions import Assignment, Kill, Run, Skip, Template
 from tiflow.master.sessions.templates import SentTemplates
 from tiflow.security.signed import task_token
 from tiflow.spec.model import GroupSpec, Program, Python
@@ -122,6 +124,83 @@ def test_batches_grow_while_they_are_completed_and_shrink_when_followers_come_ba
 
     assert [len(run.followers) for run in (first, second, third)] == [8, 16, 1]
     assert placements(third) == [11, 12]
+
+
+class Process:
+    """A worker process in the only slot. It runs ahead of what the agent knows, until `tell` is called."""
+
+    def __init__(self, agent):
+        self.agent, self.runs, self.ran, self.hit = agent, [], [], set()
+        agent.hold_followers = self.hold_followers
+        agent.count_ended = lambda _, number: int(number < self.runs[0].number + self.ended)
+
+    def do(self, actions):
+        for action in actions:
+            if isinstance(action, Run):
+                self.runs, self.ended, self.told = [action, *action.followers], 0, 0
+                self.is_skipped = self.is_doomed = False
+                self.ran.append(action.assignment.placement)
+                self.reached = 0
+            self.is_skipped |= isinstance(action, Skip)
+            self.is_doomed |= isinstance(action, Kill)
+
+    def hold_followers(self, _):
+        self.is_skipped = True
+        return self.runs[self.reached].number
+
+    def step(self):
+        """End the running call, or begin the next one."""
+        if self.ended == self.reached:
+            self.ended += 1
+        elif self.ended < len(self.runs) and not self.is_skipped:
+            self.reached += 1
+            self.ran.append(self.runs[self.reached].assignment.placement)
+
+    def tell(self, *, dies=False):
+        for at, run in enumerate(self.runs[: self.ended][self.told :], self.told):
+            if at:
+                self.agent.moved_on(0, run.number - 1)
+            self.agent.succeeded(0, run.number, [b""], 1, 0.0)
+        self.told, last = self.ended, self.runs[self.reached]
+        if self.reached:
+            self.agent.moved_on(0, last.number - 1)
+        if dies or self.is_doomed:
+            if self.ended == self.reached and not dies:
+                self.hit.add(last.assignment.placement)
+            self.runs = []
+            self.do(self.agent.worker_died(0, last.number, 0, "crash", 0.0))
+        elif self.ended > self.reached and (self.is_skipped or self.ended == len(self.runs)):
+            self.runs = []
+            self.do(self.agent.batch_ended(0, last.number, 0.0))
+
+
+@given(st.lists(st.sampled_from(["step"] * 9 + ["tell", "tell", "crash", *range(1, 9)]), max_size=60))
+def test_in_any_order_a_call_runs_at_most_once_and_only_its_own_stop_or_crash_ends_it(events):
+    agent, revoked, crashed, ends = leased(), set(), set(), []
+    process = Process(agent)
+    process.do(agent.assign(calls(8), 0.0))
+    for event in [*events, *["step", "tell"] * 20]:
+        if not process.runs:
+            break
+        if event == "step":
+            process.step()
+        elif event == "tell":
+            process.tell()
+        elif event == "crash":
+            if process.ended == process.reached:
+                crashed.add(process.ran[-1])
+            process.tell(dies=True)
+        else:
+            revoked.add(event)
+            process.do(agent.revoke([event], 0.0))
+        ends += reports(agent)
+        agent.outbox.acknowledge(1 << 60)
+
+    assert sorted(placement for _, placement, _, _ in ends) == list(range(1, 9))
+    assert len(process.ran) == len(set(process.ran))
+    assert process.hit <= revoked
+    for kind, placement, _, _ in ends:
+        assert placement in {"succeeded": set(process.ran) - crashed, "canceled": revoked, "failed": crashed}[kind]
 
 
 # ---- a real executor

@@ -10,8 +10,10 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tests.support.leader import Stage
+from tiflow.master.leader.assignments import assignment_of
 from tiflow.master.leader.executors.session_reader import BATCHES_PENDING_MAX
 from tiflow.master.sessions.session import UNSENT_BYTES_MAX
+from tiflow.master.sessions.templates import EncodedGroup
 from tiflow.raft.storage.disk import DiskSpace
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions import executors, jobs, maps
@@ -19,7 +21,7 @@ from tiflow.sched.actions.admin.cluster import name_history
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.cluster import History
 from tiflow.sched.state.state import State
-from tiflow.spec.model import NOT_STARTED, TIMED_OUT, RetryPolicy
+from tiflow.spec.model import NOT_STARTED, TIMED_OUT, RetryPolicy, ScheduledTime
 
 
 @pytest.fixture
@@ -71,14 +73,37 @@ async def test_each_session_receives_a_template_once(stage: Stage):
     assert [(one.template, bool(one.group)) for one in stage.assignments()] == [(1, True), (1, False)]
 
 
+async def test_a_group_is_encoded_once_and_again_when_it_differs(stage: Stage, monkeypatch: pytest.MonkeyPatch):
+    encode = Mock(wraps=EncodedGroup.of)
+    monkeypatch.setattr(EncodedGroup, "of", encode)
+    first, second = stage.state.index.leased_on("u1")
+    call = stage.state.calls[first]
+    scheduled = replace(stage.job, request=replace(stage.job.request, scheduled=ScheduledTime("2000", "UTC")))
+
+    assert assignment_of(stage.state, call)[1] is assignment_of(stage.state, stage.state.calls[second])[1]
+    assert not encode.called
+    _, group = stage.proposer.dry_run(lambda state: state.calls.put(scheduled) or assignment_of(state, call))
+    assert group.spec.scheduled.local == "2000"
+
+
+async def test_an_executor_never_waits_for_two_acknowledgements(stage: Stage):
+    stage.session.merges = True
+    stage.send(1, stage.event(0, "started"))
+    await stage.until(lambda: stage.session.outbox)
+
+    stage.send(2, stage.event(1, "started"))
+
+    await stage.until(lambda: [two.events_ack.seq for two in stage.received[-1].more] == [2])
+
+
 async def test_the_last_acknowledgement_waits_for_another_message_unless_the_executor_leaves(stage: Stage):
     stage.session.merges = True
     stage.send(7, stage.event(0), stage.event(1))
-    await stage.until(lambda: any(one.HasField("events_ack") for one in stage.session._outbox))
+    await stage.until(lambda: any(one.HasField("events_ack") for one in stage.session.outbox))
 
     stage.sent.put_nowait(pb.ExecutorMessage(draining=pb.Draining()))
 
-    await stage.until(lambda: not stage.session._outbox)
+    await stage.until(lambda: not stage.session.outbox)
     assert 7 in [one.events_ack.seq for first in stage.received for one in (first, *first.more)]
 
 

@@ -45,7 +45,7 @@ GOODBYE_S_MAX = 0.5
 HELD_BEATS = 20  #: number of heartbeats between two messages with all placements
 KEPT_S = 60.0  #: how often to list the jobs with files here; the leader replies with the deleted jobs
 KEPT_MAX = 50_000  #: jobs in such a message, as in `master.sessions.message_limits`
-FLUSH_S = 0.005  #: minimum interval between two batches of reports, while an earlier one is in flight
+FLUSH_S = 0.005  #: minimum interval between two batches of reports, while one is in flight and tasks run
 BUSY_FLUSH_S = 0.02  #: the same interval while every slot has a next task waiting
 PROGRESS_S = 0.25  #: interval at which the progress of running tasks is read
 #: the leader expires an executor after GIVE_UP_TTLS * TTL + GIVE_UP_EXTRA_S; until then its name stays in use
@@ -448,7 +448,7 @@ class Session:
             return self._collect_until
         if agent.waiting_tasks >= agent.slots:
             return self._flushed_at + BUSY_FLUSH_S
-        if agent.outbox.in_flight:
+        if agent.outbox.in_flight and agent.busy_slots:
             return self._flushed_at + FLUSH_S
         return 0.0
 

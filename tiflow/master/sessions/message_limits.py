@@ -70,7 +70,7 @@ def parse(data: bytes) -> pb.ExecutorMessage:
     except DecodeError as error:
         raise InvalidArgument(f"message: cannot be parsed ({error})") from None
     match message.WhichOneof("body"):
-        case "events":
+        case "events" if len(message.events.events) > EVENTS_MAX:
             Length(0, EVENTS_MAX).check("events", message.events.events)
         case "hello":
             Length(0, HELD_MAX).check("held", message.hello.held)

@@ -56,7 +56,7 @@ class Session:
         self.final_report = False  #: whether the session only delivers the final report of a dead executor
         self.templates = SentTemplates()
         self._mismatched: set[int] = set()  #: ids of placements; see `matches`
-        self._outbox: list[pb.LeaderMessage] = []
+        self.outbox: list[pb.LeaderMessage] = []  #: the queued messages; only this class changes the list
         self._unsent_bytes = 0
         self._delay: asyncio.TimerHandle | None = None
         self._warn_at_s = float("-inf")
@@ -108,17 +108,17 @@ class Session:
         reconnects and receives its complete state."""
         if self.closed:
             return
-        if len(self._outbox) >= OUTBOX_MAX:
-            log.warning("session_queue_exceeded", executor_uid=self.executor_uid, messages=len(self._outbox))
-            self._outbox.clear()
+        if len(self.outbox) >= OUTBOX_MAX:
+            log.warning("session_queue_exceeded", executor_uid=self.executor_uid, messages=len(self.outbox))
+            self.outbox.clear()
             self.close()
             return
-        self._outbox.append(message)
+        self.outbox.append(message)
         self._unsent_bytes += message.ByteSize()
 
     def flush(self) -> None:
         """Send the queued messages now."""
-        if not self._is_due and (self._outbox or self.closed):
+        if not self._is_due and (self.outbox or self.closed):
             self._turns.call(self._wake_writer)
 
     def _wake_writer(self) -> None:
@@ -129,7 +129,7 @@ class Session:
     def close(self, last: pb.LeaderMessage | None = None) -> None:
         """End the stream after all queued messages and `last`."""
         if last is not None and not self.closed:
-            self._outbox.append(last)
+            self.outbox.append(last)
             self._unsent_bytes += last.ByteSize()
         self.closed = True
         self.flush()
@@ -145,7 +145,7 @@ class Session:
             if self._delay is not None:
                 self._delay.cancel()
                 self._delay = None
-            batch, self._outbox, size = self._outbox, [], self._unsent_bytes
+            batch, self.outbox, size = self.outbox, [], self._unsent_bytes
             # each write to a gRPC stream costs both sides more than most messages do
             if self.merges and len(batch) > 1 and size <= MERGED_BYTES_MAX and not batch[0].HasField("welcome"):
                 batch[0].more.extend(batch[1:])
@@ -155,7 +155,7 @@ class Session:
                 for message in batch:
                     await write(message)
                     self._unsent_bytes -= message.ByteSize()
-            if self.closed and not self._outbox:
+            if self.closed and not self.outbox:
                 return
 
 

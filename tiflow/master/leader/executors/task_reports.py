@@ -30,7 +30,6 @@ class TaskReports:
         self._is_waiting_for_space = False
 
     def take(self, batch: pb.Events) -> None:
-        self._session.flush()  # an acknowledgement that is still queued would hold the executor's next batch up
         self.pending.append(batch)
         if not self._is_waiting_for_space:
             self._propose(batch)
@@ -62,9 +61,10 @@ class TaskReports:
         if self.pending and self.pending[0] is batch:
             self.pending.popleft()
             acknowledgement = pb.LeaderMessage(events_ack=pb.EventsAck(seq=batch.seq))
-            if self.pending or session.draining or not session.merges:
+            # An executor can send one more batch without it, so a single one goes with the next assignment or lease.
+            if self.pending or session.outbox or session.draining or not session.merges:
                 session.send(acknowledgement)
-            else:  # the executor can send another batch without it, so it goes with the next assignment or lease
+            else:
                 session.queue(acknowledgement)
 
     def _wait_for_space(self) -> None:
