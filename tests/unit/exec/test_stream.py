@@ -58,6 +58,6 @@ async def test_a_status_and_a_closed_port_raise_an_error(lead, monkeypatch):
         with pytest.raises(CallError, match="who"):
             await stream.read()
 
-    with pytest.raises(CallError, match="refused"):
+    with pytest.raises(CallError, match="Errno 111"):
         async with connect(f"localhost:{free_port()}", None, 60):
             pass

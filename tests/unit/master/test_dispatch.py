@@ -82,7 +82,7 @@ async def test_a_group_is_encoded_once_and_again_when_it_differs(stage: Stage, m
 
     assert assignment_of(stage.state, call)[1] is assignment_of(stage.state, stage.state.calls[second])[1]
     assert not encode.called
-    _, group = stage.proposer.dry_run(lambda state: state.calls.put(scheduled) or assignment_of(state, call))
+    _, group = stage.proposer.dry_run(lambda state: state.calls.put(scheduled) and assignment_of(state, call))
     assert group.spec.scheduled.local == "2000"
 
 
