@@ -57,7 +57,7 @@ def test_all_descendants_of_a_command_count_once_and_are_shown_everywhere(client
     assert "of 0.5 cores" in cluster.cli("job", "tasks", job.id).stdout
     executors = {one["name"]: one for one in json.loads(cluster.cli("executor", "list", "--json").stdout)}
     assert executors[task.executor]["usage"]["memory_bytes"] > 200 * MIB
-    assert Http.of(cluster)("GET", f"jobs/{job.id}/tasks/main/0")["task"]["usage"]["memory_bytes"] > 200 * MIB
+    assert Http.of(cluster)("GET", f"jobs/{job.id}/tasks/0")["task"]["usage"]["memory_bytes"] > 200 * MIB
     metrics = samples(cluster.get(cluster.wait_leader()))
     assert metrics['executors_memory_bytes{kind="used"}'] > 200 * MIB
     assert metrics['executors_cpu_cores{kind="requested"}'] == 0.5

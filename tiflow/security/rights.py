@@ -111,7 +111,7 @@ RIGHTS: Final = {
     "POST /api/v1/jobs/{id}/signal": _SUBMIT,
     "GET /api/v1/jobs/{id}/steps": _VIEW,
     "GET /api/v1/jobs/{id}/tasks": _VIEW,
-    "GET /api/v1/jobs/{id}/tasks/{group}/{index}": _VIEW,
+    "GET /api/v1/jobs/{id}/tasks/{index}": _VIEW,
     "GET /api/v1/jobs/{id}/errors": _VIEW,
     "GET /api/v1/jobs/{id}/timeline": _VIEW,
     "GET /api/v1/jobs/{id}/events": _VIEW,

@@ -102,7 +102,7 @@ def check_job_fields(spec: JobSpec) -> None:
 def _check_one(spec: JobSpec, check: Callable[[GroupSpec], None]) -> None:
     check_job_fields(spec)
     if not spec.groups and not spec.open:
-        raise InvalidField("groups", "a job needs a group of tasks")
+        raise InvalidField("tasks", "are missing; a job needs a command or a function")
     check_regex_count(spec.groups)
     for group in spec.groups:
         check(group)

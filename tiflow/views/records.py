@@ -45,11 +45,10 @@ def _number(amount: float) -> str:
     return f"{amount:.3g}"
 
 
-class GroupProgress(Struct, frozen=True):
-    """The number of tasks of a group in each state."""
+class TaskCounts(Struct, frozen=True):
+    """The number of tasks of a job in each state. Of a workflow, only the function is counted."""
 
-    name: str = ""  #: name of the group
-    total: int = 0  #: total number of tasks in the group
+    total: int = 0  #: total number of tasks
     succeeded: int = 0  #: tasks that succeeded
     failed: int = 0  #: tasks that failed after their last retry
     canceled: int = 0  #: tasks that were canceled
@@ -69,7 +68,6 @@ class FollowUpInfo(Struct, frozen=True):
     reason: str = ""  #: why the follow-up has not finished: its latest error, and what it is waiting for
     is_notification: bool = False  #: whether the job delivers the event to a URL; lists of jobs omit notifications
     attempts: int = 0  #: for a notification, the number of attempts that have started
-    group: str = ""  #: for a notification, the group whose only task holds the delivery log
 
 
 class Acknowledged(Struct, frozen=True):
@@ -89,11 +87,11 @@ class Filter(Struct, frozen=True):
 
 
 class Explanation(Struct, frozen=True):
-    """Why the tasks of a group are waiting. If `waiting` is 0, it explains what a running task or job waits for."""
+    """Why the tasks of a job are waiting. If `waiting` is 0, it explains what a running task or job waits for."""
 
-    group: str  #: name of the group
+    step: str  #: name of the steps of a workflow that are waiting; "" for all other tasks
     waiting: int  #: number of waiting tasks
-    total: int  #: total number of tasks in the group
+    total: int  #: total number of tasks
     held: str  #: a reason for waiting that does not depend on executors, such as a paused job; "" if there is none
     executors: int  #: number of executors that are alive
     filters: tuple[Filter, ...]  #: conditions that an executor must meet, in the order in which they are applied
@@ -103,7 +101,7 @@ class Explanation(Struct, frozen=True):
     #: "limit", "room" (the project has no space for more values), "backoff", "secret" or "step" (of a workflow).
     #: Otherwise it is "executors" if no executor can run a task now, or "placement" if tasks are about to be placed
     cause: str = ""
-    reason: str = ""  #: the main reason, without the group and the number of its tasks
+    reason: str = ""  #: the main reason, without the number of tasks
     waits_for: str = ""  #: what is missing, in a few words, for example "a free slot"
     signal: str = ""  #: name of the signal for which a workflow waits; "" if it waits for something else
     has_timer: bool = False  #: whether the workflow has a pending sleep or timeout that will wake it
@@ -129,12 +127,6 @@ class Repair(Struct, frozen=True):
     repeated: dict[str, int] = {}
 
 
-#: The steps of a workflow that run as tasks. `JobInfo.groups` omits this group, because the masters do not count it.
-#: The index of a task is the number of its step, so the indexes have gaps.
-STEP_TASKS = GroupProgress("main")
-STEP_INDEXES = 1 << 32  #: above the number of any step
-
-
 class JobInfo(Struct, frozen=True):
     """The state and the progress of a job."""
 
@@ -145,7 +137,7 @@ class JobInfo(Struct, frozen=True):
     #: one of "command", "python", "calls", "workflow" or "notification"
     type: str = ""
     project: str = ""  #: project whose quotas the job uses
-    groups: tuple[GroupProgress, ...] = ()  #: progress of each group of tasks
+    tasks: TaskCounts = TaskCounts()  #: the number of tasks in each state
     submitted_at_ms: Millis = 0  #: time at which the job was submitted
     started_at_ms: Millis | None = None  #: time at which the first task was placed on an executor; None until then
     ended_at_ms: Millis | None = None  #: time at which the job ended; None until then
@@ -215,33 +207,33 @@ class JobInfo(Struct, frozen=True):
 
     @property
     def total(self) -> int:
-        """The number of tasks in all groups."""
-        return sum(group.total for group in self.groups)
+        """The number of tasks."""
+        return self.tasks.total
 
     @property
     def succeeded(self) -> int:
         """The number of tasks that succeeded."""
-        return sum(group.succeeded for group in self.groups)
+        return self.tasks.succeeded
 
     @property
     def failed(self) -> int:
         """The number of tasks that failed after their last retry."""
-        return sum(group.failed for group in self.groups)
+        return self.tasks.failed
 
     @property
     def canceled(self) -> int:
         """The number of tasks that were canceled."""
-        return sum(group.canceled for group in self.groups)
+        return self.tasks.canceled
 
     @property
     def skipped(self) -> int:
         """The number of tasks that were skipped because a step that they need has failed."""
-        return sum(group.skipped for group in self.groups)
+        return self.tasks.skipped
 
     @property
     def running(self) -> int:
         """The number of tasks that are placed on an executor or running."""
-        return sum(group.running for group in self.groups)
+        return self.tasks.running
 
 
 class JobPage(Struct, frozen=True):
@@ -261,9 +253,8 @@ class DeletedJob(Struct, frozen=True):
 
 
 class Ended(Struct, frozen=True):
-    """The end of tasks [start, stop) of a group, as recorded in the log."""
+    """The end of tasks [start, stop) of a job, as recorded in the log."""
 
-    group: str
     start: int
     stop: int
     attempt: int
@@ -281,20 +272,12 @@ class Ended(Struct, frozen=True):
     exit_code: int = 0  #: see `TaskFailed.exit_code`
 
 
-class Placed(Struct, frozen=True):
-    """The placement progress of a group: all tasks before `cursor` were placed at least once."""
-
-    group: str
-    cursor: int
-
-
 class JobUpdate(Struct, frozen=True):
     """The changes of a watched job since the previous update."""
 
     job: JobInfo
     rows: tuple[Ended, ...] = ()
-    placed: tuple[Placed, ...] = ()
-    executors: tuple[str, ...] = ()  #: addresses of executors that are new to the job; only with `placed`
+    placed: int = 0  #: no task from this index on has ever been placed; the steps of a workflow do not count
     next_row: int = 0  #: all rows with lower numbers have been sent
 
 
@@ -382,8 +365,8 @@ class ScheduleInfo(Struct, frozen=True):
 class TaskInfo(Struct, frozen=True):
     """The state of a task."""
 
-    group: str  #: name of the group
-    index: int  #: index of the task in its group
+    #: index of the task in its job. In a workflow, 0 is the function, and a step that runs as a task has its number
+    index: int
     state: str  #: one of "waiting", "placed", "running", "succeeded", "failed", "canceled" or "skipped"
     attempt: int = 0  #: number of the latest or next attempt; 0 if unknown
     executor: str = ""  #: name of the executor of that attempt; "" if there is none
@@ -424,7 +407,7 @@ class EventPage(Struct, frozen=True):
 
 
 class TaskStep(Struct, frozen=True):
-    """An event in the history of a group's tasks, from index `start` up to but excluding `stop`.
+    """An event in the history of a job's tasks, from index `start` up to but excluding `stop`.
 
     Identical events of adjacent tasks are merged if they occur within a second. The merged event has the revision and
     the time of the first one.
@@ -434,7 +417,6 @@ class TaskStep(Struct, frozen=True):
     at_ms: Millis  #: time of the step
     #: one of "placed", "started", "succeeded", "failed", "lost", "released", "preempted" or "canceled"
     kind: str
-    group: str  #: name of the group
     start: int  #: index of the first task
     stop: int  #: index after the last task
     attempt: int  #: number of the attempt

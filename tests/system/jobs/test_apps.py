@@ -194,7 +194,7 @@ def test_the_command_line_shows_a_failed_call_and_a_misspelled_limit(cluster: Cl
     shown = cluster.cli("job", "get", "row").stdout
     assert version in shown
     assert "ValueError: row 17" in shown
-    assert "main/0" not in shown
+    assert "example: task" not in shown
     assert "no code declares" in cluster.cli("limit", "set", "rows/fial", "--rate", "1/s").stderr
     assert not cluster.cli("limit", "set", "rows/fail", "--rate", "1/s").stderr
 
@@ -211,7 +211,7 @@ def test_rollback_and_delete(cluster: Cluster, tmp_path: Path):
         warning = cluster.cli("deploy", str(renamed), *flags, check=True).stderr
         assert "warning: back/word: the app back has no such function; 1 of its waiting calls will fail" in warning
     assert client.apps.rollback("back").warnings == ()
-    with pytest.raises(FailedPrecondition, match="unfinished jobs"):
+    with pytest.raises(FailedPrecondition, match="unfinished calls"):
         client.apps.delete("back")
     client.apps.delete("back", force=True)
 

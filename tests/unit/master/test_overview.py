@@ -70,7 +70,7 @@ async def test_the_overview_shows_failures_until_they_are_acknowledged(cluster: 
         ("e1", "gone", "its lease expired"),
         ("failed", "failed", "KeyError"),
         ("failing", "failing", "1 of 3 tasks failed"),
-        ("large", "waiting", "main: 1 of 1 tasks wait: needs gpu=1: 0 of 1 executors have it"),
+        ("large", "waiting", "1 of 1 tasks wait: needs gpu=1: 0 of 1 executors have it"),
     ]
     assert (overview.tasks_waiting, overview.slots["used"], overview.executors["gone"]) == (2, 1, 1)
     for problem in overview.problems[:3]:
@@ -88,7 +88,7 @@ async def test_attempts_are_known_although_their_executor_is_gone(cluster: Viewe
     assert (placed.job_id, placed.index, placed.state) == ("j", 1, "placed")
     cluster.lose()
 
-    found = await service.get_attempts(api.GetAttempts("j", "main", 0), CALLER)
+    found = await service.get_attempts(api.GetAttempts("j", 0), CALLER)
     assert [(one.executor, one.reason) for one in found.attempts] == [("e0", "exit code 3")]
     assert found.task.missing == "executor e0 is gone"
     tasks = await service.list_tasks(api.ListTasks("j"), CALLER)

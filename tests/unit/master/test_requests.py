@@ -140,7 +140,7 @@ async def test_only_a_submitter_of_its_project_can_mark_a_task_as_waiting(
 ):
     cluster = Cluster()
     cluster.run(set_project, Project("other"))
-    waiter = Task("c1", cluster.start(cluster.function()), "main", 0, 1)
+    waiter = Task("c1", cluster.start(cluster.function()), 0, 1)
     cluster.start(cluster.function("other:f", project="other"), id="other:awaited", project="other")
 
     async def get_job(request: GetJob, caller: Caller) -> Task | None:

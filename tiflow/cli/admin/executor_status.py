@@ -169,7 +169,7 @@ def _task_row(task: PlacedTask) -> tuple[object, ...]:
         details.append(f"image {task.image}")
     if task.preemptible:
         details.append("preemptible")
-    attempt = (task.job_id, f"{task.group}/{task.index}", task.attempt, task.state, when(task.placed_at_ms))
+    attempt = (task.job_id, task.index, task.attempt, task.state, when(task.placed_at_ms))
     return *attempt, *amounts, ", ".join(details) or "-", task.work
 
 

@@ -18,7 +18,7 @@ from tiflow.master.views import attempts as views
 from tiflow.master.views import history, usage
 from tiflow.master.views.error_groups import job_errors
 from tiflow.master.views.item_pages import Pages
-from tiflow.master.views.jobs import check_task, group_name
+from tiflow.master.views.jobs import check_task
 from tiflow.master.views.placed import placed_tasks
 from tiflow.master.views.tasks import LIST_MAX, list_tasks
 from tiflow.master.views.values import TaskValues
@@ -32,7 +32,7 @@ from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
 from tiflow.security.principal import Caller
 from tiflow.spec.failures import cut
-from tiflow.spec.model import Command
+from tiflow.spec.model import Command, group_name
 from tiflow.spec.names import shown
 from tiflow.views.attempts import (
     ATTEMPTS_MAX,
@@ -72,13 +72,13 @@ class AttemptService:
             return page
         names = {task.executor for task in ended}
         names = names - {""} | self._candidates(job) if "" in names else names
-        measured, missing = await self._ask(job, names, await offload(lambda: _request(ended)))
+        measured, missing = await self._ask(job, names, await offload(lambda: _request(job, ended)))
         are_submitted = job.kind is Kind.SUBMISSIONS
         return await offload(lambda: views.with_measurements(page, measured, missing, are_submitted=are_submitted))
 
     async def _page(self, state: State, job: Call, request: api.ListTasks, caller: Caller) -> list[TaskInfo]:
         values = TaskValues(state, job)
-        page = await list_tasks(state, job, request.group, request.start, request.limit, request.states)
+        page = await list_tasks(state, job, request.start, request.limit, request.states)
         page = shown_tasks(await self._pages.with_items(job.request.project, values, page), caller.principal)
         leader = self._context.reading_leader
         if leader is None:
@@ -87,15 +87,15 @@ class AttemptService:
 
     async def get_attempts(self, request: api.GetAttempts, caller: Caller) -> TaskAttempts:
         state, job = await self._find(request.id, request.uid)
-        known = history.attempt_log(state, job, request.group, request.index).attempts
-        page = await self._page(state, job, api.ListTasks(request.id, request.group, request.index, 1), caller)
+        known = history.attempt_log(state, job, request.index).attempts
+        page = await self._page(state, job, api.ListTasks(request.id, request.index, 1), caller)
         if not page or page[0].index != request.index:
             raise NotFound(f"step {request.index} of job {shown(job.request.id)} has not run as a task of its own")
 
         names = {one.executor for one in known if one.ended_at_ms}
         if views.has_run(page[0]) and not any(one.attempt == 1 for one in known):
             names |= self._candidates(job)
-        measured, missing = await self._ask(job, names, _request(page))
+        measured, missing = await self._ask(job, names, _request(job, page))
         are_submitted = job.kind is Kind.SUBMISSIONS
         (task,) = await offload(lambda: views.with_measurements(page, measured, missing, are_submitted=are_submitted))
         attempts = await offload(lambda: views.of_task(known, measured))
@@ -103,9 +103,9 @@ class AttemptService:
 
     async def get_stack(self, request: api.GetStack, caller: Caller) -> TaskStack:
         state, job = await self._find(request.id, request.uid)
-        call, group, index = _running_task(state, job, request.group, request.index)
+        call, index = _running_task(state, job, request.index)
         job_id = shown(job.request.id)
-        task = f"task {group}/{index} of job {job_id}"
+        task = f"task {index} of job {job_id}"
         if isinstance(payloads.group_of(state, call).work, Command):
             raise FailedPrecondition(
                 f"{task} is a command, and only Python functions have a stack; see `tiflow job logs {job_id}`"
@@ -125,7 +125,7 @@ class AttemptService:
                 reason = cut(error.details())
             raise FailedPrecondition(f"cannot read the stack of {task}: {reason}") from None
         text = reply.data[:STACK_BYTES_MAX].decode(errors="replace")
-        return TaskStack(group, index, call.attempt, executor.name, text)
+        return TaskStack(index, call.attempt, executor.name, text)
 
     async def get_timeline(self, request: api.GetTimeline, caller: Caller) -> Timeline:
         state, job = await self._find(request.id, request.uid)
@@ -144,7 +144,7 @@ class AttemptService:
         state, job = await self._find(request.id, request.uid)
         values = TaskValues(state, job)
         found = await job_errors(state, job)
-        examples = [TaskInfo(one.group, one.index, "failed", item=one.item) for one in found.errors]
+        examples = [TaskInfo(one.index, "failed", item=one.item) for one in found.errors]
         examples = shown_tasks(await self._pages.with_items(job.request.project, values, examples), caller.principal)
         errors = (replace(one, item=task.item) for one, task in zip(found.errors, examples, strict=True))
         return replace(found, errors=tuple(errors))
@@ -205,45 +205,43 @@ class AttemptService:
         return await offload(decode), missing
 
 
-def _running_task(state: State, job: Call, group: str, index: int | None) -> tuple[Call, str, int]:
-    """Return the call, the group and the index of a task; see `api.GetStack`. Raises NotFound, FailedPrecondition."""
+def _running_task(state: State, job: Call, index: int | None) -> tuple[Call, int]:
+    """Return the call and the index of a task; see `api.GetStack`. Raises NotFound, FailedPrecondition."""
     job_id = shown(job.request.id)
     hint = f"see `tiflow job tasks {job_id}`"
     if index is not None:
-        group = group or group_name(job)
-        check_task(state, job, group, index)
-        call = running_call(state, job.uid, group, index)
+        check_task(state, job, index)
+        call = running_call(state, job.uid, index)
         if call is None:
-            raise FailedPrecondition(f"task {group}/{index} of job {job_id} is not running; {hint}")
-        return call, group, index
+            raise FailedPrecondition(f"task {index} of job {job_id} is not running; {hint}")
+        return call, index
 
-    if group:
-        check_task(state, job, group, -1)
     for fence in sorted(state.index.fences):
         call = state.calls[state.index.fences[fence]]
         if call.lease is None or not call.lease.begun or call.request.project != job.request.project:
             continue
         location = location_of(state, call)
-        if location.job.uid == job.uid and group in ("", location.group):
+        if location.job.uid == job.uid:
             start, _ = next(runs(call.lease.begun, location.index))
-            return call, location.group, start
+            return call, start
     raise FailedPrecondition(f"job {job_id} has no running task; {hint}")
 
 
 def _checked(data: bytes) -> list[Attempt]:
     found = _decode(data)
-    if len(found) > ATTEMPTS_MAX or any(one.group and one.tasks > ATTEMPTS_MAX for one in found):
+    if len(found) > ATTEMPTS_MAX or any(one.attempt and one.tasks > ATTEMPTS_MAX for one in found):
         raise ValueError("it is too large")
     if any(views.begin_ms(one) < 0 for one in found):
         raise ValueError("it has a negative time")
     return found
 
 
-def _request(tasks: Sequence[TaskInfo]) -> pb.AttemptsRequest:
+def _request(job: Call, tasks: Sequence[TaskInfo]) -> pb.AttemptsRequest:
     ranges: list[pb.GroupRange] = []
     for task in tasks:
-        if ranges and (ranges[-1].group, ranges[-1].stop) == (task.group, task.index):
+        group = group_name(job.kind is Kind.WORKFLOW, task.index)
+        if ranges and (ranges[-1].group, ranges[-1].stop) == (group, task.index):
             ranges[-1].stop += 1
         else:
-            ranges.append(pb.GroupRange(group=task.group, start=task.index, stop=task.index + 1))
+            ranges.append(pb.GroupRange(group=group, start=task.index, stop=task.index + 1))
     return pb.AttemptsRequest(tasks=ranges)

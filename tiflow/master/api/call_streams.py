@@ -18,7 +18,6 @@ from tiflow.master.leader.clients.feed import Feed
 from tiflow.master.replica.proposer import log_time_of
 from tiflow.master.work import admission, named_calls
 from tiflow.master.work.admission import Admitted
-from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.outcomes import decode_result
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
@@ -26,7 +25,7 @@ from tiflow.rpc.status import class_name
 from tiflow.sched.state.calls import Call, Code, Kind
 from tiflow.security.principal import Caller
 from tiflow.spec import names
-from tiflow.spec.model import DEFAULT_PROJECT, GroupSpec
+from tiflow.spec.model import DEFAULT_PROJECT, MAIN_GROUP, GroupSpec
 from tiflow.views.records import JobInfo
 
 #: A larger call by name takes the path of ordinary requests, which may check it in a thread.

@@ -19,7 +19,6 @@ from tiflow.python.progress import AMOUNT_MAX, MESSAGE_BYTES_MAX, WITHDRAWN
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions.lookup import call_with_fence
 from tiflow.sched.state.calls import Call, Kind
-from tiflow.spec.model import MASTER_GROUP
 from tiflow.views.records import Progress, TaskInfo
 
 REPORTS_MAX = 100_000  #: above this limit, the reports of the jobs that have been silent the longest are dropped
@@ -37,7 +36,7 @@ class ProgressTracker:
     def __init__(self, machine: Machine, watchers: Watchers) -> None:
         self._machine = machine
         self._watchers = watchers
-        self._reports: dict[int, dict[tuple[str, int], _Report]] = {}  #: by job uid, group and index; the newest last
+        self._reports: dict[int, dict[int, _Report]] = {}  #: by job uid and index; the newest last
         self._until_pruning = PRUNE_EVERY_MIN
 
     def take(self, session: Session, reports: Iterable[pb.TaskProgress]) -> None:
@@ -49,16 +48,16 @@ class ProgressTracker:
             seat = call.lease.seat
             if (seat.executor, seat.incarnation) != (session.executor_uid, session.incarnation):
                 continue
-            job, group, first = location_of(state, call)
+            job, _, first = location_of(state, call)
             if report.index >= first and call.lease.left >> (report.index - first) & 1:
-                self._store(job, (group, report.index), 1 << (report.index - first), report)
+                self._store(job, report.index, 1 << (report.index - first), report)
                 changed.add(job.uid)
         for uid in changed:
             self._watchers.notify(uid)
         if self._until_pruning <= 0:
             self._prune()
 
-    def _store(self, job: Call, task: tuple[str, int], bit: int, report: pb.TaskProgress) -> None:
+    def _store(self, job: Call, task: int, bit: int, report: pb.TaskProgress) -> None:
         if report.done == WITHDRAWN:
             self._reports.get(job.uid, {}).pop(task, None)
         if not (0 <= report.done <= AMOUNT_MAX and 0 <= report.total <= AMOUNT_MAX):
@@ -77,18 +76,18 @@ class ProgressTracker:
         tasks = self._reports.get(job.uid)
         if not tasks or job.kind in (Kind.MAP, Kind.SUBMISSIONS):
             return None
-        if job.kind is Kind.WORKFLOW and (own := self._of_task(job, (MASTER_GROUP, 0))):
+        if job.kind is Kind.WORKFLOW and (own := self._of_task(job, 0)):
             return own
         return next(filter(None, (self._of_task(job, task) for task in reversed(tasks))), None)
 
     def added_to(self, job: Call, page: Iterable[TaskInfo]) -> list[TaskInfo]:
-        return [replace(task, progress=self._of_task(job, (task.group, task.index))) for task in page]
+        return [replace(task, progress=self._of_task(job, task.index)) for task in page]
 
-    def _of_task(self, job: Call, task: tuple[str, int]) -> Progress | None:
+    def _of_task(self, job: Call, task: int) -> Progress | None:
         report = self._reports.get(job.uid, {}).get(task)
         if report is None or job.outcome is not None:
             return None
-        if job.kind is Kind.WORKFLOW and task[0] == MASTER_GROUP:
+        if job.kind is Kind.WORKFLOW and not task:
             is_current = report.retry_token == job.retry_token
         else:
             call = call_with_fence(self._machine.state, report.fence)

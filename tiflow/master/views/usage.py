@@ -33,7 +33,7 @@ async def by_project(state: State, sessions: Mapping[str, Session]) -> dict[str,
 
 def added_to(state: State, sessions: Mapping[str, Session], job: Call, task: TaskInfo) -> TaskInfo:
     """Return a task with its usage, if it is running."""
-    call = running_call(state, job.uid, task.group, task.index) if task.state == "running" else None
+    call = running_call(state, job.uid, task.index) if task.state == "running" else None
     if call is None or call.lease is None or call.attempt != task.attempt:
         return task
     session, indexes = sessions.get(call.lease.seat.executor), range(task.index, task.index + 1)

@@ -38,7 +38,6 @@ def follow(state: State, job: Call) -> None:
         job.started_at_ms,
         job.ended_at_ms,
         depth,
-        job.kind,
     )
     follow_up_request = request_of(follow_up, request, derive_key(key_of(state, job), trigger, count), cause)
     started = start(state, follow_up_request, f"{request.id[:_NAME_CHARS_MAX]}.on-{trigger}")

@@ -42,7 +42,7 @@ async def test_the_index_equals_a_scan_of_the_jobs(monkeypatch: pytest.MonkeyPat
         assert index.newest((), STATES, infos[0].uid, 5) == [info.uid for info in infos[1:6]]
         assert index.newest(["default"], ["failed"], 0, 99) == [info.uid for info in infos if info.state == "failed"]
         due = [info for info in infos if not cluster[info.uid].start_at_ms]
-        assert index.tasks_due()["default"] == sum(info.groups[0].waiting for info in due)
+        assert index.tasks_due()["default"] == sum(info.tasks.waiting for info in due)
 
 
 def test_the_waiting_calls_of_an_app_are_counted_by_their_arguments():

@@ -7,7 +7,7 @@ from tests.unit.master.views.support import Viewed, value
 from tiflow.errors import NotFound
 from tiflow.master.views import history, results
 from tiflow.master.views.error_groups import job_errors
-from tiflow.master.views.jobs import full_error, newly_placed
+from tiflow.master.views.jobs import full_error, placed_count
 from tiflow.master.views.values import with_outcome
 from tiflow.master.work import outcomes
 from tiflow.sched.actions import jobs, retries, workflows
@@ -102,7 +102,7 @@ def test_a_retry_replaces_only_the_failures_that_it_repeats(cluster: Viewed):
     assert kinds(cluster, uid) == "submitted started ended retried ended"
     after = history.job_events(cluster.state, cluster[uid])
     assert [(event.revision, event.seq) for event in before] == [(event.revision, event.seq) for event in after[:3]]
-    story = history.job_story(cluster.state, cluster[uid], "main", 0)
+    story = history.job_story(cluster.state, cluster[uid], 0)
     assert [(step.kind, step.again) for step in story.steps if step.kind != "placed"] == [
         ("failed", True),
         ("succeeded", False),
@@ -115,7 +115,7 @@ async def test_the_rows_and_the_errors_of_a_large_map(cluster: Viewed, monkeypat
     uid = cluster.start(items=90)
     for index in range(90):
         if index == 10:
-            assert [one.cursor for one in newly_placed(cluster.state, cluster[uid], {})] == [11]
+            assert placed_count(cluster.state, cluster[uid]) == 11
         if index % 3:
             cluster.report(cluster.running()[0], values=(value(index),))
         else:
@@ -166,8 +166,8 @@ def test_the_history_says_why_an_attempt_was_lost_or_preempted(cluster: Viewed):
         ("lost", "sick", "its agent died and its tasks were killed"),
         ("preempted", "e0", "to make room for job urgent (priority 50)"),
     ]
-    with pytest.raises(NotFound, match="the group has 1 tasks, numbered from 0"):
-        history.job_story(cluster.state, cluster[uid], "main", 7)
+    with pytest.raises(NotFound, match="the job has 1 tasks, numbered from 0"):
+        history.job_story(cluster.state, cluster[uid], 7)
 
 
 def test_a_paused_map_is_pausing_until_its_tasks_have_ended(cluster: Viewed):
@@ -179,7 +179,7 @@ def test_a_paused_map_is_pausing_until_its_tasks_have_ended(cluster: Viewed):
 
     cluster.report(cluster.running()[0])
     assert cluster.info(uid).state == "paused"
-    assert [one.summary for one in cluster.reasons(uid)] == ["main: 2 of 3 tasks wait: the job is paused"]
+    assert [one.summary for one in cluster.reasons(uid)] == ["2 of 3 tasks wait: the job is paused"]
 
 
 async def test_the_steps_of_a_workflow_are_its_tasks(cluster: Viewed):
@@ -192,14 +192,14 @@ async def test_the_steps_of_a_workflow_are_its_tasks(cluster: Viewed):
     cluster.report(cluster.running()[0], Code.RAISED, message="KeyError")
 
     assert [one.summary for one in cluster.reasons(uid)] == ["waits for step 2: call f, at a.py:1"]
-    assert [(task.group, task.index, task.state, task.reason) for task in cluster.tasks(uid)] == [
-        ("master", 0, "waiting", "suspended until a step ends"),
-        ("main", 1, "failed", "KeyError"),
-        ("main", 2, "placed", ""),
+    assert [(task.index, task.state, task.reason) for task in cluster.tasks(uid)] == [
+        (0, "waiting", "suspended until a step ends"),
+        (1, "failed", "KeyError"),
+        (2, "placed", ""),
     ]
-    assert [(one.group, one.index) for one in (await job_errors(cluster.state, cluster[uid])).errors] == [("main", 1)]
+    assert [one.index for one in (await job_errors(cluster.state, cluster[uid])).errors] == [1]
     story = history.job_story(cluster.state, cluster[uid])
-    of_steps = [(step.start, step.stop, step.kind) for step in story.steps if step.group == "main"]
+    of_steps = [(step.start, step.stop, step.kind) for step in story.steps if step.start]
     assert of_steps == [(1, 3, "placed"), (1, 2, "failed")], "equal events of adjacent tasks are merged"
 
 
@@ -221,5 +221,5 @@ def test_a_follow_up_reports_the_error_and_warns_as_soon_as_it_fails(cluster: Vi
     (follow_up,) = cluster.running()
     cluster.report(follow_up, Code.RAISED)
 
-    assert outcomes.cause_text(follow_up.request.cause) == "task main/0: exit code 1"
+    assert outcomes.cause_text(follow_up.request.cause) == "exit code 1"
     assert cluster.info(follow_up.uid).failed_revision

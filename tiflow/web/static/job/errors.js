@@ -34,7 +34,7 @@ function NoErrors({ job }) {
 }
 
 function ErrorRow({ job, error, isDetailed }) {
-  const { count, message, example, executors, group, index, item } = error;
+  const { count, message, example, executors, index, item } = error;
   return html`<li>
     <b class="error">${number(count)} ×</b>
     <div>
@@ -43,7 +43,7 @@ function ErrorRow({ job, error, isDetailed }) {
       <${Where} executors=${executors} count=${count} />
       ${isDetailed && example !== message && html`<p class="muted">For example: <code>${example}</code></p>`}
     </div>
-    <a data-row href=${taskHref(job.id, group, index)}>Log of ${group}/${index}<${Icon} name="next" /></a>
+    <a data-row href=${taskHref(job.id, index)}>Log of task ${index}<${Icon} name="next" /></a>
   </li>`;
 }
 

@@ -2,17 +2,16 @@
 import { html } from "../vendor/preact.js";
 import { bytes, capital, duration, number, percent, plural, timeOfDay } from "../format.js";
 import { href } from "../route.js";
-import { Icon, Note, Section, Stat, State, Took, countsOf, isWorkflow } from "../ui.js";
+import { Icon, Note, Section, Stat, State, Took, isWorkflow } from "../ui.js";
 import { Errors } from "./errors.js";
 import { Grid } from "./grid.js";
 import { Call, Explanation, FollowUp } from "./sections.js";
 import { JobStatus } from "./status.js";
 import { Steps } from "./steps.js";
-import { useGroup } from "./tasks.js";
 import { TimeSpent } from "./timeline.js";
 
 function Stats({ job, counts, isCall }) {
-  const memory = Math.max(0, ...job.groups.map((one) => one.memory_bytes));
+  const memory = counts.memory_bytes;
   const failed = html`<span class=${counts.failed ? "error" : ""}>${number(counts.failed)}</span>`;
   const ofTasks = html`<${Stat} label="Succeeded" value=${number(counts.succeeded)}>
       of ${plural(counts.total, "task")}
@@ -33,10 +32,10 @@ function Stats({ job, counts, isCall }) {
   </dl>`;
 }
 
-function TaskSection({ job, group, query }) {
-  const tableLink = html`<a href=${href("jobs", job.id, { tab: "tasks", group: group.name })}>As a table</a>`;
+function TaskSection({ job, query }) {
+  const tableLink = html`<a href=${href("jobs", job.id, { tab: "tasks" })}>As a table</a>`;
   return html`<${Section} title="Tasks" aside=${tableLink}>
-    <${Grid} key=${group.name} job=${job} group=${group} query=${query} />
+    <${Grid} job=${job} query=${query} />
   <//>`;
 }
 
@@ -58,14 +57,13 @@ function WorkflowSummary({ job, query }) {
 export const Summary = (props) => html`<${isWorkflow(props.job) ? WorkflowSummary : TaskSummary} ...${props} />`;
 
 function TaskSummary({ job, query }) {
-  const counts = countsOf(job);
-  const group = useGroup(job, query);
+  const counts = job.tasks;
   const isBatch = job.type !== "calls";
   const isCall = job.type === "python" && counts.total === 1 && !job.is_map;
   const showsError = !isCall && job.error && (!counts.failed || counts.canceled > 0);
   const error = showsError && html`<p class="lines">${capital(job.error.message)}</p>`;
   const why = job.waiting
-    ? html`<${Explanation} job=${job} group=${group} />`
+    ? html`<${Explanation} job=${job} />`
     : html`<${Note}>The reason is unavailable while there is no leader.<//>`;
   const waits = counts.waiting > 0 && html`<${Section} key="waits" title="Why tasks are waiting">${why}<//>`;
   return html`
@@ -76,7 +74,7 @@ function TaskSummary({ job, query }) {
     ${!job.started_at_ms && waits}
     ${job.follow_up && html`<${FollowUp} ...${job.follow_up} />`}
     ${counts.failed > 0 && !isCall && html`<${Section} title="Errors"><${Errors} job=${job} most=${3} /><//>`}
-    ${isBatch && !isCall && group && html`<${TaskSection} job=${job} group=${group} query=${query} />`}
+    ${isBatch && !isCall && counts.total > 0 && html`<${TaskSection} job=${job} query=${query} />`}
     ${isBatch && job.started_at_ms && html`<${Section} title="Where the time went"><${TimeSpent} job=${job} /><//>`}
     ${job.started_at_ms && waits}`;
 }
