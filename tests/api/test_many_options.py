@@ -1,5 +1,7 @@
-"""Calls whose job options all differ, so that each call needs its own job."""
+"""Calls whose options all differ."""
 
+import os
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -23,28 +25,67 @@ def client(cluster: Cluster) -> Iterator[tiflow.Client]:
         client.close(cancel=True)
 
 
+def variable() -> str:
+    return os.environ.get("A", "") + os.environ.get("B", "")
+
+
+def with_own_options(task: Any, number: int) -> Any:
+    return task.options(timeout=100 + number, priority=number, labels={"n": str(number)}, env={"B": "b"})
+
+
+def test_the_options_of_submitted_calls_make_no_job_and_no_template(client: tiflow.Client):
+    task = tiflow.task(variable, env={"A": "a"})
+
+    futures = [with_own_options(task, number).submit() for number in range(5)]
+
+    assert tiflow.gather(futures, LONG_S) == ["b"] * 5
+    assert len({(future.job.id, future.part.template.name) for future in futures}) == 1
+    assert client.job(futures[0].job.id).info().labels == {"function": "variable", "n": "0"}
+    assert task.submit().result(LONG_S) == "a"
+    with pytest.raises(tiflow.TaskFailed, match="timed out"):
+        tiflow.task(time.sleep).options(timeout=0.01).submit(600).result(LONG_S)
+    with pytest.raises(tiflow.errors.InvalidArgument, match="labels"):
+        task.options(labels={"no name": ""}).submit()
+
+
+def test_the_options_of_started_calls_make_no_template(client: tiflow.Client, monkeypatch):
+    task, sent, start = tiflow.task(variable, env={"A": "a"}, retries=2), [], client._starts.start
+    monkeypatch.setattr(client._starts, "start", lambda request: sent.append(type(request)) or start(request))
+    with_own_options(task, 0).start()  # this may import modules, which makes the client look at its code again
+
+    jobs = [with_own_options(task, number).start() for number in range(4)]
+
+    assert sent[2:] == [api.StartCall] * 3
+    assert len({name for name, _ in client._starts.templates.values()}) == 1
+    assert tiflow.gather(jobs, LONG_S) == ["b"] * 4
+    for number, job in enumerate(jobs):
+        spec = job.info(spec=True).spec
+        assert (spec.priority, spec.labels) == (number, {"n": str(number)})
+        assert (spec.groups[0].timeout_ms, spec.groups[0].retry.attempts) == (1_000 * (100 + number), 3)
+
+
 def test_the_jobs_of_lanes_that_were_pushed_out_end(client: tiflow.Client, monkeypatch):
     monkeypatch.setattr(queue, "LANES_MAX", 1)
 
-    futures: list[Any] = [absolute.options(labels={"n": str(number)}).submit(-number) for number in range(5)]
+    futures: list[Any] = [tiflow.task(abs, labels={"n": str(number)}).submit(-number) for number in range(5)]
 
     assert tiflow.gather(futures, LONG_S) == list(range(5))
     eventually(lambda: [client.job(future.job.id).info().ended for future in futures] == [True] * 4 + [False])
 
 
 def test_many_jobs_keep_their_lease_with_few_messages_and_say_why_they_wait(client, monkeypatch, capsys):
-    send, renewals = link.Link._send, []
+    encode, renewals = link.Link._encode, []
 
-    def record(self: link.Link, stream: Any, message: api.SubmitCalls) -> None:
+    def record(self: link.Link, message: api.SubmitCalls) -> bytes:
         if message == api.SubmitCalls():
             renewals.append(message)
-        send(self, stream, message)
+        return encode(self, message)
 
-    monkeypatch.setattr(link.Link, "_send", record)
+    monkeypatch.setattr(link.Link, "_encode", record)
     monkeypatch.setattr(runner, "CLIENT_TTL_S", 5 * SLOWDOWN)
     absolute.submit(0).result(LONG_S)  # the oldest job is idle
-    waiting = absolute.options(selectors=["no=where"])
-    futures = [waiting.options(labels={"n": str(number)}).submit(number) for number in range(5)]
+    waiting = [tiflow.task(abs, labels={"n": str(number)}, selectors=["no=where"]) for number in range(5)]
+    futures = [task.submit(1) for task in waiting]
 
     # These renewals take longer than one lease.
     eventually(lambda: len(renewals) > max(5, 3 * SLOWDOWN), within_s=60 * SLOWDOWN)

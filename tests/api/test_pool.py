@@ -770,7 +770,7 @@ def test_a_call_that_was_canceled_has_not_run(pool, hold, gate, tmp_path: Path, 
     def take_late(job: CallsJob, news: api.CallsOfJob) -> Any:
         """The news of a start arrives only after the client has asked for the cancellation."""
         late.extend(news.started)
-        return take(job, replace(news, started=tuple(late) if pool._queue._link._cancellers else ()))
+        return take(job, replace(news, started=tuple(late) if pool._queue.link._cancellers else ()))
 
     monkeypatch.setattr(CallsJob, "take", take_late)
     future = hold("a")

@@ -1,8 +1,6 @@
 """Generated ids."""
 
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
 from random import Random
 from uuid import UUID
 
@@ -36,23 +34,25 @@ def is_new_id(job_id: str, now_ms: int) -> bool:
     return abs(now_ms - seconds * 1_000) < NEW_MS
 
 
-@contextmanager
-def submission_token() -> Iterator[str]:
-    """Yield the token of a submission. The submission may be repeated until the block ends. Thread-safe.
+class SubmissionToken:
+    """Its `with` block receives the token of a submission, which may be repeated until the block ends. Thread-safe.
 
     Masters store only the newest submission of each client (`sched.actions.jobs.Token`). Concurrent submissions
     therefore use different client names, and later submissions reuse those names.
     """
-    try:
-        pid, client, number = _idle_clients.pop()
-    except IndexError:
-        pid = 0
-    if pid != os.getpid():  # a forked process must not use the names of its parent
-        pid, client, number = os.getpid(), os.urandom(16).hex(), 0
-    try:
-        yield f"{client}#{number + 1}"
-    finally:
-        _idle_clients.append((pid, client, number + 1))
+
+    def __enter__(self) -> str:
+        try:
+            pid, client, number = _idle_clients.pop()
+        except IndexError:
+            pid = 0
+        if pid != os.getpid():  # a forked process must not use the names of its parent
+            pid, client, number = os.getpid(), os.urandom(16).hex(), 0
+        self._client = pid, client, number + 1
+        return f"{client}#{number + 1}"
+
+    def __exit__(self, *error: object) -> None:
+        _idle_clients.append(self._client)
 
 
 def new_uid(rng: Random) -> str:

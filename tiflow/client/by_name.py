@@ -3,9 +3,11 @@
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, Unpack
 
 from msgspec import msgpack
+from msgspec.structs import replace
 
 from tiflow.client import starting, submission
 from tiflow.client.connection import Connection
@@ -14,7 +16,7 @@ from tiflow.client.shipping import ship
 from tiflow.client.shipping.refs import Attachments, Packer
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
-from tiflow.python.encoding import ARGUMENTS, call_item, encode_plain, json_item
+from tiflow.python.encoding import call_item, json_item, plain_arguments
 from tiflow.python.pickling import pickler
 from tiflow.python.runner import (
     APP_VARIABLE,
@@ -27,7 +29,6 @@ from tiflow.python.runner import (
 )
 from tiflow.python.texts import describe_arguments
 from tiflow.rpc import api
-from tiflow.rpc.own_task import own_task
 from tiflow.spec import names
 from tiflow.spec.data.items import items_count
 from tiflow.spec.deployed.apps import check_app_name
@@ -36,11 +37,13 @@ from tiflow.spec.deployed.call_options import (
     KEYS_MAX,
     ONLY_DEPLOYED,
     argument_keys,
+    call_keys,
     check_caller_options,
 )
 from tiflow.spec.deployed.json_arguments import json_digest, json_text
 from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX, Attachment, GroupSpec, Python
 from tiflow.spec.options import START, Options
+from tiflow.views.records import JobInfo
 
 
 @dataclass(frozen=True)
@@ -77,18 +80,18 @@ class NamedFunction:
             AlreadyExists: A job with the same `id` has a different function or different arguments.
             Unavailable, OutcomeUnknown: No leader answered in time. Retry the call with ``id=error.job_id``.
         """
-        data = encode_plain([list(args), kwargs])
-        if data is not None and len(data) <= INLINE_BYTES_MAX:
+        digest = self._digest(args, kwargs) if "id" in self._options else 0
+        plain = plain_arguments(args, kwargs)
+        if plain is not None and len(plain.data) <= INLINE_BYTES_MAX:
             submission.check_imported()
-            items = (msgpack.encode([msgpack.Ext(ARGUMENTS, data)]),)
-            return self._send(_of_one_call(items, args, kwargs, (), self._digest(args, kwargs)))
+            return self._send(_of_one_call(plain, args, kwargs, digest))
         with self._upload() as upload:
-            attachments = Attachments()
+            attachments, packer = Attachments(), Packer(upload, takes_jobs=True)
             with pickler.only_importable():
-                pickled = submission.pickle_item(submission.Arguments(args, kwargs), None, None, Packer(upload))
-            items = (msgpack.encode([call_item(0, attachments.encode(pickled, 0))]),)
-            digest = self._digest(args, kwargs)
-            return self._send(_of_one_call(items, args, kwargs, attachments.result(), digest), upload)
+                pickled = submission.pickle_item(submission.Arguments(args, kwargs), None, None, packer)
+            arguments = _of_one_call(call_item(0, attachments.encode(pickled, 0)), args, kwargs, digest)
+            arguments = replace(arguments, attachments=attachments.result(), input_jobs=attachments.input_jobs())
+            return self._send(arguments, upload)
 
     async def astart(self, /, *args: Any, **kwargs: Any) -> Job[Any]:
         """Like `start`, without blocking the event loop."""
@@ -107,7 +110,7 @@ class NamedFunction:
             for items, column in zip(iterables, columns, strict=True)
         ]
         with self._upload() as upload:
-            attachments, packer = Attachments(), Packer(upload, submission.ITEM_BYTES_MAX)
+            attachments, packer = Attachments(), Packer(upload, submission.ITEM_BYTES_MAX, takes_jobs=True)
             with pickler.only_importable():
                 blocks, _ = submission.encode_items(starting.map_items(sources, kwargs), None, packer, attachments)
             count = items_count(blocks)
@@ -120,7 +123,7 @@ class NamedFunction:
             arguments = api.EncodedArguments(
                 group.items, len(columns), tuple(kwargs), group.attachments, count, keys, digest=digest
             )
-            return self._send(arguments, upload)
+            return self._send(replace(arguments, input_jobs=attachments.input_jobs()), upload)
 
     def _start_words(self, args: Sequence[str], kwargs: Mapping[str, str]) -> Job[Any]:
         """Like `start`, with the words of a command line; see `json_arguments.Word`."""
@@ -129,10 +132,9 @@ class NamedFunction:
             if len(text) <= INLINE_BYTES_MAX:
                 return self._send(api.JsonArguments(text), upload)
             blob = upload.add(text, name="the arguments")
-            items = (msgpack.encode([json_item(blob)]),)
-            attachments = (Attachment(blob, "value", 0, 1),)
             digest = json_digest(text) if self._options.get("id") else 0
-            return self._send(_of_one_call(items, args, kwargs, attachments, digest), upload)
+            arguments = _of_one_call(json_item(blob), args, kwargs, digest)
+            return self._send(replace(arguments, attachments=(Attachment(blob, "value", 0, 1),)), upload)
 
     def _digest(self, *arguments: object) -> int:
         """Return `Call.digest`. Only a call with an id can be repeated, so other calls do not pay for it."""
@@ -154,29 +156,35 @@ class NamedFunction:
         submission.check_imported()
         return self._client._new_upload(self._project() or self._client.project or DEFAULT_PROJECT)
 
+    @cached_property
+    def _request(self) -> tuple[str, dict[str, Any]]:
+        """The name of the function and the options, as `StartCall` has them."""
+        options = {key: value for key, value in self._options.items() if key not in ("id", "project")}
+        return names.qualified(self.name, self._project()), options
+
     def _send(self, arguments: api.EncodedArguments | api.JsonArguments, upload: Upload | None = None) -> Job[Any]:
         if upload is not None:
             upload.flush()
-        name = names.qualified(self.name, self._project())
-        options = {key: value for key, value in self._options.items() if key not in ("id", "project")}
+        (name, options), client = self._request, self._client
         own_id = self._options.get("id") or ""
 
-        def request(id: str, token: str, at_ms: int) -> api.StartCall:
-            return api.StartCall(name, arguments, id, token, at_ms, options, not own_id, self._target, own_task())
+        def send(id: str, token: str, at_ms: int) -> api.StartNews | JobInfo:
+            call = api.StartCall(
+                name, arguments, id, token, at_ms, options, not own_id, self._target, client._waiter()
+            )
+            if client._starts is None:
+                return client._masters.call(call)
+            return client._starts.start(call)
 
-        return starting.submit(self._client, own_id, request, names.function_name(self.name))
+        return starting.create_job(client, own_id, send, names.function_name(self.name))
 
 
 def _of_one_call(
-    items: tuple[bytes, ...],
-    args: Sequence[Any],
-    kwargs: Mapping[str, Any],
-    attachments: tuple[Attachment, ...],
-    digest: int,
+    item: msgpack.Ext, args: Sequence[Any], kwargs: Mapping[str, Any], digest: int
 ) -> api.EncodedArguments:
-    keys = argument_keys([value] for value in (*args, *kwargs.values()))
+    keys, texts = call_keys((*args, *kwargs.values())), describe_arguments(args, kwargs)
     return api.EncodedArguments(
-        items, len(args), tuple(kwargs), attachments, keys=keys, texts=describe_arguments(args, kwargs), digest=digest
+        (msgpack.encode([item]),), len(args), tuple(kwargs), keys=keys, texts=texts, digest=digest
     )
 
 

@@ -4,7 +4,7 @@ import os
 import socket
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import timedelta
 from typing import Any, TypeVar, cast
 
@@ -113,6 +113,14 @@ def connect(
     client._make_current()
     _close_with_task(client)
     return client
+
+
+def read_result(job_id: str, uid: int) -> Any:
+    """Return the result of a job for the task that takes it as an argument; see `pickling.input_jobs`."""
+    if substitute is not None:
+        return substitute.job(job_id, uid=uid).result()
+    with closing(Client()) as client:
+        return client.job(job_id, uid=uid).result()
 
 
 def current_client() -> Client:

@@ -33,6 +33,7 @@ from tiflow.client.target import choose, is_in_task
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.python import running
 from tiflow.python.runner import serves_coroutine
+from tiflow.rpc.api import Task
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import TIMEOUT_S, MasterChannel
@@ -74,6 +75,8 @@ class Connection:
     """
 
     _starts: StartStreams | None = None  #: None in eager mode
+    #: Whether this process runs tasks. Otherwise there is no need to ask `own_task`, which reads the environment.
+    _is_on_executor = False
 
     def __init__(
         self,
@@ -124,7 +127,7 @@ class Connection:
             project=chosen.project,
         )
         self._executors = ExecutorChannels(self._masters)
-        self._starts = StartStreams(self._masters)
+        self._starts = StartStreams(self._masters, is_on_executor=is_in_task())
         self._rng = random.SystemRandom()
         self._clock = SystemClock()
         self._job_waiter = JobWaiter(self._masters)
@@ -135,6 +138,7 @@ class Connection:
         self._own_calls: Any = None
         self._lock = threading.RLock()
         self._task = own_task()
+        self._is_on_executor = is_in_task()
         self._is_of_tasks = False  #: whether a task opened this connection, rather than a script, a module or `setup`
         self._awaits_end_of_task = False
         self._blocks = 0  #: open `with` blocks
@@ -177,6 +181,10 @@ class Connection:
                 self._close_at_exit()
             return self._own_calls
 
+    def _waiter(self) -> Task | None:
+        """Return the task on whose behalf a request is made, if there is one."""
+        return own_task() if self._is_on_executor else None
+
     def _close_at_exit(self) -> None:
         import multiprocessing.util
 
@@ -190,7 +198,7 @@ class Connection:
             self._own_calls.detach()
         self._own_calls = self._local = None
         self._job_waiter = JobWaiter(self._masters)
-        self._starts = StartStreams(self._masters)
+        self._starts = StartStreams(self._masters, is_on_executor=is_in_task())
 
     def close(self, *, cancel: bool = False) -> None:
         """Wait for pending `submit` and `map` calls, release the values stored with `put`, and disconnect.
@@ -420,7 +428,9 @@ def _lend(connection: Connection, *, is_unrelated: bool) -> Connection:
 
 def _is_usable(connection: Connection) -> bool:
     """A worker process runs many tasks, and a task must not inherit a connection that another task left open."""
-    return not connection._is_closed and connection._task == own_task()
+    if connection._is_closed:
+        return False
+    return not connection._is_on_executor or connection._task == own_task()
 
 
 def _close_all() -> None:

@@ -26,8 +26,9 @@ from tiflow.python.runner import refuse_in_workflow, wait_ms
 from tiflow.python.running import check_may_block
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
+from tiflow.spec import names
 from tiflow.spec.failures import describe
-from tiflow.spec.model import INLINE_BYTES_MAX
+from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX
 from tiflow.spec.steps import StepFilter, StepState, check_signal_name, signal_token
 from tiflow.views.attempts import JobDetails, JobHistory, TaskStack
 from tiflow.views.records import Ended, JobEvent, JobInfo, TaskInfo
@@ -191,6 +192,10 @@ class Job(HasFuture[R_co]):
     def _as_future(self) -> JobFuture:
         """Return a future for `result`. It needs no thread of its own, and canceling it does not cancel the job."""
         return self._client._job_waiter.add(self.uid, self.result)
+
+    def _as_input(self) -> tuple[str, int, Any]:
+        project = names.project_in(self.id, self._client.project or DEFAULT_PROJECT)
+        return names.bare(self.id), self.uid, self._client._new_upload(project)
 
     def __await__(self) -> Generator[Any, None, R_co]:
         future = self._as_future()

@@ -130,7 +130,7 @@ def _needs_help(explanation: Explanation) -> bool:
     if explanation.cause == "executors":
         unmet = [one for one in explanation.filters if one.name in ("selector", "capacity", "drain") and one.removes]
         return bool(unmet)
-    return explanation.cause == "secret"
+    return explanation.cause in ("secret", "inputs")
 
 
 def _describe(jobs: list[JobInfo]) -> str:

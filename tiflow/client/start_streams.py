@@ -2,89 +2,85 @@
 
 A thread takes a stream for itself, and reads and writes it directly. No other thread is involved, so `start` works in
 forked children and with gevent.
-
-The leader answers the first start of a script's function with the name of its template. Later starts of the same
-function with the same options send only that name and the arguments, like a call of a deployed function.
 """
 
 import time
+from collections.abc import Hashable, Sequence
 from contextlib import suppress
-from typing import NamedTuple
+from typing import Any
 
-from msgspec import msgpack
-from msgspec.structs import replace
+from msgspec import Struct, msgpack
 
-from tiflow.errors import CLASSES, Internal, NotFound, PermissionDenied
+from tiflow.errors import CLASSES, Internal
 from tiflow.python.runner import refuse_in_workflow
 from tiflow.rpc import api
 from tiflow.rpc.channel import IDLE_S_MAX
 from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.status import CallError, no_answer
 from tiflow.rpc.to_masters import ATTEMPT_S_MAX, FIRST_ATTEMPT_S_MAX, MasterChannel
-from tiflow.spec.model import DEFAULT_PROJECT, JobSpec, Python
 
 IDLE_MAX = 64  #: streams that are kept for later starts
-TEMPLATES_MAX = 256
+ROUTE_S = 0.5  #: interval at which the files with the token and the certificates are checked for changes
 #: The result in a stream is used only if the program asks for it this soon after the start. Later, another process
 #: may have deleted the job, which only the leader knows.
 RESULT_S_MAX = 0.1
 
-_WITHOUT_OPTIONS = JobSpec("", ())
 _decode = msgpack.Decoder(api.StartNews).decode
 
 
-class _Idle(NamedTuple):
+class _Idle(Struct, gc=False):
     stream: Duplex
     route: object  #: the channel and the credentials; a stream is reused only while they are the same
     used_s: float
 
 
 class StartStreams:
-    """Thread-safe without a lock, which another thread could be holding during a fork."""
+    """Thread-safe without a lock, which another thread could be holding during a fork.
 
-    def __init__(self, masters: MasterChannel) -> None:
+    Args:
+        is_on_executor: Whether this process runs tasks, each of which has a token of its own.
+
+    Attributes:
+        templates: For `starting`: the name of each template that the leader has stored, and the uploads of its code.
+    """
+
+    def __init__(self, masters: MasterChannel, *, is_on_executor: bool) -> None:
+        self.templates: dict[Hashable, tuple[str, Sequence[Any]]] = {}
         self._masters = masters
         #: by the uid of the job whose end a stream will report, or else by a negative number; oldest first
         self._idle: dict[int, _Idle] = {}
-        self._templates: dict[bytes, str] = {}  #: their names, by `_template_key`
+        self._route_s = 0.0 if is_on_executor else ROUTE_S
+        self._known_route: tuple[str, object, float] = "", None, 0.0  #: with its address, and until when it counts
 
     def start(self, request: api.StartCall | api.SubmitJob) -> api.StartNews:
         """Start a job, and return the reply. Raises the same errors as `MasterChannel.call`."""
         refuse_in_workflow()
-        if isinstance(request, api.StartCall):
-            return self._send(api.StartJobs(call=request))
-        key = _template_key(request.spec)
-        template = self._templates.get(key)
-        if template is not None:
-            try:
-                return self._send(api.StartJobs(call=_by_name(request, template)))
-            except (NotFound, PermissionDenied):  # the template was deleted, or a new token has another project
-                self._templates.pop(key, None)
-        reply = self._send(api.StartJobs(job=request))
-        if key and reply.template:
-            if len(self._templates) >= TEMPLATES_MAX:
-                self._templates.clear()
-            self._templates[key] = reply.template
-        return reply
+        masters, now_s = self._masters, time.monotonic()
+        message = api.StartJobs(call=request) if isinstance(request, api.StartCall) else api.StartJobs(job=request)
+        address, route, until_s = self._known_route
+        if address != masters.preferred or now_s >= until_s:
+            address = masters.preferred
+            route = self._find_route(address)
 
-    def _send(self, message: api.StartJobs) -> api.StartNews:
-        masters, address = self._masters, self._masters.preferred
-        route = masters.channel(address), masters.metadata(address)
-        stream, failed = self._take_idle(route), None
+        stream, failed = self._take_idle(route, now_s), None
         if stream is not None:
             try:
                 reply = self._ask(stream, api.encode_request(message))
             except CallError as error:
                 stream, failed = None, (address, error)
         if stream is None:
-            stream, answering, reply = masters.open_duplex(message, failed=failed)
-            if answering != address:
-                route = masters.channel(answering), masters.metadata(answering)
+            stream, address, reply = masters.open_duplex(message, failed=failed)
+            route = self._find_route(address)
 
         self._keep(reply.uid if reply.reports_end else -id(stream), _Idle(stream, route, time.monotonic()))
         if reply.refusal is not None:
             raise CLASSES.get(reply.refusal.kind, Internal)(reply.refusal.text)
         return reply
+
+    def _find_route(self, address: str) -> object:
+        route = self._masters.channel(address), self._masters.metadata(address)
+        self._known_route = address, route, time.monotonic() + self._route_s
+        return route
 
     def _ask(self, stream: Duplex, message: bytes) -> api.StartNews:
         masters = self._masters
@@ -122,17 +118,18 @@ class StartStreams:
             self._keep(-id(idle.stream), idle)
 
     def close(self) -> None:
+        self.templates.clear()
         with suppress(KeyError):
             while True:
                 self._idle.popitem()[1].stream.close()
 
-    def _take_idle(self, route: object) -> Duplex | None:
+    def _take_idle(self, route: object, now_s: float) -> Duplex | None:
         while self._idle:
             try:
-                stream, its_route, used_s = self._idle.popitem()[1]
-                if its_route == route and time.monotonic() < used_s + IDLE_S_MAX and stream.is_reusable():
-                    return stream
-                stream.close()
+                idle = self._idle.popitem()[1]
+                if idle.route == route and now_s < idle.used_s + IDLE_S_MAX and idle.stream.is_reusable():
+                    return idle.stream
+                idle.stream.close()
             except KeyError:  # another thread was faster
                 break
         return None
@@ -142,30 +139,3 @@ class StartStreams:
         if len(self._idle) > IDLE_MAX:
             for old_key in list(self._idle)[:-IDLE_MAX]:
                 self._idle.pop(old_key, None)  # its socket is closed when the stream is freed
-
-
-def _template_key(spec: JobSpec) -> bytes:
-    """Return what identifies the template of a job; b"" unless `_by_name` can express the rest of the job."""
-    if len(spec.groups) != 1 or spec.is_map:
-        return b""
-    (group,) = spec.groups
-    if type(group.work) is not Python or group.work.deployed or group.limits or not group.items:
-        return b""
-    if group.attachments and any(attachment.stop for attachment in group.attachments):
-        return b""
-    options = replace(
-        spec, id="", groups=(), project=DEFAULT_PROJECT, labels={}, arguments="", open=False, is_call=False
-    )
-    if options != _WITHOUT_OPTIONS:
-        return b""
-    return api.encode((spec.project, replace(group, items=())))
-
-
-def _by_name(request: api.SubmitJob, template: str) -> api.StartCall:
-    """Return an equivalent request. It has the same token, so the two requests start one job between them."""
-    spec = request.spec
-    arguments = api.EncodedArguments(spec.groups[0].items, 0, texts=(("", spec.arguments),))
-    options = {"labels": spec.labels} if spec.labels else {}
-    return api.StartCall(
-        template, arguments, spec.id, request.token, request.token_at_ms, options, True, "", request.waiter
-    )

@@ -1,12 +1,15 @@
 """Starts jobs: calls, maps, commands and job files. A returned job is on disk on a majority of the masters."""
 
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
+import sys
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence, Sized
 from functools import partial
+from operator import attrgetter
 from pathlib import Path
 from threading import Event
 from typing import Any
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.base import ids
@@ -16,8 +19,8 @@ from tiflow.client.connection import Connection
 from tiflow.client.job import Job
 from tiflow.client.shipping import refs, ship
 from tiflow.client.shipping.uploads import Upload
-from tiflow.errors import AlreadyExists, InvalidArgument, OutcomeUnknown, Unavailable
-from tiflow.python import texts
+from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown, PermissionDenied, Unavailable
+from tiflow.python import running, texts
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.specs import current_directory, group_spec
 from tiflow.rpc import api
@@ -25,13 +28,19 @@ from tiflow.rpc.own_task import own_task
 from tiflow.spec import job_file
 from tiflow.spec.data import sources
 from tiflow.spec.data.items import items_count, items_encode
+from tiflow.spec.deployed.call_options import recorded, traveling
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import in_project, job_spec, with_options
 from tiflow.spec.limit_option import with_item_keys, with_keys
-from tiflow.spec.model import DEFAULT_PROJECT, GroupSpec, JobSpec, Python, Work
-from tiflow.spec.names import id_prefix, name_of_job, project_in
-from tiflow.spec.options import COMMAND, START, check_options, plain
+from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX, Attachment, Call, GroupSpec, JobSpec, Python, Work
+from tiflow.spec.names import function_name, id_prefix, name_of_job, project_in
+from tiflow.spec.options import CALL_KINDS, COMMAND, FOLLOW_UPS, JOB_KINDS, START, check_options, plain
 from tiflow.views.records import JobInfo
+
+TEMPLATES_MAX = 256  #: whose names a client remembers
+#: With these options, each start describes its whole job, because they send files or define limits and other jobs.
+_NEED_SPEC = frozenset({"working_dir", "inputs", "limit", "concurrency", *FOLLOW_UPS})
+_OF_JOBS = frozenset(JOB_KINDS) - {"id", "project"}
 
 
 def start_call(
@@ -40,10 +49,14 @@ def start_call(
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
     options: Mapping[str, Any],
+    of_caller: Collection[str] = (),
 ) -> Job[Any]:
-    """Start a job that makes one call. The function may be a name, "module:function"."""
+    """Start a job that makes one call. The function may be a name, "module:function".
+
+    `of_caller` names the options that were set for this call, and not for the function.
+    """
     call = submission.Arguments(tuple(args), dict(kwargs))
-    return _start_python(client, function, [call], options, call=call)
+    return _start_python(client, function, [call], options, of_caller, call=call)
 
 
 def start_map(
@@ -53,9 +66,10 @@ def start_map(
     kwargs: Mapping[str, Any],
     options: Mapping[str, Any],
     path: Sequence[str] | None = None,
+    of_caller: Collection[str] = (),
 ) -> Job[list[Any]]:
     """Start a job that makes a call for each item. Raises ValueError if the iterables differ in length."""
-    return _start_python(client, function, map_items(iterables, kwargs), options, path)
+    return _start_python(client, function, map_items(iterables, kwargs), options, of_caller, path)
 
 
 def map_items(iterables: Sequence[Iterable[Any]], kwargs: Mapping[str, Any]) -> Iterable[Any]:
@@ -76,28 +90,104 @@ def _start_python(
     function: str | Callable[..., Any],
     items: Iterable[Any],
     options: Mapping[str, Any],
+    of_caller: Collection[str],
     path: Sequence[str] | None = None,
     *,
     call: submission.Arguments | None = None,
 ) -> Job[Any]:
     """`call` is the only item, unless the job is a map."""
-    given = check_options(options, START)
+    given = submission.checked_options(options, START)
     submission.check_imported()
-    if not isinstance(function, str):  # for a name, the worker checks that `concurrency` is among the options
+    if "concurrency" in given and not isinstance(function, str):  # for a name, the worker checks this option
         given = with_own_limit(given, function)
-    key_reader = KeyReader(function, given)
     keys: list[tuple[str, ...]] = []
-    if key_reader.names:
+    if "limit" in given and (key_reader := KeyReader(function, given)).names:
         items = _noting_keys(items, key_reader, keys)
+
     with upload_for(client, given) as upload:
-        work, blocks, attachments = submission.python_work(function, items, path, upload)
-        group = _group(work, given, count=items_count(blocks), items=blocks, attachments=attachments)
-        spec = job_spec((with_keys(group, keys),), given, is_call=call is not None)
+        work, blocks, attachments = submission.python_work(function, items, path, upload, takes_jobs=True)
+        job = _PythonJob(work, blocks, attachments, given, traveling(given, of_caller))
         if call is None:
-            spec = replace(spec, parameters=texts.parameter_names(function))
-        elif group.show_values:
-            spec = replace(spec, arguments=texts.arguments_text(function, *call))
-        return ship_and_submit(client, spec, upload)
+            spec = replace(job.spec(keys, is_call=False), parameters=texts.parameter_names(function))
+            return ship_and_submit(client, spec, upload)
+        if given.get("show_values", True):
+            job.preview = texts.arguments_text(function, *call)
+        if not job.has_fixed_template():
+            return ship_and_submit(client, job.spec(keys), upload)
+        upload.flush()
+        send = partial(_send_by_template, client, job, upload)
+        return create_job(client, given.get("id", ""), send, function_name(work.function))
+
+
+class _PythonJob(Struct):
+    """The parts of a job that calls a function of this program. Most calls need no `JobSpec`, which is slow."""
+
+    work: Python
+    items: tuple[bytes, ...]
+    attachments: tuple[Attachment, ...]
+    given: Mapping[str, Any]
+    traveling: dict[str, Any]
+    preview: str = ""
+
+    def spec(self, keys: Sequence[tuple[str, ...]] = (), *, is_call: bool = True) -> JobSpec:
+        work, own = self.work, {name: value for name, value in self.traveling.items() if name in CALL_KINDS}
+        if work.options is not None:
+            work = replace(work, options=tuple(sorted(own)))
+        options = {name: value for name, value in self.given.items() if name not in own}
+        group = _group(work, options, count=items_count(self.items), items=self.items, attachments=self.attachments)
+        spec = replace(job_spec((with_keys(group, keys),), options, is_call=is_call), arguments=self.preview)
+        if own:
+            return replace(spec, call=recorded(Call(), own, own))
+        return spec
+
+    def has_fixed_template(self) -> bool:
+        """Whether `template_key` determines the template, and a `StartCall` can express the rest of the job."""
+        if not _NEED_SPEC.isdisjoint(self.given) or isinstance(self.given.get("packages"), str):
+            return False
+        if running.working_dir or running.inherited or len(self.items[0]) > INLINE_BYTES_MAX:
+            return False
+        return all(map(attrgetter("stop"), self.attachments))
+
+    def template_key(self, project: str) -> Hashable:
+        """The modules that are sent with the function follow from its program and the number of imports."""
+        options = [item for item in self.given.items() if item[0] not in JOB_KINDS and item[0] not in self.traveling]
+        image = running.group.image if running.group is not None else ""
+        surroundings = project, current_directory(), len(sys.modules), image
+        return replace(self.work, input_jobs=()), repr(options), tuple(self.traveling), surroundings
+
+    def call(self, template: str, id: str, token: str, at_ms: int, waiter: api.Task | None) -> api.StartCall:
+        arguments = api.EncodedArguments(
+            self.items, 0, attachments=self.attachments, texts=(("", self.preview),), input_jobs=self.work.input_jobs
+        )
+        options = self.traveling | {name: self.given[name] for name in _OF_JOBS.intersection(self.given)}
+        return api.StartCall(template, arguments, id, token, at_ms, options, "id" not in self.given, "", waiter)
+
+
+def _send_by_template(
+    client: Connection, job: _PythonJob, upload: Upload, id: str, token: str, at_ms: int
+) -> api.StartNews:
+    """Send only the name of the template if the leader has it, and otherwise the whole job. Both requests have the
+    same token, so they start one job between them."""
+    starts, key = client._starts, job.template_key(upload.project)
+    assert starts is not None
+    name, code = starts.templates.get(key, ("", ()))
+    if name and not any(map(Upload.is_lost, code)):
+        try:
+            return starts.start(job.call(name, id, token, at_ms, client._waiter()))
+        except (NotFound, PermissionDenied):  # the template was deleted, or a new token has another project
+            starts.templates.pop(key, None)
+
+    spec = replace(job.spec(), id=id, project=upload.project)
+    _check_python(client, spec)
+    spec = ship.ship_job(spec, upload)
+    submission.check(spec)
+    upload.flush()
+    reply = starts.start(api.SubmitJob(spec, token, at_ms, client._waiter()))
+    if reply.template and not spec.unique:  # otherwise the reply may describe another job, which it has joined
+        if len(starts.templates) >= TEMPLATES_MAX:
+            starts.templates.clear()
+        starts.templates[key] = reply.template, [one for one in upload.used if isinstance(one, Upload)]
+    return reply
 
 
 def _noting_keys(items: Iterable[Any], reader: KeyReader, keys: list[tuple[str, ...]]) -> Iterator[Any]:
@@ -219,16 +309,23 @@ def upload_for(client: Connection, options: Mapping[str, Any]) -> Upload:
 
 def ship_and_submit(client: Connection, spec: JobSpec, upload: Upload) -> Job[Any]:
     """Send the data and the files of a job, and submit it."""
-    for group in spec.groups:
-        if isinstance(group.work, Python) and group.work.python and not client._has_same_python:
-            # without an executor that can load its pickles, the job would wait forever
-            client._has_same_python = submission.usable_slots(client._masters, group.selectors) > 0
+    _check_python(client, spec)
     with ship.shipped(replace(spec, project=upload.project), upload, spec.id or "any") as spec:
 
         def request(id: str, token: str, at_ms: int) -> api.Request[JobInfo]:
             return api.SubmitJob(replace(spec, id=id), token, at_ms, own_task())
 
         return submit(client, spec.id, request, name_of_job(spec))
+
+
+def _check_python(client: Connection, spec: JobSpec) -> None:
+    """Without an executor that can load its pickles, a job would wait forever. Raises FailedPrecondition."""
+    for group in spec.groups:
+        if isinstance(group.work, Python) and group.work.python and not client._has_same_python:
+            selectors = group.selectors
+            if spec.call is not None and spec.call.overrides is not None:
+                selectors += spec.call.overrides.selectors
+            client._has_same_python = submission.usable_slots(client._masters, selectors) > 0
 
 
 def submit(
@@ -238,17 +335,30 @@ def submit(
     name: str,
     stop: Event | None = None,
 ) -> Job[Any]:
-    """Send the request that creates a job.
+    """Like `create_job`, with a function that only builds the request. For `stop`, see `MasterChannel.call`."""
 
-    `request` is called with the id (generated if `id` is ""), a token, and the time.
+    def send(id: str, token: str, at_ms: int) -> JobInfo | api.StartNews:
+        built = request(id, token, at_ms)
+        if client._starts is not None and isinstance(built, api.SubmitJob):
+            return client._starts.start(built)
+        return client._masters.call(built, stop=stop)
 
-    A generated id begins with `name`, the function or the command. For `stop`, see `MasterChannel.call`.
+    return create_job(client, id, send, name)
+
+
+def create_job(
+    client: Connection, id: str, send: Callable[[str, str, int], JobInfo | api.StartNews], name: str
+) -> Job[Any]:
+    """Create a job. `send` makes the request, given the id (generated if `id` is ""), a token, and the time.
+
+    A generated id begins with `name`, the function or the command.
     """
     while True:
-        job_id = id or _new_id(client, name)
-        with ids.submission_token() as token:
+        now_ms = client._clock.now_ms()
+        job_id = id or ids.new_id(id_prefix(name), client._rng, now_ms)
+        with ids.SubmissionToken() as token:
             try:
-                job = _send(client, request(job_id, token, client._clock.now_ms()), stop)
+                job = send(job_id, token, now_ms)
                 return Job(client, job.id, job.uid)
             except AlreadyExists:
                 if id:  # a generated id is simply replaced
@@ -259,12 +369,6 @@ def submit(
                     f"tiflow: to repeat the request without starting a second job, give it the id {job_id}"
                 )
                 raise
-
-
-def _send(client: Connection, request: api.Request[JobInfo], stop: Event | None) -> JobInfo | api.StartNews:
-    if client._starts is not None and isinstance(request, api.StartCall | api.SubmitJob):
-        return client._starts.start(request)
-    return client._masters.call(request, stop=stop)
 
 
 def _new_id(client: Connection, name: str) -> str:

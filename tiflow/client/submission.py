@@ -3,10 +3,12 @@
 import logging
 import multiprocessing.process
 import sys
-from collections.abc import Callable, Iterable, Sequence, Sized
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
+from functools import lru_cache
 from itertools import islice, starmap
 from pathlib import Path
 from threading import Event
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from msgspec import Raw, msgpack
@@ -17,7 +19,7 @@ from tiflow.client.shipping.refs import Attachments, Packer
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.python import calls, running, texts, versions
-from tiflow.python.encoding import ARGUMENTS, call_item, encode_plain
+from tiflow.python.encoding import call_item, encode_plain, plain_arguments
 from tiflow.python.pickling import pickler
 from tiflow.python.specs import current_directory
 from tiflow.rpc.api import ListExecutors
@@ -31,14 +33,17 @@ from tiflow.spec.model import (
     TASKS_PER_JOB_MAX,
     Attachment,
     Command,
+    GroupSpec,
     JobSpec,
     Python,
     Selector,
 )
+from tiflow.spec.options import Place, check_options, with_call_options
 from tiflow.spec.selectors import can_match, matches
-from tiflow.spec.validate import check_job
+from tiflow.spec.validate import check_group, check_job, check_job_fields
 
 ITEM_BYTES_MAX = 1 << 20  #: a larger item is a blob of its own; smaller ones share pages
+_SIMPLE = frozenset({int, float, str, bool, type(None)})
 
 
 class Arguments(NamedTuple):
@@ -81,20 +86,42 @@ def _warn_about_script(group: str, command: Command) -> None:
         )
 
 
+def checked_options(options: Mapping[str, Any], place: Place) -> Mapping[str, Any]:
+    """Like `check_options`, but the most common options are checked only once."""
+    if not _SIMPLE.issuperset(map(type, options.values())):  # other values may change
+        return check_options(options, place)
+    return _checked_once(place, **options)
+
+
+@lru_cache(maxsize=256, typed=True)
+def _checked_once(place: Place, /, **options: Any) -> Mapping[str, Any]:
+    return MappingProxyType(check_options(options, place))
+
+
+def check_traveling(options: Mapping[str, Any]) -> None:
+    """Finish the check of the options that travel with a call, for a quick error. Raises InvalidArgument."""
+    if "labels" in options:
+        check_job_fields(JobSpec("any", (), labels=options["labels"]))
+    if not options.keys().isdisjoint(("env", "secrets", "gpu", "resources", "selectors")):
+        check_group(with_call_options(GroupSpec("any", Python("any:function")), options, None))
+
+
 def python_work(
     function: str | Callable[..., Any],
     items: Iterable[Any],
     path: Sequence[str] | None,
     upload: Upload,
+    *,
+    takes_jobs: bool = False,
 ) -> tuple[Python, tuple[bytes, ...], tuple[Attachment, ...]]:
     """Return the work that calls `function`, the encoded items, and the blobs of large values. This waits for any
-    futures among the items.
+    futures among the items. For `takes_jobs`, see `Packer`.
 
     Raises InvalidArgument if the function or an item cannot be pickled, and the errors of `upload` and the futures.
     """
     if isinstance(items, str | bytes):
         raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
-    packer, attachments = Packer(upload, ITEM_BYTES_MAX), Attachments()
+    packer, attachments = Packer(upload, ITEM_BYTES_MAX, takes_jobs=takes_jobs), Attachments()
     name, pickled, own_path = _reference(function, packer, may_change=not isinstance(items, Sized))
     path = tuple(own_path if path is None else path)
     functions = (attachments.encode(pickled.pickled),) if pickled else ()
@@ -104,6 +131,7 @@ def python_work(
     blocks, has_pickles = encode_items(items, pickled, packer, attachments)
     if has_pickles or pickled is not None:
         work = replace(work, main=pickler.dump_main(), python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
+        work = replace(work, input_jobs=attachments.input_jobs())
     return work, blocks, attachments.result()
 
 
@@ -153,8 +181,8 @@ def _plain_item(item: object) -> bytes | None:
         return encode_plain(item)
     if len(item.args) == 1 and not item.kwargs:
         return encode_plain(item.args[0])
-    data = encode_plain([list(item.args), item.kwargs])
-    return data and msgpack.encode(msgpack.Ext(ARGUMENTS, data))
+    plain = plain_arguments(item.args, item.kwargs)
+    return plain and msgpack.encode(plain)
 
 
 def pickle_item(item: object, index: int | None, function: calls.PickledFunction | None, packer: Packer) -> Any:
@@ -189,16 +217,17 @@ def _reference(
             raise InvalidArgument(f"function = {function!r}: cannot be pickled: {describe(error)}") from error
         pickled.warn_of_copies()
         return f"{module_name}:{name}", pickled, program.import_path()
-    return f"{module_name}:{name}", None, program.import_path(_root_of(module_name))
-
-
-def _root_of(module_name: str) -> list[str]:
-    """Return the directory from which a module was imported. For an editable package, it is not in sys.path."""
     file = getattr(sys.modules[module_name], "__file__", None)
+    return f"{module_name}:{name}", None, program.import_path(_root_of(module_name, file))
+
+
+@lru_cache
+def _root_of(module_name: str, file: str | None) -> tuple[str, ...]:
+    """Return the directory from which a module was imported. For an editable package, it is not in sys.path."""
     if not file:
-        return []
+        return ()
     depth = module_name.count(".") + (Path(file).name == "__init__.py")
-    return [str(Path(file).absolute().parents[depth])]
+    return (str(Path(file).absolute().parents[depth]),)
 
 
 def usable_slots(masters: MasterChannel, selectors: tuple[Selector, ...], stop: Event | None = None) -> int:

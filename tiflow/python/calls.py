@@ -9,6 +9,7 @@ import pickle
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from copy import copy
 from functools import partial
 from types import BuiltinFunctionType, FunctionType
 from typing import Any, Protocol
@@ -38,7 +39,7 @@ _SIMPLE_BYTES_MAX = INLINE_BYTES_MAX // 2  #: in memory; UTF-8 may need twice as
 _FUNCTIONS = (FunctionType, BuiltinFunctionType, Function)
 _decode_pickled = msgpack.Decoder(tuple[memoryview, memoryview, str, str]).decode  # a `Pickled`, without copies
 #: by the id of a function, which its snapshot keeps alive, and by `hides_directory`
-_constant_pickles: dict[tuple[int, bool], tuple[Snapshot, tuple[bytes, pickler.Pickler]]] = {}
+_constant_pickles: dict[tuple[int, bool], tuple[bytes, pickler.Pickler, Snapshot]] = {}
 
 
 def dumps(value: object) -> bytes:
@@ -69,6 +70,7 @@ class PickledFunction:
     def __init__(self, function: Callable[..., Any], packer: Packer, *, may_change: bool = False) -> None:
         self._function, self._packer, self._may_change = function, packer, may_change
         self._first: pickler.Pickler | None = None
+        self._snapshot: Snapshot | None = None
         self.pickled: Any
         if goes_by_name(function):
             self.pickled = pickle.dumps(function, pickle.HIGHEST_PROTOCOL)
@@ -78,10 +80,26 @@ class PickledFunction:
 
     def _dump_function(self) -> tuple[Any, pickler.Pickler]:
         try:
-            return _dump_small_function(self._function)
+            pickled, first, self._snapshot = _dump_small_function(self._function)
+            return pickled, first
         except NeedsPackage:
             pass  # continue outside the handler, so that later errors are not chained to this one
         return self._packer.pack(self._function, pickler.FUNCTION, (), "the function")
+
+    def for_later_calls(self) -> "PickledFunction | None":
+        """Return a copy that later calls can use while it `is_current`; None if only pickling can tell that."""
+        if self._first is not None and self._snapshot is None:
+            return None
+        reusable = copy(self)
+        reusable._may_change, reusable._of_items = True, pickler.Role(first=self._first)
+        return reusable
+
+    def is_current(self) -> bool:
+        """See `for_later_calls`. The caller checks that the name of the function still refers to it."""
+        snapshot = self._snapshot
+        if snapshot is None:
+            return self._first is None
+        return snapshot.is_current() and not cloudpickle.list_registry_pickle_by_value()
 
     def warn_of_copies(self, *, has_initializer: bool = False) -> None:
         """See `singletons.warn_of_copies`. An initializer may seed the generators."""
@@ -111,21 +129,22 @@ class PickledFunction:
         return self._may_change and bool(self._dump_function()[0] != self.pickled)
 
 
-def _dump_small_function(function: Callable[..., Any]) -> tuple[bytes, pickler.Pickler]:
+def _dump_small_function(function: Callable[..., Any]) -> tuple[bytes, pickler.Pickler, Snapshot | None]:
     """Pickle a function, unless it is unchanged since the last time. Raises as `pickler.dump_for_call`."""
     if cloudpickle.list_registry_pickle_by_value():  # snapshots assume that modules are pickled by name
-        return pickler.dump_for_call(function, pickler.FUNCTION, INLINE_BYTES_MAX)
+        return *pickler.dump_for_call(function, pickler.FUNCTION, INLINE_BYTES_MAX), None
     key = id(function), hides_directory.get()
     known = _constant_pickles.get(key)
-    if known is not None and known[0].is_current():
-        return known[1]
+    if known is not None and known[2].is_current():
+        return known
     snapshot = snapshot_of(function)
     pickled, first = pickler.dump_for_call(function, pickler.FUNCTION, INLINE_BYTES_MAX)
-    if snapshot is not None and not first.has_lookups() and snapshot.is_current():  # another thread may change it
-        if len(_constant_pickles) >= CONSTANT_FUNCTIONS_MAX:
-            _constant_pickles.clear()
-        _constant_pickles[key] = snapshot, (pickled, first)
-    return pickled, first
+    if snapshot is None or first.has_lookups() or not snapshot.is_current():  # another thread may change it
+        return pickled, first, None
+    if len(_constant_pickles) >= CONSTANT_FUNCTIONS_MAX:
+        _constant_pickles.clear()
+    _constant_pickles[key] = pickled, first, snapshot
+    return pickled, first, snapshot
 
 
 def dump_item(item: object, packer: Packer, name: str, parts: Sequence[object] = ()) -> Any:

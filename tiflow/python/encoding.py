@@ -24,6 +24,8 @@ _HEAD_BYTES = 6  #: of a CALL: four for the position, and two for the size of th
 
 SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 _PLAIN = SCALARS | {list, dict}
+_STR = frozenset({str})
+_NOT_ENCODABLE = (ValueError, OverflowError, RecursionError, MsgspecError)
 _encode = msgpack.Encoder().encode
 
 
@@ -76,8 +78,18 @@ def encode_plain(value: object) -> bytes | None:
     """Encode a plain value. Return None if it is not plain, or if msgpack cannot encode it, for example 2**64."""
     try:
         return _encode(value) if type(value) in SCALARS or _are_plain((value,), set()) else None
-    except (ValueError, OverflowError, RecursionError, MsgspecError):
+    except _NOT_ENCODABLE:
         return None
+
+
+def plain_arguments(args: Sequence[Any], kwargs: dict[str, Any]) -> msgpack.Ext | None:
+    """Return the item of a call whose arguments are all plain; otherwise None."""
+    try:
+        if _STR.issuperset(map(type, kwargs)) and _are_plain((*args, *kwargs.values()), set()):
+            return msgpack.Ext(ARGUMENTS, _encode((args, kwargs)))
+    except _NOT_ENCODABLE:
+        pass
+    return None
 
 
 def decode_plain(data: bytes) -> object:

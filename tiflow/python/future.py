@@ -29,6 +29,10 @@ class HasFuture(Generic[T_co]):
         """Return a new future of the result. Canceling that future only ends the wait."""
         raise NotImplementedError
 
+    def _as_input(self) -> tuple[str, int, Any]:
+        """Return the job's id without its project, its uid, and an empty `Upload` in its cluster and project."""
+        raise NotImplementedError
+
 
 class Future(standard.Future[T]):
     """The eventual outcome of a call or a signal.

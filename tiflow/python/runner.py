@@ -52,7 +52,7 @@ class Function:
         caller_options: The options that were set after decoration, even to None. A call by name sends only these.
     """
 
-    __slots__ = ("__dict__", "__weakref__", "_method", "_wrapped", "caller_options", "explicit_options")
+    __slots__ = ("__dict__", "__weakref__", "_method", "_reusable", "_wrapped", "caller_options", "explicit_options")
     is_workflow = False
     __name__: str
     __qualname__: str
@@ -61,6 +61,7 @@ class Function:
         merged = {**options_of(function), **options}
         self.explicit_options = {name: value for name, value in merged.items() if value is not None}
         self.caller_options: dict[str, Any] = {}
+        self._reusable: Any = None  #: what the client has prepared for the newest `submit`
         if isinstance(function, Function):
             self.caller_options = {**function.caller_options, **options}
             function = function._origin
@@ -109,6 +110,8 @@ class Function:
     def check_outermost(self) -> None:
         """Raise TypeError if another decorator is above this one, because the cluster would skip that decorator."""
         named = find_by_name(self)
+        if named is self or named is self._wrapped:
+            return
         if named is not self.target and any(layer is self._origin for layer in layers(named)):
             raise TypeError(
                 f"{self.__name__} has a decorator above the tiflow decorator, which the cluster would skip; move "
@@ -163,7 +166,9 @@ class _Method(functools.partial[Any]):
 
 
 def _new(kind: type[Function]) -> Function:
-    return object.__new__(kind)
+    made = object.__new__(kind)
+    made._reusable = None
+    return made
 
 
 def _set_state(made: Function, state: tuple[Any, ...]) -> None:

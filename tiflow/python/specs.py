@@ -66,7 +66,7 @@ def dependent_group(owner: GroupSpec, work: Python, options: Mapping[str, Any]) 
     """Create a group with the files, packages, variables and secrets of the running task, whose group is `owner`.
     Nothing has to be uploaded for it. Raises InvalidArgument."""
     _check_files(owner.files or Files(""), work.function, options)
-    group = group_spec(MASTER_GROUP, work, {**options, "working_dir": ""})
+    group = group_spec(MASTER_GROUP, replace(work, input_jobs=()), {**options, "working_dir": ""})
     group = with_inherited_image(group, owner)
     packages = group.packages
     if not group.image:

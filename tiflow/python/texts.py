@@ -59,6 +59,8 @@ class Summarized:
 
 def value_text(value: object, chars_max: int = TEXT_CHARS_MAX) -> str:
     """Describe a value in at most `chars_max` printable characters. Never raises."""
+    if type(value) is int and mask_secrets is None and value.bit_length() < chars_max:  # most ids are numbers
+        return repr(value)
     return _Writer(chars_max, mask_secrets).whole(value)
 
 
@@ -70,8 +72,9 @@ def has_secret(value: object) -> bool:
 def describe_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Described:
     """Describe the first arguments of a call. They share the space, so a long argument does not hide the others."""
     chars_max = max(ARGUMENT_CHARS_MIN, TEXT_CHARS_MAX // max(1, len(args) + len(kwargs)))
-    given = islice(chain(zip(repeat(""), args), kwargs.items()), ARGUMENTS_MAX + 1)
-    return [(_printable(keyword, TEXT_CHARS_MAX), value_text(value, chars_max)) for keyword, value in given]
+    keywords = chain(repeat("", len(args)), map(_printable, kwargs, repeat(TEXT_CHARS_MAX)))
+    values = map(value_text, chain(args, kwargs.values()), repeat(chars_max))
+    return list(islice(zip(keywords, values, strict=False), ARGUMENTS_MAX + 1))
 
 
 def join_arguments(parameters: Sequence[str], described: Described) -> str:

@@ -15,6 +15,7 @@ from msgspec import convert, msgpack
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import Canceled, TaskStopped
 from tiflow.python import calls, handlers, running
+from tiflow.python.pickling import input_jobs
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import layers, workflow_runner
 from tiflow.python.running import Attempt, Continuing, CurrentAttempt, Process
@@ -28,7 +29,7 @@ from tiflow.replay.replay import Replay
 from tiflow.spec import names
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.follow_ups import EVENT_VARIABLE
-from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, CheckedRun
+from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, CheckedRun, Python
 from tiflow.spec.steps import JOB_CANCELED, Outcome, Step, StepRequest, Verdict
 
 
@@ -65,7 +66,7 @@ def run_job(
         )
         workflow_runner.set(replay)
         try:
-            args, kwargs = pickle.loads(store.read(item.pickled)) if item.pickled else (item.args, item.kwargs)
+            args, kwargs = _arguments_in(item, attempt, store)
             if attempt.spec.cause is not None and _takes_argument(function):  # the job is an `on_failure` handler
                 args = [json.loads(os.environ[EVENT_VARIABLE])]
             value = _run_round(process, replay, function, *replay.begin(args, kwargs))
@@ -93,6 +94,15 @@ def run_job(
         process.unwinds = True
         if replay is not None and replay.ledger.callers.have_left_state():
             process.retire()
+
+
+def _arguments_in(item: Arguments, attempt: Attempt, store: Store) -> Any:
+    """Return (args, kwargs) of the function of a workflow."""
+    if not item.pickled:
+        return item.args, item.kwargs
+    assert isinstance(attempt.spec.work, Python)
+    with input_jobs.providing(attempt.spec.work.input_jobs, store.read):
+        return pickle.loads(store.read(item.pickled))
 
 
 def check_job(

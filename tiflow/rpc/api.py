@@ -43,6 +43,7 @@ from tiflow.spec.model import (
     Attachment,
     Blob,
     GroupSpec,
+    InputJob,
     JobSpec,
     Millis,
 )
@@ -158,6 +159,7 @@ class EncodedArguments(Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     texts: Annotated[Sequence[tuple[Text, Text]], Meta(max_length=100)] = ()
     digest: Annotated[int, Meta(ge=0)] = 0
     functions: tuple[bytes, ...] = ()  #: see `Arguments.functions`
+    input_jobs: tuple[InputJob, ...] = ()
 
 
 class StartCall(Request[JobInfo], frozen=True):
@@ -483,6 +485,7 @@ class CallsPart(Struct, frozen=True, array_like=True):
     position: Position
     template: Text | GroupSpec  #: a group without tasks, or the name that the leader has given to that group
     arguments: EncodedArguments
+    options: dict[str, Any] = {}  #: the caller's own options as JSON values; see `call_options.TRAVELING`
 
 
 class Cancellation(Struct, frozen=True, array_like=True):

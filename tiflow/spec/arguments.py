@@ -2,7 +2,7 @@
 
 from msgspec import msgpack
 
-from tiflow.spec.model import Attachment
+from tiflow.spec.model import Attachment, InputJob
 from tiflow.spec.record import Record
 
 
@@ -20,6 +20,7 @@ class Arguments(Record, frozen=True):
     #: For submitted calls, the pickles that replace `Python.functions`. A closure may differ in each call.
     functions: tuple[bytes, ...] = ()
     keys_by_item: bool = False  #: see `GroupSpec.keys_by_item`; only the masters set it
+    input_jobs: tuple[InputJob, ...] = ()  #: in the order of the call's inputs
 
 
 encode_arguments = msgpack.Encoder().encode

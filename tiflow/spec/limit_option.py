@@ -132,6 +132,8 @@ def key_of(value: object, source: str = "the key") -> str:
 
 
 def _text_of(value: Any, source: str) -> str:
+    if type(value) is int:  # the check against `numbers.Integral` is slow
+        return str(value)
     if isinstance(value, Enum):
         return _text_of(value.value, source)
     if isinstance(value, str):

@@ -143,6 +143,20 @@ class CheckedRun(Record, frozen=True):
     from_step: int = 0  #: the first step to leave out, along with all later steps; 0 keeps all steps
 
 
+class InputJob(Record, frozen=True, array_like=True):
+    """A job among the arguments of a call. The call waits until that job has ended, and receives its result."""
+
+    uid: Annotated[int, Between(1, (1 << 63) - 1)]
+    #: the tasks [start, stop) need the result; if `stop` is 0, all tasks need it
+    start: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
+    stop: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
+    result: bytes | Blob | None = None  #: the encoded result, which the leader adds for the executor
+
+    def is_for(self, start: int, stop: int) -> bool:
+        """Whether one of the tasks [start, stop) needs the result."""
+        return not self.stop or (self.start < stop and start < self.stop)
+
+
 class Python(Record, frozen=True, tag="python", tag_field="work"):
     """Calls of Python functions, which run in reused worker processes.
 
@@ -173,6 +187,7 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     #: the version whose code the group contains, or "" if the group has no code yet.
     deployed: str = ""
     checks: CheckedRun | None = None  #: if set, this workflow runs no steps and only records a `steps.Verdict`
+    input_jobs: tuple[InputJob, ...] = ()  #: see `tiflow.python.pickling.input_jobs`
 
 
 Work: TypeAlias = Command | Python

@@ -23,6 +23,7 @@ from tiflow.python import calls, runner, running, workflows
 from tiflow.python.future import Future, JobFuture
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.pickling import pickler
+from tiflow.python.pickling.input_jobs import Placeholder
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Arguments, Function, callable_of, options_for
 from tiflow.python.signatures import check_arguments
@@ -238,10 +239,11 @@ class _Runner:
             raise InvalidArgument("gang: needs tasks that run side by side, unlike eager calls; use a local cluster")
         spec = _spec_of(function, given, is_call=is_call)
         keys, pickles = KeyReader(function, given), []
+        input_uids: dict[int, None] = {}
         for args, kwargs in arguments:
             check_arguments(function, args, kwargs)
             keys.keys(args, kwargs)
-            pickles.append(_pickled(args, kwargs))
+            pickles.append(self._pickled(args, kwargs, input_uids))
 
         work = Work(callable_of(function), spec.groups[0])
         items: list[Any] = [None] * len(pickles)
@@ -249,8 +251,24 @@ class _Runner:
             items = [workflows.Arguments(pickled=self._masters.executor.store.keep(pickles[0]))]
         else:
             work.arguments = pickles
-        job = self._masters.start(_with_items(spec, items), work, _digest_of(pickles) if spec.id else 0)
+        digest = _digest_of(pickles, has_inputs=bool(input_uids)) if spec.id else 0
+        job = self._masters.start(_with_items(spec, items), work, digest, list(input_uids))
         return Job(self._client, job.request.id, job.uid)
+
+    def _pickled(self, args: tuple[Any, ...], kwargs: dict[str, Any], input_uids: dict[int, None]) -> bytes:
+        """Pickle arguments, and add the jobs among them to `input_uids`.
+
+        Raises InvalidArgument, and the exceptions of the futures among the arguments.
+        """
+
+        def replacement_of(source: Any) -> Any:
+            if not (isinstance(source, Job) and source._client is self._client):
+                return _value_of(source)
+            input_uids[source.uid] = None
+            return Placeholder(source.id, source.uid)
+
+        with pickling_arguments(replacement_of) as value_of:
+            return pickler.dumps((args, kwargs), value_of)
 
     def unread(self) -> list[tuple[str, BaseException]]:
         """Return the name and the exception of each failure that the test has not checked."""
@@ -284,16 +302,12 @@ def _with_items(spec: JobSpec, items: Sequence[Any]) -> JobSpec:
     return replace(spec, groups=(replace(spec.groups[0], count=len(items), items=items_encode(items)),))
 
 
-def _digest_of(pickles: Sequence[bytes]) -> int:
+def _digest_of(pickles: Sequence[bytes], *, has_inputs: bool) -> int:
     """Return `Request.digest`. Equal arguments can have different pickles."""
-    digests = [exact_digest(pickle.loads(data)) or data for data in pickles]
+    digests: Sequence[int | bytes] = pickles
+    if not has_inputs:  # loading would wait for them
+        digests = [exact_digest(pickle.loads(data)) or data for data in pickles]
     return int.from_bytes(blake2b(repr(digests).encode(), digest_size=7).digest()) + 1
-
-
-def _pickled(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
-    """Raises InvalidArgument, and the exceptions of futures and jobs among the arguments."""
-    with pickling_arguments(_value_of) as value_of:
-        return pickler.dumps((args, kwargs), value_of)
 
 
 def _value_of(source: Any) -> Any:

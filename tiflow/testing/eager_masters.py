@@ -2,7 +2,7 @@
 
 import pickle
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 from functools import partial
 from itertools import count
@@ -18,6 +18,7 @@ from tiflow.master.work import admission, outcomes, payloads, steps
 from tiflow.python.encoding import ARGUMENTS, encode_plain
 from tiflow.rpc import api
 from tiflow.sched.actions import archive, jobs, workflows
+from tiflow.sched.actions.inputs import Source, inputs_of
 from tiflow.sched.actions.lookup import find_job
 from tiflow.sched.state.calls import Call, Code, Kind, Outcome, Phase
 from tiflow.sched.state.state import State
@@ -46,11 +47,13 @@ class EagerMasters:
 
     # ---- running jobs
 
-    def start(self, spec: JobSpec, work: Work, digest: int = 0) -> Call:
+    def start(self, spec: JobSpec, work: Work, digest: int = 0, input_uids: Sequence[int] = ()) -> Call:
         """Start a job, and run it as far as possible. With a `digest` of the arguments, a repeat returns the job."""
+        self._read.update(input_uids)  # the job takes over their failures
         spec = replace(plain_job(spec, work.function), id=spec.id or f"eager-{next(self._numbers)}")
         admitted = admission.admit(spec, "eager")
         admitted = replace(admitted, request=replace(admitted.request, digest=digest))
+        admitted = replace(admitted, sources=tuple(map(Source, input_uids)))
         if self._began_now and spec.start_at_ms <= _now_ms():  # the caller may have read the real clock
             self.scheduler.now_ms = max(self.scheduler.now_ms, spec.start_at_ms)
 
@@ -108,7 +111,7 @@ class EagerMasters:
         """A parent receives the failure of its child. The failed cleanup of a canceled workflow is never visible."""
         if job.phase is Phase.CANCELED and job.outcome is not None and job.outcome.caused_by is Code.RAISED:
             return job.outcome
-        if job.phase is not Phase.FAILED or job.owner or job.uid in self._read:
+        if job.phase not in (Phase.FAILED, Phase.SKIPPED) or job.owner or job.uid in self._read:
             return None
         failures = (result.outcome for _, result in results.results_from(self._state, job.uid, 0))
         return next((outcome for outcome in failures if outcome.code is Code.RAISED), job.outcome)
@@ -188,7 +191,7 @@ class EagerMasters:
 
     def _arguments(self, job: Call) -> bytes:
         """See `api.GetArguments`. Only plain arguments are returned."""
-        if job.kind is not Kind.CALL:
+        if job.kind is not Kind.CALL or inputs_of(self._state, job.uid):
             return b""
         args, kwargs = pickle.loads(self.executor.work[job.uid].arguments[0])
         data = encode_plain([list(args), kwargs])

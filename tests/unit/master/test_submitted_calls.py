@@ -19,7 +19,7 @@ from tiflow.client.calls.templates import Template
 from tiflow.client.outcomes import Outcome
 from tiflow.errors import CallCanceled, NotFound, ResourceExhausted, Unavailable
 from tiflow.master.leader.clients import actions, feed
-from tiflow.master.leader.clients.actions import Submitter
+from tiflow.master.leader.clients.actions import NO_FINDINGS, Findings, Submitter
 from tiflow.master.leader.clients.feed import Feed
 from tiflow.master.leader.clients.registry import Clients
 from tiflow.master.work import admission, payloads
@@ -97,13 +97,15 @@ class Stream:
         self.clients.renew(self.submitter.client, self.feed)
         for uid in message.follow:
             self.clients.follow(self.submitter, self.feed, uid)
-        templates = [
-            actions.admit_template(part.template, "default") if isinstance(part.template, GroupSpec) else None
+        findings = [
+            Findings(actions.admit_template(part.template, "default"))
+            if isinstance(part.template, GroupSpec)
+            else NO_FINDINGS
             for part in message.parts
         ]
         changed, added = self.masters.commit(
             partial(actions.change_calls, submitter=self.submitter, message=message),
-            partial(actions.add_parts, submitter=self.submitter, parts=message.parts, templates=templates),
+            partial(actions.add_parts, submitter=self.submitter, parts=message.parts, findings=findings),
         )
         if changed.error or added.error:
             raise changed.error or added.error  # type: ignore[misc]
@@ -131,7 +133,7 @@ class Client:
     def open(self, job_id: str, **options: Any) -> CallsJob:
         call = Call(b"function", b"", None, PLAIN, ())
         job = CallsJob(self.conversation, Lane(JobSpec("", ()), "f"), job_id, call)
-        spec = JobSpec(job_id, (self.conversation.parts.template_of(call, b"").group,), **options)
+        spec = JobSpec(job_id, (self.conversation.parts.template_of(call).group,), **options)
         request = api.OpenCalls(spec, self.conversation.client, int(TTL_S * 1_000), "token", 1)
         token = admission.token_of(request.token, self.masters.now_ms, job_id)
         job.uid = self.masters.run(admission.start, actions.admit_job(request, "ada"), token).uid

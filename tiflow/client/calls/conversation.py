@@ -54,7 +54,7 @@ class Conversation:
         self._connection = 0
         self._unfollowed: list[int] = []
         self._abandoned: list[int] = []  #: jobs that this client has given up, but that its lease would keep alive
-        self._soon: dict[CallsJob, None] = {}
+        self.soon: dict[CallsJob, None] = {}
         self._later: dict[CallsJob, None] = {}
         self._later_at_s = self._renew_at_s = math.inf
 
@@ -72,7 +72,7 @@ class Conversation:
             self._abandoned.append(job.uid)
 
     def send_soon(self, job: CallsJob) -> None:
-        self._soon[job] = None
+        self.soon[job] = None
         if self.unanswered is None:
             self._wake()
 
@@ -103,10 +103,10 @@ class Conversation:
         if now_s >= self._later_at_s:
             for job in self._later:
                 job.has_waited = True
-            self._soon |= self._later
+            self.soon |= self._later
             self._later, self._later_at_s = {}, math.inf
         message = None
-        if self._soon or now_s >= self._renew_at_s:
+        if self.soon or now_s >= self._renew_at_s:
             message = self._compose(self._draft(is_drained), must_renew=now_s >= self._renew_at_s)
         if self._later and self._later_at_s == math.inf:
             self._later_at_s = now_s + LATER_S
@@ -119,11 +119,11 @@ class Conversation:
         while self._abandoned and draft.room_changes > 0:
             draft.abort.append(self._abandoned.pop())
             draft.room_changes -= 1
-        while self._soon and draft.room_changes > 0:
-            job = next(iter(self._soon))
-            del self._soon[job]
+        while self.soon and draft.room_changes > 0:
+            job = next(iter(self.soon))
+            del self.soon[job]
             if job.uid in self.jobs and job.fill(draft, self.parts, is_drained=is_drained):
-                self._soon[job] = None  # the message is full, and the other jobs come first in the next one
+                self.soon[job] = None  # the message is full, and the other jobs come first in the next one
                 break
         return draft
 
@@ -132,9 +132,10 @@ class Conversation:
             return None
         follow, self._unfollowed = tuple(self._unfollowed), []
         self.sent_parts = draft.parts
+        parts = [part.message(job.uid) for job, part in draft.parts]
         return api.SubmitCalls(
             follow=follow,
-            parts=tuple([part.message(job.uid) for job, part in draft.parts]),
+            parts=tuple(parts),
             cancel=tuple(draft.cancel),
             lost=tuple(draft.lost),
             read=tuple(draft.read),

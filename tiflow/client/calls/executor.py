@@ -21,7 +21,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.python import calls
 from tiflow.python.future import Future, seconds_of
 from tiflow.python.raised import InitializerFailed
-from tiflow.python.runner import Arguments, callable_of, layers, name_of, options_of, refuse_in_workflow
+from tiflow.python.runner import Arguments, Function, callable_of, layers, name_of, options_of, refuse_in_workflow
 from tiflow.python.workflows import is_workflow
 from tiflow.spec.model import CLIENT_TTL_MS_MAX
 from tiflow.spec.options import EXECUTOR, check_options
@@ -140,8 +140,12 @@ class Executor(standard.Executor):
         options = self._split_options
         own = options_of(named, EXECUTOR)
         if own:
-            options = self._runner.split(self._options | check_options(own, EXECUTOR))
-        futures = self._runner.send(self._queue, named, function, options, arguments, is_wanted=is_wanted)
+            task = next(layer for layer in layers(named) if issubclass(type(layer), Function))
+            options = self._runner.split(
+                self._options | check_options(own, EXECUTOR), own.keys() & task.caller_options
+            )
+        prepared = self._runner.prepare(self._queue, named, function, options)
+        futures = self._runner.send(prepared, arguments, is_wanted=is_wanted)
         if self._queue.templates.initializer is not None:
             for future in futures:
                 standard.Future.add_done_callback(future, partial(_check_initializer, self._queue))

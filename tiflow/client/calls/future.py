@@ -11,6 +11,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, cast
 
+from msgspec import msgpack
+
 from tiflow.client.display import notebook
 from tiflow.client.outcomes import Outcome
 from tiflow.client.shipping.refs import InputFuture, Ref
@@ -25,6 +27,7 @@ UNREAD_KINDS_MAX = 10  #: maximum number of exception types that are reported
 #: Two states of the standard class. Reading its state directly saves three Python calls each time.
 _PENDING, _FINISHED = "PENDING", "FINISHED"
 _IMMUTABLE = frozenset({bytes, str, int, float, bool, type(None)})
+_decode_plain = msgpack.Decoder().decode
 
 
 class Unread:
@@ -105,6 +108,19 @@ class CallFuture(InputFuture):
             self._unread = error
             self.queue.unread.add(error)
         self.set_exception(error)
+
+    def resolve_if_plain(self, encoded: bytes) -> bool:
+        """End the future with a result, unless that would load a pickle or run a callback."""
+        try:
+            value = _decode_plain(encoded)
+        except (ValueError, RecursionError):
+            return False
+        with self._condition:  # no callback can be added in the meantime
+            if self._done_callbacks or type(value) is msgpack.Ext:  # type: ignore[attr-defined]
+                return False
+            self.outcome = None if type(value) in _IMMUTABLE else encoded
+            self.set_result(value)
+        return True
 
     def _decode(self, encoded: bytes) -> Any:
         """Return the value. Dependent calls receive the encoded outcome, because the program may mutate the value."""

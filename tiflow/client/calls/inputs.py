@@ -1,4 +1,8 @@
-"""The calls that wait in the client: for the futures among their arguments, or until their data is uploaded."""
+"""The calls that wait in the client: for the futures among their arguments, or until their data is uploaded.
+
+The masters wait for the jobs among the arguments. They cannot take over the futures: a future may come from another
+library, and only the client can run a submitted call again if its result is lost.
+"""
 
 import threading
 from collections import deque
@@ -30,6 +34,8 @@ class Call(Struct, gc=False):
     blobs: Sequence[Blob] = ()
     packed: Sequence[Packed] = ()  #: keeps the blobs alive until the job refers to them
     is_in_order: bool = False  #: whether later calls of its queue must stay behind it
+    options: bytes = b""  #: see `Prepared.options`
+    job_uids: tuple[int, ...] = ()  #: the jobs among its arguments, for which the masters hold it back
 
     def waits_for(self) -> set[Future[Any]]:
         return {future for one in self.packed for future in one.waits_for()}
@@ -40,7 +46,7 @@ class Inputs:
     order, unless they wait for futures."""
 
     def __init__(self) -> None:
-        self.packers: dict[str, Packer] = {}  #: by project
+        self.packers: dict[tuple[str, bool], Packer] = {}  #: by project and `takes_jobs`
         self._lock = threading.RLock()
         self._due: deque[Call] = deque()
         self._thread = Threads("tiflow-inputs", 1)
@@ -111,6 +117,7 @@ def _encode(call: Call) -> None:
         call.arguments, more = call.arguments.encode()
         blobs += more
     call.blobs = blobs
+    call.job_uids = tuple(dict.fromkeys(uid for one in call.packed for uid in one.job_uids))
 
 
 def _upload(call: Call) -> None:

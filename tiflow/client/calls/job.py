@@ -18,7 +18,6 @@ from tiflow.client.calls.parts import Part, Parts
 from tiflow.client.fetch import Kept
 from tiflow.client.outcomes import Outcome, outcomes_in
 from tiflow.errors import CallCanceled, FailedPrecondition
-from tiflow.python.pickling import pickler
 from tiflow.rpc import api
 from tiflow.spec.model import JobSpec
 
@@ -37,6 +36,7 @@ class Lane:
     job: "CallsJob | None" = None  #: the newest one
     is_retired: bool = False  #: whether its job ends when it has no calls, to make room for other lanes
     in_order: int = 0  #: number of calls in `Inputs` that later calls must stay behind
+    key: str = ""  #: its job options as a text
 
 
 class Draft(Struct):
@@ -55,6 +55,8 @@ class Draft(Struct):
 
 class Sender(Protocol):
     """Calls `CallsJob.fill` when it makes a message."""
+
+    soon: dict["CallsJob", None]  #: the jobs that may have something for the next message
 
     def send_soon(self, job: "CallsJob") -> None: ...
 
@@ -105,10 +107,10 @@ class CallsJob:
     # ---- for the queue
 
     def add(self, call: Call) -> None:
+        """Add a call to the next message. The caller sees to it that there is one."""
         call.future.job = self
         self.pending.append(call)
-        if len(self.pending) == 1:
-            self._sender.send_soon(self)
+        self._sender.soon[self] = None
 
     def has_calls(self) -> bool:
         return bool(self.pending or self.sent)
@@ -236,7 +238,7 @@ class CallsJob:
         return False
 
     def _fill_pending(self, draft: Draft, parts: Parts) -> bool:
-        for part in parts.take(self.pending, pickler.dump_main(), api.PARTS_MAX - len(draft.parts), draft.room_bytes):
+        for part in parts.take(self.pending, api.PARTS_MAX - len(draft.parts), draft.room_bytes):
             part.position = position = self._next_position
             self._next_position += len(part.calls)
             self._parts[position] = self._unaccepted[position] = part
@@ -253,7 +255,8 @@ class CallsJob:
 
     def accept(self, part: Part, name: str) -> None:
         del self._unaccepted[part.position]
-        part.template.name, part.is_accepted, part.calls = name, True, []
+        part.template.name, part.is_accepted = name, True
+        part.calls, part.items = [], []
         self.refused_s = math.inf
         if self.pending or self._to_cancel:
             self._sender.send_soon(self)
@@ -270,7 +273,7 @@ class CallsJob:
     def _give_up(self, part: Part) -> None:
         del self._unaccepted[part.position]
         self._to_cancel.pop(part, None)
-        part.calls = []
+        part.calls, part.items = [], []
 
     def take(self, news: api.CallsOfJob) -> list[Arrival]:
         """Return the outcomes that are new. A new stream repeats outcomes, and so does a call that has run twice."""

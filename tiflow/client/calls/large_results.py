@@ -7,6 +7,8 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from tiflow.client.calls.future import CallFuture
 from tiflow.client.calls.job import CallsJob
 from tiflow.client.connection import Connection
@@ -34,7 +36,7 @@ class LargeResults:
         client: Connection,
         queue: Any,
         lock: Any,
-        receivers: set[threading.Thread],
+        receivers: set[int],
         on_fetched: Callable[[CallsJob], None],
     ) -> None:
         self._client, self._queue, self._lock = client, queue, lock
@@ -82,7 +84,7 @@ class LargeResults:
         assert isinstance(kept, Kept)
         with self._room_for(kept.file.size_bytes):
             try:
-                fetched: Any = self._leave(kept, future) or reader.fetch(outcome)
+                fetched: Any = self._of_input(outcome, job) or self._leave(kept, future) or reader.fetch(outcome)
             except Exception as error:  # noqa: BLE001  the future raises it
                 fetched = error
             if fetched is not None:  # otherwise the call runs again
@@ -100,14 +102,21 @@ class LargeResults:
             while self._fetching_bytes and self._fetching_bytes + size_bytes > FETCH_BYTES_MAX:
                 self._freed.wait()
             self._fetching_bytes += size_bytes
-            self._receivers.add(threading.current_thread())
+            self._receivers.add(threading.get_ident())
         try:
             yield
         finally:
             with self._lock:
                 self._fetching_bytes -= size_bytes
-                self._receivers.remove(threading.current_thread())
+                self._receivers.remove(threading.get_ident())
                 self._freed.notify_all()
+
+    def _of_input(self, outcome: Outcome, job: CallsJob) -> Outcome | None:
+        """Fetch the large exception of a job among the arguments. Unlike a call's own outcome, it is a blob."""
+        kept = outcome.data
+        if not (isinstance(kept, Kept) and kept.file.is_blob):
+            return None
+        return replace(outcome, data=bytes(self._client._blobs.read(job.lane.spec.project, kept.file.blob)))
 
     def _leave(self, kept: Kept, future: CallFuture) -> Ref[Any] | None:
         """Turn a result that other calls wait for into a blob, so that it goes from executor to executor."""

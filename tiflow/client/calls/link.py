@@ -1,8 +1,11 @@
 """The threads that connect the jobs of a queue to the cluster. Their number does not depend on the number of jobs.
 
 The network thread opens the jobs, and runs the `Conversation` over one stream. It runs no code of the user, so a slow
-callback cannot cost the client its lease. The result thread ends the futures, which unpickles their results and runs
-their callbacks. Further threads fetch large results as needed.
+callback cannot cost the client its lease. It ends only the futures that have a plain result and no callback. The
+result thread ends the other futures, and further threads fetch large results as needed.
+
+Waking a thread takes longer than a short call. So while the network thread is idle, a thread that submits a lone call
+sends it itself.
 """
 
 import logging
@@ -36,12 +39,12 @@ from tiflow.client.fetch import Kept
 from tiflow.client.submission import usable_slots
 from tiflow.client.threads import Threads
 from tiflow.errors import CallCanceled, OutcomeUnknown, ResourceExhausted, TiflowError, Unauthenticated, Unavailable
-from tiflow.python.pickling import pickler
 from tiflow.rpc import api
 from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.status import CallError, from_rpc_error, is_ours, no_answer
 from tiflow.rpc.to_masters import ATTEMPT_S_MAX
+from tiflow.spec.options import parsed
 
 RETRY_S = 0.1
 SILENT_S = 10.0  #: time without a reply after which a notebook says that no master answers
@@ -49,6 +52,9 @@ EXPLAIN_S = 2.0  #: interval at which one job is asked why its calls wait
 REASON_S_MAX = 1.0  #: time limit for that question
 CANCEL_S_MAX = 10.0  #: time that `Future.cancel` waits for the leader
 NAME_CHARS_MAX = 40
+DIRECT_BYTES_MAX = (
+    8 << 10
+)  #: a message of this size fits into the buffer of an idle socket, so its sender never waits
 
 _address_of = attrgetter("address")
 _decode = msgpack.Decoder(api.CallsNews).decode
@@ -64,7 +70,7 @@ class Link:
         self.jobs: dict[CallsJob, None] = {}  #: the jobs whose futures have not all ended, oldest first
         self.stopped = threading.Event()  #: set once the link stops accepting jobs and making requests
         self.ended = threading.Event()  #: set once the remaining output has been printed as well
-        self.receivers: set[threading.Thread] = set()  #: the threads that must keep running for results to arrive
+        self.receivers: set[int] = set()  #: the ids of the threads that must keep running for results to arrive
         self._output = ShownOutput(client._executors)
         self.conversation = Conversation(ttl_s, self._output.reader, self.wake)
         self.large_results = LargeResults(client, queue, lock, self.receivers, self._end_if_read)
@@ -77,7 +83,10 @@ class Link:
         self._waker, self._woken = socket.socketpair()
         self._is_woken = False
 
-        # Only the network thread uses these.
+        # Only the holder of `_turn` uses these. That is the network thread, except while it waits for something to do.
+        self._turn = threading.Lock()
+        self._unsent = b""  #: a message that another thread has left to the network thread
+        self._interruption: Exception | None = None  #: why another thread has failed to send a message
         self._unopened: deque[CallsJob] = deque()
         self._open_at_s = 0.0  #: when a quota may have room for another job
         self._selector = selectors.DefaultSelector()
@@ -89,7 +98,7 @@ class Link:
         self._reply_by_s = math.inf
         self._answered_s = self._explain_at_s = time.monotonic()
 
-        self.receivers.add(_start(self._deliver_all))
+        _start(self._deliver_all)
         _start(self._converse)
 
     # ---- the caller must hold the lock for these methods, and for the constructor
@@ -117,6 +126,49 @@ class Link:
         self.wake()
 
     # ---- for any thread
+
+    def send_calls(self, *, is_lone: bool) -> None:
+        """See to it that the calls which were just added are sent. This never waits for the network."""
+        if self.conversation.unanswered is not None or not self.conversation.soon:  # the reply wakes the thread
+            return
+        if is_lone and self._turn.acquire(blocking=False):
+            is_sent = False
+            try:
+                is_sent = self._send_directly()
+            finally:
+                self._turn.release()
+                if not is_sent:
+                    with self._lock:
+                        self.wake()
+            return
+        with self._lock:
+            self.wake()
+
+    def _send_directly(self) -> bool:
+        """Send the next message in place of the network thread. Return False if that thread has something to do."""
+        stream, conversation = self._stream, self.conversation
+        if stream is None or stream.is_draining or self._address != self._masters.preferred:
+            return False
+        message = None
+        try:
+            with self._lock:
+                message = conversation.next_message(time.monotonic(), is_drained=self._queue.is_drained())
+            if message is None:
+                return False
+            data = self._encode(message)
+            if len(data) > DIRECT_BYTES_MAX:
+                self._unsent = data
+                return False
+            stream.send(data, ATTEMPT_S_MAX)
+        except CallError as error:
+            self._interruption = error
+            return False
+        except BaseException:  # Ctrl-C; a complete message can be repeated in a new stream
+            self._interruption = no_answer()
+            if message is None:
+                self._interruption = CallCanceled("the program was interrupted while it was sending its calls")
+            raise
+        return not (stream.messages or stream.has_ended)
 
     def is_silent(self) -> bool:
         return bool(self.jobs) and time.monotonic() - self._answered_s > SILENT_S
@@ -177,8 +229,10 @@ class Link:
     # ---- the result thread
 
     def _deliver_all(self) -> None:
+        self.receivers.add(threading.get_ident())
         while (deliver := self._received.get()) is not None:
             deliver()
+        self.receivers.discard(threading.get_ident())  # a later thread may get the same id
         self._output.stop(read_rest=True)
         self.ended.set()
 
@@ -198,6 +252,7 @@ class Link:
     # ---- the network thread
 
     def _converse(self) -> None:
+        self._turn.acquire()
         while not self.stopped.is_set():
             try:
                 self._step()
@@ -252,7 +307,7 @@ class Link:
                 message = conversation.next_message(now_s, is_drained=self._queue.is_drained())
                 due_s = min(conversation.due_s(), self._reply_by_s, self._explain_at_s)
         if stream is not None and message is not None:
-            self._send(stream, message)
+            self._send(stream, self._encode(message))
         if self._unopened and len(conversation.jobs) < api.OPEN_JOBS_MAX:
             due_s = min(due_s, self._open_at_s)
             if now_s >= self._open_at_s:
@@ -268,13 +323,22 @@ class Link:
         is_readable = stream is not None and (bool(stream.messages) or stream.has_ended)
         if not is_readable:
             wait_s = None if until_s == math.inf else until_s - time.monotonic()
-            for key, _ in self._selector.select(wait_s):
+            self._turn.release()
+            try:
+                ready = self._selector.select(wait_s)
+            finally:
+                self._turn.acquire()
+                if self._interruption is not None:  # its socket may be closed, which some selectors do not survive
+                    raise self._interruption
+            for key, _ in ready:
                 if key.fileobj is self._woken:
                     self._woken.recv(1_024)
                 else:
                     is_readable = True
         if stream is None:
             return
+        if self._unsent:
+            self._send(stream, self._unsent)
         now_s = time.monotonic()
         if is_readable:
             data = stream.receive(0)
@@ -294,25 +358,34 @@ class Link:
         self._selector.register(stream.socket, selectors.EVENT_READ)
         self._take(news, time.monotonic(), is_hello=True)
         if self.conversation.unanswered is not None:
-            self._send(stream, self.conversation.unanswered)
+            self._send(stream, self._encode(self.conversation.unanswered))
         return stream
 
     def _disconnect(self) -> None:
         stream, self._stream = self._stream, None
         self._has_reply, self._reply_by_s = False, math.inf
+        self._unsent, self._interruption = b"", None
         if stream is not None:
             self._selector.unregister(stream.socket)
             stream.close()
 
-    def _send(self, stream: Duplex, message: api.SubmitCalls) -> None:
+    def _send(self, stream: Duplex, data: bytes) -> None:
+        self._unsent = b""
+        stream.send(data, ATTEMPT_S_MAX)
+        self._reply_by_s = time.monotonic() + ATTEMPT_S_MAX
+
+    def _encode(self, message: api.SubmitCalls) -> bytes:
+        """Encode the unanswered message, and note that it is being sent."""
         for job, part in self.conversation.sent_parts:
             template = part.calls[0].template
             job.sent_s = time.monotonic()
             job.has_packages |= template.group.packages is not None
             if template.shows_output:
                 self._output.add_calls(job.uid, part.position, template.name)
-        stream.send(api.encode(replace(message, waiter=own_task())), ATTEMPT_S_MAX)
         self._reply_by_s = time.monotonic() + ATTEMPT_S_MAX
+        if self._client._is_on_executor:
+            message = replace(message, waiter=own_task())
+        return api.encode(message)
 
     def _take(self, news: api.CallsNews, now_s: float, *, is_hello: bool = False) -> None:
         with self._lock:
@@ -322,6 +395,8 @@ class Link:
         if self._output.is_shown:  # first, because the end of the last job also ends the output
             for of_job in news.jobs:
                 self._output.read_from((*of_job.executors, *map(_address_of, of_job.rows)), of_job.uid)
+        if received.arrivals:
+            received.arrivals = self._queue.finish_plain(received.arrivals)
         if received.arrivals or received.refusals or received.ended:
             self._received.put(partial(self._deliver, received))
         if news.answers is not None and not is_hello:
@@ -357,10 +432,13 @@ class Link:
         call, conversation = job.first_call, self.conversation
         assert call is not None
         with self._lock:
-            group = conversation.parts.template_of(call, pickler.dump_main()).group
-        usable_slots(self._masters, group.selectors, self.stopped)  # refuses other versions of Python
+            group = conversation.parts.template_of(call).group
+        own = msgpack.decode(call.options) if call.options else {}
+        selectors = group.selectors + (parsed(own, "selectors") if "selectors" in own else ())
+        usable_slots(self._masters, selectors, self.stopped)  # refuses other versions of Python
         group = replace(group, secrets={}, limits=())  # a missing secret or limit fails only the calls that need it
         spec = replace(job.lane.spec, groups=(group,), open=False)
+        spec = replace(spec, labels=spec.labels | own.get("labels", {}))  # lists can find only jobs, and not calls
 
         def request(id: str, token: str, at_ms: int) -> api.OpenCalls:
             ttl_ms = round(self._ttl_s * 1_000)
@@ -421,7 +499,5 @@ def _identifier(name: str) -> str:
     return re.sub(r"[^A-Za-z0-9_]", "", name).lstrip("_")[:NAME_CHARS_MAX] or "call"
 
 
-def _start(work: Callable[[], None]) -> threading.Thread:
-    thread = OwnThread(target=work, name="tiflow-calls", daemon=True)
-    thread.start()
-    return thread
+def _start(work: Callable[[], None]) -> None:
+    OwnThread(target=work, name="tiflow-calls", daemon=True).start()

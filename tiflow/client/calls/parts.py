@@ -1,8 +1,13 @@
-"""Turns calls into the parts of a message. A part has calls with one template, at consecutive positions of a job."""
+"""Turns calls into the parts of a message.
+
+The calls of a part have consecutive positions in a job. They share their template, their traveling options, and the
+jobs among their arguments.
+"""
 
 from collections import deque
 from dataclasses import dataclass
 
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.client.calls.inputs import Call
@@ -11,12 +16,12 @@ from tiflow.client.shipping.refs import Attachments
 from tiflow.python.encoding import call_item
 from tiflow.rpc import api
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.model import GroupSpec
+from tiflow.spec.model import GroupSpec, InputJob
 from tiflow.spec.record import share_defaults
 
 #: A part takes no further calls at this size. Each lease of its calls takes its functions and blobs to an executor.
 PART_BYTES, PART_BLOBS = 256 << 10, 256
-CALL_BYTES, BLOB_BYTES = 24, 100  #: what the encoding of a call and of a blob adds
+CALL_BYTES, BLOB_BYTES, JOB_BYTES = 24, 100, 12  #: what the encoding of a call, a blob and an input adds
 TEMPLATES_MAX = 256  #: whose names are remembered; the client keeps their blobs in the cluster for that long
 
 
@@ -30,9 +35,9 @@ class SentTemplate:
     name: str = ""  #: the name under which the leader has stored it; "" until it has answered
 
 
-def _sent_template(call: Call, main: bytes, reader: str) -> SentTemplate:
+def _sent_template(call: Call, reader: str) -> SentTemplate:
     template = call.template
-    work = replace(template.group.work, functions=(call.function,), main=main)
+    work = replace(template.group.work, functions=(call.function,))
     if template.shows_output:
         work = replace(work, reader=reader)
     group = replace(template.group, name="main", work=work, count=0)
@@ -45,6 +50,7 @@ class Part:
 
     Attributes:
         calls: The calls, until the leader has answered. They keep their blobs in the cluster.
+        items: Their encoded arguments, for the same time.
         open: The number of its futures that are not done.
     """
 
@@ -52,6 +58,7 @@ class Part:
         self.template = template
         self.position = 0
         self.calls: list[Call] = []
+        self.items: list[msgpack.Ext] = []
         self.open = self.size_bytes = self._blobs = 0
         self.is_accepted = False
         self._functions: dict[bytes, int] = {}  #: the number of each pickled function
@@ -63,7 +70,10 @@ class Part:
         if call.function not in self._functions:
             self._functions[call.function] = len(self._functions)
             size_bytes += len(call.function)
+        if not self.calls:
+            size_bytes += len(call.options) + JOB_BYTES * len(call.job_uids)
         self.calls.append(call)
+        self.items.append(call_item(self._functions[call.function], call.arguments, [("", call.text)]))
         self.open += 1
         self.size_bytes += size_bytes
         self._blobs += len(call.blobs)
@@ -76,8 +86,7 @@ class Part:
 
     def message(self, job_uid: int) -> api.CallsPart:
         calls, template = self.calls, self.template
-        items = [call_item(self._functions[call.function], call.arguments, [("", call.text)]) for call in calls]
-        arguments = api.EncodedArguments(items_encode(items), 0)
+        arguments = api.EncodedArguments(items_encode(self.items), 0)
         if len(calls) > 1:
             arguments = replace(arguments, map_count=len(calls))
         if tuple(self._functions) != (template.function,):
@@ -92,7 +101,10 @@ class Part:
             columns = zip(*(call.keys for call in calls), strict=True)
             keys = tuple(column[:1] if len(set(column)) == 1 else column for column in columns)
             arguments = replace(arguments, keywords=names, keys=keys)
-        return api.CallsPart(job_uid, self.position, template.name or template.group, arguments)
+        if calls[0].job_uids:
+            arguments = replace(arguments, input_jobs=tuple(map(InputJob, calls[0].job_uids)))
+        options = msgpack.decode(calls[0].options) if calls[0].options else {}
+        return api.CallsPart(job_uid, self.position, template.name or template.group, arguments, options)
 
 
 class Parts:
@@ -100,31 +112,30 @@ class Parts:
 
     def __init__(self, reader: str) -> None:
         self._reader = reader
-        self._templates: dict[tuple[Template, bytes], SentTemplate] = {}
+        self._templates: dict[Template, SentTemplate] = {}
 
-    def template_of(self, call: Call, main: bytes) -> SentTemplate:
-        """`main` is the present value of `Python.main`."""
-        key = call.template, main
-        if key not in self._templates:
+    def template_of(self, call: Call) -> SentTemplate:
+        if call.template not in self._templates:
             if len(self._templates) >= TEMPLATES_MAX:
                 self._templates.clear()
-            self._templates[key] = _sent_template(call, main, self._reader)
-        return self._templates[key]
+            self._templates[call.template] = _sent_template(call, self._reader)
+        return self._templates[call.template]
 
-    def take(self, pending: deque[Call], main: bytes, parts_max: int, room_bytes: int) -> list[Part]:
+    def take(self, pending: deque[Call], parts_max: int, room_bytes: int) -> list[Part]:
         """Remove the oldest calls from `pending`, and return their parts. The last call may exceed the room."""
         parts: list[Part] = []
-        growing: dict[Template, Part] = {}
+        growing: dict[object, Part] = {}
         while pending and room_bytes > 0:
             call = pending[0]
             if call.future.is_claimed:
                 pending.popleft()
                 continue
-            part = growing.get(call.template)
+            key = call.template, call.options, call.job_uids
+            part = growing.get(key)
             if part is None or not part.has_room_for(call):
                 if len(parts) == parts_max:
                     break
-                part = growing[call.template] = Part(self.template_of(call, main))
+                part = growing[key] = Part(self._templates.get(call.template) or self.template_of(call))
                 parts.append(part)
                 if not part.template.name:
                     part.size_bytes = part.template.size_bytes

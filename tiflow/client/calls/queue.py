@@ -2,7 +2,7 @@
 
 import logging
 import threading
-from collections import Counter, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from tiflow.client.calls.future import CallFuture, Unread
 from tiflow.client.calls.inputs import Call
-from tiflow.client.calls.job import CallsJob, Lane
+from tiflow.client.calls.job import Arrival, CallsJob, Lane
 from tiflow.client.calls.link import Link
 from tiflow.client.calls.templates import Templates
 from tiflow.client.connection import Connection
@@ -44,31 +44,35 @@ class Queue:
         self.open: dict[CallFuture, None] = {}  #: a future is removed after its callbacks have run
         self.left: WeakSet[CallFuture] = WeakSet()  #: futures whose results were left in the cluster
         self.newest: CallsJob | None = None  #: the job of the latest call
+        self.link: Link | None = None
         self._client, self._lock, self._ttl_s = client, lock, client_ttl_s
         self._emptied = threading.Condition(lock)
-        self._lanes: dict[str, Lane] = {}  #: by job options; least recently used first
+        self._lanes: OrderedDict[str, Lane] = OrderedDict()  #: by job options; least recently used first
         self._id_counts: Counter[str] = Counter()  #: number of jobs for each id that the user has chosen
-        self._link: Link | None = None
         self._running: set[CallFuture] = set()  #: the calls that count toward `max_workers`
         self._held: deque[Call] = deque()  #: the calls that wait for a running call to end
 
     def lane_for(self, name: str, options: dict[str, Any]) -> Lane:
-        """Return the lane for job options. The caller holds the lock. Raises InvalidArgument."""
+        """Return the lane for job options. Raises InvalidArgument."""
         key = repr(sorted(options.items()))
-        lane = self._lanes.pop(key, None)
-        if lane is None:
+        with self._lock:
+            lane = self._lanes.get(key)
+            if lane is not None:
+                return lane
             labels = {"function": name[:LABEL_CHARS_MAX], **options.get("labels", {})}
             spec = job_spec((), options | {"labels": labels}, open=True)
             check_job(replace(spec, id=spec.id or "generated"))
-            lane = Lane(spec, name)
-        self._lanes[key] = lane
-        if len(self._lanes) > LANES_MAX:
-            self._lanes.pop(next(iter(self._lanes))).is_retired = True
-            self._wake()
-        return lane
+            lane = self._lanes[key] = Lane(spec, name, key=key)
+            if len(self._lanes) > LANES_MAX:
+                self._lanes.popitem(last=False)[1].is_retired = True
+                self._wake()
+            return lane
 
     def add(self, lane: Lane, calls: Sequence[Call]) -> list[Call]:
-        """Take over calls, and return those that must pass through `Inputs`. The caller holds the lock."""
+        """Take over calls, and return those that must pass through `Inputs`. The caller holds the lock, and calls
+        `Link.send_calls` after it has released the lock."""
+        if not lane.is_retired:
+            self._lanes.move_to_end(lane.key)
         staged = []
         for call in calls:
             self.open[call.future] = None
@@ -78,15 +82,20 @@ class Queue:
                 lane.in_order += call.is_in_order
                 staged.append(call)
             else:
-                self.advance(call)
+                self._advance(call)
         return staged
 
     def take_prepared(self, call: Call) -> None:
         with self._lock:
             call.future.lane.in_order -= call.is_in_order
-            self.advance(call)
+            self._advance(call)
+            self._send_soon()
 
-    def advance(self, call: Call) -> None:
+    def _send_soon(self) -> None:
+        if self.link is not None and self.link.conversation.unanswered is None:
+            self.link.wake()
+
+    def _advance(self, call: Call) -> None:
         """Pass a call to its job, unless `max_workers` holds it back. The caller holds the lock."""
         if call.future.is_claimed:
             return
@@ -106,10 +115,10 @@ class Queue:
         self._id_counts[id] += 1
         if id and self._id_counts[id] > 1:
             id = f"{id}-{self._id_counts[id]}"
-        if self._link is None or self._link.stopped.is_set():
-            self._link = Link(self._client, self, self._lock, self._ttl_s)
-        job = CallsJob(self._link.conversation, lane, id, first_call)
-        self._link.add(job)
+        if self.link is None or self.link.stopped.is_set():
+            self.link = Link(self._client, self, self._lock, self._ttl_s)
+        job = CallsJob(self.link.conversation, lane, id, first_call)
+        self.link.add(job)
         return job
 
     def release(self, future: CallFuture) -> None:
@@ -118,7 +127,8 @@ class Queue:
             return
         self._running.discard(future)
         while self._held and len(self._running) < self.max_workers:
-            self.advance(self._held.popleft())
+            self._advance(self._held.popleft())
+            self._send_soon()
 
     def finish(self, future: CallFuture, outcome: Any) -> None:
         """End a future, unless another thread is already ending it. For `outcome`, see `CallFuture.resolve`."""
@@ -126,6 +136,24 @@ class Queue:
             was_claimed, future.is_claimed = future.is_claimed, True
         if not was_claimed:
             self._resolve(future, outcome)
+
+    def finish_plain(self, arrivals: Sequence[Arrival]) -> list[Arrival]:
+        """End the futures for which no code of the user runs, neither a pickle nor a callback. Return the others."""
+        others: list[Arrival] = []
+        for future, outcome in arrivals:
+            if outcome is None or outcome.error or type(outcome.data) is not bytes:
+                others.append((future, outcome))
+                continue
+            with self._lock:
+                if future.is_claimed:
+                    continue
+                future.is_claimed = True
+            if future.resolve_if_plain(outcome.data):
+                self._forget(future)
+            else:
+                future.is_claimed = False
+                others.append((future, outcome))
+        return others
 
     def finish_all(self, futures: Sequence[CallFuture], error: BaseException) -> None:
         """End futures together, so that one future's callback does not block while canceling the others."""
@@ -160,22 +188,25 @@ class Queue:
                 raise
             logging.getLogger(__name__).exception("the callback of a future has raised an exception")
         finally:
-            with self._lock:
+            self._forget(future)
+
+    def _forget(self, future: CallFuture) -> None:
+        with self._lock:
+            if self._running:
                 self.release(future)
-                if future.job is not None:
-                    future.job.forget(future)
-                self.open.pop(future, None)
-                if not self.open:
-                    self._emptied.notify_all()
-                if self.is_drained():
-                    self._wake()
+            if future.job is not None:
+                future.job.forget(future)
+            self.open.pop(future, None)
+            if self.is_closed and not self.open:
+                self._emptied.notify_all()
+                self._wake()
 
     def cancel(self, futures: Sequence[CallFuture], *, force: bool = False) -> None:
         """Cancel the calls that have not started, or with `force` all of them."""
         with self._lock:
             claimed = self._claim([future for future in futures if force or future.part is None])
             sent = [future for future in futures if not (future.is_claimed or future.is_started)]
-            link = self._link
+            link = self.link
         for future in claimed:
             self._resolve(future, None)
         if sent and link is not None:
@@ -186,8 +217,8 @@ class Queue:
         with self._lock:
             future.is_wanted = True
             kept, future.kept = future.kept, None
-            if kept is not None and self._link is not None:
-                self._link.large_results.fetch(kept, future)
+            if kept is not None and self.link is not None:
+                self.link.large_results.fetch(kept, future)
 
     def open_futures(self) -> list[CallFuture]:
         with self._lock:
@@ -195,24 +226,24 @@ class Queue:
 
     def check_may_wait(self) -> None:
         """Raise RuntimeError if this thread would wait for itself."""
-        if self._link is not None and threading.current_thread() in self._link.receivers:
+        if self.link is not None and threading.get_ident() in self.link.receivers:
             raise RuntimeError(
                 "the callback of a future cannot wait for another call, because its thread receives all results; "
                 "use add_done_callback for that call, too"
             )
 
     def is_silent(self) -> bool:
-        return self._link is not None and self._link.is_silent()
+        return self.link is not None and self.link.is_silent()
 
     def is_drained(self) -> bool:
         return self.is_closed and not self.open
 
     def has_ended(self) -> bool:
-        return self.is_drained() and (self._link is None or self._link.ended.is_set())
+        return self.is_drained() and (self.link is None or self.link.ended.is_set())
 
     def _wake(self) -> None:
-        if self._link is not None:
-            self._link.wake_all()
+        if self.link is not None:
+            self.link.wake_all()
 
     def close(self, refusal: Exception | None = None) -> None:
         """End the jobs once all calls have ended. New calls raise the first `refusal`, if there is one."""
@@ -226,7 +257,7 @@ class Queue:
     def abort(self) -> None:
         """Cancel all calls, including running ones, without waiting for their end."""
         with self._lock:
-            claimed, link = self._claim(list(self.open)), self._link
+            claimed, link = self._claim(list(self.open)), self.link
             jobs = list(link.jobs) if link else []
             for job in jobs:  # an idle job ends as usual, as succeeded or failed
                 job.is_aborted |= job.has_calls()
@@ -246,7 +277,7 @@ class Queue:
             with self._lock:
                 while self.open:
                     self._emptied.wait(WAIT_S_MAX)
-            while self._link is not None and not self._link.ended.wait(WAIT_S_MAX):
+            while self.link is not None and not self.link.ended.wait(WAIT_S_MAX):
                 pass
         except KeyboardInterrupt:
             self.abort()
@@ -264,7 +295,7 @@ class Queue:
         """Disable the queue in a forked child, which does not inherit its threads. The parent continues the calls."""
         self._lock = threading.RLock()  # another thread may have held it during the fork
         self._emptied = threading.Condition(self._lock)
-        futures, self.open, self._link, self.is_closed = self.open, {}, None, True
+        futures, self.open, self.link, self.is_closed = self.open, {}, None, True
         for future in futures:
             if not future.done():
                 Future.__init__(future)  # drops the callbacks of the parent, and a lock that may be held

@@ -2,37 +2,31 @@
 
 import sys
 import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any
 
 from tiflow.client import by_name, starting
 from tiflow.client.calls.future import CallFuture, Unread
 from tiflow.client.calls.inputs import Call, Inputs
+from tiflow.client.calls.prepared import Prepared, Reusable, SplitOptions
 from tiflow.client.calls.queue import CLIENT_TTL_S, LABEL_CHARS_MAX, Queue
-from tiflow.client.calls.templates import CACHED_MAX
 from tiflow.client.connection import Connection
 from tiflow.client.display import notebook
 from tiflow.client.shipping.refs import Packed, Packer
 from tiflow.client.shipping.uploads import Upload
-from tiflow.client.submission import check_imported
+from tiflow.client.submission import check_imported, check_traveling, checked_options
 from tiflow.client.workflows import submission as workflow_submission
 from tiflow.errors import FailedPrecondition
-from tiflow.python import calls, texts
-from tiflow.python.limits import KeyReader, with_own_limit
+from tiflow.python import texts
 from tiflow.python.pickling import pickler
-from tiflow.python.runner import Arguments, Function, callable_of, name_of, options_for, refuse_submit_in_app
+from tiflow.python.runner import Arguments, Function, callable_of, options_for, refuse_submit_in_app
+from tiflow.spec.deployed.call_options import traveling
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.names import project_in
-from tiflow.spec.options import JOB_KINDS, START, SUBMIT, check_options
+from tiflow.spec.options import JOB_KINDS, START, SUBMIT
 
 CLOSED = "the connection to the cluster is closed; call tiflow.connect() again"
-_SIMPLE = frozenset({int, float, str, bool})
-
-
-class SplitOptions(NamedTuple):
-    project: str
-    of_calls: dict[str, Any]
-    of_job: dict[str, Any]
 
 
 class ClusterRunner:
@@ -45,7 +39,6 @@ class ClusterRunner:
         self._queues: list[Queue] = []  #: kept until they have ended and their results have been fetched
         self.queue = self.new_queue(CLIENT_TTL_S)  #: the queue for `submit` and `map`
         self._inputs = Inputs()
-        self._checked: dict[object, SplitOptions] = {}  #: the recently used options of tasks
         self._refusal = ""
         self._is_closing = False
 
@@ -56,93 +49,95 @@ class ClusterRunner:
         return queue
 
     def submit(self, function: Function, calls: Iterable[Arguments]) -> list[Any]:
+        reusable: Reusable | None = function._reusable
+        if reusable is None or not reusable.is_current(function, self.queue):
+            reusable = function._reusable = Reusable(function, partial(self._prepare_task, function))
+        return self.send(reusable.prepared, calls)
+
+    def _prepare_task(self, function: Function) -> Prepared:
         refuse_submit_in_app(function)
-        explicit, key = function.explicit_options, None
-        if _SIMPLE.issuperset(map(type, explicit.values())):  # other values may change, or look alike
-            key = function.__name__, repr(explicit), *function.caller_options
-        options = self._checked.get(key)
-        if options is None:
-            given = check_options(options_for(function, SUBMIT), SUBMIT)
-            given["labels"] = {"function": function.__name__[:LABEL_CHARS_MAX], **given.get("labels", {})}
-            options = self.split(given)
-            if len(self._checked) >= CACHED_MAX:
-                self._checked.clear()
-            if key is not None:
-                self._checked[key] = options
-        return self.send(self.queue, function, callable_of(function), options, calls)
+        given = checked_options(options_for(function, SUBMIT), SUBMIT)
+        options = self.split(given, function.caller_options)
+        labels = {"function": function.__name__[:LABEL_CHARS_MAX], **options.of_job.get("labels", {})}
+        options.of_job["labels"] = labels
+        return self.prepare(self.queue, function, callable_of(function), options)
 
-    def split(self, options: Mapping[str, Any]) -> SplitOptions:
-        """Separate checked options into those of the calls and those of their job."""
-        project = options.get("project") or project_in(options.get("id", ""), self.client.project) or DEFAULT_PROJECT
-        of_calls = {key: value for key, value in options.items() if key not in JOB_KINDS}
-        of_job = {key: value for key, value in options.items() if key in JOB_KINDS}
-        return SplitOptions(project, of_calls, of_job | {"project": project})
+    def split(self, given: Mapping[str, Any], of_caller: Collection[str] = ()) -> SplitOptions:
+        """Separate checked options. `of_caller` names those that were set for a call, and not for its function."""
+        project = given.get("project") or project_in(given.get("id", ""), self.client.project) or DEFAULT_PROJECT
+        options = SplitOptions(project, {}, {"project": project}, traveling(given, of_caller))
+        if options.traveling:
+            check_traveling(options.traveling)
+        for name, value in given.items():
+            if name in options.traveling:
+                continue
+            if name in JOB_KINDS:
+                options.of_job.setdefault(name, value)
+            else:
+                options.of_template[name] = value
+        return options
 
-    def send(
-        self,
-        queue: Queue,
-        named: Callable[..., Any],
-        function: Callable[..., Any],
-        options: SplitOptions,
-        arguments: Iterable[Arguments],
-        *,
-        is_wanted: bool = True,
-    ) -> list[CallFuture]:
-        """Pickle calls of `function`, queue them, and return their futures. This never waits for the network.
+    def prepare(
+        self, queue: Queue, named: Callable[..., Any], function: Callable[..., Any], options: SplitOptions
+    ) -> Prepared:
+        """See `Prepared`."""
+        check_imported()
+        self._check_open(queue)
+        # A call that waits in the cluster would count toward `max_workers`, and hold up the calls that can run.
+        key = options.project, queue.max_workers is None
+        with self.lock:
+            packer = self._inputs.packers.get(key)
+            if packer is None:
+                upload = Upload(self.client._blobs, options.project, is_deferred=True)
+                packer = self._inputs.packers[key] = Packer(upload, takes_jobs=queue.max_workers is None)
+        return Prepared(queue, named, function, options, packer)
+
+    def send(self, prepared: Prepared, arguments: Iterable[Arguments], *, is_wanted: bool = True) -> list[CallFuture]:
+        """Pickle calls, queue them, and return their futures. This never waits for the network.
 
         Args:
-            named: The function as the user knows it.
             arguments: If iterating over them raises an exception, no call is made.
             is_wanted: Whether large results are fetched at once, and not only after `Queue.prefetch`.
         """
-        check_imported()
-        self._check_open(queue)
-        self.client._end_with_task()
-        name = name_of(named)
-        project, call_options, job_options = options
-        key_reader = None
-        if "limit" in call_options:
-            key_reader = KeyReader(named, call_options)
-        if "concurrency" in call_options:
-            call_options = with_own_limit(call_options, named)
-        template = queue.templates.get(name, project, call_options)
-        with self.lock:
-            lane = queue.lane_for(name, job_options)
-            packer = self._inputs.packers.get(project)
-            if packer is None:
-                packer = self._inputs.packers[project] = Packer(Upload(self.client._blobs, project, is_deferred=True))
-        # the items of a chunk have no names by which a secret could be recognized
-        is_chunked = isinstance(function, calls.CallEach)
-        has_texts = template.group.show_values and not is_chunked
-        parameters = texts.parameter_names(function) if has_texts else ()
-        futures, ready, pickled = [], [], None
+        if self.client._is_of_tasks:
+            self.client._end_with_task()
+        queue, key_reader, parameters = prepared.queue, prepared.key_reader, prepared.parameters
+        is_lone = type(arguments) is list and len(arguments) == 1
+        pickled = None
+        if is_lone and prepared.pickled is not None and prepared.pickled.is_current():
+            pickled = prepared.pickled
+
+        futures, ready = [], []
         for args, kwargs in arguments:
             keys = () if key_reader is None else key_reader.keys(args, kwargs)
-            future = CallFuture(queue, lane, name)
+            future = CallFuture(queue, prepared.lane, prepared.name)
             future.is_wanted = is_wanted
             futures.append(future)
             try:
-                if pickled is None:
-                    pickled = calls.PickledFunction(function, packer, may_change=not isinstance(arguments, Sequence))
-                call = Call(pickled.pickled, pickled.dump_arguments(args, kwargs), future, template, keys)
+                pickled = pickled or prepared.pickle_function(may_change=not isinstance(arguments, Sequence))
+                call = Call(pickled.pickled, pickled.dump_arguments(args, kwargs), future, prepared.template, keys)
             except Exception as error:  # noqa: BLE001  whatever the user's __reduce__ raises
-                for note in pickler.describe_problem_globals(function):
+                for note in pickler.describe_problem_globals(prepared.function):
                     error.add_note(note)
                 queue.finish(future, error)
                 continue
-            if has_texts:
+            call.options = prepared.options
+            if parameters is not None:
                 call.text = texts.join_arguments(parameters, texts.describe_arguments(args, kwargs))
             if type(call.function) is not bytes or type(call.arguments) is not bytes:
                 call.packed = [one for one in (call.function, call.arguments) if isinstance(one, Packed)]
             ready.append(call)
-        if pickled is not None:
+        if pickled is not None and pickled is not prepared.pickled:
             pickled.warn_of_copies(has_initializer=queue.templates.initializer is not None)
+
         with self.lock:
             self._check_open(queue)
-            staged = queue.add(lane, ready)
+            staged = queue.add(prepared.lane, ready)
+        if queue.link is not None:
+            queue.link.send_calls(is_lone=is_lone)
         for call in staged:
             self._inputs.add(call)
-        if notebook.is_active():
+        if "IPython" in sys.modules and notebook.is_active():
             for tally in {queue.tally, self.queue.tally}:
                 tally.add(futures)
         return futures
@@ -205,10 +200,12 @@ class ClusterRunner:
             return named.start(*args, **kwargs)
         if function.is_workflow:
             return workflow_submission.submit(self.client, function, args, kwargs)
-        return starting.start_call(self.client, function.target, args, kwargs, options_for(function, START))
+        options = options_for(function, START)
+        return starting.start_call(self.client, function.target, args, kwargs, options, function.caller_options)
 
     def start_map(self, function: Function, iterables: Sequence[Iterable[Any]], kwargs: dict[str, Any]) -> Any:
         named = by_name.named_function(self.client, function)
         if named is not None:
             return named.start_map(*iterables, **kwargs)
-        return starting.start_map(self.client, function.target, iterables, kwargs, options_for(function, START))
+        options, of_caller = options_for(function, START), function.caller_options
+        return starting.start_map(self.client, function.target, iterables, kwargs, options, of_caller=of_caller)

@@ -2,11 +2,10 @@
 
 import glob
 import os
-import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -16,6 +15,7 @@ from tiflow.client.shipping.refs import Attachments, Packer
 from tiflow.client.shipping.ship import ship, with_modules
 from tiflow.client.shipping.uploads import Upload
 from tiflow.python import calls, running, versions
+from tiflow.python.pickling import pickler
 from tiflow.python.specs import current_directory, dependent_group, group_spec
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.limit_option import with_keys
@@ -23,13 +23,11 @@ from tiflow.spec.model import Attachment, GroupSpec, Program, Python
 from tiflow.spec.options import with_call_options
 from tiflow.spec.validate import check_group
 
-T = TypeVar("T")
-
 CACHED_MAX = 256
 _SHIPPED = ("working_dir", "inputs", "packages", "image")  #: options that send files, or replace `packages`
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(eq=False)
 class Template:
     """Calls with the same template can share a part of a message."""
 
@@ -37,6 +35,16 @@ class Template:
     group: GroupSpec  #: its work is an attached `Python` without functions
     upload: Upload | None  #: holds the blobs of `group`, and must be flushed before the first call is sent
     shows_output: bool
+    is_cached: bool = True
+
+    def is_usable(self) -> bool:
+        """A working directory is never re-sent as a precaution, because its files may have been edited since."""
+        upload, files = self.upload, self.group.files
+        if upload is None:
+            return self.is_cached
+        if upload.error is not None or not self.is_cached:
+            return False
+        return bool(files and files.working_dir) or not upload.may_have_expired()
 
 
 @dataclass
@@ -46,9 +54,8 @@ class Templates:
     blobs: Blobs
     path: tuple[str, ...] | None = None  #: import path of the workers; None: the path of this process
     initializer: Any = None  #: the executor's initializer for worker processes, with its arguments
-    _shipped: dict[object, tuple[GroupSpec, Upload | None]] = field(default_factory=dict)
+    _shipped: dict[object, Template] = field(default_factory=dict)  #: these have only the options in `_SHIPPED`
     _complete: dict[object, Template] = field(default_factory=dict)
-    _paths: dict[object, tuple[str, ...]] = field(default_factory=dict)
 
     def get(self, name: str, project: str, options: Mapping[str, Any]) -> Template:
         """Return the template for checked options. Raises InvalidArgument, and the errors of pickling."""
@@ -56,52 +63,57 @@ class Templates:
         if owner is not None and project == os.environ.get("TIFLOW_PROJECT"):
             return self._of_app(owner, name, project, options)
         files = {key: options[key] for key in _SHIPPED if key in options}
-        place = current_directory(), *sys.path
-        own_path = self._paths.get(place) or _remember(self._paths, place, program.import_path())
+        own_path = program.import_path()
         current = program.current(own_path)
         path = own_path if self.path is None else self.path
         modules = b"" if files.get("working_dir") else program.packed_modules(path)
         versions_of_files = repr((files, _versions_of(files.get("inputs", ())))) if files else ""
-        files_key = project, place, current.id, modules, versions_of_files
-        key = name, files_key, repr(options)
+        files_key = project, current_directory(), path, current.id, modules, versions_of_files
+        main = pickler.dump_main()
+        key = name, files_key, main, repr(options)
         template = self._complete.get(key)
-        if template is not None and _is_usable(template.upload, files):
+        if template is not None and template.is_usable():
             return template
         shipped = self._shipped.get(files_key)
-        if shipped is None or not _is_usable(shipped[1], files):
+        if shipped is None or not shipped.is_usable():
             shipped = _remember(self._shipped, files_key, self._ship(path, current, project, files, modules))
-        base, upload = shipped
+        base = shipped.group
         others = {key: value for key, value in options.items() if key not in _SHIPPED}
-        group = with_call_options(base, others, current_directory())
+        group = with_call_options(replace(base, work=replace(base.work, main=main)), others, current_directory())
         if "selectors" in others:  # the user's selectors have replaced the selector for the Python version
             group = replace(group, selectors=group.selectors + base.selectors)
-        return _remember(self._complete, key, _checked(name, group, upload, options))
+        return _remember(self._complete, key, _checked(name, group, shipped.upload, options))
 
     def clear(self) -> None:
+        for template in list(self._complete.values()):
+            template.is_cached = False
         self._shipped.clear()
         self._complete.clear()
 
     def _of_app(self, owner: GroupSpec, name: str, project: str, options: Mapping[str, Any]) -> Template:
         """The calls that a task of an app submits run in the task's version, like the steps of a workflow."""
-        key = name, repr(options)
+        main = pickler.dump_main()
+        key = name, main, repr(options)
         template = self._complete.get(key)
-        if template is not None and _is_usable(template.upload, {}):
+        if template is not None and template.is_usable():
             return template
         assert isinstance(owner.work, Python)
         upload = Upload(self.blobs, project, is_deferred=True)
         work, attachments = self._work(owner.work.path, owner.work.program, upload)
         group = dependent_group(owner, replace(work, function=name), options)
-        group = replace(group, name="any", work=work, attachments=(*attachments, *group.attachments))
+        group = replace(
+            group, name="any", work=replace(work, main=main), attachments=(*attachments, *group.attachments)
+        )
         return _remember(self._complete, key, _checked(name, group, upload if attachments else None, options))
 
     def _ship(
         self, path: tuple[str, ...], current: Program, project: str, files: Mapping[str, Any], modules: bytes
-    ) -> tuple[GroupSpec, Upload | None]:
+    ) -> Template:
         upload = Upload(self.blobs, project, is_deferred=True)
         work, attachments = self._work(path, current, upload)
         group = group_spec("any", work, files, directory=current_directory(), attachments=attachments)
         group = ship(with_modules(group, modules, upload), upload)
-        return group, upload if group.attachments else None
+        return Template("", group, upload if group.attachments else None, False)
 
     def _work(self, path: tuple[str, ...], current: Program, upload: Upload) -> tuple[Python, tuple[Attachment, ...]]:
         work = Python("", path, attached=True, program=current, cloudpickle=calls.CLOUDPICKLE, python=versions.PYTHON)
@@ -119,15 +131,6 @@ def _checked(name: str, group: GroupSpec, upload: Upload | None, options: Mappin
     return Template(name, group, upload, options.get("output") != "log")
 
 
-def _is_usable(upload: Upload | None, files: Mapping[str, Any]) -> bool:
-    """A working directory is never re-sent as a precaution, because its files may have been edited since."""
-    if upload is None:
-        return True
-    if upload.error is not None:
-        return False
-    return bool(files.get("working_dir")) or not upload.may_have_expired()
-
-
 def _versions_of(patterns: Any) -> list[tuple[str, int, int]]:
     """Describe the input files, so that a file is sent again after it has changed."""
     found = []
@@ -139,8 +142,9 @@ def _versions_of(patterns: Any) -> list[tuple[str, int, int]]:
     return found
 
 
-def _remember(cache: dict[Any, T], key: object, value: T) -> T:
-    cache[key] = value
+def _remember(cache: dict[object, Template], key: object, template: Template) -> Template:
+    cache[key] = template
     for oldest in list(cache)[:-CACHED_MAX]:
-        cache.pop(oldest, None)
-    return value
+        with suppress(KeyError):
+            cache.pop(oldest).is_cached = False
+    return template

@@ -20,6 +20,7 @@ from tiflow.client.shipping import autoreload
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
 from tiflow.python import code, versions
+from tiflow.python.specs import current_directory
 from tiflow.spec.model import Attachment, Blob, Program
 
 CODE_INLINE_BYTES_MAX = 3 << 10  #: inline code is copied for each job, in the memory of every master
@@ -75,8 +76,13 @@ def import_path(more: Sequence[str] = ()) -> tuple[str, ...]:
     The directories of Python and of installed packages are left out. They would hide the executor's own packages,
     which may belong to another version of Python.
     """
+    return _directories((*sys.path, *more), current_directory(), len(sys.modules))
+
+
+@lru_cache(maxsize=16)
+def _directories(entries: tuple[str, ...], _directory: str, _module_count: int) -> tuple[str, ...]:
     inside_roots = tuple(root + os.sep for root in _installation_roots())
-    found = [os.path.abspath(entry) for entry in (*sys.path, *more) if os.path.isdir(entry or ".")]
+    found = [os.path.abspath(entry) for entry in entries if os.path.isdir(entry or ".")]
     return tuple(dict.fromkeys(entry for entry in found if not (entry + os.sep).startswith(inside_roots)))
 
 
@@ -123,7 +129,7 @@ def _kept_blob(data: bytes, upload: Upload) -> Blob:
     kept = upload.blobs.kept_code
     with upload.blobs.code_lock:
         known = kept.pop((upload.project, data), None)
-        if known is None or any(map(upload.blobs.confirm, known[1].leases)):
+        if known is None or known[1].is_lost():
             own = upload.another()
             known = own.add(data, name="the code of the job"), own
             own.flush()

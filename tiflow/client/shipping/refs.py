@@ -1,5 +1,6 @@
 """Handles of values in the cluster, and the packages of calls that have large values, handles or futures."""
 
+import pickle
 import weakref
 from collections.abc import Iterable
 from concurrent.futures import Future
@@ -14,10 +15,11 @@ from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.python import calls, future
 from tiflow.python.pickling import packing, pickler
+from tiflow.python.pickling.input_jobs import Placeholder
 from tiflow.python.pickling.packing import Package
 from tiflow.python.texts import Summarized
 from tiflow.spec.failures import describe
-from tiflow.spec.model import ATTACHMENTS_MAX, INLINE_BYTES_MAX, Attachment, Blob
+from tiflow.spec.model import ATTACHMENTS_MAX, INLINE_BYTES_MAX, Attachment, Blob, InputJob
 
 if TYPE_CHECKING:
     import asyncio
@@ -92,6 +94,20 @@ def of_outcome(outcome: bytes | Blob, upload: Upload) -> Ref[Any]:
     return Ref(Package([outcome], kind="outcome"), upload)
 
 
+def placeholder_for(source: object, upload: Upload) -> Placeholder | None:
+    """Return a placeholder if `source` is a job for which the masters can hold back a call with this upload.
+
+    The client must wait for a job of another project or cluster, and pass its value.
+    """
+    if not isinstance(source, future.HasFuture):
+        return None
+    job_id, uid, place = source._as_input()
+    is_local = place.blobs is upload.blobs and place.project == upload.project
+    if is_local or (not upload.is_deferred and _is_same_place(place, upload)):  # the latter may ask the masters
+        return Placeholder(job_id, uid)
+    return None
+
+
 class InputFuture(future.Future[Any]):
     """A future that can provide its value for other calls without pickling it again."""
 
@@ -104,6 +120,7 @@ class Packed:
 
     def __init__(self, package: Package, upload: Upload) -> None:
         self.package, self.upload = package, upload
+        self.job_uids: list[int] = []  #: the jobs among its inputs for which the masters will wait
         self._content = package.sections, package.buffers, list(map(weakref.ref, package.inputs))
 
     def __eq__(self, other: object) -> bool:
@@ -127,6 +144,14 @@ class Packed:
                 f"a call may have at most {BLOBS_MAX} large values, got {len(blobs)}; combine them in several steps"
             )
         return data, blobs
+
+    def take_jobs(self) -> None:
+        """Replace the jobs for which the masters can wait."""
+        for at, one in enumerate(self.package.inputs):
+            placeholder = placeholder_for(one, self.upload)
+            if placeholder is not None:
+                self.package.inputs[at] = Ref(Package([pickle.dumps(placeholder)]), self.upload)
+                self.job_uids.append(placeholder.uid)
 
     def take_results(self) -> None:
         """Replace the futures of other libraries that have succeeded, because their values may change later."""
@@ -205,10 +230,13 @@ def _is_same_place(one: Upload, other: Upload) -> bool:
 
 
 class Packer:
-    """See `calls.Packer`. `upload` may be replaced between two calls."""
+    """See `calls.Packer`. `upload` may be replaced between two calls.
 
-    def __init__(self, upload: Upload, inline_bytes: int = INLINE_BYTES_MAX) -> None:
-        self.upload, self.inline_bytes = upload, inline_bytes
+    With `takes_jobs`, the caller passes `Packed.job_uids` to the masters. Otherwise a job counts as a future.
+    """
+
+    def __init__(self, upload: Upload, inline_bytes: int = INLINE_BYTES_MAX, *, takes_jobs: bool = False) -> None:
+        self.upload, self.inline_bytes, self._takes_jobs = upload, inline_bytes, takes_jobs
 
     def pack(
         self, value: object, role: pickler.Role, parts: Iterable[object], name: str
@@ -217,32 +245,45 @@ class Packer:
         parts = [one for one in parts if not isinstance(one, _NOT_SHARED)]
         package, used = pickler.pack_for_call(value, packing.Writer(upload, name), role, parts)
         packed = Packed(package, upload)
+        if self._takes_jobs:
+            packed.take_jobs()
         packed.take_results()
         return packed, used
 
 
 class Attachments:
-    """Collects which tasks of a group need which blobs."""
+    """Collects which tasks of a group need which blobs, and the results of which jobs."""
 
     def __init__(self) -> None:
         self._ranges: dict[Blob, tuple[int, int]] = {}
+        self._job_ranges: dict[int, tuple[int, int]] = {}  #: by uid
 
     def __len__(self) -> int:
         return len(self._ranges)
 
     def add(self, blobs: Iterable[Blob], index: int | None = None) -> None:
         """Record that a task needs blobs, or that all tasks do if `index` is None. Indexes must not decrease."""
-        for blob in blobs:
-            start, stop = self._ranges.get(blob, (index or 0, 1))
-            self._ranges[blob] = (0, 0) if index is None or not stop else (start, index + 1)
+        _extend(self._ranges, blobs, index)
 
     def encode(self, pickled: Packed | bytes, index: int | None = None) -> bytes:
-        """Return the bytes for a spec, and add their blobs. Raises the same errors as `Packed.encode`."""
-        data, blobs = (pickled, []) if isinstance(pickled, bytes) else pickled.encode()
+        """Return the bytes for a spec, and add their blobs and jobs. Raises the same errors as `Packed.encode`."""
+        if isinstance(pickled, bytes):
+            return pickled
+        data, blobs = pickled.encode()
         self.add(blobs, index)
+        _extend(self._job_ranges, pickled.job_uids, index)
         if len(self) > BLOBS_MAX:
             raise InvalidArgument(f"a job may have at most {BLOBS_MAX} large values; use `map`, or several jobs")
         return data
 
     def result(self) -> tuple[Attachment, ...]:
         return tuple(Attachment(blob, "value", *tasks) for blob, tasks in self._ranges.items())
+
+    def input_jobs(self) -> tuple[InputJob, ...]:
+        return tuple(InputJob(uid, *tasks) for uid, tasks in self._job_ranges.items())
+
+
+def _extend(ranges: dict[T, tuple[int, int]], needed: Iterable[T], index: int | None) -> None:
+    for key in needed:
+        start, stop = ranges.get(key, (index or 0, 1))
+        ranges[key] = (0, 0) if index is None or not stop else (start, index + 1)

@@ -60,6 +60,10 @@ class Upload:
         """Whether the cluster may have removed the blobs, for example while this machine slept."""
         return any(map(self.blobs.leases.may_have_expired, self.leases))
 
+    def is_lost(self) -> bool:
+        """Whether the cluster no longer keeps the blobs. In case of doubt, this asks the masters."""
+        return any(map(self.blobs.confirm, self.leases))
+
     def add(self, *parts: Any, name: str = "") -> Blob:
         """Add the concatenation of buffers, which may change afterwards. `name` is for progress and errors."""
         views, digest = [memoryview(part).cast("B") for part in parts if memoryview(part).nbytes], hashlib.sha256()

@@ -12,6 +12,7 @@ from tiflow.client.calls.future import CallFuture
 from tiflow.client.connection import Connection
 from tiflow.client.job import Job
 from tiflow.client.shipping import program
+from tiflow.client.shipping.refs import placeholder_for
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.python import calls, code, running, versions, workflows
@@ -22,7 +23,7 @@ from tiflow.python.specs import current_directory, group_spec
 from tiflow.python.workflows import Arguments, job_arguments
 from tiflow.spec.failures import describe
 from tiflow.spec.job_file import in_project, job_spec
-from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, JobSpec
+from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, InputJob, JobSpec
 from tiflow.spec.steps import Data
 
 #: maximum size of pickled arguments; the item and its keys must fit in the spec
@@ -31,20 +32,35 @@ ITEM_BYTES_MAX = INLINE_BYTES_MAX - 100
 
 def submit(client: Connection, job: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Job[Any]:
     upload = starting.upload_for(client, job.explicit_options)
-    spec = spec_of(client, job, arguments_of(args, kwargs, upload), upload)
+    item, input_jobs = arguments_of(args, kwargs, upload)
+    spec = spec_of(client, job, item, upload, input_jobs)
     return starting.ship_and_submit(client, workflows.with_arguments(spec, job, args, kwargs), upload)
 
 
-def arguments_of(args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Upload) -> Arguments:
-    """Raises InvalidArgument, the errors of `upload`, and the exceptions of futures and jobs among the arguments."""
+def arguments_of(
+    args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Upload
+) -> tuple[Arguments, tuple[InputJob, ...]]:
+    """Return the item of a workflow, and the jobs for which the masters must wait.
+
+    Raises InvalidArgument, the errors of `upload`, and the exceptions of the futures among the arguments.
+    """
+    uids: dict[int, None] = {}
+
+    def replacement_of(source: Any) -> Any:
+        placeholder = placeholder_for(source, upload)
+        if placeholder is None:
+            return _value_of(source)
+        uids[placeholder.uid] = None
+        return placeholder
 
     def keep(data: bytes) -> Data:
         if len(data) <= ITEM_BYTES_MAX:
             return data
         return upload.add(data)
 
-    with pickling_arguments(_value_of) as value_of:
-        return job_arguments(args, kwargs, keep, value_of)
+    with pickling_arguments(replacement_of) as value_of:
+        item = job_arguments(args, kwargs, keep, value_of)
+    return item, tuple(map(InputJob, uids))
 
 
 @contextmanager
@@ -79,7 +95,9 @@ def _value_of(source: Any) -> Any:
     return source.get()
 
 
-def spec_of(client: Connection, job: Function, item: Arguments, upload: Upload) -> JobSpec:
+def spec_of(
+    client: Connection, job: Function, item: Arguments, upload: Upload, input_jobs: tuple[InputJob, ...] = ()
+) -> JobSpec:
     """Return a job for `shipping.shipped`. Raises InvalidArgument, and the errors of `upload`."""
     submission.check_imported()
     given = workflows.with_jobs(job, lambda follow_up: spec_of(client, follow_up, Arguments(), upload))
@@ -92,7 +110,7 @@ def spec_of(client: Connection, job: Function, item: Arguments, upload: Upload) 
     whole, stored = program.stored(code.encode(work.function, pickled, work.main, modules), upload)
     attachments += stored
     work = replace(work, functions=(), main=b"", python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
-    work = replace(work, durable=True, code=whole)
+    work = replace(work, durable=True, code=whole, input_jobs=input_jobs)
     group = group_spec(MASTER_GROUP, work, given, directory=current_directory(), attachments=attachments)
     if has_files:  # send the files now, because the version is derived from them
         from tiflow.client.shipping.sent_files import ship_files

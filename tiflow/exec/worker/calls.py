@@ -9,7 +9,7 @@ from msgspec import msgpack
 
 from tiflow.python import calls, hints
 from tiflow.python.encoding import CALL, call_parts
-from tiflow.python.pickling import initializer, manifest, packing, pickler, script, states
+from tiflow.python.pickling import initializer, input_jobs, manifest, packing, pickler, script, states
 from tiflow.python.raised import InitializerFailed
 from tiflow.python.running import importing
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
@@ -118,7 +118,10 @@ class Calls:
             value = _load(what, loader.load, content)
         else:
             load_input = partial(self._load_input, keys)
-            packing.set_inputs([_load(what, calls.unpack, one, self._fetch, load_input) for one in package.inputs])
+            assert self._prepared is not None
+            with input_jobs.providing(self._prepared.input_jobs, self._fetch, load_input):
+                values = [_load(what, calls.unpack, one, self._fetch, load_input) for one in package.inputs]
+            packing.set_inputs(values)
             try:
                 buffers = [_load(what, self._fetch, blob) for blob in package.buffers]
                 value = _load(what, loader.load, content, buffers, package.skipped)

@@ -13,10 +13,10 @@ from tiflow.master.api.jobs import JobService
 from tiflow.master.auth.audit import UNKNOWN
 from tiflow.master.context import Context
 from tiflow.master.leader.clients import actions
-from tiflow.master.leader.clients.actions import Submitter
+from tiflow.master.leader.clients.actions import NO_FINDINGS, Findings, Submitter
 from tiflow.master.leader.clients.feed import Feed
 from tiflow.master.work import admission, named_calls
-from tiflow.master.work.admission import Admitted
+from tiflow.master.work.input_jobs import find_sources
 from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.outcomes import decode_result
 from tiflow.rpc import api
@@ -230,14 +230,14 @@ class SubmitStream(Stream):
         if message.waiter is not None:
             task = self._record_wait(with_allowed_waiter(context.state, caller.principal, message).waiter)
 
-        templates: list[Admitted | Rejected | None] = []
+        findings = []
         for part in message.parts:
-            if type(part.template) is str:
-                templates.append(None)
+            if type(part.template) is str and not part.arguments.input_jobs:
+                findings.append(NO_FINDINGS)
             else:
-                templates.append(await self._admit_template(submitter, part))
+                findings.append(await self._examine(submitter, part))
                 self._clients.renew(submitter.client, self._feed)  # a newer stream may have come in the meantime
-        self._answers = await self._propose(submitter, message, templates, task)
+        self._answers = await self._propose(submitter, message, findings, task)
         self._is_answering = False
         self.wakeup.set()
 
@@ -268,19 +268,27 @@ class SubmitStream(Stream):
                 self._context.record_wait(waiter, uid)
         return self._leader.waits.caller_of(waiter)
 
-    async def _admit_template(self, submitter: Submitter, part: api.CallsPart) -> Admitted | Rejected | None:
-        job, group = submitter.job(self._context.state, part.uid), part.template
-        if job is None or not isinstance(group, GroupSpec):
-            return None
-        if admission.is_expensive(group):
-            return await offload(partial(actions.admit_template, group, job.request.project))
-        return actions.admit_template(group, job.request.project)
+    async def _examine(self, submitter: Submitter, part: api.CallsPart) -> Findings:
+        context = self._context
+        job, group = submitter.job(context.state, part.uid), part.template
+        if job is None:
+            return NO_FINDINGS
+        project, template = job.request.project, None
+        if isinstance(group, GroupSpec) and admission.is_expensive(group):
+            template = await offload(partial(actions.admit_template, group, project))
+        elif isinstance(group, GroupSpec):
+            template = actions.admit_template(group, project)
+        try:
+            uids = [source.uid for source in admission.sources_of(part.arguments.input_jobs)]
+            return Findings(template, await find_sources(context.state, context.archived, project, uids))
+        except Rejected as error:
+            return Findings(error)
 
     async def _propose(
         self,
         submitter: Submitter,
         message: api.SubmitCalls,
-        templates: list[Admitted | Rejected | None],
+        findings: list[Findings],
         task: Call | None,
     ) -> tuple[str | api.Refusal, ...]:
         """Propose two actions for one entry. The changes come first, because they may make room in a quota."""
@@ -291,7 +299,7 @@ class SubmitStream(Stream):
         answers: tuple[str | api.Refusal, ...] = ()
         try:
             if parts:
-                answers = await proposer.propose(actions.add_parts, submitter, parts, templates, task)
+                answers = await proposer.propose(actions.add_parts, submitter, parts, findings, task)
         except NoSpace as error:  # the stream must stay open, so that the client can still read and cancel its calls
             answers = actions.refuse_parts(self._context.state, submitter, parts, error)
         if changing is not None:

@@ -31,6 +31,7 @@ from tiflow.master.views.tasks import LIST_MAX, get_grid
 from tiflow.master.views.values import with_outcome
 from tiflow.master.work import admission, payloads
 from tiflow.master.work.admission import Admitted
+from tiflow.master.work.input_jobs import find_sources
 from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.steps import signal_value
 from tiflow.rpc import api
@@ -99,6 +100,10 @@ class JobService:
         if waiter is not None:
             admitted = self._with_priority_of(waiter, admitted)
         archived = await self._archived_holder(admitted.request.id)
+        if admitted.sources:
+            context, uids = self._context, [source.uid for source in admitted.sources]
+            sources = await find_sources(context.state, context.archived, admitted.request.project, uids)
+            admitted = replace(admitted, sources=sources)
         return await self._proposer.propose(admission.start, admitted, token, archived=archived)
 
     def _with_priority_of(self, waiter: api.Task, admitted: Admitted) -> Admitted:

@@ -4,7 +4,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
-from tiflow.master.work import outcomes, payloads, steps
+from tiflow.master.work import input_jobs, outcomes, payloads, steps
 from tiflow.master.work.locations import location_of
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions.lookup import key_of
@@ -37,6 +37,9 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, dict[str, st
     if arguments.attachments:
         needed = [one for one in arguments.attachments if one.is_for(first, first + call.count)]
         group = replace(group, attachments=(*group.attachments, *(_shifted(one, index - first) for one in needed)))
+
+    if arguments.input_jobs:
+        group = input_jobs.with_results(state, call, group, arguments.input_jobs)
 
     seat = lease.seat
     message = pb.Assignment(

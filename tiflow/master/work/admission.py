@@ -46,15 +46,16 @@ from tiflow.spec.model import (
     Attachment,
     Blob,
     GroupSpec,
+    InputJob,
     JobSpec,
     Millis,
     Python,
 )
 from tiflow.spec.packages import check_sent
-from tiflow.spec.rules import Length, is_generated_id
+from tiflow.spec.rules import Length, check_fields, is_generated_id
 
 SCHEDULE_BYTES_MAX = 256 << 10  #: of the description of a schedule's runs
-#: see `ids.submission_token` for "#", and `web.route.Call.submission_token` for "="
+#: see `ids.SubmissionToken` for "#", and `web.route.Call.submission_token` for "="
 _match_numbered_token = re.compile(r"([0-9a-f]{32})([#=])([0-9]{1,15})").fullmatch
 _encode = msgpack.Encoder().encode
 _templates = Cache[Hashable, Template](64 << 20)  #: the templates that have passed the checks
@@ -66,8 +67,9 @@ class Admitted(Struct, frozen=True):
     templates: tuple[Template, ...]  #: those of the call and its follow-ups; deployed functions are not listed
     request: Request
     secrets: tuple[str, ...] = ()  #: the stored secrets that must exist
-    #: whether the caller's options must still be checked together with those of a deployed function
+    #: whether the caller's options must still be checked together with those of the function
     needs_function: bool = False
+    sources: tuple[Source, ...] = ()  #: the jobs among its arguments; see `input_jobs.find_sources`
 
 
 def admit(spec: JobSpec, by: str) -> Admitted:
@@ -124,7 +126,8 @@ def _admit_copy_by_name(request: Request, spec: JobSpec, by: str) -> Admitted:
     templates: list[Template] = []
     overrides = options.with_values(request.overrides, own_follow_up_options(spec, explicit, spec.id, templates))
     copy = replace(request, id=spec.id, by=by, overrides=overrides, digest=0, key="", cause=None, schedule="")
-    return Admitted(tuple(templates), copy, secrets_of(templates))
+    sources = sources_of(_arguments_of(spec.groups[0]).input_jobs)
+    return Admitted(tuple(templates), copy, secrets_of(templates), sources=sources)
 
 
 def is_expensive(spec: JobSpec | GroupSpec) -> bool:
@@ -162,8 +165,12 @@ def _admit_job(spec: JobSpec, by: str) -> Admitted:
     templates = [_template_of(group, project, spec.id)]
     values = options.without_defaults(options.job_options(spec))
     values |= follow_up_options(spec, spec.id, templates)
-    request = replace(request, function=templates[0].name, overrides=options.with_values(None, values))
-    return Admitted(tuple(templates), with_tasks(request, arguments, _keys_of(group)), secrets_of(templates))
+    own, secrets = options.overrides_of(spec.call or model.Call(), project), secrets_of(templates)
+    if own is not None:
+        secrets += own.values.secrets
+    request = replace(request, function=templates[0].name, overrides=options.with_values(own, values))
+    request = with_tasks(request, arguments, _keys_of(group))
+    return Admitted(tuple(templates), request, secrets, own is not None, sources_of(arguments.input_jobs))
 
 
 def _admit_by_name(spec: JobSpec, request: Request, arguments: Arguments) -> Admitted:
@@ -178,7 +185,8 @@ def _admit_by_name(spec: JobSpec, request: Request, arguments: Arguments) -> Adm
     arguments = replace(arguments, positional=call.positional, keywords=call.keywords)
     keys = _keys_of(group) | keys_by_argument(call.positional, call.keywords, call.keys)
     secrets = overrides.values.secrets + secrets_of(templates)
-    return Admitted(tuple(templates), with_tasks(request, arguments, keys), secrets, call.overrides is not None)
+    request = with_tasks(request, arguments, keys)
+    return Admitted(tuple(templates), request, secrets, call.overrides is not None, sources_of(arguments.input_jobs))
 
 
 def _deployed_name(spec: JobSpec) -> str:
@@ -224,6 +232,8 @@ def _template_of(group: GroupSpec, project: str, job_id: str = "") -> Template:
     )
     if group.attachments:
         shared = replace(shared, attachments=tuple(one for one in group.attachments if not one.stop))
+    if type(group.work) is Python and group.work.input_jobs:
+        shared = replace(shared, work=replace(group.work, input_jobs=()))
     if group.limits:
         shared = replace(shared, limits=tuple(LimitUse(use.limit) for use in group.limits))
     if all(use.limit.name for use in group.limits):
@@ -343,7 +353,15 @@ def _items_of(spec: JobSpec) -> int | None:
 
 def _arguments_of(group: GroupSpec, parameters: tuple[str, ...] = ()) -> Arguments:
     attachments = tuple(attachment for attachment in group.attachments if attachment.stop)
-    return Arguments(group.items, attachments, parameters=parameters)
+    input_jobs = group.work.input_jobs if type(group.work) is Python else ()
+    return Arguments(group.items, attachments, parameters=parameters, input_jobs=input_jobs)
+
+
+def sources_of(input_jobs: Sequence[InputJob]) -> tuple[Source, ...]:
+    """Check the jobs among the arguments of a call, and return them as the sources of its inputs."""
+    for job in input_jobs:
+        check_fields(job, "input_jobs.")
+    return tuple(Source(job.uid) for job in input_jobs)
 
 
 def _keys_of(group: GroupSpec) -> dict[int | str, tuple[str, ...]]:
@@ -433,7 +451,7 @@ def start(
         return Receipt(token.client, token.number, earlier.uid, earlier.request.id, False, 0)
     if admitted.templates or admitted.secrets or admitted.needs_function:
         store(state, admitted)
-    return jobs.start(state, request, token, sources)
+    return jobs.start(state, request, token, sources or admitted.sources)
 
 
 def _earlier_job(state: State, request: Request, token: Token, holder: Call | None) -> Call | None:

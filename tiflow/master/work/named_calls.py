@@ -139,8 +139,10 @@ def admit_call(
     if not is_id_generated and template.version:
         digest = arguments.digest or _digest_of(request)
         _DIGEST.check("digest", digest)
-    admitted = checked.admitted
-    return Admitted(admitted.templates, replace(request, id=job_id, by=by, digest=digest), admitted.secrets)
+    admitted = replace(checked.admitted, request=replace(request, id=job_id, by=by, digest=digest))
+    if arguments.input_jobs:
+        return replace(admitted, sources=admission.sources_of(arguments.input_jobs))
+    return admitted
 
 
 def _check_id(job_id: str, project: str) -> None:
@@ -253,6 +255,10 @@ def _with_arguments(
         if not checked.group.is_attached:
             raise InvalidArgument("functions: apply only to the calls of submit and map")
         encoded = replace(encoded, functions=arguments.functions)
+    if arguments.input_jobs:
+        if type(checked.group.work) is not Python:
+            raise InvalidArgument("input_jobs: apply only to the calls of Python functions")
+        encoded = replace(encoded, input_jobs=arguments.input_jobs)
     request = admission.with_tasks(request, encoded, keys)
     size = len(request.arguments) + len(request.limit_keys)
     if size > SPEC_BYTES_MAX:

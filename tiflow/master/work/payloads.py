@@ -242,6 +242,8 @@ def _spec_of_follow_up(state: State, follow_up: FollowUp | None, project: str, d
 
 def _with_tasks(group: GroupSpec, request: Request, arguments: Arguments) -> GroupSpec:
     keys = decode_keys(request.limit_keys)
+    if arguments.input_jobs and isinstance(group.work, Python):
+        group = replace(group, work=replace(group.work, input_jobs=arguments.input_jobs))
     return replace(
         group,
         count=1 if request.items is None else request.items,

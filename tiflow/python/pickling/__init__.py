@@ -2,7 +2,8 @@
 
 In the client, `pickler` extends cloudpickle with `reducers` and `singletons`, and `constant_functions` skips this
 work for a function that has not changed. `packing` handles pickles that are too large for the log, or that refer to
-futures. Each pickle of a call ends with a `manifest` of the script's globals and classes in it.
+futures, and `input_jobs` stands in for the results of jobs. Each pickle of a call ends with a `manifest` of the
+script's globals and classes in it.
 
 In a worker process, `script` and `classes` rebuild the client's `__main__`. They start again only if a manifest shows
 that the script has changed. `initializer` protects what the initializer of an executor has changed there.

@@ -568,20 +568,19 @@ def describe_problem_globals(value: object) -> list[str]:
 def dump_main() -> bytes:
     """Pickle the name and the package of the script, for `script.enter`."""
     package = getattr(sys.modules["__main__"], "__package__", None) or ""
-    argv = _argv()
-    has_arguments = len(argv) > 1 or type(sys.argv) is script.WithheldArguments
-    return msgpack.encode(script.Origin(argv[:1], package, has_arguments))
+    has_arguments = len(sys.argv) > 1 or type(sys.argv) is script.WithheldArguments
+    return msgpack.encode(script.Origin(list(map(_encoded_argument, sys.argv[:1])), package, has_arguments))
 
 
-def _argv() -> list[bytes]:
-    return [os.fsencode(reducers.file_name(str(argument))) for argument in sys.argv]
+def _encoded_argument(argument: object) -> bytes:
+    return os.fsencode(reducers.file_name(str(argument)))
 
 
 class _Argv:
     """The arguments of this process. They may contain a password, so they are only sent if a function names them."""
 
     def __reduce__(self) -> reducers.Reduced:
-        argv = _argv()
+        argv = list(map(_encoded_argument, sys.argv))
         if sum(map(len, argv)) > ARGV_BYTES_MAX or type(sys.argv) is script.WithheldArguments:
             return script.set_argv, (argv[:1], True)
         return script.set_argv, (argv, False)

@@ -23,6 +23,7 @@ class Source(Struct, frozen=True):
     position: int = WHOLE  #: an item of a map, or a step of a workflow
     outcome: Outcome | None = None  #: the leader sets this if it has found the source in the archive
     is_only_awaited: bool = False  #: see `Input`
+    has_items: bool = False  #: see `Input`
 
 
 class SourceNotFound(NotFound):
@@ -54,7 +55,8 @@ def link(state: State, uid: int, project: str, sources: Sequence[Source], step: 
             raise ResourceExhausted(
                 f"at most {bounds.dependents_max} calls can wait for one job; wait for the job, and pass its result"
             )
-        row = Input(uid, step, number, source.uid, source.position, None, source.is_only_awaited, project)
+        has_items = source.has_items or (source.position == WHOLE and source.uid in state.maps)
+        row = Input(uid, step, number, source.uid, source.position, None, source.is_only_awaited, project, has_items)
         row = state.inputs.put(with_outcome(row, outcome))
         if row.outcome is None:
             missing += 1

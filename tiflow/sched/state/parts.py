@@ -102,6 +102,7 @@ class Input(Record, frozen=True):
     outcome: Outcome | None = None
     is_only_awaited: bool = False  #: whether the call merely runs after the source, whatever its outcome is
     project: str = DEFAULT_PROJECT
+    has_items: bool = False  #: whether the source is a whole map, whose results are not a part of its outcome
 
 
 class Rewind(Record, frozen=True):

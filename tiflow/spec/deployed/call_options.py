@@ -1,8 +1,10 @@
-"""The options that the caller of a deployed function passes. They override the options of every version."""
+"""The options that the caller of a function passes. They override the options of its template, in every version."""
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
@@ -35,7 +37,30 @@ _PATHS = GROUP_FIELDS | {
 }
 KEY_PARTS_MAX = 16  #: elements of a tuple that is the key of a limit
 KEYS_MAX = 50_000  #: different keys of one argument of a map; they are stored with the job
+#: The options that travel with the call of a script's function if its caller sets them. They can have any number of
+#: values, each of which would otherwise make a template. The other options describe the code, or have few values.
+TRAVELING = frozenset(
+    {"priority", "labels", "timeout", "grace", "retries", *NEED_RETRIES, "cpu", "memory", "gpu", "selectors"}
+    | {"ulimits", "keep_warm", *_MERGED}
+)
+TRAVELING_BYTES_MAX = 1 << 10  #: larger options go into a template
+_RETRY = frozenset({"retries", *NEED_RETRIES})
+_NEVER_LARGE = frozenset({int, float, str, bool, type(None)})
 _DEFAULT_JOB = JobSpec("", ())
+
+
+def traveling(given: Mapping[str, Any], names: Iterable[str]) -> dict[str, Any]:
+    """Return those of the checked options that travel with a call. `names` are the options that its caller has set."""
+    own = set(TRAVELING.intersection(names))
+    if not own:
+        return {}
+    if not own.isdisjoint(_RETRY):  # they are only valid together
+        own |= _RETRY
+    options = {name: value for name, value in given.items() if name in own}
+    with suppress(ValueError, OverflowError):  # the check of the template names a value that cannot be encoded
+        if len(msgpack.encode(options)) <= TRAVELING_BYTES_MAX:
+            return options
+    return {}
 
 
 def check_caller_options(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -135,8 +160,15 @@ def argument_keys(columns: Iterable[Sequence[Any]]) -> tuple[tuple[str, ...], ..
     return tuple(map(_column_keys, columns))
 
 
+def call_keys(values: Iterable[Any]) -> tuple[tuple[str, ...], ...]:
+    """Like `argument_keys`, given the arguments of a single call."""
+    return tuple(map(_column_keys, zip(values, strict=True)))
+
+
 def _column_keys(values: Sequence[Any]) -> tuple[str, ...]:
-    if len(values) > KEYS_MAX or any(map(_is_large, values)):
+    if len(values) > KEYS_MAX:
+        return ()
+    if not _NEVER_LARGE.issuperset(map(type, values)) and any(map(_is_large, values)):
         return ()
     try:
         keys = tuple(map(key_of, values))

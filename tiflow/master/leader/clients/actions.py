@@ -1,8 +1,9 @@
 """The actions that carry out a client's `SubmitCalls` message."""
 
 from collections.abc import Sequence
+from typing import Any
 
-from msgspec import Struct
+from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument, PermissionDenied, Rejected, ResourceExhausted, TiflowError
@@ -12,10 +13,12 @@ from tiflow.master.work.admission import Admitted
 from tiflow.rpc import api
 from tiflow.rpc.status import class_name
 from tiflow.sched.actions import calls, jobs, limits, maps, results, retries, submissions
+from tiflow.sched.actions.inputs import Source
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.calls import Call, Kind, Phase
 from tiflow.sched.state.state import State
 from tiflow.security.principal import SUBMITTER, Principal
+from tiflow.spec.deployed.call_options import TRAVELING, TRAVELING_BYTES_MAX
 from tiflow.spec.model import GroupSpec, Python
 
 SEND_AGAIN = ""  #: see `CallsNews.answers`
@@ -33,6 +36,16 @@ class Submitter(Struct, frozen=True):
         if job is None or job.request.client != self.client or not self.principal.sees(job.request.project):
             return None
         return job
+
+
+class Findings(Struct, frozen=True):
+    """What the leader finds out about a part beforehand, because an action can neither wait nor take long."""
+
+    template: Admitted | Rejected | None = None  #: if the part has a group, the result of `admit_template`
+    sources: tuple[Source, ...] = ()  #: if the part has jobs among its arguments, the result of `find_sources`
+
+
+NO_FINDINGS = Findings()
 
 
 def admit_job(request: api.OpenCalls, by: str) -> Admitted:
@@ -69,18 +82,18 @@ def add_parts(
     state: State,
     submitter: Submitter,
     parts: Sequence[api.CallsPart],
-    templates: Sequence[Admitted | Rejected | None],
+    findings: Sequence[Findings],
     task: Call | None = None,
 ) -> tuple[str | api.Refusal, ...]:
     """Add the parts of a message to their jobs, and return `CallsNews.answers`.
 
     Args:
-        templates: For each part that has a group, the result of `admit_template`.
+        findings: One for each part.
         task: The running call in which the client runs.
     """
     answers: list[str | api.Refusal] = []
     waiting: set[int] = set()  #: the jobs in which an earlier part must be sent again, and must not be overtaken
-    for part, template in zip(parts, templates, strict=True):
+    for part, found in zip(parts, findings, strict=True):
         job = submitter.job(state, part.uid)
         known = submissions.find_submitted(state, part.uid, part.position)
         if job is not None and known is not None:
@@ -92,7 +105,7 @@ def add_parts(
 
         since = len(state.journal)
         try:
-            name = _add_part(state, submitter.principal, job, part, template, task)
+            name = _add_part(state, submitter.principal, job, part, found, task)
         except Rejected as error:
             state.undo(since)
             answers.append(api.Refusal(class_name(error), str(error)))
@@ -124,14 +137,14 @@ def _add_part(
     principal: Principal,
     job: Call,
     part: api.CallsPart,
-    template: Admitted | Rejected | None,
+    found: Findings,
     task: Call | None,
 ) -> str:
     if not principal.has_role(SUBMITTER):
         raise PermissionDenied(f"{principal} is being stopped, so it cannot submit further calls")
+    name, template = part.template, found.template
     if isinstance(template, Rejected):
         raise template
-    name = part.template
     if template is not None:
         admission.store(state, template)
         name = template.request.function
@@ -144,14 +157,24 @@ def _add_part(
         raise InvalidArgument(f"template = {name[:200]}: cannot be submitted; use start")
     if (part.arguments.map_count or 0) > api.PART_CALLS_MAX:
         raise InvalidArgument(f"map_count = {part.arguments.map_count}: must be at most {api.PART_CALLS_MAX}")
+    if part.options:
+        _check_traveling(part.options)
 
-    admitted = named_calls.admit_call(state, name, part.arguments, {}, principal.name)
+    admitted = named_calls.admit_call(state, name, part.arguments, part.options, principal.name)
     if admitted.secrets:
         admission.store(state, admitted)
-    uid = submissions.submit(state, job.uid, part.position, admitted.request)
+    uid = submissions.submit(state, job.uid, part.position, admitted.request, found.sources or admitted.sources)
     if task is not None and uid:
         _check_not_held(state, task, state.calls[uid], part.arguments)
     return name
+
+
+def _check_traveling(options: dict[str, Any]) -> None:
+    """The options are checked within the action, so they must be few and small."""
+    for name in options.keys() - TRAVELING:
+        raise InvalidArgument(f"{name[:100]}: cannot be set for a single submitted call; set it in the template")
+    if len(msgpack.encode(options)) > TRAVELING_BYTES_MAX:
+        raise InvalidArgument(f"options: must have at most {TRAVELING_BYTES_MAX} bytes; set them in the template")
 
 
 def _check_not_held(state: State, task: Call, call: Call, arguments: api.EncodedArguments) -> None:

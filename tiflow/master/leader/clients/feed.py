@@ -9,8 +9,8 @@ from tiflow.master.views.results import ended_of, results_from
 from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.outcomes import error_text
 from tiflow.rpc.api import CallsOfJob
-from tiflow.sched.actions import calls
-from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind
+from tiflow.sched.actions import calls, inputs
+from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome
 from tiflow.sched.state.parts import Result
 from tiflow.sched.state.state import State
 from tiflow.views.records import Ended
@@ -148,9 +148,24 @@ class FollowedJob:
 
     def _rows_of(self, state: State, part: Call, result: Result) -> list[Ended]:
         outcome = result.outcome
+        if outcome.code in CANCELLATIONS and not result.attempts:
+            outcome = _because_of_input(state, part) or outcome
+            result = replace(result, outcome=outcome)
         self.news_bytes += ROW_BYTES + sum(map(len, outcome.values))
         if outcome.code in CANCELLATIONS and outcome.code is not Code.CANCELED:
             return []  # the job is being stopped, and its last news says why
         name = "canceled" if outcome.code is Code.CANCELED else "succeeded"
         rows = ended_of(state, part, result, 0)
         return rows or [Ended(MAIN_GROUP, result.position, result.position + result.count, 0, name)]
+
+
+def _because_of_input(state: State, part: Call) -> Outcome | None:
+    """Return the outcome of the calls of a part, if a job among their arguments has failed or was canceled."""
+    final = part.stop or part.outcome
+    if final is None:
+        return None
+    if final.code is Code.INPUT_FAILED:
+        return final
+    if final.code in CANCELLATIONS and final == inputs.failure_of(state, part.uid):
+        return Outcome(Code.CANCELED)
+    return None

@@ -1,0 +1,102 @@
+"""What the calls of one function with the same options have in common. A task keeps this for its next `submit`."""
+
+import sys
+from collections.abc import Callable, Mapping
+from copy import copy
+from typing import Any, NamedTuple
+
+from msgspec import msgpack
+
+from tiflow.client.calls.queue import Queue
+from tiflow.client.shipping import program
+from tiflow.client.shipping.refs import Packer
+from tiflow.python import calls, running, texts
+from tiflow.python.limits import KeyReader, with_own_limit
+from tiflow.python.runner import find_by_name, name_of
+from tiflow.python.specs import current_directory
+
+
+class SplitOptions(NamedTuple):
+    """Checked options, by where they go."""
+
+    project: str
+    of_template: dict[str, Any]
+    of_job: dict[str, Any]
+    traveling: dict[str, Any]  #: see `call_options.TRAVELING`
+
+
+class Prepared:
+    """The caller holds no lock. Raises InvalidArgument, and the errors of pickling.
+
+    Args:
+        named: The function as the user knows it.
+        function: What a worker calls.
+
+    Attributes:
+        options: The encoded options that travel with each call; b"" if there are none.
+        parameters: The names of the positional parameters; None if the calls have no previews.
+        pickled: The pickle of the function from an earlier call, if it can tell whether the function has changed.
+        is_kept: Whether there may be later calls.
+    """
+
+    def __init__(
+        self,
+        queue: Queue,
+        named: Callable[..., Any],
+        function: Callable[..., Any],
+        options: SplitOptions,
+        packer: Packer,
+    ) -> None:
+        self.queue, self.function, self.packer = queue, function, packer
+        self.name = name_of(named)
+        self.pickled: calls.PickledFunction | None = None
+        self.is_kept = False
+        self.key_reader = None
+        of_template = options.of_template
+        if "limit" in of_template:
+            self.key_reader = KeyReader(named, of_template)
+        if "concurrency" in of_template:
+            of_template = with_own_limit(of_template, named)
+
+        self.template = queue.templates.get(self.name, options.project, of_template)
+        self.lane = queue.lane_for(self.name, options.of_job)
+        self.options = msgpack.encode(options.traveling) if options.traveling else b""
+        self.parameters: tuple[str, ...] | None = None
+        # the items of a chunk have no names by which a secret could be recognized
+        if self.template.group.show_values and not isinstance(function, calls.CallEach):
+            self.parameters = texts.parameter_names(function)
+
+    def pickle_function(self, *, may_change: bool) -> calls.PickledFunction:
+        """See `PickledFunction`."""
+        pickled = calls.PickledFunction(self.function, self.packer, may_change=may_change)
+        if self.is_kept:
+            self.pickled = pickled.for_later_calls()
+        return pickled
+
+
+class Reusable:
+    """A `Prepared` with everything that it was derived from, so that a later call can check it at little cost."""
+
+    def __init__(self, task: Any, prepare: Callable[[], Prepared]) -> None:
+        self._path = program.import_path()
+        self._given = _copied(task.explicit_options)
+        self._surroundings = self._observe(task)  # first, so that a change during the preparation counts
+        self.prepared = prepare()
+        self.prepared.is_kept = True
+
+    def _observe(self, task: Any) -> tuple[Any, ...]:
+        imports = current_directory(), len(sys.modules), running.is_importing, *sys.path
+        return id(find_by_name(task)), program.current(self._path), imports, sys.argv[:2]
+
+    def is_current(self, task: Any, queue: Queue) -> bool:
+        """Whether preparing the task again would make no difference."""
+        prepared = self.prepared
+        if prepared.queue is not queue or prepared.lane.is_retired or task.explicit_options != self._given:
+            return False
+        if "inputs" in self._given:  # files are sent again after they have changed
+            return False
+        return self._observe(task) == self._surroundings and prepared.template.is_usable()
+
+
+def _copied(options: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: copy(value) if isinstance(value, dict | list | set) else value for name, value in options.items()}

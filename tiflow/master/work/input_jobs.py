@@ -1,0 +1,75 @@
+"""Connects the jobs among the arguments of a call with the scheduler's inputs, and their results with the worker."""
+
+from collections.abc import Awaitable, Callable, Sequence
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tiflow.master.work.locations import location_of
+from tiflow.master.work.outcomes import decode_result
+from tiflow.sched.actions.inputs import Source
+from tiflow.sched.state.calls import Call, Kind
+from tiflow.sched.state.parts import Input
+from tiflow.sched.state.state import State
+from tiflow.spec.model import ATTACHMENTS_MAX, Attachment, Blob, GroupSpec, InputJob, Python
+
+SENT_BYTES_MAX = 1 << 20  #: of the results in one assignment; the worker reads any further results itself
+_NONE = msgpack.encode(None)
+
+
+async def find_sources(
+    state: State, archived: Callable[[str, int], Awaitable[State | None]], project: str, uids: Sequence[int]
+) -> tuple[Source, ...]:
+    """Return the sources for a new call. A job that has ended brings its outcome, because it may be in the archive
+    by the time that the call is created. The scheduler refuses a job that was not found. Raises Unavailable."""
+    jobs: dict[int, Call] = {}
+    if len(uids) <= state.bounds.inputs_max:
+        for uid in dict.fromkeys(uids):
+            holder = state if uid in state.calls else await archived("", uid)
+            if holder is None or holder.is_expired or holder.calls[uid].request.project != project:
+                break
+            jobs[uid] = holder.calls[uid]
+    return tuple(_source_of(uid, state.calls.get(uid, jobs[uid]) if uid in jobs else None) for uid in uids)
+
+
+def _source_of(uid: int, job: Call | None) -> Source:
+    if job is None or not job.request.id:
+        return Source(uid)
+    return Source(uid, outcome=job.outcome, has_items=job.kind in (Kind.MAP, Kind.SUBMISSIONS))
+
+
+def with_results(state: State, call: Call, group: GroupSpec, jobs: Sequence[InputJob]) -> GroupSpec:
+    """Add the results of the jobs among the arguments to the group of a call, or of some items of a map."""
+    uid, first = call.uid, 0
+    if call.kind is Kind.ITEMS:
+        uid, first = call.owner, call.position
+    index = location_of(state, call).index
+    sent, attachments, size_bytes = [], list(group.attachments), 0
+    for number, job in enumerate(jobs):
+        row = state.inputs.get((uid, 0, number))
+        if row is None or row.source != job.uid or not job.is_for(first, first + call.count):
+            continue
+        result = _result_of(row)
+        if result is None or size_bytes >= SENT_BYTES_MAX or len(attachments) >= ATTACHMENTS_MAX:
+            continue
+        if isinstance(result, Blob):
+            attachments.append(Attachment(result, "value", index, index + call.count))
+        else:
+            size_bytes += len(result)
+        sent.append(InputJob(job.uid, result=result))
+    assert isinstance(group.work, Python)
+    return replace(group, work=replace(group.work, input_jobs=tuple(sent)), attachments=tuple(attachments))
+
+
+def _result_of(row: Input) -> bytes | Blob | None:
+    """Return the encoded result of a job that has succeeded; None if the input has no copy of it."""
+    if row.outcome is None or row.has_items:
+        return None
+    if not row.outcome.values:
+        return _NONE
+    result = decode_result(row.outcome.values[0])
+    if isinstance(result, bytes):
+        return result or _NONE
+    if result.is_blob:
+        return result.blob
+    return None

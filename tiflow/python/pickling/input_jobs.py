@@ -1,0 +1,57 @@
+"""Jobs among the arguments of a call. The pickle has a placeholder, which the worker replaces with the job's result.
+
+The masters hold the call back until these jobs have ended, and send their results along with the call
+(`Python.input_jobs`). They have no copy of the results of a map, or of a result in a shared store. The worker then
+reads the result from the job itself, as any client would.
+"""
+
+import pickle
+import pkgutil
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import Context, ContextVar
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from tiflow.base.task_variables import call_variables
+from tiflow.python import calls
+from tiflow.python.pickling.packing import Fetch, Package
+from tiflow.spec.model import InputJob
+
+READER = "tiflow.client.connect:read_result"  #: most worker processes never load the client
+
+#: by the uid of a job, the function that loads the result which the masters have sent
+_sent: ContextVar[dict[int, Callable[[], Any]] | None] = ContextVar("sent_results", default=None)
+
+
+@dataclass(frozen=True)
+class Placeholder:
+    """Is unpickled as the result of a job. `id` has no project, because the job is in the project of the call."""
+
+    id: str
+    uid: int
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return load_result, (self.id, self.uid)
+
+
+@contextmanager
+def providing(jobs: Sequence[InputJob], fetch: Fetch, loads: Callable[..., Any] = pickle.loads) -> Iterator[None]:
+    """Let the pickles that are loaded in the block use the results that the masters have sent."""
+    packages = {job.uid: Package([job.result], kind="outcome") for job in jobs if job.result is not None}
+    reset = _sent.set({uid: partial(calls.unpack, package, fetch, loads) for uid, package in packages.items()})
+    try:
+        yield
+    finally:
+        _sent.reset(reset)
+
+
+def load_result(job_id: str, uid: int) -> Any:
+    """Return the result of a job. Do not rename this: the pickles of stored jobs refer to it."""
+    load = (_sent.get() or {}).get(uid)
+    if load is not None:
+        return load()
+    context = Context()  # without the replay of a workflow, which refuses the requests of clients
+    context.run(call_variables.set, call_variables.get())
+    return context.run(pkgutil.resolve_name(READER), job_id, uid)
