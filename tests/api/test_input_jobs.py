@@ -14,7 +14,9 @@ pytestmark = pytest.mark.tier(2)
 LONG_S = 60 * SLOWDOWN
 same = tiflow.task(lambda value: value)
 total = tiflow.task(lambda *values, more=0: sum(values) + more)
+zeros = tiflow.task(lambda size: bytes(size))
 flow = tiflow.workflow(lambda value: [value])
+gate = tiflow.workflow(lambda: tiflow.signal("open").result())
 
 
 @pytest.fixture
@@ -24,39 +26,32 @@ def client(cluster: Cluster) -> Iterator[tiflow.Client]:
         client.close(cancel=True)
 
 
-def held(function: Any, *args: Any) -> Any:
-    """Start a job that does not run before it is resumed."""
-    job = function.options(delay=0.2).start(*args)
-    job.pause()
-    return job
-
-
 def dependents_of(job: Any) -> list[Any]:
     return [same.start(job), same.start_map([job]), flow.start(job), same.submit(job), *total.map([1, 2], more=job)]
 
 
 def test_every_kind_of_call_waits_in_the_cluster_and_receives_the_result(client: tiflow.Client):
-    first = held(same, 5)
+    first = gate.start()
 
     dependents = dependents_of(first)
     chained = total.start(dependents[0], first, more=same.start(1))
 
     assert "among its arguments" in dependents[0].info().waiting[0]
     eventually(lambda: all(future.part and future.part.is_accepted for future in dependents[3:]))
-    first.resume()
+    first.signal("open", 5)
     assert tiflow.gather([*dependents, chained], LONG_S) == [5, [5], [5], 5, 6, 7, 11]
 
 
 def test_the_result_is_kept_for_the_call_even_if_its_job_is_deleted(client: tiflow.Client):
-    large, nothing = tiflow.task(bytes).start(1 << 20), client.command(["true"])
-    sizes = held(tiflow.task(lambda data, other: (len(data), other)), large, nothing)
-    workflow = held(tiflow.workflow(lambda data: len(data)), large)
+    large, nothing = zeros.start(1 << 20), client.command(["true"])
+    later = gate.start()
+    sizes = tiflow.task(lambda data, other, _: (len(data), other)).start(large, nothing, later)
+    workflow = tiflow.workflow(lambda data, _: len(data)).start(large, later)
 
     for job in (large, nothing):
         job.wait(LONG_S)
         job.delete()
-    sizes.resume()
-    workflow.resume()
+    later.signal("open")
 
     assert tiflow.gather([sizes, workflow], LONG_S) == [(1 << 20, None), 1 << 20]
     with pytest.raises(NotFound, match="no longer exists"):
@@ -65,7 +60,7 @@ def test_the_result_is_kept_for_the_call_even_if_its_job_is_deleted(client: tifl
 
 
 def test_a_map_stands_for_the_list_of_its_results(client: tiflow.Client):
-    items = tiflow.task(bytes).start_map([1, 1_000])
+    items = zeros.start_map([1, 1_000])
     results = [bytes(1), bytes(1_000)]
 
     assert tiflow.gather([same.start(items), flow.start(items)], LONG_S) == [results, [results]]
@@ -73,12 +68,13 @@ def test_a_map_stands_for_the_list_of_its_results(client: tiflow.Client):
 
 @pytest.mark.parametrize("size", [1, 100_000])
 def test_a_call_fails_with_the_exception_of_its_input(client: tiflow.Client, size: int):
-    def fail() -> None:
+    def fail(_: object) -> None:
         raise KeyError(bytes(size))
 
-    first = held(tiflow.task(fail))
+    before = gate.start()
+    first = tiflow.task(fail).start(before)
     early = dependents_of(first)
-    first.resume()
+    before.signal("open")
     first.wait(LONG_S)
 
     for call, of_map, workflow, *futures in (early, dependents_of(first)):
@@ -89,7 +85,7 @@ def test_a_call_fails_with_the_exception_of_its_input(client: tiflow.Client, siz
 
 @pytest.mark.parametrize("force", [False, True])
 def test_a_call_is_canceled_with_its_input(client: tiflow.Client, force: bool):
-    first = held(same, 5)
+    first = gate.start()
     dependents = dependents_of(first)
 
     first.cancel(force=force)
@@ -98,6 +94,7 @@ def test_a_call_is_canceled_with_its_input(client: tiflow.Client, force: bool):
     assert [isinstance(error, tiflow.Canceled) for error in errors] == [True] * 6
 
 
+@pytest.mark.usefixtures("admin")
 def test_a_job_of_another_project_is_passed_by_value(client: tiflow.Client):
     client.projects.set("inputs")
     foreign = same.options(project="inputs").start(5)
@@ -105,4 +102,3 @@ def test_a_job_of_another_project_is_passed_by_value(client: tiflow.Client):
     assert tiflow.gather([same.start(foreign), same.submit(foreign)], LONG_S) == [5, 5]
     with pytest.raises(NotFound, match="no longer exists"):
         same.start(client.job("disguised", uid=foreign.uid))
-    client.projects.delete("inputs")

@@ -246,3 +246,19 @@ def test_a_repeated_signal_is_ignored_and_one_that_is_left_is_reported():
 def test_a_start_can_be_repeated_with_equal_arguments(tiflow_eager):
     once = echo.options(id="once")
     assert once.start({"a": 1, "b": 2}).uid == once.start({"b": 2, "a": 1}).uid
+
+
+def test_a_call_waits_for_the_jobs_among_its_arguments_and_fails_with_them():
+    with tiflow.testing.eager():
+        first, failing = echo.options(delay=60).start(4), divide.options(delay=60).start(1, 0)
+        jobs = [
+            divide.start(first, 2),
+            divide.start_map([4, 8], b=first),
+            tiflow.workflow(lambda x: [x]).start(first),
+        ]
+        skipped = echo.start(failing)
+
+        assert [job.info().state for job in (first, *jobs, skipped)] == ["waiting"] * 5
+        assert tiflow.gather(jobs) == [2, [1, 2], [4]]
+        with pytest.raises(ZeroDivisionError):
+            skipped.result()

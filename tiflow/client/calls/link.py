@@ -83,7 +83,7 @@ class Link:
         self._waker, self._woken = socket.socketpair()
         self._is_woken = False
 
-        # Only the holder of `_turn` uses these. That is the network thread, except while it waits for something to do.
+        # Only the holder of `_turn` uses these. That is the network thread, except while it is idle.
         self._turn = threading.Lock()
         self._unsent = b""  #: a message that another thread has left to the network thread
         self._interruption: Exception | None = None  #: why another thread has failed to send a message

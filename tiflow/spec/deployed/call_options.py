@@ -50,7 +50,7 @@ _DEFAULT_JOB = JobSpec("", ())
 
 
 def traveling(given: Mapping[str, Any], names: Iterable[str]) -> dict[str, Any]:
-    """Return those of the checked options that travel with a call. `names` are the options that its caller has set."""
+    """Return the checked options that travel with a call. `names` are the options that its caller has set."""
     own = set(TRAVELING.intersection(names))
     if not own:
         return {}
