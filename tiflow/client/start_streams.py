@@ -2,29 +2,37 @@
 
 A thread takes a stream for itself, and reads and writes it directly. No other thread is involved, so `start` works in
 forked children and with gevent.
+
+The leader answers the first start of a script's function with the name of its template. Later starts of the same
+function send only that name, the arguments and the caller's options, like a call of a deployed function.
 """
 
 import time
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from msgspec import Struct, msgpack
+from msgspec.structs import replace
 
-from tiflow.errors import CLASSES, Internal
+from tiflow.errors import CLASSES, Internal, NotFound, PermissionDenied
 from tiflow.python.runner import refuse_in_workflow
 from tiflow.rpc import api
 from tiflow.rpc.channel import IDLE_S_MAX
 from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.status import CallError, no_answer
 from tiflow.rpc.to_masters import ATTEMPT_S_MAX, FIRST_ATTEMPT_S_MAX, MasterChannel
+from tiflow.spec.model import DEFAULT_PROJECT, JobSpec, Python
 
 IDLE_MAX = 64  #: streams that are kept for later starts
+TEMPLATES_MAX = 256
 ROUTE_S = 0.5  #: interval at which the files with the token and the certificates are checked for changes
 #: The result in a stream is used only if the program asks for it this soon after the start. Later, another process
 #: may have deleted the job, which only the leader knows.
 RESULT_S_MAX = 0.1
 
+_WITHOUT_OPTIONS = JobSpec("", ())
 _decode = msgpack.Decoder(api.StartNews).decode
 
 
@@ -41,7 +49,7 @@ class StartStreams:
         is_on_executor: Whether this process runs tasks, each of which has a token of its own.
 
     Attributes:
-        templates: For `starting`: the name of each template that the leader has stored, and the uploads of its code.
+        templates: The name of each template that the leader has stored, and the uploads that keep its code there.
     """
 
     def __init__(self, masters: MasterChannel, *, is_on_executor: bool) -> None:
@@ -51,6 +59,37 @@ class StartStreams:
         self._idle: dict[int, _Idle] = {}
         self._route_s = 0.0 if is_on_executor else ROUTE_S
         self._known_route: tuple[str, object, float] = "", None, 0.0  #: with its address, and until when it counts
+
+    def submit(self, request: api.SubmitJob) -> api.StartNews:
+        """Like `start`, but send only the name of the job's template if the leader has stored that template."""
+        key = _template_key(request.spec)
+        if key in self.templates:
+            reply = self.start_known(key, partial(_by_name, request))
+            if reply is not None:
+                return reply
+        reply = self.start(request)
+        if key:
+            self.remember(key, reply.template)
+        return reply
+
+    def start_known(self, key: Hashable, make: Callable[[str], api.StartCall]) -> api.StartNews | None:
+        """Start a job by the name of its template, which `make` receives.
+
+        Return None if the caller must send the whole job. With the same token, both requests start one job.
+        """
+        name, code = self.templates.get(key, ("", ()))
+        if not name or any(upload.is_lost() for upload in code):
+            return None
+        try:
+            return self.start(make(name))
+        except (NotFound, PermissionDenied):  # the template was deleted, or a new token has another project
+            self.templates.pop(key, None)
+            return None
+
+    def remember(self, key: Hashable, name: str, code: Sequence[Any] = ()) -> None:
+        if len(self.templates) >= TEMPLATES_MAX:
+            self.templates.clear()
+        self.templates[key] = name, code
 
     def start(self, request: api.StartCall | api.SubmitJob) -> api.StartNews:
         """Start a job, and return the reply. Raises the same errors as `MasterChannel.call`."""
@@ -139,3 +178,32 @@ class StartStreams:
         if len(self._idle) > IDLE_MAX:
             for old_key in list(self._idle)[:-IDLE_MAX]:
                 self._idle.pop(old_key, None)  # its socket is closed when the stream is freed
+
+
+def _template_key(spec: JobSpec) -> bytes:
+    """Return what identifies the template of a job; b"" unless `_by_name` can express the rest of the job."""
+    if len(spec.groups) != 1 or spec.is_map:
+        return b""
+    (group,) = spec.groups
+    if type(group.work) is not Python or group.work.deployed or group.work.input_jobs:
+        return b""
+    if group.limits or not group.items:
+        return b""
+    if group.attachments and any(attachment.stop for attachment in group.attachments):
+        return b""
+    options = replace(
+        spec, id="", groups=(), project=DEFAULT_PROJECT, labels={}, arguments="", open=False, is_call=False
+    )
+    if options != _WITHOUT_OPTIONS:
+        return b""
+    return api.encode((spec.project, replace(group, items=())))
+
+
+def _by_name(request: api.SubmitJob, template: str) -> api.StartCall:
+    """Return an equivalent request. It has the same token, so the two requests start one job between them."""
+    spec = request.spec
+    arguments = api.EncodedArguments(spec.groups[0].items, 0, texts=(("", spec.arguments),))
+    options = {"labels": spec.labels} if spec.labels else {}
+    return api.StartCall(
+        template, arguments, spec.id, request.token, request.token_at_ms, options, True, "", request.waiter
+    )

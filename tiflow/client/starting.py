@@ -19,7 +19,7 @@ from tiflow.client.connection import Connection
 from tiflow.client.job import Job
 from tiflow.client.shipping import refs, ship
 from tiflow.client.shipping.uploads import Upload
-from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown, PermissionDenied, Unavailable
+from tiflow.errors import AlreadyExists, InvalidArgument, OutcomeUnknown, Unavailable
 from tiflow.python import running, texts
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.specs import current_directory, group_spec
@@ -37,7 +37,6 @@ from tiflow.spec.names import function_name, id_prefix, name_of_job, project_in
 from tiflow.spec.options import CALL_KINDS, COMMAND, FOLLOW_UPS, JOB_KINDS, START, check_options, plain
 from tiflow.views.records import JobInfo
 
-TEMPLATES_MAX = 256  #: whose names a client remembers
 #: With these options, each start describes its whole job, because they send files or define limits and other jobs.
 _NEED_SPEC = frozenset({"working_dir", "inputs", "limit", "concurrency", *FOLLOW_UPS})
 _OF_JOBS = frozenset(JOB_KINDS) - {"id", "project"}
@@ -166,16 +165,12 @@ class _PythonJob(Struct):
 def _send_by_template(
     client: Connection, job: _PythonJob, upload: Upload, id: str, token: str, at_ms: int
 ) -> api.StartNews:
-    """Send only the name of the template if the leader has it, and otherwise the whole job. Both requests have the
-    same token, so they start one job between them."""
+    """Send only the name of the template if the leader has it, and otherwise the whole job."""
     starts, key = client._starts, job.template_key(upload.project)
     assert starts is not None
-    name, code = starts.templates.get(key, ("", ()))
-    if name and not any(map(Upload.is_lost, code)):
-        try:
-            return starts.start(job.call(name, id, token, at_ms, client._waiter()))
-        except (NotFound, PermissionDenied):  # the template was deleted, or a new token has another project
-            starts.templates.pop(key, None)
+    reply = starts.start_known(key, lambda name: job.call(name, id, token, at_ms, client._waiter()))
+    if reply is not None:
+        return reply
 
     spec = replace(job.spec(), id=id, project=upload.project)
     _check_python(client, spec)
@@ -183,10 +178,8 @@ def _send_by_template(
     submission.check(spec)
     upload.flush()
     reply = starts.start(api.SubmitJob(spec, token, at_ms, client._waiter()))
-    if reply.template and not spec.unique:  # otherwise the reply may describe another job, which it has joined
-        if len(starts.templates) >= TEMPLATES_MAX:
-            starts.templates.clear()
-        starts.templates[key] = reply.template, [one for one in upload.used if isinstance(one, Upload)]
+    if not spec.unique:  # otherwise the reply may describe another job, which this one has joined
+        starts.remember(key, reply.template, [one for one in upload.used if isinstance(one, Upload)])
     return reply
 
 
@@ -340,7 +333,7 @@ def submit(
     def send(id: str, token: str, at_ms: int) -> JobInfo | api.StartNews:
         built = request(id, token, at_ms)
         if client._starts is not None and isinstance(built, api.SubmitJob):
-            return client._starts.start(built)
+            return client._starts.submit(built)
         return client._masters.call(built, stop=stop)
 
     return create_job(client, id, send, name)

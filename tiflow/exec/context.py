@@ -8,6 +8,7 @@ from tiflow.exec.agent.core import Agent
 from tiflow.exec.boxes.guardian_client import GuardianClient
 from tiflow.exec.boxes.pool import Boxes
 from tiflow.exec.data.attempts import AttemptStore
+from tiflow.exec.data.call_logs import CallLogs
 from tiflow.exec.data.recent_output import RecentOutput
 from tiflow.exec.linux.capacity import OomKills
 from tiflow.exec.linux.gpus import Gpus
@@ -53,6 +54,7 @@ class ExecutorContext:
     gpus: Gpus = field(default_factory=Gpus)
     image_engine: str = ""  #: the program that pulls images; "": this executor runs no containers
     cluster: JoinedCluster = field(default_factory=JoinedCluster)
+    call_logs: CallLogs = field(default_factory=CallLogs)
     recent_output: RecentOutput = field(default_factory=RecentOutput)
     progress: ProgressReader = field(default_factory=ProgressReader)
     usage: UsageReport = field(default_factory=UsageReport)

@@ -25,6 +25,7 @@ from tiflow.exec.boxes.guardian_client import GuardianClient
 from tiflow.exec.boxes.pool import Boxes
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data.attempts import AttemptStore
+from tiflow.exec.data.call_logs import KEPT_BYTES_MAX, CallLogs
 from tiflow.exec.data.disk import DiskMonitor
 from tiflow.exec.data.location import location
 from tiflow.exec.linux import procs
@@ -102,7 +103,10 @@ class Executor:
         self._blobs = self._runner.preparer.blobs
         self._session = Session(context, _identity(startup), self._runner, self._gate, SystemRandom())
         self._disk = DiskMonitor(
-            context.data_dir, config.retention, running=context.agent.jobs, on_change=self._runner.set_health
+            context.data_dir,
+            config.retention,
+            running=context.agent.unfinished_tasks,
+            on_change=self._runner.set_health,
         )
         self._signals = asyncio.Semaphore(0)  #: counts SIGTERM and SIGINT; each ends one phase of the executor
 
@@ -286,6 +290,7 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
         boxes=Boxes(data_dir, key, startup.tls, sandbox.policy, sandbox.uids, config.env),
         journal=Journal(f"{data_dir}/journal"),
         ended_attempts=AttemptStore(f"{data_dir}/attempts.db"),
+        call_logs=CallLogs(min(KEPT_BYTES_MAX, config.retention.logs_size.bytes // 10)),
         channels=channels,
         masters=Masters(channels, config.join),
         tasks=tasks,

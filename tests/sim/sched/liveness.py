@@ -10,11 +10,7 @@ from tiflow.sched.plan.planner import Planner
 from tiflow.sched.state.state import State
 
 _LASTING_TABLES = ("cluster", "executors", "projects")
-<<<<<<< ours
 #: These have an entry for each executor or project, or are caches of a bounded size.
-=======
-#: These have an entry for each executor or project, except for `warmth`, a bounded cache for calls that come later.
->>>>>>> theirs
 _LASTING_ATTRIBUTES = ("connected", "_debts", "warmth")
 
 

@@ -8,6 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tiflow.exec.data import logs
+from tiflow.exec.data.call_logs import CallLogs
 from tiflow.exec.data.logs import BoundedLog, LogReader
 from tiflow.spec.keys import FIRST_FENCE_MAX
 
@@ -105,8 +106,8 @@ def test_expired_logs_are_removed_and_then_the_oldest_until_the_rest_fits(tmp_pa
         for one in (path, path.parent, path.parent.parent):
             os.utime(one, (time.time() - age_s, time.time() - age_s))
 
-    old, _ = logs.prune(str(tmp_path), 1 << 30, running={5})
-    large, left = logs.prune(str(tmp_path), 260_000, running={5})
+    old, _ = logs.prune(str(tmp_path), 1 << 30, running={5: [range(1)]})
+    large, left = logs.prune(str(tmp_path), 260_000, running={5: [range(1)]})
 
     assert 0 < left <= 260_000
     assert (old, large) == ([], [1, 2, 3])
@@ -118,3 +119,29 @@ def test_the_directory_of_every_possible_uid_is_listed(tmp_path):
         (tmp_path / str(name)).mkdir()
 
     assert logs.job_uids(str(tmp_path)) == [FIRST_FENCE_MAX]
+
+
+def test_a_job_that_keeps_running_loses_the_oldest_logs_of_its_ended_tasks(tmp_path):
+    for age_s, name in enumerate(("2/g/0", "1/g/3", "1/g/2", "1/g/1", "1/g/0"), 1):
+        path = tmp_path / f"logs/{name}.1.out"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(bytes(100_000))
+        os.utime(path, (time.time() - age_s, time.time() - age_s))
+
+    logs.prune(str(tmp_path), 360_000, running={1: [range(1)]})
+
+    left = sorted(str(path.relative_to(tmp_path / "logs")) for path in tmp_path.rglob("*.out"))
+    assert left == ["1/g/0.1.out", "1/g/3.1.out", "2/g/0.1.out"]
+
+
+def test_submitted_calls_that_succeed_push_out_only_each_other(tmp_path):
+    calls = CallLogs(bytes_max=250)
+    for index in range(6):
+        log = logs.BoundedLog(f"{tmp_path}/{index}.1.out", 1 << 20)
+        calls.add(7, index, 1, log)
+        log.write(bytes(100))
+        log.close()
+        calls.end(7, [index], 1, has_succeeded=index != 1)
+
+    assert sorted(os.listdir(tmp_path)) == ["1.1.out", "4.1.out", "5.1.out"]
+    assert not calls.unended

@@ -33,11 +33,13 @@ from tiflow.master.work.outcomes import encode_result
 from tiflow.python import calls, versions
 from tiflow.python.encoding import CALL, call_parts
 from tiflow.rpc import api
+from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.metadata import FORWARDED
 from tiflow.rpc.to_peers import Channels
 from tiflow.sched.state.calls import Kind, Phase
 from tiflow.security.principal import Caller
 from tiflow.spec.data.items import items_slice
+from tiflow.spec.model import KeptResult
 
 LONG_S = 30
 same = tiflow.task("builtins:abs", output="log")
@@ -100,7 +102,11 @@ class Master:
         self.channels, self.proposer, self.counts = Channels(None), Proposer(masters), ServerCounts()
         self.authenticator = self
         self.is_revoked = False
-        self._leader = SimpleNamespace(clients=masters.clients, sessions={})
+        self._leader = self._new_leader()
+
+    def _new_leader(self) -> Any:
+        term = SimpleNamespace(machine=self.masters.machine, awaited_reports={})
+        return SimpleNamespace(clients=self.masters.clients, sessions={}, term=term)
 
     async def serve(self) -> str:
         context: Any = self
@@ -152,7 +158,7 @@ class Master:
     def elect(self) -> None:
         self.masters.clients.end_term()
         self.masters.elect()
-        self._leader = SimpleNamespace(clients=self.masters.clients, sessions={})
+        self._leader = self._new_leader()
 
 
 class Servers:
@@ -276,6 +282,32 @@ def test_a_start_by_the_name_of_a_template_equals_the_first_start(servers: Serve
 
         assert replace(requests[0], id="") == replace(requests[1], id="")
     assert servers.leader.counts.requests["StartCall", "OK"] == 2
+
+
+def test_a_short_call_gets_its_result_before_the_commit_and_is_still_released(servers, client, monkeypatch):
+    monkeypatch.setattr("tiflow.master.api.call_streams.HOLD_S", LONG_S)
+    assert same.submit(1).result(LONG_S) == 1  # now the leader knows that the function is short
+    servers.leader.proposer.is_running = False
+    awaited = servers.leader.leader.term.awaited_reports
+
+    future = same.submit(2)
+    (fence,) = eventually(lambda: list(awaited))
+    (call,) = servers.do(servers.masters.running)
+    own = SimpleNamespace(executor_uid=call.lease.seat.executor, incarnation=call.lease.seat.incarnation)
+
+    def report(session: Any = own, result: object = b"\x14", kind: str = "succeeded") -> bool:
+        event = pb.TaskEvent(placement=fence, start=1, stop=2, kind=kind, results=msgpack.encode([result]))
+        return servers.do(lambda: awaited[fence](session, event))
+
+    assert not report(SimpleNamespace(executor_uid="another", incarnation=own.incarnation))
+    assert not report(kind="failed")
+    assert not report(result=KeptResult(1_000, "digest"))
+    assert report()
+    assert future.result(LONG_S) == 20
+    eventually(lambda: servers.masters.state.maps[call.owner].acknowledged == 2)  # too early to release the call
+    servers.resume()
+    eventually(lambda: list(servers.masters.state.calls) == [call.owner])
+    assert not awaited
 
 
 def _flow(number: int) -> int:

@@ -800,10 +800,12 @@ class Agent:
         """Whether a placement has unfinished tasks."""
         return placement_id in self._placements
 
-    def jobs(self) -> set[int]:
-        """Return the uids of the jobs that have unfinished tasks here."""
-        waiting = {placement.assignment.job_uid for placement in self._placements.values()}
-        return waiting | {assignment.job_uid for assignment in self.running()}
+    def unfinished_tasks(self) -> dict[int, list[range]]:
+        """Return the indexes of the assignments that have unfinished tasks here, by job uid."""
+        indexes: dict[int, list[range]] = {}
+        for assignment in (*self.assignments(), *self.running()):
+            indexes.setdefault(assignment.job_uid, []).append(range(assignment.start, assignment.stop))
+        return indexes
 
     def runs(self, job_uid: int, group: str, index: int, attempt: int) -> bool:
         """Whether this attempt may still write to its log."""

@@ -3,7 +3,7 @@
 import asyncio
 import os
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
@@ -77,14 +77,14 @@ def _sizes(directory: str) -> Iterator[int]:
 
 class DiskMonitor:
     """Checks the disk and prunes logs. `on_change(problem)` is called when the health changes; `running` returns the
-    jobs that may write logs."""
+    tasks that may write logs, by job."""
 
     def __init__(
         self,
         data_dir: str,
         retention: RetentionConfig,
         *,
-        running: Callable[[], Collection[int]],
+        running: Callable[[], Mapping[int, Sequence[range]]],
         on_change: Callable[[str], None],
     ) -> None:
         self._data_dir = data_dir
@@ -138,8 +138,6 @@ class DiskMonitor:
 
     async def _prune(self) -> None:
         bytes_max = self._retention.logs_size.bytes
-        removed, self.logs_bytes = await asyncio.to_thread(
-            logs.prune, self._data_dir, bytes_max, set(self._running())
-        )
+        removed, self.logs_bytes = await asyncio.to_thread(logs.prune, self._data_dir, bytes_max, self._running())
         if removed:
             log.info("logs_pruned", jobs=len(removed))

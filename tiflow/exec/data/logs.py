@@ -16,7 +16,7 @@ import re
 import struct
 import sys
 import time
-from collections.abc import Collection
+from collections.abc import Iterator, Mapping, Sequence
 
 from tiflow.exec.linux.trees import remove_tree
 
@@ -126,6 +126,18 @@ class BoundedLog:
 
     def _new_stamp(self) -> bytes:
         return _STAMP.pack(time.time_ns() // 1_000_000, self._base + self._size)
+
+    @property
+    def size_bytes(self) -> int:
+        return self._size + (self._segment_max if self._previous_path else 0)
+
+    def remove(self) -> None:
+        """Delete the files of the log. Later output is dropped."""
+        self.close()
+        self._lost = True
+        for path in (self._segment_path(), self._previous_path, f"{self._path}.at"):
+            with contextlib.suppress(OSError):
+                os.unlink(path)
 
     def close(self) -> None:
         if self._fd >= 0:
@@ -265,20 +277,41 @@ class LogReader:
         return list(_STAMP.iter_unpack(data[: len(data) // _STAMP.size * _STAMP.size]))
 
 
-def prune(data_dir: str, bytes_max: int, running: Collection[int]) -> tuple[list[int], int]:
-    """Remove the oldest logs until the total size is at most `bytes_max`, but keep the logs of `running` jobs. Return
-    the uids of the jobs whose logs were removed, and the size of the remaining logs."""
-    jobs = []
-    for name in job_uids(f"{data_dir}/logs"):
-        size, newest_s = _disk_usage(f"{data_dir}/logs/{name}")
-        jobs.append((newest_s, size, name))
-    total, removed = sum(size for _, size, _ in jobs), []
-    for _, size, uid in sorted(jobs):
-        if uid not in running and total > bytes_max:
-            remove_tree(f"{data_dir}/logs/{uid}")
-            total -= size
-            removed.append(uid)
-    return removed, total
+def prune(data_dir: str, bytes_max: int, running: Mapping[int, Sequence[range]]) -> tuple[list[int], int]:
+    """Remove the oldest logs until the total size is at most `bytes_max`. Return the uids of the jobs that have lost
+    logs, and the size of the remaining logs.
+
+    `running` has the indexes of the unfinished tasks by job. Such a job may run for weeks, so it loses the logs of
+    its other tasks one by one. Any other job loses all its logs together.
+    """
+    removable, total = [], 0
+    for uid in job_uids(f"{data_dir}/logs"):
+        directory = f"{data_dir}/logs/{uid}"
+        files = list(_disk_usage(directory))
+        size = sum(size for _, size, _ in files)
+        total += size
+        if uid in running:
+            removable += [(*file, uid) for file in files if _has_ended(file[2], running[uid])]
+        elif files:
+            removable.append((max(files)[0], size, directory, uid))
+    removed: dict[int, None] = {}
+    for _, size, path, uid in sorted(removable):
+        if total <= bytes_max:
+            break
+        if uid in running:
+            with contextlib.suppress(OSError):
+                os.unlink(path)
+        else:
+            remove_tree(path)
+        removed[uid] = None
+        total -= size
+    return list(removed), total
+
+
+def _has_ended(path: str, unfinished: Sequence[range]) -> bool:
+    """Whether a path is a log of a task that is not among these."""
+    index, dot, _ = os.path.basename(path).partition(".")
+    return bool(dot) and _is_number(index) and not any(int(index) in indexes for indexes in unfinished)
 
 
 def job_uids(directory: str) -> list[int]:
@@ -290,9 +323,8 @@ def _is_number(name: str) -> bool:
     return name.isascii() and name.isdigit() and int(name) < 2**53  # uids begin at the clock in microseconds
 
 
-def _disk_usage(path: str) -> tuple[int, float]:
-    """Return the size on disk in bytes, and the time of the last write."""
-    size, newest_s = 0, 0.0
+def _disk_usage(path: str) -> Iterator[tuple[float, int, str]]:
+    """Yield the time of the last write, the size on disk in bytes, and the path of each directory and file."""
     for directory, below, names in os.walk(path):
         if directory != path:
             below.clear()  # logs are in the directories of groups; a task may have made deeper ones
@@ -301,9 +333,7 @@ def _disk_usage(path: str) -> tuple[int, float]:
                 stat = os.lstat(entry)
             except FileNotFoundError:
                 continue
-            size += stat.st_blocks * 512
-            newest_s = max(newest_s, stat.st_mtime)
-    return size, newest_s
+            yield stat.st_mtime, stat.st_blocks * 512, entry
 
 
 def _size(path: str) -> int:

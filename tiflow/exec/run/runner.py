@@ -141,9 +141,16 @@ class Runner:
         context.journal.keep(agent.outbox)  # before the reports are sent, and with one write for all actions
         if agent.ended:
             context.ended_attempts.add(context.cluster.id, agent.ended, now())
+            if context.call_logs.unended:
+                self._end_call_logs()
             agent.ended.clear()
         self._set_timer()
         self.on_change()
+
+    def _end_call_logs(self) -> None:
+        for ended in self._agent.ended:
+            task, indexes = ended.assignment, range(ended.start, ended.start + ended.tasks)
+            self._context.call_logs.end(task.job_uid, indexes, task.attempt, has_succeeded=ended.kind == "succeeded")
 
     def _driver_for(self, assignment: Assignment) -> Driver[Any]:
         match assignment.spec.work:

@@ -1,5 +1,6 @@
 """The handlers of Python calls: `OpenCalls`, and the leader's ends of the streams `StartJobs` and `SubmitCalls`."""
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from operator import attrgetter
@@ -15,6 +16,7 @@ from tiflow.master.context import Context
 from tiflow.master.leader.clients import actions
 from tiflow.master.leader.clients.actions import NO_FINDINGS, Findings, Submitter
 from tiflow.master.leader.clients.feed import Feed
+from tiflow.master.sessions.session import Session
 from tiflow.master.work import admission, named_calls
 from tiflow.master.work.input_jobs import find_sources
 from tiflow.master.work.locations import MAIN_GROUP
@@ -30,6 +32,8 @@ from tiflow.views.records import JobInfo
 
 #: A larger call by name takes the path of ordinary requests, which may check it in a thread.
 PLAIN_CALL_BYTES_MAX, PLAIN_CALL_OPTIONS_MAX = 4 << 10, 8
+#: The reply to a lone submitted call waits this long for its result, if calls of its function take at most so long.
+HOLD_S, SHORT_US_MAX = 0.01, 2_000
 
 #: checks, handles and audits a decoded request
 Answer: TypeAlias = Callable[[api.Request[JobInfo], Caller], Awaitable[JobInfo]]
@@ -210,6 +214,7 @@ class SubmitStream(Stream):
         self._submitter: Submitter | None = None
         self._answers: tuple[str | api.Refusal, ...] | None = None
         self._is_answering = False
+        self._held: tuple[Call, asyncio.TimerHandle] | None = None  #: the call for whose result the reply waits
 
     def _on_news(self, has_outcomes: bool) -> None:
         if has_outcomes or not self._is_answering:  # otherwise the reply takes the news along
@@ -230,6 +235,10 @@ class SubmitStream(Stream):
         if message.waiter is not None:
             task = self._record_wait(with_allowed_waiter(context.state, caller.principal, message).waiter)
 
+        for read in message.read:
+            if read.uid in self._feed.jobs:
+                self._feed.jobs[read.uid].delivered.clear()
+
         findings = []
         for part in message.parts:
             if type(part.template) is str and not part.arguments.input_jobs:
@@ -238,8 +247,9 @@ class SubmitStream(Stream):
                 findings.append(await self._examine(submitter, part))
                 self._clients.renew(submitter.client, self._feed)  # a newer stream may have come in the meantime
         self._answers = await self._propose(submitter, message, findings, task)
-        self._is_answering = False
-        self.wakeup.set()
+        if not self._hold_reply(message):
+            self._is_answering = False
+            self.wakeup.set()
 
         uids = {*message.close, *message.abort}
         uids.update(map(attrgetter("uid"), (*message.parts, *message.cancel, *message.lost)))
@@ -248,6 +258,40 @@ class SubmitStream(Stream):
             if read.files and submitter.job(context.state, read.uid) is not None:
                 self._delete_results(read)
         return "SubmitCalls", "OK"
+
+    def _hold_reply(self, message: api.SubmitCalls) -> bool:
+        """Let the reply wait for the result, if the message has only one call, which is short and has a lease."""
+        call, self._feed.newest_grant = self._feed.newest_grant, None
+        if call is None or call.lease is None or len(message.parts) != 1 or self._held is not None:
+            return False
+        (part,) = message.parts
+        if (call.owner, call.position) != (part.uid, part.position) or message.cancel or message.abort:
+            return False
+        run_time = self._leader.term.machine.state.run_times.get(call.request.function)
+        if run_time is None or run_time.run_us > SHORT_US_MAX or self.is_closed:
+            return False
+        self._held = call, asyncio.get_running_loop().call_later(HOLD_S, self.wakeup.set)
+        self._leader.term.awaited_reports[call.lease.fence] = self._take_report
+        return True
+
+    def _take_report(self, session: Session, event: pb.TaskEvent) -> bool:
+        """See `Term.awaited_reports`."""
+        assert self._held is not None
+        call = self._leader.term.machine.state.calls.get(self._held[0].uid)
+        if call is None or call.lease is None or call.lease.fence != event.placement or call.lease.stop is not None:
+            return False
+        if (call.lease.seat.executor, call.lease.seat.incarnation) != (session.executor_uid, session.incarnation):
+            return False
+        job = self._feed.jobs.get(call.owner)
+        if job is None or (event.kind, event.start, event.stop) != ("succeeded", call.position, call.position + 1):
+            return False
+        return job.note_early_success(call, event.results)
+
+    def _stop_holding(self, call: Call, timer: asyncio.TimerHandle) -> None:
+        assert call.lease is not None
+        timer.cancel()
+        self._leader.term.awaited_reports.pop(call.lease.fence, None)
+        self._held, self._is_answering = None, False
 
     async def _follow(self, submitter: Submitter, uids: tuple[int, ...], caller: Caller) -> None:
         if not all(uid in self._context.state.calls for uid in uids):
@@ -278,6 +322,8 @@ class SubmitStream(Stream):
             template = await offload(partial(actions.admit_template, group, project))
         elif isinstance(group, GroupSpec):
             template = actions.admit_template(group, project)
+        if not part.arguments.input_jobs:
+            return Findings(template)
         try:
             uids = [source.uid for source in admission.sources_of(part.arguments.input_jobs)]
             return Findings(template, await find_sources(context.state, context.archived, project, uids))
@@ -330,6 +376,8 @@ class SubmitStream(Stream):
         if answers is None and not feed.due:
             return None
         self._answers = None
+        if self._held is not None:
+            self._stop_holding(*self._held)
         jobs = feed.news(self._context.state)
         if answers is None and not jobs and not feed.due:
             return None
@@ -337,5 +385,7 @@ class SubmitStream(Stream):
 
     def close(self) -> None:
         super().close()
+        if self._held is not None:
+            self._stop_holding(*self._held)
         if self._submitter is not None:
             self._clients.disconnect(self._submitter.client, self._feed)

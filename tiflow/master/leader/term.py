@@ -1,7 +1,7 @@
 """What all parts of the leader share during one term."""
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 from tiflow.daemon.tasks import Scope
@@ -34,6 +34,9 @@ class Term:
         self.turns = Turns()  #: spreads the reads and writes of all sessions over iterations of the event loop
         self.tasks = Scope("term")
         self.listeners: list[Listener] = []  #: they receive what each log entry of the term has changed
+        #: By fence, the functions that see the report of a short submitted call before it is committed. Each returns
+        #: whether it has passed the result on.
+        self.awaited_reports: dict[int, Callable[[Session, pb.TaskEvent], bool]] = {}
 
     @property
     def state(self) -> State:

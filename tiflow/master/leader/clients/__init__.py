@@ -7,6 +7,9 @@ does I/O: `master.api.call_streams` connects it to the proposer, and `master.ser
 2. `registry` passes each committed log entry to the streams that it concerns. It also keeps the clients' leases.
 3. `feed` reads the outcomes of a client's calls from the state, whenever its stream can take another message.
 
+A lone, short call takes a shortcut. Its reply waits a moment for the executor's report, and then brings the result
+along, before that report is committed. The report can share a log entry with the client's next call.
+
 The leader remembers nothing that it could lose. A row stays in the state until its client has released it, and a new
 stream begins with the outcomes of all remaining rows.
 """

@@ -1,7 +1,10 @@
 """The news that one stream of a client still has to send."""
 
 from collections.abc import Callable, Iterator
+from operator import attrgetter
+from typing import Annotated
 
+from msgspec import Meta, msgpack
 from msgspec.structs import replace
 
 from tiflow.master.views.jobs import job_state
@@ -13,6 +16,7 @@ from tiflow.sched.actions import calls, inputs
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome
 from tiflow.sched.state.parts import Result
 from tiflow.sched.state.state import State
+from tiflow.spec.model import RESULT_INLINE_BYTES_MAX
 from tiflow.views.records import Ended
 
 #: A message takes no further outcomes once it has this size. Each part and each row counts as ROW_BYTES more, which
@@ -20,6 +24,9 @@ from tiflow.views.records import Ended
 NEWS_BYTES, ROW_BYTES = 512 << 10, 1_000
 CATCH_UP_PARTS = 200  #: parts that a new stream looks at for one message
 STARTED_MAX = 100_000  #: ranges that are kept for a client that does not read
+
+_address_of = attrgetter("address")
+_decode_one_small_result = msgpack.Decoder(tuple[Annotated[bytes, Meta(max_length=RESULT_INLINE_BYTES_MAX)]]).decode
 
 
 class Feed:
@@ -33,6 +40,7 @@ class Feed:
         self.wake = wake
         self.jobs: dict[int, FollowedJob] = {}  #: by uid, until their last news
         self.due: dict[int, FollowedJob] = {}  #: the jobs that may have news
+        self.newest_grant: Call | None = None
 
     def news(self, state: State) -> tuple[CallsOfJob, ...]:
         """Return the news for one message. More may follow while `due` is not empty."""
@@ -69,10 +77,17 @@ class FollowedJob:
         self._changed: dict[int, None] = {}  #: the uids of parts
         self._started: list[tuple[int, int]] = []
         self._executors: dict[str, None] = {}  #: the uids of the executors of `_started`
+        self._early: list[Ended] = []  #: successes that are not committed yet
+        #: The uids of the parts whose success was sent early. Their end is no news, unless the client has tried to
+        #: release them before they had ended.
+        self.delivered: set[int] = set()
         feed.jobs[uid] = feed.due[uid] = self
 
     def note_change(self, uid: int) -> None:
         """Note that a part may have new outcomes, or that the job itself may have ended."""
+        if uid in self.delivered:
+            self.delivered.remove(uid)
+            return
         if uid != self.uid:
             self._changed[uid] = None
         self.feed.due[self.uid] = self
@@ -84,8 +99,25 @@ class FollowedJob:
         if len(self._started) < STARTED_MAX:
             self._started.append((first + call.position, first + call.position + call.count))
         self._executors[call.lease.seat.executor] = None
-        self.feed.due[self.uid] = self
+        self.feed.due[self.uid], self.feed.newest_grant = self, call
         self.feed.wake(False)
+
+    def note_early_success(self, call: Call, results: bytes) -> bool:
+        """Send the result that an executor has reported for a lone call. Return False unless it is small and valid.
+
+        If the report is never committed, the call runs again, and the client ignores the second outcome.
+        """
+        try:
+            _decode_one_small_result(results)
+        except ValueError:
+            return False
+        self._early.append(
+            Ended(MAIN_GROUP, call.position, call.position + 1, call.attempt, "succeeded", results=results)
+        )
+        self.delivered.add(call.uid)
+        self.feed.due[self.uid] = self
+        self.feed.wake(True)
+        return True
 
     def news(self, state: State, room_bytes: int) -> CallsOfJob:
         self.news_bytes, self.is_behind = ROW_BYTES, False
@@ -95,7 +127,7 @@ class FollowedJob:
         if self._catch_up_at is not None and not self._changed:
             self._catch_up(state, self._catch_up_at)
 
-        rows: list[Ended] = []
+        rows, self._early = self._early, []
         ended = []
         while self._changed and self.news_bytes < room_bytes:
             uid = next(iter(self._changed))
@@ -109,7 +141,7 @@ class FollowedJob:
             if part.outcome is not None and uid not in self._changed and not calls.is_unsettled(state, part):
                 ended.append(part.position)
 
-        addresses = [state.executors[uid].address for uid in self._executors if uid in state.executors]
+        addresses = map(_address_of, filter(None, map(state.executors.get, self._executors)))
         news = CallsOfJob(self.uid, tuple(rows), tuple(ended), tuple(self._started), tuple(addresses))
         self._started, self._executors = [], {}
         self.is_behind = bool(self._changed) or self._catch_up_at is not None

@@ -116,7 +116,7 @@ class Clients:
         if not followed:
             return
         for uid, old, _ in changes.get("maps", ()):
-            if old is not None:
+            if old is not None and uid not in followed:
                 self._note_part(uid)
         for (uid, work, _, _), _, new in changes.get("chores", ()):
             if work is Work.SETTLE and new is None:  # only now can the part be released

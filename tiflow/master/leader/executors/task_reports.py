@@ -39,7 +39,13 @@ class TaskReports:
         session, enqueue = self._session, self._term.proposer.enqueue
         record = partial(record_event, executor=session.executor_uid, incarnation=session.incarnation)
         events = batch.events or [pb.TaskEvent()]  # an empty batch is acknowledged in its turn too
-        replies = [enqueue(partial(record, event=event)) for event in events]
+        awaited, replies = self._term.awaited_reports, []
+        for event in events:
+            is_urgent = True
+            if event.placement in awaited and awaited[event.placement](session, event):
+                # Its client has the result. Unless a call needs the slot, it can share an entry with the next call.
+                is_urgent = bool(self._term.machine.state.index.lanes)
+            replies.append(enqueue(partial(record, event=event), is_urgent=is_urgent))
         replies[-1].add_done_callback(partial(self._acknowledge, batch, replies))
 
     def _acknowledge(self, batch: pb.Events, replies: list[asyncio.Future[None]], _: object) -> None:
