@@ -100,10 +100,9 @@ class Templates:
         assert isinstance(owner.work, Python)
         upload = Upload(self.blobs, project, is_deferred=True)
         work, attachments = self._work(owner.work.path, owner.work.program, upload)
-        group = dependent_group(owner, replace(work, function=name), options)
-        group = replace(
-            group, name="any", work=replace(work, main=main), attachments=(*attachments, *group.attachments)
-        )
+        work = replace(work, function=name, main=main)  # the leader counts the calls for the app's function by name
+        group = dependent_group(owner, work, options)
+        group = replace(group, name="any", work=work, attachments=(*attachments, *group.attachments))
         return _remember(self._complete, key, _checked(name, group, upload if attachments else None, options))
 
     def _ship(
