@@ -133,8 +133,8 @@ def current_client() -> Client:
     if substitute is not None:
         return substitute
     connection = current_connection()
-    if connection is not None:
-        return cast("Client", connection)
+    if isinstance(connection, Client):
+        return connection
     task = own_task()
     client = _automatic.get(task)
     if client is not None and not client._is_closed:

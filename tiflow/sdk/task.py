@@ -36,7 +36,8 @@ _CONTAINERS = (list, tuple, range, dict, set, frozenset)  #: iterating over thes
 class Task(Function, Generic[P, R]):
     """A function that can run on the cluster. Created by `tiflow.task`.
 
-    Futures, jobs and references in the arguments are replaced by their values, even inside lists and objects.
+    Futures, jobs and references in the arguments are replaced by their values, even inside lists and objects. The
+    cluster holds a call back until the jobs among its arguments have ended. `start` itself waits for futures.
     """
 
     __slots__ = ()
@@ -82,7 +83,9 @@ class Task(Function, Generic[P, R]):
             FailedPrecondition: No cluster is configured or connected.
             InvalidArgument: An option does not apply to `submit`.
         """
-        future: Future[Any] = self._runner().submit(self, [(args, kwargs)])[0]
+        if self._reusable is None:  # otherwise the client repeats the check if the function's name was rebound
+            self.check_outermost()
+        future: Future[Any] = current_runner().submit(self, [(args, kwargs)])[0]
         return future
 
     @overload

@@ -1,8 +1,9 @@
 """Runs the calls of `submit`, `map` and `Client.executor()`. These calls end with the process that made them.
 
-A call passes through these stages. Only the first one runs in the user's thread, and it never uses the network.
+A call passes through these stages. The user's thread never waits for the network.
 
-1. `runner` pickles the function and the arguments. `templates` turns the call options into a template.
+1. `runner` pickles the function and the arguments. `templates` turns the function's options into a template, whereas
+   the caller's own options travel with the call. A task keeps the result of this work, as `prepared`.
 2. `inputs` holds back a call until the futures among its arguments are done and its large values are uploaded.
 3. `queue` holds back a call while its executor is at `max_workers`. A connection has one queue, and so does each
    executor. Calls with the same job options form a lane. The function's name is one of these options, as a label,

@@ -98,6 +98,8 @@ class Conversation:
         """Return the time until which `next_message` has no message, unless `wake` is called or a reply arrives."""
         if self.unanswered is not None:
             return math.inf
+        if self.soon or (self._later and self._later_at_s == math.inf):
+            return 0.0
         return min(self._later_at_s, self._renew_at_s)
 
     def next_message(self, now_s: float, *, is_drained: bool) -> api.SubmitCalls | None:
@@ -135,8 +137,9 @@ class Conversation:
         if not (draft.parts or draft.room_changes < api.CHANGES_MAX or self._unfollowed or must_renew):
             return None
         follow, self._unfollowed = tuple(self._unfollowed), []
-        self.sent_parts = draft.parts
-        parts = [part.message(job.uid) for job, part in draft.parts]
+        self.sent_parts, parts = draft.parts, []
+        for job, part in draft.parts:
+            parts.append(part.message(job.uid))
         return api.SubmitCalls(
             follow=follow,
             parts=tuple(parts),

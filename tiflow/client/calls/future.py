@@ -133,7 +133,7 @@ class CallFuture(InputFuture):
 
     def result(self, timeout: Any = None) -> Any:
         if self._state == _PENDING:
-            self._wait(seconds_of(timeout))
+            self._wait(None if timeout is None else seconds_of(timeout))
             timeout = 0
         if self._state == _FINISHED and self._exception is None and type(self.outcome) is not Ref:
             return self._result

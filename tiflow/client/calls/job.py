@@ -85,6 +85,7 @@ class CallsJob:
         self.pending: deque[Call] = deque()
         self.sent: dict[int, CallFuture] = {}
         self.last_error: Exception | None = None
+        self.shown_name = ""  #: the function of the newest calls whose output is printed
 
         # These four tell the user why calls wait.
         self.sent_s = self.explained_s = 0.0  #: when the newest part was sent, and when the masters were last asked

@@ -314,14 +314,19 @@ class Link:
             due_s = min(due_s, self._open_at_s)
             if now_s >= self._open_at_s:
                 self._open_next()
-        if not self.stopped.is_set():
-            self._wait(stream, due_s)
+        if self.stopped.is_set():
+            return
+        while self._wait(stream, due_s) and conversation.jobs and not (self._is_woken or self._unopened):
+            due_s = min(conversation.due_s(), self._reply_by_s, self._explain_at_s)
+            if due_s <= time.monotonic():
+                return
 
     def _is_wanted(self, stream: Duplex) -> bool:
         """A stream moves to the leader once the client has found it, and to a new connection if the server asks."""
         return bool(self.conversation.jobs) and not stream.is_draining and self._address == self._masters.preferred
 
-    def _wait(self, stream: Duplex | None, until_s: float) -> None:
+    def _wait(self, stream: Duplex | None, until_s: float) -> bool:
+        """Wait until a message arrives, `wake` is called, or the time has come. Return whether the stream was read."""
         is_readable = stream is not None and (bool(stream.messages) or stream.has_ended)
         if not is_readable:
             wait_s = None if until_s == math.inf else until_s - time.monotonic()
@@ -338,7 +343,7 @@ class Link:
                 else:
                     is_readable = True
         if stream is None:
-            return
+            return False
         if self._unsent:
             self._send(stream, self._unsent)
         now_s = time.monotonic()
@@ -350,6 +355,7 @@ class Link:
             raise no_answer()
         if now_s >= self._explain_at_s:
             self._explain(now_s)
+        return is_readable and not stream.is_draining
 
     def _connect(self) -> Duplex:
         with self._lock:
@@ -395,7 +401,8 @@ class Link:
             template = part.calls[0].template
             job.sent_s = time.monotonic()
             job.has_packages |= template.group.packages is not None
-            if template.shows_output:
+            if template.shows_output and template.name != job.shown_name:
+                job.shown_name = template.name
                 self._output.add_calls(job.uid, part.position, template.name)
         self._reply_by_s = time.monotonic() + ATTEMPT_S_MAX
         if self._client._is_on_executor:

@@ -55,6 +55,7 @@ class ClusterRunner:
         return self.send(reusable.prepared, calls)
 
     def _prepare_task(self, function: Function) -> Prepared:
+        function.check_outermost()
         refuse_submit_in_app(function)
         given = checked_options(options_for(function, SUBMIT), SUBMIT)
         options = self.split(given, function.caller_options)
