@@ -43,7 +43,7 @@ def test_every_kind_of_call_waits_in_the_cluster_and_receives_the_result(client:
 
 
 def test_the_result_is_kept_for_the_call_even_if_its_job_is_deleted(client: tiflow.Client):
-    large, nothing = zeros.start(1 << 20), client.command(["true"])
+    large, nothing = zeros.start(1 << 20), tiflow.command(["true"]).start()
     later = gate.start()
     sizes = tiflow.task(lambda data, other, _: (len(data), other)).start(large, nothing, later)
     workflow = tiflow.workflow(lambda data, _: len(data)).start(large, later)

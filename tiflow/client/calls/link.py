@@ -44,6 +44,7 @@ from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.status import CallError, from_rpc_error, is_ours, no_answer
 from tiflow.rpc.to_masters import ATTEMPT_S_MAX
+from tiflow.spec.model import Python
 from tiflow.spec.options import parsed
 
 RETRY_S = 0.1
@@ -457,7 +458,8 @@ class Link:
             group = conversation.parts.template_of(call).group
         own = msgpack.decode(call.options) if call.options else {}
         selectors = group.selectors + (parsed(own, "selectors") if "selectors" in own else ())
-        usable_slots(self._masters, selectors, self.stopped)  # refuses other versions of Python
+        if isinstance(group.work, Python):
+            usable_slots(self._masters, selectors, self.stopped)  # refuses other versions of Python
         group = replace(group, secrets={}, limits=())  # a missing secret or limit fails only the calls that need it
         spec = replace(job.lane.spec, groups=(group,), open=False)
         spec = replace(spec, labels=spec.labels | own.get("labels", {}))  # lists can find only jobs, and not calls

@@ -6,8 +6,9 @@ jobs among their arguments.
 
 from collections import deque
 from dataclasses import dataclass
+from typing import Any
 
-from msgspec import msgpack
+from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
 from tiflow.client.calls.inputs import Call
@@ -16,7 +17,7 @@ from tiflow.client.shipping.refs import Attachments
 from tiflow.python.encoding import call_item
 from tiflow.rpc import api
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.model import GroupSpec, InputJob
+from tiflow.spec.model import GroupSpec, InputJob, Python
 from tiflow.spec.record import share_defaults
 
 #: A part takes no further calls at this size. Each lease of its calls takes its functions and blobs to an executor.
@@ -37,7 +38,9 @@ class SentTemplate:
 
 def _sent_template(call: Call, reader: str) -> SentTemplate:
     template = call.template
-    work = replace(template.group.work, functions=(call.function,))
+    work = template.group.work
+    if type(work) is Python:
+        work = replace(work, functions=(call.function,))
     if template.shows_output:
         work = replace(work, reader=reader)
     group = replace(template.group, name="main", work=work, count=0)
@@ -58,7 +61,7 @@ class Part:
         self.template = template
         self.position = 0
         self.calls: list[Call] = []
-        self.items: list[msgpack.Ext] = []
+        self.items: list[Any] = []
         self.open = self.size_bytes = self._blobs = 0
         self.is_accepted = False
         self._functions: dict[bytes, int] = {}  #: the number of each pickled function
@@ -73,7 +76,10 @@ class Part:
         if not self.calls:
             size_bytes += len(call.options) + JOB_BYTES * len(call.job_uids)
         self.calls.append(call)
-        self.items.append(call_item(self._functions[call.function], call.arguments, [("", call.text)]))
+        if type(self.template.group.work) is Python:
+            self.items.append(call_item(self._functions[call.function], call.arguments, [("", call.text)]))
+        else:
+            self.items.append(Raw(call.arguments))
         self.open += 1
         self.size_bytes += size_bytes
         self._blobs += len(call.blobs)

@@ -6,9 +6,13 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from msgspec import msgpack
+
 from tiflow.client import by_name, starting
+from tiflow.client.calls import commands
 from tiflow.client.calls.future import CallFuture, Unread
 from tiflow.client.calls.inputs import Call, Inputs
+from tiflow.client.calls.job import Lane
 from tiflow.client.calls.prepared import Prepared, Reusable, SplitOptions
 from tiflow.client.calls.queue import CLIENT_TTL_S, LABEL_CHARS_MAX, Queue
 from tiflow.client.connection import Connection
@@ -19,6 +23,8 @@ from tiflow.client.submission import check_imported, check_traveling, checked_op
 from tiflow.client.workflows import submission as workflow_submission
 from tiflow.errors import FailedPrecondition
 from tiflow.python import texts
+from tiflow.python.commands import line_of
+from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.pickling import pickler
 from tiflow.python.runner import Arguments, Function, callable_of, options_for, refuse_submit_in_app
 from tiflow.spec.deployed.call_options import traveling
@@ -49,6 +55,8 @@ class ClusterRunner:
         return queue
 
     def submit(self, function: Function, calls: Iterable[Arguments]) -> list[Any]:
+        if function.is_command:
+            return self._submit_command(function, calls)
         reusable: Reusable | None = function._reusable
         if reusable is None or not reusable.is_current(function, self.queue):
             reusable = function._reusable = Reusable(function, partial(self._prepare_task, function))
@@ -57,11 +65,32 @@ class ClusterRunner:
     def _prepare_task(self, function: Function) -> Prepared:
         function.check_outermost()
         refuse_submit_in_app(function)
-        given = checked_options(options_for(function, SUBMIT), SUBMIT)
-        options = self.split(given, function.caller_options)
-        labels = {"function": function.__name__[:LABEL_CHARS_MAX], **options.of_job.get("labels", {})}
-        options.of_job["labels"] = labels
-        return self.prepare(self.queue, function, callable_of(function), options)
+        return self.prepare(self.queue, function, callable_of(function), self._options_of(function))
+
+    def _submit_command(self, task: Function, arguments: Iterable[Arguments]) -> list[Any]:
+        queue, options = self.queue, self._options_of(task)
+        check_imported()
+        self._check_open(queue)
+        self.client._end_with_task()
+        template = queue.templates.of_command(
+            line_of(task), options.project, with_own_limit(options.of_template, task)
+        )
+        lane = queue.lane_for(task.__name__, options.of_job)
+        upload = Upload(self.client._blobs, options.project, is_deferred=True)
+        ready = commands.calls_of(
+            task, arguments, queue, lane, template, KeyReader(task, options.of_template), upload
+        )
+        if options.traveling:
+            encoded = msgpack.encode(options.traveling)
+            for call in ready:
+                call.options = encoded
+        self._enqueue(queue, lane, ready, is_lone=len(ready) == 1)
+        return [call.future for call in ready]
+
+    def _options_of(self, task: Function) -> SplitOptions:
+        options = self.split(checked_options(options_for(task, SUBMIT), SUBMIT), task.caller_options)
+        options.of_job["labels"] = {"function": task.__name__[:LABEL_CHARS_MAX], **options.of_job.get("labels", {})}
+        return options
 
     def split(self, given: Mapping[str, Any], of_caller: Collection[str] = ()) -> SplitOptions:
         """Separate checked options. `of_caller` names those that were set for a call, and not for its function."""
@@ -131,17 +160,20 @@ class ClusterRunner:
         if pickled is not None and pickled is not prepared.pickled:
             pickled.warn_of_copies(has_initializer=queue.templates.initializer is not None)
 
-        with self.lock:
-            self._check_open(queue)
-            staged = queue.add(prepared.lane, ready)
-        if queue.link is not None:
-            queue.link.send_calls(is_lone=is_lone)
-        for call in staged:
-            self._inputs.add(call)
+        self._enqueue(queue, prepared.lane, ready, is_lone=is_lone)
         if "IPython" in sys.modules and notebook.is_active():
             for tally in {queue.tally, self.queue.tally}:
                 tally.add(futures)
         return futures
+
+    def _enqueue(self, queue: Queue, lane: Lane, calls: list[Call], *, is_lone: bool) -> None:
+        with self.lock:
+            self._check_open(queue)
+            staged = queue.add(lane, calls)
+        if queue.link is not None:
+            queue.link.send_calls(is_lone=is_lone)
+        for call in staged:
+            self._inputs.add(call)
 
     def _check_open(self, queue: Queue) -> None:
         if queue.refusal is not None:
@@ -196,6 +228,8 @@ class ClusterRunner:
             queue.detach(FailedPrecondition(self._refusal))
 
     def start(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        if function.is_command:
+            return starting.start_command(self.client, function, args, kwargs)
         named = by_name.named_function(self.client, function)
         if named is not None:
             return named.start(*args, **kwargs)
@@ -205,6 +239,8 @@ class ClusterRunner:
         return starting.start_call(self.client, function.target, args, kwargs, options, function.caller_options)
 
     def start_map(self, function: Function, iterables: Sequence[Iterable[Any]], kwargs: dict[str, Any]) -> Any:
+        if function.is_command:
+            return starting.start_command_map(self.client, function, iterables, kwargs)
         named = by_name.named_function(self.client, function)
         if named is not None:
             return named.start_map(*iterables, **kwargs)
