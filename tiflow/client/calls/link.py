@@ -327,7 +327,7 @@ class Link:
         return bool(self.conversation.jobs) and not stream.is_draining and self._address == self._masters.preferred
 
     def _wait(self, stream: Duplex | None, until_s: float) -> bool:
-        """Wait until a message arrives, `wake` is called, or the time has come. Return whether the stream was read."""
+        """Wait for a message, a call of `wake`, or the given time. Return whether the stream was read."""
         is_readable = stream is not None and (bool(stream.messages) or stream.has_ended)
         if not is_readable:
             wait_s = None if until_s == math.inf else until_s - time.monotonic()
