@@ -82,7 +82,7 @@ class NamedFunction:
         """
         digest = self._digest(args, kwargs) if "id" in self._options else 0
         plain = plain_arguments(args, kwargs)
-        if plain is not None and len(plain.data) <= INLINE_BYTES_MAX:
+        if plain is not None and memoryview(plain.data).nbytes <= INLINE_BYTES_MAX:
             submission.check_imported()
             return self._send(_of_one_call(plain, args, kwargs, digest))
         with self._upload() as upload:
