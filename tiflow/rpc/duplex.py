@@ -1,4 +1,4 @@
-"""A gRPC stream in which both sides keep sending messages. Python calls travel over such streams.
+"""A gRPC stream in which both sides keep sending messages. Python calls and the sessions of executors use it.
 
 The stream has a connection of its own, so it needs only a small part of HTTP/2 (RFC 9113). This module reads and
 writes those frames itself, because h2 makes dozens of Python calls for each message. Servers and proxies see an
@@ -13,7 +13,7 @@ import socket
 import struct
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -36,11 +36,11 @@ _CANCEL = 8  #: an error code
 _DEFAULT_WINDOW_BYTES, _DEFAULT_FRAME_BYTES = 65_535, 16_384
 _NUMBER_MAX = (1 << 31) - 1
 _IDLE_READS_MAX = 4  #: a stream is not reused if the server keeps sending
-_BROKEN = (OSError, HPACKError, struct.error, IndexError, ValueError)  #: also what malformed frames raise
+BROKEN = (OSError, HPACKError, struct.error, IndexError, ValueError)  #: also what malformed frames raise
 
 
-class Duplex:
-    """One thread uses a stream at a time, but any thread can cancel it. After a CallError, the stream is closed.
+class Frames:
+    """The protocol without any waiting. `write` takes the bytes for the server, and `parse` the bytes from it.
 
     Attributes:
         messages: The messages that have arrived, and that `receive` has not returned yet.
@@ -49,12 +49,11 @@ class Duplex:
         is_draining: Whether the server has asked for a new connection. This stream continues nevertheless.
     """
 
-    def __init__(self, wire: Wire) -> None:
-        self.socket = wire.socket
+    def __init__(self, write: Callable[[bytes], None]) -> None:
         self.messages: deque[bytes] = deque()
         self.has_ended = self.is_draining = False
         self.messages_left = math.inf
-        self._wire = wire
+        self._write = write
         self._request_headers = b""
         self._stream_id = -1  #: of the present call
         self._sent = 0  #: the messages of that call
@@ -63,26 +62,20 @@ class Duplex:
         self._header_block = b""
         self._header_decoder = Decoder()
         self._headers: dict[str, str] = {}
-        self._has_settings = False
+        self.has_settings = False
         self._frame_bytes = _DEFAULT_FRAME_BYTES
         self._initial_window = _DEFAULT_WINDOW_BYTES
         self._windows = [_DEFAULT_WINDOW_BYTES, _DEFAULT_WINDOW_BYTES]  #: how much may still be sent
         self._consumed_bytes = 0  #: what has arrived since the server's windows were last raised
 
-    def open(self, headers: Sequence[tuple[str, Any]], timeout_s: float) -> None:
-        """Exchange the settings, and begin the call. Raises OSError, after which no request has left this process."""
+    def greet(self) -> None:
+        """Send the settings. `has_settings` shows when those of the server have arrived."""
         own = {_ENABLE_PUSH: 0, _INITIAL_WINDOW_SIZE: WINDOW_BYTES, _MAX_FRAME_SIZE: READ_BYTES}
         settings = _frame(_SETTINGS, 0, _CONNECTION, b"".join(_SETTING.pack(*pair) for pair in own.items()))
-        self._wire.write(_PREFACE + settings + _frame(_WINDOW_UPDATE, 0, _CONNECTION, _NUMBER.pack(WINDOW_BYTES)))
-        deadline_s = time.monotonic() + timeout_s
-        while not self._has_settings:
-            data = self._wire.read(time_until(deadline_s))
-            if data.startswith(b"HTTP/1."):
-                raise ConnectionError("it is an http1.x server")
-            try:
-                self._parse(data)
-            except _BROKEN as error:
-                raise ConnectionError(f"Failed parsing HTTP/2: {error}") from None
+        self._write(_PREFACE + settings + _frame(_WINDOW_UPDATE, 0, _CONNECTION, _NUMBER.pack(WINDOW_BYTES)))
+
+    def begin(self, headers: Sequence[tuple[str, Any]]) -> None:
+        """Begin the first call."""
         self._request_headers = Encoder().encode(headers, huffman=False)  # it refers to no earlier header block
         self._begin_call()
 
@@ -96,83 +89,31 @@ class Duplex:
         self._headers, self._sent, self.messages_left, self.has_ended = {}, 0, math.inf, False
         self._data.clear()
         self.messages.clear()
-        self._wire.write(frames + _frame(_HEADERS, _END_HEADERS, self._stream_id, self._request_headers))
+        self._write(frames + _frame(_HEADERS, _END_HEADERS, self._stream_id, self._request_headers))
 
-    def send(self, message: bytes, timeout_s: float) -> None:
-        """Send a message. `timeout_s` is the time for which the server may accept nothing. Raises CallError."""
-        if len(message) > MESSAGE_BYTES_MAX:
-            details = f"the request has {len(message)} bytes, which is larger than max {MESSAGE_BYTES_MAX}"
-            self.close()
-            raise CallError(StatusCode.RESOURCE_EXHAUSTED, details)
-        left, windows = memoryview(PREFIX.pack(0, len(message)) + message), self._windows
-        try:
-            if self.messages_left <= 0:
-                self._begin_call()
-            self._sent += 1
-            self.messages_left -= 1
-            while left and not self.has_ended:  # `receive` reports why it has ended
-                size = min(len(left), self._frame_bytes, *windows)
-                if size <= 0:
-                    self._parse(self._wire.read(timeout_s))
-                    continue
-                windows[_CONNECTION] -= size
-                windows[_STREAM] -= size
-                self._wire.write(_HEAD.pack(size << 8 | _DATA, 0, self._stream_id) + left[:size])
-                left = left[size:]
-        except _BROKEN as error:
-            raise self._broken(error) from None
+    def send_part(self, left: memoryview) -> memoryview:
+        """Send as much of a message with its prefix as the server accepts now, and return the rest."""
+        windows = self._windows
+        while left and not self.has_ended:
+            size = min(len(left), self._frame_bytes, *windows)
+            if size <= 0:
+                break
+            windows[_CONNECTION] -= size
+            windows[_STREAM] -= size
+            self._write(_HEAD.pack(size << 8 | _DATA, 0, self._stream_id) + left[:size])
+            left = left[size:]
+        return left
 
-    def receive(self, timeout_s: float) -> bytes | None:
-        """Return the next message, or None if no message is complete in time. Raises CallError."""
-        deadline_s = time.monotonic() + timeout_s
-        try:
-            while not (self.messages or self.has_ended):
-                if timeout_s < 0:
-                    return None
-                self._parse(self._wire.read(timeout_s))
-                timeout_s = deadline_s - time.monotonic()
-        except (TimeoutError, BlockingIOError):
-            return None
-        except _BROKEN as error:
-            if not (self.messages or self.has_ended):  # a server may close the connection right after its status
-                raise self._broken(error) from None
-        if self.messages:
-            return self.messages.popleft()
-        self.close()
-        raise error_in(self._headers) or CallError(StatusCode.UNAVAILABLE, "the server has ended the stream")
+    def finish(self) -> None:
+        """Tell the server that no more messages follow."""
+        self._write(_frame(_DATA, _END_STREAM, self._stream_id, b""))
 
-    def is_reusable(self) -> bool:
-        """Drop the messages that have arrived while the stream was idle, and return whether it can take another."""
-        if type(self.socket) is not socket.socket:
-            return False  # gevent replaces the class, and an older socket would block all greenlets
-        try:
-            for _ in range(_IDLE_READS_MAX):
-                self._parse(self._wire.read(0))
-        except BlockingIOError:
-            self.messages.clear()
-            return not (self.has_ended or self.is_draining)
-        except _BROKEN:
-            return False
-        return False
+    def status(self) -> CallError | None:
+        """Return the error with which the server has ended the stream, or None for a success."""
+        return error_in(self._headers)
 
-    def cancel(self) -> None:
-        """Make the present or the next use of the stream fail."""
-        with suppress(OSError):
-            self.socket.shutdown(socket.SHUT_RDWR)
-
-    def close(self) -> None:
-        self.socket.close()
-
-    def _broken(self, error: Exception) -> CallError:
-        self.close()
-        if isinstance(error, TimeoutError):
-            return no_answer()
-        return CallError(StatusCode.UNAVAILABLE, str(error))
-
-    # ---- frames
-
-    def _parse(self, data: bytes) -> None:
-        """Handle the frames that these bytes complete."""
+    def parse(self, data: bytes) -> None:
+        """Handle the frames that these bytes complete. Raises one of BROKEN."""
         frames = self._frames
         frames += data
         while len(frames) >= _HEAD.size:
@@ -199,7 +140,7 @@ class Duplex:
         if self._consumed_bytes >= WINDOW_BYTES // 4:
             increment, self._consumed_bytes = _NUMBER.pack(self._consumed_bytes), 0
             for window in (_CONNECTION, self._stream_id):
-                self._wire.write(_frame(_WINDOW_UPDATE, 0, window, increment))
+                self._write(_frame(_WINDOW_UPDATE, 0, window, increment))
         if stream != self._stream_id:
             return
         self.has_ended |= bool(flags & _END_STREAM)
@@ -241,7 +182,7 @@ class Duplex:
         if kind == _WINDOW_UPDATE and stream in (_CONNECTION, self._stream_id):
             self._windows[_STREAM if stream else _CONNECTION] += _NUMBER.unpack(payload)[0] & _NUMBER_MAX
         elif kind == _PING and not flags & _ACK:
-            self._wire.write(_frame(_PING, _ACK, _CONNECTION, payload))
+            self._write(_frame(_PING, _ACK, _CONNECTION, payload))
         elif kind == _SETTINGS and not flags & _ACK:
             self._take_settings(dict(_SETTING.iter_unpack(payload)))
         elif kind == _GOAWAY:
@@ -256,8 +197,96 @@ class Duplex:
         self._windows[_STREAM] += initial_window - self._initial_window
         self._initial_window = initial_window
         self._frame_bytes = max(settings.get(_MAX_FRAME_SIZE, self._frame_bytes), _DEFAULT_FRAME_BYTES)
-        self._has_settings = True
-        self._wire.write(_frame(_SETTINGS, _ACK, _CONNECTION, b""))
+        self.has_settings = True
+        self._write(_frame(_SETTINGS, _ACK, _CONNECTION, b""))
+
+
+class Duplex(Frames):
+    """One thread uses a stream at a time, but any thread can cancel it. After a CallError, the stream is closed."""
+
+    def __init__(self, wire: Wire) -> None:
+        super().__init__(wire.write)
+        self.socket = wire.socket
+        self._wire = wire
+
+    def open(self, headers: Sequence[tuple[str, Any]], timeout_s: float) -> None:
+        """Exchange the settings, and begin the call. Raises OSError, after which no request has left this process."""
+        self.greet()
+        deadline_s = time.monotonic() + timeout_s
+        while not self.has_settings:
+            data = self._wire.read(time_until(deadline_s))
+            if data.startswith(b"HTTP/1."):
+                raise ConnectionError("it is an http1.x server")
+            try:
+                self.parse(data)
+            except BROKEN as error:
+                raise ConnectionError(f"Failed parsing HTTP/2: {error}") from None
+        self.begin(headers)
+
+    def send(self, message: bytes, timeout_s: float) -> None:
+        """Send a message. `timeout_s` is the time for which the server may accept nothing. Raises CallError."""
+        if len(message) > MESSAGE_BYTES_MAX:
+            details = f"the request has {len(message)} bytes, which is larger than max {MESSAGE_BYTES_MAX}"
+            self.close()
+            raise CallError(StatusCode.RESOURCE_EXHAUSTED, details)
+        try:
+            if self.messages_left <= 0:
+                self._begin_call()
+            self._sent += 1
+            self.messages_left -= 1
+            left = self.send_part(memoryview(PREFIX.pack(0, len(message)) + message))
+            while left and not self.has_ended:  # `receive` reports why it has ended
+                self.parse(self._wire.read(timeout_s))
+                left = self.send_part(left)
+        except BROKEN as error:
+            raise self._broken(error) from None
+
+    def receive(self, timeout_s: float) -> bytes | None:
+        """Return the next message, or None if no message is complete in time. Raises CallError."""
+        deadline_s = time.monotonic() + timeout_s
+        try:
+            while not (self.messages or self.has_ended):
+                if timeout_s < 0:
+                    return None
+                self.parse(self._wire.read(timeout_s))
+                timeout_s = deadline_s - time.monotonic()
+        except (TimeoutError, BlockingIOError):
+            return None
+        except BROKEN as error:
+            if not (self.messages or self.has_ended):  # a server may close the connection right after its status
+                raise self._broken(error) from None
+        if self.messages:
+            return self.messages.popleft()
+        self.close()
+        raise self.status() or CallError(StatusCode.UNAVAILABLE, "the server has ended the stream")
+
+    def is_reusable(self) -> bool:
+        """Drop the messages that have arrived while the stream was idle, and return whether it can take another."""
+        if type(self.socket) is not socket.socket:
+            return False  # gevent replaces the class, and an older socket would block all greenlets
+        try:
+            for _ in range(_IDLE_READS_MAX):
+                self.parse(self._wire.read(0))
+        except BlockingIOError:
+            self.messages.clear()
+            return not (self.has_ended or self.is_draining)
+        except BROKEN:
+            return False
+        return False
+
+    def cancel(self) -> None:
+        """Make the present or the next use of the stream fail."""
+        with suppress(OSError):
+            self.socket.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        self.socket.close()
+
+    def _broken(self, error: Exception) -> CallError:
+        self.close()
+        if isinstance(error, TimeoutError):
+            return no_answer()
+        return CallError(StatusCode.UNAVAILABLE, str(error))
 
 
 def _frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:

@@ -5,7 +5,6 @@ Calls never wait for it. Records are queued, and wait in the queue while the mas
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import lru_cache
@@ -14,14 +13,17 @@ from itertools import islice
 from msgspec import Struct
 from msgspec.structs import replace
 
+from tiflow.base.clock import Clock
 from tiflow.daemon.log import offer_records
 from tiflow.errors import escape
+from tiflow.sched.machine import Machine
 from tiflow.security.principal import MASTER, STRANGER, Principal
 
 UNKNOWN = "UNKNOWN"  #: outcome of a write that may have taken effect, for example because the caller disconnected
 LOST = "AuditLost"  #: method of the record whose `count` is the number of calls that did not fit into the queue
 GATHER_S = 0.05  #: records that arrive within this time wake the thread of the log only once
 BATCH_MAX = 500  #: records that are written without yielding to the event loop
+OFFERED_MAX = 100  #: records that the log takes at once; even the longest ones leave it room for other lines
 STOP_S_MAX = 5.0
 WINDOW_S = 60.0  #: identical records within this time are counted instead of repeated
 KINDS_MAX = 10_000  #: different records that are counted in a window
@@ -46,11 +48,12 @@ class QueuedLine(Struct, frozen=True, gc=False):
 
 
 class AuditLog:
-    """`position` returns the wall clock in milliseconds and the revision of the state."""
+    """Each record has the time of `clock`, and the revision of the state of `machine`."""
 
-    def __init__(self, name: str, position: Callable[[], tuple[int, int]]) -> None:
+    def __init__(self, name: str, clock: Clock, machine: Machine) -> None:
         self._own = Principal(MASTER, name)
-        self._position = position
+        self._clock = clock
+        self._machine = machine
         self._queue: deque[QueuedLine] = deque()
         self._written = 0
         self._lost = 0
@@ -121,8 +124,7 @@ class AuditLog:
         if len(self._queue) >= QUEUE_MAX:
             self._lost += entry.count
             return
-        at_ms, revision = self._position()
-        self._queue.append(replace(entry, at_ms=at_ms, revision=revision))
+        self._queue.append(replace(entry, at_ms=self._clock.now_ms(), revision=self._machine.state.revision))
         if self._timer is None and self._loop is not None:
             self._timer = self._loop.call_later(GATHER_S, self._keep_writing)
 
@@ -139,9 +141,14 @@ class AuditLog:
             self._write_batch()
 
     def _write_batch(self) -> None:
-        """docs/operate/security.md describes the fields."""
+        for _ in range(BATCH_MAX // OFFERED_MAX):
+            if not self._queue or not self._offer():
+                return
+
+    def _offer(self) -> bool:
+        """Pass the oldest records to the log, unless it is busy. docs/operate/security.md describes their fields."""
         records: list[dict[str, object]] = []
-        for number, entry in enumerate(islice(self._queue, BATCH_MAX), self._written + 1):
+        for number, entry in enumerate(islice(self._queue, OFFERED_MAX), self._written + 1):
             who = entry.principal
             fields = {
                 "number": number,
@@ -159,14 +166,15 @@ class AuditLog:
                 "count": entry.count,
             }
             records.append(fields)
-        if not records or not offer_records("audit", records):
-            return
+        if not offer_records("audit", records):
+            return False
         for _ in records:
             self._queue.popleft()
         self._written += len(records)
         if self._lost:
             lost, self._lost = self._lost, 0
             self._add(QueuedLine(self._own, "", LOST, "OK", count=lost))
+        return True
 
 
 def _text(text: str) -> str:
