@@ -7,7 +7,8 @@ import pytest
 
 import tiflow
 from tests.support.calls import steps_of
-from tests.support.cluster import SLOWDOWN, eventually
+from tests.support.cluster import SLOWDOWN, Cluster, eventually
+from tests.support.rest import Http
 from tests.support.work.durable import run, same
 from tiflow.errors import InvalidArgument
 from tiflow.testing import eager
@@ -142,7 +143,9 @@ def test_limits_count_the_calls_of_a_command(client: tiflow.Client, tmp_path: Pa
 
 
 @only_on_a_cluster
-def test_the_output_of_a_command_is_shown_and_logged(client: tiflow.Client, capfd: pytest.CaptureFixture[str]):
+def test_the_output_of_a_command_is_shown_and_logged(
+    client: tiflow.Client, cluster: Cluster, capfd: pytest.CaptureFixture[str]
+):
     echo = tiflow.command(["echo", "{item}"])
     echo.submit("submitted").result(LONG_S)
     eventually(lambda: "submitted" in capfd.readouterr().out)
@@ -150,4 +153,11 @@ def test_the_output_of_a_command_is_shown_and_logged(client: tiflow.Client, capf
     job = run.start(echo, "as a step")
     job.result(LONG_S)
     (step,) = steps_of(job).steps
-    assert (step.name, step.arguments) == ("echo", "item='as a step'")
+    assert (step.name, step.arguments, step.task) == ("echo", "item='as a step'", 1)
+    assert [(task.index, task.state) for task in job.tasks()] == [(0, "succeeded"), (1, "succeeded")]
+    assert [chunk.data for chunk in job.logs(step.task)] == [b"as a step\n"]
+    assert cluster.cli("job", "logs", job.id, check=True).stdout == "[step 1 echo] as a step\n"
+    assert cluster.cli("job", "logs", job.id, "--task", "1", check=True).stdout == "as a step\n"
+    http = Http.of(cluster)
+    assert http.all(f"jobs/{job.id}/tasks?page_size=1", "tasks", "index") == ["0", "1"]
+    assert http("GET", f"jobs/{job.id}/tasks/1")["attempts"][0]["exit_code"] == 0

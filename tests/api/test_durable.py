@@ -47,7 +47,7 @@ def result(function, *args):
 
 
 def suspended(job: tiflow.Job[Any], reason: str) -> None:
-    eventually(lambda: reason in "".join((info := job.info()).waiting) and not info.groups[0].running, within_s=30)
+    eventually(lambda: reason in "".join((info := job.info()).waiting) and not info.tasks.running, within_s=30)
 
 
 def test_a_job_continues_after_a_crash_and_a_wait_without_repeating_recorded_steps(client: tiflow.Client, log: Path):

@@ -39,7 +39,7 @@ def test_secrets_commands_and_jobs_follow_a_job(cluster: Cluster, receiver: Rece
     command = ["sh", "-c", 'echo "$TIFLOW_EVENT" > "$0"', tmp_path / "event.json"]
     stuck = start_command(client, ["true"], selectors=["gpu"], expires=0.01, on_failure=command)
 
-    assert [(result.group, result.state) for result in first.results(details=True)] == [("main", "succeeded")]
+    assert [(result.index, result.state) for result in first.results(details=True)] == [(0, "succeeded")]
     second = client.job(first.info().follow_up.id)
     assert [result.strip() for result in second.results()] == ["sent with the first job: Job first has finished"]
     eventually(lambda: second.info().follow_up.state == "succeeded")

@@ -114,7 +114,7 @@ def test_errors_say_why_there_is_no_stack(client: tiflow.Client, tmp_path: Path)
 
     with pytest.raises(FailedPrecondition, match="is a command"):
         command.stack()
-    with pytest.raises(NotFound, match="the group has 1 tasks"):
+    with pytest.raises(NotFound, match="the job has 1 tasks"):
         command.stack(1)
     with pytest.raises(FailedPrecondition, match="did not answer within 5 s"):
         eventually(lambda: not stopped.stack(), within_s=60)
@@ -122,5 +122,5 @@ def test_errors_say_why_there_is_no_stack(client: tiflow.Client, tmp_path: Path)
     command.wait()
     with pytest.raises(FailedPrecondition, match="has no running task"):
         command.stack()
-    with pytest.raises(FailedPrecondition, match=r"task main/0 of job .* is not running"):
+    with pytest.raises(FailedPrecondition, match=r"task 0 of job .* is not running"):
         command.stack(0)

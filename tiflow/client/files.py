@@ -7,6 +7,7 @@ from pathlib import Path
 
 from tiflow.errors import InvalidArgument, Unavailable
 from tiflow.rpc.to_executors import ExecutorChannels
+from tiflow.spec.model import MAIN_GROUP
 from tiflow.views.records import Ended, ExecutorInfo, JobInfo
 
 
@@ -14,7 +15,6 @@ from tiflow.views.records import Ended, ExecutorInfo, JobInfo
 class TaskFile:
     """An output file of a task. `Job.files` lists them."""
 
-    group: str  #: name of the task's group
     index: int  #: index of the task
     attempt: int  #: number of the attempt that wrote the file
     name: str  #: path relative to the directory of the task
@@ -28,7 +28,7 @@ class TaskFile:
         from tiflow.rpc.tiflow_pb2 import FetchRequest  # most commands do not need protobuf
 
         request = FetchRequest(
-            job_uid=self.job_uid, group=self.group, index=self.index, attempt=self.attempt, file=self.name
+            job_uid=self.job_uid, group=MAIN_GROUP, index=self.index, attempt=self.attempt, file=self.name
         )
         channels: ExecutorChannels = vars(self)["_channels"]
         return channels.read(self.address, request)
@@ -36,19 +36,19 @@ class TaskFile:
     def path_below(self, directory: Path, *, alone: bool) -> Path:
         """Return the path at which to save the file under a directory.
 
-        This is directory/name if the task is `alone`, otherwise directory/group/index/name.
+        This is directory/name if the task is `alone`, otherwise directory/index/name.
 
         Raises:
             InvalidArgument: The path would be outside of the directory, because of its name or a symbolic link.
         """
-        path = directory / self.name if alone else directory / self.group / str(self.index) / self.name
+        path = directory / self.name if alone else directory / str(self.index) / self.name
         if "\0" in self.name or not path.resolve().is_relative_to(directory.resolve()):
             raise InvalidArgument(f"{str(path)!r} is outside of {directory}; use a directory without symbolic links")
         return path
 
 
 class FileList(tuple[TaskFile, ...]):
-    """The output files of a job, sorted by group and task."""
+    """The output files of a job, sorted by task."""
 
     missing: tuple[str, ...] = ()  #: a message for each executor whose files are missing because it does not answer
 
@@ -70,7 +70,6 @@ def list_files(
             continue
         files += [
             TaskFile(
-                group=file.group,
                 index=file.index,
                 attempt=file.attempt,
                 name=file.name,
@@ -80,20 +79,20 @@ def list_files(
                 job_uid=job.uid,
             )
             for file in found
+            if file.group == MAIN_GROUP
         ]
-    newest: Counter[tuple[str, int]] = Counter()
+    newest: Counter[int] = Counter()
     for file in files:
-        newest[file.group, file.index] = max(newest[file.group, file.index], file.attempt)
-    files = [file for file in files if file.name and file.attempt == newest[file.group, file.index]]
+        newest[file.index] = max(newest[file.index], file.attempt)
+    files = [file for file in files if file.name and file.attempt == newest[file.index]]
     for file in files:
         vars(file)["_channels"] = channels  # not a field, because the fields are printed as JSON
-    listed = FileList(sorted(files, key=lambda file: (file.group, file.index, file.name)))
-    groups = job.spec.groups if job.spec is not None else ()
-    keeping = {group.name for group in groups if group.outputs}
+    listed = FileList(sorted(files, key=lambda file: (file.index, file.name)))
+    keeps_files = job.spec is not None and any(group.outputs for group in job.spec.groups)
     lost: Counter[str] = Counter()
-    if silent and keeping:
+    if silent and keeps_files:
         for ended in history:
-            if ended.executor in silent and ended.group in keeping:
+            if ended.executor in silent:
                 lost[silent[ended.executor]] += ended.stop - ended.start
     listed.missing = tuple(f"{why}, so the files of {tasks} tasks are missing" for why, tasks in lost.items())
     return listed

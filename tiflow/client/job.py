@@ -28,7 +28,7 @@ from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec import names
 from tiflow.spec.failures import describe
-from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX
+from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX, group_name
 from tiflow.spec.steps import StepFilter, StepState, check_signal_name, signal_token
 from tiflow.views.attempts import JobDetails, JobHistory, TaskStack
 from tiflow.views.records import Ended, JobEvent, JobInfo, TaskInfo
@@ -253,7 +253,6 @@ class Job(HasFuture[R_co]):
         self,
         index: int | None = None,
         *,
-        group: str = "",
         attempts: bool = False,
         ends: bool = False,
         from_ms: int = 0,
@@ -263,7 +262,6 @@ class Job(HasFuture[R_co]):
 
         Args:
             index: Only include this task. Default: all tasks.
-            group: Name of the task's group. Default: the first group.
             attempts: Also ask the executors for the timing and resource usage of each attempt. Adjacent attempts are
                 merged if there are more than 5,000.
             ends: Also read every recorded task completion. Unlike `JobHistory.tasks`, this list is complete.
@@ -274,16 +272,14 @@ class Job(HasFuture[R_co]):
             NotFound: The task does not exist.
         """
         call = self._client._masters.call
-        if index is not None and not group:
-            group = _first_group(self.info())
-        log = call(api.GetJobStory(self.id, group, index, self.uid))
+        log = call(api.GetJobStory(self.id, index, self.uid))
         history = JobHistory(self._events(), log.steps, log.omitted)
         if ends:
             history = replace(history, ends=tuple(task_ends(self)))
         if not attempts:
             return history
         if index is not None:
-            task = call(api.GetAttempts(self.id, group, index, self.uid))
+            task = call(api.GetAttempts(self.id, index, self.uid))
             return replace(history, attempts=task.attempts, missing=task.missing)
         timeline = call(api.GetTimeline(self.id, from_ms, to_ms, uid=self.uid))
         return replace(history, attempts=timeline.bars, attempts_omitted=timeline.omitted, missing=timeline.missing)
@@ -297,29 +293,26 @@ class Job(HasFuture[R_co]):
             events += page
         return events
 
-    def tasks(
-        self, *, group: str = "", state: str | Iterable[str] = "", start: int = 0, limit: int = 100
-    ) -> tuple[TaskInfo, ...]:
-        """List the tasks of the job with their states.
+    def tasks(self, *, state: str | Iterable[str] = "", start: int = 0, limit: int = 100) -> tuple[TaskInfo, ...]:
+        """List the tasks of the job with their states, in the order of their indexes.
+
+        Task 0 of a workflow is its function. A step that runs in a process of its own is the task with its number.
 
         Args:
-            group: Only list tasks of this group, in order of their indexes. Default: all groups, running tasks first.
-            state: Only list tasks in this state or these states, for example "failed". Requires `group` if the job
-                has several groups.
-            start: Index of the first task to list. Used together with `group`.
+            state: Only list tasks in this state or these states, for example "failed".
+            start: Index of the first task to list.
             limit: Maximum number of tasks.
 
         Raises:
-            NotFound: The group does not exist.
+            NotFound: The job is not a workflow, and has no task with the index `start`.
         """
         states = tuple(sorted(set(several(state))))
-        return self._client._masters.call(api.ListTasks(self.id, group, start, limit, own_task(), states, self.uid))
+        return self._client._masters.call(api.ListTasks(self.id, start, limit, own_task(), states, self.uid))
 
     def logs(
         self,
         index: int = 0,
         *,
-        group: str = "",
         attempt: int = 0,
         follow: bool = False,
         stream: str = "",
@@ -339,8 +332,7 @@ class Job(HasFuture[R_co]):
                 sys.stdout.buffer.write(chunk.data)
 
         Args:
-            index: Index of the task.
-            group: Name of the task's group. Default: the first group.
+            index: Index of the task. For a step of a workflow, this is `StepInfo.task`.
             attempt: Number of the attempt. Default: the latest one.
             follow: Wait for the task to start, and continue until it has ended.
             stream: "stdout" or "stderr". Default: both.
@@ -355,18 +347,11 @@ class Job(HasFuture[R_co]):
         """
         since_ms = round(_seconds(since, "since") * 1_000)
         job = self.info()
-        totals = {progress.name: progress.total for progress in job.groups}
-        group = group or _first_group(job)
-        if group not in totals and not job.durable:  # only the masters know the early steps of a long workflow
-            raise NotFound(f"group {group} of job {self.id} not found; its groups are {', '.join(totals)}")
-        if group in totals and not 0 <= index < totals[group]:
-            raise NotFound(
-                f"task {index} of group {group} of job {self.id} not found; the group has {totals[group]} tasks, "
-                "numbered from 0"
-            )
+        if index < 0 or (index >= job.total and not job.durable):
+            raise NotFound(f"task {index} of job {self.id} not found; the job has {job.total} tasks, numbered from 0")
         request = pb.LogsRequest(
             job_uid=job.uid,
-            group=group,
+            group=group_name(job.durable, index),
             index=index,
             attempt=attempt,
             follow=follow,
@@ -378,7 +363,7 @@ class Job(HasFuture[R_co]):
         )
         return read_logs(self._client._masters, self._client._executors, self.id, request)
 
-    def stack(self, index: int | None = None, *, group: str = "") -> TaskStack:
+    def stack(self, index: int | None = None) -> TaskStack:
         """Make a running Python task write the stacks of its threads to its stderr, and return a copy of them.
 
         The task's process receives the signal SIGURG, which Python's ``faulthandler`` handles, so this also works
@@ -386,13 +371,12 @@ class Job(HasFuture[R_co]):
 
         Args:
             index: Index of the task. Default: the first task that is running.
-            group: Name of the task's group. Default with `index`: the first group.
 
         Raises:
             NotFound: The task does not exist.
             FailedPrecondition: The task is not running, is a command, or did not answer within 5 seconds.
         """
-        return self._client._masters.call(api.GetStack(self.id, group, index, self.uid))
+        return self._client._masters.call(api.GetStack(self.id, index, self.uid))
 
     def files(self) -> FileList:
         """List the files that were kept by the job's `outputs` option. Use `TaskFile.read` to read a file.
@@ -432,7 +416,6 @@ class Job(HasFuture[R_co]):
     def retry(
         self,
         *,
-        group: str = "",
         tasks: Iterable[int] = (),
         same_version: bool = False,
         from_step: int | str | None = None,
@@ -447,8 +430,7 @@ class Job(HasFuture[R_co]):
         an executor to check that this version is compatible with the kept steps. `JobInfo.repair` shows the version.
 
         Args:
-            group: Only retry tasks of this group. Default: all.
-            tasks: Only retry the tasks with these indexes in `group`. Default: all tasks.
+            tasks: Only retry the tasks with these indexes. Default: all tasks.
             same_version: Continue a workflow with its existing code instead of the current version.
             from_step: Also repeat the step with this number or name, and all later steps. Child workflows, and calls
                 that had succeeded, get new idempotency keys. `"2.3"` continues the child workflow of step 2 at its
@@ -459,11 +441,11 @@ class Job(HasFuture[R_co]):
         Raises:
             FailedPrecondition: The job has not ended, has no task or step to retry, is incompatible with the current
                 version, or belongs to a client process. Nothing was changed.
-            InvalidArgument, NotFound: The job has no such group, task or step.
+            InvalidArgument, NotFound: The job has no such task or step.
         """
         ranges = tuple((index, index + 1) for index in sorted(set(tasks)))
         token = ids.new_uid(self._client._rng)  # generated once, so that a repeated request has no further effect
-        request = api.RetryJob(self.id, token, group, ranges, self.uid, same_version, from_step, dry_run)
+        request = api.RetryJob(self.id, token, ranges, self.uid, same_version, from_step, dry_run)
         return self._after_checks(request, progress)
 
     def upgrade(self, *, dry_run: bool = False, progress: bool = False) -> JobInfo:
@@ -541,12 +523,6 @@ def _seconds(value: Any, key: str) -> float:
     return value if value == math.inf else wait_ms(value, key) / 1_000
 
 
-def _first_group(job: JobInfo) -> str:
-    if not job.groups:
-        raise NotFound(f"job {job.id} has no tasks")
-    return job.groups[0].name
-
-
 def watch(job: Job[Any]) -> Iterator[JobInfo]:
     """Yield the state of a job now and after each change, until it has ended."""
     request = api.WatchJob(job.id, job.uid, NO_ROWS, waiter=own_task())
@@ -567,8 +543,8 @@ def task_ends(job: Job[Any]) -> Iterator[Ended]:
                 return
 
 
-def cursors(job: Job[Any]) -> dict[str, int]:
-    """Return, for each group, the index after the last task that was ever placed. Groups with 0 are omitted."""
+def placed_count(job: Job[Any]) -> int:
+    """See `JobUpdate.placed`."""
     request = api.WatchJob(job.id, job.uid, NO_ROWS)
     with closing(job._client._masters.stream(lambda: request)) as updates:
-        return {one.group: one.cursor for one in next(updates).placed}
+        return next(updates).placed

@@ -152,12 +152,12 @@ class EagerMasters:
                 return replace(job_info(state, job), error=full_error(state, job), spec=spec)
             case api.ListTasks():
                 job = self._look_at(request.id, request.uid)
-                infos = tasks.task_infos(state, job, request.group, request.start, request.limit, request.states)
+                infos = tasks.task_infos(state, job, request.start, request.limit, request.states)
                 return tuple(filter(None, infos))
             case api.GetArguments():
                 return self._arguments(self._find(request.id, request.uid))
             case api.GetJobStory():
-                return history.job_story(state, self._find(request.id, request.uid), request.group, request.index)
+                return history.job_story(state, self._find(request.id, request.uid), request.index)
             case api.JobEvents():
                 after = (request.after_revision, request.after_seq)
                 return history.event_page(state, self._find(request.id, request.uid), after, request.limit)

@@ -184,7 +184,7 @@ class Model:
         self.counts["calls moved to a task"] += any(call.failure for call in request.calls)
         kinds, has_lease = {one.spec.kind for one in request.finished}, process.fence in self._state().index.fences
         if CANCELED in kinds and has_lease:
-            calls = [step for step in steps_of(self._state(), process.uid).values() if step.group]
+            calls = [step for step in steps_of(self._state(), process.uid).values() if step.index]
             unknown = [step for step in calls if step.outcome is None or step.order > request.after]
             self.require(not unknown, "Canceled is raised before the calls have stopped", unknown)
         if CONTINUE in kinds and has_lease:
@@ -258,7 +258,7 @@ class Model:
         self.require(is_closed or job.deadline_at_ms, "a canceled job has unlimited time", job_id)
         if not (has_raised or is_closed):
             begun = [
-                step for step in steps.values() if step.group and not step.outcome and step.order >= cancel_order
+                step for step in steps.values() if step.index and not step.outcome and step.order >= cancel_order
             ]
             self.require(not begun, "a call begins between the cancel and Canceled", begun)
         for row in rows_of(state, job.uid) if job.uid not in state.index.chores_by_call else ():

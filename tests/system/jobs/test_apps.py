@@ -194,7 +194,7 @@ def test_the_command_line_shows_a_failed_call_and_a_misspelled_limit(cluster: Cl
     shown = cluster.cli("job", "get", "row").stdout
     assert version in shown
     assert "ValueError: row 17" in shown
-    assert "main/0" not in shown
+    assert "example: task" not in shown
     assert "no code declares" in cluster.cli("limit", "set", "rows/fial", "--rate", "1/s").stderr
     assert not cluster.cli("limit", "set", "rows/fail", "--rate", "1/s").stderr
 

@@ -100,8 +100,8 @@ def test_the_steps_say_which_partition_has_failed_and_the_steps_after_it_are_ski
     info = job.info(details=True)
     assert [(one.count, one.item) for one in info.errors.errors] == [(1, "region='asia'")]
     assert (info.errors.omitted, info.canceled) == (0, 0)
-    assert [(one.state, one.executor) for one in job.tasks(group="main", state=["skipped"])] == [("skipped", "")]
-    (task,) = job.tasks(group=asia.group, state=["failed"])
+    assert [(one.state, one.executor) for one in job.tasks(state=["skipped"])] == [("skipped", "")]
+    (task,) = job.tasks(start=asia.task, state=["failed"])
     assert (task.item, (task.duration_ms or 0) >= 500) == ("region='asia'", True)
     assert re.search(r'tiflow_tasks\w+\{[^}]*"skipped"[^}]*\} 1', cluster.get("m1"))
     shown = cluster.cli("job", "get", job.id).stdout

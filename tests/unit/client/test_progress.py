@@ -5,12 +5,12 @@ from types import SimpleNamespace
 import pytest
 
 from tiflow.client.display import progress
-from tiflow.views.records import GroupProgress, JobInfo, Progress
+from tiflow.views.records import JobInfo, Progress, TaskCounts
 
 
 def running(reported: Progress | None = None, *preparing: str) -> JobInfo:
-    groups = (GroupProgress("g", total=2, running=1, waiting=1),)
-    return JobInfo("j", state="running", type="python", groups=groups, progress=reported, preparing=preparing)
+    tasks = TaskCounts(total=2, running=1, waiting=1)
+    return JobInfo("j", state="running", type="python", tasks=tasks, progress=reported, preparing=preparing)
 
 
 def test_messages_are_printed_once_and_lines_become_rare(capsys, monkeypatch: pytest.MonkeyPatch):

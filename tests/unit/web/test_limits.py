@@ -84,7 +84,7 @@ def parse(keys: dict[str, Any]) -> None:
 def test_secrets_within_strings_are_masked(text: str, secret: str):
     spec = JobSpec("j", (GroupSpec("main", Command(("echo", text.format(secret)))),))
     shown = job_view(JobInfo("j", 1, "waiting", spec=spec)).spec
-    assert shown["groups"][0]["work"]["argv"] == ["echo", text.format(MASK)]
+    assert shown["tasks"]["work"]["argv"] == ["echo", text.format(MASK)]
 
 
 async def test_a_slow_bulk_action_tells_what_it_has_done(monkeypatch: pytest.MonkeyPatch):
@@ -106,7 +106,7 @@ async def test_a_slow_bulk_action_tells_what_it_has_done(monkeypatch: pytest.Mon
 
 async def test_each_part_of_results_and_logs_waits_for_its_turn():
     async def stream(request: Any, by: str) -> Any:
-        row = SimpleNamespace(row=0, group="g", start=0, stop=999, attempt=1, outcome="failed", error="", results=b"")
+        row = SimpleNamespace(row=0, start=0, stop=999, attempt=1, outcome="failed", error="", results=b"")
         if hasattr(request, "from_row"):
             yield SimpleNamespace(job=JobInfo("j", 1, "failed"), rows=[row][request.from_row :])
         else:

@@ -25,7 +25,6 @@ class JobDescription(Struct, frozen=True):
 class ResultRecord(Struct, frozen=True):
     """The outcome of a task: a `Result` without its exception, which cannot be serialized."""
 
-    group: str
     index: int
     value: Any
     error: str
@@ -39,6 +38,5 @@ class LogRecord(Struct, frozen=True):
     stream: str
     attempt: int
     data: str
-    group: str
     index: int
     at_ms: int | None  #: only with --timestamps

@@ -18,7 +18,7 @@ from tiflow.cli.common.output import echo, is_wide, json_line, note, print_recor
 from tiflow.cli.common.paths import OutputPath
 from tiflow.cli.job.records import ResultRecord
 from tiflow.cli.job.task_list import PAGE
-from tiflow.cli.job.text import cell, task_name
+from tiflow.cli.job.text import cell
 from tiflow.client.job import Job
 from tiflow.client.results import Result
 from tiflow.errors import InvalidArgument, NotFound, TiflowError
@@ -77,7 +77,7 @@ def results(job_id: str, output: str | None, unordered: bool, rerun_lost: bool) 
         else:
             states = set()
             for one in found:
-                print_record(_with_named_floats(one), task_name(one))
+                print_record(_with_named_floats(one), str(one.index))
                 states.add(_outcome(one))
     return 0 if states <= {"succeeded"} else 1
 
@@ -100,17 +100,15 @@ def _show_first(job: Job[Any], found: Iterator[Result]) -> set[str]:
 
 def show_results(job: Job[Any], found: Sequence[Result]) -> None:
     """Print results as a table, with their items."""
-    items: dict[tuple[str, int], str] = {}
-    for group, index in sorted((one.group, one.index) for one in found):
-        if (group, index) not in items:
-            with suppress(NotFound):  # the job no longer lists the group
-                page = job.tasks(group=group, start=index, limit=min(len(found), PAGE))
-                items |= {(task.group, task.index): task.item for task in page}
+    items: dict[int, str] = {}
+    for index in sorted(one.index for one in found):
+        if index not in items:
+            with suppress(NotFound):  # the job was deleted
+                page = job.tasks(start=index, limit=min(len(found), PAGE))
+                items |= {task.index: task.item for task in page}
     text = str if is_wide() else cell
-    rows = [
-        (one.group, one.index, text(items.get((one.group, one.index)) or "-"), _value(one, text)) for one in found
-    ]
-    print_table(("GROUP", "TASK", "ITEM", "RESULT"), rows, wide=() if any(items.values()) else ["ITEM"])
+    rows = [(one.index, text(items.get(one.index) or "-"), _value(one, text)) for one in found]
+    print_table(("TASK", "ITEM", "RESULT"), rows, wide=() if any(items.values()) else ["ITEM"])
 
 
 def _value(result: Result, text: Callable[[Any], str]) -> str:
@@ -150,7 +148,7 @@ def explaining(job: Job[Any]) -> Iterator[None]:
 
 
 def _record(result: Result, value: Any) -> ResultRecord:
-    return ResultRecord(result.group, result.index, value, result.error, result.attempt, result.state)
+    return ResultRecord(result.index, value, result.error, result.attempt, result.state)
 
 
 def _with_named_floats(result: Result) -> ResultRecord:
@@ -196,6 +194,6 @@ def write_results(file: IO[bytes], results: Iterable[Result]) -> set[str]:
         if file is sys.stdout.buffer:
             file.flush()  # a program that reads from a pipe gets each result immediately
         if _outcome(result) == "failed" and "failed" not in states:
-            echo(f"warning: results are missing; first: {result.group}/{result.index}: {result.error}", err=True)
+            echo(f"warning: results are missing; first: task {result.index}: {result.error}", err=True)
         states.add(_outcome(result))
     return states

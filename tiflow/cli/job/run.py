@@ -230,7 +230,7 @@ def _show_check(info: JobInfo) -> None:
     for one in info.explanations:
         if one.cause == "placement":
             room = f"{one.candidates} of {one.executors} executors have room"
-            echo(f"{one.group}: {room}, so the first task would start at once")
+            echo(f"{room}, so the first task would start at once")
         else:
             echo(one.summary)
 
@@ -245,7 +245,7 @@ def _wait(job: Job[Any], prints_logs: bool) -> JobInfo:
                 from tiflow.cli.job.log_printer import LogPrinter
 
                 with explaining(job):
-                    LogPrinter(job, names_tasks=info.total > 1).follow_tasks(info, "", (), from_first=True)
+                    LogPrinter(job, names_tasks=info.total > 1).follow_tasks(info, (), from_first=True)
         return job.wait(progress=not given().quiet)
     except KeyboardInterrupt:
         echo(

@@ -1,12 +1,8 @@
 """Text that several job commands print."""
 
 from tiflow.cli.common.output import is_wide, plural, span, when
-from tiflow.cli.common.tasks import Task
-from tiflow.client.results import Result
 from tiflow.errors import escape
-from tiflow.views.attempts import Attempt, ErrorGroup, TaskStack
-from tiflow.views.records import Acknowledged, JobInfo, Progress, RunInfo, TaskInfo
-from tiflow.views.steps import StepInfo
+from tiflow.views.records import Acknowledged, JobInfo, Progress, RunInfo
 
 CELL_CHARS = 80
 _OUTCOMES = {"succeeded": "succeeded", "failed": "failed", "canceled": "was canceled"}
@@ -50,10 +46,6 @@ def took(info: JobInfo | RunInfo) -> str:
     if info.ended_at_ms is None or not info.submitted_at_ms:
         return "-"
     return span((info.ended_at_ms - info.submitted_at_ms) / 1_000)
-
-
-def task_name(task: Attempt | ErrorGroup | Result | StepInfo | TaskStack | Task | TaskInfo) -> str:
-    return f"{task.group}/{task.index}"
 
 
 def cell(value: object) -> str:

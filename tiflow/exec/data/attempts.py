@@ -45,9 +45,9 @@ _USED_BYTES = """SELECT (page_count - freelist_count) * page_size
     FROM pragma_page_count, pragma_freelist_count, pragma_page_size"""
 _DROP_OLDEST = "DELETE FROM attempts WHERE rowid < (SELECT min(rowid) + 256 FROM attempts)"
 #: the fields of `Attempt` after the executor
-_EACH = """grp, start, tasks, attempt, outcome, placed_ms, started_ms, ended_ms, run_us / tasks / 1e3,
+_EACH = """start, tasks, attempt, outcome, placed_ms, started_ms, ended_ms, run_us / tasks / 1e3,
     nullif(cpu_us, 0) / tasks / 1e6, nullif(memory_bytes, 0), exit_code, reason, gpus"""
-_MERGED = "'', 0, sum(tasks), 0, outcome, min(placed_ms), min(started_ms), max(ended_ms)"
+_MERGED = "0, sum(tasks), 0, outcome, min(placed_ms), min(started_ms), max(ended_ms)"
 _OF_JOB = "FROM attempts WHERE job = ? AND cluster = ?"  # another cluster may have used the same uid
 
 log = structlog.get_logger()

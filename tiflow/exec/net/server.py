@@ -111,7 +111,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         except (FileNotFoundError, PermissionError):
             what = f"file {request.file}" if request.file else "result"
             raise NotFound(
-                f"{what} of task {request.index} of group {request.group} of the job with uid {request.job_uid},"
+                f"{what} of task {request.index} of the job with uid {request.job_uid},"
                 f" attempt {request.attempt}, not found on this executor"
             ) from None
         with file:
@@ -191,7 +191,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         except OSError as error:
             raise Unavailable(str(error)) from None
         if hashlib.sha256(data).hexdigest() != request.sha256:
-            raise NotFound(f"result of task {task.index} of group {task.group} not found in the shared store")
+            raise NotFound(f"result of task {task.index} not found in the shared store")
         return data
 
     def _attempt(self, request: pb.LogsRequest) -> int:
@@ -207,7 +207,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
             if newest or running:
                 return max(newest, running)
         raise NotFound(
-            f"log of task {request.index} of group {request.group} of the job with uid {request.job_uid} not found on"
+            f"log of task {request.index} of the job with uid {request.job_uid} not found on"
             " this executor: the task ran on another executor, or wrote nothing"
         )
 

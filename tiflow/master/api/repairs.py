@@ -90,8 +90,8 @@ class RepairService:
             return replace(job_info(state, job), repair=Repair(repairs.version_of(state, job)))
         if job.owner:
             await self._refuse_child(job)
-        if request.group or request.tasks:
-            raise FailedPrecondition(f"job {job_id} can only continue as a whole; do not specify a group or tasks")
+        if request.tasks:
+            raise FailedPrecondition(f"job {job_id} can only continue as a whole; do not specify tasks")
         if job.outcome is not None and job.phase is not Phase.SUCCEEDED:
             await self._unarchive_with_children(job)
             state, job = await self._context.find(self._context.state, job_id, job.uid)

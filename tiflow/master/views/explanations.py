@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from tiflow.base.terminal import size, span
 from tiflow.base.values import show_duration
-from tiflow.master.views.jobs import group_name, task_counts
-from tiflow.master.work.locations import MAIN_GROUP, location_of
+from tiflow.master.views.jobs import task_counts
+from tiflow.master.work.locations import location_of
 from tiflow.master.work.outcomes import limit_text
 from tiflow.sched.actions.lookup import find_project, options_of, template_of
 from tiflow.sched.actions.quotas import memory_quota
@@ -54,7 +54,7 @@ class _Held(NamedTuple):
 class _Subject(NamedTuple):
     """The tasks that an explanation is about."""
 
-    group: str
+    step: str
     waiting: int
     total: int
     text: str  #: what the summary begins with
@@ -66,8 +66,8 @@ def explain_job(state: State, conditions: Conditions, job: Call, clock: Clock) -
     counts = task_counts(state, job)
     if job.outcome is not None or job.stop is not None:
         return
-    text = f"{counts.name}: {counts.waiting} of {counts.total} tasks wait: "
-    subject = _Subject(counts.name, counts.waiting, counts.total, text)
+    text = f"{counts.waiting} of {counts.total} tasks wait: "
+    subject = _Subject("", counts.waiting, counts.total, text)
 
     if job.is_paused:
         if counts.waiting:
@@ -84,12 +84,12 @@ def explain_job(state: State, conditions: Conditions, job: Call, clock: Clock) -
 
 def explain_no_room(job: Call, reason: str) -> Explanation:
     """Explain that a job or a running task is waiting for room in its project's quota."""
-    return _held_explanation(_Subject(group_name(job), 0, job.count, "no room: "), _Held("room", reason, "room"))
+    return _held_explanation(_Subject("", 0, job.count, "no room: "), _Held("room", reason, "room"))
 
 
 def _held_explanation(subject: _Subject, held: _Held) -> Explanation:
     return Explanation(
-        subject.group,
+        subject.step,
         subject.waiting,
         subject.total,
         held=held.text,
@@ -194,8 +194,8 @@ def _explain_workflow(
             by_function.setdefault(call.request.function, []).append(call)
     for call, *others in islice(by_function.values(), STEP_CALLS_MAX):
         step, count = state.steps.get((job.uid, call.position)), 1 + len(others)
-        name = MAIN_GROUP if step is None else step.spec.name
-        of_steps = _Subject(MAIN_GROUP, count, count, f"{name}: {count} of {count} tasks wait: ")
+        name = "step" if step is None else step.spec.name
+        of_steps = _Subject(name, count, count, f"{name}: {count} of {count} tasks wait: ")
         yield from _explain_call(state, conditions, call, of_steps, clock)
 
     if job.phase is Phase.SUSPENDED:
@@ -257,7 +257,7 @@ def _explain_queued(
     reason = text if unmet is None else _sentence(unmet, len(alive))
 
     explanation = Explanation(
-        subject.group,
+        subject.step,
         subject.waiting,
         subject.total,
         held="",
@@ -389,7 +389,7 @@ def _conditions(
     if options.max_per_executor:
         yield (
             "max-per-executor",
-            f"fewer than {options.max_per_executor} tasks of the group",
+            f"fewer than {options.max_per_executor} tasks of the job",
             Reason.MAX_PER_EXECUTOR,
             None,
         )

@@ -9,11 +9,10 @@ from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import InvalidArgument
 from tiflow.master.views import task_states
-from tiflow.master.views.jobs import check_task, group_name
+from tiflow.master.views.jobs import check_task
 from tiflow.master.views.results import task_error
 from tiflow.master.views.task_states import STATE_NAMES, Cell, Task
 from tiflow.master.views.values import TaskValues
-from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.sched.state.calls import Call, Kind, Phase
 from tiflow.sched.state.parts import CHUNK_ITEMS
 from tiflow.sched.state.state import State
@@ -23,13 +22,13 @@ LIST_MAX = 1_000  #: entries of one page of a list
 
 
 def task_infos(
-    state: State, job: Call, group: str = "", start: int = 0, limit: int = 0, states: Collection[str] = ()
+    state: State, job: Call, start: int = 0, limit: int = 0, states: Collection[str] = ()
 ) -> Iterator[TaskInfo | None]:
     """Yield a page of tasks; see `api.ListTasks`. The state may change between two values. None is yielded after each
     chunk, so that the caller can also pause during a long search.
 
     Raises:
-        InvalidArgument, NotFound: A state, the group or the first task does not exist.
+        InvalidArgument, NotFound: A state or the first task does not exist.
         Unavailable: The job has left the state in the meantime.
     """
     unknown = set(states) - set(STATE_NAMES)
@@ -37,33 +36,29 @@ def task_infos(
         names = ", ".join(dict.fromkeys(STATE_NAMES))
         raise InvalidArgument(f"state = {min(unknown)[:40]!r}: must be one of {names}")
     job = task_states.present_job(state, job)
-    groups = [group or group_name(job)]
-    is_of_steps = job.kind is Kind.WORKFLOW and group == MAIN_GROUP  # not every number is a task there
-    check_task(state, job, groups[0], -1 if is_of_steps or not (group or start) else start)
-    if job.kind is Kind.WORKFLOW and not (group or start):
-        groups.append(MAIN_GROUP)
+    if start and job.kind is not Kind.WORKFLOW:  # in a workflow, not every number is a task
+        check_task(state, job, start)
 
     values, left = TaskValues(state, job), min(limit or 100, LIST_MAX)
-    for name in groups:
-        for chunk in range(start // CHUNK_ITEMS, task_states.chunk_count(state, job, name)):
-            job = task_states.present_job(state, job)
-            for task in task_states.tasks_of_chunk(state, job, name, max(start, chunk * CHUNK_ITEMS), left, states):
-                left -= 1
-                yield task_info(state, job, task, values)
-            if not left:
-                return
-            yield None
+    for chunk in range(start // CHUNK_ITEMS, task_states.chunk_count(state, job)):
+        job = task_states.present_job(state, job)
+        for task in task_states.tasks_of_chunk(state, job, max(start, chunk * CHUNK_ITEMS), left, states):
+            left -= 1
+            yield task_info(state, job, task, values)
+        if not left:
+            return
+        yield None
 
 
 async def list_tasks(
-    state: State, job: Call, group: str = "", start: int = 0, limit: int = 0, states: Collection[str] = ()
+    state: State, job: Call, start: int = 0, limit: int = 0, states: Collection[str] = ()
 ) -> list[TaskInfo]:
     """Return the page that `task_infos` yields."""
-    return [info async for info in in_slices(task_infos(state, job, group, start, limit, states)) if info is not None]
+    return [info async for info in in_slices(task_infos(state, job, start, limit, states)) if info is not None]
 
 
 def task_info(state: State, job: Call, task: Task, values: TaskValues) -> TaskInfo:
-    info = TaskInfo(task.group, task.index, STATE_NAMES[task.cell], item=values.item(task.group, task.index))
+    info = TaskInfo(task.index, STATE_NAMES[task.cell], item=values.item(task.index))
     if task.call is not None:
         return _with_call(state, info, task.call)
     if task.result is None:
@@ -75,7 +70,7 @@ def task_info(state: State, job: Call, task: Task, values: TaskValues) -> TaskIn
         reason = task_error(state, job, result, task.index)
     elif task.cell is Cell.SKIPPED:
         reason = "a step that it depends on has failed"
-    info = replace(info, reason=reason, result=values.result(task.group, task.index, result))
+    info = replace(info, reason=reason, result=values.result(task.index, result))
     if not result.attempts:
         return info
 
@@ -106,16 +101,11 @@ def executor_name(state: State, uid: str) -> str:
     return uid if executor is None else executor.name
 
 
-async def get_grid(state: State, job: Call, name: str) -> tuple[int, bytes]:
-    """See `api.GetGrid`. Raises NotFound, Unavailable."""
-    name = name or group_name(job)
-    check_task(state, job, name, -1)
-    if name != group_name(job):
-        raise InvalidArgument(f"group = {name}: has the steps of a workflow, which have no grid; list the steps")
-
+async def get_grid(state: State, job: Call) -> tuple[int, bytes]:
+    """See `api.GetGrid`. Raises Unavailable."""
     count, chunks = task_states.task_count(state, job), []
     async for first in in_slices(range(0, count, CHUNK_ITEMS)):
-        cells = task_states.cells_of_chunk(state, task_states.present_job(state, job), name, first)
+        cells = task_states.cells_of_chunk(state, task_states.present_job(state, job), first)
         size = min(CHUNK_ITEMS, count - first)
         chunks.append(task_states.packed_cells(cells, size))
     return count, await offload(lambda: gzip.compress(b"".join(chunks), 6, mtime=0))

@@ -9,7 +9,6 @@ from tiflow.base.counting import has_more_values
 from tiflow.base.masking import masked_text
 from tiflow.master.views.task_states import last_pages, rows_between
 from tiflow.master.work import payloads, steps
-from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.outcomes import decode_result
 from tiflow.python import texts
 from tiflow.sched.actions import results
@@ -57,10 +56,10 @@ class TaskValues:
         self._block: list[Raw] = []
         self._failure_pages: list[Page] | None = None
 
-    def item(self, group: str, index: int) -> str:
+    def item(self, index: int) -> str:
         """Return `TaskInfo.item`; "" if the items are in blobs, which `item_pages` reads."""
         job = self._job
-        if job.kind is Kind.WORKFLOW and group == MAIN_GROUP:
+        if job.kind is Kind.WORKFLOW and index:
             step = self._state.steps.get((job.uid, index))
             return "" if step is None else step.spec.arguments or ""
         if job.kind is Kind.SUBMISSIONS:
@@ -102,11 +101,11 @@ class TaskValues:
                 return masked_text(item_text(item)[: texts.SEARCHED_CHARS])[:TEXT_CHARS_MAX]
         return ""
 
-    def result(self, group: str, index: int, result: Result) -> str:
+    def result(self, index: int, result: Result) -> str:
         """Return `TaskInfo.result`."""
         if result.outcome.code is not Code.SUCCEEDED or not result.outcome.values or self._state.is_expired:
             return ""
-        if self._job.kind is Kind.WORKFLOW and group == MAIN_GROUP:
+        if self._job.kind is Kind.WORKFLOW and index:
             step = self._state.steps.get((self._job.uid, index))
             return "" if step is None else step_result(steps.step_of(self._state, step), show_values=True)
         if not self._spec.show_values or not isinstance(self._spec.work, Python):

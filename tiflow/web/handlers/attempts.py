@@ -17,7 +17,7 @@ async def get_task(call: Call) -> TaskAttempts:
     index = call.path["index"]
     if not (index.isascii() and index.isdigit() and len(index) <= 15):
         raise NotFound(f"task {index[:40]} not found; tasks are numbered from 0")
-    return await call.ask(api.GetAttempts(call.path["id"], call.path["group"], int(index)))
+    return await call.ask(api.GetAttempts(call.path["id"], int(index)))
 
 
 async def list_placed(call: Call) -> PlacedTasks:

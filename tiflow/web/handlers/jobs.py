@@ -29,7 +29,7 @@ from tiflow.spec.model import JobSpec
 from tiflow.spec.names import id_prefix, name_of_job
 from tiflow.spec.validate import check_job
 from tiflow.views.job_filter import STATES, JobFilter, parse_states
-from tiflow.views.records import STEP_INDEXES, STEP_TASKS, JobEvent, JobInfo, JobPage, ScheduleInfo, TaskInfo
+from tiflow.views.records import JobEvent, JobInfo, JobPage, ScheduleInfo, TaskInfo
 from tiflow.web.engine import OUR_STATES, EngineJob, Job, job_view, our_filter, spec_of
 from tiflow.web.route import PAGE_SIZE_MAX, Call, Empty, Paging, Parameters, convert
 
@@ -63,10 +63,9 @@ class JobQuery(Wait, frozen=True):
 
 
 class TaskFilter(Paging, frozen=True):
-    group: str = ""
     state: tuple[Literal["waiting", "placed", "running", "succeeded", "failed", "canceled", "skipped"], ...] = ()
     executor: str = ""
-    start: Annotated[api.Count, Meta(description="the first index; needs `group`")] = 0
+    start: Annotated[api.Count, Meta(description="the first index")] = 0
 
 
 class ScheduleSettings(Parameters, frozen=True):
@@ -303,36 +302,18 @@ async def wait_for_end(call: Call, id: str, uid: int, wait_ms: int) -> None:
 
 
 async def list_tasks(call: Call) -> Tasks:
-    """Return a page of tasks from a single group. The function of a workflow comes before its steps."""
+    """Return a page of tasks. Task 0 of a workflow is its function, and its other tasks are steps."""
     id, query = call.path["id"], call.query
-    group, start = call.position(tuple[str, api.Count], (query.group, query.start))
+    (start,) = call.position(tuple[api.Count], (query.start,))
     job = await call.ask(api.GetJob(id))
-    totals = {one.name: one.total for one in job.groups}
-    if job.durable:
-        totals[STEP_TASKS.name] = STEP_INDEXES
-    if query.group and query.group not in totals:
-        raise InvalidArgument(f"group = {query.group[:128]!r}: must be one of {', '.join(list(totals)[:20])}")
-    names = [name for name, total in totals.items() if total and query.group in ("", name)]
-    if group in names:
-        del names[: names.index(group)]
-    if query.start and not query.group:
-        raise InvalidArgument(f"start = {query.start}: needs a group, one of {', '.join(list(totals)[:20])}")
-    if not names:
-        return Tasks([], "")
     limit = PAGE_SIZE_MAX if query.executor else query.size
-    if names[0] != group:
-        start = 0
-    read = await call.ask(api.ListTasks(id, names[0], start, limit, states=tuple(set(query.state))))
+    read = await call.ask(api.ListTasks(id, start, limit, states=tuple(set(query.state))))
     found = [one for one in read if query.executor in ("", one.executor)]
-    stop = read[-1].index + 1 if len(read) == limit else totals[names[0]]
-    stop = found[query.size].index if len(found) > query.size else stop
-    if stop < totals[names[0]]:
-        position = (names[0], stop)
-    elif len(names) > 1:
-        position = (names[1], 0)
-    else:
-        position = None
-    return Tasks(found[: query.size], call.page_token(position) if position else "")
+    if len(found) > query.size:
+        return Tasks(found[: query.size], call.page_token((found[query.size].index,)))
+    if len(read) == limit and (job.durable or read[-1].index + 1 < job.total):
+        return Tasks(found, call.page_token((read[-1].index + 1,)))
+    return Tasks(found, "")
 
 
 async def list_events(call: Call) -> Events:

@@ -18,7 +18,7 @@ from tiflow.web.handlers.jobs import find_jobs
 from tiflow.web.route import Call, Parameters
 
 JOBS_MAX, HITS_MAX = 6, 6
-_TASK = re.compile(r"([^/]+)(?:/(?:([^/]+)/)?([0-9]{1,9}))?")
+_TASK = re.compile(r"([^/]+)(?:/([0-9]{1,9}))?")
 
 
 class Summary(Overview, frozen=True, kw_only=True):
@@ -31,7 +31,7 @@ class Summary(Overview, frozen=True, kw_only=True):
 
 
 class Search(Parameters, frozen=True):
-    q: Annotated[str, Meta(max_length=300, description="a part of a name, or a task as `JOB/[GROUP/]INDEX`")] = ""
+    q: Annotated[str, Meta(max_length=300, description="a part of a name, or a task as `JOB/INDEX`")] = ""
 
 
 class Hit(Struct, frozen=True):
@@ -61,9 +61,9 @@ async def search(call: Call) -> Hits:
         with suppress(NotFound, InvalidArgument, Unavailable):
             job = await call.ask(api.GetJob(named[1]))
             exact.append(Hit("job", job.id, job.state, job.call))
-            if named[3] and job.groups:
-                (task,) = await call.ask(api.ListTasks(job.id, named[2] or job.groups[0].name, int(named[3]), 1))
-                exact.insert(0, Hit("task", f"{job.id}/{task.group}/{task.index}", task.state, task.item))
+            tasks = await call.ask(api.ListTasks(job.id, int(named[2]), 1)) if named[2] else ()
+            if tasks and tasks[0].index == int(named[2]):
+                exact.insert(0, Hit("task", f"{job.id}/{tasks[0].index}", tasks[0].state, tasks[0].item))
     page = await find_jobs(call, JobFilter(q=text), 0, HITS_MAX)
     unsorted = await call.ask(api.ListExecutors())
     executors = sorted(unsorted, key=lambda one: (one.name, one.incarnation))

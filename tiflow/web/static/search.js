@@ -10,9 +10,9 @@ import { State, dialog } from "./ui.js";
 const TYPING_MS = 120;
 
 function go({ kind, name }) {
-  const [job, group, index] = name.split("/");
+  const [job, index] = name.split("/");
   const special = {
-    task: taskHref(job, group, index),
+    task: taskHref(job, index),
     schedule: href("schedules", name),
     more: href("jobs", "", { q: name }),
   };

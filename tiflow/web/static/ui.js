@@ -64,12 +64,6 @@ export function Bar({ parts, total }) {
 export const Meter = ({ parts, total, title, children }) =>
   html`<span class="meter"><${Bar} parts=${parts} total=${total} /><span title=${title}>${children}</span></span>`;
 
-/** Return the numbers of tasks of a job by state, in the form of a group. */
-export function countsOf(job) {
-  const keys = ["total", "succeeded", "failed", "canceled", "skipped", "running", "waiting", "cpu_s"];
-  return Object.fromEntries(keys.map((key) => [key, sum(job.groups, (group) => group[key])]));
-}
-
 export const isWorkflow = (job) => job.type === "workflow";
 
 /** Return the main reason why the tasks of a job wait, without their number. */

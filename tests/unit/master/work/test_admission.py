@@ -128,7 +128,7 @@ def test_the_scheduler_acts_on_the_options():
     job = start(cluster, SPECS["all kinds of options"])
     found = options_of(cluster.state, job)
     assert (job.priority, found.retries, found.timeout_ms, found.resources) == (7, 3, 9_000, (("cpu", 2_000),))
-    assert sorted(cluster.state.limits) == ["default:job:job/main", "default:per-item"]
+    assert sorted(cluster.state.limits) == ["default:job:job", "default:per-item"]
 
 
 def test_jobs_that_differ_in_their_tasks_and_job_options_share_a_template_that_is_checked_once(monkeypatch):
@@ -305,6 +305,15 @@ def test_an_idempotency_key_is_recognized_after_its_receipt_was_dropped():
         start(cluster, spec, f"{KEY}=8")
 
 
+def test_a_repeat_without_its_receipt_does_not_make_the_client_generate_another_id():
+    cluster, spec = Cluster(receipts_max=1), JobSpec(new_id("f", Random(1), WALL_MS), (GROUP,))
+    start(cluster, spec, f"{KEY}#1")
+    start(cluster, JobSpec("other", (GROUP,)))
+
+    with pytest.raises(FailedPrecondition, match="cannot tell whether the job has already run"):
+        start(cluster, spec, f"{KEY}#1")
+
+
 def test_an_id_that_has_joined_a_job_does_not_start_the_work_again():
     cluster = Cluster()
     cluster.join()
@@ -331,7 +340,7 @@ def test_a_copy_has_its_own_concurrency():
     job = start(cluster, job_file(items=["a"], concurrency=1))
     admitted = admission.admit_copy(job, payloads.spec_of(cluster.state, job), "copy", "bob")
     cluster.run(admission.start, admitted, admission.token_of("copy", cluster.now_ms, "copy"))
-    assert sorted(cluster.state.limits) == ["default:job:copy/main", "default:job:job/main"]
+    assert sorted(cluster.state.limits) == ["default:job:copy", "default:job:job"]
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from tiflow.master.views.jobs import job_state
 from tiflow.master.views.results import ended_of, results_from
-from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.master.work.outcomes import error_text
 from tiflow.rpc.api import CallsOfJob
 from tiflow.sched.actions import calls, inputs
@@ -111,9 +110,7 @@ class FollowedJob:
             _decode_one_small_result(results)
         except ValueError:
             return False
-        self._early.append(
-            Ended(MAIN_GROUP, call.position, call.position + 1, call.attempt, "succeeded", results=results)
-        )
+        self._early.append(Ended(call.position, call.position + 1, call.attempt, "succeeded", results=results))
         self.delivered.add(call.uid)
         self.feed.due[self.uid] = self
         self.feed.wake(True)
@@ -188,7 +185,7 @@ class FollowedJob:
             return []  # the job is being stopped, and its last news says why
         name = "canceled" if outcome.code is Code.CANCELED else "succeeded"
         rows = ended_of(state, part, result, 0)
-        return rows or [Ended(MAIN_GROUP, result.position, result.position + result.count, 0, name)]
+        return rows or [Ended(result.position, result.position + result.count, 0, name)]
 
 
 def _because_of_input(state: State, part: Call) -> Outcome | None:

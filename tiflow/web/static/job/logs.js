@@ -7,7 +7,7 @@ import { isVisible } from "../browser.js";
 import { countIn, here, withQuery, withSession } from "../route.js";
 import { Output, Terminal, linesOf } from "../terminal.js";
 import { Command, Empty, Loading, Note, State, Table, Time, isWorkflow, loaded } from "../ui.js";
-import { GroupSelect, NoTasks, executorLink, useGroup } from "./tasks.js";
+import { NoTasks, executorLink } from "./tasks.js";
 
 const TAIL_BYTES = 256 << 10;
 const TAIL_BYTES_MAX = 2 << 20;
@@ -167,8 +167,8 @@ const usageOf = ({ cpu_s, memory_bytes }) =>
 const endOf = ({ reason, exit_code }) => reason || (exit_code !== null && `exit code ${exit_code}`);
 
 function Attempts({ attempts, chosen }) {
-  const link = ({ group, attempt }) =>
-    html`<a data-row href=${here({ group, task: chosen.index, attempt })} aria-current=${attempt === chosen.attempt}>
+  const link = ({ attempt }) =>
+    html`<a data-row href=${here({ task: chosen.index, attempt })} aria-current=${attempt === chosen.attempt}>
       Attempt ${attempt}
     </a>`;
   const measured = (one, text) => (one.ended_at_ms ? text : "–");
@@ -185,17 +185,16 @@ function Attempts({ attempts, chosen }) {
   return html`<${Table} label="Attempts" columns=${columns} rows=${attempts} id=${(one) => one.attempt} />`;
 }
 
-function Task({ job, group, index, query }) {
-  const answer = useData(pathOf("jobs", job.id, `tasks/${group.name}/${index}`), untilEnd(job));
+function Task({ job, index, query }) {
+  const answer = useData(pathOf("jobs", job.id, `tasks/${index}`), untilEnd(job));
   return loaded(answer, ({ task, attempts, missing }) => {
     const attempt = attempts.find((one) => `${one.attempt}` === query.attempt) ?? attempts.at(-1) ?? task;
     if (!attempts.length && !["succeeded", "failed"].includes(task.state)) {
-      return html`<${Empty} title="Task ${group.name}/${index} has not run">
+      return html`<${Empty} title="Task ${index} has not run">
         It is ${task.state}. ${capital(task.reason)}
       <//>`;
     }
     const path = withQuery(pathOf("jobs", job.id, "logs"), {
-      group: group.name,
       task: index,
       attempt: attempt.attempt,
       stream: query.stream,
@@ -211,7 +210,7 @@ function Task({ job, group, index, query }) {
         <${Toggle} name="follow" label="Follow" />
         <${Toggle} name="wrap" label="Wrap" />
         <a class="button last" href=${withSession(urlOf(path))}
-          download="${job.id}-${group.name}-${index}.log">Download</a>
+          download="${job.id}-${index}.log">Download</a>
       </div>
       <${Log} key=${path} path=${path} query=${query} attempt=${attempt} />`;
   });
@@ -223,31 +222,29 @@ const WorkflowLog = ({ job, query }) =>
       <p class="muted">The output of the workflow and of its plain calls. Open another step to see its output.</p>
       <span class="last"><${Command} text="tiflow job logs ${job.id}" /></span>
     </div>
-    <${Task} job=${job} group=${job.groups[0]} index=${0} query=${query} />`;
+    <${Task} job=${job} index=${0} query=${query} />`;
 
 export function Logs({ job, query }) {
   if (!isWorkflow(job)) return html`<${TaskLog} job=${job} query=${query} />`;
-  const isOwn = [undefined, job.groups[0].name].includes(query.group);
-  if (isOwn) return html`<${WorkflowLog} job=${job} query=${query} />`;
-  return html`<${Task} job=${job} group=${{ name: query.group }} index=${countIn(query.task)} query=${query} />`;
+  const index = countIn(query.task);
+  if (!index) return html`<${WorkflowLog} job=${job} query=${query} />`;
+  return html`<${Task} job=${job} index=${index} query=${query} />`;
 }
 
 function TaskLog({ job, query }) {
-  const group = useGroup(job, query);
-  const hadFailures = useRef(group?.failed).current;
-  const showsFirstFailure = group && hadFailures && !query.task;
-  const filter = { group: group?.name, state: "failed", page_size: 1 };
+  const hadFailures = useRef(job.tasks.failed).current;
+  const showsFirstFailure = hadFailures > 0 && !query.task;
+  const filter = { state: "failed", page_size: 1 };
   const failed = useData(showsFirstFailure && withQuery(pathOf("jobs", job.id, "tasks"), filter));
   const isLoading = showsFirstFailure && !failed.data && !failed.error;
-  if (!group || (query.group && query.group !== group.name)) return html`<${NoTasks} job=${job} />`;
+  if (!job.tasks.total) return html`<${NoTasks} job=${job} />`;
   const index = countIn(query.task ?? failed.data?.tasks[0]?.index);
   return html`<div class="toolbar">
-      <${GroupSelect} job=${job} group=${group} />
       <label class="toggle">
-        Task <${Field} name="task" label="Task" type="number" required min="0" max=${group.total - 1}
-          value=${index} also=${{ group: group.name, attempt: "" }} />
+        Task <${Field} name="task" label="Task" type="number" required min="0" max=${job.tasks.total - 1}
+          value=${index} also=${{ attempt: "" }} />
       </label>
-      <span class="last"><${Command} text="tiflow job logs ${job.id} --task ${group.name}/${index}" /></span>
+      <span class="last"><${Command} text="tiflow job logs ${job.id} --task ${index}" /></span>
     </div>
-    ${isLoading ? html`<${Loading} />` : html`<${Task} job=${job} group=${group} index=${index} query=${query} />`}`;
+    ${isLoading ? html`<${Loading} />` : html`<${Task} job=${job} index=${index} query=${query} />`}`;
 }

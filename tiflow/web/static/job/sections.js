@@ -52,18 +52,18 @@ function Conditions({ filters }) {
 const LimitReason = ({ reason, name, project }) =>
   html`${capital(reason)}. <a href=${href("limits", "", { name, project })}>Open limit ${name}</a>`;
 
-export function Explanation({ job, group }) {
+export function Explanation({ job }) {
   // the steps that a workflow awaits are shown elsewhere
-  const groups = job.explanations.filter((each) => each.waiting);
-  const one = groups.find((each) => each.group === group?.name) ?? groups[0];
+  const waiting = job.explanations.filter((each) => each.waiting);
+  const [one] = waiting;
   if (!one) return null;
-  // the steps of a workflow are in many groups, which may wait for different limits
-  const byLimit = new Map([...groups, one].map((each) => [each.limit, each]));
+  // the steps of a workflow may wait for different limits
+  const byLimit = new Map([...waiting, one].map((each) => [each.limit, each]));
   const others = [...byLimit.values()].filter((each) => each.limit && each !== one);
-  const line = ({ group, reason, limit }) =>
+  const line = ({ step, reason, limit }) =>
     limit
       ? html`<p><${LimitReason} reason=${reason} name=${limit} project=${job.project} /></p>`
-      : html`<p>${group === "main" ? capital(reason) : html`<b>${group}:</b> ${reason}`}</p>`;
+      : html`<p>${step ? html`<b>${step}:</b> ${reason}` : capital(reason)}</p>`;
   return html`${line(one)}
     ${!one.held && one.executors > 0 && html`<${Conditions} filters=${one.filters} />`}
     ${others.map(line)}`;
@@ -71,7 +71,7 @@ export function Explanation({ job, group }) {
 
 const DELIVERY = { succeeded: "Delivered", failed: "Not delivered", running: "Being delivered" };
 
-export function FollowUp({ id, state, reason, is_notification, attempts, group }) {
+export function FollowUp({ id, state, reason, is_notification, attempts }) {
   const details = reason && html`<p class="muted">${capital(reason)}</p>`;
   if (!is_notification) {
     return html`<${Section} title="Follow-up">
@@ -83,7 +83,7 @@ export function FollowUp({ id, state, reason, is_notification, attempts, group }
     <div class="card padded">
       <p>
         <${State} of=${state}>${DELIVERY[state]}<//> · ${plural(attempts, "attempt")}
-        ${attempts > 0 && html` · <a href=${taskHref(id, group, 0)}>Delivery log</a>`}
+        ${attempts > 0 && html` · <a href=${taskHref(id, 0)}>Delivery log</a>`}
       </p>
       ${details}
     </div>
