@@ -28,8 +28,8 @@ from tests.support.calls import start_map
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tests.support.work import pooled
 from tests.support.work.pooled import notes, square
+from tiflow.client.calls.conversation import Conversation
 from tiflow.client.calls.executor import FETCH_AHEAD, Executor
-from tiflow.client.calls.job import CallsJob
 from tiflow.client.calls.link import Link
 from tiflow.errors import InvalidArgument, TaskFailed
 from tiflow.python import calls
@@ -765,14 +765,17 @@ def test_a_callback_that_exits_does_not_stop_other_calls(pool, hold, gate):
 
 
 def test_a_call_that_was_canceled_has_not_run(pool, hold, gate, tmp_path: Path, monkeypatch):
-    take, late = CallsJob.take, []
+    take, late = Conversation.take, []
 
-    def take_late(job: CallsJob, news: api.CallsOfJob) -> Any:
+    def take_late(conversation: Conversation, news: api.CallsNews, *args: Any, **kwargs: Any) -> Any:
         """The news of a start arrives only after the client has asked for the cancellation."""
-        late.extend(news.started)
-        return take(job, replace(news, started=tuple(late) if pool._queue._link._cancellers else ()))
+        late.extend(api.CallsOfJob(of_job.uid, started=of_job.started) for of_job in news.jobs)
+        jobs = [replace(of_job, started=()) for of_job in news.jobs]
+        if pool._queue.link._cancellers:
+            jobs += late
+        return take(conversation, replace(news, jobs=tuple(jobs)), *args, **kwargs)
 
-    monkeypatch.setattr(CallsJob, "take", take_late)
+    monkeypatch.setattr(Conversation, "take", take_late)
     future = hold("a")
     eventually(lambda: notes(tmp_path / "notes"))
     was_canceled = future.cancel()

@@ -53,6 +53,8 @@ def dependent_group(owner: GroupSpec, work: Work, options: Mapping[str, Any]) ->
     assert isinstance(owner.work, Python)
     name = work.function if isinstance(work, Python) else work.argv[0]
     _check_files(owner.files or Files(""), name, options)
+    if isinstance(work, Python):
+        work = replace(work, input_jobs=())
     group = group_spec(MASTER_GROUP, work, {**options, "working_dir": ""})
     group = with_inherited_image(group, owner)
     packages = group.packages

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.master.sessions.templates import EncodedGroup
-from tiflow.master.work import outcomes, payloads, steps
+from tiflow.master.work import input_jobs, outcomes, payloads, steps
 from tiflow.master.work.cache import Cache
 from tiflow.master.work.locations import location_of
 from tiflow.rpc import tiflow_pb2 as pb
@@ -46,7 +46,9 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedGroup
         group = replace(group, attachments=(*group.attachments, *(_shifted(one, index - first) for one in needed)))
     key = id(common), group.count, group.attachments, arguments.functions
     encoded = _encoded_groups.get(key)
-    if encoded is None or encoded.spec != group:
+    if arguments.input_jobs:  # no other call has this group
+        encoded = EncodedGroup.of(input_jobs.with_results(state, call, group, arguments.input_jobs))
+    elif encoded is None or encoded.spec != group:
         encoded = EncodedGroup.of(group)
         _encoded_groups.add(key, encoded, 2 * len(encoded.data))
 
