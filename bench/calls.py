@@ -30,6 +30,8 @@ BUDGETS = {"submit": 600, "start": 600, "workflow": 1_200}
 ROLES = ("client", "leader", "agents", "guardians", "workers")
 WARM_UPS, REPETITIONS = 20, 25
 SETTLE_S = 0.02  #: time for the acknowledgements that follow an operation
+#: The result of `submit` arrives before its second log entry, so a repetition lasts until the leader has applied two.
+ENTRIES, APPLY, ENTRIES_WAIT_S = 2, "tiflow.sched.machine:Machine.apply", 1.0
 
 #: Runs in every process. While the switch is on, it appends the name of each called function to a file of the
 #: process. The files are mapped into memory, because a worker cannot keep a descriptor or open a file after it has
@@ -83,10 +85,22 @@ class Recordings:
         self._directory = directory
         self._offsets = Counter[int]()
 
-    def record(self, operation: Callable[[], object]) -> None:
-        with (self._directory / "switch").open("r+b") as file, mmap.mmap(file.fileno(), 1) as switch:
+    def record(self, operation: Callable[[], object], leader_pid: int) -> None:
+        """Between the two writes to the switch, this method calls no Python function but the operation."""
+        with (
+            (self._directory / "switch").open("r+b") as switch_file,
+            mmap.mmap(switch_file.fileno(), 1) as switch,
+            (self._directory / f"{leader_pid}.calls").open("r+b") as leader_file,
+            mmap.mmap(leader_file.fileno(), 0) as of_leader,
+        ):
+            start = self._offsets[leader_pid]
             switch[0] = 1
             operation()
+            until_s = time.monotonic() + ENTRIES_WAIT_S
+            while time.monotonic() < until_s:
+                if of_leader[start : of_leader.find(b"\0", start)].count(APPLY.encode()) >= ENTRIES:
+                    break
+                time.sleep(0.001)
             time.sleep(SETTLE_S)
             switch[0] = 0
 
@@ -123,9 +137,10 @@ class CountedCluster:
         for _ in range(WARM_UPS):
             operation()
         roles = roles_of(self._cluster)
+        leader_pid = self._cluster.pid("m1")
         repetitions: dict[str, list[Counter[str]]] = {role: [] for role in ROLES}
         while True:
-            self._recordings.record(operation)
+            self._recordings.record(operation, leader_pid)
             for role in ROLES:
                 repetitions[role].append(Counter())
             for pid, role in roles.items():

@@ -61,14 +61,15 @@ count(TaskReports, "take", b"from_executor")
 count(StepRequests, "_answer", b"step_requests")
 count(Watch, "_update", b"updates")
 """
-OF_SUBMIT = {"requests": 1, "pickles": 0, "threads": 0, "entries": 2, "commands": 3}
-OF_SUBMIT |= {"to_executor": 2, "from_executor": 1, "streams": 0}
-BUDGETS = {"submit": OF_SUBMIT, "start": OF_SUBMIT | {"to_executor": 3}}
-OF_WORKFLOW = {"requests": 2, "pickles": 0, "threads": 0, "updates": 2}
-BUDGETS["three_steps"] = OF_WORKFLOW | {"entries": 5, "commands": 6, "step_requests": 3}
-BUDGETS["submitted_step"] = OF_WORKFLOW | {"entries": 4, "commands": 6, "step_requests": 1}
-BUDGETS["step_without_slot"] = OF_WORKFLOW | {"entries": 6, "commands": 9, "step_requests": 2}
-BUDGETS["slow_steps"] = OF_WORKFLOW
+OF_CALL = {"requests": 1, "pickles": 0, "threads": 0, "entries": 2, "commands": 2}
+OF_CALL |= {"to_executor": 2, "from_executor": 1, "streams": 0}
+#: the outcome of a submitted call shares its entry with the next call
+BUDGETS = {"submit": OF_CALL | {"entries": 1}, "start": OF_CALL}
+OF_WORKFLOW = {"requests": 1, "pickles": 0, "threads": 0, "updates": 0}
+BUDGETS["three_steps"] = OF_WORKFLOW | {"entries": 4, "commands": 5, "step_requests": 2}
+BUDGETS["submitted_step"] = OF_WORKFLOW | {"entries": 4, "commands": 4, "step_requests": 1}
+BUDGETS["step_without_slot"] = OF_WORKFLOW | {"entries": 5, "commands": 5, "step_requests": 2}
+BUDGETS["slow_steps"] = OF_WORKFLOW | {"requests": 2, "updates": 2}
 
 
 @pytest.mark.parametrize("way", BUDGETS)
