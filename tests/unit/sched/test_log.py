@@ -18,9 +18,8 @@ from tiflow.sched.actions.inputs import Source
 from tiflow.sched.leader import BUG_PAUSE_MS, Leader
 from tiflow.sched.machine import Machine
 from tiflow.sched.plan.planner import Planner
-from tiflow.sched.state import sizes
 from tiflow.sched.state.calls import Call, Phase
-from tiflow.sched.state.index import Timer
+from tiflow.sched.state.index import Index, Timer
 from tiflow.sched.state.state import State
 
 
@@ -125,7 +124,8 @@ def test_a_master_whose_index_has_a_bug_still_stores_every_row(monkeypatch: pyte
     cluster = unchecked()
     cluster.start(id="poisoned")
     cluster.start(id="sound")
-    monkeypatch.setattr(sizes, "call_bytes", failing_for(sizes.call_bytes, is_poisoned))
+    with_bug = failing_for(Index._count_phase, lambda index, call, sign: is_poisoned(call))
+    monkeypatch.setattr(Index, "_count_phase", with_bug)
 
     follower, restored = Machine(), Machine()
     bugs = [bug for entry in cluster.entries for bug in follower.apply(entry).bugs]
@@ -150,6 +150,18 @@ def test_an_entry_has_no_effect_before_its_commit_nor_after_another_entry() -> N
     assert list(cluster.state.index.jobs) == ["committed"]
     with pytest.raises(entries.UnreadableEntry):
         cluster.machine.apply(stale[:-1])
+
+
+def test_a_master_stops_rather_than_skip_a_field_that_it_does_not_know() -> None:
+    cluster = unchecked()
+    cluster.report(cluster.start())
+    *earlier, report = cluster.entries
+    follower = Machine()
+    for entry in earlier:
+        follower.apply(entry)
+
+    with pytest.raises(entries.UnreadableEntry):
+        follower.apply(report.replace(b"archive_at_ms", b"unknown_field"))
 
 
 def test_a_snapshot_has_the_state_of_its_beginning_in_the_same_order(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -42,6 +42,7 @@ from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.status import CallError, from_rpc_error, is_ours, no_answer
 from tiflow.rpc.to_masters import ATTEMPT_S_MAX
+from tiflow.spec.model import Python
 
 RETRY_S = 0.1
 SILENT_S = 10.0  #: time without a reply after which a notebook says that no master answers
@@ -252,6 +253,8 @@ class Link:
                 message = conversation.next_message(now_s, is_drained=self._queue.is_drained())
                 due_s = min(conversation.due_s(), self._reply_by_s, self._explain_at_s)
         if stream is not None and message is not None:
+            if stream.messages_left <= 0:
+                self._greet_again(stream)
             self._send(stream, message)
         if self._unopened and len(conversation.jobs) < api.OPEN_JOBS_MAX:
             due_s = min(due_s, self._open_at_s)
@@ -295,7 +298,20 @@ class Link:
         self._take(news, time.monotonic(), is_hello=True)
         if self.conversation.unanswered is not None:
             self._send(stream, self.conversation.unanswered)
+        elif stream.messages_left < math.inf:  # until the next message, the master counts this stream as an upload
+            with self._lock:
+                self.conversation.renew_now()
         return stream
+
+    def _greet_again(self, stream: Duplex) -> None:
+        """Begin a new call on the connection of a stream, because the master reads no more of the present call."""
+        with self._lock:
+            hello = self.conversation.hello()
+        stream.send(api.encode(hello), ATTEMPT_S_MAX)
+        data = stream.receive(ATTEMPT_S_MAX)
+        if data is None:
+            raise no_answer()
+        self._take(_decode(data), time.monotonic(), is_hello=True)
 
     def _disconnect(self) -> None:
         stream, self._stream = self._stream, None
@@ -358,7 +374,8 @@ class Link:
         assert call is not None
         with self._lock:
             group = conversation.parts.template_of(call, pickler.dump_main()).group
-        usable_slots(self._masters, group.selectors, self.stopped)  # refuses other versions of Python
+        if isinstance(group.work, Python):
+            usable_slots(self._masters, group.selectors, self.stopped)  # refuses other versions of Python
         group = replace(group, secrets={}, limits=())  # a missing secret or limit fails only the calls that need it
         spec = replace(job.lane.spec, groups=(group,), open=False)
 

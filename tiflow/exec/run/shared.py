@@ -23,7 +23,7 @@ from tiflow.exec.run.driver import Driver, Position, RunningTasks, identity_vari
 from tiflow.exec.run.pipes import open_log
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.run.worker_pool import WorkerPool
-from tiflow.exec.run.worker_process import WorkerProcess, batch_of
+from tiflow.exec.run.worker_process import WorkerProcess, tasks_of, template_of
 from tiflow.exec.worker import main as worker
 from tiflow.exec.worker import shared_protocol as protocol
 from tiflow.exec.worker.streams import NAMES
@@ -190,7 +190,8 @@ class _Channel:
             self.calls[call_id(run.number, index)] = _Call(run, index)
         self._renew_token()
         own = own | {CALL_TOKEN: box.token_of(run)}
-        self.send(protocol.Begin(batch_of(run, common | box.variables), own, boot_ns()))
+        template = template_of(run.assignment, common | box.variables)
+        self.send(protocol.Begin(tasks_of(run, {}).batch(template, is_shared=True), own, boot_ns()))
 
     def runs(self) -> list[Run]:
         return list({call.run.number: call.run for call in self.calls.values()}.values())

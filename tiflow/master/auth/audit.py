@@ -5,21 +5,25 @@ Calls never wait for it. Records are queued, and wait in the queue while the mas
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import lru_cache
+from itertools import islice
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.daemon.log import offer_record
+from tiflow.base.clock import Clock
+from tiflow.daemon.log import offer_records
 from tiflow.errors import escape
+from tiflow.sched.machine import Machine
 from tiflow.security.principal import MASTER, STRANGER, Principal
 
 UNKNOWN = "UNKNOWN"  #: outcome of a write that may have taken effect, for example because the caller disconnected
 LOST = "AuditLost"  #: method of the record whose `count` is the number of calls that did not fit into the queue
 GATHER_S = 0.05  #: records that arrive within this time wake the thread of the log only once
 BATCH_MAX = 500  #: records that are written without yielding to the event loop
+OFFERED_MAX = 100  #: records that the log takes at once; even the longest ones leave it room for other lines
 STOP_S_MAX = 5.0
 WINDOW_S = 60.0  #: identical records within this time are counted instead of repeated
 KINDS_MAX = 10_000  #: different records that are counted in a window
@@ -44,17 +48,19 @@ class QueuedLine(Struct, frozen=True, gc=False):
 
 
 class AuditLog:
-    """`position` returns the wall clock in milliseconds and the revision of the state."""
+    """Each record has the time of `clock`, and the revision of the state of `machine`."""
 
-    def __init__(self, name: str, position: Callable[[], tuple[int, int]]) -> None:
+    def __init__(self, name: str, clock: Clock, machine: Machine) -> None:
         self._own = Principal(MASTER, name)
-        self._position = position
+        self._clock = clock
+        self._machine = machine
         self._queue: deque[QueuedLine] = deque()
         self._written = 0
         self._lost = 0
         self._repeats: dict[QueuedLine, int] = {}
         self._failures: Counter[tuple[str, str]] = Counter()
-        self._queued = asyncio.Event()
+        self._loop: asyncio.AbstractEventLoop | None = None  #: while `run` is active
+        self._timer: asyncio.TimerHandle | None = None  #: for the next batch
 
     def record(
         self,
@@ -82,25 +88,24 @@ class AuditLog:
 
     async def run(self) -> None:
         """Write until canceled."""
+        self._loop = asyncio.get_running_loop()
+        self._keep_writing()
         try:
-            await asyncio.gather(self._end_windows(), self._keep_writing())
+            while True:
+                await asyncio.sleep(WINDOW_S)
+                self._end_window()
         finally:
+            self._loop = None
             self._end_window()
             with suppress(TimeoutError):
                 async with asyncio.timeout(STOP_S_MAX):
                     await self._write_queue()
 
-    async def _end_windows(self) -> None:
-        while True:
-            await asyncio.sleep(WINDOW_S)
-            self._end_window()
-
-    async def _keep_writing(self) -> None:
-        while True:
-            await self._queued.wait()
-            await asyncio.sleep(GATHER_S)
-            await self._write_queue()
-            self._queued.clear()
+    def _keep_writing(self) -> None:
+        self._timer = None
+        self._write_batch()
+        if self._queue and self._timer is None and self._loop is not None:
+            self._timer = self._loop.call_later(GATHER_S, self._keep_writing)
 
     def _bounded(self, entry: QueuedLine) -> QueuedLine:
         """Return the failure, or a summary if there are too many, so that a flood cannot rotate the log away."""
@@ -119,9 +124,9 @@ class AuditLog:
         if len(self._queue) >= QUEUE_MAX:
             self._lost += entry.count
             return
-        at_ms, revision = self._position()
-        self._queue.append(replace(entry, at_ms=at_ms, revision=revision))
-        self._queued.set()
+        self._queue.append(replace(entry, at_ms=self._clock.now_ms(), revision=self._machine.state.revision))
+        if self._timer is None and self._loop is not None:
+            self._timer = self._loop.call_later(GATHER_S, self._keep_writing)
 
     def _end_window(self) -> None:
         repeats, self._repeats, self._failures = self._repeats, {}, Counter()
@@ -136,33 +141,40 @@ class AuditLog:
             self._write_batch()
 
     def _write_batch(self) -> None:
-        for _ in range(BATCH_MAX):
-            if not self._queue or not offer_record("audit", self._fields(self._queue[0])):
+        for _ in range(BATCH_MAX // OFFERED_MAX):
+            if not self._queue or not self._offer():
                 return
-            self._queue.popleft()
-            self._written += 1
-            if self._lost:
-                lost, self._lost = self._lost, 0
-                self._add(QueuedLine(self._own, "", LOST, "OK", count=lost))
 
-    def _fields(self, entry: QueuedLine) -> dict[str, object]:
-        """Return the fields of the next record. docs/operate/security.md describes them."""
-        who = entry.principal
-        return {
-            "number": self._written + 1,
-            "time": datetime.fromtimestamp(entry.at_ms / 1_000, UTC),
-            "master": self._own.name,
-            "kind": _text(who.kind),
-            "principal": _text(who.name),
-            "proof": _text(f"{who.proof} {who.proof_id}".strip()),
-            "peer": _text(entry.peer),
-            "method": _text(entry.method),
-            "object": _text(entry.subject),
-            "project": _text(entry.project),
-            "outcome": entry.outcome,
-            "revision": entry.revision,
-            "count": entry.count,
-        }
+    def _offer(self) -> bool:
+        """Pass the oldest records to the log, unless it is busy. docs/operate/security.md describes their fields."""
+        records: list[dict[str, object]] = []
+        for number, entry in enumerate(islice(self._queue, OFFERED_MAX), self._written + 1):
+            who = entry.principal
+            fields = {
+                "number": number,
+                "time": datetime.fromtimestamp(entry.at_ms / 1_000, UTC),
+                "master": self._own.name,
+                "kind": _common_text(who.kind),
+                "principal": _common_text(who.name),
+                "proof": _common_text(f"{who.proof} {who.proof_id}".strip()),
+                "peer": _common_text(entry.peer),
+                "method": _common_text(entry.method),
+                "object": _text(entry.subject),
+                "project": _common_text(entry.project),
+                "outcome": entry.outcome,
+                "revision": entry.revision,
+                "count": entry.count,
+            }
+            records.append(fields)
+        if not offer_records("audit", records):
+            return False
+        for _ in records:
+            self._queue.popleft()
+        self._written += len(records)
+        if self._lost:
+            lost, self._lost = self._lost, 0
+            self._add(QueuedLine(self._own, "", LOST, "OK", count=lost))
+        return True
 
 
 def _text(text: str) -> str:
@@ -171,3 +183,6 @@ def _text(text: str) -> str:
     if not text.isprintable():
         text = escape(text).encode(errors="replace").decode()
     return text[:TEXT_CHARS_MAX]
+
+
+_common_text = lru_cache(1_024)(_text)  #: for the fields that most records share

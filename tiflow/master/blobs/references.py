@@ -75,14 +75,11 @@ class BlobRows:
     def follow(self, applied: Applied) -> None:
         """This runs for every entry, so it calls no function for a plain call."""
         for table, changes in applied.changes.items():
-            if table == "calls":
-                self._follow_calls(changes)
-            elif table in self._keys:
+            if table != "calls" and table in self._keys:
                 self._follow_others(table, changes)
 
-    def _follow_calls(self, changes: list[Change]) -> None:
         uids = self._keys["calls"]
-        for uid, _, call in changes:
+        for uid, _, call in applied.changes.get("calls", ()):
             if call is None:
                 uids.pop(uid, None)
                 continue
@@ -235,7 +232,7 @@ class _Search:
         """Add blobs of a version of an app. Return False if neither its app nor a call needs the version."""
         key = release.app, release.version
         if key not in self._is_used:
-            uses = self._state.index.version_uses
+            uses = self._state.index.template_uses
             has_calls = any((function, release.version) in uses for function in release.functions)
             self._is_used[key] = not release.check_at_ms or has_calls
         if self._is_used[key]:

@@ -48,7 +48,7 @@ def serve(
         obstacle = fit.queue_obstacle(state, demand)
         if obstacle is not None:
             return Blocked(obstacle, demand, is_whole_lane=False)
-    if options.limits and conditions.reservations.by_lane:
+    if options.limits and (conditions.reservations.by_lane or conditions.claims.by_lane):
         obstacle = fit.reserved_limit_obstacle(state, conditions, demand)
         if obstacle is not None:
             _, key = obstacle.subject
@@ -63,6 +63,9 @@ def serve(
         is_placed = _place_gang(state, conditions, demand)
     else:
         is_placed = _place_calls(state, conditions, demand, queues[keys].items, is_wanted, serial)
+    if is_placed and options.limits and conditions.claims.by_lane:
+        for bucket in demand.buckets:
+            conditions.claims.note_free(bucket)
     if is_placed:
         return None
     return Blocked(fit.project_obstacle(state, conditions, demand) or Obstacle(Reason.SLOTS), demand)
@@ -90,7 +93,7 @@ def _place_calls(
         if use is not None:
             count = calls_max - use.items
             if not is_async:
-                count = min(count, _even_share(waiting, seats.count_shared(state, demand)))
+                count = min(count, seats.batch_size(state, demand.lane, waiting, seats.count_shared(state, demand)))
             _fill(state, demand, use.seat, count)
             return True
     if load is None:
@@ -100,13 +103,10 @@ def _place_calls(
         warmth.remember(conditions, serial, seat.executor)
     count = calls_max if seat.sharing_key else 1
     if not is_async and min(count, waiting) > 1:
-        count = min(count, _even_share(waiting, sum(map(_free_slots, state.index.free.values()))))
+        free_slots = sum(map(_free_slots, state.index.free.values()))
+        count = min(count, seats.batch_size(state, demand.lane, waiting, free_slots))
     _fill(state, demand, seat, count)
     return True
-
-
-def _even_share(items: int, seats_count: int) -> int:
-    return -(-items // seats_count)
 
 
 def _fill(state: State, demand: Demand, seat: Seat, count: int) -> None:

@@ -148,6 +148,7 @@ class Request(Record, frozen=True):
     cause: Cause | None = None
     schedule: str = ""  #: for a run of a schedule, the name of the schedule
     scheduled: ScheduledTime | None = None  #: also set in the steps, children and follow-ups of a run
+    is_replayed: bool = False  #: whether a workflow has started this job; see `GroupSpec.is_replayed`
 
 
 class Seat(Record, frozen=True):
@@ -165,6 +166,7 @@ class Seat(Record, frozen=True):
     sharing_key: bytes = b""  #: which calls may join the seat, see `queues.sharing_key`; empty if none may
     refill_until_ms: Millis = 0  #: log time until which calls may join although other work waits for the slot
     is_preemptible: bool = False
+    is_spread: bool = False  #: whether its calls have `spread_over` or `max_per_executor`; see `Load.items_by_owner`
 
 
 class Lease(Record, frozen=True):

@@ -2,11 +2,11 @@
 
 from collections.abc import Callable
 from functools import cache
-from itertools import repeat
-from operator import attrgetter
-from typing import Any, Generic, TypeAlias, TypeVar
+from itertools import compress, repeat
+from operator import attrgetter, is_not
+from typing import Any, Generic, TypeAlias, TypedDict, TypeVar
 
-from msgspec import UNSET, Raw, UnsetType, defstruct, msgpack
+from msgspec import Raw, ValidationError, msgpack
 from msgspec.structs import astuple, fields, replace
 
 from tiflow.spec.record import Record
@@ -28,49 +28,58 @@ class Table(dict[Key, Row], Generic[Key, Row]):
     """Rows by their keys. Read it like a dict, but write to it only with `put` and `delete`.
 
     Attributes:
-        reindex: Receives the old and the new row after each write; None means that there is no row.
+        reindex: Receives the old and the new row after each write; None means that there is no row. A table that
+            no index depends on has no such function.
     """
 
     def __init__(self, name: str, row_type: type[Row], key_fields: tuple[str, ...], journal: list[Write]) -> None:
         self.name = name
         self.key_of: Callable[[Any], Any] = attrgetter(*key_fields)
-        self.reindex: Callable[[Row | None, Row | None], None] = _ignore
+        self.reindex: Callable[[Row | None, Row | None], None] | None = None
         self._journal = journal
         self._field_names = row_type.__struct_fields__
-        self._patch_type, self._decode = _codec(row_type, key_fields)
+        self._decode = _decoder(row_type, key_fields)
 
     def put(self, row: Row) -> Row:
         """Add a row, or replace the row that has the same key. Return the row."""
         key = self.key_of(row)
         old = self.get(key)
         self._journal.append((self, key, old))
-        self.store(key, old, row)
+        self[key] = row
+        try:
+            if self.reindex is not None:
+                self.reindex(old, row)
+        except Exception as bug:
+            raise self.broken_index(key, bug) from bug
         return row
 
     def delete(self, key: Key) -> None:
         """Delete the row with this key. Raises KeyError."""
-        old = self[key]
+        old = self.pop(key)
         self._journal.append((self, key, old))
-        self.store(key, old, None)
-
-    def store(self, key: Key, old: Row | None, new: Row | None) -> None:
-        """Replace a row without recording the change. Raises BrokenIndex."""
-        if new is None:
-            del self[key]
-        else:
-            self[key] = new
         try:
-            self.reindex(old, new)
+            if self.reindex is not None:
+                self.reindex(old, None)
         except Exception as bug:
-            raise BrokenIndex(f"table {self.name}, key {key!r}") from bug
+            raise self.broken_index(key, bug) from bug
+
+    def broken_index(self, key: Key, bug: Exception) -> BrokenIndex:
+        """Return the error for an exception of `reindex`."""
+        error = BrokenIndex(f"table {self.name}, key {key!r}")
+        error.__cause__ = bug
+        return error
 
     def load(self, changes: list[Change]) -> None:
-        """Add the rows of a snapshot. The indexes must be rebuilt afterwards."""
+        """Add rows without recording or indexing them, as for a snapshot."""
         for key, _, row in changes:
             self[key] = row
 
     def encode(self, changes: list[Change]) -> Raw:
-        """Encode changes for the log. A changed row is encoded as a patch, which has only the changed fields."""
+        """Encode changes for the log. A changed row is encoded as a patch, which has only the changed fields.
+
+        The result is also decoded, because an unreadable entry would stop every master. Raises MsgspecError, or
+        whatever the encoder raises for a value of the wrong type or size.
+        """
         added, patched, deleted = [], [], []
         for key, old, new in changes:
             if old is None:
@@ -78,44 +87,38 @@ class Table(dict[Key, Row], Generic[Key, Row]):
             elif new is None:
                 deleted.append(key)
             else:
-                pairs = zip(self._field_names, astuple(old), astuple(new), strict=True)
-                values = {name: value for name, old_value, value in pairs if value is not old_value}
-                patched.append((key, self._patch_type(**values)))
-        return Raw(_encode((added, patched, deleted)))
+                values = astuple(new)
+                is_changed = map(is_not, values, astuple(old))
+                patch = dict(compress(zip(self._field_names, values, strict=True), is_changed))
+                patched.append((key, len(patch), patch))
+        data = Raw(_encode((added, patched, deleted)))
+        self._decode(data)
+        return data
 
     def encode_rows(self, rows: list[Row]) -> Raw:
         """Encode the addition of these rows."""
         return Raw(_encode((rows, (), ())))
 
-    def check(self, data: Raw) -> None:
-        """Raise MsgspecError unless the result of `encode` can be decoded."""
-        self._decode(data)
-
     def decode(self, data: Raw) -> list[Change]:
         """Return the changes that `encode` has encoded, relative to the present rows. Raises MsgspecError."""
         added, patched, deleted = self._decode(data)
         changes: list[Change] = list(zip(map(self.key_of, added), repeat(None), added))
-        for key, patch in patched:
-            pairs = zip(self._field_names, astuple(patch), strict=True)
-            values = {name: value for name, value in pairs if value is not UNSET}
-            changes.append((key, self[key], replace(self[key], **values)))
-        if deleted:
-            changes += [(key, self[key], None) for key in deleted]
+        for key, field_count, patch in patched:
+            if len(patch) != field_count:  # the decoder has skipped a field
+                raise ValidationError(f"a change of table {self.name} has an unknown field")
+            old = self[key]
+            changes.append((key, old, replace(old, **patch)))
+        changes += zip(deleted, map(self.__getitem__, deleted), repeat(None))
         return changes
 
 
-def _ignore(old: object, new: object) -> None:
-    pass
-
-
 @cache
-def _codec(row_type: type[Record], key_fields: tuple[str, ...]) -> tuple[Any, Callable[[Raw], Any]]:
-    """Return the type of a table's patches, and the decoder of its changes."""
+def _decoder(row_type: type[Record], key_fields: tuple[str, ...]) -> Callable[[Raw], Any]:
+    """Return the decoder of a table's changes."""
     types = {field.name: field.type for field in fields(row_type)}
-    optional_fields = [(name, field_type | UnsetType, UNSET) for name, field_type in types.items()]
-    patch_type = defstruct(f"{row_type.__name__}Patch", optional_fields, gc=False, forbid_unknown_fields=True)
+    patch_type = TypedDict("patch_type", types, total=False)  # type: ignore[misc]
     key_type: Any = types[key_fields[0]]
     if len(key_fields) > 1:
         key_type = tuple[tuple(types[name] for name in key_fields)]  # type: ignore[misc]
-    changes_type = tuple[list[row_type], list[tuple[key_type, patch_type]], list[key_type]]  # type: ignore[valid-type]
-    return patch_type, msgpack.Decoder(changes_type).decode
+    patched_type = list[tuple[key_type, int, patch_type]]
+    return msgpack.Decoder(tuple[list[row_type], patched_type, list[key_type]]).decode  # type: ignore[valid-type]
