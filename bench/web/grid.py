@@ -18,5 +18,5 @@ def measure() -> Rows:
         failed = sum(1 << index for index in random.sample(range(CHUNK_ITEMS), CHUNK_ITEMS // 100))
         succeeded = bitsets.full(CHUNK_ITEMS) - failed
         cluster.state.chunks[uid, number] = Chunk(uid, number, bitsets.to_bytes(succeeded), bitsets.to_bytes(failed))
-    _, packed = asyncio.run(get_grid(cluster.state, cluster[uid], "main"))
+    _, packed = asyncio.run(get_grid(cluster.state, cluster[uid]))
     return [("grid of 1,000,000 tasks, a random 1 % failed: KB sent", len(packed) / 1_000, 50)]

@@ -221,8 +221,8 @@ class Client(Connection):
         Args:
             spec: The path of a job file, a dict with the same keys, or the result of `tiflow.load_job`.
             from_job: Id of an earlier job, instead of `spec`. The new job is a copy of that job, with the same items.
-            dry_run: Validate the job and return it without starting it. For each group, the `waiting` field of the
-                result says how many executors have capacity, or why no executor does.
+            dry_run: Validate the job and return it without starting it. The `waiting` field of the result
+                says how many executors have capacity, or why no executor does.
             options: Options that override the values in the job file.
 
         Raises:

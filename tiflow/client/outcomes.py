@@ -23,7 +23,6 @@ FETCH_THREADS = 8
 class Outcome(Struct, frozen=True, gc=False):
     """How a task has ended."""
 
-    group: str
     index: int
     attempt: int
     error: str  #: why the task has failed; "" if it has succeeded
@@ -60,7 +59,7 @@ def outcomes_in(row: Ended, *, pickles: bool = True) -> list[Outcome]:
     for index, data in enumerate(values, start=row.start):
         if isinstance(data, KeptResult):
             data = Kept(row, index, data)
-        outcomes.append(Outcome(row.group, index, row.attempt, error, data, row.exit_code))
+        outcomes.append(Outcome(index, row.attempt, error, data, row.exit_code))
     return outcomes
 
 
@@ -74,7 +73,7 @@ class OutcomeReader:
 
     def read(self, update: JobUpdate) -> Iterator[Outcome]:
         """Yield the outcomes in the rows that are new. A task that has run again has several outcomes."""
-        self._fetcher.job_has_ended = update.job.ended
+        self._fetcher.job_has_ended, self._fetcher.is_workflow = update.job.ended, update.job.durable
         first_row = self.next_row  # several rows of an update may have the same number
         for row in update.rows:
             if row.row < first_row:

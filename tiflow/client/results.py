@@ -10,7 +10,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from tiflow.base.startup import Deferred
 from tiflow.base.threads import OwnThread
@@ -26,7 +26,6 @@ from tiflow.python.running import check_may_block
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec.failures import describe_with_notes
-from tiflow.spec.model import MASTER_GROUP
 from tiflow.views.records import JobInfo, JobUpdate
 
 if TYPE_CHECKING:
@@ -38,7 +37,6 @@ else:  # most commands do not need them
     calls = Deferred("tiflow.python.calls")
 
 T = TypeVar("T")
-Key: TypeAlias = tuple[str, int]  #: (group, index)
 
 FETCH_AHEAD = 32  #: maximum number of results that are fetched in advance
 FETCH_AHEAD_BYTES = 16 << 20  #: maximum size of these results together
@@ -49,7 +47,6 @@ RERUN_PAUSE_S = 0.3
 class Result:
     """The outcome of a task."""
 
-    group: str  #: name of the task's group
     index: int  #: index of the task, and of its item
     value: Any  #: return value of the function, or output of a command with `result="stdout"`; None if there is none
     error: str  #: why the task did not succeed, or why its value cannot be read here; "" otherwise
@@ -62,7 +59,6 @@ class Result:
 
     def __init__(
         self,
-        group: str,
         index: int,
         value: Any,
         error: str,
@@ -73,7 +69,6 @@ class Result:
     ) -> None:
         # three times as fast as the generated method of a frozen class
         self.__dict__.update(
-            group=group,
             index=index,
             value=value,
             error=error,
@@ -101,14 +96,13 @@ class JobReader:
         self._updates: Iterator[JobUpdate] | None = None
         self._has_all_rows = False
         self._watches = 0  #: number of watches opened so far
-        self._done: dict[str, bytearray] = {}  #: by group, one byte per task: 1 if its result was yielded
-        self._not_run: dict[str, int] = {}  #: by group, the number of canceled or skipped tasks
-        self._states: dict[Key, str] = {}  #: the states of some tasks that have no row
-        self._arrived: OrderedDict[Key, Outcome] = OrderedDict()  #: not yielded yet; oldest first
+        self._done = bytearray()  #: one byte per task: 1 if its result was yielded
+        self._states: dict[int, str] = {}  #: the states of some tasks that have no row
+        self._arrived: OrderedDict[int, Outcome] = OrderedDict()  #: not yielded yet; oldest first
         self._threads = Threads("tiflow-fetch", FETCH_THREADS)
-        self._fetching: dict[Key, tuple[Kept, Future[Outcome | None]]] = {}
+        self._fetching: dict[int, tuple[Kept, Future[Outcome | None]]] = {}
         #: results whose tasks are rerunning, each with the number of the watch during which it was lost
-        self._lost: dict[Key, tuple[Outcome, int]] = {}
+        self._lost: dict[int, tuple[Outcome, int]] = {}
 
     def records(self, *, ordered: bool) -> Generator[Result, None, None]:
         """Yield the result of each task as soon as it is available."""
@@ -164,54 +158,52 @@ class JobReader:
                 yield result
 
     def _remaining(self) -> Iterator[Result]:
-        """Yield the results that were not yielded yet, sorted by group and index."""
-        count = 0
-        while count < len(self._done) or self._read_update():
-            for group, done in list(self._done.items())[count:]:  # an open job may get more groups
-                count += 1
-                for index in range(len(done)):
-                    if not done[index]:
-                        yield self._wait_for(group, index)
+        """Yield the results that were not yielded yet, sorted by index."""
+        start = 0
+        while start < len(self._done) or self._read_update():
+            indexes = range(start, len(self._done))  # a job of submitted calls may still grow
+            for index in indexes:
+                if not self._done[index]:
+                    yield self._wait_for(index)
+            start = indexes.stop
 
-    def _wait_for(self, group: str, index: int) -> Result:
-        key = group, index
+    def _wait_for(self, index: int) -> Result:
         while True:
-            if key in self._arrived:
-                result = self._take(key, None)
+            if index in self._arrived:
+                result = self._take(index, None)
                 if result is not None:
                     return result
-            elif key in self._lost:
+            elif index in self._lost:
                 self._wait_for_rows()
             elif not self._read_update():
-                return self._result_without_row(key)
+                return self._result_without_row(index)
 
-    def _take(self, key: Key, following: Iterable[Key] | None) -> Result | None:
+    def _take(self, index: int, following: Iterable[int] | None) -> Result | None:
         """Return the result of a task whose row has arrived; None if the task runs again, or has run again.
 
-        `following` lists the tasks whose results are needed next. Default: the next tasks in the group.
+        `following` lists the tasks whose results are needed next. Default: the next tasks.
         """
-        outcome = self._arrived[key]
+        outcome = self._arrived[index]
         if isinstance(outcome.data, Kept):
-            group, first = key
-            self._fetch_ahead(key, following or ((group, index) for index in range(first, first + FETCH_AHEAD)))
-            fetched = self._wait_for_fetch(key, outcome)
+            self._fetch_ahead(index, following or range(index, index + FETCH_AHEAD))
+            fetched = self._wait_for_fetch(index, outcome)
             if fetched is None:
                 return None
             outcome = fetched
-        del self._arrived[key]
-        self._done[outcome.group][outcome.index] = 1
+        del self._arrived[index]
+        self._done[outcome.index] = 1
         return self._result_of(outcome)
 
-    def _fetch_ahead(self, needed: Key, keys: Iterable[Key]) -> None:
-        for key in islice(keys, FETCH_AHEAD):
-            outcome = self._arrived.get(key)
-            if outcome is None or not isinstance(outcome.data, Kept) or key in self._fetching:
+    def _fetch_ahead(self, needed: int, indexes: Iterable[int]) -> None:
+        for index in islice(indexes, FETCH_AHEAD):
+            outcome = self._arrived.get(index)
+            if outcome is None or not isinstance(outcome.data, Kept) or index in self._fetching:
                 continue
             size_bytes = sum(kept.file.size_bytes for kept, _ in self._fetching.values())
-            if key != needed and size_bytes + outcome.data.file.size_bytes > FETCH_AHEAD_BYTES:
+            if index != needed and size_bytes + outcome.data.file.size_bytes > FETCH_AHEAD_BYTES:
                 return
             future: Future[Outcome | None] = Future()
-            self._fetching[key] = outcome.data, future
+            self._fetching[index] = outcome.data, future
             self._threads.run(partial(resolve, [future], partial(self._reader.fetch, outcome, self._first_row)))
 
     def _first_row(self, lost: Kept) -> int:
@@ -219,48 +211,46 @@ class JobReader:
         rows = [one.data.row for one in list(dict.values(self._arrived)) if isinstance(one.data, Kept)]
         return min((row.row for row in rows if row.executor == lost.row.executor), default=lost.row.row)
 
-    def _wait_for_fetch(self, key: Key, outcome: Outcome) -> Outcome | None:
-        _, future = self._fetching.pop(key)
+    def _wait_for_fetch(self, index: int, outcome: Outcome) -> Outcome | None:
+        _, future = self._fetching.pop(index)
         while not future.done():
             wait([future], WAIT_S_MAX)
         fetched = future.result()
         if fetched is None:
-            self._lost[key] = self._arrived.pop(key), self._watches
+            self._lost[index] = self._arrived.pop(index), self._watches
             self._has_all_rows = False  # the job runs again
         elif fetched.data is None:
-            while self._job.ended and self._arrived[key] is outcome and self._read_update():
+            while self._job.ended and self._arrived[index] is outcome and self._read_update():
                 pass  # a later row has the result if another reader had the task run again
-            if self._arrived[key] is not outcome:
+            if self._arrived[index] is not outcome:
                 return None
         return fetched
 
     def _result_of(self, outcome: Outcome) -> Result:
-        group, index, attempt = outcome.group, outcome.index, outcome.attempt
+        index, attempt = outcome.index, outcome.attempt
         if outcome.error:
-            return Result(
-                group, index, None, outcome.error, attempt, "failed", outcome.load_exception(), outcome.exit_code
-            )
+            return Result(index, None, outcome.error, attempt, "failed", outcome.load_exception(), outcome.exit_code)
         try:
             value = self._decode(outcome.data) if outcome.data else None  # type: ignore[arg-type]  # it was fetched
         except NoJson as error:
             reason = f"the task succeeded, but its result has no JSON copy: {error}; use Job.results in Python"
-            return Result(group, index, None, reason, attempt, "succeeded")
+            return Result(index, None, reason, attempt, "succeeded")
         except Exception as error:  # noqa: BLE001  unpickling may raise anything
             reason = f"its result cannot be loaded here: {describe_with_notes(error)}"
-            return Result(group, index, None, reason, attempt, "succeeded", error)
-        return Result(group, index, value, "", attempt, "succeeded")
+            return Result(index, None, reason, attempt, "succeeded", error)
+        return Result(index, value, "", attempt, "succeeded")
 
-    def _result_without_row(self, key: Key) -> Result:
+    def _result_without_row(self, index: int) -> Result:
         """Commands that succeeded have no row, and neither do canceled or skipped tasks."""
-        group, index = key
-        if self._not_run[group] and key not in self._states:
-            with suppress(NotFound):  # the group was dropped
-                tasks = self._masters.call(api.ListTasks(self._id, group, index, LIST_MAX, uid=self._uid))
-                self._states = {(group, task.index): task.state for task in tasks}
-        if not self._not_run[group] or self._states.get(key) == "succeeded":
-            return Result(group, index, None, "", 0, "succeeded")
-        state = self._states.get(key, "canceled")
-        return Result(group, index, None, state, 0, state)
+        have_all_run = not (self._job.canceled or self._job.skipped)
+        if not have_all_run and index not in self._states:
+            with suppress(NotFound):  # the job was deleted
+                tasks = self._masters.call(api.ListTasks(self._id, index, LIST_MAX, uid=self._uid))
+                self._states = {task.index: task.state for task in tasks}
+        if have_all_run or self._states.get(index) == "succeeded":
+            return Result(index, None, "", 0, "succeeded")
+        state = self._states.get(index, "canceled")
+        return Result(index, None, state, 0, state)
 
     def _wait_for_rows(self) -> bool:
         """Like `_read_update`. If the job ended without a new row for a lost result, fetch that result again."""
@@ -268,12 +258,12 @@ class JobReader:
             return True
         if not self._lost:
             return False
-        for key, (outcome, watch) in list(self._lost.items()):
+        for index, (outcome, watch) in list(self._lost.items()):
             if watch < self._watches:
                 # a later watch had no new row either, so the executor came back before the task was rerun
                 time.sleep(RERUN_PAUSE_S)
-                self._arrived[key] = outcome
-                del self._lost[key]
+                self._arrived[index] = outcome
+                del self._lost[index]
         self._has_all_rows = False
         return True
 
@@ -298,26 +288,15 @@ class JobReader:
         for warning in update.job.warnings:
             if warning not in self._job.warnings:
                 logging.getLogger(__name__).warning("warning: job %s: %s", self._id, warning)
-        self._note_groups(update.job)
+        self._job = update.job
+        self._done.extend(bytes(max(0, update.job.total - len(self._done))))
         for outcome in self._reader.read(update):
-            if update.job.durable and outcome.group != MASTER_GROUP:
-                continue
-            if not self._done[outcome.group][outcome.index]:  # otherwise another client had the task run again
-                key = outcome.group, outcome.index
-                self._arrived[key] = outcome
-                self._lost.pop(key, None)
-                self._fetching.pop(key, None)  # it is about an earlier attempt
+            if not self._done[outcome.index]:  # otherwise another client had the task run again
+                index = outcome.index
+                self._arrived[index] = outcome
+                self._lost.pop(index, None)
+                self._fetching.pop(index, None)  # it is about an earlier attempt
         return True
-
-    def _note_groups(self, job: JobInfo) -> None:
-        self._job = job
-        groups = job.groups
-        if job.durable:  # the result of a workflow is the result of its function
-            groups = groups[:1]
-        for group in groups:
-            done = self._done.setdefault(group.name, bytearray())
-            done.extend(bytes(max(0, group.total - len(done))))  # a larger group may have reused the name
-            self._not_run[group.name] = group.canceled + group.skipped
 
 
 class Results(Generic[T]):

@@ -96,7 +96,7 @@ class CurrentAttempt(NamedTuple):
     #: the cluster
     fence: int = 0
     step: int = 0  #: the number of the call among the steps of its workflow; 0 if the call is not a step
-    task_index: int = 0  #: the index of the task in its group, for example of its item in a map
+    task_index: int = 0  #: the index of the task in its job, for example of its item in a map
     #: the scheduled time of the run, in the schedule's time zone; None if no schedule started the job
     scheduled_at: datetime | None = None
     rank: int = 0  #: the rank of the task in its gang, which is its index; 0 outside a gang

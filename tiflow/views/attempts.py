@@ -17,7 +17,6 @@ class Attempt(Struct, frozen=True, gc=False):
     """An attempt of a task, or of several short tasks that were measured together. None means unknown."""
 
     executor: str  #: name of the executor
-    group: str  #: name of the group; "" if this record merges several attempts
     index: int  #: index of the first task
     tasks: int  #: number of tasks
     attempt: int  #: number of the attempt; 0 if this record merges several attempts
@@ -58,7 +57,6 @@ class ErrorGroup(Struct, frozen=True):
     count: int  #: number of tasks
     executors: dict[str, int]  #: number of failed tasks by executor, for the 20 executors with the most failures
     example: str  #: error of the first task
-    group: str  #: group of the first task
     index: int  #: index of the first task
     item: str = ""  #: arguments of the first task, as in `TaskInfo.item`
 
@@ -99,8 +97,7 @@ class PlacedTask(Struct, frozen=True):
     """A task that is placed on an executor or runs there."""
 
     job_id: str  #: id of the job
-    group: str  #: name of the group
-    index: int  #: index of the task in its group
+    index: int  #: index of the task in its job
     attempt: int  #: number of the attempt
     state: str  #: either "placed" or "running"
     placed_at_ms: Millis  #: time of the placement
@@ -117,8 +114,7 @@ class PlacedTask(Struct, frozen=True):
 class TaskStack(Struct, frozen=True):
     """The call stacks of a running Python task, from `Job.stack`."""
 
-    group: str  #: name of the group
-    index: int  #: index of the task in its group
+    index: int  #: index of the task in its job
     attempt: int  #: number of the running attempt
     executor: str  #: name of the executor that runs the task
     text: str  #: the stack of each thread, as Python's ``faulthandler`` writes it: the most recent call comes first

@@ -86,7 +86,7 @@ def test_a_failed_gang_points_at_the_member_that_broke_it(new_cluster):
     job = start_command(client, ["sh", "-c", script], count=3, gang=True, retries=1, backoff=0)
     job.wait(120)
 
-    assert f"tiflow job logs {job.id} --task main/1" in cluster.cli("job", "get", job.id).stderr
+    assert f"tiflow job logs {job.id} --task 1" in cluster.cli("job", "get", job.id).stderr
     with pytest.raises(tiflow.NotFound, match="it wrote nothing, or its log was removed"):  # e2 has never run it
         list(job.logs(2, attempt=1))
 

@@ -15,7 +15,7 @@ def test_a_master_without_a_leader_serves_the_grid_of_an_archived_job(new_cluste
     http = Http.of(cluster, last)
     http("POST", "jobs", {"id": "missed", "argv": ["test", "{item}", "!=", "y"], "items": list("xyz"), "retries": 0})
     eventually(lambda: http("GET", "overview?consistency=stale")["archived"])
-    assert http.send("GET", "jobs/missed/grid?group=none")[0] == 404
+    assert http.send("GET", "jobs/none/grid")[0] == 404
     cluster.kill(leader)
     cluster.kill(other)
 

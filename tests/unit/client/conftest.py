@@ -25,12 +25,12 @@ from tiflow.spec.model import JobSpec
 from tiflow.views.records import (
     Ended,
     ExecutorInfo,
-    GroupProgress,
     JobInfo,
     JobPage,
     JobUpdate,
     MasterInfo,
     PeerInfo,
+    TaskCounts,
     TaskInfo,
 )
 
@@ -102,8 +102,8 @@ class FakeMaster:
             else:
                 fail(context, error)
 
-    def add_job(self, id: str, total: int, *, group: str = "main") -> None:
-        self.jobs[id] = JobInfo(id, 7, "running", "python", groups=(GroupProgress(group, total),))
+    def add_job(self, id: str, total: int) -> None:
+        self.jobs[id] = JobInfo(id, 7, "running", "python", tasks=TaskCounts(total))
         self.rows[id] = []
 
     def change(self, id: str, **fields: Any) -> JobInfo:
@@ -115,20 +115,19 @@ class FakeMaster:
     def add_row(self, id: str, start: int, stop: int, results: bytes = b"", **fields: Any) -> None:
         with self._changed:
             rows = self.rows[id]
-            usual = {"row": len(rows), "group": "main", "attempt": 1, "outcome": "succeeded"}
+            usual = {"row": len(rows), "attempt": 1, "outcome": "succeeded"}
             rows.append(Ended(**{**usual, "start": start, "stop": stop, "results": results, **fields}))
             self._changed.notify_all()
 
     def end(self, id: str, state: str = "succeeded", **counts: int) -> None:
-        first, *others = self.jobs[id].groups
-        self.change(id, state=state, groups=(replace(first, **counts), *others))
+        self.change(id, state=state, tasks=replace(self.jobs[id].tasks, **counts))
 
     def submit_job(self, request: api.SubmitJob, context: Any) -> JobInfo:
         id = request.spec.id
         if id not in self.jobs:
             self.specs[id], self.tokens[id] = request.spec, request.token
-            groups = tuple(GroupProgress(group.name, group.count) for group in request.spec.groups)
-            self.jobs[id] = JobInfo(id, len(self.jobs) + 1, "waiting", groups=groups)
+            tasks = TaskCounts(request.spec.groups[0].count)
+            self.jobs[id] = JobInfo(id, len(self.jobs) + 1, "waiting", tasks=tasks)
         self.enter(request, context)
         assert self.tokens[id] == request.token, "a retry is the same submission"
         return self.jobs[id]
@@ -196,8 +195,6 @@ class FakeMaster:
                 return
 
     def list_tasks(self, request: api.ListTasks, context: Any) -> list[TaskInfo]:
-        if request.group and request.group not in [group.name for group in self._job(request.id, context).groups]:
-            fail(context, NotFound(f"group {request.group} of job {request.id} not found"))
         tasks = self.tasks.get(request.id, [])
         return [task for task in tasks if task.index >= request.start][: request.limit]
 

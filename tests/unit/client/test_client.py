@@ -38,7 +38,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import why_no_output
 from tiflow.rpc.status import trailing_metadata
 from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy, Selector, Ulimits
-from tiflow.views.records import ExecutorInfo, GroupProgress, TaskInfo
+from tiflow.views.records import ExecutorInfo, TaskCounts, TaskInfo
 
 encode = msgpack.encode
 
@@ -503,8 +503,8 @@ def test_tasks_without_a_row_have_the_state_that_the_master_returns(client: Clie
     master.end("commands", succeeded=3)
     master.add_job("canceled", 3)
     master.tasks["canceled"] = [
-        TaskInfo(group="main", index=0, state="succeeded"),
-        TaskInfo(group="main", index=2, state="canceled"),
+        TaskInfo(index=0, state="succeeded"),
+        TaskInfo(index=2, state="canceled"),
     ]
     master.add_row("canceled", 1, 2, outcome="failed", error="boom")
     master.end("canceled", "canceled", canceled=1)
@@ -516,22 +516,18 @@ def test_tasks_without_a_row_have_the_state_that_the_master_returns(client: Clie
     assert states == {0: "succeeded", 1: "failed", 2: "canceled"}
 
 
-def test_results_of_groups_that_grow_and_disappear(client: Client, master: Any):
-    """The groups of a pool grow, and are dropped once their results are read."""
-    master.add_job("c", 1, group="master")
-    first = master.jobs["c"].groups[0]
-    master.change("c", groups=(first, GroupProgress("w", 1)))
-    rows = client.job("c").results(ordered=False, details=True)
-    master.add_row("c", 0, 1, msgpack.encode([b"\x01"]), group="w")
+def test_the_results_of_submitted_calls_are_read_while_their_job_grows(client: Client, master: Any):
+    master.add_job("c", 1)
+    rows = client.job("c").results(details=True)
+    master.add_row("c", 0, 1, msgpack.encode([b"\x01"]))
     assert next(rows).value == 1
 
-    master.change("c", groups=(first, GroupProgress("w", 3, canceled=1)))
-    master.add_row("c", 1, 2, msgpack.encode([b"\x02"]), group="w")
+    master.change("c", tasks=TaskCounts(3, canceled=1))
+    master.add_row("c", 1, 2, msgpack.encode([b"\x02"]))
     assert next(rows).value == 2
-    master.change("c", groups=(first,))
     master.end("c")
 
-    assert {(row.group, row.index): row.state for row in rows} == {("master", 0): "succeeded", ("w", 2): "canceled"}
+    assert [(row.index, row.state) for row in rows] == [(2, "canceled")]
 
 
 def test_a_broken_stream_is_resumed(client: Client, master: Any):
@@ -728,17 +724,11 @@ def test_logs_are_read_from_the_executor_that_has_them(client: Client, master: A
 
     assert [chunk.data for chunk in client.job("a").logs(2)] == [b"out\n", b"err\n"]
     assert [chunk.data for chunk in client.job("a").logs(2, stream="stderr")] == [b"err\n"]
-    master.tasks["a"] = [TaskInfo(group="main", index=1, state="waiting", attempt=1)]
-    with pytest.raises(
-        NotFound, match="task 1 of group main of job a has no output: it has not started yet: it is waiting"
-    ):
+    master.tasks["a"] = [TaskInfo(index=1, state="waiting", attempt=1)]
+    with pytest.raises(NotFound, match="task 1 of job a has no output: it has not started yet: it is waiting"):
         list(client.job("a").logs(1))
-    with pytest.raises(
-        NotFound, match="task 3 of group main of job a not found; the group has 3 tasks, numbered from 0"
-    ):
+    with pytest.raises(NotFound, match="task 3 of job a not found; the job has 3 tasks, numbered from 0"):
         client.job("a").logs(3)
-    with pytest.raises(NotFound, match="group other of job a not found; its groups are main"):
-        client.job("a").logs(group="other")
 
 
 @pytest.mark.parametrize(
@@ -763,7 +753,7 @@ def test_logs_are_read_from_the_executor_that_has_them(client: Client, master: A
 def test_an_error_explains_why_a_task_has_no_output(
     state: str, attempt: int, executor: str, requested: int, reason: str
 ):
-    task = TaskInfo("main", 0, state, attempt, executor, "", "after a")
+    task = TaskInfo(0, state, attempt, executor, "", "after a")
 
     assert why_no_output(task, requested, ["e2"]).text.partition("; that was attempt")[0] == reason
 

@@ -35,7 +35,7 @@ class World(Cluster):
         self.waits = Waits(self.term, lambda: self.now_s)
 
     def wait(self, waiter: int, awaited: int, index: int = 0, *, cluster_id: str = "here", attempt: int = 1) -> None:
-        self.waits.record_wait(Task(cluster_id, waiter, "main", index, attempt), awaited)
+        self.waits.record_wait(Task(cluster_id, waiter, index, attempt), awaited)
 
     def log_changes(self, after_s: float = waits.BLOCK_DELAY_S) -> list[int]:
         """Commit the changes that the leader would log, and return the blocked items of each."""

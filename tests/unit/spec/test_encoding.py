@@ -165,12 +165,12 @@ def test_a_value_has_a_complete_and_small_json_copy_or_none(value: object, reaso
 
 def test_json_lines_do_not_hide_a_missing_value_or_nan(capsys: pytest.CaptureFixture[str]):
     file = io.BytesIO()
-    results = [Result("g", 0, [math.inf, None], "", 1, "succeeded"), Result("g", 1, None, "no copy", 1, "succeeded")]
+    results = [Result(0, [math.inf, None], "", 1, "succeeded"), Result(1, None, "no copy", 1, "succeeded")]
 
     assert write_results(file, results) == {"succeeded", "failed"}
 
     assert b'"value":["Infinity",null]' in file.getvalue()
-    assert "g/1: no copy" in capsys.readouterr().err
+    assert "task 1: no copy" in capsys.readouterr().err
     assert bytes(as_json(calls.encode({"a": math.nan}))[1]) == b'{"a":"NaN"}'
 
 

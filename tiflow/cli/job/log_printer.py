@@ -14,14 +14,11 @@ from msgspec.structs import replace
 
 from tiflow.cli.common.options import given
 from tiflow.cli.common.output import byte_printer, echo, iso_time, note, print_record
-from tiflow.cli.common.tasks import Task
 from tiflow.cli.job.records import LogRecord
-from tiflow.cli.job.task_list import PAGE, each_task, groups_of
-from tiflow.cli.job.text import task_name
+from tiflow.cli.job.task_list import PAGE, each_task
 from tiflow.client.job import Job, watch
 from tiflow.client.logs import LogChunk, NoOutput
 from tiflow.errors import InvalidArgument, NotFound, Unavailable
-from tiflow.spec.model import MASTER_GROUP
 from tiflow.views.attempts import JobHistory
 from tiflow.views.records import JobInfo, TaskInfo
 
@@ -41,9 +38,9 @@ class LogPrinter:
         self._as_records = given().format in ("json", "jsonl", "yaml")
         self._names_tasks = names_tasks
         self._has_printed = self._is_incomplete = False
-        self._label: Callable[[Task], str] = task_name
+        self._label: Callable[[int], str] = str
 
-    def print_task(self, task: Task, attempt: int, follow: bool) -> None:
+    def print_task(self, task: int, attempt: int, follow: bool) -> None:
         self._names_tasks = False
         for chunk in self._chunks(task, attempt, follow):
             self._print(task, chunk)
@@ -52,14 +49,14 @@ class LogPrinter:
         """Print one task after the other. Return the exit code."""
         for one in tasks:
             if _newest_attempt(one) and (not previous or one.attempt > 1):
-                task = Task(one.group, one.index)
+                task = one.index
                 for part in self._parts(task, one.attempt - 1 if previous else attempt, follow=False):
                     self._print(task, part)
         return self._exit_code()
 
     def print_attempts(self, info: JobInfo, follow: bool) -> int:
         """Print all attempts of a workflow in the order of their starts. Return the exit code."""
-        printed: set[tuple[Task, int]] = set()
+        printed: set[tuple[int, int]] = set()
         self._label = cache(self._label_of_step)
         while True:
             history = self._job.history()
@@ -68,36 +65,33 @@ class LogPrinter:
                 note("the output of some early steps is left out; print it with --step")
             printed.update(attempts)
             for task, attempt in attempts:
-                self._names_tasks = task.group != MASTER_GROUP
+                self._names_tasks = task != 0
                 for part in self._parts(task, attempt, follow):
                     self._print(task, part)
             if info.ended or not follow:
                 return self._exit_code()
             info = next(one for one in watch(self._job) if one.ended or one.revision != info.revision)
 
-    def _label_of_step(self, task: Task) -> str:
-        """Add the name of the function, because the task of a step only has a number."""
-        page = self._job.info(details=True, steps_from=task.index, steps_limit=1).steps
-        if page is None or not page.steps or page.steps[0].number != task.index:
-            return task_name(task)
-        return f"{task_name(task)} {page.steps[0].name}"
+    def _label_of_step(self, number: int) -> str:
+        page = self._job.info(details=True, steps_from=number, steps_limit=1).steps
+        if page is None or not page.steps or page.steps[0].number != number:
+            return f"step {number}"
+        return f"step {number} {page.steps[0].name}"
 
-    def follow_tasks(self, info: JobInfo, group: str, states: Collection[str], *, from_first: bool = False) -> int:
+    def follow_tasks(self, info: JobInfo, states: Collection[str], *, from_first: bool = False) -> int:
         """Print each attempt when it starts, until the job has ended. Return the exit code.
 
         `from_first` also prints the attempts that have already been retried.
         """
-        if not states:
-            total = sum(one.total for one in groups_of(info, group))
-            if total > PAGE:
-                raise InvalidArgument(f"--all -f: follows at most {PAGE} tasks, got {total}; use --failed or --group")
-        parts: Queue[tuple[Task, LogChunk | Exception | None]] = Queue(STREAMS_MAX)
-        newest: dict[Task, int] = {}
-        left: list[tuple[Task, int]] = []
+        if not states and info.total > PAGE:
+            raise InvalidArgument(f"--all -f: follows at most {PAGE} tasks, got {info.total}; use --failed or --task")
+        parts: Queue[tuple[int, LogChunk | Exception | None]] = Queue(STREAMS_MAX)
+        newest: dict[int, int] = {}
+        left: list[tuple[int, int]] = []
         streams, revision, poll_at_s = 0, -1, 0.0
         pause_s = POLL_S / 20  # a short job must not wait for a long pause
 
-        def copy(task: Task, attempt: int) -> None:
+        def copy(task: int, attempt: int) -> None:
             for part in self._parts(task, attempt, follow=True):
                 parts.put((task, part))
             parts.put((task, None))
@@ -107,8 +101,8 @@ class LogPrinter:
                 info = self._job.info()
                 if info.revision != revision:
                     prints_earlier = (from_first or revision >= 0) and not states
-                    for one in each_task(self._job, info, group, states):
-                        task, last = Task(one.group, one.index), _newest_attempt(one)
+                    for one in each_task(self._job, info, states):
+                        task, last = one.index, _newest_attempt(one)
                         seen = newest.get(task, 0)
                         first = seen + 1 if prints_earlier else max(seen + 1, last)
                         left += [(task, number) for number in range(first, last + 1)]
@@ -129,36 +123,34 @@ class LogPrinter:
                         self._print(task, part)
         return int(self._is_incomplete) if from_first else self._exit_code()
 
-    def _parts(self, task: Task, attempt: int, follow: bool) -> "Iterator[LogChunk | Exception]":
+    def _parts(self, task: int, attempt: int, follow: bool) -> "Iterator[LogChunk | Exception]":
         try:
             yield from self._chunks(task, attempt, follow)
         except Exception as error:  # noqa: BLE001  `_print` raises it in the main thread
             yield error
 
-    def _chunks(self, task: Task, attempt: int, follow: bool) -> Iterator[LogChunk]:
-        chunks = self._job.logs(
-            task.index, group=task.group, attempt=attempt, follow=follow, timestamps=self._timestamps, **self._filters
-        )
+    def _chunks(self, task: int, attempt: int, follow: bool) -> Iterator[LogChunk]:
+        chunks = self._job.logs(task, attempt=attempt, follow=follow, timestamps=self._timestamps, **self._filters)
         if self._names_tasks or self._timestamps:
             return _cut_at(chunks, _end_of_lines)
         if self._as_records:
             return _cut_at(chunks, _end_of_characters)
         return chunks
 
-    def _print(self, task: Task, part: "LogChunk | Exception") -> None:
+    def _print(self, task: int, part: "LogChunk | Exception") -> None:
         if isinstance(part, NoOutput) and part.reason.is_empty:
             return
         if isinstance(part, NotFound | Unavailable):
             self._is_incomplete = True
             reason = part.reason.text if isinstance(part, NoOutput) else part
-            echo(f"warning: {task_name(task)}: {reason}", err=True)
+            echo(f"warning: task {task}: {reason}", err=True)
             return
         if isinstance(part, Exception):
             raise part
         self._has_printed, data = True, part.data
         if self._as_records:
             text = data.decode(errors="replace")
-            print_record(LogRecord(part.stream, part.attempt, text, task.group, task.index, part.at_ms))
+            print_record(LogRecord(part.stream, part.attempt, text, task, part.at_ms))
             return
         prefix = f"[{self._label(task)}] " if self._names_tasks else ""
         if self._timestamps and part.at_ms:
@@ -175,12 +167,12 @@ class LogPrinter:
         return int(self._is_incomplete)
 
 
-def _attempts(history: JobHistory) -> dict[tuple[Task, int], None]:
+def _attempts(history: JobHistory) -> dict[tuple[int, int], None]:
     """Return the attempts that were placed, in order. The history may lack the first attempts of a workflow."""
     placed = [step for step in history.tasks if step.executor]
-    first = next((step.attempt for step in placed if step.group == MASTER_GROUP), 2) if history.omitted else 1
-    attempts = [(Task(MASTER_GROUP, 0), attempt) for attempt in range(1, first)]
-    attempts += [(Task(step.group, index), step.attempt) for step in placed for index in range(step.start, step.stop)]
+    first = next((step.attempt for step in placed if not step.start), 2) if history.omitted else 1
+    attempts = [(0, attempt) for attempt in range(1, first)]
+    attempts += [(index, step.attempt) for step in placed for index in range(step.start, step.stop)]
     return dict.fromkeys(attempts)
 
 

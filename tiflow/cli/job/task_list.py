@@ -24,21 +24,20 @@ from tiflow.cli.common.output import (
     span,
     when,
 )
-from tiflow.cli.common.tasks import Task
-from tiflow.cli.job.text import cell_text, long_cell, task_name
-from tiflow.client.job import Job
-from tiflow.errors import InvalidArgument, NotFound
+from tiflow.cli.job.text import cell_text, long_cell
+from tiflow.client.job import Job, placed_count
+from tiflow.errors import InvalidArgument
 from tiflow.views.attempts import Attempt
-from tiflow.views.records import STEP_INDEXES, STEP_TASKS, GroupProgress, JobInfo, TaskInfo
+from tiflow.views.records import JobInfo, TaskInfo
 
 PAGE = 1_000
+STEPS_STOP = 1 << 32  #: above the number of any step
 STATES = ("waiting", "placed", "running", "succeeded", "failed", "canceled", "skipped")
 MEASURED = ("TOOK", "CPU", "MEMORY", "EXIT", "REASON")
 
 
 @command(reads=True, stale=True)
 @click.argument("job_id", metavar="ID", type=JOB)
-@click.option("--group", default="", help="Only tasks of this group.")
 @click.option("--state", multiple=True, metavar="STATE,...", help=f"Only tasks in these states: {', '.join(STATES)}.")
 @click.option(
     "--executor", default="", type=EXECUTOR, metavar="NAME", help="Only tasks that last ran on this executor."
@@ -47,8 +46,10 @@ MEASURED = ("TOOK", "CPU", "MEMORY", "EXIT", "REASON")
 @click.option(
     "--limit", default=100, type=click.IntRange(1, PAGE), metavar="N", help="Maximum number of tasks. Default: 100."
 )
-def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start: int, limit: int) -> None:
+def tasks(job_id: str, state: tuple[str, ...], executor: str, start: int, limit: int) -> None:
     """List the tasks of a job.
+
+    Task 0 of a workflow is its function. A step that runs in a process of its own is the task with its number.
 
     Short Python tasks are measured in batches, and each shows an equal share of its batch. An EXIT of -N means that
     the task was killed by signal N.
@@ -67,26 +68,25 @@ def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start:
         raise InvalidArgument(f"--state = {min(unknown)!r}: must be one of {', '.join(STATES)}")
     job = connect().job(job_id)
     first_page = 1 if states or executor else limit  # with a filter, this request only validates the options
-    rows = job.tasks(group=group, start=start, limit=first_page)
+    rows = job.tasks(start=start, limit=first_page)
     info = job.info()
     if executor:
-        found = each_placed_task(job, info, group, states, start)
+        found = each_placed_task(job, info, states, start)
         rows = tuple(islice((one for one in found if one.executor == executor), limit))
         if not rows:  # a task may have run on an executor that is no longer listed
             from tiflow.views.executors import by_name, find
 
             find(by_name(connect().admin.executors()), executor)
     elif states:
-        rows = tuple(islice(each_task(job, info, group, states, start, limit), limit))
-    if print_data(rows, map(task_name, rows)):
+        rows = tuple(islice(each_task(job, info, states, start, limit), limit))
+    if print_data(rows, (str(one.index) for one in rows)):
         return
     placed, started, ended = _times(job, [one for one in rows if is_wide() or one.state == "running"])
     unused = () if any(one.result for one in rows) else ("RESULT",)
     print_table(
-        ("GROUP", "TASK", "ITEM", "STATE", "ATTEMPT", "EXECUTOR", "PLACED", "STARTED", "ENDED", *MEASURED, "RESULT"),
+        ("TASK", "ITEM", "STATE", "ATTEMPT", "EXECUTOR", "PLACED", "STARTED", "ENDED", *MEASURED, "RESULT"),
         [
             (
-                one.group,
                 one.index,
                 long_cell(one.item),
                 f"{one.state} {cell_text(str(one.progress))}" if one.progress else one.state,
@@ -107,61 +107,32 @@ def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start:
     if len(rows) < limit:
         return
     last = rows[-1]
-    if info.durable and last.group == STEP_TASKS.name:
-        note(f"for more tasks: --group {last.group} --start {last.index + 1}")
-    elif limit < info.total and last.index + 1 < info.total:
+    if info.durable or (limit < info.total and last.index + 1 < info.total):
         note(f"for more tasks: --start {last.index + 1}")
 
 
-def groups_of(info: JobInfo, group: str) -> list[GroupProgress]:
-    """Return the group with this name, or all groups if the name is empty. Raises NotFound."""
-    groups = list(info.groups)
-    if info.durable:
-        groups.append(STEP_TASKS)
-    found = [one for one in groups if group in ("", one.name)]
-    if not found:
-        names = ", ".join(one.name for one in groups)
-        missing = f"group {group} of job {info.id} not found; its groups are {names}"
-        raise NotFound(missing if names else f"job {info.id} has no tasks")
-    return found
-
-
-def in_group(info: JobInfo, task: Task) -> Task:
-    """Return the task with the name of its group, which by default is the first one. Raises NotFound."""
-    return Task(groups_of(info, task.group)[0].name, task.index)
-
-
 def each_task(
-    job: Job[Any], info: JobInfo, group: str, states: Collection[str], start: int = 0, page: int = PAGE
+    job: Job[Any], info: JobInfo, states: Collection[str], start: int = 0, page: int = PAGE
 ) -> Iterator[TaskInfo]:
-    """Yield the tasks in these states, group by group. Without `states`, yield all tasks."""
-    for one in groups_of(info, group):
-        stop = STEP_INDEXES if one is STEP_TASKS else one.total
-        yield from _pages(job, one, states, range(start, stop), page)
+    """Yield the tasks in these states. Without `states`, yield all tasks."""
+    stop = STEPS_STOP if info.durable else info.total
+    return _pages(job, info, states, range(start, stop), page)
 
 
-def each_placed_task(
-    job: Job[Any], info: JobInfo, group: str, states: Collection[str], start: int = 0
-) -> Iterator[TaskInfo]:
+def each_placed_task(job: Job[Any], info: JobInfo, states: Collection[str], start: int = 0) -> Iterator[TaskInfo]:
     """Like `each_task`, but skip the tasks that were never placed, of which there may be millions."""
-    from tiflow.client.job import cursors
-
-    placed = cursors(job)
-    for one in groups_of(info, group):
-        stop = STEP_INDEXES if one is STEP_TASKS else placed.get(one.name, 0)
-        yield from _pages(job, one, states, range(start, stop), PAGE)
+    stop = STEPS_STOP if info.durable else placed_count(job)
+    return _pages(job, info, states, range(start, stop), PAGE)
 
 
-def _pages(
-    job: Job[Any], group: GroupProgress, states: Collection[str], indexes: range, page: int
-) -> Iterator[TaskInfo]:
-    counts = [getattr(group, "running" if state == "placed" else state) for state in states]
-    if states and not any(counts) and group is not STEP_TASKS:
+def _pages(job: Job[Any], info: JobInfo, states: Collection[str], indexes: range, page: int) -> Iterator[TaskInfo]:
+    counts = [getattr(info.tasks, "running" if state == "placed" else state) for state in states]
+    if states and not any(counts) and not info.durable:  # the steps of a workflow are not counted
         return
     index = indexes.start
     while index < indexes.stop:
         limit = min(page, indexes.stop - index)
-        found = job.tasks(group=group.name, state=states, start=index, limit=limit)
+        found = job.tasks(state=states, start=index, limit=limit)
         yield from (task for task in found if task.index in indexes)
         if len(found) != limit:
             return
@@ -171,12 +142,12 @@ def _pages(
 def _times(job: Job[Any], rows: list[TaskInfo]) -> tuple[dict[TaskInfo, int], ...]:
     """Return when the attempts of tasks were placed, started and ended, as far as the job's history records it."""
     times: dict[str, dict[TaskInfo, int]] = {"placed": {}, "started": {}, "ended": {}}
-    rows = sorted(rows, key=lambda one: (one.group, one.index))
-    keys = [(one.group, one.index) for one in rows]
+    rows = sorted(rows, key=lambda one: one.index)
+    keys = [one.index for one in rows]
     steps = job.history().tasks if rows else ()
     for step in steps:
         kind = "ended" if step.kind in ("succeeded", "failed", "lost", "canceled") else step.kind
-        for one in rows[bisect_left(keys, (step.group, step.start)) : bisect_left(keys, (step.group, step.stop))]:
+        for one in rows[bisect_left(keys, step.start) : bisect_left(keys, step.stop)]:
             if kind in times and one.attempt == step.attempt:
                 times[kind][one] = step.at_ms
     return tuple(times.values())

@@ -24,7 +24,7 @@ from tiflow.spec.model import NOTIFICATION
 from tiflow.views.job_filter import STATES, JobFilter
 from tiflow.views.records import ENDED, JobInfo, JobPage
 
-LISTED_GROUPS_MAX = 10_000  #: maximum number of groups and labels in a page of jobs: about 1 MB
+LISTED_ENTRIES_MAX = 10_000  #: maximum number of jobs and labels in a page: about 1 MB
 QUERY_ROWS_MAX = 250
 UIDS_PER_READ = 100
 WALKED_MAX = 5_000  #: jobs in the state that one request looks at
@@ -105,14 +105,14 @@ class _Search:
         """Return as many jobs as fit on a page. `jobs` yields (uid, job), where job is None if it does not match.
         `next` is set if the page is full, or after `walked_max` uids."""
         page: list[JobInfo] = []
-        groups = walked = 0
+        entries = walked = 0
         async with aclosing(in_slices(jobs)) as sliced:
             async for uid, job in sliced:
                 walked += 1
                 if job is not None:
                     page.append(job)
-                    groups += len(job.groups) + len(job.labels)
-                if len(page) == self._limit or groups >= LISTED_GROUPS_MAX or walked == walked_max:
+                    entries += 1 + len(job.labels)
+                if len(page) == self._limit or entries >= LISTED_ENTRIES_MAX or walked == walked_max:
                     return JobPage(tuple(page), uid)
         return JobPage(tuple(page), 0)
 

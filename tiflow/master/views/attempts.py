@@ -18,12 +18,12 @@ class _Index:
     """Finds the attempt with the same number for any of the same tasks."""
 
     def __init__(self, attempts: Iterable[Attempt]) -> None:
-        self._attempts = {(one.group, one.attempt, one.index): one for one in attempts}
+        self._attempts = {(one.attempt, one.index): one for one in attempts}
         self._keys = sorted(self._attempts)
 
     def find(self, one: Attempt) -> Attempt | None:
-        at = bisect_left(self._keys, (one.group, one.attempt, one.index + one.tasks)) - 1
-        if at < 0 or self._keys[at][:2] != (one.group, one.attempt):
+        at = bisect_left(self._keys, (one.attempt, one.index + one.tasks)) - 1
+        if at < 0 or self._keys[at][0] != one.attempt:
             return None
         found = self._attempts[self._keys[at]]
         return found if found.index + found.tasks > one.index else None
@@ -42,15 +42,15 @@ def with_measurements(
 ) -> list[TaskInfo]:
     """Add what executors have measured to ended tasks. The masters forget submitted calls that have not failed, so
     for such a call the executor also knows better whether it has succeeded or was canceled."""
-    tasks = {(task.group, task.index): task for task in page}
+    tasks = {task.index: task for task in page}
     for one in sorted(measured, key=lambda one: -one.attempt):
         for index in range(one.index, one.index + one.tasks):
-            task = tasks.get((one.group, index))
+            task = tasks.get(index)
             if task is None:
                 continue
             is_guess = are_submitted and not task.attempt and {task.state, one.outcome} == {"succeeded", "canceled"}
             if (is_guess or task.state == one.outcome) and task.attempt in (0, one.attempt):
-                tasks[one.group, index] = replace(
+                tasks[index] = replace(
                     task,
                     state=one.outcome,
                     attempt=one.attempt,
@@ -98,4 +98,4 @@ def _merged(cell: list[Attempt]) -> Attempt:
     first, tasks = cell[0], sum(one.tasks for one in cell)
     started_at_ms = None if first.outcome == "placed" else begin_ms(first)
     ended_at_ms = max(one.ended_at_ms or 0 for one in cell) or None
-    return Attempt(first.executor, "", 0, tasks, 0, first.outcome, first.placed_at_ms, started_at_ms, ended_at_ms)
+    return Attempt(first.executor, 0, tasks, 0, first.outcome, first.placed_at_ms, started_at_ms, ended_at_ms)

@@ -21,7 +21,6 @@ from tiflow.daemon.offload import INLINE_BYTES_MAX
 from tiflow.errors import FailedPrecondition
 from tiflow.master.work import options, payloads
 from tiflow.master.work.cache import Cache
-from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.sched.actions import jobs, limits
 from tiflow.sched.actions.admin.secrets import find_secret
 from tiflow.sched.actions.inputs import Source
@@ -41,6 +40,7 @@ from tiflow.spec.follow_ups import all_groups, changed, follow_ups
 from tiflow.spec.keys import derive_key, id_is_taken
 from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import (
+    MAIN_GROUP,
     MASTER_GROUP,
     TOKEN_CHARS_MAX,
     WEBHOOK,

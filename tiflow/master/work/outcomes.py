@@ -9,7 +9,6 @@ from typing import TypeAlias
 
 from msgspec import Raw, msgpack
 
-from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.calls import CANCELLATIONS, Attempt, Call, Cause, Code, Kind, Outcome
 from tiflow.sched.state.cluster import Ending, Limit
@@ -179,10 +178,7 @@ def attempt_text(attempt: Attempt) -> str:
 
 def cause_text(cause: Cause) -> str:
     """Return the error that a follow-up reports; "" after a success."""
-    text = code_text(cause.outcome)
-    if cause.job_id and cause.kind is Kind.CALL and cause.outcome.code in TASK_FAILURES:
-        text = f"task {MAIN_GROUP}/0: {text}"
-    return text[:ERROR_CHARS_MAX]
+    return code_text(cause.outcome)[:ERROR_CHARS_MAX]
 
 
 def limit_text(limit: Limit) -> str:

@@ -7,7 +7,6 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.master.work import outcomes, payloads
-from tiflow.master.work.locations import MAIN_GROUP
 from tiflow.sched.actions.lookup import newest_step
 from tiflow.sched.state import calls, parts
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code
@@ -72,7 +71,7 @@ def record_of(row: parts.Step) -> Step:
     """Return what the row itself says about a step. `views.step_pages` adds its attempts."""
     step = Step(row.spec, row.order, row.began_at_ms, 0, outcome_of(row), row.ended_at_ms, child_id=row.job_id)
     if row.call and not row.job_id:
-        return replace(step, group=MAIN_GROUP, index=row.number)
+        return replace(step, index=row.number)
     return step
 
 

@@ -15,6 +15,7 @@ from tiflow.errors import InvalidArgument, NotFound, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import alive_first, at_attempt, latest_attempt, log_holder, may_have_log, why_no_output
+from tiflow.spec.model import group_name
 from tiflow.views.records import TaskInfo
 from tiflow.web.errors import Gone
 from tiflow.web.handlers.downloads import TEXT, kept_alive, read_executor
@@ -27,7 +28,6 @@ _STREAMS = ("stdout", "stderr")
 
 
 class LogQuery(Parameters, frozen=True):
-    group: Annotated[str, Meta(description="default: the first one")] = ""
     task: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
     attempt: Annotated[int, Meta(ge=0, lt=1 << 32, description="0: the latest one")] = 0
     stream: Literal["", "stdout", "stderr"] = ""
@@ -42,11 +42,11 @@ class _NoOutput(NotFound):
 
 async def get_logs(call: Call) -> Stream:
     query, job = call.query, await call.ask(api.GetJob(call.path["id"]))
-    if not job.groups:
+    if not job.total:
         raise NotFound(f"job {job.id} has no output: it has no tasks")
     request = pb.LogsRequest(
         job_uid=job.uid,
-        group=query.group or job.groups[0].name,
+        group=group_name(job.durable, query.task),
         index=query.task,
         attempt=query.attempt,
         follow=query.follow,
@@ -65,10 +65,12 @@ async def _chunks(call: Call, request: pb.LogsRequest) -> AsyncGenerator[pb.LogC
     """Find the executor that has the log, and read it."""
     id = call.path["id"]
     while True:
-        listed = await call.ask(api.ListTasks(id, request.group, request.index, limit=1))
-        task = listed[0] if listed else TaskInfo(request.group, request.index, "succeeded")  # an early step
+        listed = await call.ask(api.ListTasks(id, request.index, limit=1))
+        task = TaskInfo(request.index, "succeeded")  # a step of an earlier round is not listed
+        if listed and listed[0].index == request.index:
+            task = listed[0]
         if 0 < request.attempt < task.attempt:
-            steps = (await call.ask(api.GetJobStory(id, request.group, request.index))).steps
+            steps = (await call.ask(api.GetJobStory(id, request.index))).steps
             task = at_attempt(task, steps, request.attempt)
         is_new = task.state == "waiting" and task.attempt <= 1
         executors = () if is_new else await call.ask(api.ListExecutors())
@@ -93,8 +95,7 @@ async def _chunks(call: Call, request: pb.LogsRequest) -> AsyncGenerator[pb.LogC
         if not (request.follow and task.state in ("waiting", "placed", "running")):
             gone = {holder, *(one.name for one in executors)} - {"", *(one.name for one in alive)}
             raise (Gone if holder in gone else _NoOutput)(
-                f"task {task.index} of group {task.group} of job {id} has no output: "
-                f"{why_no_output(task, request.attempt, gone).text}"
+                f"task {task.index} of job {id} has no output: {why_no_output(task, request.attempt, gone).text}"
             )
         await asyncio.sleep(POLL_S)
 

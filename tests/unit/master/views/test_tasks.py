@@ -17,7 +17,7 @@ from tiflow.sched.state.parts import CHUNK_ITEMS
 
 
 async def grid_of(cluster: Viewed, uid: int) -> list[str]:
-    count, packed = await get_grid(cluster.state, cluster[uid], "")
+    count, packed = await get_grid(cluster.state, cluster[uid])
     return [STATE_NAMES[int(digit)] for digit in gzip.decompress(packed)[::-1].hex()[::-1][:count]]
 
 
@@ -47,14 +47,14 @@ async def test_the_tasks_the_grid_and_the_counts_agree(seed: int):
     for _ in range(60):
         change_something(cluster, uid, random)
 
-        tasks, (counts,) = cluster.tasks(uid), cluster.info(uid).groups
+        tasks, counts = cluster.tasks(uid), cluster.info(uid).tasks
         assert [task.state for task in tasks] == await grid_of(cluster, uid)
         found = Counter("running" if task.state == "placed" else task.state for task in tasks)
         names = ("waiting", "running", "succeeded", "failed", "canceled")
         assert [found[name] for name in names] == [getattr(counts, name) for name in names]
         assert all(task.executor for task in tasks if task.state not in ("waiting", "canceled"))
         assert all(task.reason for task in tasks if task.state == "failed")
-        history.job_story(cluster.state, cluster[uid], "main", random.randrange(70))
+        history.job_story(cluster.state, cluster[uid], random.randrange(70))
         history.job_story(cluster.state, cluster[uid])
 
 
@@ -86,5 +86,5 @@ async def test_submitted_calls_and_maps_are_the_tasks_of_one_job():
     expected = ["succeeded", "failed", "succeeded", "placed", "waiting"]
     assert [task.state for task in cluster.tasks(uid)] == await grid_of(cluster, uid) == expected
     assert (cluster.info(uid).type, cluster.info(uid).running, cluster.tasks(uid)[1].reason) == ("calls", 1, "no")
-    assert [step.kind for step in history.job_story(cluster.state, cluster[uid], "main", 3).steps] == ["placed"]
+    assert [step.kind for step in history.job_story(cluster.state, cluster[uid], 3).steps] == ["placed"]
     assert [one.waits_for for one in cluster.reasons(uid)] == ["a free slot"]

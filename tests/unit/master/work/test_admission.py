@@ -128,7 +128,7 @@ def test_the_scheduler_acts_on_the_options():
     job = start(cluster, SPECS["all kinds of options"])
     found = options_of(cluster.state, job)
     assert (job.priority, found.retries, found.timeout_ms, found.resources) == (7, 3, 9_000, (("cpu", 2_000),))
-    assert sorted(cluster.state.limits) == ["default:job:job/main", "default:per-item"]
+    assert sorted(cluster.state.limits) == ["default:job:job", "default:per-item"]
 
 
 def test_jobs_that_differ_in_their_tasks_and_job_options_share_a_template_that_is_checked_once(monkeypatch):
@@ -340,7 +340,7 @@ def test_a_copy_has_its_own_concurrency():
     job = start(cluster, job_file(items=["a"], concurrency=1))
     admitted = admission.admit_copy(job, payloads.spec_of(cluster.state, job), "copy", "bob")
     cluster.run(admission.start, admitted, admission.token_of("copy", cluster.now_ms, "copy"))
-    assert sorted(cluster.state.limits) == ["default:job:copy/main", "default:job:job/main"]
+    assert sorted(cluster.state.limits) == ["default:job:copy", "default:job:job"]
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-// The states of all tasks of a group, on a canvas. A cell with several tasks shows the worst of them.
+// The states of all tasks of a job, on a canvas. A cell with several tasks shows the worst of them.
 import { html, useEffect, useMemo, useRef, useState } from "../vendor/preact.js";
 import { pathOf, untilEnd, useData } from "../api.js";
 import { duration, number, plural } from "../format.js";
@@ -55,13 +55,13 @@ export function summarize(cells, from, to, per) {
   return { worst, totals };
 }
 
-function TaskDetails({ job, group, index }) {
+function TaskDetails({ job, index }) {
   const [hasRested, setRested] = useState(false);
   useEffect(() => {
     const timer = setTimeout(() => setRested(true), HOVER_MS);
     return () => clearTimeout(timer);
   }, []);
-  const path = withQuery(pathOf("jobs", job.id, "tasks"), { group: group.name, start: index, page_size: 1 });
+  const path = withQuery(pathOf("jobs", job.id, "tasks"), { start: index, page_size: 1 });
   const task = useData(hasRested && path).data?.tasks[0];
   if (!task?.executor) return null;
   const took = task.duration_ms === null ? "" : `, ${duration(task.duration_ms)}`;
@@ -77,12 +77,12 @@ const LegendEntry = ({ state: { name, color, letter, isMarked }, count }) =>
     ${number(count)} ${name}
   </span>`;
 
-function Cells({ job, group, query, data }) {
+function Cells({ job, query, data }) {
   const [canvas, width] = useWidth();
   const [pointed, point] = useState(null); // index of a task
   const wheeledMs = useRef(0);
-  const from = countIn(query.from, group.total - 1);
-  const to = Math.max(from + 1, countIn(query.to, group.total) || group.total);
+  const from = countIn(query.from, job.tasks.total - 1);
+  const to = Math.max(from + 1, countIn(query.to, job.tasks.total) || job.tasks.total);
   const { pitch, per, columns, count, fewest } = layOut(to - from, width);
   const { worst, totals } = useMemo(
     () => summarize(data.cells, from, width ? to : from, per),
@@ -114,12 +114,12 @@ function Cells({ job, group, query, data }) {
 
   const zoom = (factor, index = worst[cell] ?? (from + to) / 2) => {
     const size = Math.max(fewest, (to - from) * factor);
-    showRange(index - ((index - from) / (to - from)) * size, size, group.total, { group: group.name });
+    showRange(index - ((index - from) / (to - from)) * size, size, job.tasks.total);
   };
   const open = (index) => {
     if (index == null) return;
     if (per > 1) zoom(0, index);
-    else location.hash = taskHref(job.id, group.name, index);
+    else location.hash = taskHref(job.id, index);
   };
   const taskAt = ({ offsetX, offsetY }) => {
     const row = Math.floor(offsetY / pitch);
@@ -136,7 +136,7 @@ function Cells({ job, group, query, data }) {
     Enter: () => open(worst[cell]),
   });
   const onWheel = (event) => {
-    const isZoomed = to - from < group.total;
+    const isZoomed = to - from < job.tasks.total;
     const startsZoom = event.deltaY < 0 && to > fewest && (event.ctrlKey || !scrollY);
     if (!event.deltaY || !(isZoomed || startsZoom)) return; // the page scrolls
     event.preventDefault();
@@ -152,26 +152,26 @@ function Cells({ job, group, query, data }) {
     const start = from + cell * per;
     const prefix = per > 1 ? `${describeRange(start, Math.min(to, start + per))}: task` : "Task";
     return html`${prefix} ${number(index)} ${state}
-      <${TaskDetails} key="${index}${state}" job=${job} group=${group} index=${index} />`;
+      <${TaskDetails} key="${index}${state}" job=${job} index=${index} />`;
   };
   return html`<div class="card figure">
     <canvas ref=${canvas} tabindex="0" role="application"
-      aria-label="Grid of ${plural(group.total, "task")}. Use the arrow keys to move and Enter to open a task."
+      aria-label="Grid of ${plural(job.tasks.total, "task")}. Use the arrow keys to move and Enter to open a task."
       onKeyDown=${onKeyDown} onWheel=${onWheel} onClick=${(event) => open(taskAt(event))}
       onPointerMove=${(event) => point(taskAt(event))}
       onPointerLeave=${() => point(null)} onBlur=${() => point(null)} />
     <div class="legend">
       ${totals.map((total, code) => total > 0 && html`<${LegendEntry} state=${STATES[code]} count=${total} />`)}
       <output>${cell < 0 ? describeGrid() : describeCell()}</output>
-      ${group.total > fewest && html`<${Zoom} zoom=${zoom} />`}
+      ${job.tasks.total > fewest && html`<${Zoom} zoom=${zoom} />`}
     </div>
   </div>`;
 }
 
-export function Grid({ job, group, query }) {
-  const answer = useData(withQuery(pathOf("jobs", job.id, "grid"), { group: group.name }), {
+export function Grid({ job, query }) {
+  const answer = useData(pathOf("jobs", job.id, "grid"), {
     ...untilEnd(job),
     read: async (response) => ({ cells: new Uint8Array(await response.arrayBuffer()) }),
   });
-  return loaded(answer, (data) => html`<${Cells} job=${job} group=${group} query=${query} data=${data} />`);
+  return loaded(answer, (data) => html`<${Cells} job=${job} query=${query} data=${data} />`);
 }

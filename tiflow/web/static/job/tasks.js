@@ -1,7 +1,7 @@
-// The tasks of a group, as a grid and as a table.
-import { html, useRef } from "../vendor/preact.js";
+// The tasks of a job, as a grid and as a table.
+import { html } from "../vendor/preact.js";
 import { pathOf, untilEnd, useData } from "../api.js";
-import { Chips, Pager, Select } from "../controls.js";
+import { Chips, Pager } from "../controls.js";
 import { capital, duration } from "../format.js";
 import { countIn, href, taskHref, withQuery } from "../route.js";
 import { Empty, Name, State, Table, loaded } from "../ui.js";
@@ -12,22 +12,6 @@ const RARE_STATES = ["canceled", "skipped"]; // offered only if there are such t
 
 export const executorLink = (name) =>
   name ? html`<a class="quiet" href=${href("executors", name)}>${name}</a>` : "–";
-
-/** Return the group in the URL, or the one that was most interesting when the view was opened. */
-export function useGroup(job, query) {
-  const first = useRef();
-  const groups = job.groups.filter((one) => one.total);
-  const named = (name) => groups.find((one) => one.name === name);
-  const usual =
-    named(first.current) ?? groups.find((one) => one.failed) ?? groups.find((one) => one.running) ?? groups[0];
-  first.current = usual?.name;
-  return named(query.group) ?? usual;
-}
-
-export const GroupSelect = ({ job, group }) =>
-  job.groups.length > 1 &&
-  html`<${Select} name="group" label="Group" value=${group.name} also=${{ from: "", to: "", task: "", attempt: "" }}
-    options=${job.groups.filter((one) => one.total).map((one) => [one.name])} />`;
 
 export const NoTasks = ({ job }) =>
   html`<${Empty} title="There are no tasks to show">
@@ -41,10 +25,9 @@ const outcomeCell = ({ state, result, reason }) => textCell(result || reason, st
 
 function TaskTable({ job, tasks }) {
   if (!tasks.length) return html`<${Empty} title="No matching tasks">Choose another state, or zoom out.<//>`;
-  const nameCell = ({ group, index }) =>
-    html`<${Name} href=${taskHref(job.id, group, index)} text="${group}/${index}" />`;
+  const nameCell = ({ index }) => html`<${Name} href=${taskHref(job.id, index)} text="Task ${index}" />`;
   const columns = [
-    ["Task", tasks[0].group.length > 6 ? "w4" : "w3", nameCell],
+    ["Task", "w3", nameCell],
     ["State", "w3 shape", (task) => html`<${State} of=${task.state} />`],
     ...(tasks.some((task) => task.item) ? [["Arguments", "", (task) => textCell(task.item)]] : []),
     ...(tasks.some((task) => task.result || task.reason) ? [["Result or reason", "wide", outcomeCell]] : []),
@@ -56,27 +39,25 @@ function TaskTable({ job, tasks }) {
 }
 
 export function Tasks({ job, query }) {
-  const group = useGroup(job, query);
-  const filter = group && {
-    group: group.name,
+  const counts = job.tasks;
+  const filter = {
     state: query.state === "running" ? ["placed", "running"] : query.state,
-    start: countIn(query.from, group.total - 1),
+    start: countIn(query.from, counts.total - 1),
     page_size: 50,
     page_token: query.page,
   };
-  const answer = useData(group && withQuery(pathOf("jobs", job.id, "tasks"), filter), {
+  const answer = useData(counts.total > 0 && withQuery(pathOf("jobs", job.id, "tasks"), filter), {
     ...untilEnd(job, 2000),
     keeps: true,
   });
-  if (!group) return html`<${NoTasks} job=${job} />`;
-  const states = [...USUAL_STATES, ...RARE_STATES.filter((state) => group[state])];
-  const chips = states.map((state) => [state, capital(state), group[state]]);
+  if (!counts.total) return html`<${NoTasks} job=${job} />`;
+  const states = [...USUAL_STATES, ...RARE_STATES.filter((state) => counts[state])];
+  const chips = states.map((state) => [state, capital(state), counts[state]]);
   const showPage = (page) =>
     html`<${TaskTable} job=${job} tasks=${page.tasks} /><${Pager} next=${page.next_page_token} />`;
   return html`<div class="toolbar">
-      <${GroupSelect} job=${job} group=${group} />
-      <${Chips} name="state" label="State" options=${[["", "All", group.total], ...chips]} />
+      <${Chips} name="state" label="State" options=${[["", "All", counts.total], ...chips]} />
     </div>
-    <${Grid} key=${group.name} job=${job} group=${group} query=${query} />
+    <${Grid} job=${job} query=${query} />
     ${loaded(answer, showPage)}`;
 }

@@ -17,8 +17,8 @@ const TICK_PIXELS = 90; // smallest distance between the marks of the axis
 const COLORS = { ok: "ok-soft", run: "run", bad: "bad", off: "off-soft" };
 
 const lengthOf = (job) => Math.max(1, (job.ended_at_ms ?? now.value) - job.submitted_at_ms);
-const nameOf = (bar) => (bar.group && bar.tasks === 1 ? `${bar.group}/${bar.index}` : plural(bar.tasks, "task"));
-const logOf = (job, bar) => taskHref(job.id, bar.group, bar.index, bar.attempt);
+const nameOf = (bar) => (bar.attempt && bar.tasks === 1 ? `Task ${bar.index}` : plural(bar.tasks, "task"));
+const logOf = (job, bar) => taskHref(job.id, bar.index, bar.attempt);
 const tookMs = (bar) => bar.stop - bar.start;
 const longestFirst = (a, b) => tookMs(b) - tookMs(a);
 const hasFailed = (bar) => toneOf(bar.outcome) === "bad";
@@ -66,7 +66,7 @@ function covered(bars) {
 }
 
 function Slowest({ job, bars }) {
-  const isExact = bars.every((bar) => bar.group);
+  const isExact = bars.every((bar) => bar.attempt);
   const slowest = isExact && bars.filter((bar) => bar.tasks === 1).sort(longestFirst)[0];
   if (!slowest) return html`<a href=${href("jobs", job.id, { tab: "timeline" })}>Timeline</a>`;
   const link = html`<a href=${logOf(job, slowest)}>${nameOf(slowest)}</a>`;
@@ -187,7 +187,7 @@ function Chart({ job, bars, length, from, to }) {
     if (size > DRAG_MIN) {
       const start = from + (Math.min(event.offsetX, drag[0]) - left) / scale;
       showRange(start, Math.max(10, size / scale), length);
-    } else if (drag && barAt(event)?.group) {
+    } else if (drag && barAt(event)?.attempt) {
       location.hash = logOf(job, barAt(event));
     }
     setPointer({});
@@ -213,7 +213,11 @@ function Chart({ job, bars, length, from, to }) {
 
 function Attempts({ job, bars }) {
   const columns = [
-    ["Task", "", (bar) => (bar.group ? html`<${Name} href=${logOf(job, bar)} text=${nameOf(bar)} />` : nameOf(bar))],
+    [
+      "Task",
+      "",
+      (bar) => (bar.attempt ? html`<${Name} href=${logOf(job, bar)} text=${nameOf(bar)} />` : nameOf(bar)),
+    ],
     ["Outcome", "w3", (bar) => html`<${State} of=${bar.outcome} />`],
     ["Executor", "wide", (bar) => executorLink(bar.executor)],
     ["Attempt", "w2 number wide", (bar) => bar.attempt || "–"],

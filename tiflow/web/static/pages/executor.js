@@ -43,8 +43,8 @@ const undrain = ({ name, slots }) =>
 /** Return amounts as in a job file, for example ["gpu=0.5"]. */
 const needsOf = (resources) => resources.map(([name, value]) => `${name}=${amount(name, value)}`);
 
-const nameCell = ({ job_id, group, index, work }) =>
-  html`<${Name} href=${taskHref(job_id, group, index)} text="${job_id}/${group}/${index}" />
+const nameCell = ({ job_id, index, work }) =>
+  html`<${Name} href=${taskHref(job_id, index)} text="${job_id}/${index}" />
     <div class="one-line muted" title=${work}><code>${work}</code></div>`;
 
 function detailsOf({ attempt, index, requested, usage, image, gang_size, preemptible }) {
