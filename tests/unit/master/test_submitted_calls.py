@@ -441,6 +441,28 @@ def test_a_lease_expires_without_messages_and_a_new_leader_grants_a_full_one(mas
     assert "job calls has failed: its client is gone: no request for 30000 ms" in str(client.value(future))
 
 
+@pytest.mark.parametrize("was_followed", [False, True])
+def test_a_job_that_its_client_has_given_up_expires_although_the_client_has_other_jobs(
+    masters: Masters, was_followed: bool
+):
+    client = Client(masters)
+    lost = client.open("lost")
+    if was_followed:
+        client.talk()
+    del client.conversation.jobs[lost.uid]  # the reply to its opening, or the message that aborts it, was lost
+    client.connect()
+    for _ in range(14):
+        client.wait(2)
+    assert masters.clients.abandoned() == []
+
+    client.wait(2)
+    assert (masters.clients.expired(), masters.clients.abandoned()) == ([], [lost.uid])
+    masters.run(submissions.expire_job, lost.uid)
+
+    assert masters.clients.abandoned() == []
+    assert (masters[lost.uid].phase, masters[client.job.uid].phase) == (Phase.FAILED, Phase.OPEN)
+
+
 def test_a_stream_that_was_replaced_has_no_effect(masters: Masters):
     client = Client(masters)
     old, delayed_hello = client.stream, api.encode(client.conversation.hello())

@@ -255,3 +255,17 @@ def test_a_restored_workflow_that_is_resumed_adopts_and_resumes_its_child() -> N
     cluster.report(child_uid)
 
     assert run.codes() == {1: Code.SUCCEEDED}
+
+
+@pytest.mark.parametrize("has_parent_ended", [False, True])
+def test_the_child_of_a_canceled_workflow_is_not_restored_as_paused(has_parent_ended: bool) -> None:
+    lost = cluster_with_workflow()
+    run = Run.start(lost)
+    child_rows = rows_of_job(lost.state, run.child(1).uid)  # the database has missed the cancellation of the child
+    run.cancel()
+    cluster = Cluster()
+    cluster.run(takeover.begin, "lost", "", lost.state.next_uid)
+    if not has_parent_ended:
+        cluster.run(takeover.restore_job, rows_of_job(lost.state, run.uid))
+
+    assert cluster.run(takeover.restore_job, child_rows).phase is Phase.CANCELED

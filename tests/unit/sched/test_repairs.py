@@ -15,7 +15,7 @@ from tiflow.sched.actions.repairs.retrying import WorkflowRetry
 from tiflow.sched.state.calls import Code, Outcome, Phase, Request
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.parts import Rewind
-from tiflow.spec.steps import CALL, CANCELED, CONTINUE, START, TIMEOUT, Renewal, StepSpec
+from tiflow.spec.steps import CALL, CANCELED, CONTINUE, END, START, TIMEOUT, Renewal, StepSpec
 
 OK = Code.SUCCEEDED
 
@@ -378,3 +378,13 @@ def test_an_upgrade_is_refused_if_a_step_has_changed_since_the_check() -> None:
     with pytest.raises(FailedPrecondition, match="since the check"):
         _upgrade(cluster, move)
     assert run.job.version == "v1"
+
+
+def test_a_run_that_has_recorded_its_end_is_not_upgraded() -> None:
+    cluster, run, child = _run_of_app()
+    cluster.report(child.uid)
+    run.ask(workflows.record_step, StepSpec(3, END), Outcome())
+    cluster.lose()
+
+    with pytest.raises(FailedPrecondition, match="has reached the end of its function"):
+        list(upgrading.plan(cluster.state, run.job))

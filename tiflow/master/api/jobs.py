@@ -83,7 +83,10 @@ class JobService:
 
         def start_and_explain(state: State) -> JobInfo:
             token = Token("dry run", 0, state.clock.now_ms)
-            job = state.calls[admission.start(state, admitted, token, archived=archived).uid]
+            receipt = admission.start(state, admitted, token, archived=archived)
+            job = state.calls.get(receipt.uid)
+            if job is None:  # an archived job has done the work, so nothing would wait
+                return JobInfo(receipt.job_id)
             found = tuple(explain_job(state, conditions, job, state.clock))
             waiting = tuple(explanation.summary for explanation in found)
             return replace(job_info(state, job), uid=0, revision=0, waiting=waiting, explanations=found)
@@ -113,10 +116,16 @@ class JobService:
         return admission.with_priority(admitted, starter.priority)
 
     async def _archived_holder(self, job_id: str) -> Call | None:
-        """Return the archived job that has an id, because the scheduler forgets such ids. Raises Unavailable."""
+        """Return the job that has an id, because the scheduler forgets archived jobs. Raises Unavailable.
+
+        A job in the state counts too, because it may be archived before the start has its turn.
+        """
         archive = self._context.archive
         if archive is None or not admission.may_be_archived(job_id, self._proposer.wall_ms()):
             return None
+        state = self._context.state
+        if job_id in state.index.jobs:
+            return state.calls[state.index.jobs[job_id]]
         return await archive.with_id(job_id)
 
     async def started_info(self, receipt: Receipt) -> JobInfo:

@@ -180,7 +180,8 @@ class RepairService:
         for change in plan:
             assert change.preview is not None
             values = [blob for row in change.preview.kept if row.outcome for blob in row.outcome.blobs]
-            self._context.leader.blobs.check_stored(state, change.move.job, values)
+            code = [attachment.blob for attachment in change.group.attachments]  # its version may be an old one
+            self._context.leader.blobs.check_stored(state, change.move.job, values + code)
 
     # ---- upgrades
 

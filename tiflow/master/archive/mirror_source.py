@@ -7,6 +7,9 @@ Changes come from two places, and a batch has some of each:
 
 A job may move between the state and the archive at any time. Each move is a later change in one of the two, and the
 projector writes one batch at a time, so the last write for a job always has its current version.
+
+No job is written before its receipt. Otherwise a cluster that is rebuilt from the database would take a repeat of the
+start for a new request, and run the job twice.
 """
 
 import asyncio
@@ -87,14 +90,18 @@ class MirrorSource:
         self._clients |= dict.fromkeys(self._sent_clients)
         self._sent_jobs, self._sent_clients = [], []
         until = self.position().archived
-        archived, records = await self._from_archive(after.archived, until)
+        archived = after.archived
+        records: list[JobRecord] = []
+        if len(self._clients) <= BATCH_RECEIPTS:
+            archived, records = await self._from_archive(after.archived, until)
 
         # No await follows until the rows are collected, so they all describe the same state.
         state = self._machine.state
         revision, next_uid = state.revision, state.next_uid
         # Only a deletion removes a job from the database; an expiry does not.
         records = [one for one in records if one.is_deleted or (one.job is not None and one.uid not in state.calls)]
-        jobs, receipts = self._take_jobs(), self._take_receipts()
+        receipts = self._take_receipts()
+        jobs = [] if self._clients else self._take_jobs()
         receipts_from_ms = state.index.receipts.first[0] if receipts else 0
         is_cut = archived < until or bool(self._jobs or self._clients)
 

@@ -326,7 +326,8 @@ class BlobReplicator:
             if job.kind is Kind.WORKFLOW:
                 remedy = (
                     "if they are values of steps, compute them again with `tiflow job retry ID --from STEP`; "
-                    "submitting the workflow again would repeat all its finished steps"
+                    "if they are the code of an old version, retry without --same-version; submitting the workflow "
+                    "again would repeat all its finished steps"
                 )
             raise FailedPrecondition(
                 f"{terminal.size(sum(key.blob.size_bytes for key in gone))} of the data of job {job.request.id} "

@@ -32,7 +32,7 @@ from tiflow.master.leader.watchers import Watchers
 from tiflow.master.replica.replica import Replica
 from tiflow.master.work import payloads
 from tiflow.sched.actions.admin.secrets import is_usable
-from tiflow.sched.actions.submissions import expire_client
+from tiflow.sched.actions.submissions import expire_client, expire_job
 from tiflow.sched.machine import Applied
 from tiflow.sched.plan.fit import Conditions
 from tiflow.sched.plan.planner import Planner
@@ -149,6 +149,8 @@ class Leader:
             self.refusals.update()
             for client in self.clients.expired():  # after a failure, the next round proposes it again
                 self._proposer.enqueue(partial(expire_client, client=client))
+            for uid in self.clients.abandoned():
+                self._proposer.enqueue(partial(expire_job, uid=uid))
             if key_ids != set(self._secrets.key_ids):
                 key_ids = set(self._secrets.key_ids)
                 self.wake_planner()

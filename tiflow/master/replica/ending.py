@@ -29,6 +29,7 @@ _ACTIONS_OF_CORE = frozenset[Callable[..., Any]](
         submissions.cancel,
         submissions.close,
         submissions.expire_client,
+        submissions.expire_job,
         submissions.release,
         templates.delete_app,
         tokens.revoke_certificates,

@@ -437,7 +437,8 @@ def start(
     """An action that starts a job. See `store` and `jobs.start` for the errors.
 
     Args:
-        archived: The job that has the same id in the archive, if `may_be_archived` has required a search.
+        archived: The job that had the same id, if `may_be_archived` has required a search. It counts only if it is
+            not in the state.
     """
     request = admitted.request
     receipt = state.receipts.get(token.client)

@@ -92,6 +92,7 @@ def plan_retry(state: State, job: Call, how: WorkflowRetry) -> Plan:
     plan = [_with_preview(state, _change_of(state, root))]
     for parent in plan:  # the list grows during the loop
         assert parent.preview is not None
+        _check_jobs_may_repeat(state, parent.move, parent.preview)
         retrying.check_ids_are_free(state, parent.move.job, parent.preview.renewed)
         for row in parent.preview.continued:
             child = state.calls.get(row.call)
@@ -105,6 +106,24 @@ def plan_retry(state: State, job: Call, how: WorkflowRetry) -> Plan:
                 move = Move(child, version, retrying.pending_rewind(state.workflows[child.uid]))
             plan.append(_with_preview(state, _change_of_child(state, move, parent)))
     return plan
+
+
+def _check_jobs_may_repeat(state: State, move: Move, preview: Preview) -> None:
+    """Raise FailedPrecondition if a retry from a step would rely on a child that may have undone its work, or would
+    start a job while its predecessor still runs."""
+    for row in preview.continued:
+        if 0 < move.rewind.from_step <= row.canceled_by:
+            raise FailedPrecondition(
+                f"a step that would be repeated has canceled job {row.job_id}; repeat that job, too, with "
+                f"`{retry_command(state, move.job, row.number)}`"
+            )
+    for row in preview.renewed:
+        started = state.calls.get(row.call)
+        if started is not None and started.outcome is None:
+            raise FailedPrecondition(
+                f"job {started.request.id} has not ended; wait for it or cancel it before you retry job "
+                f"{move.job.request.id}"
+            )
 
 
 def plan_upgrade(state: State, job: Call) -> Plan:

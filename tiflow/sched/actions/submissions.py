@@ -103,6 +103,12 @@ def expire_client(state: State, client: str) -> None:
     it was only paused, it must learn why it has lost them.
     """
     for _, uid in state.index.clients.with_prefix((client,)):
+        expire_job(state, uid)
+
+
+def expire_job(state: State, uid: int) -> None:
+    """Stop the calls of one job, because its client no longer asks for their outcomes."""
+    if uid in state.calls:
         calls.stop(state, state.calls[uid], Outcome(Code.CLIENT_GONE))
 
 

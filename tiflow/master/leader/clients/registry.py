@@ -38,6 +38,9 @@ class Clients:
         self._state, self._clock = state, clock
         self._clients: dict[str, _Client] = {}
         self._followed: dict[int, FollowedJob] = {}  #: by uid
+        #: By uid, when a job expires unless a stream follows it. Its client may have given it up during an outage, or
+        #: never have learned that it was opened, and still renew the lease for other jobs.
+        self._unfollowed: dict[int, float] = {}
         for _, uid in state.index.clients:
             self._begin_lease(state.calls[uid])
 
@@ -46,7 +49,7 @@ class Clients:
     def _begin_lease(self, job: Call) -> None:
         client = self._clients.setdefault(job.request.client, _Client())
         client.ttl_s = max(client.ttl_s, job.request.client_ttl_ms / 1_000)
-        client.until_s = self._clock() + client.ttl_s
+        client.until_s = self._unfollowed[job.uid] = self._clock() + client.ttl_s
 
     def renew(self, name: str, feed: Feed) -> None:
         """Renew a lease because a message has arrived. Raises Unavailable if the client has a newer stream."""
@@ -63,6 +66,17 @@ class Clients:
                 found.append(name)
             elif self._clients[name].feed is None:
                 del self._clients[name]
+        return found
+
+    def abandoned(self) -> list[int]:
+        """Return the uids of the open jobs that no stream has followed for the duration of a lease."""
+        now_s, found = self._clock(), []
+        for uid in [uid for uid, until_s in self._unfollowed.items() if now_s >= until_s]:
+            job = self._state.calls.get(uid)
+            if job is None or job.stop is not None or job.outcome is not None:
+                del self._unfollowed[uid]
+            else:
+                found.append(uid)
         return found
 
     def _has_jobs_to_stop(self, name: str) -> bool:
@@ -85,11 +99,13 @@ class Clients:
 
     def disconnect(self, name: str, feed: Feed) -> None:
         client = self._clients.get(name)
-        if client is not None and client.feed is feed:
-            client.feed = None
+        if client is None or client.feed is not feed:
+            return  # `connect` has already replaced this stream
+        client.feed = None
         for uid, job in feed.jobs.items():
             if self._followed.get(uid) is job:
                 del self._followed[uid]
+                self._unfollowed[uid] = self._clock() + client.ttl_s
 
     def follow(self, submitter: Submitter, feed: Feed, uid: int) -> None:
         """Let a stream send the news of a job. A job of another client looks like a job that no longer exists."""
@@ -97,6 +113,7 @@ class Clients:
         followed = FollowedJob(feed, uid, is_visible=job is not None)
         if job is not None and job.outcome is None:
             self._followed[uid] = followed
+            self._unfollowed.pop(uid, None)
 
     def end_term(self) -> None:
         for end in self.streams:

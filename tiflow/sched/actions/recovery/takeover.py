@@ -107,6 +107,8 @@ def _at_beginning(state: State, lost: Call) -> Call:
         request = replace(request, unique="")
     if lost.cleanup_from:
         stop = Outcome(Code.CANCELED)
+    if lost.owner and stop is None:  # its parent was restored first, and may have ended without seeing this child
+        stop = calls.stop_by_owner(state, lost)
     if lost.kind is Kind.SUBMISSIONS:
         stop = Outcome(Code.CLIENT_GONE)
     notes = lost.notes

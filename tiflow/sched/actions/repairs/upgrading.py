@@ -8,12 +8,13 @@ from collections.abc import Iterator
 
 from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.sched.actions import calls
-from tiflow.sched.actions.lookup import find_job
+from tiflow.sched.actions.lookup import find_job, newest_step
 from tiflow.sched.actions.repairs import retrying
 from tiflow.sched.actions.repairs.retrying import Move
 from tiflow.sched.state.calls import Call, Kind, Phase
 from tiflow.sched.state.parts import Rewind
 from tiflow.sched.state.state import State
+from tiflow.spec.steps import END
 
 
 def plan(state: State, job: Call) -> Iterator[Move]:
@@ -87,6 +88,11 @@ def _move_of(state: State, job: Call) -> Move | None:
     progress = state.workflows[job.uid]
     if progress.is_deleting_steps:
         raise Unavailable(f"job {job.request.id} is being retried, or is beginning a new round; try again")
+    newest = newest_step(state, job.uid)
+    if newest is not None and newest.spec.kind == END:  # new code could contradict the recorded outcome
+        raise FailedPrecondition(
+            f"job {job.request.id} has reached the end of its function, so it keeps its version; wait for it to end"
+        )
     digest = ""
     if progress.steps:
         digest = retrying.digest_of(state, job, version)

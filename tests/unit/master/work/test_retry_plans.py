@@ -1,0 +1,84 @@
+"""What the leader checks before it retries a workflow."""
+
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+
+from tests.unit.master.work.test_children import workflow
+from tests.unit.master.work.test_named_calls import CODE, call, deploy, function
+from tests.unit.sched.runs import Run
+from tests.unit.sched.support import Cluster
+from tiflow.errors import FailedPrecondition
+from tiflow.master.api.repairs import RepairService
+from tiflow.master.work import repairs
+from tiflow.sched.actions import archive, workflows
+from tiflow.sched.actions.lookup import key_of
+from tiflow.sched.actions.repairs.retrying import WorkflowRetry
+from tiflow.sched.state.calls import Code, Request
+from tiflow.spec.model import Attachment, Blob
+from tiflow.spec.steps import START, StepSpec
+
+BLOBS = {letter: Blob(letter * 64, 10) for letter in "ab"}
+
+
+def deploy_version(cluster: Cluster, letter: str) -> None:
+    code = replace(CODE, attachments=(Attachment(BLOBS[letter]),))
+    deploy(cluster, letter, code, send=workflow("send"), mail=function("mail"))
+
+
+@pytest.fixture
+def run() -> Run:
+    cluster = Cluster()
+    cluster.join(slots=3)
+    deploy_version(cluster, "a")
+    return Run(cluster, call(cluster).uid)
+
+
+def plan(run: Run, *path: int, keeps_version: bool = False) -> repairs.Plan:
+    return repairs.plan_retry(run.cluster.state, run.job, WorkflowRetry(path, keeps_version))
+
+
+def test_a_step_that_has_canceled_a_child_is_repeated_only_together_with_the_child(run: Run):
+    child = run.child(1, "shop/send")
+    run.cancel_step(2, 1)
+    run.stop_calls()
+    child.fail(Code.OWNER_CANCELED)
+    run.fail()
+
+    with pytest.raises(FailedPrecondition, match=r"has canceled job .*--from 1`"):
+        plan(run, 2)
+    assert plan(run)
+    run.cluster.run(archive.delete_job, child.job.request.id)  # the function has chosen its id
+    assert plan(run, 1)
+
+
+def test_a_step_is_not_repeated_while_the_job_that_it_has_started_is_unfinished(run: Run):
+    job_id = StepSpec(1, START, "mail").child_id(key_of(run.cluster.state, run.job))
+    run.ask(workflows.start_job, StepSpec(1, START, "mail"), Request("shop/mail", id=job_id))
+    run.fail()
+
+    with pytest.raises(FailedPrecondition, match=f"job {job_id} has not ended"):
+        plan(run, 1)
+    assert plan(run)
+    run.cluster.report(run.steps[1].call)
+    assert plan(run, 1)
+
+
+def test_a_successful_run_is_not_repeated_from_a_step_because_it_may_lack_its_last_step(run: Run):
+    run.local(1)
+    run.cluster.report(run.uid)
+
+    with pytest.raises(FailedPrecondition, match="has succeeded"):
+        plan(run, 1)
+
+
+@pytest.mark.parametrize(("keeps_version", "letter"), [(True, "a"), (False, "b")])
+def test_a_retry_needs_the_code_of_the_version_with_which_it_continues(run: Run, keeps_version: bool, letter: str):
+    run.fail()
+    deploy_version(run.cluster, "b")
+    context = Mock()
+
+    RepairService(context, Mock())._check_stored(run.cluster.state, plan(run, keeps_version=keeps_version))
+
+    context.leader.blobs.check_stored.assert_called_once_with(run.cluster.state, run.job, [BLOBS[letter]])
