@@ -4,7 +4,7 @@ import os
 import socket
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import timedelta
 from typing import Any, TypeVar, cast
 
@@ -115,6 +115,14 @@ def connect(
     return client
 
 
+def read_result(job_id: str, uid: int) -> Any:
+    """Return the result of a job for the task that takes it as an argument; see `pickling.input_jobs`."""
+    if substitute is not None:
+        return substitute.job(job_id, uid=uid).result()
+    with closing(Client()) as client:
+        return client.job(job_id, uid=uid).result()
+
+
 def current_client() -> Client:
     """Return the client for a call. Connects if a cluster is configured, but never starts one.
 
@@ -125,8 +133,8 @@ def current_client() -> Client:
     if substitute is not None:
         return substitute
     connection = current_connection()
-    if connection is not None:
-        return cast("Client", connection)
+    if isinstance(connection, Client):
+        return connection
     task = own_task()
     client = _automatic.get(task)
     if client is not None and not client._is_closed:

@@ -1,5 +1,6 @@
 """The handlers of Python calls: `OpenCalls`, and the leader's ends of the streams `StartJobs` and `SubmitCalls`."""
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from functools import lru_cache, partial
 from operator import attrgetter
@@ -13,11 +14,12 @@ from tiflow.master.api.jobs import JobService
 from tiflow.master.auth.audit import UNKNOWN
 from tiflow.master.context import Context
 from tiflow.master.leader.clients import actions
-from tiflow.master.leader.clients.actions import Submitter
+from tiflow.master.leader.clients.actions import NO_FINDINGS, Findings, Submitter
 from tiflow.master.leader.clients.feed import Feed
 from tiflow.master.replica.proposer import log_time_of
+from tiflow.master.sessions.session import Session
 from tiflow.master.work import admission, named_calls
-from tiflow.master.work.admission import Admitted
+from tiflow.master.work.input_jobs import find_sources
 from tiflow.master.work.outcomes import decode_result
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
@@ -30,6 +32,8 @@ from tiflow.views.records import JobInfo
 
 #: A larger call by name takes the path of ordinary requests, which may check it in a thread.
 PLAIN_CALL_BYTES_MAX, PLAIN_CALL_OPTIONS_MAX = 4 << 10, 8
+#: The reply to a lone submitted call waits this long for its result, if calls of its function take at most so long.
+HOLD_S, SHORT_US_MAX = 0.01, 2_000
 
 #: checks, handles and audits a decoded request
 Answer: TypeAlias = Callable[[api.Request[JobInfo], Caller], Awaitable[JobInfo]]
@@ -222,6 +226,7 @@ class SubmitStream(Stream):
         self._submitter: Submitter | None = None
         self._answers: tuple[str | api.Refusal, ...] | None = None
         self._is_answering = False
+        self._held: tuple[Call, asyncio.TimerHandle] | None = None  #: the call for whose result the reply waits
 
     def _on_news(self, has_outcomes: bool) -> None:
         if has_outcomes or not self._is_answering:  # otherwise the reply takes the news along
@@ -242,16 +247,21 @@ class SubmitStream(Stream):
         if message.waiter is not None:
             task = self._record_wait(with_allowed_waiter(context.state, caller.principal, message).waiter)
 
-        templates: list[Admitted | Rejected | None] = []
+        for read in message.read:
+            if read.uid in self._feed.jobs:
+                self._feed.jobs[read.uid].delivered.clear()
+
+        findings = []
         for part in message.parts:
-            if type(part.template) is str:
-                templates.append(None)
+            if type(part.template) is str and not part.arguments.input_jobs:
+                findings.append(NO_FINDINGS)
             else:
-                templates.append(await self._admit_template(submitter, part))
+                findings.append(await self._examine(submitter, part))
                 self._clients.renew(submitter.client, self._feed)  # a newer stream may have come in the meantime
-        self._answers = await self._propose(submitter, message, templates, task)
-        self._is_answering = False
-        self.wakeup.set()
+        self._answers = await self._propose(submitter, message, findings, task)
+        if not self._hold_reply(message):
+            self._is_answering = False
+            self.wakeup.set()
 
         uids = {*message.close, *message.abort}
         uids.update(map(attrgetter("uid"), (*message.parts, *message.cancel, *message.lost)))
@@ -260,6 +270,40 @@ class SubmitStream(Stream):
             if read.files and submitter.job(context.state, read.uid) is not None:
                 self._delete_results(read)
         return "SubmitCalls", "OK"
+
+    def _hold_reply(self, message: api.SubmitCalls) -> bool:
+        """Let the reply wait for the result, if the message has only one call, which is short and has a lease."""
+        call, self._feed.newest_grant = self._feed.newest_grant, None
+        if call is None or call.lease is None or len(message.parts) != 1 or self._held is not None:
+            return False
+        (part,) = message.parts
+        if (call.owner, call.position) != (part.uid, part.position) or message.cancel or message.abort:
+            return False
+        run_time = self._leader.term.machine.state.run_times.get(call.request.function)
+        if run_time is None or run_time.run_us > SHORT_US_MAX or self.is_closed:
+            return False
+        self._held = call, asyncio.get_running_loop().call_later(HOLD_S, self.wakeup.set)
+        self._leader.term.awaited_reports[call.lease.fence] = self._take_report
+        return True
+
+    def _take_report(self, session: Session, event: pb.TaskEvent) -> bool:
+        """See `Term.awaited_reports`."""
+        assert self._held is not None
+        call = self._leader.term.machine.state.calls.get(self._held[0].uid)
+        if call is None or call.lease is None or call.lease.fence != event.placement or call.lease.stop is not None:
+            return False
+        if (call.lease.seat.executor, call.lease.seat.incarnation) != (session.executor_uid, session.incarnation):
+            return False
+        job = self._feed.jobs.get(call.owner)
+        if job is None or (event.kind, event.start, event.stop) != ("succeeded", call.position, call.position + 1):
+            return False
+        return job.note_early_success(call, event.results)
+
+    def _stop_holding(self, call: Call, timer: asyncio.TimerHandle) -> None:
+        assert call.lease is not None
+        timer.cancel()
+        self._leader.term.awaited_reports.pop(call.lease.fence, None)
+        self._held, self._is_answering = None, False
 
     async def _follow(self, submitter: Submitter, uids: tuple[int, ...], caller: Caller) -> None:
         if not all(uid in self._context.state.calls for uid in uids):
@@ -280,19 +324,29 @@ class SubmitStream(Stream):
                 self._context.record_wait(waiter, uid)
         return self._leader.waits.caller_of(waiter)
 
-    async def _admit_template(self, submitter: Submitter, part: api.CallsPart) -> Admitted | Rejected | None:
-        job, group = submitter.job(self._context.state, part.uid), part.template
-        if job is None or not isinstance(group, GroupSpec):
-            return None
-        if admission.is_expensive(group):
-            return await offload(partial(actions.admit_template, group, job.request.project))
-        return actions.admit_template(group, job.request.project)
+    async def _examine(self, submitter: Submitter, part: api.CallsPart) -> Findings:
+        context = self._context
+        job, group = submitter.job(context.state, part.uid), part.template
+        if job is None:
+            return NO_FINDINGS
+        project, template = job.request.project, None
+        if isinstance(group, GroupSpec) and admission.is_expensive(group):
+            template = await offload(partial(actions.admit_template, group, project))
+        elif isinstance(group, GroupSpec):
+            template = actions.admit_template(group, project)
+        if not part.arguments.input_jobs:
+            return Findings(template)
+        try:
+            uids = [source.uid for source in admission.sources_of(part.arguments.input_jobs)]
+            return Findings(template, await find_sources(context.state, context.archived, project, uids))
+        except Rejected as error:
+            return Findings(error)
 
     async def _propose(
         self,
         submitter: Submitter,
         message: api.SubmitCalls,
-        templates: list[Admitted | Rejected | None],
+        findings: list[Findings],
         task: Call | None,
     ) -> tuple[str | api.Refusal, ...]:
         """Propose two actions for one entry. The changes come first, because they may make room in a quota."""
@@ -303,7 +357,7 @@ class SubmitStream(Stream):
         answers: tuple[str | api.Refusal, ...] = ()
         try:
             if parts:
-                answers = await proposer.propose(actions.add_parts, submitter, parts, templates, task)
+                answers = await proposer.propose(actions.add_parts, submitter, parts, findings, task)
         except NoSpace as error:  # the stream must stay open, so that the client can still read and cancel its calls
             answers = actions.refuse_parts(self._context.state, submitter, parts, error)
         if changing is not None:
@@ -334,6 +388,8 @@ class SubmitStream(Stream):
         if answers is None and not feed.due:
             return None
         self._answers = None
+        if self._held is not None:
+            self._stop_holding(*self._held)
         jobs = feed.news(self._context.state)
         if answers is None and not jobs and not feed.due:
             return None
@@ -341,5 +397,7 @@ class SubmitStream(Stream):
 
     def close(self) -> None:
         super().close()
+        if self._held is not None:
+            self._stop_holding(*self._held)
         if self._submitter is not None:
             self._clients.disconnect(self._submitter.client, self._feed)

@@ -30,7 +30,6 @@ class TaskReports:
         self._is_waiting_for_space = False
 
     def take(self, batch: pb.Events) -> None:
-        self._session.flush()  # an acknowledgement that is still queued would hold the executor's next batch up
         self.pending.append(batch)
         if not self._is_waiting_for_space:
             self._propose(batch)
@@ -40,7 +39,13 @@ class TaskReports:
         session, enqueue = self._session, self._term.proposer.enqueue
         record = partial(record_event, executor=session.executor_uid, incarnation=session.incarnation)
         events = batch.events or [pb.TaskEvent()]  # an empty batch is acknowledged in its turn too
-        replies = [enqueue(partial(record, event=event)) for event in events]
+        awaited, replies = self._term.awaited_reports, []
+        for event in events:
+            is_urgent = True
+            if event.placement in awaited and awaited[event.placement](session, event):
+                # Its client has the result. Unless a call needs the slot, it can share an entry with the next call.
+                is_urgent = bool(self._term.machine.state.index.lanes)
+            replies.append(enqueue(partial(record, event=event), is_urgent=is_urgent))
         replies[-1].add_done_callback(partial(self._acknowledge, batch, replies))
 
     def _acknowledge(self, batch: pb.Events, replies: list[asyncio.Future[None]], _: object) -> None:
@@ -62,9 +67,10 @@ class TaskReports:
         if self.pending and self.pending[0] is batch:
             self.pending.popleft()
             acknowledgement = pb.LeaderMessage(events_ack=pb.EventsAck(seq=batch.seq))
-            if self.pending or session.draining or not session.merges:
+            # An executor can send one more batch without it, so a single one goes with the next assignment or lease.
+            if self.pending or session.outbox or session.draining or not session.merges:
                 session.send(acknowledgement)
-            else:  # the executor can send another batch without it, so it goes with the next assignment or lease
+            else:
                 session.queue(acknowledgement)
 
     def _wait_for_space(self) -> None:
