@@ -269,3 +269,18 @@ def test_the_child_of_a_canceled_workflow_is_not_restored_as_paused(has_parent_e
         cluster.run(takeover.restore_job, rows_of_job(lost.state, run.uid))
 
     assert cluster.run(takeover.restore_job, child_rows).phase is Phase.CANCELED
+
+
+def test_a_child_that_is_older_than_its_parent_is_restored_to_continue() -> None:
+    lost = cluster_with_workflow()
+    run = Run.start(lost)
+    first_parent = run.child(1)
+    child = first_parent.child(1)
+    child.fail()
+    first_parent.fail()
+    run.fail()
+    lost.run(archive.delete_job, first_parent.job.request.id)
+    run.retry()
+    assert run.child(1).child(1).uid == child.uid < child.job.owner
+
+    assert take_over(lost)[child.uid].phase is Phase.PAUSED

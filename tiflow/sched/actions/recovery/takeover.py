@@ -107,7 +107,9 @@ def _at_beginning(state: State, lost: Call) -> Call:
         request = replace(request, unique="")
     if lost.cleanup_from:
         stop = Outcome(Code.CANCELED)
-    if lost.owner and stop is None:  # its parent was restored first, and may have ended without seeing this child
+    # An older parent has had its turn, and may have ended without seeing this child. A younger parent has adopted
+    # the child, and is still to come.
+    if 0 < lost.owner < lost.uid and stop is None:
         stop = calls.stop_by_owner(state, lost)
     if lost.kind is Kind.SUBMISSIONS:
         stop = Outcome(Code.CLIENT_GONE)
