@@ -322,6 +322,10 @@ class SimOs:
         del inode.data[length:]
 
     @staticmethod
+    def fspath(path: SimPath) -> SimPath:
+        return path
+
+    @staticmethod
     def statvfs(path: SimPath) -> os.statvfs_result:
         return os.statvfs_result((1, 1, 0, path.room(), path.room(), 0, 0, 0, 0, 255))
 
