@@ -64,6 +64,18 @@ def test_the_options_of_started_calls_make_no_template(client: tiflow.Client, mo
         assert (spec.groups[0].timeout_ms, spec.groups[0].retry.attempts) == (1_000 * (100 + number), 3)
 
 
+def test_the_options_of_a_command_override_its_template(client: tiflow.Client):
+    echo = tiflow.command(["sh", "-c", "echo $B"], result="stdout")
+
+    jobs = [with_own_options(echo, number).start() for number in range(2)]
+    futures = [with_own_options(echo, number).submit() for number in range(2)]
+    copy = client.start(from_job=jobs[1].id)
+
+    assert tiflow.gather([*jobs, *futures, copy], LONG_S) == ["b\n"] * 5
+    assert len({future.part.template.name for future in futures}) == 1
+    assert [job.info(spec=True).spec.groups[0].timeout_ms for job in (*jobs, copy)] == [100_000, 101_000, 101_000]
+
+
 def test_the_jobs_of_lanes_that_were_pushed_out_end(client: tiflow.Client, monkeypatch):
     monkeypatch.setattr(queue, "LANES_MAX", 1)
 

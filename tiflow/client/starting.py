@@ -130,15 +130,13 @@ class _PythonJob(Struct):
     preview: str = ""
 
     def spec(self, keys: Sequence[tuple[str, ...]] = (), *, is_call: bool = True) -> JobSpec:
-        work, own = self.work, {name: value for name, value in self.traveling.items() if name in CALL_KINDS}
+        work = self.work
+        own, options = _split(self.given, self.traveling)
         if work.options is not None:
             work = replace(work, options=tuple(sorted(own)))
-        options = {name: value for name, value in self.given.items() if name not in own}
         group = _group(work, options, count=items_count(self.items), items=self.items, attachments=self.attachments)
         spec = replace(job_spec((with_keys(group, keys),), options, is_call=is_call), arguments=self.preview)
-        if own:
-            return replace(spec, call=recorded(Call(), own, own))
-        return spec
+        return _with_own(spec, own)
 
     def has_fixed_template(self) -> bool:
         """Whether `template_key` determines the template, and a `StartCall` can express the rest of the job."""
@@ -221,11 +219,24 @@ def _start_command(
     given = with_own_limit(check_options(options_for(task, COMMAND), COMMAND), task)
     submission.check_imported()
     line, directory = commands.line_of(task), current_directory()
-    group = _group(line.work(directory), given, count=count, items=items, files=line.files(directory))
-    spec = job_spec((with_item_keys(group),), given, is_call=arguments is not None)
+    own, options = _split(given, traveling(given, task.caller_options))
+    group = _group(line.work(directory), options, count=count, items=items, files=line.files(directory))
+    spec = _with_own(job_spec((with_item_keys(group),), options, is_call=arguments is not None), own)
     if arguments and group.show_values:
         spec = replace(spec, arguments=arguments)
     return ship_and_submit(client, spec, upload_for(client, given))
+
+
+def _split(given: Mapping[str, Any], traveling: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the options that override the template for this job, and the other options."""
+    own = {name: value for name, value in traveling.items() if name in CALL_KINDS}
+    return own, {name: value for name, value in given.items() if name not in own}
+
+
+def _with_own(spec: JobSpec, own: Mapping[str, Any]) -> JobSpec:
+    if not own:
+        return spec
+    return replace(spec, call=recorded(Call(), own, own))
 
 
 def _group(work: Work, options: dict[str, Any], **fields: Any) -> GroupSpec:
