@@ -12,8 +12,6 @@ from fnmatch import fnmatchcase
 from functools import lru_cache
 from typing import Any
 
-from msgspec import Struct
-
 from tiflow.errors import InvalidArgument
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import REGEX_CHARS_MAX, Selector
@@ -113,27 +111,21 @@ def _options(memory_bytes: int) -> Any:
     return options
 
 
-class Steps(Struct):
-    """A budget for matching. A match takes about as many steps per character as the pattern has instructions."""
-
-    left: int
-
-
 class _Regex:
     """A compiled pattern with a cache of its matches. A pattern that does not compile matches nothing."""
 
     def __init__(self, pattern: str) -> None:
         self._regex: Any = None
-        self.size = 0
         with suppress(InvalidArgument):
             check_regex("", pattern)
             self._regex = _compile(pattern)
-            self.size = self._regex.programsize
         self.known: dict[str, bool] = {}  #: label → whether it matches
 
     def fits(self, label: str) -> bool:
         found = self.known.get(label)
         if found is None:
+            if len(self.known) >= LABELS_KEPT:  # most belong to executors that are gone
+                self.known.clear()
             found = self.known[label] = self._regex is not None and self._regex.fullmatch(label) is not None
         return found
 
@@ -148,27 +140,6 @@ def _regex(pattern: str) -> _Regex:
             _regexes.popitem(last=False)
         found = _regexes[pattern] = _Regex(pattern)
     _regexes.move_to_end(pattern)
-    return found
-
-
-def matching(pattern: str, labels: Iterable[str | None], steps: Steps) -> list[str | None] | None:
-    """Return the labels that a pattern matches, or None if the `steps` budget ran out.
-
-    Matches are cached, so a later call with the same arguments may succeed.
-    """
-    regex = _regex(pattern)
-    if len(regex.known) > LABELS_KEPT:  # most belong to executors that are gone
-        regex.known.clear()
-    found: list[str | None] = []
-    for label in labels:
-        if label is None:
-            continue
-        if label not in regex.known:
-            if steps.left <= 0:
-                return None
-            steps.left -= regex.size * (len(label) + 1)
-        if regex.fits(label):
-            found.append(label)
     return found
 
 

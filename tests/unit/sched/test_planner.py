@@ -432,6 +432,18 @@ def test_blocked_queues_are_not_visited(site: Site, backlog: str) -> None:
     assert site.leader.planner.visits - before <= 5 * 3
 
 
+def test_one_plan_matches_only_a_few_regular_expressions(site: Site) -> None:
+    site.join(labels={"host": "a"})
+    options = [own(selectors=(Selector("host", "regex", (f"b{number}.*",)),)) for number in range(40)]
+    before = site.leader.planner.visits
+
+    site.commit(*(site.starting(overrides=one) for one in options), site.starting(id="plain"))
+    assert site.leader.planner.visits - before <= 5
+
+    site.settle()
+    assert [call.request.id for call in site.running()] == ["plain"]
+
+
 @pytest.mark.parametrize("options", [{"limits": (limit("total", 1),)}, {"resources": cpu(4)}])
 def test_functions_that_wait_for_the_same_thing_are_not_visited_either(site: Site, options: Any) -> None:
     site.machine_with()

@@ -21,6 +21,8 @@ from tiflow.spec.model import Millis
 #: Bounds of one plan: its visits of queues, the rows that it writes, and the queues of an earlier leader that it
 #: finds.
 VISITS_MAX, WRITES_MAX, FOUND_QUEUES_MAX = 300, 600, 1_000
+#: A blocked queue with a regular expression counts as this many visits, because it has matched every executor's label.
+REGEX_VISITS = 60
 BUG_PAUSE_MS = 10_000  #: how long a lane is skipped after it has raised an exception
 #: A change in one of these tables may give room to any call.
 _ROOM_TABLES = frozenset({"projects", "executors", "drains", "faults"})
@@ -170,6 +172,9 @@ class Planner:
     def _handle_obstacle(self, transaction: Transaction, path: Path, blocked: Blocked) -> None:
         """Reserve room for a blocked queue if that helps, and set the queue aside."""
         state, demand, obstacle = self._state, blocked.demand, blocked.obstacle
+        for selector in demand.options.selectors:
+            if selector.op == "regex":
+                self._visits_max -= REGEX_VISITS
         reply = transaction.run(reserve, self._conditions, blocked)
         if reply.error is not None:
             self._pause_after_bug(path)
