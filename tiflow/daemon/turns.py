@@ -15,25 +15,22 @@ class Turns:
         self._waiting: deque[Callable[[], object]] = deque()
 
     def call(self, function: Callable[[], object]) -> None:
-        if self._left:
-            self._use()
-            function()
-        else:
+        if not self._left:
             self._waiting.append(function)
-
-    async def wait(self) -> None:
-        """Wait for a turn."""
-        if self._left:
-            self._use()
-        else:
-            turn = asyncio.Event()
-            self._waiting.append(turn.set)
-            await turn.wait()
-
-    def _use(self) -> None:
+            return
         self._left -= 1
         if not self._left:
             asyncio.get_running_loop().call_soon(self._refill)
+        function()
+
+    async def wait(self) -> None:
+        """Wait for a turn."""
+        if self._left > 1:
+            self._left -= 1
+            return
+        turn = asyncio.Event()
+        self.call(turn.set)
+        await turn.wait()
 
     def _refill(self) -> None:
         self._left = self._turns_max

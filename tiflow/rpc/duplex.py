@@ -132,8 +132,10 @@ class Frames:
                 self._take_data(flags, stream, payload, size)
             elif kind in (_HEADERS, _CONTINUATION):
                 self._take_headers(kind, flags, stream, payload)
-            else:
+            elif kind != _WINDOW_UPDATE:
                 self._take_control(kind, flags, stream, payload)
+            elif stream in (_CONNECTION, self._stream_id):  # gRPC sends two of these for each message that it reads
+                self._windows[_STREAM if stream else _CONNECTION] += _NUMBER.unpack(payload)[0] & _NUMBER_MAX
 
     def _take_data(self, flags: int, stream: int, payload: bytes, frame_bytes: int) -> None:
         self._consumed_bytes += frame_bytes
@@ -179,9 +181,7 @@ class Frames:
         self.has_ended |= is_trailer or "grpc-status" in self._headers or self._headers.get(":status") != "200"
 
     def _take_control(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
-        if kind == _WINDOW_UPDATE and stream in (_CONNECTION, self._stream_id):
-            self._windows[_STREAM if stream else _CONNECTION] += _NUMBER.unpack(payload)[0] & _NUMBER_MAX
-        elif kind == _PING and not flags & _ACK:
+        if kind == _PING and not flags & _ACK:
             self._write(_frame(_PING, _ACK, _CONNECTION, payload))
         elif kind == _SETTINGS and not flags & _ACK:
             self._take_settings(dict(_SETTING.iter_unpack(payload)))

@@ -69,6 +69,7 @@ class Stream:
         self.error: TiflowError | None = None
         self.is_closed = False
         self._context = context
+        self._machine = context.machine
         self._leader = context.leader
         self._clients = self._leader.clients
         self._clients.streams.add(self._end_with_term)
@@ -96,7 +97,6 @@ class StartStream(Stream):
     def __init__(self, context: Context, answer: Answer) -> None:
         super().__init__(context)
         self._answer = answer
-        self._machine = context.machine
         self._reply: api.StartNews | None = None
         self._end: api.StartNews | None = None
         self._awaited = 0  #: the uid of the job whose end the client will be told
@@ -157,7 +157,7 @@ class StartStream(Stream):
                 named_calls.find_function(state, function, call.target)
             admitted = named_calls.admit_call(state, function, arguments, call.options, principal.name, job_id)
             token = admission.token_of(call.token, log_time_of(call.token_at_ms, clock), job_id)
-            starting = proposer.propose(admission.start, admitted, token)
+            starting = proposer.propose(admission.start, admitted=admitted, token=token)
             if is_looping:
                 proposer.note_looping_caller()
             receipt = await starting
@@ -279,7 +279,7 @@ class SubmitStream(Stream):
         (part,) = message.parts
         if (call.owner, call.position) != (part.uid, part.position) or message.cancel or message.abort:
             return False
-        run_time = self._leader.term.machine.state.run_times.get(call.request.function)
+        run_time = self._machine.state.run_times.get(call.request.function)
         if run_time is None or run_time.run_us > SHORT_US_MAX or self.is_closed:
             return False
         self._held = call, asyncio.get_running_loop().call_later(HOLD_S, self.wakeup.set)
@@ -289,7 +289,7 @@ class SubmitStream(Stream):
     def _take_report(self, session: Session, event: pb.TaskEvent) -> bool:
         """See `Term.awaited_reports`."""
         assert self._held is not None
-        call = self._leader.term.machine.state.calls.get(self._held[0].uid)
+        call = self._machine.state.calls.get(self._held[0].uid)
         if call is None or call.lease is None or call.lease.fence != event.placement or call.lease.stop is not None:
             return False
         if (call.lease.seat.executor, call.lease.seat.incarnation) != (session.executor_uid, session.incarnation):
@@ -357,7 +357,9 @@ class SubmitStream(Stream):
         answers: tuple[str | api.Refusal, ...] = ()
         try:
             if parts:
-                answers = await proposer.propose(actions.add_parts, submitter, parts, findings, task)
+                answers = await proposer.propose(
+                    actions.add_parts, submitter=submitter, parts=parts, findings=findings, task=task
+                )
         except NoSpace as error:  # the stream must stay open, so that the client can still read and cancel its calls
             answers = actions.refuse_parts(self._context.state, submitter, parts, error)
         if changing is not None:
@@ -367,7 +369,7 @@ class SubmitStream(Stream):
     def _audit(self, submitter: Submitter, uids: Iterable[int], caller: Caller) -> None:
         audit = self._context.audit
         for uid in uids:
-            job = submitter.job(self._context.state, uid)
+            job = submitter.job(self._machine.state, uid)
             if job is not None:
                 job_id, project = job.request.id, job.request.project
                 audit.record(caller.principal, caller.peer, "SubmitCalls", "OK", job_id, project, repeats=True)
@@ -390,7 +392,7 @@ class SubmitStream(Stream):
         self._answers = None
         if self._held is not None:
             self._stop_holding(*self._held)
-        jobs = feed.news(self._context.state)
+        jobs = feed.news(self._machine.state)
         if answers is None and not jobs and not feed.due:
             return None
         return api.CallsNews(jobs, answers)

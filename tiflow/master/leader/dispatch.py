@@ -44,6 +44,7 @@ _REASONS = {
     Code.PREEMPTED: PREEMPTED,
     Code.GANG_BROKEN: GANG_BROKEN,
 }
+_OTHER_TABLES = frozenset({"apps", "access", "secrets"})  #: those that concern executors, apart from the calls
 
 log = structlog.get_logger()
 
@@ -65,34 +66,10 @@ class Dispatcher:
 
     def follow(self, applied: Applied) -> None:
         """Send what follows from a log entry."""
-        changes = applied.changes
-        if "calls" in changes:
-            self._follow_calls(changes["calls"])
-        if "apps" in changes:
-            self._send_superseded()
-        if "access" in changes:
-            self.send_access()
-        if "secrets" in changes:
-            self._forget_secrets(changes["secrets"])
-        if applied.archive:
-            deleted = [update.change.uid for update in applied.archive if update.change.action == "delete"]
-            if deleted:
-                self._term.spawn(self.send_deleted(pb.Deleted(job_uids=deleted)))
-
-    def send_all(self, session: Session, leased: list[Call], held: set[int]) -> None:
-        """Bring a new session up to date. `held` has the fences of the leases that the executor knows already."""
-        self._assign(session, [call for call in leased if call.lease is not None and call.lease.fence not in held])
-        self._send_blocked(session)
-        for call in leased:
-            self._revoke(session, call, None)
-
-    # ---- leases
-
-    def _follow_calls(self, changes: list[tuple[int, Call | None, Call | None]]) -> None:
         granted: dict[Session, list[Call]] = {}
         stopped: list[tuple[Session, Call, Lease | None]] = []
         with_blocked: set[Session] = set()
-        for uid, old, new in changes:
+        for uid, old, new in applied.changes.get("calls", ()):
             if new is None or new.lease is None:
                 if uid in self._executors_of_job and (new is None or new.outcome is not None):
                     self._note_end(uid)
@@ -116,6 +93,30 @@ class Dispatcher:
             self._revoke(session, call, known)
         for session in with_blocked:
             self._send_blocked(session)
+        if applied.archive or not _OTHER_TABLES.isdisjoint(applied.changes):
+            self._follow_others(applied)
+
+    def _follow_others(self, applied: Applied) -> None:
+        changes = applied.changes
+        if "apps" in changes:
+            self._send_superseded()
+        if "access" in changes:
+            self.send_access()
+        if "secrets" in changes:
+            self._forget_secrets(changes["secrets"])
+        if applied.archive:
+            deleted = [update.change.uid for update in applied.archive if update.change.action == "delete"]
+            if deleted:
+                self._term.spawn(self.send_deleted(pb.Deleted(job_uids=deleted)))
+
+    def send_all(self, session: Session, leased: list[Call], held: set[int]) -> None:
+        """Bring a new session up to date. `held` has the fences of the leases that the executor knows already."""
+        self._assign(session, [call for call in leased if call.lease is not None and call.lease.fence not in held])
+        self._send_blocked(session)
+        for call in leased:
+            self._revoke(session, call, None)
+
+    # ---- leases
 
     def _assign(self, session: Session, calls: list[Call]) -> None:
         state, executor = self._machine.state, session.executor_uid

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
+from functools import partial
 from time import perf_counter
 from typing import Any, Concatenate, NoReturn, ParamSpec, TypeAlias, TypeVar
 
@@ -151,7 +152,10 @@ class Proposer:
             raise Unavailable(
                 f"{len(self._actions)} requests with {self._queued_bytes >> 20} MiB are queued for the log; try again"
             )
-        return self.enqueue(lambda state: action(state, *args, **kwargs), action, size_bytes=request_bytes.get())
+        size_bytes = request_bytes.get()
+        if not args:  # the actions of frequent requests take keywords, which need no wrapper in Python
+            return self.enqueue(partial(action, **kwargs), size_bytes=size_bytes)
+        return self.enqueue(lambda state: action(state, *args, **kwargs), action, size_bytes=size_bytes)
 
     def note_looping_caller(self) -> None:
         """Note that the caller of the newest action will probably send another one as soon as it has the reply."""

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument, PermissionDenied, Rejected, ResourceExhausted, TiflowError
 from tiflow.master.replica.ending import ends_work
-from tiflow.master.work import admission, named_calls, payloads
+from tiflow.master.work import admission, named_calls
 from tiflow.master.work.admission import Admitted
 from tiflow.rpc import api
 from tiflow.rpc.status import class_name
@@ -154,7 +154,7 @@ def _add_part(
     stored = state.index.current.get(name)
     if stored is None or stored.project != job.request.project:
         return SEND_AGAIN
-    if stored.is_workflow or payloads.is_deployed(name):
+    if stored.is_workflow or stored.version:
         raise InvalidArgument(f"template = {name[:200]}: cannot be submitted; use start")
     if (part.arguments.map_count or 0) > api.PART_CALLS_MAX:
         raise InvalidArgument(f"map_count = {part.arguments.map_count}: must be at most {api.PART_CALLS_MAX}")
