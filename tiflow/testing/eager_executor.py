@@ -94,7 +94,8 @@ class Executor:
         """Run one attempt. Return None if its lease has ended, because a workflow was suspended."""
         work = self.work[call.owner if call.kind is Kind.ITEMS else call.uid]
         with self.scheduler.lock:
-            job, _, index = location_of(self.scheduler.state, call)
+            location = location_of(self.scheduler.state, call)
+            job, index = location.job, location.index
             variables = attempt_variables(job.request.id, key_of(self.scheduler.state, job), index, call.attempt)
         if not work.arguments:
             process = self.paused.pop(call.uid, None)

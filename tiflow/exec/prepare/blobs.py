@@ -108,7 +108,10 @@ class Blobs:
         attachments = prepared.spec.attachments
         if len(attachments) > INLINE_CHECKS_MAX or not self.store.is_open:
             return False
-        return all(map(self.store.is_unchanged, [Key(prepared.project, one.blob) for one in attachments]))
+        for attachment in attachments:  # noqa: SIM110  this runs for each call, and a generator costs more
+            if not self.store.is_unchanged(Key(prepared.project, attachment.blob)):
+                return False
+        return True
 
     async def fetch(self, keys: Sequence[Key]) -> None:
         """Fetch blobs of one project into the store. Concurrent callers share each fetch. Raises TiflowError."""

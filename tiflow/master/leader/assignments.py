@@ -37,7 +37,8 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedGroup
 
     job, index = call, 0
     if not call.request.id:
-        job, _, index = location_of(state, call)
+        location = location_of(state, call)
+        job, index = location.job, location.index
     first = call.position if call.kind is Kind.ITEMS else 0  # among the items of the arguments
     common = payloads.group_of(state, call)
     group = _completed(common, state, call, job, arguments)

@@ -48,7 +48,8 @@ class ProgressTracker:
             seat = call.lease.seat
             if (seat.executor, seat.incarnation) != (session.executor_uid, session.incarnation):
                 continue
-            job, _, first = location_of(state, call)
+            location = location_of(state, call)
+            job, first = location.job, location.index
             if report.index >= first and call.lease.left >> (report.index - first) & 1:
                 self._store(job, report.index, 1 << (report.index - first), report)
                 changed.add(job.uid)

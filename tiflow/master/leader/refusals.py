@@ -38,7 +38,8 @@ class Refusals:
         """
         state, lease, now_s = self._term.state, call.lease, self._clock()
         assert lease is not None
-        job, _, index = location_of(state, call)
+        location = location_of(state, call)
+        job, index = location.job, location.index
         refused = self._refused.setdefault(job.uid, {})
         refused[lease.seat.executor] = now_s
 

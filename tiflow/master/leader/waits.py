@@ -90,7 +90,8 @@ class Waits:
         now_s, known = self._clock(), self._stalls.get((call.lease.fence, index))
         since_s = now_s if known is None else known.since_s
         pause_s = min(max(STALL_PAUSE_S_MIN, (now_s - since_s) / 4), STALL_PAUSE_S_MAX)
-        job, _, first = location_of(self._term.state, call)
+        location = location_of(self._term.state, call)
+        job, first = location.job, location.index
         if first <= index < first + call.count:
             until_s = now_s + pause_s + STALL_TTL_S
             stall = _Stall(job.uid, 1 << (index - first), reason, since_s, until_s, frees_slot)

@@ -143,11 +143,12 @@ class DuplexServer:
 
     async def _take(self, incoming: _Incoming, stream: Stream, data: bytes) -> None:
         kind, caller, allowance = incoming.kind, incoming.caller, None
-        may_be_renewal = kind is api.SubmitCalls and len(data) <= INLINE_BYTES_MAX
+        is_small = len(data) <= INLINE_BYTES_MAX
+        may_be_renewal = kind is api.SubmitCalls and is_small
         if not may_be_renewal:
             allowance = await self._router.take_turn(kind, data, caller)
         try:
-            message: Any = await decode(kind, data)
+            message: Any = api.decode_request(kind, data) if is_small else await decode(kind, data)
             # A client must keep its lease while its other requests wait, so a mere renewal does not wait.
             if may_be_renewal and (message.parts or has_changes(message)):
                 allowance = await self._router.take_turn(kind, data, caller)

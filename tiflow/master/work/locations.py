@@ -1,6 +1,6 @@
 """Executors and users know a call as a task of a job. Its logs, its large results and its key follow from that."""
 
-from typing import NamedTuple
+from msgspec import Struct
 
 from tiflow.sched.actions.lookup import rows_of_items
 from tiflow.sched.state.calls import Call, Kind
@@ -8,12 +8,12 @@ from tiflow.sched.state.state import State
 from tiflow.spec.model import MAIN_GROUP, MASTER_GROUP
 
 
-class Location(NamedTuple):
+class Location(Struct, frozen=True):
     job: Call
     group: str
     #: Of the call's first item. This is 0 for a call that is a job, the index of an item in its map, the position of
     #: a submitted call or item, or the number of a step.
-    index: int  # type: ignore[assignment]  # it hides `tuple.index`
+    index: int
 
 
 def location_of(state: State, call: Call) -> Location:
