@@ -90,10 +90,7 @@ class Runner:
         """Accept placements, and prepare those that are not ready."""
         self.shares.note(assignments)
         accepted = self.preparer.reuse(assignments)
-        unprepared = []
-        for assignment in accepted:
-            if not (assignment.is_ready or self._agent.has(assignment.placement)):
-                unprepared.append(assignment)
+        unprepared = [one for one in accepted if not (one.is_ready or self._agent.has(one.placement))]
         self.perform(self._agent.assign(accepted, now()))
         for assignment in unprepared:
             if self._agent.has(assignment.placement):
