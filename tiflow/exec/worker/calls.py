@@ -57,12 +57,16 @@ class Calls:
         """Load the function and the arguments of a task. Return None for either of them if it is not pickled.
 
         Raises CannotRun and InitializerFailed."""
-        self._prepare(work)
+        if work is not self._prepared:
+            self._prepare(work)
         if work.initializer and not self._initialized:
             self._initialize(work.initializer)
         if type(item) is not msgpack.Ext or item.code != CALL:
             return self._up_to_date(self._function, work.functions[0]).function, None
         position, _, data = call_parts(item.data)
+        if work.functions and _stands_alone(data):
+            function = self._up_to_date(self._function, work.functions[position]).function
+            return function, _load("the arguments", script.Loader().load, data)
         arguments = self._read("the arguments", data)
         if arguments.content[:1] == script.CONTINUED:
             return self._load_together(work.functions[position], arguments)
@@ -141,8 +145,6 @@ class Calls:
         return value
 
     def _prepare(self, work: Python) -> None:
-        if work is self._prepared:
-            return
         versions = (work.python, work.cloudpickle)
         is_from_client = work.python and not (work.deployed or work.checks)  # otherwise, an app has the code
         if is_from_client and versions != self._checked_versions:
@@ -190,6 +192,11 @@ class Calls:
         while len(functions) > 1 and _is_too_much([one.size_bytes for one in functions.values()]):
             functions.popitem(last=False)
         return loaded
+
+
+def _stands_alone(data: bytes) -> bool:
+    """Whether a pickle needs no blob, no object of its function and no variable of the script."""
+    return data[:1] not in (packing.PACKED, script.CONTINUED) and manifest.start_of(data) == len(data)
 
 
 def _note_loaded(groups: list[dict[str, bytes]]) -> None:
