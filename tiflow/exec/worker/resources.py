@@ -92,7 +92,7 @@ class Meter:
     """Measures the CPU time and the memory of this process and of the children that it has waited for.
 
     The files of /proc cost more than a short call. Memory grows only by page faults, so these files are left alone
-    for as long as the process has had none.
+    for as long as the process has had none. A kernel that does not count faults, such as gVisor, always reports 0.
     """
 
     def __init__(self) -> None:
@@ -107,7 +107,7 @@ class Meter:
         """Start the measurement of a batch."""
         if not has_just_read:
             self.read()
-        if self._faults == self._faults_at_reset:
+        if self._faults and self._faults == self._faults_at_reset:
             return
         self._faults_at_reset = self._faults
         with contextlib.suppress(OSError):
@@ -130,8 +130,10 @@ class Meter:
         return used_us, peak
 
     def resident_bytes(self) -> int:
-        """Return the resident memory of this process, as of the last reading or later."""
-        if self._faults != self._faults_at_resident:
-            self._faults_at_resident = self._faults
+        """Return the resident memory of this process."""
+        own = resource.getrusage(resource.RUSAGE_SELF)
+        faults = own.ru_minflt + own.ru_majflt
+        if not faults or faults != self._faults_at_resident:
+            self._faults_at_resident = faults
             self._resident_bytes = int(procs.read("/proc/self/statm").split()[1]) * _PAGE_BYTES
         return self._resident_bytes
