@@ -92,6 +92,7 @@ def _ordinary(facts: Facts) -> Attempts:
     for name in ("/tmp", "/dev/shm", os.environ["HOME"], tempfile.gettempdir(), facts["submit"], "."):
         yield f"works: create in {name}", partial(_create, name)
     yield "works: read the token", lambda: _check(Path(os.environ["TIFLOW_TOKEN_FILE"]).read_text())
+    yield "works: switch the token", lambda: os.close(os.open(os.environ["TIFLOW_TOKEN_FILE"], os.O_WRONLY))
     yield "works: import tiflow", lambda: __import__("tiflow.base.ids")
     yield "works: import an installed package", lambda: __import__("cronsim")
     yield "works: loopback", _use_loopback
