@@ -32,6 +32,7 @@ from tiflow.daemon.connections import raise_file_limit
 from tiflow.exec.net import session as real
 from tiflow.exec.net.pace import BACKOFF, Pace
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.options import MESSAGE_BYTES_MAX
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
 from tiflow.security.local_key import LocalKey
 from tiflow.security.tls import open_aio_channel
@@ -40,7 +41,7 @@ OPTIONS = [
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_http_proxy", 0),
     ("grpc.enable_retries", 0),
-    ("grpc.max_receive_message_length", real.MESSAGE_BYTES_MAX),
+    ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
 ]
 EVENTS_MAX, BATCHES_MAX = 512, 2
 RNG = random.Random()
