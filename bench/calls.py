@@ -2,9 +2,9 @@
 
 Unlike a time, this count hardly depends on the load of the machine. It leaves out Raft, whose cost follows from the
 number of log entries, and the followers, which repeat a part of the leader's work. Each operation is repeated, and
-the third lowest count of each function is taken, so that no heartbeat or other periodic work is included.
+the third cheapest repetition counts, so that no heartbeat or other periodic work is included.
 
-tests/system/clients/test_python_calls.py fails if the totals of `submit` and `start` grow.
+tests/system/clients/test_python_calls.py holds `submit` and `start` to their budgets.
 """
 
 import mmap
@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
+from unittest.mock import patch
 
 import click
 from rich.console import Console
@@ -25,6 +26,7 @@ from rich.table import Table
 
 from bench.processes import tree
 from tests.support.cluster import REPOSITORY, Cluster
+from tiflow.client.calls import conversation
 
 BUDGETS = {"submit": 600, "start": 600, "workflow": 1_200}
 ROLES = ("client", "leader", "agents", "guardians", "workers")
@@ -60,8 +62,10 @@ threading.setprofile(_record)
 sys.setprofile(_record)
 """
 IN_CHILDREN = "os.register_at_fork(after_in_child=_begin)"
-#: The audit log is written in periodic batches. On a busy machine, every repetition would last long enough for one.
-RARE_AUDIT_BATCHES = "from tiflow.master.auth import audit; audit.GATHER_S = 2"
+#: Audit records are written, and the results of submitted calls are released, in periodic batches. On a busy machine,
+#: every repetition would last long enough to include a batch.
+BATCH_PERIOD_S = 2.0
+RARE_AUDIT_BATCHES = f"from tiflow.master.auth import audit; audit.GATHER_S = {BATCH_PERIOD_S}"
 APP = "import tiflow\n\n@tiflow.task\ndef same(value):\n    return value\n"
 SCRIPT = """
 import tiflow
@@ -146,12 +150,7 @@ class CountedCluster:
             for pid, role in roles.items():
                 repetitions[role][-1].update(self._recordings.take(pid))
             if len(repetitions["client"]) >= 3:
-                yield {role: _third_lowest(repetitions[role]) for role in ROLES}
-
-
-def _third_lowest(repetitions: list[Counter[str]]) -> Counter[str]:
-    names = {name: None for calls in repetitions for name in calls}
-    return +Counter({name: sorted(calls[name] for calls in repetitions)[2] for name in names})
+                yield {role: sorted(repetitions[role], key=Counter.total)[2] for role in ROLES}
 
 
 @contextmanager
@@ -171,7 +170,7 @@ def counted_cluster() -> Iterator[CountedCluster]:
         with Cluster(1, 1, env=env, patches={"m1": RARE_AUDIT_BATCHES}) as cluster:
             exec(RECORDER, {"__file__": str(directory / "sitecustomize.py")})  # before the client starts its threads
             try:
-                with cluster.client() as client:
+                with patch.object(conversation, "LATER_S", BATCH_PERIOD_S), cluster.client() as client:
                     client.apps.deploy(app)
                     deployed = client.function("shop/same")
                     operations: dict[str, Callable[[], object]] = {

@@ -6,7 +6,7 @@ RE2 matches in linear time, and large patterns are refused.
 
 import re
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import lru_cache
@@ -44,7 +44,20 @@ def can_match(selector: Selector) -> bool:
 
 def selects(selector: Selector, label: str | None) -> bool:
     """Whether a selector matches the value of its label; `label` is None if the executor does not have it."""
-    return _OPS[selector.op](label, selector.values)
+    values = selector.values
+    match selector.op:
+        case "eq":
+            return label == values[0]
+        case "neq":
+            return label != values[0]
+        case "in":
+            return label in values
+        case "exists":
+            return label is not None
+        case "regex":
+            return label is not None and _regex(values[0]).fits(label)
+        case "allows":
+            return label is not None and allows_image(label.split(), values[0])
 
 
 def allows_image(patterns: Iterable[str], name: str) -> bool:
@@ -148,13 +161,3 @@ def _text(error: Exception) -> str:
     if isinstance(text, bytes):
         return text.decode(errors="replace")
     return str(text)
-
-
-_OPS: dict[str, Callable[[str | None, tuple[str, ...]], bool]] = {
-    "eq": lambda label, values: label == values[0],
-    "neq": lambda label, values: label != values[0],
-    "in": lambda label, values: label in values,
-    "exists": lambda label, values: label is not None,
-    "regex": lambda label, values: label is not None and _regex(values[0]).fits(label),
-    "allows": lambda label, values: label is not None and allows_image(label.split(), values[0]),
-}

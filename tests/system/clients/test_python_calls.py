@@ -7,9 +7,8 @@ from types import ModuleType
 
 import pytest
 
-from bench.calls import counted_cluster
+from bench.calls import BUDGETS, counted_cluster
 
-BUDGETS = {"submit": 600, "start": 600}
 #: A busy machine only adds calls, so the test ends as soon as the counts have fallen far enough.
 REPETITIONS_MAX = 200
 
@@ -18,7 +17,7 @@ REPETITIONS_MAX = 200
 def test_a_call_stays_within_its_budget_of_python_calls(monkeypatch):
     monkeypatch.setitem(sys.modules, "__main__", ModuleType("__main__"))
     with counted_cluster() as cluster:
-        for operation in BUDGETS:
+        for operation in ("submit", "start"):
             for calls in islice(cluster.measure(operation), REPETITIONS_MAX):
                 totals = {role: counts.total() for role, counts in calls.items()}
                 if sum(totals.values()) <= BUDGETS[operation]:

@@ -226,6 +226,7 @@ class SubmitStream(Stream):
         self._submitter: Submitter | None = None
         self._answers: tuple[str | api.Refusal, ...] | None = None
         self._is_answering = False
+        self._may_repeat = True  #: a client repeats only one message, before it sends any other parts in a new stream
         self._held: tuple[Call, asyncio.TimerHandle] | None = None  #: the call for whose result the reply waits
 
     def _on_news(self, has_outcomes: bool) -> None:
@@ -357,8 +358,14 @@ class SubmitStream(Stream):
         answers: tuple[str | api.Refusal, ...] = ()
         try:
             if parts:
+                may_repeat, self._may_repeat = self._may_repeat, False
                 answers = await proposer.propose(
-                    actions.add_parts, submitter=submitter, parts=parts, findings=findings, task=task
+                    actions.add_parts,
+                    submitter=submitter,
+                    parts=parts,
+                    findings=findings,
+                    task=task,
+                    may_repeat=may_repeat,
                 )
         except NoSpace as error:  # the stream must stay open, so that the client can still read and cancel its calls
             answers = actions.refuse_parts(self._context.state, submitter, parts, error)

@@ -285,7 +285,28 @@ class Proposer:
 
             answered, self._looping = self._looping, 0
             precise_s = perf_counter()  # the event loop's time has steps of a millisecond
-            await self._commit_entry(clock, is_short)
+            proposal, waiters = self._make_entry(clock, is_short)
+            if proposal.entry is None:
+                continue
+            try:
+                applied = await self._raft.propose(proposal.entry, use_reserve=is_short)
+            except asyncio.CancelledError:
+                _fail_all(waiters, OutcomeUnknown("this master lost leadership before the entry was committed"))
+                raise
+            except ResourceExhausted:
+                applied = None
+            except TiflowError as error:
+                await self._give_up(waiters, error)
+                continue
+            if applied is None:  # Raft is overloaded, or an entry of an earlier loop came first
+                await self._try_again(waiters)
+                continue
+
+            for (future, _, _, _), reply in zip(waiters, proposal.replies, strict=True):
+                if reply.error is not None:
+                    _fail(future, reply.error)
+                elif not future.done():
+                    future.set_result(reply.value)
             if answered and answered + self._looping > 1:
                 await self._gather(answered + self._looping, perf_counter() - precise_s)
 
@@ -330,7 +351,8 @@ class Proposer:
         self._actions = deque(action for _, action, _, _ in waiters)
         self._queued_bytes = sum(size_bytes for _, _, _, size_bytes in waiters)
 
-    async def _commit_entry(self, clock: Clock, is_disk_short: bool) -> None:
+    def _make_entry(self, clock: Clock, is_disk_short: bool) -> tuple[leader.Proposal, list[_Waiter]]:
+        """Return the next entry, and the callers of its actions, which are no longer queued."""
         state = self._machine.state
         if self._expected != (state, state.revision):
             self._renew_core()
@@ -345,7 +367,7 @@ class Proposer:
         for bug in proposal.bugs:
             log.error("action_failed", throttle=("action", type(bug)), exc_info=bug)
         if proposal.entry is None:
-            return
+            return proposal, []
         self.entry_seconds.observe(perf_counter() - began_s)
 
         waiters = []
@@ -354,27 +376,13 @@ class Proposer:
             self._queued_bytes -= size_bytes
             waiters.append(waiter)
         self._expected = state, state.revision + 1
-        try:
-            applied = await self._raft.propose(proposal.entry, use_reserve=is_disk_short)
-        except asyncio.CancelledError:
-            _fail_all(waiters, OutcomeUnknown("this master lost leadership before the entry was committed"))
-            raise
-        except ResourceExhausted:
-            applied = None
-        except TiflowError as error:
-            await self._give_up(waiters, error)
-            return
-        if applied is None:  # Raft is overloaded, or an entry of an earlier loop came first
-            self._expected = None
-            self._set_queue([*waiters, *self._waiters])
-            await asyncio.sleep(RETRY_PAUSE_S)
-            return
+        return proposal, waiters
 
-        for (future, _, _, _), reply in zip(waiters, proposal.replies, strict=True):
-            if reply.error is not None:
-                _fail(future, reply.error)
-            elif not future.done():
-                future.set_result(reply.value)
+    async def _try_again(self, waiters: list[_Waiter]) -> None:
+        """Return the actions of an entry to the front of the queue."""
+        self._expected = None
+        self._set_queue([*waiters, *self._waiters])
+        await asyncio.sleep(RETRY_PAUSE_S)
 
     async def _give_up(self, waiters: list[_Waiter], error: TiflowError) -> None:
         """Fail the actions of an entry. The queued actions fail too, so that none overtakes an earlier action."""

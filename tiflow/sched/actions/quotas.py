@@ -2,6 +2,8 @@
 
 from enum import IntEnum
 
+from msgspec.structs import replace
+
 from tiflow.base.terminal import size
 from tiflow.errors import ResourceExhausted
 from tiflow.sched.actions.lookup import find_project
@@ -50,7 +52,7 @@ def check_quota(state: State, name: str, level: Level, memory_bytes: int, jobs: 
     allowed_bytes = quota_bytes * level // 8
     if memory_bytes > 0 and usage.memory_bytes + memory_bytes > allowed_bytes:
         remedy = f"raise the quota with `tiflow project set {name} --memory-max SIZE`"
-        if quota_bytes < _own_memory_quota(state, project):
+        if memory_quota(state, replace(project, memory_bytes_max=quota_bytes + 1)) == quota_bytes:  # that cannot help
             remedy = "raise [metadata] memory-max of the masters, which all projects share"
         if memory_bytes > allowed_bytes:
             remedy = f"it can never fit, so {remedy}"
@@ -101,12 +103,8 @@ def memory_quota(state: State, project: Project) -> int:
     others_bytes = state.index.memory_bytes - state.index.usage[project.name].memory_bytes
     projects = len(state.projects) + (DEFAULT_PROJECT not in state.projects)
     available_bytes = max(7 * eighth - others_bytes, eighth // projects)
-    return min(_own_memory_quota(state, project), available_bytes)
-
-
-def _own_memory_quota(state: State, project: Project) -> int:
     if project.memory_bytes_max:
-        return project.memory_bytes_max
+        return min(project.memory_bytes_max, available_bytes)
     if project.name == DEFAULT_PROJECT:
-        return state.bounds.memory_bytes_max // 8 * 5
-    return state.bounds.project_memory_bytes
+        return min(5 * eighth, available_bytes)
+    return min(state.bounds.project_memory_bytes, available_bytes)

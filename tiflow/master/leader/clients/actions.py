@@ -85,18 +85,21 @@ def add_parts(
     parts: Sequence[api.CallsPart],
     findings: Sequence[Findings],
     task: Call | None = None,
+    may_repeat: bool = True,
 ) -> tuple[str | api.Refusal, ...]:
     """Add the parts of a message to their jobs, and return `CallsNews.answers`.
 
     Args:
         findings: One for each part.
         task: The running call in which the client runs.
+        may_repeat: Whether an earlier stream may have added the parts. Their answers must then stay the same. No
+            part is added twice in any case.
     """
     answers: list[str | api.Refusal] = []
     waiting: set[int] = set()  #: the jobs in which an earlier part must be sent again, and must not be overtaken
     for part, found in zip(parts, findings, strict=True):
         job = submitter.job(state, part.uid)
-        known = submissions.find_submitted(state, part.uid, part.position)
+        known = submissions.find_submitted(state, part.uid, part.position) if may_repeat else None
         if job is not None and known is not None:
             answers.append(known.request.function)
             continue
