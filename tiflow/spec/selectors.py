@@ -58,6 +58,7 @@ def selects(selector: Selector, label: str | None) -> bool:
             return label is not None and _regex(values[0]).fits(label)
         case "allows":
             return label is not None and allows_image(label.split(), values[0])
+    raise AssertionError(f"unknown operator of a selector: {selector.op}")
 
 
 def allows_image(patterns: Iterable[str], name: str) -> bool:

@@ -374,7 +374,7 @@ def test_a_principal_has_few_pending_reads_but_any_number_of_streams(servers: Se
 
     assert len(opened) == 2, "each connection is used for all its calls"
     assert len(servers.masters.state.index.jobs) == 11
-    assert all(stream.messages_left <= 1 for stream in opened)
+    assert all(stream._stream_id > 5 for stream in opened), "each message has needed a new call"
 
 
 def test_a_stream_beyond_the_limit_is_not_read_any_further(servers: Servers, client: Client, monkeypatch):
