@@ -21,7 +21,8 @@ from tiflow.spec.model import Millis
 #: Bounds of one plan: its visits of queues, the rows that it writes, and the queues of an earlier leader that it
 #: finds.
 VISITS_MAX, WRITES_MAX, FOUND_QUEUES_MAX = 300, 600, 1_000
-#: A blocked queue with a regular expression counts as this many visits, because it has matched every executor's label.
+#: A blocked queue with a regular expression counts as this many visits, because it has matched every executor's
+#: label.
 REGEX_VISITS = 60
 BUG_PAUSE_MS = 10_000  #: how long a lane is skipped after it has raised an exception
 #: A change in one of these tables may give room to any call.
