@@ -12,7 +12,7 @@ from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.base import ids
 from tiflow.rpc import api
-from tiflow.rpc.channel import Call
+from tiflow.rpc.channel import ReplyStream
 from tiflow.security.signed import claim_of
 
 
@@ -33,7 +33,7 @@ def test_a_job_of_one_task_needs_two_entries_and_its_client_finds_the_leader(clu
 def test_streams_that_are_not_read_to_their_end_are_freed(cluster: Cluster):
     def calls() -> int:
         gc.collect()
-        return sum(type(one) is Call for one in gc.get_objects())
+        return sum(type(one) is ReplyStream for one in gc.get_objects())
 
     job, before = start_map(cluster.client(), "operator:neg", [1]), calls()
     for _ in range(30):

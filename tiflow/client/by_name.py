@@ -137,7 +137,7 @@ class NamedFunction:
             return self._send(replace(arguments, attachments=(Attachment(blob, "value", 0, 1),)), upload)
 
     def _digest(self, *arguments: object) -> int:
-        """Return `Call.digest`. Only a call with an id can be repeated, so other calls do not pay for it."""
+        """Return `CallDetails.digest`. Only a call with an id can be repeated, so other calls do not pay for it."""
         if not self._options.get("id"):
             return 0
         from tiflow.replay.digests import exact_digest  # imported late: most calls do not need it

@@ -33,7 +33,16 @@ from tiflow.spec.deployed.call_options import recorded, traveling
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import in_project, job_spec, with_options
 from tiflow.spec.limit_option import with_item_keys, with_keys
-from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX, Attachment, Call, GroupSpec, JobSpec, Python, Work
+from tiflow.spec.model import (
+    DEFAULT_PROJECT,
+    INLINE_BYTES_MAX,
+    Attachment,
+    CallDetails,
+    GroupSpec,
+    JobSpec,
+    Python,
+    Work,
+)
 from tiflow.spec.names import function_name, id_prefix, name_of_job, project_in
 from tiflow.spec.options import CALL_KINDS, COMMAND, FOLLOW_UPS, JOB_KINDS, START, check_options, plain
 from tiflow.views.records import JobInfo
@@ -236,7 +245,7 @@ def _split(given: Mapping[str, Any], traveling: Mapping[str, Any]) -> tuple[dict
 def _with_own(spec: JobSpec, own: Mapping[str, Any]) -> JobSpec:
     if not own:
         return spec
-    return replace(spec, call=recorded(Call(), own, own))
+    return replace(spec, call=recorded(CallDetails(), own, own))
 
 
 def _group(work: Work, options: dict[str, Any], **fields: Any) -> GroupSpec:

@@ -17,7 +17,7 @@ from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.call_options import argument_keys, recorded
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import job_spec
-from tiflow.spec.model import MASTER_GROUP, Blob, Call, GroupSpec, JobSpec, Python, Work
+from tiflow.spec.model import MASTER_GROUP, Blob, CallDetails, GroupSpec, JobSpec, Python, Work
 from tiflow.spec.steps import Data
 from tiflow.spec.validate import check_starts_at_once
 
@@ -108,12 +108,12 @@ def _started_call(attempt: Attempt, task: Function, arguments: Arguments, id: st
     return job_spec((group,), given, is_call=True, call=call)
 
 
-def _call_by_name(work: Python, function: Function, given: Mapping[str, Any]) -> Call | None:
-    """Return the `Call` that lets a job move to another version of its app. The leader looks up the function name."""
+def _call_by_name(work: Python, function: Function, given: Mapping[str, Any]) -> CallDetails | None:
+    """Return the `CallDetails` that lets a job move to another version of its app. The leader looks up the function name."""
     if not work.deployed:
         return None
     own = {name: given[name] for name in function.caller_options if name in given}
-    return recorded(Call(), function.caller_options, own)
+    return recorded(CallDetails(), function.caller_options, own)
 
 
 def _job_options(attempt: Attempt, function: Function, id: str) -> dict[str, Any]:

@@ -122,14 +122,14 @@ class Channel:
         self._context: ssl.SSLContext | None = None
         self._idle: list[_Connection] = []
         self._wires: dict[int, weakref.ref[Wire]] = {}  #: includes the connections that are in use
-        self._calls: dict[int, weakref.ref[Call | Duplex]] = {}
+        self._calls: dict[int, weakref.ref[ReplyStream | Duplex]] = {}
         after_fork(self._close_sockets)
 
     def unary_unary(self, path: str) -> "_Unary":
-        return _Unary(partial(Call, self, path))
+        return _Unary(partial(ReplyStream, self, path))
 
-    def unary_stream(self, path: str, **_: Any) -> Callable[..., "Call"]:
-        return partial(Call, self, path)
+    def unary_stream(self, path: str, **_: Any) -> Callable[..., "ReplyStream"]:
+        return partial(ReplyStream, self, path)
 
     def duplex(self, path: str, timeout_s: float, metadata: Metadata) -> Duplex:
         """Open a stream on a new connection. Raises CallError."""
@@ -208,7 +208,7 @@ def _describe(error: Exception) -> str:
     return str(error)
 
 
-class Call:
+class ReplyStream:
     """Yields the replies to a request, which is sent at the first `next`. Any thread can cancel the call."""
 
     def __init__(
@@ -384,7 +384,7 @@ def _request_headers(channel: Channel, path: str, timeout_s: float | None, metad
 class _Unary:
     """A method with a single reply."""
 
-    def __init__(self, new_call: Callable[..., Call]) -> None:
+    def __init__(self, new_call: Callable[..., ReplyStream]) -> None:
         self._new_call = new_call
 
     def __call__(self, request: bytes, **options: Any) -> bytes:
@@ -407,7 +407,7 @@ class _Unary:
         return future
 
 
-def _only_reply(call: Call) -> bytes:
+def _only_reply(call: ReplyStream) -> bytes:
     reply = next(call, None)
     if reply is None or next(call, None) is not None:
         call.cancel()

@@ -9,7 +9,7 @@ from msgspec.structs import asdict, replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.model import URL_CHARS_MAX, WEBHOOK, Cause, Command, GroupSpec, JobSpec
+from tiflow.spec.model import URL_CHARS_MAX, WEBHOOK, Command, FollowUpEvent, GroupSpec, JobSpec
 from tiflow.spec.names import bare
 
 DEPTH_MAX = 3  #: maximum length of a chain of follow-ups
@@ -115,7 +115,7 @@ def is_url(url: Any) -> bool:
         return False
 
 
-def event_variables(cause: Cause, job_key: str, project: str) -> dict[str, str]:
+def event_variables(cause: FollowUpEvent, job_key: str, project: str) -> dict[str, str]:
     """Return the environment variables of the tasks of the follow-up with this key."""
     what = {"succeeded": "has finished", "failed": "has failed"}.get(cause.state)
     text = f"Job {cause.job_id} {what}" if what else f"Schedule {cause.schedule} could not start its job"

@@ -351,7 +351,7 @@ class Packages(Record, frozen=True):
     prebuilt: str = ""  #: absolute path of an environment on the executors, or its name in their settings
 
 
-class Cause(Record, frozen=True):
+class FollowUpEvent(Record, frozen=True):
     """The event that started an `on_failure` or `on_success` job. Times that do not apply are 0."""
 
     state: str  #: failed or succeeded; not-started if a schedule could not start its job
@@ -403,7 +403,7 @@ class GroupSpec(Record, frozen=True):
     attachments: Annotated[tuple[Attachment, ...], Length(0, ATTACHMENTS_MAX)] = ()  #: see `Attachment`
     files: Files | None = None  #: client files that tasks receive
     packages: Packages | None = None  #: None: tasks run in the environment of their executor
-    cause: Cause | None = None  #: set by the masters in follow-ups; tasks receive it in TIFLOW_EVENT
+    cause: FollowUpEvent | None = None  #: set by the masters in follow-ups; tasks receive it in TIFLOW_EVENT
     #: Whether the key of a task depends on its item instead of its index. The masters set this if they read distinct
     #: items for a scheduled run, because that run may find more or fewer items after a restore.
     keys_by_item: bool = False
@@ -483,7 +483,7 @@ GROUP_FIELDS = {
 }
 
 
-class Call(Record, frozen=True):
+class CallDetails(Record, frozen=True):
     """What the caller of a deployed function has sent besides the arguments; see `tiflow.spec.deployed.calls`."""
 
     positional: Annotated[int, Between(0, ARGUMENTS_MAX)] = 0  #: number of positional arguments of each task
@@ -524,7 +524,9 @@ class JobSpec(Record, frozen=True):
     on_failure: "JobSpec | None" = None
     on_success: "JobSpec | None" = None  #: job that starts when this one has succeeded
     is_call: bool = False  #: whether the job is a single call, whose only item holds the arguments; see `is_map`
-    call: Call | None = None  #: details of a call by name; may be None if that call has no arguments and no options
+    call: CallDetails | None = (
+        None  #: details of a call by name; may be None if that call has no arguments and no options
+    )
     #: time from the submission until the job may start; 0 means no delay
     delay_ms: Annotated[Millis, Between(0, DELAY_MS_MAX)] = 0
     #: an alternative to `delay_ms`: the earliest time at which the job may start; 0 means no delay

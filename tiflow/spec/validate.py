@@ -30,7 +30,7 @@ from tiflow.spec.model import (
     STDLIB,
     TASK_FAILED,
     TASKS_PER_JOB_MAX,
-    Call,
+    CallDetails,
     Command,
     Files,
     GroupSpec,
@@ -115,7 +115,7 @@ def _check_one(spec: JobSpec, check: Callable[[GroupSpec], None]) -> None:
     _check_durable(spec)
 
 
-def _check_call(spec: JobSpec, call: Call) -> None:
+def _check_call(spec: JobSpec, call: CallDetails) -> None:
     """Check the caller's options on their own, because they apply to every later version of the function."""
     check_fields(call)
     if len(spec.groups) != 1:

@@ -104,7 +104,7 @@ class Paging(Parameters, frozen=True):
         return min(self.page_size or PAGE_SIZE, PAGE_SIZE_MAX)
 
 
-class Call(Struct):
+class RouteRequest(Struct):
     """A request to a route."""
 
     master: MasterApi
@@ -173,7 +173,7 @@ class RestRoute(Struct, frozen=True):
     method: str
     path: str  #: below PREFIX
     summary: str
-    handler: Callable[[Call], Awaitable[Any]]
+    handler: Callable[[RouteRequest], Awaitable[Any]]
     answer: Any  #: a struct, or the media types of a `Stream` as a tuple
     query: type[Struct] = Parameters
     body: Any = None  #: a struct, or a tuple of alternative structs
@@ -214,7 +214,7 @@ class RestRoute(Struct, frozen=True):
             )
             return error_response(Internal(f"{type(bug).__name__}: {bug}; see the master's log"))
 
-    async def _call(self, master: MasterApi, request: Request, is_leader: bool) -> Call:
+    async def _call(self, master: MasterApi, request: Request, is_leader: bool) -> RouteRequest:
         consistency = request.query_params.getlist("consistency") if self.method == "GET" else []
         wanted = ",".join(consistency) if consistency else "strong"
         if wanted not in CONSISTENCIES:
@@ -225,7 +225,7 @@ class RestRoute(Struct, frozen=True):
         body = json_object(raw_body)
         for name in self.ignored:
             body.pop(name, None)
-        return Call(
+        return RouteRequest(
             master,
             request.scope[CALLER],
             request.scope["path"],

@@ -27,7 +27,7 @@ from tiflow.web.handlers import (
     results,
     workflows,
 )
-from tiflow.web.route import Call, Empty, Paging, Parameters, RestRoute
+from tiflow.web.route import Empty, Paging, Parameters, RestRoute, RouteRequest
 
 #: maps a method's reply type to the response type and the function that converts the reply
 _VIEWS: dict[Any, tuple[Any, Callable[[Any], Any]]] = {
@@ -69,7 +69,7 @@ def direct(
     if key:
         answer = view = _under_key(key, answer)
 
-    async def handler(call: Call) -> Any:
+    async def handler(call: RouteRequest) -> Any:
         drawn = {"token": call.token(), "token_at_ms": SystemClock().now_ms()}
         if "token_at_ms" in own:  # the request starts a job
             drawn["token"] = call.submission_token(call.body)

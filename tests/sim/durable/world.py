@@ -38,7 +38,7 @@ from tiflow.sched.actions.recovery.code import Rows
 from tiflow.sched.leader import Action, Leader
 from tiflow.sched.machine import Applied, Machine
 from tiflow.sched.plan.fit import Conditions
-from tiflow.sched.state import state as core_state
+from tiflow.sched.state import state as sched_state
 from tiflow.sched.state.calls import Call, Code
 from tiflow.sched.state.cluster import Bounds, Executor
 from tiflow.sched.state.state import State
@@ -189,7 +189,7 @@ class World:
 
     def _commit(self, actions: deque[Action], *, archives: bool = False) -> list[Reply]:
         self._leader._next_archive_ms = 0 if archives else self.now_ms + NEVER_MS
-        proposal = self._leader.next_entry(self._core_clock(), actions)
+        proposal = self._leader.next_entry(self._sched_clock(), actions)
         self._leader._next_archive_ms = self.now_ms + NEVER_MS
         if proposal.bugs:
             raise Violation(f"an action has a bug: {proposal.bugs[0]!r}") from proposal.bugs[0]
@@ -198,8 +198,8 @@ class World:
             self._follow(self.machine.apply(proposal.entry))
         return proposal.replies
 
-    def _core_clock(self) -> core_state.Clock:
-        return core_state.Clock(self.now_ms, self.now_ms, self.now_ms)
+    def _sched_clock(self) -> sched_state.Clock:
+        return sched_state.Clock(self.now_ms, self.now_ms, self.now_ms)
 
     def _follow(self, applied: Applied) -> None:
         invariants.check(self.state)
@@ -331,7 +331,7 @@ class World:
         spec = replace(spec, groups=(replace(spec.groups[0], limits=limits),))
         if self.deployed:
             work = replace(spec.groups[0].work, deployed=self.deployed)
-            spec = replace(spec, groups=(replace(spec.groups[0], work=work),), call=model.Call(1))
+            spec = replace(spec, groups=(replace(spec.groups[0], work=work),), call=model.CallDetails(1))
         self.submissions[id] = Submission(spec, f"token of {id}")
         self.send_submission(id)
 
@@ -376,7 +376,7 @@ class World:
                 events.append(partial(self._deliver, session))
             if session.replies:
                 events.append(lambda one=session: self.calls[one.name].answer(one.replies.popleft()))
-        if self.proposed or self._leader.idle_ms(self._core_clock()) == 0:
+        if self.proposed or self._leader.idle_ms(self._sched_clock()) == 0:
             events.append(self.commit)
         if self.loop.next_due() <= self.clock.now:
             events.append(self._turn)
@@ -395,7 +395,7 @@ class World:
         self.model.require(not (state.index.fences or self.processes), "a job waits with a process", self.processes)
         self.model.raise_violation()
         active = {job.uid: job for job in self.jobs if job.outcome is None}
-        idle_ms = self._leader.idle_ms(self._core_clock())
+        idle_ms = self._leader.idle_ms(self._sched_clock())
         has_timer = idle_ms is not None and idle_ms < NEVER_MS // 10
         waits = [(active[uid], name) for uid, name, _ in state.index.listeners if uid in active]
         if waits and (not has_timer or self.rng.random() < 0.5) and self.signal(*self.rng.choice(waits)):

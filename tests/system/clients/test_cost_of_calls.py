@@ -85,7 +85,7 @@ def test_a_call_stays_within_its_budget(way, monkeypatch, tmp_path):
 
         monkeypatch.setattr(owner, name, counted)
 
-    count(channel.Call, "_send", "requests")
+    count(channel.ReplyStream, "_send", "requests")
     count(duplex.Duplex, "send", "requests")
     count(duplex.Duplex, "open", "streams")
     count(H2Connection, "send_headers", "streams")

@@ -13,7 +13,7 @@ from tests.unit.sched.support import Cluster
 from tiflow.client.calls import conversation
 from tiflow.client.calls.conversation import Conversation, Received
 from tiflow.client.calls.future import CallFuture
-from tiflow.client.calls.inputs import Call
+from tiflow.client.calls.inputs import PendingCall
 from tiflow.client.calls.job import CallsJob, Lane
 from tiflow.client.calls.templates import Template
 from tiflow.client.outcomes import Outcome
@@ -131,7 +131,7 @@ class Client:
         self.connect()
 
     def open(self, job_id: str, **options: Any) -> CallsJob:
-        call = Call(b"function", b"", None, PLAIN, ())
+        call = PendingCall(b"function", b"", None, PLAIN, ())
         job = CallsJob(self.conversation, Lane(JobSpec("", ()), "f"), job_id, call)
         spec = JobSpec(job_id, (self.conversation.parts.template_of(call).group,), **options)
         request = api.OpenCalls(spec, self.conversation.client, int(TTL_S * 1_000), "token", 1)
@@ -146,7 +146,7 @@ class Client:
 
     def submit(self, argument: bytes, of: Template = PLAIN, function: bytes = b"function") -> CallFuture:
         future = CallFuture(None, self.job.lane, "f")
-        self.job.add(Call(function, argument, future, of, ()))
+        self.job.add(PendingCall(function, argument, future, of, ()))
         return future
 
     def next_message(self) -> bytes | None:

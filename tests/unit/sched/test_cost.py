@@ -1,4 +1,4 @@
-"""The Python calls that the core makes on the leader for one call. Never raise a budget to pass a test."""
+"""The Python calls that the scheduler makes on the leader for one call. Never raise a budget to pass a test."""
 
 import sys
 from collections import Counter

@@ -24,11 +24,11 @@ from tiflow.web.guard import SiteGuard
 from tiflow.web.handlers import bulk, jobs, results
 from tiflow.web.handlers.downloads import read_executor
 from tiflow.web.handlers.jobs import DryRun
-from tiflow.web.route import Call
+from tiflow.web.route import RouteRequest
 
 
-def call_of(query: Any, body: Any = None, **methods: Any) -> Call:
-    return Call(SimpleNamespace(**methods), "", "", {"id": "j"}, query, body, {})
+def call_of(query: Any, body: Any = None, **methods: Any) -> RouteRequest:
+    return RouteRequest(SimpleNamespace(**methods), "", "", {"id": "j"}, query, body, {})
 
 
 @pytest.mark.parametrize(("table", "key", "lines"), [(0, 2_000, 1), (500, 1, 2_000)])

@@ -5,7 +5,7 @@ from concurrent.futures import Future
 from typing import Any
 
 from tiflow.client.calls.future import CallFuture
-from tiflow.client.calls.inputs import Call
+from tiflow.client.calls.inputs import PendingCall
 from tiflow.client.calls.job import Lane
 from tiflow.client.calls.queue import Queue
 from tiflow.client.calls.templates import Template
@@ -42,14 +42,14 @@ def calls_of(
     template: Template,
     keys: KeyReader,
     upload: Upload,
-) -> list[Call]:
+) -> list[PendingCall]:
     """Return calls for `Queue.add`. Raises TypeError and InvalidArgument if any of the arguments is not an item."""
     calls = []
     for args, kwargs in arguments:
         commands.check_call(task, args, kwargs)
         sources: list[Any] = []
         commands.plain_item(args, sources.append)
-        call = Call(b"", b"", CallFuture(queue, lane, task.__name__), template, keys.keys(args, kwargs))
+        call = PendingCall(b"", b"", CallFuture(queue, lane, task.__name__), template, keys.keys(args, kwargs))
         if sources:
             call.arguments = _WaitingItem(args[0], sources, upload)
             call.packed = [call.arguments]

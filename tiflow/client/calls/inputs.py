@@ -22,7 +22,7 @@ from tiflow.spec.model import Blob
 BATCH_MAX = 1_000
 
 
-class Call(Struct, gc=False):
+class PendingCall(Struct, gc=False):
     """A call that was not sent yet."""
 
     function: Any  #: bytes, once the call is ready; before that it may be Packed
@@ -48,17 +48,17 @@ class Inputs:
     def __init__(self) -> None:
         self.packers: dict[tuple[str, bool], Packer] = {}  #: by project and `takes_jobs`
         self._lock = threading.RLock()
-        self._due: deque[Call] = deque()
+        self._due: deque[PendingCall] = deque()
         self._thread = Threads("tiflow-inputs", 1)
 
-    def add(self, call: Call) -> None:
+    def add(self, call: PendingCall) -> None:
         left = call.waits_for()
         if not left:
             self._put(call)
         for future in list(left):
             Future.add_done_callback(future, partial(self._take, [call], left))  # it does not need the result
 
-    def _take(self, box: list[Call], left: set[Future[Any]], done: Future[Any]) -> None:
+    def _take(self, box: list[PendingCall], left: set[Future[Any]], done: Future[Any]) -> None:
         """Handle a finished input. Futures keep their callbacks, so the call is in a box that can be emptied."""
         call = box.pop()
         with self._lock:
@@ -69,7 +69,7 @@ class Inputs:
             if is_first and not left:
                 self._put(call)
 
-    def _put(self, call: Call) -> None:
+    def _put(self, call: PendingCall) -> None:
         with self._lock:
             self._due.append(call)
             is_first = len(self._due) == 1
@@ -94,7 +94,7 @@ class Inputs:
             call.future.queue.take_prepared(call)
 
 
-def _error_of(step: Any, call: Call) -> BaseException | None:
+def _error_of(step: Any, call: PendingCall) -> BaseException | None:
     """Return the error of an input or of `step`. If it were raised, each call in a chain would add frames to it."""
     for future in (future for one in call.packed for future in one.waits_for() if future.done()):
         if future.cancelled():
@@ -109,7 +109,7 @@ def _error_of(step: Any, call: Call) -> BaseException | None:
     return None
 
 
-def _encode(call: Call) -> None:
+def _encode(call: PendingCall) -> None:
     blobs: list[Blob] = []
     if isinstance(call.function, Packed):
         call.function, blobs = call.function.encode()
@@ -120,7 +120,7 @@ def _encode(call: Call) -> None:
     call.job_uids = tuple(dict.fromkeys(uid for one in call.packed for uid in one.job_uids))
 
 
-def _upload(call: Call) -> None:
+def _upload(call: PendingCall) -> None:
     if call.template.upload is not None:
         call.template.upload.flush()
     for one in call.packed:

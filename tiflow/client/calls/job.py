@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from tiflow.base import bitsets
 from tiflow.client.calls.future import CallFuture
-from tiflow.client.calls.inputs import Call
+from tiflow.client.calls.inputs import PendingCall
 from tiflow.client.calls.parts import Part, Parts
 from tiflow.client.fetch import Kept
 from tiflow.client.outcomes import Outcome, outcomes_in
@@ -74,15 +74,15 @@ class CallsJob:
         last_error: Set once the job has ended; the error of its remaining calls.
     """
 
-    def __init__(self, sender: Sender, lane: Lane, id: str, first_call: Call) -> None:
+    def __init__(self, sender: Sender, lane: Lane, id: str, first_call: PendingCall) -> None:
         self.lane, self.id, self.uid = lane, id, 0
-        self.first_call: Call | None = first_call
+        self.first_call: PendingCall | None = first_call
         self.created = Event()  #: set when the job has its id and its uid, or has ended without them
         self.accepts_calls = True
         self.is_aborted = False
         self.has_waited = False
         self.refused_s = math.inf  #: since when a quota has refused the job, or its next part
-        self.pending: deque[Call] = deque()
+        self.pending: deque[PendingCall] = deque()
         self.sent: dict[int, CallFuture] = {}
         self.last_error: Exception | None = None
         self.shown_name = ""  #: the function of the newest calls whose output is printed
@@ -107,7 +107,7 @@ class CallsJob:
 
     # ---- for the queue
 
-    def add(self, call: Call) -> None:
+    def add(self, call: PendingCall) -> None:
         """Add a call to the next message. The caller sees to it that there is one."""
         call.future.job = self
         self.pending.append(call)

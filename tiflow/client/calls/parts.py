@@ -11,7 +11,7 @@ from typing import Any
 from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
-from tiflow.client.calls.inputs import Call
+from tiflow.client.calls.inputs import PendingCall
 from tiflow.client.calls.templates import Template
 from tiflow.client.shipping.refs import Attachments
 from tiflow.python.encoding import call_item
@@ -36,7 +36,7 @@ class SentTemplate:
     name: str = ""  #: the name under which the leader has stored it; "" until it has answered
 
 
-def _sent_template(call: Call, reader: str) -> SentTemplate:
+def _sent_template(call: PendingCall, reader: str) -> SentTemplate:
     template = call.template
     work = template.group.work
     if type(work) is Python:
@@ -60,13 +60,13 @@ class Part:
     def __init__(self, template: SentTemplate) -> None:
         self.template = template
         self.position = 0
-        self.calls: list[Call] = []
+        self.calls: list[PendingCall] = []
         self.items: list[Any] = []
         self.open = self.size_bytes = self._blobs = 0
         self.is_accepted = False
         self._functions: dict[bytes, int] = {}  #: the number of each pickled function
 
-    def add(self, call: Call) -> int:
+    def add(self, call: PendingCall) -> int:
         """Add a call, and return by how many bytes the part has grown."""
         size_bytes = CALL_BYTES + len(call.arguments) + len(call.text) + BLOB_BYTES * len(call.blobs)
         size_bytes += sum(map(len, call.keys))
@@ -85,7 +85,7 @@ class Part:
         self._blobs += len(call.blobs)
         return size_bytes
 
-    def has_room_for(self, call: Call) -> bool:
+    def has_room_for(self, call: PendingCall) -> bool:
         if len(self.calls) >= api.PART_CALLS_MAX or self.size_bytes >= PART_BYTES:
             return False
         return not call.blobs or self._blobs + len(call.blobs) <= PART_BLOBS
@@ -120,14 +120,14 @@ class Parts:
         self._reader = reader
         self._templates: dict[Template, SentTemplate] = {}
 
-    def template_of(self, call: Call) -> SentTemplate:
+    def template_of(self, call: PendingCall) -> SentTemplate:
         if call.template not in self._templates:
             if len(self._templates) >= TEMPLATES_MAX:
                 self._templates.clear()
             self._templates[call.template] = _sent_template(call, self._reader)
         return self._templates[call.template]
 
-    def take(self, pending: deque[Call], parts_max: int, room_bytes: int) -> list[Part]:
+    def take(self, pending: deque[PendingCall], parts_max: int, room_bytes: int) -> list[Part]:
         """Remove the oldest calls from `pending`, and return their parts. The last call may exceed the room."""
         parts: list[Part] = []
         growing: dict[object, Part] = {}

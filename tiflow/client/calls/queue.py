@@ -12,7 +12,7 @@ from weakref import WeakSet
 from msgspec.structs import replace
 
 from tiflow.client.calls.future import CallFuture, Unread
-from tiflow.client.calls.inputs import Call
+from tiflow.client.calls.inputs import PendingCall
 from tiflow.client.calls.job import Arrival, CallsJob, Lane
 from tiflow.client.calls.link import Link
 from tiflow.client.calls.templates import Templates
@@ -50,7 +50,7 @@ class Queue:
         self._lanes: OrderedDict[str, Lane] = OrderedDict()  #: by job options; least recently used first
         self._id_counts: Counter[str] = Counter()  #: number of jobs for each id that the user has chosen
         self._running: set[CallFuture] = set()  #: the calls that count toward `max_workers`
-        self._held: deque[Call] = deque()  #: the calls that wait for a running call to end
+        self._held: deque[PendingCall] = deque()  #: the calls that wait for a running call to end
 
     def lane_for(self, name: str, options: dict[str, Any]) -> Lane:
         """Return the lane for job options. Raises InvalidArgument."""
@@ -68,7 +68,7 @@ class Queue:
                 self._wake()
             return lane
 
-    def add(self, lane: Lane, calls: Sequence[Call]) -> list[Call]:
+    def add(self, lane: Lane, calls: Sequence[PendingCall]) -> list[PendingCall]:
         """Take over calls, and return those that must pass through `Inputs`. The caller holds the lock, and calls
         `Link.send_calls` after it has released the lock."""
         if not lane.is_retired:
@@ -85,7 +85,7 @@ class Queue:
                 self._advance(call)
         return staged
 
-    def take_prepared(self, call: Call) -> None:
+    def take_prepared(self, call: PendingCall) -> None:
         with self._lock:
             call.future.lane.in_order -= call.is_in_order
             self._advance(call)
@@ -95,7 +95,7 @@ class Queue:
         if self.link is not None and self.link.conversation.unanswered is None:
             self.link.wake()
 
-    def _advance(self, call: Call) -> None:
+    def _advance(self, call: PendingCall) -> None:
         """Pass a call to its job, unless `max_workers` holds it back. The caller holds the lock."""
         if call.future.is_claimed:
             return
@@ -110,7 +110,7 @@ class Queue:
         lane.job.add(call)
         self.newest = lane.job
 
-    def _new_job(self, lane: Lane, first_call: Call) -> CallsJob:
+    def _new_job(self, lane: Lane, first_call: PendingCall) -> CallsJob:
         id = lane.spec.id
         self._id_counts[id] += 1
         if id and self._id_counts[id] > 1:

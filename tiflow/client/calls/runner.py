@@ -11,7 +11,7 @@ from msgspec import msgpack
 from tiflow.client import by_name, starting
 from tiflow.client.calls import commands
 from tiflow.client.calls.future import CallFuture, Unread
-from tiflow.client.calls.inputs import Call, Inputs
+from tiflow.client.calls.inputs import Inputs, PendingCall
 from tiflow.client.calls.job import Lane
 from tiflow.client.calls.prepared import Prepared, Reusable, SplitOptions
 from tiflow.client.calls.queue import CLIENT_TTL_S, LABEL_CHARS_MAX, Queue
@@ -145,7 +145,9 @@ class ClusterRunner:
             futures.append(future)
             try:
                 pickled = pickled or prepared.pickle_function(may_change=not isinstance(arguments, Sequence))
-                call = Call(pickled.pickled, pickled.dump_arguments(args, kwargs), future, prepared.template, keys)
+                call = PendingCall(
+                    pickled.pickled, pickled.dump_arguments(args, kwargs), future, prepared.template, keys
+                )
             except Exception as error:  # noqa: BLE001  whatever the user's __reduce__ raises
                 for note in pickler.describe_problem_globals(prepared.function):
                     error.add_note(note)
@@ -166,7 +168,7 @@ class ClusterRunner:
                 tally.add(futures)
         return futures
 
-    def _enqueue(self, queue: Queue, lane: Lane, calls: list[Call], *, is_lone: bool) -> None:
+    def _enqueue(self, queue: Queue, lane: Lane, calls: list[PendingCall], *, is_lone: bool) -> None:
         with self.lock:
             self._check_open(queue)
             staged = queue.add(lane, calls)

@@ -63,7 +63,7 @@ from tiflow.exec.agent.actions import (
 from tiflow.exec.agent.batch_size import Key, Paces
 from tiflow.exec.agent.devices import Holder, Share, Warm, choose
 from tiflow.exec.agent.outbox import Outbox, Used
-from tiflow.exec.agent.shared import LOAD_S_MAX, STARTED_AFTER_S, Call, Death, SharedProcess, Verdict
+from tiflow.exec.agent.shared import LOAD_S_MAX, STARTED_AFTER_S, Death, SentCall, SharedProcess, Verdict
 from tiflow.spec.failures import cut
 from tiflow.spec.gangs import GANG_BROKEN
 from tiflow.spec.model import (
@@ -626,7 +626,9 @@ class Agent:
                 actions += self._end_call(process, call, end, process.verdict_after(death, call))
         return actions + self._fill(now)
 
-    def _end_call(self, process: SharedProcess, call: Call, end: CallEnd, verdict: Verdict | None) -> list[Action]:
+    def _end_call(
+        self, process: SharedProcess, call: SentCall, end: CallEnd, verdict: Verdict | None
+    ) -> list[Action]:
         batch = self._take_call(call)
         if batch is None:
             return []
@@ -647,7 +649,7 @@ class Agent:
         self._drop_if_done(call.assignment.placement)
         return actions
 
-    def _take_call(self, call: Call) -> _Batch | None:
+    def _take_call(self, call: SentCall) -> _Batch | None:
         """Remove a call from its placement. Return it as a batch of one task; None if it was forgotten."""
         placement = self._placements.get(call.assignment.placement)
         if placement is None or placement.assignment is not call.assignment:

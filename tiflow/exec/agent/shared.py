@@ -29,7 +29,7 @@ GRACE_S_MIN = 0.5  #: even with `grace=0`, a call has time to be canceled, which
 REPEATS_MAX = 2
 
 
-class Call(Struct):
+class SentCall(Struct):
     """A call that was sent to its process, and has not ended."""
 
     id: int
@@ -81,7 +81,7 @@ class SharedProcess:
         self.slot = slot
         self.name = name
         self.devices = devices
-        self.calls: dict[int, Call] = {}  #: by id
+        self.calls: dict[int, SentCall] = {}  #: by id
         self.is_closed = False  #: whether further calls need another process
         self.tick_at = math.inf  #: when `tick` must be called
         self._is_killed = False
@@ -91,15 +91,15 @@ class SharedProcess:
     def add(self, run: Run, now: float) -> None:
         for index in range(run.start, run.stop):
             id = call_id(run.number, index)
-            self.calls[id] = Call(id, run.assignment, index, now, now, _timeout_at(run.assignment, now))
+            self.calls[id] = SentCall(id, run.assignment, index, now, now, _timeout_at(run.assignment, now))
         self._calls_total += run.stop - run.start
         self.tick_at = min(self.tick_at, self.calls[id].due_at)
 
-    def calls_of(self, placement: int) -> list[Call]:
+    def calls_of(self, placement: int) -> list[SentCall]:
         return [call for call in self.calls.values() if call.assignment.placement == placement]
 
     def stop(
-        self, calls: Iterable[Call], reason: str, why: str, now: float, *, at_once: bool = False
+        self, calls: Iterable[SentCall], reason: str, why: str, now: float, *, at_once: bool = False
     ) -> list[Action]:
         """Cancel calls. `reason` decides their outcome, and they are told `why`.
 
@@ -122,7 +122,7 @@ class SharedProcess:
                 call.failure = failure
                 self._begin_grace(call, now)
 
-    def _begin_grace(self, call: Call, now: float) -> None:
+    def _begin_grace(self, call: SentCall, now: float) -> None:
         call.kill_at = min(call.kill_at, now + call.grace_s)
         self.tick_at = min(self.tick_at, call.kill_at)
 
@@ -162,7 +162,7 @@ class SharedProcess:
             if not call.reason and now < call.sent_at + LOAD_S_MAX:
                 call.since, call.timeout_at = now, _timeout_at(call.assignment, now)
 
-    def verdict_of(self, call: Call, end: CallEnd) -> Verdict | None:
+    def verdict_of(self, call: SentCall, end: CallEnd) -> Verdict | None:
         """Decide how to report a call that has ended. Return None if its own result or exception applies.
 
         As in a batch, an outcome counts only if the agent knew of it before it decided to stop the call."""
@@ -174,7 +174,7 @@ class SharedProcess:
             return Verdict("released")
         return None
 
-    def verdict_after(self, death: Death, call: Call) -> Verdict | None:
+    def verdict_after(self, death: Death, call: SentCall) -> Verdict | None:
         """Decide how to report a call whose process has died. Return None if its `failure` applies."""
         if call.failure is not None:
             return None
@@ -196,7 +196,7 @@ class SharedProcess:
         return [Kill(self.slot)]
 
 
-def _stopped(call: Call) -> Verdict:
+def _stopped(call: SentCall) -> Verdict:
     if call.reason != "timeout":
         return Verdict(call.reason)
     return Verdict("failed", f"timed out after {call.assignment.spec.timeout_ms / 1_000:g} s", TIMED_OUT)
@@ -212,7 +212,7 @@ def _timeout_at(assignment: Assignment, now: float) -> float:
     return now + assignment.spec.timeout_ms / 1_000
 
 
-def _ranges(calls: Iterable[Call]) -> list[list[int]]:
+def _ranges(calls: Iterable[SentCall]) -> list[list[int]]:
     """Return placement, start and stop of each sequence of consecutive calls."""
     ranges: list[list[int]] = []
     for call in calls:

@@ -41,7 +41,7 @@ log = structlog.get_logger()
 
 
 @dataclass
-class _Call:
+class _RunningCall:
     run: Run
     index: int
     #: by stream, added on the first write
@@ -164,7 +164,7 @@ class _Channel:
         self, context: ExecutorContext, process: WorkerProcess, step_calls: StepCalls, on_message: Callable[[], None]
     ) -> None:
         self.process = process
-        self.calls: dict[int, _Call] = {}  #: by id, oldest first
+        self.calls: dict[int, _RunningCall] = {}  #: by id, oldest first
         self._context = context
         self._step_calls = step_calls
         self._on_message = on_message
@@ -187,7 +187,7 @@ class _Channel:
         self.process.note_job(run.assignment)
         self._newest = run.number
         for index in range(run.start, run.stop):
-            self.calls[call_id(run.number, index)] = _Call(run, index)
+            self.calls[call_id(run.number, index)] = _RunningCall(run, index)
         self._renew_token()
         own = own | {CALL_TOKEN: box.token_of(run)}
         template = template_of(run.assignment, common | box.variables)
@@ -265,7 +265,7 @@ class _Channel:
                 self._ends.append(self._end_of(call, message))
                 self._finish(self.calls.pop(message.call))
 
-    def _ask(self, call: _Call, ask: protocol.Ask) -> None:
+    def _ask(self, call: _RunningCall, ask: protocol.Ask) -> None:
         work = call.run.assignment.spec.work
         if not (isinstance(work, Python) and work.durable and len(ask.request) <= REQUEST_BYTES_MAX):
             raise ValueError("only a step can send a request to the leader")
@@ -277,7 +277,7 @@ class _Channel:
             lambda reply: self.send(protocol.Reply(ask.call, reply)),
         )
 
-    def _end_of(self, call: _Call, ended: protocol.Ended | protocol.Failed) -> CallEnd:
+    def _end_of(self, call: _RunningCall, ended: protocol.Ended | protocol.Failed) -> CallEnd:
         """Move the result of a call out of the box."""
         if call.failure is not None:  # its exception has been moved already
             return replace(call.failure, cpu_us=ended.end.cpu_us, memory_bytes=ended.end.memory_bytes)
@@ -308,7 +308,9 @@ class _Channel:
         self._log(next(iter(self.calls.values())), stream, data)
         return True
 
-    def _log(self, call: _Call, stream: str, data: bytes, *, is_last: bool = False, is_shown: bool = True) -> None:
+    def _log(
+        self, call: _RunningCall, stream: str, data: bytes, *, is_last: bool = False, is_shown: bool = True
+    ) -> None:
         assignment = call.run.assignment
         if stream not in call.files:
             call.files[stream] = open_log(self._context, call.run, call.index, stream), assignment.mask()
@@ -320,7 +322,7 @@ class _Channel:
         if data and is_shown and isinstance(work, Python) and work.reader:
             self._context.recent_output.add(work.reader, assignment.job_uid, call.index, stream, data)
 
-    def _finish(self, call: _Call) -> None:
+    def _finish(self, call: _RunningCall) -> None:
         self._step_calls.forget(call.request_id)
         for stream in call.files:
             self._log(call, stream, b"", is_last=True)

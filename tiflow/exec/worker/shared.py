@@ -60,7 +60,7 @@ class SharedWorker:
         pool = ThreadPoolExecutor(2 * CALLS_PER_WORKER_MAX, thread_name_prefix="asyncio")
         self.loop.set_default_executor(pool)
         self.threads = _Threads(pool)
-        self.calls: dict[int, _Call] = {}  #: by id
+        self.calls: dict[int, _WorkerCall] = {}  #: by id
         self.calls_total = 0
         self.stop_reasons: dict[tuple[int, int], str] = {}  #: of the stopped calls, by placement and index
         self._received = bytearray(worker.take_unread())
@@ -126,7 +126,7 @@ class SharedWorker:
         for index in range(batch.start, batch.stop):
             if worker.functions.is_reusable:
                 self.calls_total += 1
-                call = _Call(self, begin, index)
+                call = _WorkerCall(self, begin, index)
                 self.calls[call.id] = call
                 calls.append((call, call.load()))
             else:
@@ -135,7 +135,7 @@ class SharedWorker:
         for call, context in calls:
             call.task = self.loop.create_task(call.run(), context=context)
 
-    def end(self, call: "_Call", end: End) -> None:
+    def end(self, call: "_WorkerCall", end: End) -> None:
         del self.calls[call.id]
         if not self.calls:
             self.worker.end_shared(self.calls_total)
@@ -145,7 +145,7 @@ class SharedWorker:
         self.send(protocol.Ended(call.id, end))  # type: ignore[arg-type]
 
 
-class _Call:
+class _WorkerCall:
     """One call. For the code that it runs, it is a `running.SharedCall` and, if it is a step, a `running.Process`."""
 
     def __init__(self, shared: SharedWorker, begin: protocol.Begin, index: int) -> None:
@@ -356,9 +356,9 @@ class _Call:
         raise running.Leaving
 
 
-def _current_call() -> _Call | None:
+def _current_call() -> _WorkerCall | None:
     call = running.shared_call.get()
-    assert call is None or isinstance(call, _Call)
+    assert call is None or isinstance(call, _WorkerCall)
     return call
 
 

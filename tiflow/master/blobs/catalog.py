@@ -53,7 +53,7 @@ class Inventory(Struct):
     to_remove: set[Key] = field(default_factory=set)
 
 
-class Lease(Struct):
+class BlobLease(Struct):
     project: str
     keys: Sequence[Key]
     until_s: float
@@ -69,7 +69,7 @@ class Catalog:
     def __init__(self) -> None:
         self.entries: dict[Key, Entry] = {}
         self.inventories: dict[str, Inventory] = {}  #: by holder
-        self.leases: dict[str, Lease] = {}
+        self.leases: dict[str, BlobLease] = {}
         self.needed_bytes: Counter[str] = Counter()  #: by project
         self._leased: Counter[str] = Counter()  #: by project
 
@@ -88,7 +88,7 @@ class Catalog:
                 f"the clients of project {project} may keep at most {LEASED_MAX} values in the cluster; store fewer, "
                 "larger values"
             )
-        self.leases[id] = Lease(project, keys, until_s)
+        self.leases[id] = BlobLease(project, keys, until_s)
         self._leased[project] += max(1, len(keys))
         for key in keys:
             entry = self.entry(key, now_s)

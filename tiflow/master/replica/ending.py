@@ -10,7 +10,7 @@ from tiflow.sched.actions.schedules import backfills, definitions
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
-_ACTIONS_OF_CORE = frozenset[Callable[..., Any]](
+_ACTIONS_OF_SCHEDULER = frozenset[Callable[..., Any]](
     {
         archive.delete_job,
         archive.remove_archived,
@@ -47,4 +47,4 @@ def ends_work(action: Function) -> Function:
 def is_ending(action: Callable[..., Any]) -> bool:
     while isinstance(action, partial):
         action = action.func
-    return action in _ACTIONS_OF_CORE or hasattr(action, "ends_work")
+    return action in _ACTIONS_OF_SCHEDULER or hasattr(action, "ends_work")

@@ -108,9 +108,9 @@ class Proposer:
         self._time: LogTime | None = None
         self._conditions: Conditions | None = None  #: None until `start_scheduling`
         self._grants_from_ms: Millis = 0
-        # The planner remembers the transactions that it has seen. So `_core` is replaced unless the state is the
+        # The planner remembers the transactions that it has seen. So `_scheduler` is replaced unless the state is the
         # result of exactly these transactions, which `_expected` identifies.
-        self._core = leader.Leader(machine.state, Conditions(()))
+        self._scheduler = leader.Leader(machine.state, Conditions(()))
         self._expected: tuple[State, int] | None = None  #: with the revision
 
     # ---- time
@@ -234,23 +234,23 @@ class Proposer:
     def start_scheduling(self, conditions: Conditions, grants_from_ms: Millis = 0) -> None:
         """Let the timers of the wall clock fire, and let the planner grant calls from this log time on."""
         self._conditions, self._grants_from_ms = conditions, grants_from_ms
-        self._renew_core()
+        self._renew_scheduler()
         self._wakeup.set()
 
     @property
     def planner(self) -> Planner:
         """The present planner. Do not keep a reference to it."""
-        return self._core.planner
+        return self._scheduler.planner
 
     def wake_planner(self) -> None:
         """Try the blocked queues again, because the `Conditions` have changed."""
-        self._core.planner.wake_all()
+        self._scheduler.planner.wake_all()
         self._wakeup.set()
 
-    def _renew_core(self) -> None:
+    def _renew_scheduler(self) -> None:
         state = self._machine.state
         conditions = self._conditions or Conditions(())
-        self._core = leader.Leader(state, conditions, self._trusts_wall_clock, self._may_archive)
+        self._scheduler = leader.Leader(state, conditions, self._trusts_wall_clock, self._may_archive)
         self._expected = state, state.revision
 
     def _may_archive(self) -> bool:
@@ -329,7 +329,7 @@ class Proposer:
         if self._expected != (state, state.revision):
             return 0.0
         idle_s = IDLE_S_MAX - now_s % IDLE_S_MAX  # see `eventloop.next_round`
-        idle_ms = self._core.idle_ms(clock)
+        idle_ms = self._scheduler.idle_ms(clock)
         if idle_ms is None:
             return idle_s
         return max(0.0, min(idle_s, read_s + idle_ms / 1_000 - now_s))
@@ -355,15 +355,15 @@ class Proposer:
         """Return the next entry, and the callers of its actions, which are no longer queued."""
         state = self._machine.state
         if self._expected != (state, state.revision):
-            self._renew_core()
+            self._renew_scheduler()
         is_granting = self._conditions is not None and not is_disk_short and clock.now_ms >= self._grants_from_ms
-        if is_granting != self._core.is_granting:
-            self._core.set_granting(is_granting)
+        if is_granting != self._scheduler.is_granting:
+            self._scheduler.set_granting(is_granting)
             if is_disk_short:
                 log.warning("scheduling_paused", throttle="disk", reason=str(self._raft.no_space()))
 
         began_s = perf_counter()
-        proposal = self._core.next_entry(clock, self._actions)
+        proposal = self._scheduler.next_entry(clock, self._actions)
         for bug in proposal.bugs:
             log.error("action_failed", throttle=("action", type(bug)), exc_info=bug)
         if proposal.entry is None:

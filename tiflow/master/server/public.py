@@ -29,7 +29,7 @@ from tiflow.v1 import tiflow_pb2 as v1
 from tiflow.views.job_filter import JobFilter, parse_states
 from tiflow.views.records import JobInfo
 from tiflow.web.handlers import functions, jobs, results
-from tiflow.web.route import BODY_BYTES_MAX, Call, Paging, convert, json_object
+from tiflow.web.route import BODY_BYTES_MAX, Paging, RouteRequest, convert, json_object
 
 HEALTH, REFLECTION = "grpc.health.v1.Health", reflection.SERVICE_NAME
 SERVICES = (*(service.full_name for service in v1.DESCRIPTOR.services_by_name.values()), HEALTH, REFLECTION)
@@ -71,12 +71,12 @@ class PublicServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         return self._handlers.get(call.method)
 
     def _method(
-        self, name: str, kind: Any, replies: Callable[[Call, Any], AsyncGenerator[Any, None]]
+        self, name: str, kind: Any, replies: Callable[[RouteRequest, Any], AsyncGenerator[Any, None]]
     ) -> Callable[[Any, Any], Awaitable[None]]:
         async def serve(_: Any, context: Any) -> None:
             async with self._answering(name, context), self._admitted(name, context) as caller:
                 request = _parse(kind, await self._requests.limits.of(caller.principal).uploads.read(context))
-                call = Call(self._requests, caller, f"{name}/{caller.project}", {}, None, None, {})
+                call = RouteRequest(self._requests, caller, f"{name}/{caller.project}", {}, None, None, {})
                 async with aclosing(replies(call, request)) as parts:
                     async for reply in parts:
                         await context.write(reply.SerializeToString())
@@ -181,7 +181,7 @@ def _json_value(text: str, name: str) -> Raw:
         raise InvalidArgument(f"{name}: must be valid JSON ({error})") from None
 
 
-async def _start_job(call: Call, request: v1.StartJobRequest) -> AsyncGenerator[v1.Job, None]:
+async def _start_job(call: RouteRequest, request: v1.StartJobRequest) -> AsyncGenerator[v1.Job, None]:
     call.headers = {"idempotency-key": request.idempotency_key}
     match request.WhichOneof("work"):
         case "call":
@@ -201,11 +201,11 @@ async def _start_job(call: Call, request: v1.StartJobRequest) -> AsyncGenerator[
     yield message
 
 
-async def _get_job(call: Call, request: v1.GetJobRequest) -> AsyncGenerator[v1.Job, None]:
+async def _get_job(call: RouteRequest, request: v1.GetJobRequest) -> AsyncGenerator[v1.Job, None]:
     yield await _with_result(call, await call.ask(api.GetJob(request.id)))
 
 
-async def _list_jobs(call: Call, request: v1.ListJobsRequest) -> AsyncGenerator[v1.ListJobsResponse, None]:
+async def _list_jobs(call: RouteRequest, request: v1.ListJobsRequest) -> AsyncGenerator[v1.ListJobsResponse, None]:
     given = {
         "state": parse_states(request.states, "states"),
         "function": request.function,
@@ -218,7 +218,7 @@ async def _list_jobs(call: Call, request: v1.ListJobsRequest) -> AsyncGenerator[
     yield v1.ListJobsResponse(jobs=map(_job, page.jobs), next_page_token=token, warning=page.warning)
 
 
-async def _watch_job(call: Call, request: v1.WatchJobRequest) -> AsyncGenerator[v1.Job, None]:
+async def _watch_job(call: RouteRequest, request: v1.WatchJobRequest) -> AsyncGenerator[v1.Job, None]:
     job, sent = await call.ask(api.GetJob(request.id)), None
     while not job.ended:  # wait again if the job is retried immediately
         async with aclosing(call.master.stream(api.WatchJob(job.id, job.uid, jobs.NO_ROWS), call.by)) as updates:
@@ -231,21 +231,21 @@ async def _watch_job(call: Call, request: v1.WatchJobRequest) -> AsyncGenerator[
     yield await _with_result(call, job)
 
 
-async def _cancel_job(call: Call, request: v1.CancelJobRequest) -> AsyncGenerator[v1.Job, None]:
+async def _cancel_job(call: RouteRequest, request: v1.CancelJobRequest) -> AsyncGenerator[v1.Job, None]:
     yield _job(await call.ask(api.CancelJob(request.id, request.reason)))
 
 
-async def _list_executors(call: Call, _: Any) -> AsyncGenerator[v1.ListExecutorsResponse, None]:
+async def _list_executors(call: RouteRequest, _: Any) -> AsyncGenerator[v1.ListExecutorsResponse, None]:
     executors = await call.ask(api.ListExecutors())
     yield v1.ListExecutorsResponse(executors=[_same_fields(v1.Executor, one) for one in executors])
 
 
-async def _list_masters(call: Call, _: Any) -> AsyncGenerator[v1.ListMastersResponse, None]:
+async def _list_masters(call: RouteRequest, _: Any) -> AsyncGenerator[v1.ListMastersResponse, None]:
     masters = await call.ask(api.RaftStatus(all=True))
     yield v1.ListMastersResponse(masters=[_same_fields(v1.Master, one) for one in masters])
 
 
-async def _with_result(call: Call, job: JobInfo) -> v1.Job:
+async def _with_result(call: RouteRequest, job: JobInfo) -> v1.Job:
     message = _job(job)
     value, message.result_error = await results.single_result(call, job)
     if value is not None:

@@ -56,7 +56,7 @@ from tiflow.spec.packages import check_sent
 from tiflow.spec.rules import Length, check_fields, is_generated_id
 
 SCHEDULE_BYTES_MAX = 256 << 10  #: of the description of a schedule's runs
-#: see `ids.SubmissionToken` for "#", and `web.route.Call.submission_token` for "="
+#: see `ids.SubmissionToken` for "#", and `web.route.RouteRequest.submission_token` for "="
 _match_numbered_token = re.compile(r"([0-9a-f]{32})([#=])([0-9]{1,15})").fullmatch
 _encode = msgpack.Encoder().encode
 _templates = Cache[Hashable, Template](64 << 20)  #: the templates that have passed the checks
@@ -166,7 +166,7 @@ def _admit_job(spec: JobSpec, by: str) -> Admitted:
     templates = [_template_of(group, project, spec.id)]
     values = options.without_defaults(options.job_options(spec))
     values |= follow_up_options(spec, spec.id, templates)
-    own, secrets = options.overrides_of(spec.call or model.Call(), project), secrets_of(templates)
+    own, secrets = options.overrides_of(spec.call or model.CallDetails(), project), secrets_of(templates)
     if own is not None:
         secrets += own.values.secrets
     request = replace(request, function=templates[0].name, overrides=options.with_values(own, values))
@@ -176,7 +176,7 @@ def _admit_job(spec: JobSpec, by: str) -> Admitted:
 
 def _admit_by_name(spec: JobSpec, request: Request, arguments: Arguments) -> Admitted:
     """Admit a job that calls a deployed function. Of its group, only the tasks count."""
-    (group,), call = spec.groups, spec.call or model.Call()
+    (group,), call = spec.groups, spec.call or model.CallDetails()
     values = options.job_options(spec)
     templates: list[Template] = []
     values |= own_follow_up_options(spec, call.explicit, spec.id, templates)
@@ -357,7 +357,7 @@ def with_tasks(request: Request, arguments: Arguments, keys: Mapping[int | str, 
 def keys_by_argument(
     positional: int, keywords: Sequence[str], keys: Sequence[tuple[str, ...]]
 ) -> dict[int | str, tuple[str, ...]]:
-    """Return `Call.keys` by the position or the name of each argument that can be a key."""
+    """Return `CallDetails.keys` by the position or the name of each argument that can be a key."""
     arguments: tuple[int | str, ...] = (*range(positional), *keywords)
     return dict(compress(zip(arguments, keys, strict=False), keys))
 

@@ -57,7 +57,7 @@ def _deployed_template(state: State, parent: Call, group: GroupSpec) -> Template
 
 
 def _by_name(state: State, spec: JobSpec, template: Template, *, is_owned: bool) -> JobSpec:
-    (group,), call = spec.groups, spec.call or model.Call()
+    (group,), call = spec.groups, spec.call or model.CallDetails()
     assert isinstance(group.work, Python)
     if is_owned:
         call = _with_inherited(call, group, payloads.group_of_template(state, template))
@@ -65,7 +65,7 @@ def _by_name(state: State, spec: JobSpec, template: Template, *, is_owned: bool)
     return replace(spec, groups=(replace(group, work=work),), call=call)
 
 
-def _with_inherited(call: model.Call, sent: GroupSpec, declared: GroupSpec) -> model.Call:
+def _with_inherited(call: model.CallDetails, sent: GroupSpec, declared: GroupSpec) -> model.CallDetails:
     """Turn the settings that a child has inherited from its parent into options of its caller."""
     paths = [name for name in _INHERITED if getattr(sent, name) != getattr(declared, name)]
     fields = {name: getattr(sent, name) for name in paths}

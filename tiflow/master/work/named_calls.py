@@ -168,7 +168,7 @@ def _check_options(state: State, template: Template, given: Mapping[str, Any]) -
         declared = function.job
         parameters = tuple(one.name for one in function.parameters if one.kind <= POSITIONAL_OR_KEYWORD)
     spec = with_caller_options(declared, given)
-    call = spec.call or model.Call()
+    call = spec.call or model.CallDetails()
 
     overrides = options.overrides_of(call, project)
     if overrides is not None:
@@ -199,7 +199,7 @@ def _check_options(state: State, template: Template, given: Mapping[str, Any]) -
     return _Checked(admitted, replace(group, limits=(), attachments=()), keyed_limits, parameters)
 
 
-def _check_combination(spec: JobSpec, call: model.Call, group: GroupSpec) -> None:
+def _check_combination(spec: JobSpec, call: model.CallDetails, group: GroupSpec) -> None:
     """Check the caller's options together with those of the function, with which they may conflict."""
     declared: dict[str, Any] = {key: None for key in ("on_failure", "on_success") if key not in call.explicit}
     group = validate.with_any_keys(replace(group, items=_ANY_ITEM, attachments=()))

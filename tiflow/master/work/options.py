@@ -33,7 +33,7 @@ JOB_OPTIONS = {
     "max_failures": "max_failures",
     "keep_ms": "keep_ms",
 }
-#: the fields of `Options` that stand for a path in `Call.explicit`; only executors act on any other path
+#: the fields of `Options` that stand for a path in `CallDetails.explicit`; only executors act on any other path
 _NAMES_OF_PATH = {
     "timeout_ms": ("timeout_ms",),
     "grace_ms": ("grace_ms",),
@@ -51,7 +51,7 @@ _NAMES_OF_PATH = {
 }
 _DEFAULTS = Options()
 _NO_SETTINGS = GroupSpec("overrides", Python("app:function"))
-_decode_call = msgpack.Decoder(model.Call).decode
+_decode_call = msgpack.Decoder(model.CallDetails).decode
 
 
 def is_workflow(group: GroupSpec) -> bool:
@@ -144,7 +144,7 @@ def with_values(overrides: Overrides | None, values: Mapping[str, Any]) -> Overr
     return replace(overrides, names=names, values=replace(overrides.values, **values))
 
 
-def overrides_of(call: model.Call, project: str) -> Overrides | None:
+def overrides_of(call: model.CallDetails, project: str) -> Overrides | None:
     """Return the options that a caller has set for the group of a function."""
     given = call.overrides
     if given is None:
@@ -172,7 +172,7 @@ def overrides_of(call: model.Call, project: str) -> Overrides | None:
         values["calls_per_worker"] = 1
     overrides = None
     if paths:
-        overrides = Overrides(payload=msgpack.encode(model.Call(explicit=tuple(paths), overrides=settings)))
+        overrides = Overrides(payload=msgpack.encode(model.CallDetails(explicit=tuple(paths), overrides=settings)))
     return with_values(overrides, values)
 
 

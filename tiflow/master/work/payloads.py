@@ -255,7 +255,7 @@ def _with_tasks(group: GroupSpec, request: Request, arguments: Arguments) -> Gro
     )
 
 
-def cause_of(cause: Cause, error: str) -> model.Cause:
+def cause_of(cause: Cause, error: str) -> model.FollowUpEvent:
     """Return the event that a follow-up receives. `error` is `cause.outcome` in words."""
     state = "failed"
     if not cause.job_id:
@@ -263,4 +263,4 @@ def cause_of(cause: Cause, error: str) -> model.Cause:
     elif cause.outcome.code is Code.SUCCEEDED:
         state = "succeeded"
     times_ms = (cause.submitted_at_ms, cause.started_at_ms, cause.ended_at_ms)
-    return model.Cause(state, cause.job_id, error, cause.schedule, *times_ms)
+    return model.FollowUpEvent(state, cause.job_id, error, cause.schedule, *times_ms)

@@ -10,7 +10,15 @@ from msgspec.structs import replace
 from tiflow.errors import InvalidArgument
 from tiflow.spec.job_file import JOB_FIELDS, with_job_options
 from tiflow.spec.limit_option import key_of
-from tiflow.spec.model import CALLER_SETTINGS_MAX, GROUP_FIELDS, INLINE_BYTES_MAX, Call, GroupSpec, JobSpec, Python
+from tiflow.spec.model import (
+    CALLER_SETTINGS_MAX,
+    GROUP_FIELDS,
+    INLINE_BYTES_MAX,
+    CallDetails,
+    GroupSpec,
+    JobSpec,
+    Python,
+)
 from tiflow.spec.options import (
     CALL_KINDS,
     FOLLOW_UPS,
@@ -112,7 +120,7 @@ def with_caller_options(spec: JobSpec, options: Mapping[str, Any]) -> JobSpec:
             field = JOB_FIELDS.get(name, name)
             spec = replace(spec, **{field: getattr(_DEFAULT_JOB, field)})
     spec = with_job_options(spec, given, None)
-    return replace(spec, call=recorded(spec.call or Call(), options, given))
+    return replace(spec, call=recorded(spec.call or CallDetails(), options, given))
 
 
 def _checked(spec: JobSpec, options: Mapping[str, Any]) -> dict[str, Any]:
@@ -129,7 +137,7 @@ def _checked(spec: JobSpec, options: Mapping[str, Any]) -> dict[str, Any]:
     return check_options(options, START._replace(is_retried=has_retries and "retries" not in options))
 
 
-def recorded(call: Call, options: Mapping[str, Any], given: Mapping[str, Any]) -> Call:
+def recorded(call: CallDetails, options: Mapping[str, Any], given: Mapping[str, Any]) -> CallDetails:
     """Return a call that records the caller's options. `given` holds the checked values that are not None."""
     paths = {name for name in options if name in FOLLOW_UPS}
     for name in options:
@@ -152,7 +160,7 @@ def recorded(call: Call, options: Mapping[str, Any], given: Mapping[str, Any]) -
 
 
 def argument_keys(columns: Iterable[Sequence[Any]]) -> tuple[tuple[str, ...], ...]:
-    """Return `Call.keys`, given the values of each argument across the tasks.
+    """Return `CallDetails.keys`, given the values of each argument across the tasks.
 
     The caller does not know which arguments are limit keys, and a later version may choose different ones, so keys
     are computed for every argument that can be a key.

@@ -8,7 +8,7 @@ from msgspec.structs import asdict
 from tiflow.rpc import api
 from tiflow.security.tokens import DEFAULT_TTL_S, TokenInfo, new_token, parse
 from tiflow.views.records import SecretInfo
-from tiflow.web.route import Call, Empty, Parameters
+from tiflow.web.route import Empty, Parameters, RouteRequest
 
 
 class TokenSettings(Parameters, frozen=True):
@@ -30,20 +30,20 @@ class SecretValue(Parameters, frozen=True):
     value: Annotated[str, Meta(description="at most 32 KiB; no route returns it")]
 
 
-async def create_token(call: Call) -> NewToken:
+async def create_token(call: RouteRequest) -> NewToken:
     token = new_token(await call.ask(api.GetAuthority()))
     info = await call.ask(api.CreateToken(*parse(token), **asdict(call.body)))
     return NewToken(**asdict(info), token=token)
 
 
-async def put_secret(call: Call) -> SecretInfo:
+async def put_secret(call: RouteRequest) -> SecretInfo:
     return await call.ask(api.PutSecret(_secret_name(call), call.body.value))
 
 
-async def delete_secret(call: Call) -> Empty:
+async def delete_secret(call: RouteRequest) -> Empty:
     await call.ask(api.DeleteSecret(_secret_name(call)))
     return Empty()
 
 
-def _secret_name(call: Call) -> str:
+def _secret_name(call: RouteRequest) -> str:
     return f"{call.path['project']}/{call.path['name']}"

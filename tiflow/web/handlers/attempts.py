@@ -5,7 +5,7 @@ from msgspec import Struct
 from tiflow.errors import NotFound
 from tiflow.rpc import api
 from tiflow.views.attempts import PlacedTask, TaskAttempts
-from tiflow.web.route import Call
+from tiflow.web.route import RouteRequest
 
 
 class PlacedTasks(Struct, frozen=True):
@@ -13,14 +13,14 @@ class PlacedTasks(Struct, frozen=True):
     next_page_token: str
 
 
-async def get_task(call: Call) -> TaskAttempts:
+async def get_task(call: RouteRequest) -> TaskAttempts:
     index = call.path["index"]
     if not (index.isascii() and index.isdigit() and len(index) <= 15):
         raise NotFound(f"task {index[:40]} not found; tasks are numbered from 0")
     return await call.ask(api.GetAttempts(call.path["id"], int(index)))
 
 
-async def list_placed(call: Call) -> PlacedTasks:
+async def list_placed(call: RouteRequest) -> PlacedTasks:
     start = call.position(tuple[api.Count, api.Count], (0, 0))
     tasks = await call.ask(api.ListExecutorTasks(call.path["name"], start, call.query.size))
     is_full = len(tasks) == call.query.size

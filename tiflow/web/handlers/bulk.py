@@ -11,7 +11,7 @@ from tiflow.rpc import api
 from tiflow.views.job_filter import JobFilter
 from tiflow.web.engine import JobError
 from tiflow.web.handlers.jobs import find_jobs
-from tiflow.web.route import ANSWER_S_MAX, PAGE_SIZE_MAX, Call, Parameters
+from tiflow.web.route import ANSWER_S_MAX, PAGE_SIZE_MAX, Parameters, RouteRequest
 
 JOBS_MAX, PAGES_MAX, AT_ONCE = 1_000, 100, 20
 BULK_S_MAX = ANSWER_S_MAX - 5  #: after this time, the handler responds with what it has done so far
@@ -37,7 +37,7 @@ class BulkResult(Struct, frozen=True):
     errors: dict[str, JobError]
 
 
-async def change_jobs(call: Call) -> BulkResult:
+async def change_jobs(call: RouteRequest) -> BulkResult:
     bulk: Bulk = call.body
     until_s = asyncio.get_running_loop().time() + BULK_S_MAX
     if bool(bulk.ids) == (bulk.filter is not None):
@@ -100,7 +100,7 @@ def _remedy(bulk: Bulk, uid: int) -> str:
     return "check that the job still exists before you repeat the deletion"
 
 
-async def _matching_jobs(call: Call, wanted: JobFilter) -> list[tuple[str, int]]:
+async def _matching_jobs(call: RouteRequest, wanted: JobFilter) -> list[tuple[str, int]]:
     """Return ids together with uids, because an expired job may share its id with a newer job that does not match."""
     jobs: list[tuple[str, int]] = []
     before_uid = 0

@@ -13,7 +13,7 @@ from tiflow.views.health import diagnose
 from tiflow.views.records import ProjectInfo
 from tiflow.web.engine import Executor, Master, executor_view, master_view
 from tiflow.web.errors import Unimplemented
-from tiflow.web.route import Call, Paging
+from tiflow.web.route import Paging, RouteRequest
 
 
 class ExecutorFilter(Paging, frozen=True):
@@ -58,19 +58,19 @@ class Caller(Struct, frozen=True):
     expires_at_ms: int | None
 
 
-async def get_caller(call: Call) -> Caller:
+async def get_caller(call: RouteRequest) -> Caller:
     who = call.by.principal
     role = ADMIN if who.has_role(ADMIN) else who.role
     return Caller(who.name, who.kind, role, who.projects, who.proof, who.expires_at_ms or None)
 
 
-async def get_raft(call: Call) -> Raft:
+async def get_raft(call: RouteRequest) -> Raft:
     masters = (await list_masters(call)).masters
     trouble = diagnose(masters)
     return Raft(not trouble, trouble, masters)
 
 
-async def list_executors(call: Call) -> Executors:
+async def list_executors(call: RouteRequest) -> Executors:
     query, after = call.query, call.position(tuple[str, str], ("", ""))
     labels = parse_labels(query.label, "label")
     found = {
@@ -85,27 +85,27 @@ async def list_executors(call: Call) -> Executors:
     )
 
 
-async def get_executor(call: Call) -> Executor:
+async def get_executor(call: RouteRequest) -> Executor:
     executors = await call.ask(api.ListExecutors())
     return executor_view(find(by_name(executors), call.path["name"], "GET /api/v1/executors"), call.without_leader)
 
 
-async def register_executor(_: Call) -> None:
+async def register_executor(_: RouteRequest) -> None:
     raise Unimplemented("executors register over their session; start one with `tiflow executor --join`")
 
 
-async def get_project(call: Call) -> ProjectInfo:
+async def get_project(call: RouteRequest) -> ProjectInfo:
     for project in await call.ask(api.ListProjects()):
         if project.name == call.path["name"]:
             return project
     raise NotFound(f"project {call.path['name'][:128]} not found; GET /api/v1/projects lists the projects")
 
 
-async def list_masters(call: Call) -> Masters:
+async def list_masters(call: RouteRequest) -> Masters:
     return Masters([master_view(one) for one in await call.ask(api.RaftStatus(all=True))])
 
 
-async def get_leader(call: Call) -> Leader:
+async def get_leader(call: RouteRequest) -> Leader:
     leaders = [one for one in await call.ask(api.RaftStatus(all=True)) if one.role == "leader"]
     if not leaders:
         raise Unavailable("there is no leader; GET /api/v1/masters shows which masters answer")

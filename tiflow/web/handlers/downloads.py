@@ -11,14 +11,14 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import decode_reply
 from tiflow.web.errors import Gone
 from tiflow.web.handlers.cluster import get_executor
-from tiflow.web.route import Call, Stream
+from tiflow.web.route import RouteRequest, Stream
 
 TEXT, ZIP = "text/plain", "application/zip"
 FIRST_PART_S = 3.0  #: outlasts a failing connection attempt, so that its error sets the status
 KEEPALIVE_S = 15.0
 
 
-async def read_executor(call: Call, uid: str, method: str, request: Any) -> AsyncGenerator[Any, None]:
+async def read_executor(call: RouteRequest, uid: str, method: str, request: Any) -> AsyncGenerator[Any, None]:
     relayed = api.ReadExecutor(uid, method, request.SerializeToString())
     async with aclosing(call.master.stream(relayed, call.by)) as replies:
         async for reply in replies:
@@ -52,7 +52,7 @@ async def kept_alive(parts: AsyncGenerator[bytes, None], filler: bytes) -> Async
         await parts.aclose()
 
 
-async def executor_log(call: Call) -> Stream:
+async def executor_log(call: RouteRequest) -> Stream:
     executor = await get_executor(call)
     if executor.state == "gone":
         raise Gone(f"executor {executor.name} is gone; read the log on its machine, {executor.address}")
@@ -60,6 +60,6 @@ async def executor_log(call: Call) -> Stream:
     return Stream((chunk.data async for chunk in chunks), TEXT)
 
 
-async def backup(call: Call) -> Stream:
+async def backup(call: RouteRequest) -> Stream:
     parts = call.master.stream(api.BackupCluster(as_file=True), call.by)
     return Stream(parts, ZIP, {"content-disposition": 'attachment; filename="tiflow.backup"'})

@@ -15,7 +15,7 @@ from tiflow.views.records import JobInfo
 from tiflow.web.engine import Job, job_view
 from tiflow.web.handlers import jobs
 from tiflow.web.handlers.results import single_result
-from tiflow.web.route import Call, Parameters, json_object
+from tiflow.web.route import Parameters, RouteRequest, json_object
 
 ELECTION_S = 5.0  #: how long a start waits for a leader
 READ_S_MAX = 4.0  #: time to read the result after the wait
@@ -44,7 +44,7 @@ class JobWithResult(Job, frozen=True):
     result_error: str = ""
 
 
-async def start_function(call: Call) -> JobWithResult:
+async def start_function(call: RouteRequest) -> JobWithResult:
     wait_ms, function = _wait_ms(call), f"{call.path['app']}/{call.path['function']}"
     job = await start_call(call, function, json.decode(call.raw_body or b"{}", type=Arguments), call.body.options)
     # The job exists now. An error would make the caller start it again, so the answer is the last known state.
@@ -57,7 +57,7 @@ async def start_function(call: Call) -> JobWithResult:
     return JobWithResult(**asdict(job_view(job)) | {"result": None}, result_error=unread)
 
 
-async def start_call(call: Call, function: str, arguments: Arguments, options: dict[str, Any]) -> JobInfo:
+async def start_call(call: RouteRequest, function: str, arguments: Arguments, options: dict[str, Any]) -> JobInfo:
     """Start APP/FUNCTION. Raises TiflowError."""
     options = {name.replace("-", "_"): value for name, value in options.items()}
     id, project = _take_name(options, "id"), _take_name(options, "project")
@@ -90,15 +90,15 @@ def _take_name(options: dict[str, Any], key: str) -> str:
     return name
 
 
-async def get_result(call: Call) -> JobWithResult:
+async def get_result(call: RouteRequest) -> JobWithResult:
     await jobs.wait_for_end(call, call.path["id"], 0, _wait_ms(call))
     return await _with_result(call, await call.ask(api.GetJob(call.path["id"])))
 
 
-def _wait_ms(call: Call) -> int:
+def _wait_ms(call: RouteRequest) -> int:
     return parse_duration_ms(call.query.wait, "wait", 0, jobs.WAIT_MS_MAX)
 
 
-async def _with_result(call: Call, job: JobInfo) -> JobWithResult:
+async def _with_result(call: RouteRequest, job: JobInfo) -> JobWithResult:
     value, problem = await single_result(call, job)
     return JobWithResult(**asdict(job_view(job)) | {"result": value}, result_error=problem)

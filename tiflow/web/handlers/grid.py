@@ -5,13 +5,13 @@ from collections.abc import AsyncGenerator
 from io import BufferedIOBase, BytesIO
 
 from tiflow.rpc import api
-from tiflow.web.route import Call, Stream, accepts_gzip
+from tiflow.web.route import RouteRequest, Stream, accepts_gzip
 
 GRID = "application/octet-stream"
 PART_BYTES = 64 << 10
 
 
-async def get_grid(call: Call) -> Stream:
+async def get_grid(call: RouteRequest) -> Stream:
     total, packed = await call.ask(api.GetGrid(call.path["id"]))
     headers = {"tiflow-tasks": str(total), "vary": "accept-encoding"}
     if accepts_gzip(call.headers):

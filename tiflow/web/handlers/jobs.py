@@ -31,7 +31,7 @@ from tiflow.spec.validate import check_job
 from tiflow.views.job_filter import STATES, JobFilter, parse_states
 from tiflow.views.records import JobEvent, JobInfo, JobPage, ScheduleInfo, TaskInfo
 from tiflow.web.engine import OUR_STATES, EngineJob, Job, job_view, our_filter, spec_of
-from tiflow.web.route import PAGE_SIZE_MAX, Call, Empty, Paging, Parameters, convert
+from tiflow.web.route import PAGE_SIZE_MAX, Empty, Paging, Parameters, RouteRequest, convert
 
 WAIT_MS_MAX = 30_000
 START_S_MAX = 10.0  #: with the longest wait for a result, a start is still answered within ANSWER_S_MAX
@@ -109,7 +109,7 @@ class Events(Struct, frozen=True):
     warning: str
 
 
-async def list_jobs(call: Call) -> Jobs:
+async def list_jobs(call: RouteRequest) -> Jobs:
     wanted = JobFilter(**{name: getattr(call.query, name) for name in JobFilter.__struct_fields__})
     wanted = replace(wanted, state=parse_states((OUR_STATES.get(name, name) for name in wanted.state), "state"))
     page = await find_jobs(call, wanted, call.position(api.Count, 0), call.query.size)
@@ -125,7 +125,7 @@ async def list_jobs(call: Call) -> Jobs:
     return Jobs(jobs, call.page_token(page.next) if page.next else "", total, page.counts, page.warning)
 
 
-async def _with_specs(call: Call, page: JobPage) -> JobPage:
+async def _with_specs(call: RouteRequest, page: JobPage) -> JobPage:
     """Add the spec to each job. Specs can be large, so the page may become shorter."""
     jobs: list[JobInfo] = []
     size_bytes = 0
@@ -139,7 +139,7 @@ async def _with_specs(call: Call, page: JobPage) -> JobPage:
     return replace(page, jobs=tuple(jobs))
 
 
-async def find_jobs(call: Call, wanted: JobFilter, before_uid: int, limit: int) -> JobPage:
+async def find_jobs(call: RouteRequest, wanted: JobFilter, before_uid: int, limit: int) -> JobPage:
     """Return up to `limit` jobs that match. A page that is not the last one may be short."""
     return await call.ask(api.ListJobs(limit, before_uid, our_filter(wanted)))
 
@@ -150,16 +150,16 @@ class DeleteQuery(Parameters, frozen=True):
     uid: api.Count = 0
 
 
-async def delete_job(call: Call) -> Empty:
+async def delete_job(call: RouteRequest) -> Empty:
     await call.ask(api.DeleteJob(call.path["id"], call.query.uid))
     return Empty()
 
 
-async def submit_job(call: Call) -> Job:
+async def submit_job(call: RouteRequest) -> Job:
     return job_view(await start_tree(call, call.body, "body", dry_run=call.query.dry_run))
 
 
-async def start_tree(call: Call, tree: dict[str, Any], name: str, *, dry_run: bool = False) -> JobInfo:
+async def start_tree(call: RouteRequest, tree: dict[str, Any], name: str, *, dry_run: bool = False) -> JobInfo:
     """Start the job that `tree` describes with the keys of a job file. Error messages refer to `tree` as `name`."""
     spec = await _spec(call, tree, name)
     if any(group.items_from for group in spec.groups):
@@ -179,7 +179,7 @@ async def start_tree(call: Call, tree: dict[str, Any], name: str, *, dry_run: bo
 
 
 async def start(
-    call: Call,
+    call: RouteRequest,
     id: str,
     request: Callable[[str, str, int], api.Request[JobInfo]],
     name: str,
@@ -207,7 +207,7 @@ async def start(
         raise key_was_reused(id) from None
 
 
-async def _submit(call: Call, id: str, request: api.Request[JobInfo], election_s: float) -> JobInfo:
+async def _submit(call: RouteRequest, id: str, request: api.Request[JobInfo], election_s: float) -> JobInfo:
     """Submit a job. If the job may exist despite an error, the error carries the job id."""
     loop = asyncio.get_running_loop()
     until_s = loop.time() + election_s
@@ -243,7 +243,7 @@ def _existing(job: JobInfo) -> JobInfo:
     return job
 
 
-async def put_schedule(call: Call) -> ScheduleInfo:
+async def put_schedule(call: RouteRequest) -> ScheduleInfo:
     job = call.body.get("job")
     if not isinstance(job, dict) and not call.body.get("function"):
         raise InvalidArgument('job: must be an object with the keys of a job file, for example {"argv": ["date"]}')
@@ -260,7 +260,7 @@ async def put_schedule(call: Call) -> ScheduleInfo:
     return await call.ask(api.CreateSchedule(**given, token=call.token()))
 
 
-async def _spec(call: Call, tree: dict[str, Any], name: str) -> JobSpec:
+async def _spec(call: RouteRequest, tree: dict[str, Any], name: str) -> JobSpec:
     def parse() -> JobSpec:
         try:
             is_engine = name == "body" and isinstance(tree.get("config"), str)
@@ -275,7 +275,7 @@ async def _spec(call: Call, tree: dict[str, Any], name: str) -> JobSpec:
     return await call.master.compute(parse, call.by)
 
 
-async def get_job(call: Call) -> Job:
+async def get_job(call: RouteRequest) -> Job:
     id, query = call.path["id"], call.query
     await wait_for_end(call, id, 0, parse_duration_ms(query.wait, "wait", 0, WAIT_MS_MAX))
     info = await call.ask(api.GetJob(id, query.include_config))
@@ -283,7 +283,7 @@ async def get_job(call: Call) -> Job:
     return replace(job, waiting=None) if call.without_leader else job
 
 
-async def wait_for_end(call: Call, id: str, uid: int, wait_ms: int) -> None:
+async def wait_for_end(call: RouteRequest, id: str, uid: int, wait_ms: int) -> None:
     """Wait until the job has ended, for at most `wait_ms`. If the leader changes, continue with the new leader."""
     if not wait_ms:
         return
@@ -301,7 +301,7 @@ async def wait_for_end(call: Call, id: str, uid: int, wait_ms: int) -> None:
                     await asyncio.sleep(ELECTION_POLL_S)
 
 
-async def list_tasks(call: Call) -> Tasks:
+async def list_tasks(call: RouteRequest) -> Tasks:
     """Return a page of tasks. Task 0 of a workflow is its function, and its other tasks are steps."""
     id, query = call.path["id"], call.query
     (start,) = call.position(tuple[api.Count], (query.start,))
@@ -316,7 +316,7 @@ async def list_tasks(call: Call) -> Tasks:
     return Tasks(found, "")
 
 
-async def list_events(call: Call) -> Events:
+async def list_events(call: RouteRequest) -> Events:
     revision, seq = call.position(tuple[api.Count, api.Count], (0, 0))
     page = await call.ask(api.JobEvents(call.path["id"], revision, seq, call.query.size))
     last = page.events[-1] if len(page.events) == call.query.size else None

@@ -19,7 +19,7 @@ from tiflow.spec.model import group_name
 from tiflow.views.records import TaskInfo
 from tiflow.web.errors import Gone
 from tiflow.web.handlers.downloads import TEXT, kept_alive, read_executor
-from tiflow.web.route import Call, Parameters, Stream
+from tiflow.web.route import Parameters, RouteRequest, Stream
 
 EVENTS = "text/event-stream"
 POLL_S = 0.5
@@ -40,7 +40,7 @@ class _NoOutput(NotFound):
     pass
 
 
-async def get_logs(call: Call) -> Stream:
+async def get_logs(call: RouteRequest) -> Stream:
     query, job = call.query, await call.ask(api.GetJob(call.path["id"]))
     if not job.total:
         raise NotFound(f"job {job.id} has no output: it has no tasks")
@@ -61,7 +61,7 @@ async def get_logs(call: Call) -> Stream:
     return Stream(kept_alive(parts, b"") if query.follow else parts, TEXT, headers)
 
 
-async def _chunks(call: Call, request: pb.LogsRequest) -> AsyncGenerator[pb.LogChunk, None]:
+async def _chunks(call: RouteRequest, request: pb.LogsRequest) -> AsyncGenerator[pb.LogChunk, None]:
     """Find the executor that has the log, and read it."""
     id = call.path["id"]
     while True:
@@ -100,13 +100,13 @@ async def _chunks(call: Call, request: pb.LogsRequest) -> AsyncGenerator[pb.LogC
         await asyncio.sleep(POLL_S)
 
 
-async def _text(call: Call, request: pb.LogsRequest) -> AsyncGenerator[bytes, None]:
+async def _text(call: RouteRequest, request: pb.LogsRequest) -> AsyncGenerator[bytes, None]:
     async with aclosing(_chunks(call, request)) as chunks:
         async for chunk in chunks:
             yield chunk.data
 
 
-async def _events(call: Call, request: pb.LogsRequest) -> AsyncGenerator[bytes, None]:
+async def _events(call: RouteRequest, request: pb.LogsRequest) -> AsyncGenerator[bytes, None]:
     if last := call.headers.get("last-event-id"):
         found = _EVENT_ID.fullmatch(last)
         if not found:

@@ -15,7 +15,7 @@ from tiflow.views.overview import Alert, Overview
 from tiflow.web.engine import Job, job_view
 from tiflow.web.handlers.cluster import Caller, Raft, get_caller, get_raft
 from tiflow.web.handlers.jobs import find_jobs
-from tiflow.web.route import Call, Parameters
+from tiflow.web.route import Parameters, RouteRequest
 
 JOBS_MAX, HITS_MAX = 6, 6
 _TASK = re.compile(r"([^/]+)(?:/([0-9]{1,9}))?")
@@ -47,7 +47,7 @@ class Hits(Struct, frozen=True):
     hits: list[Hit]
 
 
-async def get_overview(call: Call) -> Summary:
+async def get_overview(call: RouteRequest) -> Summary:
     raft = await get_raft(call)  # first, because it waits for masters that hang
     overview, page = await call.ask(api.GetOverview()), await call.ask(api.ListJobs(JOBS_MAX))
     jobs = [job_view(job) for job in page.jobs]
@@ -55,7 +55,7 @@ async def get_overview(call: Call) -> Summary:
     return Summary(**asdict(overview), raft=raft, caller=await get_caller(call), newest_jobs=jobs, alerts=alerts)
 
 
-async def search(call: Call) -> Hits:
+async def search(call: RouteRequest) -> Hits:
     text, exact = call.query.q.strip(), []
     if named := _TASK.fullmatch(text):
         with suppress(NotFound, InvalidArgument, Unavailable):

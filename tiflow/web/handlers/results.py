@@ -20,7 +20,7 @@ from tiflow.spec.failures import COPIES_ARE_AWAY, executor_is_away, lost_for_goo
 from tiflow.spec.model import KeptResult, Result, decode_results, group_name
 from tiflow.views.records import Ended, JobInfo, JobUpdate
 from tiflow.web.handlers.downloads import read_executor
-from tiflow.web.route import Call, Parameters, Stream
+from tiflow.web.route import Parameters, RouteRequest, Stream
 
 LINES = "application/jsonl"
 VALUE_BYTES_MAX = 1 << 20  #: converting a value holds the GIL
@@ -51,11 +51,11 @@ class Line(Struct, frozen=True):
     value: Raw
 
 
-async def get_results(call: Call) -> Stream:
+async def get_results(call: RouteRequest) -> Stream:
     return Stream(_parts(call), LINES, {"x-accel-buffering": "no"})
 
 
-async def _parts(call: Call) -> AsyncGenerator[bytes, None]:
+async def _parts(call: RouteRequest) -> AsyncGenerator[bytes, None]:
     uid, from_row = 0, call.query.from_row
     while True:
         # Start a new watch for each page. With a slow caller, an open watch would pile up rows in a follower.
@@ -73,7 +73,7 @@ async def _parts(call: Call) -> AsyncGenerator[bytes, None]:
         uid, from_row = update.job.uid, update.rows[-1].row + 1
 
 
-async def _page(call: Call, update: JobUpdate) -> AsyncGenerator[bytes, None]:
+async def _page(call: RouteRequest, update: JobUpdate) -> AsyncGenerator[bytes, None]:
     part = b""
     for row in update.rows:
         values = decode_results(row.results) if row.results else ()
@@ -92,7 +92,7 @@ async def _page(call: Call, update: JobUpdate) -> AsyncGenerator[bytes, None]:
     yield part
 
 
-async def single_result(call: Call, job: JobInfo) -> tuple[Raw | None, str]:
+async def single_result(call: RouteRequest, job: JobInfo) -> tuple[Raw | None, str]:
     """Return a job's result as JSON, or the reason why a successful job has no result. Raises TiflowError."""
     if job.state != "succeeded":
         return None, ""
@@ -112,7 +112,7 @@ async def single_result(call: Call, job: JobInfo) -> tuple[Raw | None, str]:
     return None, _why_unreadable(kind, value, row, job.id) or f"{_NO_JSON[kind]}; use the Python client"
 
 
-async def _last_row(call: Call, job: JobInfo) -> Ended | None:
+async def _last_row(call: RouteRequest, job: JobInfo) -> Ended | None:
     """Return the newest success of a job with one call."""
     for from_row in (max(0, job.result_rows - 1), 0):
         found = None
@@ -157,7 +157,7 @@ def as_json(data: bytes) -> tuple[str, Raw]:
     return "invalid", _NULL
 
 
-async def _kept(call: Call, job: JobInfo, row: Ended, index: int, kept: KeptResult) -> tuple[str, Raw]:
+async def _kept(call: RouteRequest, job: JobInfo, row: Ended, index: int, kept: KeptResult) -> tuple[str, Raw]:
     if kept.size_bytes > VALUE_BYTES_MAX:
         return "large", _NULL
     task = pb.FetchRequest(job_uid=job.uid, group=group_name(job.durable, index), index=index, attempt=row.attempt)
@@ -177,7 +177,7 @@ async def _kept(call: Call, job: JobInfo, row: Ended, index: int, kept: KeptResu
     return await call.master.compute(partial(as_json, data), call.by)
 
 
-async def _copy(call: Call, job: JobInfo, row: Ended, kept: KeptResult) -> bytes:
+async def _copy(call: RouteRequest, job: JobInfo, row: Ended, kept: KeptResult) -> bytes:
     """Return a durable result, or b"" if no running machine has a copy."""
     data = b""
     while len(data) < kept.size_bytes:
@@ -188,7 +188,7 @@ async def _copy(call: Call, job: JobInfo, row: Ended, kept: KeptResult) -> bytes
     return data
 
 
-async def _stored(call: Call, row: Ended, task: pb.FetchRequest, kept: KeptResult) -> bytes:
+async def _stored(call: RouteRequest, row: Ended, task: pb.FetchRequest, kept: KeptResult) -> bytes:
     request = pb.StoredRequest(task=task, url=kept.url, size_bytes=kept.size_bytes, sha256=kept.sha256)
     with suppress(Unavailable, FailedPrecondition):
         return await _fetch(call, row.executor, "FetchStored", request, kept)
@@ -201,7 +201,7 @@ async def _stored(call: Call, row: Ended, task: pb.FetchRequest, kept: KeptResul
     raise Unavailable(f"the result of task {task.index} cannot be read from the shared store: {reason}")
 
 
-async def _fetch(call: Call, uid: str, method: str, request: Any, kept: KeptResult) -> bytes:
+async def _fetch(call: RouteRequest, uid: str, method: str, request: Any, kept: KeptResult) -> bytes:
     data = b""
     async with aclosing(read_executor(call, uid, method, request)) as chunks:
         async for chunk in chunks:

@@ -10,7 +10,7 @@ from tiflow.rpc import api
 from tiflow.spec.model import INLINE_BYTES_MAX
 from tiflow.spec.steps import NAME_CHARS_MAX, StepFilter, StepState, signal_token
 from tiflow.views.steps import StepInfo, job_steps
-from tiflow.web.route import Call, Empty, Paging, Parameters
+from tiflow.web.route import Empty, Paging, Parameters, RouteRequest
 
 
 class Signal(Parameters, frozen=True):
@@ -44,7 +44,7 @@ class Steps(Struct, frozen=True):
     links: dict[int, tuple[int, ...]]
 
 
-async def send_signal(call: Call) -> Empty:
+async def send_signal(call: RouteRequest) -> Empty:
     token = signal_token(call.body.name, call.key) if call.key else call.token()
     await call.ask(api.SendSignal(call.path["id"], call.body.name, _encode("value", call.body.value), token))
     return Empty()
@@ -59,7 +59,7 @@ def _encode(key: str, value: Any) -> bytes:
     return data
 
 
-async def list_steps(call: Call) -> Steps:
+async def list_steps(call: RouteRequest) -> Steps:
     first = call.position(api.Count, call.query.start)
     wanted = StepFilter(call.query.state, call.query.series, call.query.q, call.query.fold, call.query.row)
     page = await call.ask(api.ListSteps(call.path["id"], start=first, limit=call.query.size, filter=wanted))

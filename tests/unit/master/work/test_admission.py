@@ -33,9 +33,9 @@ from tiflow.spec.model import (
     MASTER_GROUP,
     Attachment,
     Blob,
-    Cause,
     Command,
     Files,
+    FollowUpEvent,
     GroupSpec,
     JobSpec,
     Program,
@@ -161,7 +161,9 @@ def test_rows_list_their_blobs():
 
 
 def test_a_client_cannot_set_what_only_the_cluster_sets():
-    group = replace(GROUP, cause=Cause("failed"), scheduled=ScheduledTime("2030", "UTC", "job", 1), keys_by_item=True)
+    group = replace(
+        GROUP, cause=FollowUpEvent("failed"), scheduled=ScheduledTime("2030", "UTC", "job", 1), keys_by_item=True
+    )
     cluster = Cluster()
     job = start(cluster, JobSpec("job", (group,)))
 

@@ -269,7 +269,7 @@ def test_forged_overrides_in_the_description_of_a_call_are_refused(path: str, fi
     cluster = Cluster()
     deploy(cluster, send=function(directory="/data"))
     overrides = replace(GroupSpec("overrides", Python("m:f")), **fields)
-    spec = replace(function().job, id="job", call=model.Call(explicit=(path,), overrides=overrides))
+    spec = replace(function().job, id="job", call=model.CallDetails(explicit=(path,), overrides=overrides))
     with pytest.raises(InvalidArgument, match=message):
         run(cluster, admission.admit(spec, "ada"))
 
