@@ -109,7 +109,7 @@ def _started_call(attempt: Attempt, task: Function, arguments: Arguments, id: st
 
 
 def _call_by_name(work: Python, function: Function, given: Mapping[str, Any]) -> CallDetails | None:
-    """Return the `CallDetails` that lets a job move to another version of its app. The leader looks up the function name."""
+    """Return the `CallDetails` that let a job move to another version of its app, by the name of its function."""
     if not work.deployed:
         return None
     own = {name: given[name] for name in function.caller_options if name in given}

@@ -145,7 +145,7 @@ class JsonArguments(Struct, frozen=True, forbid_unknown_fields=True, tag="json")
 
 
 class EncodedArguments(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True, tag="encoded"):
-    """The arguments of a call or of a map, which only workers decode. See `GroupSpec` and `CallDetails` for the fields."""
+    """The arguments of a call or a map, which only workers decode. See `GroupSpec` and `CallDetails`."""
 
     items: tuple[bytes, ...]
     positional: Annotated[int, Meta(ge=0, le=ARGUMENTS_MAX)]
