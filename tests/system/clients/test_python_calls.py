@@ -9,7 +9,7 @@ import pytest
 
 from bench.calls import counted_cluster
 
-BUDGETS = {"submit": 930, "start": 770}  #: the goal for each is 600
+BUDGETS = {"submit": 650, "start": 600}  #: the goal for each is 600
 #: A busy machine only adds calls, so the test ends as soon as the counts have fallen far enough.
 REPETITIONS_MAX = 200
 

@@ -106,7 +106,8 @@ def link_package(requirement: str, site: Path) -> None:
     if (wanted := Requirement(requirement)).marker is None:
         found = importlib.metadata.distribution(wanted.name)
         for name in {file.parts[0] for file in found.files or ()} - {"..", "__pycache__"}:
-            (site / name).symlink_to(found.locate_file(name))
+            if not (site / name).exists():  # two packages may need the same one
+                (site / name).symlink_to(found.locate_file(name))
         for other in found.requires or ():
             link_package(other, site)
 

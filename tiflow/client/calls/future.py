@@ -9,6 +9,7 @@ from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from functools import partial
+from operator import attrgetter
 from typing import Any, cast
 
 from msgspec import msgpack
@@ -28,6 +29,7 @@ UNREAD_KINDS_MAX = 10  #: maximum number of exception types that are reported
 _PENDING, _FINISHED = "PENDING", "FINISHED"
 _IMMUTABLE = frozenset({bytes, str, int, float, bool, type(None)})
 _decode_plain = msgpack.Decoder().decode
+_lock_of = attrgetter("_condition._lock")  #: entering the condition itself would take two Python calls
 
 
 class Unread:
@@ -117,7 +119,7 @@ class CallFuture(InputFuture):
             value = _decode_plain(encoded)
         except (ValueError, RecursionError):
             return False
-        with self._condition:  # no callback can be added in the meantime
+        with _lock_of(self):  # no callback can be added in the meantime
             if self._done_callbacks or type(value) is msgpack.Ext:  # type: ignore[attr-defined]
                 return False
             self.outcome = None if type(value) in _IMMUTABLE else encoded
@@ -166,7 +168,7 @@ class CallFuture(InputFuture):
         if timeout_s is None:
             self._check_may_wait()
         until_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
-        with self._condition:
+        with _lock_of(self):
             while self._state == _PENDING and (left_s := until_s - time.monotonic()) > 0:
                 self._condition.wait(min(left_s, WAIT_S_MAX))  # in steps, so that Ctrl-C is noticed
 

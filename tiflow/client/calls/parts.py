@@ -8,7 +8,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Any
 
-from msgspec import Raw, msgpack
+from msgspec import Raw, Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.client.calls.inputs import Call
@@ -48,7 +48,7 @@ def _sent_template(call: Call, reader: str) -> SentTemplate:
     return SentTemplate(group, call.function, len(api.encode(group)))
 
 
-class Part:
+class Part(Struct, eq=False):
     """Calls that the leader accepts or refuses together.
 
     Attributes:
@@ -57,14 +57,15 @@ class Part:
         open: The number of its futures that are not done.
     """
 
-    def __init__(self, template: SentTemplate) -> None:
-        self.template = template
-        self.position = 0
-        self.calls: list[Call] = []
-        self.items: list[Any] = []
-        self.open = self.size_bytes = self._blobs = 0
-        self.is_accepted = False
-        self._functions: dict[bytes, int] = {}  #: the number of each pickled function
+    template: SentTemplate
+    position: int = 0
+    calls: list[Call] = []
+    items: list[Any] = []
+    open: int = 0
+    size_bytes: int = 0
+    is_accepted: bool = False
+    _blobs: int = 0
+    _functions: dict[bytes, int] = {}  #: the number of each pickled function
 
     def add(self, call: Call) -> int:
         """Add a call, and return by how many bytes the part has grown."""
