@@ -2,9 +2,9 @@
 
 Unlike a time, this count hardly depends on the load of the machine. It leaves out Raft, whose cost follows from the
 number of log entries, and the followers, which repeat a part of the leader's work. Each operation is repeated, and
-the third lowest count of each function is taken, so that no heartbeat or other periodic work is included.
+the third cheapest repetition counts, so that no heartbeat or other periodic work is included.
 
-tests/system/clients/test_python_calls.py fails if the totals of `submit` and `start` grow.
+tests/system/clients/test_python_calls.py holds `submit` and `start` to their budgets.
 """
 
 import mmap
@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
+from unittest.mock import patch
 
 import click
 from rich.console import Console
@@ -25,11 +26,14 @@ from rich.table import Table
 
 from bench.processes import tree
 from tests.support.cluster import REPOSITORY, Cluster
+from tiflow.client.calls import conversation
 
 BUDGETS = {"submit": 600, "start": 600, "workflow": 1_200}
 ROLES = ("client", "leader", "agents", "guardians", "workers")
 WARM_UPS, REPETITIONS = 20, 25
 SETTLE_S = 0.02  #: time for the acknowledgements that follow an operation
+#: The result of `submit` arrives before its second log entry, so a repetition lasts until the leader has applied two.
+ENTRIES, APPLY, ENTRIES_WAIT_S = 2, "tiflow.sched.machine:Machine.apply", 1.0
 
 #: Runs in every process. While the switch is on, it appends the name of each called function to a file of the
 #: process. The files are mapped into memory, because a worker cannot keep a descriptor or open a file after it has
@@ -58,8 +62,10 @@ threading.setprofile(_record)
 sys.setprofile(_record)
 """
 IN_CHILDREN = "os.register_at_fork(after_in_child=_begin)"
-#: The audit log is written in periodic batches. On a busy machine, every repetition would last long enough for one.
-RARE_AUDIT_BATCHES = "from tiflow.master.auth import audit; audit.GATHER_S = 2"
+#: Audit records are written, and the results of submitted calls are released, in periodic batches. On a busy machine,
+#: every repetition would last long enough to include a batch.
+BATCH_PERIOD_S = 2.0
+RARE_AUDIT_BATCHES = f"from tiflow.master.auth import audit; audit.GATHER_S = {BATCH_PERIOD_S}"
 APP = "import tiflow\n\n@tiflow.task\ndef same(value):\n    return value\n"
 SCRIPT = """
 import tiflow
@@ -83,10 +89,22 @@ class Recordings:
         self._directory = directory
         self._offsets = Counter[int]()
 
-    def record(self, operation: Callable[[], object]) -> None:
-        with (self._directory / "switch").open("r+b") as file, mmap.mmap(file.fileno(), 1) as switch:
+    def record(self, operation: Callable[[], object], leader_pid: int) -> None:
+        """Between the two writes to the switch, this method calls no Python function but the operation."""
+        with (
+            (self._directory / "switch").open("r+b") as switch_file,
+            mmap.mmap(switch_file.fileno(), 1) as switch,
+            (self._directory / f"{leader_pid}.calls").open("r+b") as leader_file,
+            mmap.mmap(leader_file.fileno(), 0) as of_leader,
+        ):
+            start = self._offsets[leader_pid]
             switch[0] = 1
             operation()
+            until_s = time.monotonic() + ENTRIES_WAIT_S
+            while time.monotonic() < until_s:
+                if of_leader[start : of_leader.find(b"\0", start)].count(APPLY.encode()) >= ENTRIES:
+                    break
+                time.sleep(0.001)
             time.sleep(SETTLE_S)
             switch[0] = 0
 
@@ -123,20 +141,16 @@ class CountedCluster:
         for _ in range(WARM_UPS):
             operation()
         roles = roles_of(self._cluster)
+        leader_pid = self._cluster.pid("m1")
         repetitions: dict[str, list[Counter[str]]] = {role: [] for role in ROLES}
         while True:
-            self._recordings.record(operation)
+            self._recordings.record(operation, leader_pid)
             for role in ROLES:
                 repetitions[role].append(Counter())
             for pid, role in roles.items():
                 repetitions[role][-1].update(self._recordings.take(pid))
             if len(repetitions["client"]) >= 3:
-                yield {role: _third_lowest(repetitions[role]) for role in ROLES}
-
-
-def _third_lowest(repetitions: list[Counter[str]]) -> Counter[str]:
-    names = {name: None for calls in repetitions for name in calls}
-    return +Counter({name: sorted(calls[name] for calls in repetitions)[2] for name in names})
+                yield {role: sorted(repetitions[role], key=Counter.total)[2] for role in ROLES}
 
 
 @contextmanager
@@ -156,7 +170,7 @@ def counted_cluster() -> Iterator[CountedCluster]:
         with Cluster(1, 1, env=env, patches={"m1": RARE_AUDIT_BATCHES}) as cluster:
             exec(RECORDER, {"__file__": str(directory / "sitecustomize.py")})  # before the client starts its threads
             try:
-                with cluster.client() as client:
+                with patch.object(conversation, "LATER_S", BATCH_PERIOD_S), cluster.client() as client:
                     client.apps.deploy(app)
                     deployed = client.function("shop/same")
                     operations: dict[str, Callable[[], object]] = {

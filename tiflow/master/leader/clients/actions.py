@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument, PermissionDenied, Rejected, ResourceExhausted, TiflowError
 from tiflow.master.replica.ending import ends_work
-from tiflow.master.work import admission, named_calls, payloads
+from tiflow.master.work import admission, named_calls
 from tiflow.master.work.admission import Admitted
 from tiflow.rpc import api
 from tiflow.rpc.status import class_name
@@ -85,18 +85,21 @@ def add_parts(
     parts: Sequence[api.CallsPart],
     findings: Sequence[Findings],
     task: Call | None = None,
+    may_repeat: bool = True,
 ) -> tuple[str | api.Refusal, ...]:
     """Add the parts of a message to their jobs, and return `CallsNews.answers`.
 
     Args:
         findings: One for each part.
         task: The running call in which the client runs.
+        may_repeat: Whether an earlier stream may have added the parts. Their answers must then stay the same. No
+            part is added twice in any case.
     """
     answers: list[str | api.Refusal] = []
     waiting: set[int] = set()  #: the jobs in which an earlier part must be sent again, and must not be overtaken
     for part, found in zip(parts, findings, strict=True):
         job = submitter.job(state, part.uid)
-        known = submissions.find_submitted(state, part.uid, part.position)
+        known = submissions.find_submitted(state, part.uid, part.position) if may_repeat else None
         if job is not None and known is not None:
             answers.append(known.request.function)
             continue
@@ -154,7 +157,7 @@ def _add_part(
     stored = state.index.current.get(name)
     if stored is None or stored.project != job.request.project:
         return SEND_AGAIN
-    if stored.is_workflow or payloads.is_deployed(name):
+    if stored.is_workflow or stored.version:
         raise InvalidArgument(f"template = {name[:200]}: cannot be submitted; use start")
     if (part.arguments.map_count or 0) > api.PART_CALLS_MAX:
         raise InvalidArgument(f"map_count = {part.arguments.map_count}: must be at most {api.PART_CALLS_MAX}")
