@@ -10,7 +10,6 @@ from shop.prices import price
 
 import tiflow
 import tiflow.client
-from tests.support.calls import start_command
 
 
 @tiflow.task(working_dir=".")
@@ -55,7 +54,7 @@ with tiflow.connect() as client:
         assert pool.submit(price).result() == 7
     job = client.start(tiflow.load_job("job.toml"))
     assert [one.strip() for one in job.results()] == ["9437184 data/deep/large.bin"]
-    assert list(start_command(client, ["/bin/pwd"], cwd="/usr", result="stdout").results()) == ["/usr\n"]
+    assert tiflow.command(["/bin/pwd"], cwd="/usr", result="stdout").start().result() == "/usr\n"
     client.schedules.create("nightly", tiflow.load_job("nightly.toml"), cron="@daily")
     client.schedules.delete("nightly")
     assert job.id in [one.id for one in client.jobs()]
