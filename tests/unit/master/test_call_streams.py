@@ -73,8 +73,9 @@ class Proposer:
         return self.enqueue(lambda state: action(state, *args, **kwargs))
 
     def enqueue(self, action: Callable[..., Any]) -> asyncio.Future[Any]:
+        if not self._queued:  # each commit makes further actions, so a commit for each action would multiply them
+            asyncio.get_running_loop().call_soon(self._commit)
         self._queued.append((action, asyncio.get_running_loop().create_future()))
-        asyncio.get_running_loop().call_soon(self._commit)
         return self._queued[-1][1]
 
     def _commit(self) -> None:
