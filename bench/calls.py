@@ -1,8 +1,15 @@
 """Counts the Python function calls that one operation costs in each process of a cluster.
 
-Unlike a time, this count hardly depends on the load of the machine. It leaves out Raft, whose cost follows from the
-number of log entries, and the followers, which repeat a part of the leader's work. Each operation is repeated, and
-the third cheapest repetition counts, so that no heartbeat or other periodic work is included.
+Unlike a time, this count hardly depends on the load of the machine. It covers all threads of the client, the leader,
+and the executor's processes. Each resumption of a coroutine or generator counts as a call. It leaves out:
+
+- Functions that are not written in Python, such as those of msgspec, uvloop and the core of gRPC.
+- Functions in tiflow/raft and pysyncobj, whose cost follows from the number of log entries. The functions that they
+  call elsewhere do count.
+- The followers, which repeat a part of the leader's work. The cluster has only one master.
+- Work that only the first calls cause, such as sending a template or starting a worker.
+- Periodic work, such as heartbeats, writing audit records and releasing the results of submitted calls. Each
+  operation is repeated, and the third cheapest repetition of each role counts.
 
 tests/system/clients/test_python_calls.py holds `submit` and `start` to their budgets.
 """
