@@ -23,7 +23,7 @@ from tiflow.sched.machine import ArchiveUpdate, Machine, rows_of_job
 from tiflow.sched.state.calls import Call, Code
 from tiflow.sched.state.cluster import ArchiveChange, Receipt
 from tiflow.sched.state.state import Clock
-from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.spec.model import Command, JobSpec, TaskSpec
 
 FIRST_UID = 1 << 20
 FAILED_EVERY = 1_000
@@ -48,7 +48,7 @@ class _Originals(Cluster):
         return Clock(self.wall_ms, self.wall_ms, 1)
 
     def _run_job(self, name: str, code: Code) -> Call:
-        admitted = admission.admit(JobSpec(name, (GroupSpec("main", Command(("true",))),)), "")
+        admitted = admission.admit(JobSpec(name, TaskSpec("main", Command(("true",)))), "")
         uid = self.run(admission.start, admitted, Token(name, 1, self.wall_ms)).uid
         self.report(uid, code, is_final=True)
         return self[uid]

@@ -287,12 +287,12 @@ def test_large_values_copies_async_tasks_and_limits():
 
 
 @pytest.mark.tier(2)
-def test_thousands_of_steps_and_more_groups_than_a_job_can_have():
+def test_thousands_of_steps_with_many_different_options():
     def job():
         total = tiflow.task(sum).submit(same.map(range(2_500)))
         for _ in range(120):
             total = same.submit(total)
-            same(0)  # sends the group
+            same(0)  # sends the task spec
         return total
 
     assert result(job) == sum(range(2_500))

@@ -202,7 +202,7 @@ def test_a_job_that_is_canceled_does_not_wait_for_its_tasks_to_finish(cluster: C
     state = job.wait(timeout=60).state
 
     assert state == "canceled"
-    assert spec_of(client.job(job.id)).groups[0].grace_ms == 5_000, "the default"
+    assert spec_of(client.job(job.id)).task.grace_ms == 5_000, "the default"
 
 
 def test_a_job_id_is_in_use_until_the_job_is_deleted(cluster: Cluster, tmp_path: Path):

@@ -7,7 +7,7 @@ import pytest
 import tiflow
 from tests.support.cluster import Cluster
 from tiflow.spec.limits import LimitSpec, LimitUse, Rate
-from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.spec.model import Command, JobSpec, TaskSpec
 
 pytestmark = pytest.mark.tier(2)
 
@@ -15,10 +15,10 @@ pytestmark = pytest.mark.tier(2)
 def test_two_jobs_share_a_concurrency_and_a_rate(cluster: Cluster, tmp_path):
     script = 'mkdir "$0/lock" && date +%s%N >> "$0/starts" && rmdir "$0/lock"'
     use = LimitUse(LimitSpec("shared-by-two-jobs", 1, Rate(1, 200)))
-    group = GroupSpec("g", Command(("sh", "-c", script, str(tmp_path))), 4, limits=(use,))
+    task = TaskSpec("g", Command(("sh", "-c", script, str(tmp_path))), 4, limits=(use,))
     client = cluster.client()
 
-    jobs = [client.start(JobSpec("", (group,))) for _ in range(2)]
+    jobs = [client.start(JobSpec("", task)) for _ in range(2)]
 
     assert [job.wait(60).state for job in jobs] == ["succeeded", "succeeded"]
     starts_ms = [int(line) / 1e6 for line in (tmp_path / "starts").read_text().split()]

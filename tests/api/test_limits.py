@@ -51,7 +51,7 @@ def test_job_files_take_keys_from_their_items():
     limit = {"name": "host", "rate": "5/10s", "key": "{item.host}"}
     tree = {"argv": ["true"], "items": [{"host": "a"}, {"host": "b"}], "limit": limit}
 
-    (use,) = parse_job(tree, "job.toml", None).groups[0].limits
+    (use,) = parse_job(tree, "job.toml", None).task.limits
 
     assert (use.keys, use.limit.rate) == (("a", "b"), Rate(5, 10_000))
     with pytest.raises(InvalidArgument, match=r"items\[0\]: has no field host"):

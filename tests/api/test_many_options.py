@@ -61,7 +61,7 @@ def test_the_options_of_started_calls_make_no_template(client: tiflow.Client, mo
     for number, job in enumerate(jobs):
         spec = job.info(spec=True).spec
         assert (spec.priority, spec.labels) == (number, {"n": str(number)})
-        assert (spec.groups[0].timeout_ms, spec.groups[0].retry.attempts) == (1_000 * (100 + number), 3)
+        assert (spec.task.timeout_ms, spec.task.retry.attempts) == (1_000 * (100 + number), 3)
 
 
 def test_the_options_of_a_command_override_its_template(client: tiflow.Client):
@@ -73,7 +73,7 @@ def test_the_options_of_a_command_override_its_template(client: tiflow.Client):
 
     assert tiflow.gather([*jobs, *futures, copy], LONG_S) == ["b\n"] * 5
     assert len({future.part.template.name for future in futures}) == 1
-    assert [job.info(spec=True).spec.groups[0].timeout_ms for job in (*jobs, copy)] == [100_000, 101_000, 101_000]
+    assert [job.info(spec=True).spec.task.timeout_ms for job in (*jobs, copy)] == [100_000, 101_000, 101_000]
 
 
 def test_the_jobs_of_lanes_that_were_pushed_out_end(client: tiflow.Client, monkeypatch):

@@ -12,7 +12,7 @@ from tests.support.work import marks, pooled
 from tiflow.client.calls import link
 from tiflow.errors import ResourceExhausted
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.model import Command, GroupSpec, JobSpec, Python, RetryPolicy
+from tiflow.spec.model import Command, JobSpec, Python, RetryPolicy, TaskSpec
 
 WORK = str(Path(marks.__file__).parent)
 LONG_S = 20 * SLOWDOWN
@@ -56,11 +56,11 @@ def test_a_job_with_one_task_does_not_wait_for_a_job_with_very_many(cluster: Clu
     """The short tasks of the large job fill the backlogs of all executors, which are refilled all the time."""
     client = cluster.client()
     items = items_encode([0.002] * 100_000)
-    work = GroupSpec("main", Python("marks:slow", (WORK,)), 100_000, items, retry=RetryPolicy(1))
-    many = client.start(JobSpec("many", (work,)))
+    work = TaskSpec("main", Python("marks:slow", (WORK,)), 100_000, items, retry=RetryPolicy(1))
+    many = client.start(JobSpec("many", work))
     eventually(lambda: many.info().succeeded > 500, within_s=30)
 
-    one = client.start(JobSpec("one", (GroupSpec("main", Command(("true",))),)))
+    one = client.start(JobSpec("one", TaskSpec("main", Command(("true",)))))
 
     assert one.wait(timeout=60).state == "succeeded"
     assert not many.info().ended

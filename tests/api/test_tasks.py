@@ -410,14 +410,14 @@ def test_joblib_sends_no_call_that_shows_the_results_of_a_hidden_function(connec
     sent, original = [], Part.message
 
     def message(part: Part, job_uid: int) -> object:
-        sent.append(part.template.group)
+        sent.append(part.template.task_spec)
         return original(part, job_uid)
 
     monkeypatch.setattr(Part, "message", message)
     with joblib.parallel_config(backend="tiflow"):
         assert joblib.Parallel(2)([joblib.delayed(add.options(show_values=False))(1, 2)]) == [3]
 
-    assert {group.show_values for group in sent} == {False}
+    assert {task.show_values for task in sent} == {False}
 
 
 @pytest.mark.tier(2)

@@ -22,7 +22,7 @@ from tiflow.sched.actions.jobs import Token
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.state import State
 from tiflow.security.principal import STRANGER, Caller
-from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.spec.model import Command, JobSpec, TaskSpec
 
 WITHIN_S = 30.0
 
@@ -126,8 +126,8 @@ class Stage:
         await session.write_to(write)
 
     async def start(self, job_id: str, *, delay_ms: int = 0, **fields: Any) -> Call:
-        """Start a command. `fields` are those of its group."""
-        spec = JobSpec(job_id, (GroupSpec("main", Command(("true",)), **fields),), delay_ms=delay_ms)
+        """Start a command. `fields` are those of its task spec."""
+        spec = JobSpec(job_id, TaskSpec("main", Command(("true",)), **fields), delay_ms=delay_ms)
         token = Token(f"client-{next(self._numbers)}", 1, self.proposer.now_ms())
         receipt = await self.proposer.propose(admission.start, admission.admit(spec, "me"), token)
         return self.state.calls[receipt.uid]

@@ -58,7 +58,7 @@ def masked(value: Any, name: str = "", depth: int = 0) -> Any:
     match value:
         case Struct():
             return {key: masked(one, key, depth) for key, one in asdict(value).items() if not isinstance(one, bytes)}
-        # a group's `secrets` holds only names
+        # a task's `secrets` holds only names
         case dict() if name == "secrets":
             return value
         case dict():

@@ -41,7 +41,7 @@ from tiflow.spec.deployed.call_options import (
     check_caller_options,
 )
 from tiflow.spec.deployed.json_arguments import json_digest, json_text
-from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX, Attachment, GroupSpec, Python
+from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX, Attachment, Python, TaskSpec
 from tiflow.spec.options import START, Options
 from tiflow.views.records import JobInfo
 
@@ -114,14 +114,14 @@ class NamedFunction:
             with pickler.only_importable():
                 blocks, _ = submission.encode_items(starting.map_items(sources, kwargs), None, packer, attachments)
             count = items_count(blocks)
-            group = GroupSpec("main", Python("app:function"), count, blocks, attachments=attachments.result())
-            group = ship.with_pages(group, upload)
+            task = TaskSpec("main", Python("app:function"), count, blocks, attachments=attachments.result())
+            task = ship.with_pages(task, upload)
             keys = argument_keys((*columns, *([value] for value in kwargs.values())))
             digest = 0
             if all(isinstance(items, Sequence) for items in iterables):  # others may be exhausted now
                 digest = self._digest("map", iterables, kwargs)
             arguments = api.EncodedArguments(
-                group.items, len(columns), tuple(kwargs), group.attachments, count, keys, digest=digest
+                task.items, len(columns), tuple(kwargs), task.attachments, count, keys, digest=digest
             )
             return self._send(replace(arguments, input_jobs=attachments.input_jobs()), upload)
 

@@ -164,7 +164,7 @@ def current_client() -> Client:
 
 def _close_with_task(client: Client) -> None:
     """Close the client with its task. A client connected by a module or `setup` lasts as long as the process."""
-    if running.group is not None and not running.is_imported_code():
+    if running.task_spec is not None and not running.is_imported_code():
         client._is_of_tasks = True
         client._end_with_task()
 

@@ -88,7 +88,7 @@ def list_files(
     for file in files:
         vars(file)["_channels"] = channels  # not a field, because the fields are printed as JSON
     listed = FileList(sorted(files, key=lambda file: (file.index, file.name)))
-    keeps_files = job.spec is not None and any(group.outputs for group in job.spec.groups)
+    keeps_files = job.spec is not None and bool(job.spec.task.outputs)
     lost: Counter[str] = Counter()
     if silent and keeps_files:
         for ended in history:

@@ -95,7 +95,7 @@ class Schedules:
         if isinstance(spec, str):
             if on_failure or on_success:
                 raise InvalidArgument("on_failure and on_success of a deployed function belong in its decorator")
-            function, spec = spec, JobSpec(name, ())
+            function, spec = spec, JobSpec(name)
         elif args or kwargs:
             raise InvalidArgument('args and kwargs need a deployed function; pass "APP/FUNCTION" instead of a job')
         check_type("spec", spec, JobSpec)

@@ -23,7 +23,7 @@ from tiflow.rpc.channel import IDLE_S_MAX
 from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.status import CallError, no_answer
 from tiflow.rpc.to_masters import ATTEMPT_S_MAX, FIRST_ATTEMPT_S_MAX, MasterChannel
-from tiflow.spec.model import DEFAULT_PROJECT, JobSpec, Python
+from tiflow.spec.model import DEFAULT_PROJECT, NO_TASK, JobSpec, Python
 
 IDLE_MAX = 64  #: streams that are kept for later starts
 TEMPLATES_MAX = 256
@@ -32,7 +32,7 @@ ROUTE_S = 0.5  #: interval at which the files with the token and the certificate
 #: may have deleted the job, which only the leader knows.
 RESULT_S_MAX = 0.1
 
-_WITHOUT_OPTIONS = JobSpec("", ())
+_WITHOUT_OPTIONS = JobSpec("")
 _decode = msgpack.Decoder(api.StartNews).decode
 
 
@@ -182,27 +182,27 @@ class StartStreams:
 
 def _template_key(spec: JobSpec) -> bytes:
     """Return what identifies the template of a job; b"" unless `_by_name` can express the rest of the job."""
-    if len(spec.groups) != 1 or spec.is_map:
+    if spec.is_map:
         return b""
-    (group,) = spec.groups
-    if type(group.work) is not Python or group.work.deployed or group.work.input_jobs:
+    task = spec.task
+    if type(task.work) is not Python or task.work.deployed or task.work.input_jobs:
         return b""
-    if group.limits or not group.items:
+    if task.limits or not task.items:
         return b""
-    if group.attachments and any(attachment.stop for attachment in group.attachments):
+    if task.attachments and any(attachment.stop for attachment in task.attachments):
         return b""
     options = replace(
-        spec, id="", groups=(), project=DEFAULT_PROJECT, labels={}, arguments="", open=False, is_call=False
+        spec, id="", task=NO_TASK, project=DEFAULT_PROJECT, labels={}, arguments="", open=False, is_call=False
     )
     if options != _WITHOUT_OPTIONS:
         return b""
-    return api.encode((spec.project, replace(group, items=())))
+    return api.encode((spec.project, replace(task, items=())))
 
 
 def _by_name(request: api.SubmitJob, template: str) -> api.StartCall:
     """Return an equivalent request. It has the same token, so the two requests start one job between them."""
     spec = request.spec
-    arguments = api.EncodedArguments(spec.groups[0].items, 0, texts=(("", spec.arguments),))
+    arguments = api.EncodedArguments(spec.task.items, 0, texts=(("", spec.arguments),))
     options = {"labels": spec.labels} if spec.labels else {}
     return api.StartCall(
         template, arguments, spec.id, request.token, request.token_at_ms, options, True, "", request.waiter

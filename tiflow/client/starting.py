@@ -23,7 +23,7 @@ from tiflow.errors import AlreadyExists, InvalidArgument, OutcomeUnknown, Unavai
 from tiflow.python import commands, running, texts
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.runner import Function, options_for
-from tiflow.python.specs import current_directory, group_spec
+from tiflow.python.specs import build_task_spec, current_directory
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec import job_file
@@ -38,9 +38,9 @@ from tiflow.spec.model import (
     INLINE_BYTES_MAX,
     Attachment,
     CallDetails,
-    GroupSpec,
     JobSpec,
     Python,
+    TaskSpec,
     Work,
 )
 from tiflow.spec.names import function_name, id_prefix, name_of_job, project_in
@@ -143,8 +143,10 @@ class _PythonJob(Struct):
         own, options = _split(self.given, self.traveling)
         if work.options is not None:
             work = replace(work, options=tuple(sorted(own)))
-        group = _group(work, options, count=items_count(self.items), items=self.items, attachments=self.attachments)
-        spec = replace(job_spec((with_keys(group, keys),), options, is_call=is_call), arguments=self.preview)
+        task = _task_spec(
+            work, options, count=items_count(self.items), items=self.items, attachments=self.attachments
+        )
+        spec = replace(job_spec(with_keys(task, keys), options, is_call=is_call), arguments=self.preview)
         return _with_own(spec, own)
 
     def has_fixed_template(self) -> bool:
@@ -158,7 +160,7 @@ class _PythonJob(Struct):
     def template_key(self, project: str) -> Hashable:
         """The modules that are sent with the function follow from its program and the number of imports."""
         options = [item for item in self.given.items() if item[0] not in JOB_KINDS and item[0] not in self.traveling]
-        image = running.group.image if running.group is not None else ""
+        image = running.task_spec.image if running.task_spec is not None else ""
         surroundings = project, current_directory(), len(sys.modules), image
         return replace(self.work, input_jobs=()), repr(options), tuple(self.traveling), surroundings
 
@@ -229,9 +231,9 @@ def _start_command(
     submission.check_imported()
     line, directory = commands.line_of(task), current_directory()
     own, options = _split(given, traveling(given, task.caller_options))
-    group = _group(line.work(directory), options, count=count, items=items, files=line.files(directory))
-    spec = _with_own(job_spec((with_item_keys(group),), options, is_call=arguments is not None), own)
-    if arguments and group.show_values:
+    task_spec = _task_spec(line.work(directory), options, count=count, items=items, files=line.files(directory))
+    spec = _with_own(job_spec(with_item_keys(task_spec), options, is_call=arguments is not None), own)
+    if arguments and task_spec.show_values:
         spec = replace(spec, arguments=arguments)
     return ship_and_submit(client, spec, upload_for(client, given))
 
@@ -248,8 +250,8 @@ def _with_own(spec: JobSpec, own: Mapping[str, Any]) -> JobSpec:
     return replace(spec, call=recorded(CallDetails(), own, own))
 
 
-def _group(work: Work, options: dict[str, Any], **fields: Any) -> GroupSpec:
-    return group_spec("main", work, options, **fields, directory=current_directory())
+def _task_spec(work: Work, options: dict[str, Any], **fields: Any) -> TaskSpec:
+    return build_task_spec("main", work, options, **fields, directory=current_directory())
 
 
 def start_spec(
@@ -337,12 +339,12 @@ def ship_and_submit(client: Connection, spec: JobSpec, upload: Upload) -> Job[An
 
 def _check_python(client: Connection, spec: JobSpec) -> None:
     """Without an executor that can load its pickles, a job would wait forever. Raises FailedPrecondition."""
-    for group in spec.groups:
-        if isinstance(group.work, Python) and group.work.python and not client._has_same_python:
-            selectors = group.selectors
-            if spec.call is not None and spec.call.overrides is not None:
-                selectors += spec.call.overrides.selectors
-            client._has_same_python = submission.usable_slots(client._masters, selectors) > 0
+    task = spec.task
+    if isinstance(task.work, Python) and task.work.python and not client._has_same_python:
+        selectors = task.selectors
+        if spec.call is not None and spec.call.overrides is not None:
+            selectors += spec.call.overrides.selectors
+        client._has_same_python = submission.usable_slots(client._masters, selectors) > 0
 
 
 def submit(

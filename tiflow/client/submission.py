@@ -26,21 +26,21 @@ from tiflow.rpc.api import ListExecutors
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec import placeholders
 from tiflow.spec.failures import describe
-from tiflow.spec.follow_ups import all_groups
+from tiflow.spec.follow_ups import all_task_specs
 from tiflow.spec.images import engine_in
 from tiflow.spec.model import (
     ITEMS_PER_BLOCK,
     TASKS_PER_JOB_MAX,
     Attachment,
     Command,
-    GroupSpec,
     JobSpec,
     Python,
     Selector,
+    TaskSpec,
 )
 from tiflow.spec.options import Place, check_options, with_call_options
 from tiflow.spec.selectors import can_match, matches
-from tiflow.spec.validate import check_group, check_job, check_job_fields
+from tiflow.spec.validate import check_job, check_job_fields, check_task_spec
 
 ITEM_BYTES_MAX = 1 << 20  #: a larger item is a blob of its own; smaller ones share pages
 _SIMPLE = frozenset({int, float, str, bool, type(None)})
@@ -58,9 +58,9 @@ def check(spec: JobSpec) -> None:
     if not isinstance(spec, JobSpec):
         raise InvalidArgument(f"spec = {spec!r:.80}: must be a job, as returned by tiflow.load_job")
     check_job(spec)
-    for group in all_groups(spec):
-        if isinstance(group.work, Command):
-            warn_about(group.work, has_items=bool(group.items or group.items_from or group.has_pages))
+    for task in all_task_specs(spec):
+        if isinstance(task.work, Command):
+            warn_about(task.work, has_items=bool(task.items or task.items_from or task.has_pages))
 
 
 def warn_about(command: Command, *, has_items: bool) -> None:
@@ -95,9 +95,9 @@ def _checked_once(place: Place, /, **options: Any) -> Mapping[str, Any]:
 def check_traveling(options: Mapping[str, Any]) -> None:
     """Finish the check of the options that travel with a call, for a quick error. Raises InvalidArgument."""
     if "labels" in options:
-        check_job_fields(JobSpec("any", (), labels=options["labels"]))
+        check_job_fields(JobSpec("any", labels=options["labels"]))
     if not options.keys().isdisjoint(("env", "secrets", "gpu", "resources", "selectors")):
-        check_group(with_call_options(GroupSpec("any", Python("any:function")), options, None))
+        check_task_spec(with_call_options(TaskSpec("any", Python("any:function")), options, None))
 
 
 def python_work(

@@ -1,7 +1,7 @@
 """What clients and worker processes share to run Python functions. Masters and agents only pass on the bytes.
 
 runner, future, limits, workflows   what tasks and workflows are, and what runs their calls
-specs, code, versions               the groups that Python code submits, and the modules that are sent with them
+specs, code, versions               the task specs that Python code submits, and the modules that are sent with them
 calls, encoding, pickling/          how functions, arguments and results become bytes
 json_copy, raised, frames, hints    results for other languages, exceptions, and remedies for common errors
 texts                               short texts for arguments and results, which masters can also derive

@@ -69,8 +69,8 @@ class CommandLine:
 
         text = item_text(msgpack.encode(plain_item(item)))
         index = int(task_variables().get("TIFLOW_INDEX", "0"))
-        group = running.own_group()
-        scheduled = None if group is None else group.scheduled
+        task = running.own_task_spec()
+        scheduled = None if task is None else task.scheduled
         try:
             work, variables = placeholders.fill_command(self.work(), env or {}, os.environ, text, index, scheduled)
             stdin = self.stdin_data or work.stdin.encode()

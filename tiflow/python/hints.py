@@ -12,7 +12,7 @@ from functools import cache
 
 from tiflow.python import django_connections, running
 from tiflow.python.runner import APP_VARIABLE
-from tiflow.spec.model import GroupSpec
+from tiflow.spec.model import TaskSpec
 from tiflow.spec.packages import describe
 
 NAME_THE_GLOBAL = (
@@ -26,13 +26,13 @@ def add_note(error: BaseException) -> str:
     """Add a note to an exception of a task if the job may have lacked something. Return the remedy."""
     remedy = ""
     with suppress(Exception):  # the user's subclass may override anything
-        if isinstance(error, ModuleNotFoundError) and error.name and running.group:
-            remedy = _for_module(error.name, running.group)
-        elif isinstance(error, FileNotFoundError) and error.filename and running.group:
-            remedy = _for_file(os.fsdecode(error.filename), running.group)
-        elif _lacks_django_setup(error) and running.group:
-            remedy = _for_django(running.group)
-        elif _lacks_global(error) and running.group:
+        if isinstance(error, ModuleNotFoundError) and error.name and running.task_spec:
+            remedy = _for_module(error.name, running.task_spec)
+        elif isinstance(error, FileNotFoundError) and error.filename and running.task_spec:
+            remedy = _for_file(os.fsdecode(error.filename), running.task_spec)
+        elif _lacks_django_setup(error) and running.task_spec:
+            remedy = _for_django(running.task_spec)
+        elif _lacks_global(error) and running.task_spec:
             remedy = NAME_THE_GLOBAL
         if remedy and _NOTE + remedy not in getattr(error, "__notes__", ()):
             error.add_note(_NOTE + remedy)
@@ -54,10 +54,10 @@ def _lacks_django_setup(error: BaseException) -> bool:
     )
 
 
-def _for_django(group: GroupSpec) -> str:
-    if group.setup and django_connections.is_configured():
+def _for_django(task: TaskSpec) -> str:
+    if task.setup and django_connections.is_configured():
         return ""
-    if APP_VARIABLE in group.env:
+    if APP_VARIABLE in task.env:
         return 'Django needs setup = "django:setup" and env = { DJANGO_SETTINGS_MODULE = "..." } in [tool.tiflow]'
     return (
         f"if this function belongs to a deployed app, set {APP_VARIABLE} for its caller; otherwise Django needs the "
@@ -67,42 +67,42 @@ def _for_django(group: GroupSpec) -> str:
 
 def for_load(error: BaseException) -> str:
     """Return the remedy for a pickle that a worker process cannot load."""
-    if running.app_group() is not None:
+    if running.app_task_spec() is not None:
         return "the app must define the classes of its waiting calls; deploy a fix, and retry the job"
     return add_note(error) or "if the versions of a package differ, specify the client's version in `packages`"
 
 
-def _for_module(name: str, group: GroupSpec) -> str:
+def _for_module(name: str, task: TaskSpec) -> str:
     top = name.partition(".")[0]
     if top in sys.stdlib_module_names:
         return ""
     if top in sys.modules and (found := _installed_package(top)):
         return f"the executor has {found}, which lacks {name!r}; specify another version in `packages`"
-    if group.image:
-        package = f"install its package in the image {group.image}"
-    elif group.packages is None:
+    if task.image:
+        package = f"install its package in the image {task.image}"
+    elif task.packages is None:
         package = "add its package to `packages`"
-    elif group.packages.prebuilt:
-        package = f"install its package in the environment {group.packages.prebuilt}"
+    elif task.packages.prebuilt:
+        package = f"install its package in the environment {task.packages.prebuilt}"
     else:
-        package = f"add its package to packages = {describe(group.packages)}"
-    if not (group.files and group.files.working_dir):
+        package = f"add its package to packages = {describe(task.packages)}"
+    if not (task.files and task.files.working_dir):
         own = 'send it with working_dir="."'
-    elif APP_VARIABLE in group.env:
+    elif APP_VARIABLE in task.env:
         own = "it must be in the directory of the app, and not be listed in .gitignore"
-    elif group.is_attached:
+    elif task.is_attached:
         own = "connect again: calls use working_dir as it was at the first call, without what .gitignore lists"
     else:
         own = "it must be in working_dir when the job is submitted, and not be listed in .gitignore"
     return f"if {name!r} is from a package index, {package}; if it is your own code, {own}"
 
 
-def _for_file(path: str, group: GroupSpec) -> str:
-    if group.files is None or not group.files.has_directory or os.path.isabs(path):
+def _for_file(path: str, task: TaskSpec) -> str:
+    if task.files is None or not task.files.has_directory or os.path.isabs(path):
         return ""
     remedy = f"if {path!r} is a file on the client, add it to `inputs`"
-    if group.files.working_dir:
-        start = "the first call was submitted" if group.is_attached else "the job was submitted"
+    if task.files.working_dir:
+        start = "the first call was submitted" if task.is_attached else "the job was submitted"
         remedy += f": working_dir is as it was when {start}, without credentials and what .gitignore lists"
     return remedy
 

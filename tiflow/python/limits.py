@@ -119,8 +119,8 @@ def check_plain_call(function: Function) -> None:
     options = function.explicit_options
     if not ("limit" in options or "concurrency" in options):
         return
-    group = running.own_group()
-    if group is None:
+    task = running.own_task_spec()
+    if task is None:
         return
     if is_callee(function):
         running.callee.set(None)
@@ -128,7 +128,7 @@ def check_plain_call(function: Function) -> None:
     given = with_own_limit(
         {name: plain(options[name]) for name in ("limit", "concurrency") if name in options}, function
     )
-    held = {use.limit.name for use in group.limits if _can_share(use.limit)}
+    held = {use.limit.name for use in task.limits if _can_share(use.limit)}
     name = function.__name__
     for limit in parse_limits(given["limit"], "limit"):
         if limit.name not in held or not _can_share(limit):

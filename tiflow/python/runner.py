@@ -415,7 +415,7 @@ def wait_ms(duration: Any, key: str) -> Millis:
 
 def refuse_submit_in_app(function: Function) -> None:
     """Raise FailedPrecondition if this process calls an app from outside, because its code may differ."""
-    if os.environ.get(APP_VARIABLE) and running.app_group() is None:
+    if os.environ.get(APP_VARIABLE) and running.app_task_spec() is None:
         name = function.__name__
         raise FailedPrecondition(
             f"{APP_VARIABLE} is set, and only the tasks and workflows of the app can use submit and map; write "

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, Never, Protocol
 from tiflow.python import django_connections, progress
 from tiflow.python.exiting import exit_process
 from tiflow.python.scheduled import with_scheduled
-from tiflow.spec.model import Attachment, GroupSpec, Packages, Python
+from tiflow.spec.model import Attachment, Packages, Python, TaskSpec
 
 _GENERATORS = frozenset({GeneratorType, AsyncGeneratorType})  #: types of values that are not results
 
@@ -67,7 +67,7 @@ class Process(Protocol):
 class Attempt(NamedTuple):
     """An attempt of a task of a workflow."""
 
-    spec: GroupSpec
+    spec: TaskSpec
     number: int
     failures: int  #: earlier attempts that have failed
     job_key: str  #: identifies the job, also after a restore
@@ -139,7 +139,7 @@ class CurrentAttempt(NamedTuple):
 class SharedCall(Protocol):
     """An async call that shares its process, and so has its own version of the globals of this module."""
 
-    group: GroupSpec
+    task_spec: TaskSpec
     current: CurrentAttempt | None
     at_end: ExitStack | None
 
@@ -156,7 +156,7 @@ callee: ContextVar[object] = ContextVar("callee", default=None)
 #: set by a worker process: returns why the task with this fence and index is being stopped, or None
 stop_reason_of: Callable[[tuple[int, int]], str | None] = dict[tuple[int, int], str]().get
 is_importing = False  #: whether this is a worker process that is importing a user's modules
-group: GroupSpec | None = None  #: in a worker process: the group of the current task
+task_spec: TaskSpec | None = None  #: in a worker process: the spec of the current task
 #: in a worker process with `packages`: the packages and their attachment, inherited by jobs that its tasks start
 inherited: tuple[Packages | None, tuple[Attachment, ...]] | None = None
 working_dir = ""  #: in a worker process with `working_dir`: the copy, inherited by jobs that its tasks start
@@ -179,15 +179,15 @@ def set_current(attempt: CurrentAttempt | None) -> None:
         call.current = attempt
 
 
-def own_group() -> GroupSpec | None:
-    """Return the group of the task that runs this code; None outside of worker processes."""
+def own_task_spec() -> TaskSpec | None:
+    """Return the spec of the task that runs this code; None outside of worker processes."""
     call = shared_call.get()
-    return group if call is None else call.group
+    return task_spec if call is None else call.task_spec
 
 
-def app_group() -> GroupSpec | None:
-    """Return the group of the running task if that task has the code of an app."""
-    own = own_group()
+def app_task_spec() -> TaskSpec | None:
+    """Return the spec of the running task if that task has the code of an app."""
+    own = own_task_spec()
     if own is not None and isinstance(own.work, Python) and own.work.program.is_deployed:
         return own
     return None
@@ -282,7 +282,7 @@ async def run_async(function: Callable[..., Any], /, *args: Any, **kwargs: Any) 
 
 def _has_django() -> bool:
     """Eager calls must not close the connections of their test."""
-    return "django.db" in sys.modules and group is not None and django_connections.is_configured()
+    return "django.db" in sys.modules and task_spec is not None and django_connections.is_configured()
 
 
 class importing:

@@ -1,4 +1,4 @@
-"""Builds the groups that Python code submits, in a client or in a task."""
+"""Builds the task specs that Python code submits, in a client or in a task."""
 
 import os
 from collections.abc import Mapping
@@ -10,33 +10,33 @@ from tiflow.errors import InvalidArgument
 from tiflow.python import running, versions
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.images import with_inherited_image, with_selector
-from tiflow.spec.model import MASTER_GROUP, Command, Files, GroupSpec, Python, Work
+from tiflow.spec.model import MASTER_GROUP, Command, Files, Python, TaskSpec, Work
 from tiflow.spec.options import with_call_options
 
 
-def group_spec(name: str, work: Work, given: Mapping[str, Any], **fields: Any) -> GroupSpec:
-    """Create a group of tasks. Functions that a task submits inherit the task's files and packages.
+def build_task_spec(name: str, work: Work, given: Mapping[str, Any], **fields: Any) -> TaskSpec:
+    """Create a task spec. Functions that a task submits inherit the task's files and packages.
 
     Args:
         given: Options that `check_options` has returned.
-        fields: Further fields of the group.
+        fields: Further fields of the task spec.
 
     Raises:
         InvalidArgument: `packages` is invalid.
     """
     directory = current_directory()
-    group = GroupSpec(name, work, **fields)
+    task = TaskSpec(name, work, **fields)
     if not isinstance(work, Command):
         if running.working_dir:
             given = {"working_dir": running.working_dir, **given}
         has_environment = "packages" in given or "image" in given
-        if running.group is not None and running.group.image and not has_environment:
-            group = replace(group, image=running.group.image)
+        if running.task_spec is not None and running.task_spec.image and not has_environment:
+            task = replace(task, image=running.task_spec.image)
         if running.inherited and not has_environment:
             packages, files = running.inherited
-            group = replace(group, packages=packages, attachments=(*group.attachments, *files))
-    group = with_call_options(group, given, directory)
-    return replace(group, selectors=(*group.selectors, *versions.fitting(work)))
+            task = replace(task, packages=packages, attachments=(*task.attachments, *files))
+    task = with_call_options(task, given, directory)
+    return replace(task, selectors=(*task.selectors, *versions.fitting(work)))
 
 
 def current_directory() -> str:
@@ -47,18 +47,18 @@ def current_directory() -> str:
         return ""
 
 
-def dependent_group(owner: GroupSpec, work: Work, options: Mapping[str, Any]) -> GroupSpec:
-    """Create a group with the files, packages, variables and secrets of the running task, whose group is `owner`.
+def dependent_task_spec(owner: TaskSpec, work: Work, options: Mapping[str, Any]) -> TaskSpec:
+    """Create a task spec with the files, packages, variables and secrets of the running task, whose spec is `owner`.
     Nothing has to be uploaded for it. Raises InvalidArgument."""
     assert isinstance(owner.work, Python)
     name = work.function if isinstance(work, Python) else work.argv[0]
     _check_files(owner.files or Files(""), name, options)
     if isinstance(work, Python):
         work = replace(work, input_jobs=())
-    group = group_spec(MASTER_GROUP, work, {**options, "working_dir": ""})
-    group = with_inherited_image(group, owner)
-    packages = group.packages
-    if not group.image:
+    task = build_task_spec(MASTER_GROUP, work, {**options, "working_dir": ""})
+    task = with_inherited_image(task, owner)
+    packages = task.packages
+    if not task.image:
         packages = packages or owner.packages
     if packages is not None and packages.file:
         sent = owner.packages.file if owner.packages else ""
@@ -68,26 +68,26 @@ def dependent_group(owner: GroupSpec, work: Work, options: Mapping[str, Any]) ->
     roles = ["pack", "file"]
     if isinstance(work, Python):
         roles.append("value")
-        group = replace(
-            group,
-            setup=group.setup or owner.setup,
-            keep_warm_ms=group.keep_warm_ms if "keep_warm" in options else owner.keep_warm_ms,
+        task = replace(
+            task,
+            setup=task.setup or owner.setup,
+            keep_warm_ms=task.keep_warm_ms if "keep_warm" in options else owner.keep_warm_ms,
             isolated=options.get("isolated", owner.isolated),
         )
     if packages == owner.packages:
         roles.append("packages")
-    group = replace(
-        group,
-        selectors=(*owner.work.program.selectors, *group.selectors),
+    task = replace(
+        task,
+        selectors=(*owner.work.program.selectors, *task.selectors),
         files=owner.files,
-        directory="" if group.outputs else owner.directory,
+        directory="" if task.outputs else owner.directory,
         packages=packages,
-        secrets=owner.secrets | group.secrets,
-        env=owner.env | group.env,
+        secrets=owner.secrets | task.secrets,
+        env=owner.env | task.env,
         show_values=options.get("show_values", owner.show_values),
         attachments=tuple(one for one in owner.attachments if not one.stop and one.role in roles),
     )
-    return with_selector(group)
+    return with_selector(task)
 
 
 def _check_files(sent: Files, function: str, options: Mapping[str, Any]) -> None:

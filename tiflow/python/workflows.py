@@ -16,7 +16,7 @@ from tiflow.python.pickling import packing, pickler
 from tiflow.python.runner import Function, options_for
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.limit_option import with_keys
-from tiflow.spec.model import Attachment, Blob, GroupSpec, JobSpec
+from tiflow.spec.model import Attachment, Blob, JobSpec, TaskSpec
 from tiflow.spec.options import START, WORKFLOW, check_options, plain
 from tiflow.spec.steps import GRACE, NEEDS_MAX, Data
 
@@ -132,11 +132,9 @@ def name_of(function: Callable[..., Any]) -> str:
     return re.sub(r"[^A-Za-z0-9_]", "", name).lstrip("_")[:NAME_CHARS_MAX] or "step"
 
 
-def with_items(group: GroupSpec, name: str, items: Sequence[Arguments]) -> GroupSpec:
+def with_items(task: TaskSpec, name: str, items: Sequence[Arguments]) -> TaskSpec:
     blobs = tuple(one for index, item in enumerate(items) for one in item.attachments(index))
-    return replace(
-        group, name=name, count=len(items), items=items_encode(items), attachments=group.attachments + blobs
-    )
+    return replace(task, name=name, count=len(items), items=items_encode(items), attachments=task.attachments + blobs)
 
 
 def is_workflow(value: object) -> TypeGuard[Function]:
@@ -159,5 +157,5 @@ def with_arguments(spec: JobSpec, workflow: Function, args: Sequence[Any], kwarg
     Raises InvalidArgument."""
     limits = {"limit": plain(workflow.explicit_options.get("limit", []))}
     keys = KeyReader(workflow, limits).keys(args, kwargs)
-    text = texts.arguments_text(workflow.function, args, kwargs) if spec.groups[0].show_values else ""
-    return replace(spec, groups=(with_keys(spec.groups[0], [keys]),), arguments=text)
+    text = texts.arguments_text(workflow.function, args, kwargs) if spec.task.show_values else ""
+    return replace(spec, task=with_keys(spec.task, [keys]), arguments=text)

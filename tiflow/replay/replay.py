@@ -28,7 +28,7 @@ from tiflow.replay.perform import perform, value_of
 from tiflow.spec import names
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.failures import describe
-from tiflow.spec.model import Blob, GroupSpec, Millis, Ulimits, encoded_bytes
+from tiflow.spec.model import Blob, Millis, TaskSpec, Ulimits, encoded_bytes
 from tiflow.spec.options import GANG_IN_WORKFLOW, STEP, check_options, retry_policy
 from tiflow.spec.steps import (
     ANY,
@@ -68,8 +68,8 @@ class Replay:
         #: the threads as of the last step; any newer thread was started by the function
         self._threads = threading.enumerate()
         self._unsent: list[RemoteStep] = []
-        self._groups: list[GroupSpec] = []  #: of the unsent calls
-        self._group_numbers: dict[object, int] = {}  #: positions in `_groups`, by function and options
+        self._task_specs: list[TaskSpec] = []  #: of the unsent calls
+        self._spec_numbers: dict[object, int] = {}  #: positions in `_task_specs`, by function and options
         self._unsent_bytes = self._unsent_needs = 0
         #: for each step, the steps whose futures are among its arguments
         self._inputs: dict[int, tuple[int, ...]] = {}
@@ -136,9 +136,9 @@ class Replay:
             finally:
                 self._process.mark_step(0)
 
-        group = self._group_for(spec, function, options)
-        if group is not None:  # the leader schedules its retries
-            step = self._remote_step(spec, group, pickled, {}, losses)
+        spec_number = self._task_spec_for(spec, function, options)
+        if spec_number is not None:  # the leader schedules its retries
+            step = self._remote_step(spec, spec_number, pickled, {}, losses)
             self._unsent.append(replace(step, failure=Outcome.of_error(failure).error, run_us=run_us))
             self.flush()
         return None
@@ -231,11 +231,11 @@ class Replay:
         dumped = self._dump(spec, given)
         if dumped is None:
             return
-        group = self._group_for(spec, function, options)
-        if group is None:
+        spec_number = self._task_spec_for(spec, function, options)
+        if spec_number is None:
             return
         pickled, needs = dumped
-        self._queue(self._remote_step(replace(spec, needs=needs), group, pickled, keys))
+        self._queue(self._remote_step(replace(spec, needs=needs), spec_number, pickled, keys))
 
     def _add_command(self, spec: StepSpec, task: Function, options: Mapping[str, Any], args: Any, keys: Any) -> None:
         """Like `_add`. No Python code runs before a command, so the replay itself reads the futures in its item."""
@@ -252,9 +252,9 @@ class Replay:
         except Exception as error:  # noqa: BLE001  as above
             self._fail(spec, error)
             return
-        group = self._group_for(spec, task, options)
-        if group is not None:
-            self._queue(RemoteStep(spec, group, items_encode([Raw(item)])[0], None, keys))
+        spec_number = self._task_spec_for(spec, task, options)
+        if spec_number is not None:
+            self._queue(RemoteStep(spec, spec_number, items_encode([Raw(item)])[0], None, keys))
 
     def _wait_for_inputs(self, spec: StepSpec, needs: tuple[int, ...]) -> bool:
         """Return whether all inputs of a new step have succeeded. Otherwise the step is recorded as skipped."""
@@ -278,47 +278,49 @@ class Replay:
         if is_large or len(self._unsent) == BEGIN_MAX:
             self.flush()
 
-    def _group_for(self, spec: StepSpec, function: Any, options: Mapping[str, Any]) -> int | None:
-        """Return `RemoteStep.group`; None if the step has failed instead."""
+    def _task_spec_for(self, spec: StepSpec, function: Any, options: Mapping[str, Any]) -> int | None:
+        """Return `RemoteStep.task_spec`; None if the step has failed instead."""
         try:
             work = specs.work_of(self._attempt, function)  # each time, because a closure may have changed
             key = work, repr(options)
-            if key in self._group_numbers:
-                return self._group_numbers[key]
-            group = specs.group_of_steps(self._attempt.spec, work, options)
+            if key in self._spec_numbers:
+                return self._spec_numbers[key]
+            task = specs.task_spec_of_steps(self._attempt.spec, work, options)
         except Exception as error:  # noqa: BLE001  as above
             self._fail(spec, error)
             return None
-        # The first group does not count, or else a large function would be sent again with each call.
-        if self._groups:
-            self._unsent_bytes += encoded_bytes(group)
+        # The first task spec does not count, or else a large function would be sent again with each call.
+        if self._task_specs:
+            self._unsent_bytes += encoded_bytes(task)
         if self._unsent_bytes > UNSENT_BYTES_MAX:
             self.flush()
-        self._group_numbers[key] = len(self._groups)
-        self._groups.append(group)
-        return self._group_numbers[key]
+        self._spec_numbers[key] = len(self._task_specs)
+        self._task_specs.append(task)
+        return self._spec_numbers[key]
 
     def _fail(self, spec: StepSpec, error: BaseException) -> None:
         """Record that a step cannot begin. A replay does not try again, so the error must be the step's outcome."""
         self.ledger.record(spec, self._store.failure(Raised.capture(error, self._attempt.mask)))
 
-    def _remote_step(self, spec: StepSpec, group: int, pickled: bytes, keys: Any, losses: int = 0) -> RemoteStep:
+    def _remote_step(
+        self, spec: StepSpec, spec_number: int, pickled: bytes, keys: Any, losses: int = 0
+    ) -> RemoteStep:
         kept = self._store.keep(pickled)
         earlier = losses - self.ledger.attempt_floor
         item = Arguments(pickled=kept, step=spec.number, path=spec.path, inputs=len(spec.needs), earlier=earlier)
         blob = kept if isinstance(kept, Blob) else None
-        return RemoteStep(spec, group, items_encode([item])[0], blob, keys)
+        return RemoteStep(spec, spec_number, items_encode([item])[0], blob, keys)
 
     def flush(self, awaits: int = 0) -> None:
         """Send the calls that were submitted. If the request begins the step `awaits`, it also waits for it."""
-        calls, groups = tuple(self._unsent), tuple(self._groups)
+        calls, task_specs = tuple(self._unsent), tuple(self._task_specs)
         if not calls:
             return
-        self._unsent, self._groups, self._group_numbers = [], [], {}
+        self._unsent, self._task_specs, self._spec_numbers = [], [], {}
         self._unsent_bytes = self._unsent_needs = 0
         if all(call.spec.number != awaits for call in calls):
             awaits = 0
-        self.ledger.send(calls=calls, groups=groups, awaits=awaits, linger_ms=self.ledger.linger_ms)
+        self.ledger.send(calls=calls, task_specs=task_specs, awaits=awaits, linger_ms=self.ledger.linger_ms)
 
     # ---- other steps
 

@@ -11,13 +11,13 @@ from tiflow.python.encoding import call_item
 from tiflow.python.pickling import packing, pickler
 from tiflow.python.runner import Function, callable_of
 from tiflow.python.running import Attempt
-from tiflow.python.specs import dependent_group
+from tiflow.python.specs import dependent_task_spec
 from tiflow.python.workflows import Arguments, dump, job_arguments, name_of, with_items, with_jobs
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.call_options import argument_keys, recorded
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import job_spec
-from tiflow.spec.model import MASTER_GROUP, Blob, CallDetails, GroupSpec, JobSpec, Python, Work
+from tiflow.spec.model import MASTER_GROUP, Blob, CallDetails, JobSpec, Python, TaskSpec, Work
 from tiflow.spec.steps import Data
 from tiflow.spec.validate import check_starts_at_once
 
@@ -45,11 +45,11 @@ def _python_work(attempt: Attempt, function: Callable[..., Any]) -> Python:
     return replace(attempt.spec.work, function=f"{module}:{name}", functions=functions)
 
 
-def group_of_steps(master: GroupSpec, work: Work, options: Mapping[str, Any]) -> GroupSpec:
-    """Return the group of a step, without its item, for checked options. Raises InvalidArgument."""
+def task_spec_of_steps(master: TaskSpec, work: Work, options: Mapping[str, Any]) -> TaskSpec:
+    """Return the task spec of a step, without its item, for checked options. Raises InvalidArgument."""
     if isinstance(work, Python):
         work = replace(work, code=b"", deployed="")  # the leader adds both
-    return replace(dependent_group(master, work, options), name="main")
+    return replace(dependent_task_spec(master, work, options), name="main")
 
 
 def child(attempt: Attempt, workflow: Function, item: Arguments, id: str = "") -> JobSpec:
@@ -58,8 +58,8 @@ def child(attempt: Attempt, workflow: Function, item: Arguments, id: str = "") -
     given = _job_options(attempt, workflow, id)
     work = _python_work(attempt, function)
     call = _call_by_name(work, workflow, given)
-    group = dependent_group(attempt.spec, replace(work, deployed=""), given)
-    spec = job_spec((with_items(group, MASTER_GROUP, [item]),), given, open=True, call=call)
+    task = dependent_task_spec(attempt.spec, replace(work, deployed=""), given)
+    spec = job_spec(with_items(task, MASTER_GROUP, [item]), given, open=True, call=call)
     if item.is_child:
         check_starts_at_once(spec, "a child workflow", "call tiflow.sleep first, or use `start`")
     return spec
@@ -76,9 +76,9 @@ def started(
         return child(attempt, function, job_arguments(args, kwargs, keep), id)
     if function.is_command:
         given = _job_options(attempt, function, id)
-        group = group_of_steps(attempt.spec, work_of(attempt, function), given)
+        task = task_spec_of_steps(attempt.spec, work_of(attempt, function), given)
         items = items_encode([Raw(commands.encode_item(args))] if args else [])
-        return job_spec((replace(group, items=items),), given, is_call=True)
+        return job_spec(replace(task, items=items), given, is_call=True)
     return _started_call(attempt, function, Arguments(pickled=keep(dump((args, kwargs))[0])), id)
 
 
@@ -97,15 +97,17 @@ def _started_call(attempt: Attempt, task: Function, arguments: Arguments, id: st
     pickled = arguments.pickled
     if isinstance(pickled, Blob):
         pickled = packing.encode(packing.Package([pickled]))
-    group = dependent_group(attempt.spec, replace(work, durable=False, deployed="", main=pickler.dump_main()), given)
-    group = replace(
-        group,
+    task_spec = dependent_task_spec(
+        attempt.spec, replace(work, durable=False, deployed="", main=pickler.dump_main()), given
+    )
+    task_spec = replace(
+        task_spec,
         name="main",
         count=1,
         items=items_encode([call_item(0, pickled)]),
-        attachments=group.attachments + arguments.attachments(0),
+        attachments=task_spec.attachments + arguments.attachments(0),
     )
-    return job_spec((group,), given, is_call=True, call=call)
+    return job_spec(task_spec, given, is_call=True, call=call)
 
 
 def _call_by_name(work: Python, function: Function, given: Mapping[str, Any]) -> CallDetails | None:

@@ -42,10 +42,10 @@ from tiflow.spec.model import (
     DEFAULT_PROJECT,
     Attachment,
     Blob,
-    GroupSpec,
     InputJob,
     JobSpec,
     Millis,
+    TaskSpec,
 )
 from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.steps import StepFilter, StepPage
@@ -145,7 +145,7 @@ class JsonArguments(Struct, frozen=True, forbid_unknown_fields=True, tag="json")
 
 
 class EncodedArguments(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True, tag="encoded"):
-    """The arguments of a call or a map, which only workers decode. See `GroupSpec` and `CallDetails`."""
+    """The arguments of a call or a map, which only workers decode. See `TaskSpec` and `CallDetails`."""
 
     items: tuple[bytes, ...]
     positional: Annotated[int, Meta(ge=0, le=ARGUMENTS_MAX)]
@@ -463,7 +463,7 @@ class OpenCalls(Request[JobInfo], frozen=True):
 
     right = Right(SUBMITTER, submits=True, spec="spec")
 
-    spec: JobSpec  #: its group has no tasks, and describes the first calls
+    spec: JobSpec  #: its task spec has a count of 0, and describes the first calls
     client: ClientName
     ttl_ms: Annotated[Millis, Meta(ge=1, le=CLIENT_TTL_MS_MAX)]
     token: Text
@@ -476,7 +476,7 @@ class CallsPart(Struct, frozen=True, array_like=True):
 
     uid: Count
     position: Position
-    template: Text | GroupSpec  #: a group without tasks, or the name that the leader has given to that group
+    template: Text | TaskSpec  #: a spec with a count of 0, or the name that the leader has given to that spec
     arguments: EncodedArguments
     options: dict[str, Any] = {}  #: the caller's own options as JSON values; see `call_options.TRAVELING`
 

@@ -19,7 +19,7 @@ class Arguments(Record, frozen=True):
     parameters: tuple[str, ...] = ()
     #: For submitted calls, the pickles that replace `Python.functions`. A closure may differ in each call.
     functions: tuple[bytes, ...] = ()
-    keys_by_item: bool = False  #: see `GroupSpec.keys_by_item`; only the masters set it
+    keys_by_item: bool = False  #: see `TaskSpec.keys_by_item`; only the masters set it
     input_jobs: tuple[InputJob, ...] = ()  #: in the order of the call's inputs
 
 

@@ -9,7 +9,7 @@ from msgspec.structs import asdict, replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.model import URL_CHARS_MAX, WEBHOOK, Command, FollowUpEvent, GroupSpec, JobSpec
+from tiflow.spec.model import URL_CHARS_MAX, WEBHOOK, Command, FollowUpEvent, JobSpec, TaskSpec
 from tiflow.spec.names import bare
 
 DEPTH_MAX = 3  #: maximum length of a chain of follow-ups
@@ -35,9 +35,9 @@ def all_specs(spec: JobSpec) -> Iterator[JobSpec]:
         yield from all_specs(follow_up)
 
 
-def all_groups(spec: JobSpec) -> tuple[GroupSpec, ...]:
-    """Return the groups of `all_specs`."""
-    return tuple(group for one in all_specs(spec) for group in one.groups)
+def all_task_specs(spec: JobSpec) -> tuple[TaskSpec, ...]:
+    """Return the task specs of `all_specs`."""
+    return tuple(one.task for one in all_specs(spec))
 
 
 def changed(spec: JobSpec, change: Callable[[JobSpec], JobSpec], depth: int = 0) -> JobSpec:
@@ -96,7 +96,7 @@ def kind_of(follow_up: JobSpec | None) -> str:
     """Describe a follow-up in one word, without revealing secrets."""
     if follow_up is None:
         return ""
-    work = follow_up.groups[0].work if follow_up.groups else None
+    work = follow_up.task.work
     if getattr(work, "function", "") == WEBHOOK:
         return "URL"
     if isinstance(work, Command):

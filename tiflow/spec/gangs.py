@@ -1,7 +1,7 @@
-"""The rules for groups with `gang`, whose tasks start together and restart together."""
+"""The rules for tasks with `gang`, which start together and restart together."""
 
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.model import GroupSpec, Python
+from tiflow.spec.model import Python, TaskSpec
 
 GANG_TASKS_MAX = 1_000  #: a single log entry places the whole gang
 GANG_BROKEN = "gang"  #: the reason that the leader gives when it stops the other members after one did not succeed
@@ -25,18 +25,18 @@ def gang_variables(size: int, host: str, port: int) -> dict[str, str]:
     }
 
 
-def check_gang(group: GroupSpec) -> None:
-    """Raise InvalidField unless the tasks of a group can start together."""
-    key, work = "gang", group.work
+def check_gang(task: TaskSpec) -> None:
+    """Raise InvalidField unless the tasks can start together."""
+    key, work = "gang", task.work
     if work.attached or (isinstance(work, Python) and work.durable):
         raise InvalidField(key, "applies only to start_map, commands and job files; remove it", True)
-    if group.count > GANG_TASKS_MAX:
-        reason = f"must have at most {GANG_TASKS_MAX} tasks, got {group.count}; let each task start several processes"
+    if task.count > GANG_TASKS_MAX:
+        reason = f"must have at most {GANG_TASKS_MAX} tasks, got {task.count}; let each task start several processes"
         raise InvalidField(key, reason, True)
-    if group.calls_per_worker > 1:
+    if task.calls_per_worker > 1:
         raise InvalidField(key, "conflicts with calls_per_worker; remove one of them", True)
-    if group.limits:
+    if task.limits:
         raise InvalidField(key, "conflicts with limit and concurrency, which admit single tasks; remove them", True)
     for name in ("RANK", *gang_variables(0, "", 0)):
-        if name in group.env or name in group.secrets:
+        if name in task.env or name in task.secrets:
             raise InvalidField(key, f"sets the variable {name} itself; remove it from env and secrets", True)

@@ -5,7 +5,7 @@ import re
 from msgspec.structs import replace
 
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.model import CONTAINERS_LABEL, IMAGES_LABEL, Command, GroupSpec, Selector
+from tiflow.spec.model import CONTAINERS_LABEL, IMAGES_LABEL, Command, Selector, TaskSpec
 
 NAME_CHARS_MAX = 512
 
@@ -43,36 +43,36 @@ def full_name(image: str, key: str = "image") -> str:
     return f"{registry}/{path}{version}"
 
 
-def check_image(group: GroupSpec) -> None:
-    """Raise InvalidField unless the tasks of a group can run in its image."""
+def check_image(task: TaskSpec) -> None:
+    """Raise InvalidField unless a task can run in its image."""
     key = "image"
-    full_name(group.image, key)
-    if group.packages is not None:
+    full_name(task.image, key)
+    if task.packages is not None:
         reason = "conflicts with packages; install the packages in the image, or remove one of the options"
-        raise InvalidField(key, reason, group.image)
+        raise InvalidField(key, reason, task.image)
 
 
-def with_selector(group: GroupSpec) -> GroupSpec:
-    """Restrict a group with an image to the executors that run containers and allow that image.
+def with_selector(task: TaskSpec) -> TaskSpec:
+    """Restrict a task with an image to the executors that run containers and allow that image.
 
     Call this after every change to the image or the selectors, because it also removes the selector of a replaced
     image.
     """
-    selectors = tuple(one for one in group.selectors if one.op != "allows")
-    if group.image:
+    selectors = tuple(one for one in task.selectors if one.op != "allows")
+    if task.image:
         if _NEEDS_CONTAINERS not in selectors:
             selectors += (_NEEDS_CONTAINERS,)
-        selectors += (Selector(IMAGES_LABEL, "allows", (full_name(group.image),)),)
-    if selectors == group.selectors:
-        return group
-    return replace(group, selectors=selectors)
+        selectors += (Selector(IMAGES_LABEL, "allows", (full_name(task.image),)),)
+    if selectors == task.selectors:
+        return task
+    return replace(task, selectors=selectors)
 
 
-def with_inherited_image(group: GroupSpec, outer: GroupSpec) -> GroupSpec:
-    """Give a group the image of its workflow or app, unless the group has its own image or packages."""
-    if outer.image and not group.image and group.packages is None:
-        return replace(group, image=outer.image)
-    return group
+def with_inherited_image(task: TaskSpec, outer: TaskSpec) -> TaskSpec:
+    """Give a task the image of its workflow or app, unless the task has its own image or packages."""
+    if outer.image and not task.image and task.packages is None:
+        return replace(task, image=outer.image)
+    return task
 
 
 def engine_in(command: Command) -> str:

@@ -36,9 +36,9 @@ from tiflow.spec.model import (
     STDLIB,
     Command,
     Files,
-    GroupSpec,
     JobSpec,
     Python,
+    TaskSpec,
     Work,
     is_automatic,
 )
@@ -140,11 +140,11 @@ def parse_job(tree: dict[str, Any], path: str, directory: Path | None, id: str =
     except msgspec.ValidationError as error:
         raise type_error(error, tree, lambda key: f"{path}: {key}") from None
     at = f"{path}: "
-    group = _group(file, tree, at, directory)
+    task = _task_spec(file, tree, at, directory)
     given = _checked(tree, JOB_KINDS, START, at)
     if id:
         given["id"] = id
-    return with_job_options(JobSpec("", (group,)), given, directory, at, depth)
+    return with_job_options(JobSpec("", task), given, directory, at, depth)
 
 
 def with_dashes(tree: Mapping[str, Any]) -> dict[str, Any]:
@@ -158,9 +158,9 @@ def with_dashes(tree: Mapping[str, Any]) -> dict[str, Any]:
     return table
 
 
-def job_spec(groups: tuple[GroupSpec, ...], given: Mapping[str, Any], **fields: Any) -> JobSpec:
+def job_spec(task: TaskSpec, given: Mapping[str, Any], **fields: Any) -> JobSpec:
     """Create a job from the options that `check_options` has returned. Raises InvalidArgument."""
-    return with_job_options(JobSpec("", groups, **fields), given, Path())
+    return with_job_options(JobSpec("", task, **fields), given, Path())
 
 
 def with_options(spec: JobSpec, options: Mapping[str, Any]) -> JobSpec:
@@ -171,22 +171,22 @@ def with_options(spec: JobSpec, options: Mapping[str, Any]) -> JobSpec:
         InvalidArgument: An option has an invalid value, or does not apply to this job.
     """
     given = check_options(options, START._replace(is_retried=True))
-    groups = []
-    for group in spec.groups:
-        place = _place_of(group.work)
-        check_options(given, place._replace(is_retried=group.retry.attempts is not None))
-        if CALL_KINDS.keys().isdisjoint(given):
-            groups.append(group)
-            continue
-        changed = with_call_options(group, given, os.getcwd())
-        if "limit" in given:
-            changed = with_item_keys(changed)
-        if "selectors" in given:
-            needed = [selector for selector in group.selectors if is_automatic(selector.key)]
-            missing = [selector for selector in needed if selector not in changed.selectors]
-            changed = with_selector(replace(changed, selectors=(*changed.selectors, *missing)))
-        groups.append(changed)
-    return with_job_options(replace(spec, groups=tuple(groups)), given, Path())
+    place = _place_of(spec.task.work)
+    check_options(given, place._replace(is_retried=spec.task.retry.attempts is not None))
+    if not CALL_KINDS.keys().isdisjoint(given):
+        spec = replace(spec, task=_with_task_options(spec.task, given))
+    return with_job_options(spec, given, Path())
+
+
+def _with_task_options(task: TaskSpec, given: Mapping[str, Any]) -> TaskSpec:
+    changed = with_call_options(task, given, os.getcwd())
+    if "limit" in given:
+        changed = with_item_keys(changed)
+    if "selectors" in given:
+        needed = [selector for selector in task.selectors if is_automatic(selector.key)]
+        missing = [selector for selector in needed if selector not in changed.selectors]
+        changed = with_selector(replace(changed, selectors=(*changed.selectors, *missing)))
+    return changed
 
 
 def with_job_options(
@@ -297,8 +297,8 @@ def _import_path(entries: Sequence[str], directory: Path | None) -> tuple[str, .
     )
 
 
-def _group(file: TasksFile, table: Mapping[str, Any], at: str, directory: Path | None) -> GroupSpec:
-    """Return the only group of a job that runs a command or a function. `file` is `table` as a struct."""
+def _task_spec(file: TasksFile, table: Mapping[str, Any], at: str, directory: Path | None) -> TaskSpec:
+    """Return the task spec of a job that runs a command or a function. `file` is `table` as a struct."""
     if directory is None:
         _check_absolute(file, table, at)
     work = _work(file, table, at, directory)
@@ -306,14 +306,14 @@ def _group(file: TasksFile, table: Mapping[str, Any], at: str, directory: Path |
     if file.stdin_file:
         files = Files(str(directory), stdin_file=file.stdin_file)
     items = _items(file, at, directory)
-    group = GroupSpec("main", work, directory=str(directory or ""), files=files, **items)
-    return _with_table(group, table, at, directory)
+    task = TaskSpec("main", work, directory=str(directory or ""), files=files, **items)
+    return _with_table(task, table, at, directory)
 
 
-def _with_table(group: GroupSpec, table: Mapping[str, Any], at: str, directory: Path | None) -> GroupSpec:
-    given = _checked(table, CALL_KINDS, _place_of(group.work), at)
+def _with_table(task: TaskSpec, table: Mapping[str, Any], at: str, directory: Path | None) -> TaskSpec:
+    given = _checked(table, CALL_KINDS, _place_of(task.work), at)
     try:
-        return with_item_keys(with_call_options(group, given, None if directory is None else str(directory)))
+        return with_item_keys(with_call_options(task, given, None if directory is None else str(directory)))
     except InvalidArgument as error:
         raise InvalidArgument(f"{at}{error}") from None
 
@@ -349,7 +349,7 @@ def command(argv: Sequence[str | os.PathLike[str]], cwd: str, result: str, direc
 
 
 def _items(file: TasksFile, at: str, directory: Path | None) -> dict[str, Any]:
-    """Return the fields of a GroupSpec that describe its items. Items in other files are read at submission."""
+    """Return the fields of a TaskSpec that describe its items. Items in other files are read at submission."""
     sources = {
         "items": file.items,
         "items-glob": file.items_glob,

@@ -7,8 +7,8 @@ cluster reassigns these values. The paths are part of the format:
                            ├─ project, "run", schedule, time   a run of a schedule
                            └─ project, "trigger", schedule, token
     key of a job ──────────┬─ `StepSpec.path`                  a step; a child job has the key of its step
-                           ├─ "task", group, index             a task of an ordinary job
-                           ├─ "task", group, `item_key`        the same, with `GroupSpec.keys_by_item`
+                           ├─ "task", name, index              a task of an ordinary job
+                           ├─ "task", name, `item_key`         the same, with `TaskSpec.keys_by_item`
                            └─ outcome, count                   a follow-up
 
 The fencing token of an attempt is the id of its placement. These ids increase in the replicated state. Because the

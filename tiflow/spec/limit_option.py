@@ -18,7 +18,7 @@ from tiflow.base.arguments import check_type
 from tiflow.base.values import duration_ms, show, suggest
 from tiflow.errors import InvalidArgument
 from tiflow.spec.limits import WINDOW_MS_MAX, LimitSpec, LimitUse, Rate, check_limit, short_key
-from tiflow.spec.model import GroupSpec, Python
+from tiflow.spec.model import Python, TaskSpec
 from tiflow.spec.rules import check_fields
 
 _FIELDS = {"name": str, "concurrency": int, "rate": str, "key": str}
@@ -100,20 +100,20 @@ def _parse_limit(entry: str | Mapping[str, Any], key: str) -> LimitSpec:
     return limit
 
 
-def with_limits(group: GroupSpec, given: Mapping[str, Any]) -> GroupSpec:
-    """Apply the checked options `limit` and `concurrency` to a group. The new limits have no keys yet.
+def with_limits(task: TaskSpec, given: Mapping[str, Any]) -> TaskSpec:
+    """Apply the checked options `limit` and `concurrency` to a task spec. The new limits have no keys yet.
 
     `concurrency` becomes a limit that is named after the function. A command has no function name, so its limit is
-    named "" and belongs to the group.
+    named "" and belongs to the task spec.
     """
-    own_name = group.work.function if isinstance(group.work, Python) else ""
-    named = [use for use in group.limits if use.limit.name != own_name]
-    own = [use for use in group.limits if use.limit.name == own_name]
+    own_name = task.work.function if isinstance(task.work, Python) else ""
+    named = [use for use in task.limits if use.limit.name != own_name]
+    own = [use for use in task.limits if use.limit.name == own_name]
     if "limit" in given:
         named = [LimitUse(limit) for limit in parse_limits(given["limit"], "limit")]
     if "concurrency" in given:
         own = [LimitUse(LimitSpec(own_name, given["concurrency"]))]
-    return replace(group, limits=(*named, *own))
+    return replace(task, limits=(*named, *own))
 
 
 # ---- keys
@@ -165,35 +165,35 @@ def _number_text(number: float | Decimal) -> str:
     return repr(approximate)
 
 
-def with_keys(group: GroupSpec, rows: Sequence[tuple[str, ...]]) -> GroupSpec:
-    """Return a group with limit keys. `rows` has one row per task, with one key per keyed limit of the group."""
-    if not group.limits:
-        return group
+def with_keys(task: TaskSpec, rows: Sequence[tuple[str, ...]]) -> TaskSpec:
+    """Return a task spec with limit keys. `rows` has one row per task, with one key per keyed limit of the spec."""
+    if not task.limits:
+        return task
     columns = zip(*rows, strict=True)
     uses = []
-    for use in group.limits:
+    for use in task.limits:
         keys: tuple[str, ...] = ()
         if use.limit.key:
             keys = next(columns, ())
         if len(set(keys)) == 1:
             keys = keys[:1]
         uses.append(replace(use, keys=keys))
-    return replace(group, limits=tuple(uses))
+    return replace(task, limits=tuple(uses))
 
 
-def with_item_keys(group: GroupSpec) -> GroupSpec:
-    """Derive the limit keys of a command or a job file group from its items. Raises InvalidArgument."""
-    limits = [use.limit for use in group.limits if use.limit.key]
+def with_item_keys(task: TaskSpec) -> TaskSpec:
+    """Derive the limit keys of a command or a job file from its items. Raises InvalidArgument."""
+    limits = [use.limit for use in task.limits if use.limit.key]
     if not limits:
-        return group
+        return task
     fields = [_field_of(limit) for limit in limits]
-    if group.items_from:  # the keys are added once the items have been read
-        return group
-    if group.count and not group.items:
+    if task.items_from:  # the keys are added once the items have been read
+        return task
+    if task.count and not task.items:
         raise InvalidArgument(f"limit.key = {show(limits[0].key)}: needs items; add them, or remove the key")
-    items = (item for block in group.items for item in msgpack.decode(block))
+    items = (item for block in task.items for item in msgpack.decode(block))
     rows = [tuple(_item_key(item, index, field) for field in fields) for index, item in enumerate(items)]
-    return with_keys(group, rows)
+    return with_keys(task, rows)
 
 
 def key_of_item(limit: LimitSpec, item: Any) -> str:

@@ -14,7 +14,7 @@ from tiflow.spec.rules import Between, Length, check_fields
 
 NAME_CHARS_MAX = 300
 KEY_CHARS_MAX = 64
-LIMITS_PER_GROUP_MAX = 8
+LIMITS_PER_TASK_MAX = 8
 CONCURRENCY_MAX = 10_000_000
 RATE_COUNT_MAX = 100_000  #: the state keeps the time of each start within the window
 WINDOW_MS_MAX = 31 * 86_400_000
@@ -52,7 +52,7 @@ class LimitSpec(Record, frozen=True):
 
 
 class LimitUse(Record, frozen=True):
-    """A limit that each task of a group must acquire before it starts."""
+    """A limit that each task must acquire before it starts."""
 
     limit: LimitSpec
     #: empty if the limit has no keys. Otherwise one key for all tasks, or the key of each task; see `short_key`
@@ -97,8 +97,8 @@ def check_limit(limit: LimitSpec, at: str = "limit.") -> None:
 
 
 def check_uses(uses: tuple[LimitUse, ...], count: int) -> None:
-    """Raise InvalidField unless a group of `count` tasks can have these limits."""
-    Length(0, LIMITS_PER_GROUP_MAX).check("limit", uses)
+    """Raise InvalidField unless `count` tasks can have these limits."""
+    Length(0, LIMITS_PER_TASK_MAX).check("limit", uses)
     names = [use.limit.name for use in uses]
     for use in uses:
         name = use.limit.name

@@ -1,4 +1,4 @@
-"""The records that describe a job: its groups of tasks, what they run and need, and their results.
+"""The records that describe a job: its tasks, what they run and need, and their results.
 
 Records are immutable and compared by content.
 """
@@ -20,9 +20,9 @@ SPEC_BYTES_MAX = 4 << 20
 STDLIB = "{python-stdlib}"  #: placeholder in patterns for the directory of Python's standard library
 ATTEMPTS_MAX = 1_000_000
 QUOTA_MAX = 1_000_000_000  #: upper bound of a project's quotas for slots, tasks and jobs
-ITEMS_PER_BLOCK = 256  #: items per encoded block of `GroupSpec.items`
+ITEMS_PER_BLOCK = 256  #: items per encoded block of `TaskSpec.items`
 RESULT_INLINE_BYTES_MAX = 256  #: size of a result of a batch in the log; larger ones stay in the executor's store
-DURABLE_INLINE_BYTES_MAX = 4 << 10  #: the same with `GroupSpec.has_durable_result`; larger ones become blobs
+DURABLE_INLINE_BYTES_MAX = 4 << 10  #: the same with `TaskSpec.has_durable_result`; larger ones become blobs
 URL_CHARS_MAX = 2_000  #: length of the URL of a result in a shared store
 ERROR_CHARS_MAX = 1_000
 TRACEBACK_CHARS_MAX = 32 << 10
@@ -43,11 +43,11 @@ CALLS_PER_WORKER_MAX = 4_000
 DEVICE = 1_000  #: the amount of the resource `gpu` that is one whole device
 #: the variables that tell NVIDIA's and AMD's libraries which devices a process may use
 DEVICE_VARIABLES = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES")
-RESOURCES_MAX = 32  #: resources that a group needs or an executor has
+RESOURCES_MAX = 32  #: resources that a task needs or an executor has
 AMOUNT_MAX = 1 << 53  #: amount of a resource, and of reported usage
 LABEL_CHARS_MAX = 256  #: length of the value of a label
 REGEX_CHARS_MAX = 256
-SELECTORS_MAX = 32  #: selectors per group
+SELECTORS_MAX = 32  #: selectors per task
 TOKEN_CHARS_MAX = 128  #: length of submission tokens, executor uids and boot ids
 
 RETRY_ON_MAX = 100  #: exit codes or exception types in `RetryPolicy.retry_on`
@@ -69,9 +69,9 @@ GRACE_MS = 5_000
 GRACE_MS_MAX = 3_600_000
 LABELS_MAX = 64  #: labels per job
 OUTPUTS_MAX = 100
-INPUTS_MAX = 10_000  #: patterns per group
+INPUTS_MAX = 10_000  #: patterns per job
 TASK_FILES_MAX = 100_000  #: inputs of one task
-SECRETS_MAX = 32  #: per group
+SECRETS_MAX = 32  #: per task
 SECRET_BYTES_MAX = 32 << 10
 SECRET_FILE = "file:"  #: prefix of a secret that is a file on the executor
 INLINE_BYTES_MAX = 64 << 10  #: size of a value, or of a list of items, in the log; larger ones are blobs
@@ -187,7 +187,7 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     #: worker rejects a task whose decorator sets other options, because it is too late to apply them.
     options: tuple[str, ...] | None = None
     #: APP/FUNCTION if this calls a function of an app in the job's project (`deployed.apps`). `program.id` is then
-    #: the version whose code the group contains, or "" if the group has no code yet.
+    #: the version whose code the task spec contains, or "" if the task spec has no code yet.
     deployed: str = ""
     checks: CheckedRun | None = None  #: if set, this workflow runs no steps and only records a `steps.Verdict`
     input_jobs: tuple[InputJob, ...] = ()  #: see `tiflow.python.pickling.input_jobs`
@@ -218,7 +218,7 @@ class ExecutorGroup(NamedTuple):
     name: str
     slots: int
     labels: dict[str, str]  #: including GROUP_LABEL
-    capacity: dict[str, int]  #: in the units of `GroupSpec.resources`; cpu and memory are unlimited if missing
+    capacity: dict[str, int]  #: in the units of `TaskSpec.resources`; cpu and memory are unlimited if missing
 
 
 class RetryPolicy(Record, frozen=True):
@@ -285,7 +285,7 @@ class PlacementPolicy(Record, frozen=True):
     #: label, for example "zone", over whose values the tasks are distributed evenly. Executors without the label
     #: count as one more value
     spread_over: OptionalId = ""
-    #: tasks of the group that may run on an executor at the same time; 0 means unlimited
+    #: tasks of the job that may run on an executor at the same time; 0 means unlimited
     max_per_executor: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
 
 
@@ -305,7 +305,7 @@ class Ulimits(Record, frozen=True):
 
 
 class Attachment(Record, frozen=True, array_like=True):
-    """A blob that tasks of a group need. Their executor fetches it before they start."""
+    """A blob that tasks need. Their executor fetches it before they start."""
 
     blob: Blob
     #: value: a pickle refers to it; items: a msgpack array with the items of the tasks [start, stop);
@@ -331,7 +331,7 @@ class Files(Record, frozen=True):
     inputs: Annotated[tuple[str, ...], Length(0, INPUTS_MAX)] = ()  #: patterns of further files
     stdin_data: bytes = b""
     stdin_file: str = ""
-    #: whether the attachments contain the files. If so, relative paths in `GroupSpec.work` are relative to `start`
+    #: whether the attachments contain the files. If so, relative paths in `TaskSpec.work` are relative to `start`
     is_sent: bool = False
     start: str = ""  #: the directory within the copy in which tasks start; "" for the top level
     has_src: bool = False  #: whether the modules of `working_dir` are in its directory `src`
@@ -373,8 +373,8 @@ class ScheduledTime(Record, frozen=True):
     until_ms: Millis = 0  #: the next time of the schedule after this one
 
 
-class GroupSpec(Record, frozen=True):
-    """A group of `count` tasks with the same description. A group without tasks succeeds at once."""
+class TaskSpec(Record, frozen=True):
+    """The description that `count` tasks have in common. A job with a `count` of 0 succeeds at once."""
 
     name: Id
     work: Work
@@ -440,7 +440,7 @@ class GroupSpec(Record, frozen=True):
     def has_durable_result(self) -> bool:
         """Whether the task succeeds only once its result can survive a power cut or the loss of a machine.
 
-        This is true for a group of one task. Other groups, and submitted calls, are batches.
+        This is true for a single task. Other tasks, including submitted calls, run as batches.
         """
         return self.count == 1 and not self.is_attached
 
@@ -462,8 +462,11 @@ class GroupSpec(Record, frozen=True):
         return self.items_glob or self.items_file
 
 
-#: maps each option that sets a single field of a group to that field
-GROUP_FIELDS = {
+#: stands for the task of a `JobSpec` that only holds options. The masters do not start such a job
+NO_TASK = TaskSpec(MAIN_GROUP, Command(()), 0)
+
+#: maps each option that sets a single field of a task spec to that field
+TASK_FIELDS = {
     "timeout": "timeout_ms",
     "grace": "grace_ms",
     "selectors": "selectors",
@@ -492,7 +495,7 @@ class CallDetails(Record, frozen=True):
     keys: tuple[tuple[str, ...], ...] = ()
     #: the fields that the caller has set, such as "timeout_ms" and "env.MODE"
     explicit: Annotated[tuple[str, ...], Length(0, CALLER_SETTINGS_MAX)] = ()
-    overrides: GroupSpec | None = None  #: holds the values of the `explicit` fields
+    overrides: TaskSpec | None = None  #: holds the values of the `explicit` fields
     #: is the same for equal arguments, even if their encodings differ; 0 if it is unknown, or the id was generated
     digest: Annotated[int, Between(0, (1 << 63) - 1)] = 0
 
@@ -502,8 +505,7 @@ class JobSpec(Record, frozen=True):
 
     #: id of the job, which is unique in its project. If it is "", the client generates an id
     id: Annotated[str, InProject()]
-    #: one entry, which says what the tasks of the job run and need
-    groups: Annotated[tuple[GroupSpec, ...], Length(0, 1)]
+    task: TaskSpec = NO_TASK  #: what the tasks of the job run and need, and how many there are
     priority: Annotated[int, Between(0, 100)] = 50  #: priority from 0 to 100; jobs with a higher priority run first
     #: key-value pairs by which lists of jobs can be filtered
     labels: Annotated[dict[str, str], Length(0, LABELS_MAX)] = {}
@@ -542,16 +544,12 @@ class JobSpec(Record, frozen=True):
     @property
     def scheduled(self) -> ScheduledTime | None:
         """The scheduled time of the job, if a schedule started it."""
-        if not self.groups:
-            return None
-        return self.groups[0].scheduled
+        return self.task.scheduled
 
     @property
     def durable(self) -> bool:
         """Whether the job is a workflow, that is, its first task runs a `tiflow.workflow` function."""
-        if not self.groups:
-            return False
-        work = self.groups[0].work
+        work = self.task.work
         return type(work) is Python and work.durable
 
     @property
@@ -559,17 +557,15 @@ class JobSpec(Record, frozen=True):
         """Whether the result of the job is a list. A map returns a list even if it has a single item."""
         if self.is_call or self.durable:
             return False
-        if not self.groups:
-            return True
-        group = self.groups[0]
-        return group.count != 1 or bool(group.items) or group.has_pages
+        task = self.task
+        return task.count != 1 or bool(task.items) or task.has_pages
 
     @property
     def is_notification(self) -> bool:
         """Whether the job delivers an event to a URL. Lists and counts of jobs leave these out."""
-        if not self.groups or self.groups[0].cause is None:
+        if self.task.cause is None:
             return False
-        return getattr(self.groups[0].work, "function", "") == WEBHOOK
+        return getattr(self.task.work, "function", "") == WEBHOOK
 
     @property
     def has_submitted_calls(self) -> bool:
@@ -612,6 +608,6 @@ decode_exception = msgpack.Decoder(Result).decode
 _encode = msgpack.Encoder().encode
 
 
-def encoded_bytes(spec: JobSpec | GroupSpec) -> int:
+def encoded_bytes(spec: JobSpec | TaskSpec) -> int:
     """Return the size of a spec in the log and in snapshots."""
     return len(_encode(spec))

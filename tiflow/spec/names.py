@@ -81,8 +81,8 @@ def shown(key: str, current: str | None = None) -> str:
 
 
 def name_of_job(spec: JobSpec) -> str:
-    """Return the name of the function or the program of a job's first group."""
-    work = spec.groups[0].work if spec.groups else None
+    """Return the name of the function or the program of a job."""
+    work = spec.task.work
     match work:
         case Python():
             return function_name(work.deployed or work.function)

@@ -1,8 +1,8 @@
 """The options of calls and jobs. An option has the same name in Python, job files, `--set` and the REST API.
 
 `check_options` validates options for the `Place` where they are used, and `with_call_options` applies them to a
-group. Options that affect a whole job are applied by `job_file.with_job_options`, because a follow-up can be a job
-file.
+task spec. Options that affect a whole job are applied by `job_file.with_job_options`, because a follow-up can be a
+job file.
 """
 
 import math
@@ -27,20 +27,20 @@ from tiflow.spec.model import (
     DAY_MS,
     DELAY_MS_MAX,
     GRACE_MS_MAX,
-    GROUP_FIELDS,
     KEEP_MS_MAX,
     START_AT_MS_MAX,
     TASK_FAILED,
+    TASK_FIELDS,
     TASKS_PER_JOB_MAX,
     TIMEOUT_MS_MAX,
     UNIQUE_CHARS_MAX,
     Files,
-    GroupSpec,
     JobSpec,
     PlacementPolicy,
     Python,
     RetryPolicy,
     Selector,
+    TaskSpec,
     Ulimits,
 )
 from tiflow.spec.parse import parse_amount, parse_packages, parse_resources, parse_selector
@@ -399,8 +399,8 @@ class Place(NamedTuple):
     options: frozenset[str]
     remedy: str = "remove it"  #: the remedy in the error for an option that does not apply here
     is_retried: bool = False  #: whether `retries` has a default other than 0
-    #: whether the calls are split into many groups, which a per-group limit cannot span
-    has_many_groups: bool = False
+    #: whether the calls are admitted separately, so that `max_per_executor` cannot count them together
+    has_many_task_specs: bool = False
 
 
 _CALL, _JOB = frozenset(CALL_KINDS), frozenset(JOB_KINDS)
@@ -416,7 +416,7 @@ SUBMIT = Place(
     "submit and map",
     _CALL - {"outputs", "gang"} | {"project", "priority", "labels", "keep"},
     "use start or start_map, which create a job",
-    has_many_groups=True,
+    has_many_task_specs=True,
 )
 EXECUTOR = SUBMIT._replace(name="an executor", options=SUBMIT.options | {"id", "on_failure"})
 START = Place("a started job", _CALL - {"output"} | _JOB)
@@ -426,7 +426,7 @@ STEP = Place(
     "a task in a workflow",
     _CALL - {"inputs", "outputs", "output", "gang"},
     "set it on the workflow instead, or remove it",
-    has_many_groups=True,
+    has_many_task_specs=True,
 )
 WORKFLOW = Place(
     "a workflow",
@@ -531,7 +531,7 @@ def _check_together(given: Mapping[str, Any], place: Place, key_of: Callable[[st
         raise InvalidArgument(
             f"retry_on = {show(given['retry_on'])}: must be exception types; only commands have exit codes"
         )
-    if place.has_many_groups and given.get("placement") and parsed(given, "placement").max_per_executor:
+    if place.has_many_task_specs and given.get("placement") and parsed(given, "placement").max_per_executor:
         raise InvalidArgument(
             f"placement.max_per_executor: does not apply to {place.name}; use concurrency, resources or start_map"
         )
@@ -563,8 +563,8 @@ def parsed(given: Mapping[str, Any], name: str) -> Any:
 _AMOUNTS = ("cpu", "memory", "gpu")
 
 
-def with_call_options(group: GroupSpec, given: Mapping[str, Any], directory: str | None) -> GroupSpec:
-    """Return a copy of the group with the call options in `given` applied. `given` comes from `check_options`.
+def with_call_options(task: TaskSpec, given: Mapping[str, Any], directory: str | None) -> TaskSpec:
+    """Return a copy of the task spec with the call options in `given` applied. `given` comes from `check_options`.
 
     Args:
         directory: Absolute path to which relative paths refer; None if the job comes from another machine.
@@ -573,22 +573,22 @@ def with_call_options(group: GroupSpec, given: Mapping[str, Any], directory: str
         InvalidArgument: `packages` is invalid.
     """
     if "limit" in given or "concurrency" in given:
-        group = with_limits(group, given)
-    fields = {field: parsed(given, name) for name, field in GROUP_FIELDS.items() if name in given}
+        task = with_limits(task, given)
+    fields = {field: parsed(given, name) for name, field in TASK_FIELDS.items() if name in given}
     if not _RETRY.isdisjoint(given):
-        fields["retry"] = retry_policy(given).with_defaults(group.retry)
+        fields["retry"] = retry_policy(given).with_defaults(task.retry)
     if not given.keys().isdisjoint((*_AMOUNTS, "resources")):
-        fields["resources"] = _resources(group, given)
+        fields["resources"] = _resources(task, given)
     if "packages" in given:
         fields["packages"] = parse_packages(given["packages"], directory)
     if "working_dir" in given or "inputs" in given:
-        fields["files"] = _files(group.files, given, directory)
+        fields["files"] = _files(task.files, given, directory)
     if "outputs" in given:
         fields["directory"] = ""
-    if isinstance(group.work, Python) and group.work.options is not None:
-        names = {*group.work.options, *(CALL_KINDS.keys() & given)}
-        fields["work"] = replace(group.work, options=tuple(sorted(names)))
-    return with_selector(replace(group, **fields))
+    if isinstance(task.work, Python) and task.work.options is not None:
+        names = {*task.work.options, *(CALL_KINDS.keys() & given)}
+        fields["work"] = replace(task.work, options=tuple(sorted(names)))
+    return with_selector(replace(task, **fields))
 
 
 def retry_policy(given: Mapping[str, Any]) -> RetryPolicy:
@@ -604,8 +604,8 @@ def retry_policy(given: Mapping[str, Any]) -> RetryPolicy:
     return RetryPolicy(**fields)
 
 
-def _resources(group: GroupSpec, given: Mapping[str, Any]) -> dict[str, int]:
-    amounts = dict(group.resources)
+def _resources(task: TaskSpec, given: Mapping[str, Any]) -> dict[str, int]:
+    amounts = dict(task.resources)
     if "resources" in given:
         amounts |= parsed(given, "resources")
     amounts |= {name: parsed(given, name) for name in _AMOUNTS if name in given}

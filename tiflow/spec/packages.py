@@ -1,13 +1,13 @@
-"""Validates the packages of a group, and the files that list them."""
+"""Validates the packages of a task, and the files that list them."""
 
 import re
 
 from tiflow.errors import redact
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.model import Blob, GroupSpec, Packages
+from tiflow.spec.model import Blob, Packages, TaskSpec
 from tiflow.spec.rules import check_fields
 
-#: The blob of a group is a msgpack map of files. INDEX has the URL of the default index that SETTINGS name
+#: The blob of a task spec is a msgpack map of files. INDEX has the URL of the default index that SETTINGS name
 REQUIREMENTS, CONSTRAINTS, SETTINGS, INDEX = "requirements.txt", "constraints.txt", "uv.toml", "index"
 PYTHONS = "requires-python"  #: the file that holds the project's `requires-python` value
 #: the directory with the local projects (`client.local_projects`), their files, and the module that builds them
@@ -24,9 +24,9 @@ BUILDING = "builds the environment"  #: what an executor does; see `exec.prepare
 _DESCRIBED_CHARS_MAX = 120
 
 
-def files_of(group: GroupSpec) -> Blob | None:
+def files_of(task: TaskSpec) -> Blob | None:
     """Return the blob with the content of `packages.file`; None if the client has not sent one."""
-    return next((one.blob for one in group.attachments if one.role == "packages"), None)
+    return next((one.blob for one in task.attachments if one.role == "packages"), None)
 
 
 def describe(packages: Packages) -> str:
@@ -37,8 +37,8 @@ def describe(packages: Packages) -> str:
     return f"{text[:_DESCRIBED_CHARS_MAX]}…"
 
 
-def check_packages(group: GroupSpec, packages: Packages) -> None:
-    """Raise InvalidField unless the packages of a group are valid."""
+def check_packages(task: TaskSpec, packages: Packages) -> None:
+    """Raise InvalidField unless the packages of a task are valid."""
     key = "packages"
     check_fields(packages, f"{key}.")
     if sum(map(bool, (packages.requirements, packages.file, packages.prebuilt))) > 1:
@@ -55,7 +55,7 @@ def check_packages(group: GroupSpec, packages: Packages) -> None:
         raise InvalidField(key, "must be a path without a colon", packages.prebuilt)
 
 
-def check_sent(group: GroupSpec) -> None:
-    """Raise InvalidField if a group still refers to a file on the client."""
-    if group.packages is not None and group.packages.file and files_of(group) is None:
-        raise InvalidField("packages", "must be read by the client; list the packages instead", group.packages.file)
+def check_sent(task: TaskSpec) -> None:
+    """Raise InvalidField if a task spec still refers to a file on the client."""
+    if task.packages is not None and task.packages.file and files_of(task) is None:
+        raise InvalidField("packages", "must be read by the client; list the packages instead", task.packages.file)

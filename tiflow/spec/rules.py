@@ -103,7 +103,7 @@ class _Text(Rule, frozen=True):
 ID_CHARS = r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}"
 ID_WORDS = "1 to 128 letters, digits, '.', '_' or '-', beginning with a letter or digit"
 _is_id = re.compile(ID_CHARS).fullmatch
-Id: TypeAlias = Annotated[str, _Id()]  #: name of a group, executor, project, label or resource
+Id: TypeAlias = Annotated[str, _Id()]  #: name of a task spec, executor, project, label or resource
 OptionalId: TypeAlias = Annotated[str, _Id(or_empty=True)]
 
 

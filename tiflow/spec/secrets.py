@@ -20,7 +20,7 @@ def project_of(name: str) -> str:
 
 
 def check_secrets(secrets: Mapping[str, str], env: Mapping[str, str], key: str) -> None:
-    """Raise InvalidField unless the secrets of a group are valid."""
+    """Raise InvalidField unless the secrets of a task are valid."""
     for variable, source in secrets.items():
         if not _is_variable(variable) or variable in env:
             reason = "must be the name of a variable, not in env, and not TIFLOW_… other than TIFLOW_TOKEN"

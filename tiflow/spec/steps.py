@@ -11,7 +11,7 @@ from msgspec import Meta, Struct
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.keys import derive_key
-from tiflow.spec.model import KEPT_TEXT_CHARS_MAX, TEXT_CHARS_MAX, Blob, GroupSpec, JobSpec, Millis, ScheduledTime
+from tiflow.spec.model import KEPT_TEXT_CHARS_MAX, TEXT_CHARS_MAX, Blob, JobSpec, Millis, ScheduledTime, TaskSpec
 from tiflow.spec.record import Record
 
 CALL: Final = "call"
@@ -255,7 +255,7 @@ class RemoteStep(Record, frozen=True):
     """A call that runs in another process."""
 
     spec: StepSpec
-    group: Annotated[int, Meta(ge=0)]  #: the position of its function and options in `StepRequest.groups`
+    task_spec: Annotated[int, Meta(ge=0)]  #: the position of its function and options in `StepRequest.task_specs`
     item: bytes  #: a block with its only item: a `python.workflows.Arguments`, or the item of a command
     blob: Blob | None = None  #: holds the arguments if they are large
     keys: dict[str, str] = {}  #: the keys of its limits, by the name of the parameter
@@ -275,7 +275,7 @@ class StepRequest(Record, frozen=True):
     after: Annotated[int, Meta(ge=0)] = 0
     finished: Annotated[tuple[FinishedStep, ...], Meta(max_length=2)] = ()
     calls: Annotated[tuple[RemoteStep, ...], Meta(max_length=BEGIN_MAX)] = ()
-    groups: Annotated[tuple[GroupSpec, ...], Meta(max_length=BEGIN_MAX)] = ()  #: without tasks and code
+    task_specs: Annotated[tuple[TaskSpec, ...], Meta(max_length=BEGIN_MAX)] = ()  #: without tasks and code
     begin: StepSpec | None = None  #: a step of any other kind than a call
     child: JobSpec | None = None  #: the job that `begin` starts
     awaits: Annotated[int, Meta(ge=ANY, le=1 << 32)] = 0  #: a step whose end the reply must include; 0 for none

@@ -4,7 +4,7 @@ The rules for single fields are in their annotations (`rules`). This module chec
 """
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
@@ -22,22 +22,23 @@ from tiflow.spec.model import (
     DEFAULT_PROJECT,
     DEVICE,
     DEVICE_VARIABLES,
-    GROUP_FIELDS,
     LABEL_CHARS_MAX,
     MASTER_GROUP,
+    NO_TASK,
     RESOURCES_MAX,
     SPEC_BYTES_MAX,
     STDLIB,
     TASK_FAILED,
+    TASK_FIELDS,
     TASKS_PER_JOB_MAX,
     CallDetails,
     Command,
     Files,
-    GroupSpec,
     JobSpec,
     Python,
     RetryPolicy,
     Selector,
+    TaskSpec,
     encoded_bytes,
 )
 from tiflow.spec.packages import check_packages
@@ -51,16 +52,16 @@ PATH_CHARS_MAX = 4_096
 _COUNT = Between(0, TASKS_PER_JOB_MAX)
 
 
-def check_job(spec: JobSpec, check: Callable[[GroupSpec], None] | None = None) -> int:
+def check_job(spec: JobSpec, check: Callable[[TaskSpec], None] | None = None) -> int:
     """Check a job with its follow-ups, and return the size of its encoding in bytes.
 
     Args:
-        check: Checks the job's own group instead of `check_group`.
+        check: Checks the job's own task spec instead of `check_task_spec`.
 
     Raises:
         InvalidField: The job cannot run. The message names the field, its value and the remedy.
     """
-    _check_one(spec, check or check_group)
+    _check_one(spec, check or check_task_spec)
     _check_follow_ups(spec, 1)
     return check_size(spec)
 
@@ -76,7 +77,7 @@ def _check_follow_ups(spec: JobSpec, depth: int) -> None:
 
 
 def _check_follow_up(spec: JobSpec, project: str) -> None:
-    _check_one(replace(spec, id="generated"), check_group)
+    _check_one(replace(spec, id="generated"), check_task_spec)
     if spec.id:
         raise InvalidField("id", "is derived from the id of the job that it follows; remove it", spec.id)
     if spec.project not in (DEFAULT_PROJECT, project):
@@ -85,27 +86,27 @@ def _check_follow_up(spec: JobSpec, project: str) -> None:
         raise InvalidField("unique", "does not apply to a follow-up, which starts once; remove it", spec.unique)
     if spec.client_ttl_ms or spec.has_submitted_calls:
         raise InvalidField("open", "submitted calls cannot follow a job, because they need a client")
-    for group in spec.groups:
-        if group.items_from:
-            reason = 'cannot be read when a job has ended; use the command ["tiflow", "job", "run", "FILE"] instead'
-            raise InvalidField("items_glob" if group.items_glob else "items_file", reason)
+    task = spec.task
+    if task.items_from:
+        reason = 'cannot be read when a job has ended; use the command ["tiflow", "job", "run", "FILE"] instead'
+        raise InvalidField("items_glob" if task.items_glob else "items_file", reason)
 
 
 def check_job_fields(spec: JobSpec) -> None:
-    """Check the fields of a job, without its group and its follow-ups."""
+    """Check the fields of a job, without its task spec and its follow-ups."""
     check_fields(spec)
     for key, value in spec.labels.items():
         check_id("labels", key)
         Length(0, LABEL_CHARS_MAX).check(f"labels.{key}", value)
 
 
-def _check_one(spec: JobSpec, check: Callable[[GroupSpec], None]) -> None:
+def _check_one(spec: JobSpec, check: Callable[[TaskSpec], None]) -> None:
     check_job_fields(spec)
-    if not spec.groups and not spec.open:
+    if spec.task != NO_TASK:
+        check_regex_count(spec.task)
+        check(spec.task)
+    elif not spec.open:
         raise InvalidField("tasks", "are missing; a job needs a command or a function")
-    check_regex_count(spec.groups)
-    for group in spec.groups:
-        check(group)
     if spec.call is not None:
         _check_call(spec, spec.call)
     if spec.delay_ms and spec.start_at_ms:
@@ -118,14 +119,12 @@ def _check_one(spec: JobSpec, check: Callable[[GroupSpec], None]) -> None:
 def _check_call(spec: JobSpec, call: CallDetails) -> None:
     """Check the caller's options on their own, because they apply to every later version of the function."""
     check_fields(call)
-    if len(spec.groups) != 1:
-        raise InvalidField("groups", f"a call by name must have a single group, got {len(spec.groups)}")
-    (group,) = spec.groups
+    task = spec.task
     for path in call.explicit:
         if not _is_callers_field(path):
             raise InvalidField("explicit", "is not a field that the caller of a function can set", path)
     for keys in call.keys:
-        if len(keys) not in (0, 1, group.count):
+        if len(keys) not in (0, 1, task.count):
             raise InvalidField("keys", "each argument must have no key, one key, or a key for each task")
         check_keys(keys, "keys")
     if call.overrides is None:
@@ -135,14 +134,14 @@ def _check_call(spec: JobSpec, call: CallDetails) -> None:
             raise InvalidField("limit.name", "is missing; give the limit a name")
         if use.keys:
             raise InvalidField("limit", "gets its keys from the arguments of the call; remove them", use.limit.name)
-    check_group(with_any_keys(replace(call.overrides, name=group.name, work=group.work)))
-    check_regex_count((call.overrides,))
+    check_task_spec(with_any_keys(replace(call.overrides, name=task.name, work=task.work)))
+    check_regex_count(call.overrides)
 
 
-def with_any_keys(group: GroupSpec) -> GroupSpec:
-    """Return a group with placeholder keys for its limits. The real keys depend on the arguments of each call."""
-    uses = (replace(use, keys=use.keys or ("key",)) if use.limit.key else use for use in group.limits)
-    return replace(group, limits=tuple(uses))
+def with_any_keys(task: TaskSpec) -> TaskSpec:
+    """Return a task spec with placeholder keys for its limits. The real keys depend on the arguments of each call."""
+    uses = (replace(use, keys=use.keys or ("key",)) if use.limit.key else use for use in task.limits)
+    return replace(task, limits=tuple(uses))
 
 
 def _is_callers_field(path: str) -> bool:
@@ -154,7 +153,7 @@ def _is_callers_field(path: str) -> bool:
         return True
     if field == "image":  # it belongs to the code
         return False
-    return path in (*GROUP_FIELDS.values(), "limits", "on_failure", "on_success")
+    return path in (*TASK_FIELDS.values(), "limits", "on_failure", "on_success")
 
 
 def check_starts_at_once(spec: JobSpec, place: str, remedy: str) -> None:
@@ -165,15 +164,15 @@ def check_starts_at_once(spec: JobSpec, place: str, remedy: str) -> None:
         raise InvalidField("unique", f"does not apply to {place}; {remedy}", spec.unique)
 
 
-def check_regex_count(groups: Sequence[GroupSpec]) -> None:
-    """Raise InvalidField if the groups have too many regular expressions."""
-    count = len({tuple(one.values) for group in groups for one in group.selectors if one.op == "regex"})
+def check_regex_count(task: TaskSpec) -> None:
+    """Raise InvalidField if the selectors have too many regular expressions."""
+    count = len({tuple(one.values) for one in task.selectors if one.op == "regex"})
     if count > REGEXES_MAX:
         reason = f"must have at most {REGEXES_MAX} different regexes, got {count}; list the values with `in` instead"
         raise InvalidField("selectors", reason)
 
 
-def check_size(spec: JobSpec | GroupSpec) -> int:
+def check_size(spec: JobSpec | TaskSpec) -> int:
     """Return the size of a spec's encoding in bytes. Raises InvalidField if it is too large or cannot be encoded."""
     try:
         size = encoded_bytes(spec)
@@ -188,64 +187,64 @@ def check_size(spec: JobSpec | GroupSpec) -> int:
     return size
 
 
-def check_group(group: GroupSpec) -> None:
-    """Check a group like `check_job`."""
-    check_fields(group)
-    check_fields(group.work)
-    check_fields(group.retry, "retry.")
-    check_fields(group.placement, "placement.")
-    check_fields(group.ulimits, "ulimits.")
-    if group.scheduled is not None:
-        check_fields(group.scheduled, "scheduled.")
-    _check_work(group)
-    check_tasks(group)
-    for selector in group.selectors:
+def check_task_spec(task: TaskSpec) -> None:
+    """Check a task spec like `check_job`."""
+    check_fields(task)
+    check_fields(task.work)
+    check_fields(task.retry, "retry.")
+    check_fields(task.placement, "placement.")
+    check_fields(task.ulimits, "ulimits.")
+    if task.scheduled is not None:
+        check_fields(task.scheduled, "scheduled.")
+    _check_work(task)
+    check_tasks(task)
+    for selector in task.selectors:
         check_selector(selector, "selectors")
-    check_resources(group.resources, "resources")
-    _check_gpu(group)
-    _check_outputs(group)
-    if group.calls_per_worker > 1:
-        _check_shared_process(group)
-    is_workflow = isinstance(group.work, Python) and group.work.durable and group.name == MASTER_GROUP
-    if group.preemptible and is_workflow:
+    check_resources(task.resources, "resources")
+    _check_gpu(task)
+    _check_outputs(task)
+    if task.calls_per_worker > 1:
+        _check_shared_process(task)
+    is_workflow = isinstance(task.work, Python) and task.work.durable and task.name == MASTER_GROUP
+    if task.preemptible and is_workflow:
         raise InvalidField("preemptible", "applies only to tasks and commands; remove it", True)
-    if group.files is not None:
-        check_files(group)
-    if group.secrets:
-        check_secrets(group.secrets, group.env, "secrets")
-    if group.packages is not None:
-        check_packages(group, group.packages)
-    if group.image:
-        check_image(group)
-    _check_retry_on(group, "retry_on")
+    if task.files is not None:
+        check_files(task)
+    if task.secrets:
+        check_secrets(task.secrets, task.env, "secrets")
+    if task.packages is not None:
+        check_packages(task, task.packages)
+    if task.image:
+        check_image(task)
+    _check_retry_on(task, "retry_on")
 
 
-def check_tasks(group: GroupSpec) -> None:
-    """Check what differs between groups with the same code and options: the count, the items, and their keys."""
-    _COUNT.check("count", group.count)
-    _check_items(group)
-    if group.attachments:
-        _check_attachments(group, "attachments")
-    if group.gang:
-        check_gang(group)
-    if group.limits:
-        _check_limits(group)
+def check_tasks(task: TaskSpec) -> None:
+    """Check what differs between task specs with the same code and options: the count, the items, and their keys."""
+    _COUNT.check("count", task.count)
+    _check_items(task)
+    if task.attachments:
+        _check_attachments(task, "attachments")
+    if task.gang:
+        check_gang(task)
+    if task.limits:
+        _check_limits(task)
 
 
-def _check_limits(group: GroupSpec) -> None:
-    if group.items_from and any(use.limit.key and len(use.keys) != 1 for use in group.limits):
+def _check_limits(task: TaskSpec) -> None:
+    if task.items_from and any(use.limit.key and len(use.keys) != 1 for use in task.limits):
         reason = "cannot have a key per item if a schedule reads the items at each run; list the items in the job"
         raise InvalidField("limit", reason)
-    check_uses(group.limits, group.count)
+    check_uses(task.limits, task.count)
 
 
-def _check_work(group: GroupSpec) -> None:
-    work = group.work
-    for name in group.env:
+def _check_work(task: TaskSpec) -> None:
+    work = task.work
+    for name in task.env:
         if not name or "=" in name:
             raise InvalidField("env", "is not a valid name of an environment variable", name)
-    if group.setup and (len(group.setup) > FUNCTION_CHARS_MAX or not _is_function(group.setup)):
-        raise InvalidField("setup", 'must be MODULE:FUNCTION, for example "django:setup"', group.setup)
+    if task.setup and (len(task.setup) > FUNCTION_CHARS_MAX or not _is_function(task.setup)):
+        raise InvalidField("setup", 'must be MODULE:FUNCTION, for example "django:setup"', task.setup)
     if isinstance(work, Python):
         check_fields(work.program, "program.")
     if work.reader:
@@ -266,25 +265,25 @@ def _check_work(group: GroupSpec) -> None:
 _is_function = re.compile(r"{0}(\.{0})*:{0}(\.{0})*".format(r"[^\W\d]\w*")).fullmatch
 
 
-def _check_items(group: GroupSpec) -> None:
-    if group.items_from:
-        if group.count or (group.items_glob and group.items_file):
+def _check_items(task: TaskSpec) -> None:
+    if task.items_from:
+        if task.count or (task.items_glob and task.items_file):
             raise InvalidField("items_glob", "only one of items_glob, items_file and count can be set")
-        if not group.items_from.startswith(("/", STDLIB)):
-            raise InvalidField("items_glob", "must be an absolute path on the executors", group.items_from)
-    if group.items:
-        check_items(group.items, "items")
-        if isinstance(group.work, Command):
-            check_texts(group.items, "items")
-        count = items_count(group.items)
-        if count != group.count:
-            raise InvalidField("count", f"differs from the number of items, {count}", group.count)
+        if not task.items_from.startswith(("/", STDLIB)):
+            raise InvalidField("items_glob", "must be an absolute path on the executors", task.items_from)
+    if task.items:
+        check_items(task.items, "items")
+        if isinstance(task.work, Command):
+            check_texts(task.items, "items")
+        count = items_count(task.items)
+        if count != task.count:
+            raise InvalidField("count", f"differs from the number of items, {count}", task.count)
 
 
-def _check_attachments(group: GroupSpec, key: str) -> None:
-    Length(0, ATTACHMENTS_MAX).check(key, group.attachments)
+def _check_attachments(task: TaskSpec, key: str) -> None:
+    Length(0, ATTACHMENTS_MAX).check(key, task.attachments)
     listed = 0  # tasks whose items are in the pages so far
-    for one in group.attachments:
+    for one in task.attachments:
         check_fields(one, f"{key}.")
         if one.role == "items":
             if one.start != listed or not 0 < one.stop - one.start <= 2 * PAGE_ITEMS:
@@ -292,7 +291,7 @@ def _check_attachments(group: GroupSpec, key: str) -> None:
             if one.blob.size_bytes > PAGE_BYTES_MAX:
                 raise InvalidField(key, f"a page must have at most {PAGE_BYTES_MAX} bytes; use smaller items")
             listed = one.stop
-    if listed and (listed != group.count or group.items or not isinstance(group.work, Command | Python)):
+    if listed and (listed != task.count or task.items or not isinstance(task.work, Command | Python)):
         raise InvalidField(key, "pages must have the items of all tasks, of a command or a function")
 
 
@@ -322,50 +321,50 @@ def check_resources(resources: Mapping[str, int], key: str) -> None:
         Between(1, AMOUNT_MAX).check(f"{key}.{name}", amount)
 
 
-def _check_gpu(group: GroupSpec) -> None:
-    """Raise InvalidField if no devices can satisfy a group's `gpu` amount, or if the group selects devices itself."""
-    amount = group.resources.get("gpu", 0)
+def _check_gpu(task: TaskSpec) -> None:
+    """Raise InvalidField if no devices can satisfy a task's `gpu` amount, or if the task selects devices itself."""
+    amount = task.resources.get("gpu", 0)
     if amount > DEVICE and amount % DEVICE:
         reason = "must be a whole number of devices, or a part of one device such as 0.25"
         raise InvalidField("gpu", reason, amount / DEVICE)
     # the fractions may fit in total, yet on no single device until other members have ended
-    if group.gang and amount % DEVICE:
+    if task.gang and amount % DEVICE:
         raise InvalidField("gpu", "must be a whole number of devices in a gang", amount / DEVICE)
     # a task may pass on its whole environment, and the executor then replaces the variables that describe that task
-    is_copy = "TIFLOW_JOB_ID" in group.env
+    is_copy = "TIFLOW_JOB_ID" in task.env
     reason = "is set by the executor; remove it, and request devices with the option gpu"
     for name in DEVICE_VARIABLES:
-        if name in group.secrets:
+        if name in task.secrets:
             raise InvalidField(f"secrets.{name}", reason)
-        if name in group.env and not is_copy and (amount or group.env[name]):
-            raise InvalidField(f"env.{name}", reason, group.env[name])
+        if name in task.env and not is_copy and (amount or task.env[name]):
+            raise InvalidField(f"env.{name}", reason, task.env[name])
 
 
-def _check_shared_process(group: GroupSpec) -> None:
+def _check_shared_process(task: TaskSpec) -> None:
     """Reject the options that require each call to have its own process."""
-    key, work, files = "calls_per_worker", group.work, group.files or Files("")
+    key, work, files = "calls_per_worker", task.work, task.files or Files("")
     if not isinstance(work, Python):
-        raise InvalidField(key, "only the calls of an async def task can share a process", group.calls_per_worker)
+        raise InvalidField(key, "only the calls of an async def task can share a process", task.calls_per_worker)
     conflicts = {
-        "isolated": group.isolated,
-        "outputs": group.outputs,
+        "isolated": task.isolated,
+        "outputs": task.outputs,
         "inputs that differ between calls": any(map(placeholders.has_any, files.inputs)),
-        "placement.max_per_executor": group.placement.max_per_executor,
+        "placement.max_per_executor": task.placement.max_per_executor,
         "the initializer of an executor": work.initializer,
     }
     for name, is_set in conflicts.items():
         if is_set:
-            raise InvalidField(key, f"conflicts with {name}; remove one of them", group.calls_per_worker)
+            raise InvalidField(key, f"conflicts with {name}; remove one of them", task.calls_per_worker)
 
 
-def _check_outputs(group: GroupSpec) -> None:
-    if group.directory and not group.directory.startswith("/"):
-        raise InvalidField("directory", "must be an absolute path", group.directory)
-    if group.outputs and (group.directory or (isinstance(group.work, Command) and group.work.cwd)):
+def _check_outputs(task: TaskSpec) -> None:
+    if task.directory and not task.directory.startswith("/"):
+        raise InvalidField("directory", "must be an absolute path", task.directory)
+    if task.outputs and (task.directory or (isinstance(task.work, Command) and task.work.cwd)):
         raise InvalidField(
             "outputs", "are kept from the task's own directory, so cwd cannot be set; remove one of them"
         )
-    for pattern in group.outputs:
+    for pattern in task.outputs:
         Length(0, PATH_CHARS_MAX).check("outputs", pattern)
         if not pattern or pattern.startswith("/") or ".." in pattern.split("/"):
             raise InvalidField(
@@ -373,9 +372,9 @@ def _check_outputs(group: GroupSpec) -> None:
             )
 
 
-def check_files(group: GroupSpec) -> None:
-    """Raise InvalidField unless the work of a group can have its `files`."""
-    files, work = group.files, group.work
+def check_files(task: TaskSpec) -> None:
+    """Raise InvalidField unless the work of a task spec can have its `files`."""
+    files, work = task.files, task.work
     assert files is not None
     check_fields(files)
     base = files.base
@@ -393,7 +392,7 @@ def check_files(group: GroupSpec) -> None:
         raise InvalidField("stdin", "applies only to commands; pass the data as an item, or in inputs")
     if "\0" in files.stdin_file:
         raise InvalidField("stdin_file", "must be the name of a file", files.stdin_file)
-    if group.is_attached:
+    if task.is_attached:
         for pattern in files.inputs:
             if placeholders.has_any(pattern):
                 reason = "submitted calls have no items; list the files explicitly"
@@ -405,11 +404,11 @@ def check_files(group: GroupSpec) -> None:
             raise InvalidField("stdin", reason, files.stdin_file)
 
 
-def _check_retry_on(group: GroupSpec, key: str) -> None:
-    for entry in group.retry.retry_on:
+def _check_retry_on(task: TaskSpec, key: str) -> None:
+    for entry in task.retry.retry_on:
         if entry == TASK_FAILED:
             continue
-        if not isinstance(group.work, Command):
+        if not isinstance(task.work, Command):
             if not isinstance(entry, str) or len(entry) > FUNCTION_CHARS_MAX or not _is_exception(entry):
                 reason = "must be an exception type, for example ConnectionError; only commands have exit codes"
                 raise InvalidField(key, reason, entry)
@@ -425,10 +424,10 @@ _is_exception = re.compile(r"([\w.]+:[\w.<>]+)|[^\W\d]\w*").fullmatch
 
 
 def _check_durable(spec: JobSpec) -> None:
-    if not any(isinstance(group.work, Python) and group.work.durable for group in spec.groups):
+    if not spec.durable:
         return
-    master = spec.groups[0]
+    master = spec.task
     if (master.name, master.count, len(master.items)) != (MASTER_GROUP, 1, 1):
-        raise InvalidField("groups", f"a workflow must have a single group, {MASTER_GROUP}, with one item")
+        raise InvalidField("task", f"a workflow must have a single task, named {MASTER_GROUP}, with one item")
     if not spec.open or spec.client_ttl_ms or spec.max_failures:
         raise InvalidField("open", "must be true for a workflow, and client_ttl_ms and max_failures must be 0")

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from tiflow.base.task_variables import call_variables
 from tiflow.python import calls, running
 from tiflow.replay.data import Store
-from tiflow.spec.model import INLINE_BYTES_MAX, Blob, GroupSpec
+from tiflow.spec.model import INLINE_BYTES_MAX, Blob, TaskSpec
 from tiflow.spec.steps import Data
 
 T = TypeVar("T")
@@ -63,7 +63,7 @@ def attempt_variables(job_id: str, job_key: str, index: int, attempt: int) -> di
     }
 
 
-def as_attempt(variables: dict[str, str], group: GroupSpec, function: Callable[[], T]) -> T:
+def as_attempt(variables: dict[str, str], task: TaskSpec, function: Callable[[], T]) -> T:
     """Call a function with new context variables, as a worker process would.
 
     The function runs in the caller's thread, where it sees the test's database transaction. Another thread is used
@@ -72,7 +72,7 @@ def as_attempt(variables: dict[str, str], group: GroupSpec, function: Callable[[
 
     def attempt() -> T:
         call_variables.set(variables)
-        running.shared_call.set(_AttemptState(group))
+        running.shared_call.set(_AttemptState(task))
         with running.at_end_of_task():
             return function()
 
@@ -103,7 +103,7 @@ def _has_running_loop() -> bool:
 class _AttemptState:
     """See `running.SharedCall`."""
 
-    group: GroupSpec
+    task_spec: TaskSpec
     current: running.CurrentAttempt | None = None
     at_end: ExitStack | None = None
 

@@ -27,7 +27,7 @@ from tiflow.python.pickling.input_jobs import Placeholder
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Arguments, Function, callable_of, options_for
 from tiflow.python.signatures import check_arguments
-from tiflow.python.specs import group_spec
+from tiflow.python.specs import build_task_spec
 from tiflow.replay.digests import exact_digest
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.failures import describe
@@ -289,10 +289,10 @@ class _Runner:
 
 
 def _work_of(function: Function, spec: JobSpec) -> Work:
-    (group,) = spec.groups
+    task = spec.task
     if function.is_command:
-        return Work(command_function(function, group), group)
-    return Work(callable_of(function), group)
+        return Work(command_function(function, task), task)
+    return Work(callable_of(function), task)
 
 
 def _spec_of(function: Function, given: dict[str, Any], *, is_call: bool) -> JobSpec:
@@ -303,18 +303,18 @@ def _spec_of(function: Function, given: dict[str, Any], *, is_call: bool) -> Job
     checked: Command | Python = Python("any:function")
     if function.is_command:
         work = checked = commands.line_of(function).work()
-    spec = job_spec((group_spec("main", checked, applied),), applied, is_call=is_call)
+    spec = job_spec(build_task_spec("main", checked, applied), applied, is_call=is_call)
     submission.check(replace(spec, id=spec.id or "any"))
     # The limits are only needed to enforce the rule that a plain call must not bypass them.
     limits = parse_limits(with_own_limit(given, function).get("limit", []), "limit")
-    group = replace(spec.groups[0], work=work, limits=tuple(map(LimitUse, limits)))
+    task = replace(spec.task, work=work, limits=tuple(map(LimitUse, limits)))
     if function.is_workflow:
-        group = replace(group, name=MASTER_GROUP, work=replace(work, durable=True))
-    return replace(spec, groups=(group,), open=function.is_workflow)
+        task = replace(task, name=MASTER_GROUP, work=replace(work, durable=True))
+    return replace(spec, task=task, open=function.is_workflow)
 
 
 def _with_items(spec: JobSpec, items: Sequence[Any]) -> JobSpec:
-    return replace(spec, groups=(replace(spec.groups[0], count=len(items), items=items_encode(items)),))
+    return replace(spec, task=replace(spec.task, count=len(items), items=items_encode(items)))
 
 
 def _digest_of(pickles: Sequence[bytes], *, has_inputs: bool) -> int:

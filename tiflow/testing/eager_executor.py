@@ -36,10 +36,10 @@ from tiflow.sched.state.calls import Call, Code, Kind, Outcome
 from tiflow.sched.state.state import State
 from tiflow.spec import steps as records
 from tiflow.spec.failures import is_retried
-from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, GroupSpec, Python
+from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, Python, TaskSpec
 from tiflow.spec.steps import StepReply, StepRequest
 from tiflow.testing.eager_calls import MemoryStore, as_attempt, attempt_variables, call_function
-from tiflow.testing.eager_scheduler import EXECUTOR, Scheduler, plain_group, plain_job
+from tiflow.testing.eager_scheduler import EXECUTOR, Scheduler, plain_job, plain_task_spec
 from tiflow.testing.eager_stack import Stack
 
 
@@ -48,7 +48,7 @@ class Work:
     """What a job or a step runs. The scheduler never sees this, so a function is not pickled, and can be a mock."""
 
     function: Callable[..., Any]
-    group: GroupSpec  #: with all options, because a task can see them
+    task_spec: TaskSpec  #: with all options, because a task can see them
     arguments: Sequence[bytes] = ()  #: unless it is a workflow or a step: for each task, the pickle of (args, kwargs)
     functions: dict[Any, Callable[..., Any]] = field(default_factory=dict)  #: see `running.Attempt`
     waits: int = 0  #: how often the workflow was suspended
@@ -102,16 +102,18 @@ class Executor:
             if process is not None and process.is_outdated():
                 process.abandon()
                 process = None
-            return as_attempt(variables, work.group, partial((process or _Process(self, work)).run, call, granted))
+            return as_attempt(
+                variables, work.task_spec, partial((process or _Process(self, work)).run, call, granted)
+            )
 
         assert call.count == 1, "no run time is reported, so the scheduler grants the items of a map one by one"
         try:
             run = partial(call_function, work.function, work.arguments[index if call.kind is Kind.ITEMS else 0])
-            return self.outcome_of(as_attempt(variables, work.group, run))
+            return self.outcome_of(as_attempt(variables, work.task_spec, run))
         except KeyboardInterrupt:
             raise
         except BaseException as error:  # noqa: BLE001  whatever the user raises
-            return self.failure_of(Raised.capture(error), is_final=not _is_retried(error, work.group))
+            return self.failure_of(Raised.capture(error), is_final=not _is_retried(error, work.task_spec))
 
     def outcome_of(self, data: bytes, error: str = "") -> Outcome:
         return steps.stored(records.Outcome(self.store.keep(data, DURABLE_INLINE_BYTES_MAX), error))
@@ -120,16 +122,16 @@ class Executor:
         return replace(self.outcome_of(raised.encode(), raised.description), is_final=is_final)
 
 
-def _is_retried(error: BaseException, group: GroupSpec) -> bool:
-    retry = group.retry
-    if isinstance(group.work, Python) or not isinstance(error, TaskFailed) or not retry.retry_on:
+def _is_retried(error: BaseException, task: TaskSpec) -> bool:
+    retry = task.retry
+    if isinstance(task.work, Python) or not isinstance(error, TaskFailed) or not retry.retry_on:
         return is_retried(error, retry)
     return error.exit_code in retry.retry_on or (error.exit_code <= 0 and retry.retries_crashes)
 
 
-def command_function(task: Any, group: GroupSpec) -> Callable[..., Any]:
+def command_function(task: Any, task_spec: TaskSpec) -> Callable[..., Any]:
     """Return `Work.function` for the task of a command."""
-    return replacement_of(task) or partial(line_of(task), env=group.env)
+    return replacement_of(task) or partial(line_of(task), env=task_spec.env)
 
 
 class _Process:
@@ -176,7 +178,7 @@ class _Process:
             job_key = key_of(state, location_of(state, call).job)
             (item,) = msgpack.decode(payloads.arguments_of(state, call).items[0], type=list[Arguments])
         project = call.request.project
-        attempt = Attempt(work.group, call.attempt, call.failures, job_key, 0, project, functions=work.functions)
+        attempt = Attempt(work.task_spec, call.attempt, call.failures, job_key, 0, project, functions=work.functions)
         if self._stack is not None:
             attempt = attempt._replace(call=self._stack.call)
         try:
@@ -227,7 +229,7 @@ class _Process:
     def _take_steps(self, request: StepRequest) -> Steps:
         """Commit a request. Its calls are granted only when the function waits, so it can still cancel them."""
         child = request.child and plain_job(request.child)
-        plain = replace(request, groups=tuple(map(plain_group, request.groups)), child=child, linger_ms=0)
+        plain = replace(request, task_specs=tuple(map(plain_task_spec, request.task_specs)), child=child, linger_ms=0)
         with self._scheduler.lock:
             admitted = step_requests.admit(self._scheduler.state, self._call, plain)
             if admitted.has_changes or request.awaits:
@@ -238,22 +240,22 @@ class _Process:
 
     def _note_work(self, state: State, request: StepRequest) -> None:
         """Tell the executor what the new calls of a request run."""
-        begun = [(one.spec, replace(request.groups[one.group], items=(one.item,))) for one in request.calls]
+        begun = [(one.spec, replace(request.task_specs[one.task_spec], items=(one.item,))) for one in request.calls]
         if request.begin is not None and request.child is not None:
-            begun.append((request.begin, request.child.groups[0]))
-        for spec, group in begun:
+            begun.append((request.begin, request.child.task))
+        for spec, task in begun:
             row = state.steps.get((self._call.uid, spec.number))
             if row is None or row.call in self._executor.work:
                 continue
-            if not isinstance(group.work, Python):
-                args = [item for block in group.items for item in msgpack.decode(block) if item is not None]
-                function = command_function(self._work.functions[group.work], group)
-                self._executor.work[row.call] = Work(function, group, [pickle.dumps((args, {}))])
+            if not isinstance(task.work, Python):
+                args = [item for block in task.items for item in msgpack.decode(block) if item is not None]
+                function = command_function(self._work.functions[task.work], task)
+                self._executor.work[row.call] = Work(function, task, [pickle.dumps((args, {}))])
                 continue
-            work = Work(self._work.functions[group.work.function, group.work.functions], group)
-            if not group.work.durable:
-                (item,) = msgpack.decode(group.items[0])
-                pickled = next((one.blob for one in group.attachments if one.stop), call_parts(item.data)[2])
+            work = Work(self._work.functions[task.work.function, task.work.functions], task)
+            if not task.work.durable:
+                (item,) = msgpack.decode(task.items[0])
+                pickled = next((one.blob for one in task.attachments if one.stop), call_parts(item.data)[2])
                 work.arguments = [self._executor.store.read(pickled)]
             self._executor.work[row.call] = work
 

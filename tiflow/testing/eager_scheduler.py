@@ -18,7 +18,7 @@ from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import Bounds, Executor
 from tiflow.sched.state.index import Timer
 from tiflow.sched.state.state import Clock
-from tiflow.spec.model import DAY_MS, GroupSpec, JobSpec, Millis, Python, RetryPolicy
+from tiflow.spec.model import DAY_MS, JobSpec, Millis, Python, RetryPolicy, TaskSpec
 
 EXECUTOR = "eager"
 UNLIMITED_ATTEMPTS_MAX = 1_000  #: with unlimited retries, a call that always fails must not hang the test
@@ -95,30 +95,30 @@ class Scheduler:
         return list(due_at_ms.values())
 
 
-def plain_group(group: GroupSpec, function: Callable[..., Any] | None = None) -> GroupSpec:
-    """Return a group without the options that need machines, files or time, which have no effect in eager mode.
+def plain_task_spec(task: TaskSpec, function: Callable[..., Any] | None = None) -> TaskSpec:
+    """Return a task spec without the options that need machines, files or time, which have no effect in eager mode.
 
     With `function`, the template differs for each function, even if two functions have the same name.
     """
-    work = group.work
+    work = task.work
     if isinstance(work, Python):
         work = Python(work.function, functions=(b"%d" % id(function),), durable=work.durable)
-    attempts = UNLIMITED_ATTEMPTS_MAX if group.retry.attempts == 0 else group.retry.attempts
-    return GroupSpec(
-        group.name,
+    attempts = UNLIMITED_ATTEMPTS_MAX if task.retry.attempts == 0 else task.retry.attempts
+    return TaskSpec(
+        task.name,
         work,
-        group.count,
-        group.items,
-        retry=RetryPolicy(attempts, 0, 1, 0, group.retry.retry_on),
-        grace_ms=group.grace_ms,
-        attachments=tuple(attachment for attachment in group.attachments if attachment.stop),
-        show_values=group.show_values,
+        task.count,
+        task.items,
+        retry=RetryPolicy(attempts, 0, 1, 0, task.retry.retry_on),
+        grace_ms=task.grace_ms,
+        attachments=tuple(attachment for attachment in task.attachments if attachment.stop),
+        show_values=task.show_values,
     )
 
 
 def plain_job(spec: JobSpec, function: Callable[..., Any] | None = None) -> JobSpec:
-    """Like `plain_group`, for a job."""
-    groups = (plain_group(spec.groups[0], function),)
+    """Like `plain_task_spec`, for a job."""
+    task = plain_task_spec(spec.task, function)
     return replace(
-        spec, groups=groups, job_timeout_ms=0, queue_timeout_ms=0, keep_ms=None, on_failure=None, on_success=None
+        spec, task=task, job_timeout_ms=0, queue_timeout_ms=0, keep_ms=None, on_failure=None, on_success=None
     )

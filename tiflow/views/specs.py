@@ -16,9 +16,9 @@ def shown_spec(spec: JobSpec) -> dict[str, Any]:
 def _name_tasks(job: Any) -> None:
     if not isinstance(job, dict):  # there is no follow-up, or it is masked because it is nested too deeply
         return
-    groups = job.pop("groups")
-    if isinstance(groups, list) and groups and isinstance(groups[0], dict):
+    task = job.pop("task")
+    if isinstance(task, dict):
         # masters do not send the items, and [] would suggest that there are none
-        job["tasks"] = {key: value for key, value in groups[0].items() if key not in ("name", "items")}
+        job["tasks"] = {key: value for key, value in task.items() if key not in ("name", "items")}
     _name_tasks(job["on_failure"])
     _name_tasks(job["on_success"])

@@ -104,12 +104,11 @@ def job_view(info: JobInfo) -> Job:
         more["spec"] = shown_spec(info.spec)
         if info.function == FAKE_FUNCTION:
             more["config"] = info.labels.get(CONFIG_LABEL, "").encode()
-        for group in info.spec.groups[:1]:
-            more["selectors"] = tuple(
-                EngineSelector(label=one.key, target=one.values[0], op=one.op.title())  # type: ignore[arg-type]
-                for one in group.selectors
-                if one.op in ("eq", "neq", "regex")
-            )
+        more["selectors"] = tuple(
+            EngineSelector(label=one.key, target=one.values[0], op=one.op.title())  # type: ignore[arg-type]
+            for one in info.spec.task.selectors
+            if one.op in ("eq", "neq", "regex")
+        )
     return Job(**asdict(info) | more)
 
 
@@ -145,7 +144,7 @@ def spec_of(job: EngineJob) -> JobSpec:
         raise InvalidArgument(f"config: must be JSON or TOML in base64 ({error})") from None
     spec = parse_job(_fake_job(config) | {"project": job.project}, "body", None, job.id)
     selectors = tuple(Selector(one.label, one.op.lower(), (one.target,)) for one in job.selectors)
-    return replace(spec, groups=(replace(spec.groups[0], selectors=(*selectors, *spec.groups[0].selectors)),))
+    return replace(spec, task=replace(spec.task, selectors=(*selectors, *spec.task.selectors)))
 
 
 def _fake_job(theirs: dict[str, Any]) -> dict[str, Any]:

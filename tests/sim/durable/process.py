@@ -16,7 +16,7 @@ from tiflow.replay import entry
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.calls import Seat
 from tiflow.spec.failures import CannotRun
-from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, MASTER_GROUP, GroupSpec
+from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, MASTER_GROUP, TaskSpec
 
 if TYPE_CHECKING:
     from tests.sim.durable.model import Model
@@ -32,7 +32,7 @@ class Process:
     current: ClassVar["Process"]
 
     def __init__(self, model: "Model", calls: StepCalls, seat: Seat, assignment: pb.Assignment) -> None:
-        spec = msgpack.decode(assignment.group, type=GroupSpec)
+        spec = msgpack.decode(assignment.group, type=TaskSpec)
         self.model, self.seat, self.assignment = model, seat, assignment
         self.uid, self.fence, self.is_function = assignment.job_uid, assignment.placement, spec.name == MASTER_GROUP
         self.stopped, self.unwinds, self.is_leaving = False, True, False

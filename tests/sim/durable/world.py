@@ -45,7 +45,7 @@ from tiflow.sched.state.state import State
 from tiflow.sched.transaction import Reply
 from tiflow.spec import model
 from tiflow.spec.limits import LimitUse
-from tiflow.spec.model import DAY_MS, MASTER_GROUP, Blob, GroupSpec, JobSpec, Python
+from tiflow.spec.model import DAY_MS, MASTER_GROUP, Blob, JobSpec, Python, TaskSpec
 
 EXECUTORS = ("e1", "e2")
 SETTLE_EVENTS_MAX = 50_000
@@ -224,8 +224,8 @@ class World:
 
     def start_process(self, call: Call) -> None:
         self.model.check_start(call.lease.fence)
-        assignment, group = assignment_of(self.state, call)
-        assignment.group = group.data
+        assignment, task = assignment_of(self.state, call)
+        assignment.group = task.data
         self.processes.append(Process(self.model, self.calls[call.lease.seat.executor], call.lease.seat, assignment))
 
     def enqueue(self, action: Action, *, is_urgent: bool = True) -> asyncio.Future[Any]:
@@ -326,12 +326,12 @@ class World:
     # ---- clients
 
     def submit(self, id: str, program: list[Any], limits: tuple[LimitUse, ...] = ()) -> None:
-        parent = Attempt(GroupSpec(MASTER_GROUP, Python("", durable=True)), 1, 0, "", 0)
+        parent = Attempt(TaskSpec(MASTER_GROUP, Python("", durable=True)), 1, 0, "", 0)
         spec = specs.child(parent, programs.interpret, Arguments([program]), id)
-        spec = replace(spec, groups=(replace(spec.groups[0], limits=limits),))
+        spec = replace(spec, task=replace(spec.task, limits=limits))
         if self.deployed:
-            work = replace(spec.groups[0].work, deployed=self.deployed)
-            spec = replace(spec, groups=(replace(spec.groups[0], work=work),), call=model.CallDetails(1))
+            work = replace(spec.task.work, deployed=self.deployed)
+            spec = replace(spec, task=replace(spec.task, work=work), call=model.CallDetails(1))
         self.submissions[id] = Submission(spec, f"token of {id}")
         self.send_submission(id)
 

@@ -9,7 +9,7 @@ from tests.sim.raft.ledger import Violation
 from tiflow.errors import Internal, TiflowError
 from tiflow.master.work import admission
 from tiflow.sched.actions import archive, jobs, retries
-from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.spec.model import Command, JobSpec, TaskSpec
 
 UNFINISHED_MAX = 3  # with few, requests concern the same jobs
 PROGRAMS = ("true", "false", "sync")  # jobs with the same program share their code
@@ -62,7 +62,7 @@ class StorageClients(Clients):
 
     async def _start(self, master, _, id="", program="true"):
         name = f"job-{next(self._numbers)}"
-        admitted = admission.admit(JobSpec(id or name, (GroupSpec("main", Command((program,))),)), "")
+        admitted = admission.admit(JobSpec(id or name, TaskSpec("main", Command((program,)))), "")
         await master.proposer.propose(admission.start, admitted, jobs.Token(name, 1, master.proposer.now_ms()))
 
     async def _cancel(self, master, _, id):

@@ -17,7 +17,7 @@ from tests.support.cluster import Cluster
 from tests.support.linearizability import Operation, Step, find_anomaly, picture
 from tests.system.chaos.patience import KEEP_S, cancel_and_delete, patiently
 from tiflow.errors import AlreadyExists, NotFound, TiflowError
-from tiflow.spec.model import Command, GroupSpec, JobSpec, Selector
+from tiflow.spec.model import Command, JobSpec, Selector, TaskSpec
 
 CLIENTS = 3
 KEY_S = 2.5  #: all clients use one job for this time, then the next, so that a key has less than 100 operations
@@ -120,9 +120,9 @@ def a_job(_: Sequence[Operation]) -> tuple[Hashable, Step]:
 
 
 def _submit(client: tiflow.Client, key: str, name: str) -> str:
-    group = GroupSpec(name="main", work=Command(("true",)), selectors=NOWHERE)
+    task = TaskSpec(name="main", work=Command(("true",)), selectors=NOWHERE)
     try:
-        client.start(JobSpec(id=key, groups=(group,), labels={"by": name}, keep_ms=KEEP_S * 1_000))
+        client.start(JobSpec(id=key, task=task, labels={"by": name}, keep_ms=KEEP_S * 1_000))
     except AlreadyExists:
         return "exists"
     return "done"

@@ -5,11 +5,11 @@ import pytest
 from tests.support.cluster import Cluster, eventually
 from tiflow.errors import Unauthenticated
 from tiflow.rpc.duplex import Duplex
-from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.spec.model import Command, JobSpec, TaskSpec
 
 pytestmark = pytest.mark.tier(2)
 
-GROUP = GroupSpec("main", Command(("true",)))
+TASK = TaskSpec("main", Command(("true",)))
 LOG_FAILED_READS = """
 import sys
 from tiflow.master.server.duplex import DuplexServer
@@ -30,12 +30,12 @@ def test_a_revoked_token_is_refused_in_a_stream_that_it_has_opened(monkeypatch: 
     with Cluster(masters=1, executors=0) as cluster:
         token = cluster.cli("token", "create", "leaver", "--role", "submitter", check=True).stdout.strip()
         admin, client = cluster.client(), cluster.client(token=token)
-        client.start(JobSpec("first", (GROUP,)))
+        client.start(JobSpec("first", TASK))
         admin.tokens.revoke(token)
 
         monkeypatch.setattr(Duplex, "is_reusable", lambda _: True)  # the master may be about to end the stream
         with pytest.raises(Unauthenticated, match="was revoked"):
-            client.start(JobSpec("second", (GROUP,)))
+            client.start(JobSpec("second", TASK))
         assert [job.id for job in admin.jobs()] == ["first"]
 
 
@@ -43,10 +43,10 @@ def test_an_idle_stream_ends_quietly_and_without_canceling_its_read():
     """grpcio never frees the memory of a canceled read."""
     with Cluster(masters=1, executors=0, patches={"m1": LOG_FAILED_READS}) as cluster:
         client = cluster.client()
-        client.start(JobSpec("first", (GROUP,)))
+        client.start(JobSpec("first", TASK))
         eventually(lambda: "read has ended" in cluster.log("m1"))
 
-        client.start(JobSpec("second", (GROUP,)))
+        client.start(JobSpec("second", TASK))
 
         assert "CancelledError" not in cluster.log("m1")
         assert "Traceback" not in cluster.log("m1")

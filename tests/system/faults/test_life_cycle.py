@@ -7,7 +7,7 @@ from tempfile import mkdtemp
 
 from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
-from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.spec.model import Command, JobSpec, TaskSpec
 
 NewCluster = Callable[..., Cluster]
 
@@ -17,8 +17,8 @@ def cancel_stubborn_job(cluster: Cluster, directory: Path, then: Callable[[], ob
     grace_s = 0.5
     ready = Path(mkdtemp(dir=directory))
     ignores = Command(("sh", "-c", "trap '' TERM; : >\"$0\"; while :; do sleep 0.1; done", f"{ready}/{{index}}"))
-    group = GroupSpec("main", ignores, count=2, grace_ms=int(grace_s * 1_000))
-    job = cluster.client().start(JobSpec("", (group,)))
+    task = TaskSpec("main", ignores, count=2, grace_ms=int(grace_s * 1_000))
+    job = cluster.client().start(JobSpec("", task))
     eventually(lambda: len(list(ready.iterdir())) == 2)
 
     began_s = time.monotonic()

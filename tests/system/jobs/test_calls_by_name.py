@@ -98,7 +98,7 @@ def test_calls_share_a_warm_process_until_a_deploy_replaces_it(shop: Shop):
     waiting = where.options(selectors=["never"]).start()
     shop.deploy("two")
     assert where.start().result()[:2] == ["two", "two"]
-    assert waiting.info(spec=True).spec.groups[0].env["OPTION"] == "two"
+    assert waiting.info(spec=True).spec.task.env["OPTION"] == "two"
     waiting.cancel()
     eventually(lambda: not Path(f"/proc/{first[2]}").exists())
 
@@ -215,11 +215,11 @@ def set_up():
 
 @tiflow.task(concurrency=1, env={"OWN": "own"})
 def leaf(_):
-    group = running.group
-    selectors = [one.key for one in group.selectors if one.key == "absent"]
-    limits = [use.limit.name for use in group.limits]
+    spec = running.task_spec
+    selectors = [one.key for one in spec.selectors if one.key == "absent"]
+    limits = [use.limit.name for use in spec.limits]
     data = pathlib.Path("data.txt").read_text()
-    return IS_SET_UP, os.environ["MODE"], data, group.work.program.id, selectors, limits
+    return IS_SET_UP, os.environ["MODE"], data, spec.work.program.id, selectors, limits
 
 @tiflow.task
 def mapping(x):
@@ -271,7 +271,7 @@ def work(index):
         job = client.function("shop/work").start_map(range(1_010))
         eventually((tmp_path / "waiting").exists, within_s=60)
         version = client.apps.rollback("shop").version
-        eventually(lambda: job.info(spec=True).spec.groups[0].work.program.id == version)
+        eventually(lambda: job.info(spec=True).spec.task.work.program.id == version)
         list(job.logs(1_000))  # the executor answers this after the earlier message of the leader
         (tmp_path / "go").touch()
         assert job.result()[1_000:] == ["bad", *["good"] * 9]

@@ -12,6 +12,7 @@ from tests.support.cluster import REPOSITORY, Cluster, eventually
 from tests.support.webhooks import Receiver, receiving
 from tiflow.exec.worker import webhook
 from tiflow.spec.job_file import job_spec
+from tiflow.spec.model import NO_TASK
 
 
 @pytest.fixture
@@ -82,4 +83,4 @@ def test_an_odd_answer_is_not_repeated_in_the_error(answer: bytes, monkeypatch: 
 
 
 def test_a_notification_does_not_pass_other_jobs():
-    assert job_spec((), {"priority": 20, "on_failure": "http://127.0.0.1/"}).on_failure.priority == 20
+    assert job_spec(NO_TASK, {"priority": 20, "on_failure": "http://127.0.0.1/"}).on_failure.priority == 20

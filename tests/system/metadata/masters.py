@@ -24,11 +24,11 @@ from tiflow.sched.actions import jobs
 from tiflow.sched.leader import ARCHIVE_EVERY_MS, Action, Leader
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import Bounds
-from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.spec.model import Command, JobSpec, TaskSpec
 
 #: Each archived job is due at once, but the test decides when the leader looks for due jobs.
 AT_ONCE = Retention(Keep(0, 0), 1 << 30, lambda: True)
-GROUP = GroupSpec("main", Command(("true",)))
+TASK = TaskSpec("main", Command(("true",)))
 
 
 class Master:
@@ -58,8 +58,8 @@ class Master:
         return self.cluster.clock.wall_ms + 1
 
     def start(self, id: str, project: str = "default", **fields: Any) -> Call:
-        """Start a command. `fields` are those of its group."""
-        admitted = admission.admit(JobSpec(id, (replace(GROUP, **fields),), project=project), "")
+        """Start a command. `fields` are those of its task spec."""
+        admitted = admission.admit(JobSpec(id, replace(TASK, **fields), project=project), "")
         token = jobs.Token(f"client-{self.state.revision}", 1, self.cluster.now_ms)
         return self.cluster[self.cluster.run(admission.start, admitted, token).uid]
 

@@ -20,7 +20,7 @@ from tiflow.rpc import api
 from tiflow.spec.data.blobs import Part
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import AppFunction, AppVersion
-from tiflow.spec.model import Blob, Command, GroupSpec, JobSpec, Python, Selector
+from tiflow.spec.model import Blob, Command, JobSpec, Python, Selector, TaskSpec
 from tiflow.views.job_filter import JobFilter
 
 STEP_S_MAX = 0.025 * SLOWDOWN  #: CPU time: 10 ms with a margin; one pass over all jobs takes 250 ms
@@ -36,7 +36,7 @@ NOT_SENT |= {"RefusePlacement", "JoinGang", "KeepResult"}  # only executors send
 NOT_SENT |= {"ReadResult"}  # it needs a result from an executor
 NOT_SENT |= {"GetStack"}  # it needs a running task
 NOT_SENT |= {"AcknowledgeExecutor"}  # it needs a lost executor
-NOWHERE = GroupSpec("main", Command(("true",)), selectors=(Selector("nowhere", "exists"),))
+NOWHERE = TaskSpec("main", Command(("true",)), selectors=(Selector("nowhere", "exists"),))
 
 Ask = Callable[[api.Request[Any]], Any]
 
@@ -51,9 +51,9 @@ def test_each_request_is_answered_in_short_steps(new_cluster, step_s_max: float)
     client = cluster.client(timeout=120)
     start_command(client, ["false"], id="failed", retries=0).wait()
     start_command(client, ["true"], id="ended").wait()
-    client.start(JobSpec("large", (replace(NOWHERE, count=ROWS + 1),))).cancel()
+    client.start(JobSpec("large", replace(NOWHERE, count=ROWS + 1))).cancel()
     for id in ("waiting", "fill"):
-        client.start(JobSpec(id, (NOWHERE,)))
+        client.start(JobSpec(id, NOWHERE))
     steps_s: dict[str, dict[int, float]] = defaultdict(dict)  # by name and round
 
     def measured(name: str, work: Callable[[], Any]) -> Any:
@@ -128,8 +128,8 @@ def read(ask: Ask) -> None:
 
 
 def change_jobs(ask: Ask) -> None:
-    ask(api.CheckJob(JobSpec("new", (NOWHERE,))))
-    ask(api.SubmitJob(JobSpec("new", (NOWHERE,)), *token()))
+    ask(api.CheckJob(JobSpec("new", NOWHERE)))
+    ask(api.SubmitJob(JobSpec("new", NOWHERE), *token()))
     for kind in (api.PauseJob, api.ResumeJob, api.CancelJob, api.DeleteJob):
         ask(kind("new"))
     for request in (api.CloneJob("waiting", "new", *token()), api.CancelJob("new"), api.DeleteJob("new")):
@@ -142,7 +142,7 @@ def change_jobs(ask: Ask) -> None:
 def use_durable(ask: Ask) -> None:
     items = items_encode([{}])
     master = replace(NOWHERE, name="master", work=Python("a:b", durable=True), items=items)
-    ask(api.SubmitJob(JobSpec("durable", (master,), open=True), *token()))
+    ask(api.SubmitJob(JobSpec("durable", master, open=True), *token()))
     ask(api.SendSignal("durable", "go", b"\xc0", token()[0]))
     assert ask(api.ListSteps("durable")).signals == {"go": 1}
     for request in (api.CancelJob("durable"), api.DeleteJob("durable")):
@@ -150,11 +150,11 @@ def use_durable(ask: Ask) -> None:
 
 
 def use_app(ask: Ask) -> None:
-    job = JobSpec("", (replace(NOWHERE, work=Python("a:f", deployed="shop/f")),), is_call=True)
+    job = JobSpec("", replace(NOWHERE, work=Python("a:f", deployed="shop/f")), is_call=True)
     master = replace(NOWHERE, name="master", work=Python("a:w", durable=True, deployed="shop/w"))
-    workflow = JobSpec("", (replace(master, items=items_encode([{}])),), open=True)
+    workflow = JobSpec("", replace(master, items=items_encode([{}])), open=True)
     functions = {"f": AppFunction("a:f", job), "w": AppFunction("a:w", workflow)}
-    version = AppVersion("a" * 12, GroupSpec("code", Python("")), functions)
+    version = AppVersion("a" * 12, TaskSpec("code", Python("")), functions)
     ask(api.DeployApp("shop", version, token()[0]))
     ask(api.StartCall("shop/f", api.JsonArguments(b"[[], {}]"), "call", *token()))
     ask(api.GetArguments("call"))
@@ -175,20 +175,20 @@ def use_app(ask: Ask) -> None:
 
 
 def use_pool(ask: Ask) -> None:
-    calls, client = GroupSpec("calls", Python("m:f", attached=True), 0, selectors=NOWHERE.selectors), "1" * 32
-    uid = ask(api.OpenCalls(JobSpec("pool", (calls,)), client, 60_000, *token())).uid
+    calls, client = TaskSpec("calls", Python("m:f", attached=True), 0, selectors=NOWHERE.selectors), "1" * 32
+    uid = ask(api.OpenCalls(JobSpec("pool", calls), client, 60_000, *token())).uid
     part = api.CallsPart(uid, 0, calls, api.EncodedArguments(items_encode([0, 1]), 0, map_count=2))
     ask(api.SubmitCalls(client, follow=(uid,), parts=(part,)))
     ask(api.SubmitCalls(client, cancel=(api.Cancellation(uid, 0, 0, 2, False),)))
     ask(api.SubmitCalls(client, close=(uid,)))
-    ask(api.StartJobs(job=api.SubmitJob(JobSpec("streamed", (NOWHERE,)), *token())))
+    ask(api.StartJobs(job=api.SubmitJob(JobSpec("streamed", NOWHERE), *token())))
     for kind in (api.CancelJob, api.DeleteJob):
         ask(kind("streamed"))
     ask(api.DeleteJob("pool"))
 
 
 def use_schedule(ask: Ask) -> None:
-    ask(api.CreateSchedule("s", JobSpec("", (NOWHERE,)), "0 0 29 2 *", "UTC", "skip", "skip", token()[0]))
+    ask(api.CreateSchedule("s", JobSpec("", NOWHERE), "0 0 29 2 *", "UTC", "skip", "skip", token()[0]))
     run = ask(api.TriggerSchedule("s", *token())).id
     ask(api.StartBackfill("s", "2020-01-01", "2024-12-31", token()[0]))
     ask(api.ListSchedules())

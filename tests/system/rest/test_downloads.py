@@ -60,7 +60,7 @@ def test_logs_are_followed_and_resumed(cluster, tmp_path):
         'id: 1-10-\ndata: {"stream":"stdout","attempt":1,"data":"ä two"}\n\nevent: end\ndata: {}\n\n'
     )
     assert get(cluster, f"{path}?stream=stderr&tail_bytes=3") == b"or\n"
-    assert b"the group has 1 tasks" in get(cluster, f"{path}?task=1", 404)
+    assert b"the job has 1 tasks" in get(cluster, f"{path}?task=1", 404)
     assert b"only 1 attempts" in get(cluster, f"{path}?attempt=2", 404)
 
 

@@ -21,7 +21,7 @@ from tiflow.raft.wire import raft_pb2
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.model import Command, GroupSpec, JobSpec, Python, Selector
+from tiflow.spec.model import Command, JobSpec, Python, Selector, TaskSpec
 
 SESSION = "/tiflow.internal.Sessions/Session"
 RAFT = "/tiflow.raft.v1.Raft"
@@ -44,12 +44,12 @@ def array(value: Any, count: int) -> Any:
     return Raw(b"\xdd" + count.to_bytes(4, "big") + api.encode(value) * count)
 
 
-def group(work: Any = TRUE, name: str = "g", **fields: Any) -> GroupSpec:
-    return GroupSpec(name, work, **{"selectors": NOWHERE} | fields)
+def task(work: Any = TRUE, name: str = "g", **fields: Any) -> TaskSpec:
+    return TaskSpec(name, work, **{"selectors": NOWHERE} | fields)
 
 
-def submit(groups: Any, id: str = "") -> api.SubmitJob:
-    return api.SubmitJob(JobSpec(id or uuid4().hex, groups), uuid4().hex, int(time.time() * 1_000))
+def submit(spec: Any, id: str = "") -> api.SubmitJob:
+    return api.SubmitJob(JobSpec(id or uuid4().hex, spec), uuid4().hex, int(time.time() * 1_000))
 
 
 def regexes(pattern: str, count: int) -> list[Selector]:
@@ -57,20 +57,20 @@ def regexes(pattern: str, count: int) -> list[Selector]:
 
 
 REQUESTS: dict[str, tuple[Callable[[], api.Request[Any]], str]] = {
-    "groups": (lambda: submit(array(GroupSpec("g", TRUE), 50_000)), TOO_MANY),
-    "fewer groups": (lambda: submit(array(GroupSpec("g", TRUE), 4_500)), "0 to 1 entries"),
-    "selectors": (lambda: submit([group(selectors=array(Selector("k"), 300_000))]), TOO_MANY),
-    "arguments": (lambda: submit([group(Command(array("a", 49_000)))]), "accepted"),
-    "all selectors": (lambda: submit([group(selectors=NOWHERE * 32)]), "accepted"),
-    "items": (lambda: submit([group(items=items_encode([[]] * 256) * 4_000, count=1_024_000)]), "accepted"),
-    "one item": (lambda: submit([group(items=items_encode([array([], 2_000_000)]))]), TOO_MANY),
-    "nesting": (lambda: submit([group(items=[b"\x91" * 2_000_000])]), "is not a msgpack array"),
-    "function": (lambda: submit([group(Python("a." * 1_000_000))]), "must be MODULE:FUNCTION"),
-    "id": (lambda: submit([group()], "\0" * 2_000_000), "NUL character"),
-    "regexes": (lambda: submit([group(selectors=regexes("a{250}", 32))]), "16 diff"),
-    "allowed regexes": (lambda: submit([group(selectors=regexes("a{0,140}", 16))]), "accepted"),
-    "repetitions": (lambda: submit([group(selectors=regexes("a{0,1000}" * 28, 1))]), "300 instructions"),
-    "classes": (lambda: submit([group(selectors=regexes("(?i)" + r"\PL{0}" * 40, 16))]), "Unicode classes"),
+    "tasks": (lambda: submit(array(TaskSpec("g", TRUE), 50_000)), TOO_MANY),
+    "fewer tasks": (lambda: submit(array(TaskSpec("g", TRUE), 4_500)), "spec.task"),
+    "selectors": (lambda: submit(task(selectors=array(Selector("k"), 300_000))), TOO_MANY),
+    "arguments": (lambda: submit(task(Command(array("a", 49_000)))), "accepted"),
+    "all selectors": (lambda: submit(task(selectors=NOWHERE * 32)), "accepted"),
+    "items": (lambda: submit(task(items=items_encode([[]] * 256) * 4_000, count=1_024_000)), "accepted"),
+    "one item": (lambda: submit(task(items=items_encode([array([], 2_000_000)]))), TOO_MANY),
+    "nesting": (lambda: submit(task(items=[b"\x91" * 2_000_000])), "is not a msgpack array"),
+    "function": (lambda: submit(task(Python("a." * 1_000_000))), "must be MODULE:FUNCTION"),
+    "id": (lambda: submit(task(), "\0" * 2_000_000), "NUL character"),
+    "regexes": (lambda: submit(task(selectors=regexes("a{250}", 32))), "16 diff"),
+    "allowed regexes": (lambda: submit(task(selectors=regexes("a{0,140}", 16))), "accepted"),
+    "repetitions": (lambda: submit(task(selectors=regexes("a{0,1000}" * 28, 1))), "300 instructions"),
+    "classes": (lambda: submit(task(selectors=regexes("(?i)" + r"\PL{0}" * 40, 16))), "Unicode classes"),
     "follow": (lambda: api.SubmitCalls(follow=array(1, 40_000)), "length <= 10000"),
     "ranges": (lambda: api.RetryJob("j", "t", tasks=array((0, 1), 700_000)), TOO_MANY),
 }
@@ -92,9 +92,9 @@ def test_every_method_counts_values_before_it_decodes_them(target: Target):
 def test_a_small_request_about_an_expensive_object_does_not_stall_a_master(target: Target, check: Check):
     large_id, rare_name, many_id = (f"{word}-{uuid4().hex}" for word in ("large", "rare", "many"))
     items = items_encode([array([], 10_000)] * 50)
-    job = submit([group(Python("a:b"), items=items, count=50)], large_id)
-    rare = api.CreateSchedule(rare_name, submit([group()]).spec, "0 0 * 2 1#5", "UTC", "skip", "skip", "t")
-    for request in job, rare, submit([group(count=1_000_000)], many_id):
+    job = submit(task(Python("a:b"), items=items, count=50), large_id)
+    rare = api.CreateSchedule(rare_name, submit(task()).spec, "0 0 * 2 1#5", "UTC", "skip", "skip", "t")
+    for request in job, rare, submit(task(count=1_000_000), many_id):
         assert target.ask(request) == "accepted"
 
     def retry() -> str:

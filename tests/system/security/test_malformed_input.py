@@ -23,9 +23,9 @@ from tiflow.raft.wire import raft_pb2 as raft
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
-from tiflow.spec.model import GroupSpec
+from tiflow.spec.model import TaskSpec
 
-decode_group = msgpack.Decoder(GroupSpec).decode
+decode_task_spec = msgpack.Decoder(TaskSpec).decode
 
 GROWTH_BYTES_MAX = 96 << 20  #: limit for the growth of a process during a test
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -199,7 +199,7 @@ class Rogue:
     def __init__(self, cluster: Cluster) -> None:
         self._outgoing: queue.SimpleQueue[pb.ExecutorMessage | None] = queue.SimpleQueue()
         self._events = 0
-        self.assigned: dict[str, pb.Assignment] = {}  #: group name → assignment
+        self.assigned: dict[str, pb.Assignment] = {}  #: name of the task spec → assignment
         address = cluster.addresses[cluster.wait_leader()]
         self.channel = channel_of("master", address)
         labels = {"odd": "1"}
@@ -219,18 +219,18 @@ class Rogue:
     def send(self, **body: Any) -> None:
         self._outgoing.put(pb.ExecutorMessage(**body))
 
-    def end(self, group: str, kind: str, **fields: Any) -> None:
-        """Report that the only task of a group has ended."""
+    def end(self, name: str, kind: str, **fields: Any) -> None:
+        """Report that the only task with this name has ended."""
         self._events += 1
-        event = pb.TaskEvent(placement=self.assigned[group].placement, stop=1, kind=kind, **fields)
+        event = pb.TaskEvent(placement=self.assigned[name].placement, stop=1, kind=kind, **fields)
         self.send(events=pb.Events(seq=self._events, events=[event]))
 
     def _receive(self) -> None:
-        names: dict[int, str] = {}  #: of the groups, by template
+        names: dict[int, str] = {}  #: of the task specs, by template
         for message in rpc.SessionsStub(self.channel).Session(iter(self._outgoing.get, None)):
             for assignment in message.assignments.assignments:
                 if assignment.group:
-                    names[assignment.template] = decode_group(assignment.group).name
+                    names[assignment.template] = decode_task_spec(assignment.group).name
                 self.assigned[names[assignment.template]] = assignment
             if message.WhichOneof("body") == "lease_grant":
                 self.send(heartbeat=pb.Heartbeat(seq=message.lease_grant.seq + 1))

@@ -28,7 +28,7 @@ from tiflow.security.rights import RIGHTS
 from tiflow.security.tls import Tls, open_channel
 from tiflow.security.tokens import new_token
 from tiflow.spec.deployed.apps import AppVersion
-from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.spec.model import Command, JobSpec, TaskSpec
 from tiflow.spec.steps import StepFilter
 from tiflow.v1 import tiflow_pb2 as public
 
@@ -62,7 +62,7 @@ ALLOWED = {
 }
 #: claims that only a master is believed
 FORGED = (FORWARDED, "m1"), (ON_BEHALF, api.encode((named("m1"), "127.0.0.1")))
-GROUP = GroupSpec("main", Command(("true",)), env={"PASSWORD": "hunter2"})
+TASK = TaskSpec("main", Command(("true",)), env={"PASSWORD": "hunter2"})
 
 
 class Callers:
@@ -182,7 +182,7 @@ def test_no_method_reaches_an_object_of_another_project(callers: Callers, archiv
     own = start_command(admin, ["true"], project="blue", selectors=["never"])
     admin._masters.call(schedule("theirs", "red"))
     eventually(lambda: not archived or (job.info().ended_at_ms and leader_overview(admin).archived > before))
-    spec = JobSpec(job.id, (GROUP,), project="red")
+    spec = JobSpec(job.id, TASK, project="red")
     objects = {"id": job.id, "from_id": job.id, "uid": job.uid, "spec": spec}
     bodies = {name: body for name, kind in api.METHODS.items() if (body := about(kind, objects))}
     # see test_blob_rights
@@ -370,7 +370,7 @@ def is_refused(client: tiflow.Client) -> bool:
 
 
 def schedule(name: str, project: str) -> api.CreateSchedule:
-    spec = JobSpec(name, (GROUP,), project=project)
+    spec = JobSpec(name, TASK, project=project)
     return api.CreateSchedule(name, spec, "0 0 1 1 *", "UTC", "skip", "skip", new_token()[:20], True, True)
 
 
@@ -384,5 +384,5 @@ def about(kind: Any, objects: dict[str, Any]) -> bytes:
         return api.encode(kind("any", "Logs", tiflow_pb2.LogsRequest(job_uid=objects["uid"]).SerializeToString()))
     if kind is api.OpenCalls:
         own |= {"client": "0" * 32, "ttl_ms": 1_000}
-    examples = {api.Text: "main", bytes: b"", GroupSpec: GROUP, AppVersion: AppVersion("0" * 12, GROUP)}
+    examples = {api.Text: "main", bytes: b"", TaskSpec: TASK, AppVersion: AppVersion("0" * 12, TASK)}
     return api.encode(kind(**{one.name: examples.get(one.type, 0) for one in fields(kind) if one.required} | own))

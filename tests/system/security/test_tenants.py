@@ -18,10 +18,10 @@ from tests.support.calls import start_command, steps_of
 from tests.support.cluster import SLOWDOWN, Cluster, eventually, leader_overview
 from tests.support.rest import WAITS, Http
 from tiflow.rpc import api
-from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.spec.model import Command, JobSpec, TaskSpec
 
 LONG_S = 60 * SLOWDOWN
-SPEC = JobSpec("", (GroupSpec("main", Command(("true",))),))
+SPEC = JobSpec("", TaskSpec("main", Command(("true",))))
 
 pytestmark = pytest.mark.tier(2)
 _numbers = count()

@@ -17,7 +17,7 @@ from tests.system.faults.test_database_outage import metadata
 from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
-from tiflow.spec.model import Command, GroupSpec, JobSpec, Selector
+from tiflow.spec.model import Command, JobSpec, Selector, TaskSpec
 
 #: records in the first file that it runs, and waits for the second file
 MARK = """
@@ -91,7 +91,7 @@ def test_a_new_cluster_restores_the_jobs_from_the_database(
     client.job("gone").delete()
     client.secrets.put("default/db", "password")
     client.start(
-        JobSpec("secretive", (GroupSpec("g", Command(("true",)), secrets={"DB": "default/db"}, resources={"x": 1}),))
+        JobSpec("secretive", TaskSpec("g", Command(("true",)), secrets={"DB": "default/db"}, resources={"x": 1}))
     )
     lost_id = leader_overview(client).cluster_id
     eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0, within_s=30)
@@ -176,8 +176,8 @@ def test_after_a_rebuild_a_job_of_a_project_gets_its_data_and_keeps_its_result_a
     client, data = cluster.client(), bytes(range(256)) * 1_000
     cluster.cli("project", "set", "shop", check=True)
     start_map(client, bytes, [data], id="copy", project="shop", selectors=["later"])
-    work = (GroupSpec("g", Command(("true",)), selectors=(Selector("later", "exists"),)),)
-    report = JobSpec("", (GroupSpec("g", Command(("touch", str(tmp_path / "reported")))),))
+    work = TaskSpec("g", Command(("true",)), selectors=(Selector("later", "exists"),))
+    report = JobSpec("", TaskSpec("g", Command(("touch", str(tmp_path / "reported")))))
     client.start(JobSpec("work", work, project="shop", on_success=report))
     eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0)
 

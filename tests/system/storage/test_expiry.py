@@ -61,7 +61,7 @@ def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_clu
     assert (client.job("succeeded").info(), list(client.job("succeeded").history().events)) == before
     assert client.job("failed").wait(timeout=30).error
     assert client.job("succeeded").tasks()
-    assert client.job("large").info(spec=True).spec.groups[0].env == LARGE_ENV
+    assert client.job("large").info(spec=True).spec.task.env == LARGE_ENV
     for needs_masters in (
         lambda: list(client.job("succeeded").results(details=True)),
         lambda: client.job("failed").retry(),

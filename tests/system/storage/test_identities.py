@@ -26,7 +26,7 @@ from tiflow.rpc import api
 from tiflow.sched.state.cluster import Bounds, History
 from tiflow.sched.state.cluster import Cluster as ClusterRow
 from tiflow.sched.state.state import Clock, State
-from tiflow.spec.model import GroupSpec, JobSpec, Python
+from tiflow.spec.model import JobSpec, Python, TaskSpec
 
 EFFECTS = 8
 DAY_MS = 24 * 3_600_000
@@ -107,7 +107,7 @@ def test_the_tasks_of_a_run_keep_their_keys_although_it_finds_other_items_after_
     new_cluster: Callable[..., Cluster], tmp_path: Path
 ):
     books, file, lines = tmp_path / "books", tmp_path / "backup", tmp_path / "lines"
-    group = GroupSpec("g", Python(f"{payments.__name__}:charge_line"), 0, items_file=str(lines))
+    task = TaskSpec("g", Python(f"{payments.__name__}:charge_line"), 0, items_file=str(lines))
 
     def run(cluster: Cluster, customers: str) -> None:
         lines.write_text("".join(f"{books} {customer}\n" for customer in customers))
@@ -116,7 +116,7 @@ def test_the_tasks_of_a_run_keep_their_keys_although_it_finds_other_items_after_
         assert client.job(job.id).wait(timeout=60).state == "succeeded"
 
     one = new_cluster(masters=1, executors=1)
-    one.client().schedules.create("bill", JobSpec("", (group,)), "0 0 29 2 *")
+    one.client().schedules.create("bill", JobSpec("", task), "0 0 29 2 *")
     one.cli("cluster", "backup", str(file), check=True)
     run(one, "bcd")
     two = Cluster(masters=1, executors=1)

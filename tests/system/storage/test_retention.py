@@ -16,7 +16,7 @@ from tiflow.client.client import Client
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
 from tiflow.master.archive import backup
 from tiflow.rpc import api
-from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.spec.model import Command, JobSpec, TaskSpec
 
 #: Jobs are archived while a file exists. Archives have several parts, and the state soon forgets archived ids.
 PATCH = """
@@ -27,7 +27,7 @@ copy.ArchiveCopy.has_room = lambda self: os.path.exists("archive-now") and has_r
 records.PART_BYTES = 5_000
 actions.ID_KEPT_MS = 500
 """
-TRUE = (GroupSpec("main", Command(("true",))),)
+TRUE = TaskSpec("main", Command(("true",)))
 
 
 def archive(cluster: Cluster, client: Client, jobs: int) -> None:

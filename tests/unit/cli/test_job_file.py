@@ -12,13 +12,14 @@ from tiflow.errors import InvalidArgument
 from tiflow.spec.data.sources import with_items
 from tiflow.spec.job_file import load_job
 from tiflow.spec.model import (
+    NO_TASK,
     Command,
-    GroupSpec,
     JobSpec,
     PlacementPolicy,
     Python,
     RetryPolicy,
     Selector,
+    TaskSpec,
     Ulimits,
 )
 from tiflow.spec.parse import parse_selector
@@ -40,8 +41,8 @@ def submit(path: str) -> JobSpec:
         return spec
 
 
-def items(group: GroupSpec) -> list[object]:
-    return [item for block in group.items for item in msgpack.decode(block)]
+def items(task: TaskSpec) -> list[object]:
+    return [item for block in task.items for item in msgpack.decode(block)]
 
 
 def test_every_limit_of_a_job_file_has_an_effect(tmp_path: Path):
@@ -49,7 +50,7 @@ def test_every_limit_of_a_job_file_has_an_effect(tmp_path: Path):
     assert len(values) == len(Ulimits.__struct_fields__)
 
     for key, value in values.items():
-        limits = load_job(write(tmp_path, f'argv = ["true"]\n[ulimits]\n{key} = {value}')).groups[0].ulimits
+        limits = load_job(write(tmp_path, f'argv = ["true"]\n[ulimits]\n{key} = {value}')).task.ulimits
         assert limits != Ulimits(), key
 
 
@@ -74,13 +75,13 @@ def test_a_python_job(tmp_path: Path):
     )
 
     assert (spec.id, spec.priority, spec.labels) == ("words", 60, {"team": "a"})
-    (group,) = spec.groups
+    task = spec.task
     given = ("backoff", "grace", "retries", "selectors", "timeout")
-    assert group.work == Python("wordcount:count_words", (str(tmp_path), str(tmp_path / "lib")), options=given)
-    assert (group.name, group.count, items(group)) == ("main", 3, ["a", {"b": 1}, [2, 3.5]])
-    assert group.retry == RetryPolicy(attempts=5, backoff_s=2)
-    assert (group.timeout_ms, group.grace_ms) == (30_000, 0)
-    assert group.selectors == (
+    assert task.work == Python("wordcount:count_words", (str(tmp_path), str(tmp_path / "lib")), options=given)
+    assert (task.name, task.count, items(task)) == ("main", 3, ["a", {"b": 1}, [2, 3.5]])
+    assert task.retry == RetryPolicy(attempts=5, backoff_s=2)
+    assert (task.timeout_ms, task.grace_ms) == (30_000, 0)
+    assert task.selectors == (
         Selector("zone", "eq", ("eu",)),
         Selector("disk", "neq", ("hdd",)),
         Selector("gpu", "exists"),
@@ -92,15 +93,15 @@ def test_a_command_job(tmp_path: Path):
     spec = load_job(write(tmp_path, text), id="mine")
 
     assert spec.id == "mine"
-    assert spec.groups == (
-        GroupSpec(
+    assert spec.task == (
+        TaskSpec(
             "main",
             Command(("echo", "{index}"), "/tmp"),
             4,
             retry=RetryPolicy(),
             directory=str(tmp_path),
             env={"A": "b"},
-        ),
+        )
     )
 
 
@@ -118,13 +119,13 @@ def test_relative_names_are_relative_to_the_job_file(
 ):
     spec = load_job(write(tmp_path, f'argv = ["{argv}", "./x"]\ncwd = "{cwd}"'))
 
-    assert spec.groups[0].work == Command((program.format(here=tmp_path), "./x"), absolute.format(here=tmp_path))
+    assert spec.task.work == Command((program.format(here=tmp_path), "./x"), absolute.format(here=tmp_path))
 
 
 def test_who_wants_outputs_gets_a_directory_of_its_own(tmp_path: Path):
     some, none = (load_job(write(tmp_path, f'argv = ["true"]\noutputs = {it}')) for it in ('["*.csv"]', "[]"))
 
-    assert [(spec.groups[0].directory, spec.groups[0].outputs) for spec in (some, none)] == [
+    assert [(spec.task.directory, spec.task.outputs) for spec in (some, none)] == [
         ("", ("*.csv",)),
         ("", ()),
     ]
@@ -138,8 +139,8 @@ def test_limits_of_an_attempt(tmp_path: Path):
     limits = '[ulimits]\nmemory = "1.5GiB"\nopen-files = 64\noutput = "10MiB"'
     alone = load_job(write(tmp_path, f'argv = ["true"]\n{limits}'))
 
-    assert alone.groups[0].ulimits == Ulimits(1_536 << 20, 64, 10 << 20)
-    assert load_job(write(tmp_path, 'argv = ["true"]')).groups[0].ulimits == Ulimits()
+    assert alone.task.ulimits == Ulimits(1_536 << 20, 64, 10 << 20)
+    assert load_job(write(tmp_path, 'argv = ["true"]')).task.ulimits == Ulimits()
 
 
 @pytest.mark.parametrize(
@@ -179,15 +180,15 @@ def test_how_a_job_is_tried_again_and_when_it_fails(tmp_path: Path):
 
     assert spec.max_failures == 5
     assert (spec.job_timeout_ms, spec.queue_timeout_ms) == (3_600_000, 600_000)
-    assert spec.groups[0].retry == RetryPolicy(attempts=4, backoff_s=1, backoff_max_s=60, retry_on=(2, -9))
+    assert spec.task.retry == RetryPolicy(attempts=4, backoff_s=1, backoff_max_s=60, retry_on=(2, -9))
     spec = load_job(write(tmp_path, 'function = "a:b"\nretries = 1\nretry-on = ["ValueError"]'))
-    assert spec.groups[0].retry == RetryPolicy(attempts=2, retry_on=("ValueError",))
+    assert spec.task.retry == RetryPolicy(attempts=2, retry_on=("ValueError",))
 
 
 def test_a_python_job_finds_its_function_beside_the_file(tmp_path: Path):
     spec = load_job(write(tmp_path, 'function = "a:b"'))
 
-    assert spec.groups[0].work == Python("a:b", (str(tmp_path),), options=())
+    assert spec.task.work == Python("a:b", (str(tmp_path),), options=())
 
 
 def test_items_come_from_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
@@ -197,7 +198,7 @@ def test_items_come_from_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("sys.stdin", io.StringIO("three\nfour"))
 
     def read(key: str) -> list[object]:
-        return items(with_items(load_job(write(tmp_path, f'function = "m:f"\n{key}'))).groups[0])
+        return items(with_items(load_job(write(tmp_path, f'function = "m:f"\n{key}'))).task)
 
     assert read('items-glob = "*.txt"') == [str(tmp_path / "a.txt"), str(tmp_path / "b.txt")]
     assert read('items-file = "list"') == ["one", "two"]
@@ -210,7 +211,7 @@ def test_items_come_from_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
 
 @pytest.mark.parametrize("name", ["wordcount", "command", "nightly"])
 def test_the_examples_are_good(name: str):
-    assert load_job(str(EXAMPLES / f"{name}.toml")).groups
+    assert load_job(str(EXAMPLES / f"{name}.toml")).task != NO_TASK
 
 
 @pytest.mark.parametrize(
@@ -320,13 +321,16 @@ def test_where_a_job_runs(tmp_path: Path):
         placement = { spread-over = "zone", max-per-executor = 2 }
     """
 
-    groups = [load_job(write(tmp_path, text)).groups[0] for text in (packed, spread)]
+    task_specs = [load_job(write(tmp_path, text)).task for text in (packed, spread)]
 
-    assert [group.resources for group in groups] == [
+    assert [task.resources for task in task_specs] == [
         {"cpu": 500, "gpu": 1_000, "memory": 512 << 20},
         {"cpu": 250, "gpu": 2_000, "memory": 1_000},
     ]
-    assert [group.placement for group in groups] == [PlacementPolicy("binpack"), PlacementPolicy("spread", "zone", 2)]
+    assert [task.placement for task in task_specs] == [
+        PlacementPolicy("binpack"),
+        PlacementPolicy("spread", "zone", 2),
+    ]
 
 
 @pytest.mark.parametrize(

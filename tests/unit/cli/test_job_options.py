@@ -21,10 +21,10 @@ def test_set_takes_toml_values_and_plain_strings(file: str):
 
     spec, _ = load(file, "j", "red", [*sets, "env.DEBUG=true"])
 
-    (group,) = spec.groups
+    task = spec.task
     assert (spec.id, spec.project, spec.priority, spec.labels) == ("j", "red", 80, {"a.b": "1"})
-    assert group.count == 3
-    assert (group.timeout_ms, group.work.argv, group.env) == (60_000, ("x", "y=z"), {"DEBUG": "true"})
+    assert task.count == 3
+    assert (task.timeout_ms, task.work.argv, task.env) == (60_000, ("x", "y=z"), {"DEBUG": "true"})
 
 
 @pytest.mark.parametrize(

@@ -126,7 +126,7 @@ class FakeMaster:
         id = request.spec.id
         if id not in self.jobs:
             self.specs[id], self.tokens[id] = request.spec, request.token
-            tasks = TaskCounts(request.spec.groups[0].count)
+            tasks = TaskCounts(request.spec.task.count)
             self.jobs[id] = JobInfo(id, len(self.jobs) + 1, "waiting", tasks=tasks)
         self.enter(request, context)
         assert self.tokens[id] == request.token, "a retry is the same submission"

@@ -37,7 +37,7 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import why_no_output
 from tiflow.rpc.status import trailing_metadata
-from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy, Selector, Ulimits
+from tiflow.spec.model import Command, JobSpec, RetryPolicy, Selector, TaskSpec, Ulimits
 from tiflow.views.records import ExecutorInfo, TaskCounts, TaskInfo
 
 encode = msgpack.encode
@@ -59,21 +59,21 @@ def test_a_job_with_calls_of_a_function_is_submitted(client: Client, master: Any
     job = start_map(client, "wordcount:count_words", range(300), path="examples", id="wc", retries=4, timeout=1.5)
 
     assert (job.id, job.uid) == ("wc", 1)
-    group = master.specs["wc"].groups[0]
-    assert (group.work.function, group.count, group.timeout_ms) == ("wordcount:count_words", 300, 1_500)
-    assert group.work.path == (os.path.abspath("examples"),)
-    assert group.retry.attempts == 5
-    assert [len(msgpack.decode(block)) for block in group.items] == [256, 44]
+    task = master.specs["wc"].task
+    assert (task.work.function, task.count, task.timeout_ms) == ("wordcount:count_words", 300, 1_500)
+    assert task.work.path == (os.path.abspath("examples"),)
+    assert task.retry.attempts == 5
+    assert [len(msgpack.decode(block)) for block in task.items] == [256, 44]
 
 
 def test_a_job_with_commands_is_submitted(client: Client, master: Any):
     job = start_command(client, ["echo", "{index}"], count=4, env={"A": "b"}, cwd="/tmp")
 
-    group = master.specs[job.id].groups[0]
+    task = master.specs[job.id].task
     assert job.id.startswith("echo-")
-    assert group.work == Command(("echo", "{index}"), "/tmp")
-    assert group.env == {"A": "b"}
-    assert group.count == 4
+    assert task.work == Command(("echo", "{index}"), "/tmp")
+    assert task.env == {"A": "b"}
+    assert task.count == 4
 
 
 def test_options_have_the_same_effect_in_all_kinds_of_jobs(client: Client, master: Any):
@@ -96,12 +96,12 @@ def test_options_have_the_same_effect_in_all_kinds_of_jobs(client: Client, maste
 
     assert len(master.specs) == 3
     for spec in master.specs.values():
-        (group,) = spec.groups
+        task = spec.task
         assert (spec.project, spec.priority, spec.labels) == ("p", 7, {"a": "b"})
-        assert group.selectors[0] == Selector("zone", "eq", ("eu",))
-        assert (group.resources, group.placement.max_per_executor) == ({"gpu": 1_000}, 1)
-        assert group.retry == RetryPolicy(2, 0.5)
-        assert (group.timeout_ms, group.grace_ms, group.ulimits.memory_bytes) == (1_500, 2_000, 1 << 30)
+        assert task.selectors[0] == Selector("zone", "eq", ("eu",))
+        assert (task.resources, task.placement.max_per_executor) == ({"gpu": 1_000}, 1)
+        assert task.retry == RetryPolicy(2, 0.5)
+        assert (task.timeout_ms, task.grace_ms, task.ulimits.memory_bytes) == (1_500, 2_000, 1 << 30)
 
 
 @pytest.mark.parametrize(
@@ -159,8 +159,8 @@ def test_options_of_a_pool_are_checked_before_it_is_submitted(
 
 def test_a_value_that_equals_its_default_is_not_sent():
     # an older master refuses unknown fields
-    group = GroupSpec("g", Command(("a",)), grace_ms=int("5000"), ulimits=Ulimits())
-    spec = JobSpec("j", (group,), project="".join(["def", "ault"]))
+    task = TaskSpec("g", Command(("a",)), grace_ms=int("5000"), ulimits=Ulimits())
+    spec = JobSpec("j", task, project="".join(["def", "ault"]))
 
     data = b"".join(
         api.encode_request(request)
@@ -171,7 +171,7 @@ def test_a_value_that_equals_its_default_is_not_sent():
 
 
 def test_a_tiny_timeout_is_not_unlimited(client: Client, master: Any):
-    assert master.specs[start_command(client, ["true"], timeout=0.0004).id].groups[0].timeout_ms == 1
+    assert master.specs[start_command(client, ["true"], timeout=0.0004).id].task.timeout_ms == 1
     with pytest.raises(InvalidArgument, match="deadline"):
         start_command(client, ["true"], deadline=-0.0004)
 
@@ -184,7 +184,7 @@ def test_an_importable_function_is_sent_by_name_with_only_the_own_directories(
 ):
     monkeypatch.setattr(sys, "path", [str(tmp_path), *(one for one in sys.path if "python3" in one)])
 
-    python = master.specs[start_map(client, function, ["a"]).id].groups[0].work
+    python = master.specs[start_map(client, function, ["a"]).id].task.work
 
     assert (python.function.endswith(name), python.functions) == (True, ())
     assert (python.path, python.program.installed) == ((str(tmp_path),), (sysconfig.get_path("purelib"),))
@@ -193,13 +193,13 @@ def test_an_importable_function_is_sent_by_name_with_only_the_own_directories(
 def test_local_functions_and_items_that_are_not_plain_are_pickled(client: Client, master: Any):
     local, item = (start_map(client, *work) for work in ((lambda item: item + 1, [1]), (math.floor, [(1, 2)])))
 
-    by_value, by_name = (master.specs[job.id].groups[0].work for job in (local, item))
+    by_value, by_name = (master.specs[job.id].task.work for job in (local, item))
     assert pickle.loads(by_value.functions[0])(1) == 2
     assert "<lambda>" in by_value.function
     assert (by_name.function, by_name.functions) == ("math:floor", ())
     assert by_value.python == by_name.python == versions.PYTHON
-    assert master.specs[local.id].groups[0].selectors[0].values == (versions.PYTHON,)
-    (call,) = msgpack.decode(master.specs[item.id].groups[0].items[0])
+    assert master.specs[local.id].task.selectors[0].values == (versions.PYTHON,)
+    (call,) = msgpack.decode(master.specs[item.id].task.items[0])
     assert script.Loader().load(call_parts(call.data)[2]) == (((1, 2),), {})
     with pytest.raises(
         InvalidArgument, match=r"items\[1\] cannot be pickled: TypeError: cannot pickle '_thread\.lock'"
@@ -222,10 +222,10 @@ def test_a_module_cannot_submit_jobs_while_it_is_imported_for_a_task(client: Cli
 def test_a_job_without_items_has_no_tasks(client: Client, master: Any, tmp_path: Path):
     start_map(client, "a:b", [], id="python")
     start_command(client, ["a"], items=[], id="command")
-    client.start(JobSpec("glob", (GroupSpec("g", Command(("a",)), 0, items_glob=f"{tmp_path}/*"),)))
+    client.start(JobSpec("glob", TaskSpec("g", Command(("a",)), 0, items_glob=f"{tmp_path}/*")))
 
-    groups = [spec.groups[0] for spec in master.specs.values()]
-    assert [(group.count, group.items, group.items_from) for group in groups] == [(0, (), "")] * 3
+    task_specs = [spec.task for spec in master.specs.values()]
+    assert [(task.count, task.items, task.items_from) for task in task_specs] == [(0, (), "")] * 3
 
 
 def test_argv_must_be_a_list(client: Client):
@@ -395,7 +395,7 @@ def test_a_job_brings_the_modules_of_the_program_only_if_it_may_need_them(
     start_map(client, "elsewhere:function", [1], id="other")
     start_map(client, "only_of_this_test:function", [1], id="own")
 
-    assert [bool(master.specs[id].groups[0].work.code) for id in ("other", "own")] == [False, True]
+    assert [bool(master.specs[id].task.work.code) for id in ("other", "own")] == [False, True]
 
 
 def test_a_job_that_has_ended_is_done_without_any_time_to_wait(client: Client, master: Any, monkeypatch: Any):

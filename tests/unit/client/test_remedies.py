@@ -12,7 +12,7 @@ from tiflow.client.shipping import inputs, working_dir
 from tiflow.client.shipping.package_files import read_package_files
 from tiflow.errors import InvalidArgument
 from tiflow.exec.prepare.envs.build import _reason
-from tiflow.python.specs import group_spec
+from tiflow.python.specs import build_task_spec
 from tiflow.spec.model import Command
 from tiflow.spec.parse import parse_packages
 from tiflow.views.records import JobInfo
@@ -62,10 +62,12 @@ def test_a_tilde_is_the_home_directory(tmp_path: Path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "a.csv").touch()
 
-    group = group_spec("g", Command(("ls",)), {"working_dir": "~/p", "packages": "~/r.txt", "inputs": ["~/*.csv"]})
+    task = build_task_spec(
+        "g", Command(("ls",)), {"working_dir": "~/p", "packages": "~/r.txt", "inputs": ["~/*.csv"]}
+    )
 
-    assert (group.files.working_dir, group.packages.file) == (f"{tmp_path}/p", f"{tmp_path}/r.txt")
-    assert [one.name for one in inputs.shared_inputs(group.files, "")] == ["a.csv"]
+    assert (task.files.working_dir, task.packages.file) == (f"{tmp_path}/p", f"{tmp_path}/r.txt")
+    assert [one.name for one in inputs.shared_inputs(task.files, "")] == ["a.csv"]
 
 
 @pytest.mark.parametrize(("env", "text"), [("environment.yml", "conda"), (["requirements.txt"], "without a list")])

@@ -230,7 +230,7 @@ def test_a_worker_frees_what_the_script_has_replaced(monkeypatch, call):
 )
 def test_a_lookup_by_a_string_fails_with_a_remedy(monkeypatch, lookup):
     processes = Processes(monkeypatch, STATEFUL)
-    monkeypatch.setattr(running, "group", True)
+    monkeypatch.setattr(running, "task_spec", True)
 
     with pytest.raises((NameError, RuntimeError)) as raised:
         processes.call(f"lambda: {lookup}")

@@ -22,7 +22,7 @@ from tiflow.exec.prepare.task_files import TaskFiles
 from tiflow.spec.data import packs
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.data.packs import Entry
-from tiflow.spec.model import Attachment, Blob, Command, Files, GroupSpec, Python, Work
+from tiflow.spec.model import Attachment, Blob, Command, Files, Python, TaskSpec, Work
 
 
 class Hashes:
@@ -36,8 +36,8 @@ def write(top: Path, files: Mapping[str, str]) -> None:
         (top / name).write_text(text)
 
 
-def shipped(files: Files, work: Work = Command(("true",)), **fields: Any) -> GroupSpec:  # noqa: B008
-    return ship_files(GroupSpec("main", work, files=files, **fields), Hashes())
+def shipped(files: Files, work: Work = Command(("true",)), **fields: Any) -> TaskSpec:  # noqa: B008
+    return ship_files(TaskSpec("main", work, files=files, **fields), Hashes())
 
 
 def test_ignored_files_environments_and_keys_stay_here(tmp_path: Path):
@@ -102,7 +102,7 @@ def test_a_copy_leaves_the_reserve_free(tmp_path: Path, monkeypatch, free_mib: l
 async def test_an_executor_without_room_for_a_copy_leaves_the_tasks_to_others(tmp_path: Path):
     (tmp_path / "public").mkdir()
     pack = Attachment(Blob("0" * 64, 1 << 60), "pack")
-    spec = GroupSpec("main", Command(("true",)), files=Files("/", "/app", is_sent=True), attachments=(pack,))
+    spec = TaskSpec("main", Command(("true",)), files=Files("/", "/app", is_sent=True), attachments=(pack,))
 
     with pytest.raises(NoSpace, match="the copy of working_dir and inputs needs"):
         TaskFiles(context_in(tmp_path), list).prepare(Assignment(1, "job", 1, spec, 0, 1, 1))
@@ -126,18 +126,18 @@ def test_the_import_path_never_leads_to_the_original(tmp_path: Path):
     (tmp_path / "alias").symlink_to("app")
     path = (f"{tmp_path}/alias/jobs/lib", str(tmp_path), "/opt/shared")
 
-    group = shipped(Files(f"{tmp_path}/app/jobs", f"{tmp_path}/app"), Python("a:f", path))
+    task = shipped(Files(f"{tmp_path}/app/jobs", f"{tmp_path}/app"), Python("a:f", path))
 
-    assert (group.files.start, group.work.path) == ("jobs", ("lib", "..", "../src", "/opt/shared"))
+    assert (task.files.start, task.work.path) == ("jobs", ("lib", "..", "../src", "/opt/shared"))
 
 
 def test_a_task_needs_only_a_small_part_of_many_inputs(tmp_path: Path):
     write(tmp_path, {"a": "1"})
 
-    group = shipped(Files(str(tmp_path), inputs=("{item}",)), count=6_000, items=items_encode(["a"] * 6_000))
+    task = shipped(Files(str(tmp_path), inputs=("{item}",)), count=6_000, items=items_encode(["a"] * 6_000))
 
-    assert 10 < len(group.attachments) < 100
-    assert sum(one.is_for(3_000, 3_001) for one in group.attachments) == 1
+    assert 10 < len(task.attachments) < 100
+    assert sum(one.is_for(3_000, 3_001) for one in task.attachments) == 1
 
 
 def test_errors_name_the_files_and_the_remedy(tmp_path: Path):

@@ -14,7 +14,7 @@ from msgspec import msgpack
 from tiflow.python import calls
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import SessionsServicer, add_SessionsServicer_to_server
-from tiflow.spec.model import Command, GroupSpec, Python, Work
+from tiflow.spec.model import Command, Python, TaskSpec, Work
 
 ENDS = ("succeeded", "failed", "canceled", "released")
 
@@ -191,11 +191,11 @@ class FakeLeader(SessionsServicer):
 
 
 def assignment(placement: int, work: Work, start: int, stop: int, **fields: Any) -> pb.Assignment:
-    """Return an assignment from a batch. `fields`: fields of its group, or of the assignment itself."""
-    group_fields = {
-        name: fields.pop(name) for name in list(fields) if name in GroupSpec.__struct_fields__ and name != "items"
+    """Return an assignment from a batch. `fields`: fields of its task spec, or of the assignment itself."""
+    task_fields = {
+        name: fields.pop(name) for name in list(fields) if name in TaskSpec.__struct_fields__ and name != "items"
     }
-    spec = GroupSpec(**{"name": "g", "work": work, "count": max(2, stop), "grace_ms": 0, **group_fields})
+    spec = TaskSpec(**{"name": "g", "work": work, "count": max(2, stop), "grace_ms": 0, **task_fields})
     defaults = {"job_id": "j", "job_uid": placement, "attempt": 1}
     return pb.Assignment(placement=placement, start=start, stop=stop, group=msgpack.encode(spec), **defaults | fields)
 

@@ -13,14 +13,14 @@ from msgspec import Raw, msgpack
 from tiflow.exec.agent.actions import Assignment, Kill, KillAll, Replicate, Run, Skip, Stage, Terminate
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.agent.outbox import Report
-from tiflow.spec.model import NOT_STARTED, Command, GroupSpec, KeptResult, Python
+from tiflow.spec.model import NOT_STARTED, Command, KeptResult, Python, TaskSpec
 
 PYTHON = Python("m:f")
 COMMAND = Command(("true",))
 
 
 def assignment(placement, stop, *, start=0, work=PYTHON, group="g", timeout_ms=0, grace_ms=0, **fields):
-    spec = GroupSpec(group, work, stop, timeout_ms=timeout_ms, grace_ms=grace_ms)
+    spec = TaskSpec(group, work, stop, timeout_ms=timeout_ms, grace_ms=grace_ms)
     return Assignment(placement, "j", 1, spec, start, stop, 1, **fields)
 
 

@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 from tiflow.exec.agent.actions import Assignment, CallEnd, Cancel, Kill, Run, call_id
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.agent.shared import Death
-from tiflow.spec.model import RUN_ALONE, TIMED_OUT, GroupSpec, Python
+from tiflow.spec.model import RUN_ALONE, TIMED_OUT, Python, TaskSpec
 
 
 def calls(placement, count, worker="a", timeout_ms=0, attempt=1):
-    spec = GroupSpec("g", Python("m:f"), count, timeout_ms=timeout_ms, grace_ms=1_000, calls_per_worker=9)
+    spec = TaskSpec("g", Python("m:f"), count, timeout_ms=timeout_ms, grace_ms=1_000, calls_per_worker=9)
     return Assignment(placement, "job", placement, spec, 0, count, attempt, worker=worker)
 
 

@@ -15,11 +15,11 @@ from tiflow.exec.prepare.images.pull import unpack
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.images import full_name
 from tiflow.spec.job_file import with_options
-from tiflow.spec.model import Command, GroupSpec, JobSpec, Selector
+from tiflow.spec.model import Command, JobSpec, Selector, TaskSpec
 
 
 def job_of(*argv: str) -> JobSpec:
-    return JobSpec("job", (GroupSpec("main", Command(argv)),))
+    return JobSpec("job", TaskSpec("main", Command(argv)))
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_an_image_keeps_its_selector_and_conflicts_with_packages():
 
     for one, name in ((job, "docker.io/library/python:latest"), (replaced, "a.example/b:latest")):
         allows = Selector("images.allowed", "allows", (name,))
-        assert one.groups[0].selectors == (Selector("zone", "exists"), Selector("containers", "exists"), allows)
+        assert one.task.selectors == (Selector("zone", "exists"), Selector("containers", "exists"), allows)
     with pytest.raises(InvalidArgument, match="conflicts with packages"):
         submission.check(with_options(job, {"packages": ["numpy"]}))
 

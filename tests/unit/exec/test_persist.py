@@ -24,11 +24,11 @@ from tiflow.exec.guardian.protocol import Exited
 from tiflow.exec.reports import salvage
 from tiflow.exec.run.python import PythonDriver
 from tiflow.exec.worker import main
-from tiflow.spec.model import GroupSpec, Python
+from tiflow.spec.model import Python, TaskSpec
 
 LARGE = bytes(100_000)
 #: tasks 3 and 4 of job 7, in placement 5
-RUN = Run(0, 1, Assignment(5, "j", 7, GroupSpec("g", Python("a:b"), 5, outputs=("*",)), 3, 5, 1), 3, 5, ())
+RUN = Run(0, 1, Assignment(5, "j", 7, TaskSpec("g", Python("a:b"), 5, outputs=("*",)), 3, 5, 1), 3, 5, ())
 FIRST = persist.task_of(RUN, 3)
 
 
@@ -82,7 +82,7 @@ def test_salvage_continues_where_the_agent_has_died(tmp_path: Path, box: str, me
 
 @pytest.mark.parametrize(("size", "kinds"), [(4_096, ["succeeded"]), (4_097, [])])
 def test_salvage_reports_a_single_task_only_if_its_result_is_durable(box: str, memory: int, size: int, kinds: list):
-    run = Run(0, 1, Assignment(5, "j", 7, GroupSpec("g", Python("a:b")), 0, 1, 1), 0, 1, ())
+    run = Run(0, 1, Assignment(5, "j", 7, TaskSpec("g", Python("a:b")), 0, 1, 1), 0, 1, ())
     Path(layout.batch_path(box)).write_bytes(salvage.record(run))
     result = ResultWriter(box, 1 << 20).write(7, "g", 0, 1, bytes(size), is_durable=True)
     write(memory, [main.End(result, 1)], {main.PLACEMENT: 5, main.START: 0})
@@ -91,7 +91,7 @@ def test_salvage_reports_a_single_task_only_if_its_result_is_durable(box: str, m
 
 
 def test_salvage_gives_each_follower_its_own_outcome(box: str, memory: int):
-    spec = GroupSpec("g", Python("a:b"))
+    spec = TaskSpec("g", Python("a:b"))
     first, *followers = (Run(0, n, Assignment(n, "j", n, spec, 0, 1, 1), 0, 1, ()) for n in (5, 6, 7))
     Path(layout.batch_path(box)).write_bytes(salvage.record(replace(first, followers=tuple(followers))))
     write(memory, [main.End(b"a", 1), main.End(None, 1, "error")], {main.PLACEMENT: 5, main.START: 0})

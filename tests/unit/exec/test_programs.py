@@ -9,11 +9,11 @@ import pytest
 from tests.unit.exec.conftest import context_in
 from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.exec.run.commands import CommandProcess
-from tiflow.spec.model import Command, GroupSpec
+from tiflow.spec.model import Command, TaskSpec
 
 
 def slot(data_dir: Path) -> CommandProcess:
-    assignment = Assignment(1, "j", 1, GroupSpec("g", Command(("true",))), 0, 1, 1)
+    assignment = Assignment(1, "j", 1, TaskSpec("g", Command(("true",))), 0, 1, 1)
     return CommandProcess(context_in(data_dir), "c1", Run(0, 1, assignment, 0, 1, ()))
 
 

@@ -14,16 +14,16 @@ from tiflow.exec.net.templates import ReceivedTemplates
 from tiflow.exec.prepare.pipeline import Preparer
 from tiflow.exec.reports import convert
 from tiflow.master.sessions import templates
-from tiflow.master.sessions.templates import EncodedGroup, SentTemplates
-from tiflow.spec.model import Attachment, Blob, GroupSpec
+from tiflow.master.sessions.templates import EncodedTaskSpec, SentTemplates
+from tiflow.spec.model import Attachment, Blob, TaskSpec
 
 DATA = (Attachment(Blob("a" * 64, 1)),)
 
 
 def shorten(sent, message):
-    group = EncodedGroup.of(decode(message.group, type=GroupSpec))
+    task = EncodedTaskSpec.of(decode(message.group, type=TaskSpec))
     message.ClearField("group")
-    sent.attach(message, group)
+    sent.attach(message, task)
 
 
 def test_both_ends_agree_while_the_list_overflows(monkeypatch):
@@ -52,8 +52,8 @@ def test_projects_never_share_a_template():
 def test_each_assignment_of_an_unusable_template_is_refused():
     received = ReceivedTemplates()
     message = python(1, "tasks:same", template=1)
-    for group in (b"\x81\xa3new\x01", b""):
-        message.group = group
+    for task in (b"\x81\xa3new\x01", b""):
+        message.group = task
         with pytest.raises(InvalidArgument, match="upgrade the executor"):
             received.find(message)
     message.template = 2

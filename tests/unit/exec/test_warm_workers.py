@@ -12,7 +12,7 @@ from tests.unit.exec.fake_leader import eventually, python
 from tiflow.python import code, versions
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.limits import LimitSpec, LimitUse
-from tiflow.spec.model import EXECUTOR_FAULT, GroupSpec, Packages, Program
+from tiflow.spec.model import EXECUTOR_FAULT, Packages, Program, TaskSpec
 
 # Each test starts an executor. In the first tier, tests/api covers the main paths on a shared cluster.
 pytestmark = pytest.mark.tier(2)
@@ -66,9 +66,9 @@ def run(leader, tmp_path):
         placement = next(placements)
         assignment = python(placement, f"app:{function}", 2, path=[tmp_path])
         assignment.MergeFrom(pb.Assignment(**message or {}))
-        group = msgpack.decode(assignment.group, type=GroupSpec)
-        work = replace(group.work, program=Program(program), code=sent)
-        assignment.group = msgpack.encode(replace(group, work=work, **fields))
+        task = msgpack.decode(assignment.group, type=TaskSpec)
+        work = replace(task.work, program=Program(program), code=sent)
+        assignment.group = msgpack.encode(replace(task, work=work, **fields))
         leader.assign(assignment)
         await leader.until(lambda: len(leader.ends(placement)) == 2)
         return list(leader.results(placement).values())

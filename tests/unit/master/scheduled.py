@@ -8,7 +8,7 @@ from tiflow.sched.actions.schedules import definitions
 from tiflow.sched.state.schedules import Schedule
 from tiflow.sched.state.state import State
 from tiflow.spec.deployed.apps import Timing
-from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.spec.model import Command, JobSpec, TaskSpec
 from tiflow.spec.names import project_in
 
 MINUTE_MS = 60_000
@@ -16,8 +16,8 @@ MINUTE_MS = 60_000
 
 def put_schedule(state: State, name: str, timing: Timing, items_file: str = "") -> None:
     """An action that creates the schedule of a command."""
-    group = GroupSpec("main", Command(("true",)), 0 if items_file else 1, items_file=items_file)
-    admitted = admission.admit_schedule(JobSpec("", (group,), project=project_in(name)), name, "ada")
+    task = TaskSpec("main", Command(("true",)), 0 if items_file else 1, items_file=items_file)
+    admitted = admission.admit_schedule(JobSpec("", task, project=project_in(name)), name, "ada")
     admission.store(state, admitted)
     definitions.put_schedule(state, Schedule(name, timing, admitted.request, name, items_file=items_file))
 

@@ -43,7 +43,7 @@ from tiflow.sched.state.calls import Kind, Phase
 from tiflow.sched.state.state import Clock
 from tiflow.security.principal import Caller
 from tiflow.spec.data.items import items_slice
-from tiflow.spec.model import Command, GroupSpec, JobSpec, KeptResult
+from tiflow.spec.model import Command, JobSpec, KeptResult, TaskSpec
 
 LONG_S = 30
 same = tiflow.task("builtins:abs", output="log")
@@ -382,7 +382,7 @@ def test_a_stream_beyond_the_limit_is_not_read_any_further(servers: Servers, cli
     masters = client._masters
 
     def start(job_id: str) -> api.StartJobs:
-        spec = JobSpec(job_id, (GroupSpec("main", Command(("true",))),))
+        spec = JobSpec(job_id, TaskSpec("main", Command(("true",))))
         return api.StartJobs(job=api.SubmitJob(spec, job_id, SystemClock().now_ms()))
 
     servers.leader.proposer.is_running = False

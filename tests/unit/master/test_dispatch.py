@@ -13,7 +13,7 @@ from tests.support.leader import Stage
 from tiflow.master.leader.assignments import assignment_of
 from tiflow.master.leader.executors.session_reader import BATCHES_PENDING_MAX
 from tiflow.master.sessions.session import UNSENT_BYTES_MAX
-from tiflow.master.sessions.templates import EncodedGroup
+from tiflow.master.sessions.templates import EncodedTaskSpec
 from tiflow.raft.storage.disk import DiskSpace
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions import executors, jobs, maps
@@ -73,17 +73,17 @@ async def test_each_session_receives_a_template_once(stage: Stage):
     assert [(one.template, bool(one.group)) for one in stage.assignments()] == [(1, True), (1, False)]
 
 
-async def test_a_group_is_encoded_once_and_again_when_it_differs(stage: Stage, monkeypatch: pytest.MonkeyPatch):
-    encode = Mock(wraps=EncodedGroup.of)
-    monkeypatch.setattr(EncodedGroup, "of", encode)
+async def test_a_task_spec_is_encoded_once_and_again_when_it_differs(stage: Stage, monkeypatch: pytest.MonkeyPatch):
+    encode = Mock(wraps=EncodedTaskSpec.of)
+    monkeypatch.setattr(EncodedTaskSpec, "of", encode)
     first, second = stage.state.index.leased_on("u1")
     call = stage.state.calls[first]
     scheduled = replace(stage.job, request=replace(stage.job.request, scheduled=ScheduledTime("2000", "UTC")))
 
     assert assignment_of(stage.state, call)[1] is assignment_of(stage.state, stage.state.calls[second])[1]
     assert not encode.called
-    _, group = stage.proposer.dry_run(lambda state: state.calls.put(scheduled) and assignment_of(state, call))
-    assert group.spec.scheduled.local == "2000"
+    _, task = stage.proposer.dry_run(lambda state: state.calls.put(scheduled) and assignment_of(state, call))
+    assert task.spec.scheduled.local == "2000"
 
 
 async def test_an_executor_never_waits_for_two_acknowledgements(stage: Stage):

@@ -10,13 +10,13 @@ from tiflow.master.work.outcomes import decode_result
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions.jobs import Token
 from tiflow.sched.state.calls import Code
-from tiflow.spec.model import AMOUNT_MAX, ERROR_CHARS_MAX, Command, GroupSpec, JobSpec, decode_results
+from tiflow.spec.model import AMOUNT_MAX, ERROR_CHARS_MAX, Command, JobSpec, TaskSpec, decode_results
 
 
 def test_large_values_of_an_event_are_truncated():
     cluster, most = Cluster(), (1 << 64) - 1
     executor = cluster.join()
-    admitted = admission.admit(JobSpec("job", (GroupSpec("main", Command(("false",))),)), "ada")
+    admitted = admission.admit(JobSpec("job", TaskSpec("main", Command(("false",)))), "ada")
     uid = cluster.run(admission.start, admitted, Token("client", 1, cluster.now_ms)).uid
     event = pb.TaskEvent(
         placement=cluster[uid].lease.fence,

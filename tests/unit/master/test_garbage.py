@@ -25,11 +25,11 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.api import decode_request
 from tiflow.sched.actions.jobs import Token
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.model import Command, GroupSpec, JobSpec, Python, Selector
+from tiflow.spec.model import Command, JobSpec, Python, Selector, TaskSpec
 
 ITEMS = items_encode(["a", {"k": 1}])
 WORKS = (Command(("echo", "{item}")), Python("a:b", ("/x",)), Python("f", functions=(b"f",)))
-JOBS = [JobSpec("j", (GroupSpec("main", work, 2, ITEMS, (Selector("zone", "eq", ("a",)),)),)) for work in WORKS]
+JOBS = [JobSpec("j", TaskSpec("main", work, 2, ITEMS, (Selector("zone", "eq", ("a",)),))) for work in WORKS]
 
 
 def submit(cluster: Cluster, spec: JobSpec) -> int:
@@ -56,8 +56,8 @@ def test_a_job_is_refused_or_can_run(sent: Any):
     agent = Agent(9)
     agent.grant(9.0, 0.0)
     for call in cluster.running():
-        message, group = assignment_of(cluster.state, call)
-        message.group = group.data
+        message, task = assignment_of(cluster.state, call)
+        message.group = task.data
         start(agent.assign([executors.assignment(message)], 1.0))
 
 
@@ -68,18 +68,18 @@ def start(actions: list[Action]) -> None:
                 expand_command(run, {})
 
 
-GROUP = GroupSpec("g", Command(("echo", "{item}")))
-ASSIGNMENT = pb.Assignment(placement=1, job_id="j", job_uid=1, group=encode(GROUP), stop=2, attempt=1, items=ITEMS[0])
+TASK = TaskSpec("g", Command(("echo", "{item}")))
+ASSIGNMENT = pb.Assignment(placement=1, job_id="j", job_uid=1, group=encode(TASK), stop=2, attempt=1, items=ITEMS[0])
 
 
-def with_group(group: Any) -> pb.Assignment:
+def with_task_spec(task: Any) -> pb.Assignment:
     message = pb.Assignment()
     message.CopyFrom(ASSIGNMENT)
-    message.group = encode(group)
+    message.group = encode(task)
     return message
 
 
-@given(spoiled(ASSIGNMENT) | spoiled_value(GROUP).map(with_group))
+@given(spoiled(ASSIGNMENT) | spoiled_value(TASK).map(with_task_spec))
 def test_an_executor_refuses_an_assignment_or_reports_its_tasks(message: pb.Assignment):
     message.stop = min(message.stop, message.start + 500)
     agent = Agent(2)

@@ -15,7 +15,7 @@ from tiflow.rpc.api import ListLimits
 from tiflow.sched.actions import jobs
 from tiflow.security.principal import Principal
 from tiflow.spec.limits import LimitSpec, LimitUse, Rate
-from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.spec.model import Command, JobSpec, TaskSpec
 from tiflow.views.records import LimitInfo
 
 EACH = LimitSpec("each", 1, key="customer")
@@ -24,9 +24,9 @@ EACH = LimitSpec("each", 1, key="customer")
 def start(cluster: Cluster, job_id: str, keys: list[str], limit: LimitSpec = EACH, **fields: Any) -> int:
     """Start a command with one task for each key."""
     use = LimitUse(limit, tuple(keys) if limit.key else ())
-    group = GroupSpec("main", Command(("send",)), len(keys), limits=(use,), **fields)
+    task = TaskSpec("main", Command(("send",)), len(keys), limits=(use,), **fields)
     token = jobs.Token(job_id, 1, cluster.now_ms)
-    return cluster.run(admission.start, admission.admit(JobSpec(job_id, (group,)), "ada"), token).uid
+    return cluster.run(admission.start, admission.admit(JobSpec(job_id, task), "ada"), token).uid
 
 
 async def view(cluster: Cluster) -> LimitInfo:

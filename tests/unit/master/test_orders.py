@@ -9,7 +9,7 @@ from tiflow.master.work import admission
 from tiflow.rpc import api
 from tiflow.sched.actions.lookup import find_job
 from tiflow.sched.state.state import State
-from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.spec.model import Command, JobSpec, TaskSpec
 
 
 async def test_a_job_that_is_submitted_during_the_request_is_never_returned_unchanged():
@@ -20,7 +20,7 @@ async def test_a_job_that_is_submitted_during_the_request_is_never_returned_unch
         return cluster.run(*arguments, **keywords)
 
     async def read() -> State:
-        admitted = admission.admit(JobSpec("j", (GroupSpec("main", Command(("true",))),)), "bob")
+        admitted = admission.admit(JobSpec("j", TaskSpec("main", Command(("true",)))), "bob")
         cluster.run(admission.start, admitted, admission.token_of("token", cluster.now_ms, "j"))
         return cluster.state
 

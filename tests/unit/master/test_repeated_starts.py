@@ -51,7 +51,7 @@ async def test_a_dry_run_names_the_archived_job_that_has_done_its_work(monkeypat
     context = Mock(state=cluster.state, read=AsyncMock(), archive=Mock(with_id=AsyncMock(return_value=archived)))
     context.proposer = SimpleNamespace(dry_run=cluster.run, wall_ms=lambda: cluster.clock.wall_ms)
 
-    info = await handlers.JobService(context).check_job(api.CheckJob(JobSpec("order", ())), Mock())
+    info = await handlers.JobService(context).check_job(api.CheckJob(JobSpec("order")), Mock())
 
     assert (info.id, info.waiting) == ("order", ())
 

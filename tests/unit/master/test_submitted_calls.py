@@ -32,14 +32,14 @@ from tiflow.sched.state.calls import Code, Kind, Phase
 from tiflow.sched.state.cluster import Project
 from tiflow.security.principal import SUBMITTER, TASK, USER, VIEWER, Principal
 from tiflow.spec.data.items import items_slice
-from tiflow.spec.model import GroupSpec, JobSpec, KeptResult, Python
+from tiflow.spec.model import JobSpec, KeptResult, Python, TaskSpec
 
 TTL_S = 30.0
 ADA = Principal(USER, "ada", SUBMITTER)
 
 
 def template(**fields: Any) -> Template:
-    return Template("f", GroupSpec("any", Python("", attached=True), **fields), None, True)
+    return Template("f", TaskSpec("any", Python("", attached=True), **fields), None, True)
 
 
 PLAIN = template()
@@ -99,7 +99,7 @@ class Stream:
             self.clients.follow(self.submitter, self.feed, uid)
         findings = [
             Findings(actions.admit_template(part.template, "default"))
-            if isinstance(part.template, GroupSpec)
+            if isinstance(part.template, TaskSpec)
             else NO_FINDINGS
             for part in message.parts
         ]
@@ -132,8 +132,8 @@ class Client:
 
     def open(self, job_id: str, **options: Any) -> CallsJob:
         call = PendingCall(b"function", b"", None, PLAIN, ())
-        job = CallsJob(self.conversation, Lane(JobSpec("", ()), "f"), job_id, call)
-        spec = JobSpec(job_id, (self.conversation.parts.template_of(call).group,), **options)
+        job = CallsJob(self.conversation, Lane(JobSpec(""), "f"), job_id, call)
+        spec = JobSpec(job_id, self.conversation.parts.template_of(call).task_spec, **options)
         request = api.OpenCalls(spec, self.conversation.client, int(TTL_S * 1_000), "token", 1)
         token = admission.token_of(request.token, self.masters.now_ms, job_id)
         job.uid = self.masters.run(admission.start, actions.admit_job(request, "ada"), token).uid
@@ -266,7 +266,7 @@ def test_a_template_is_sent_once_and_again_after_the_leader_has_deleted_it():
     client.run_all()
 
     sent = [type(part.template) for message in client.messages for part in message.parts]
-    assert sent == [GroupSpec, str, str, GroupSpec]
+    assert sent == [TaskSpec, str, str, TaskSpec]
     assert client.value(late) == b"late"
 
 
@@ -406,7 +406,7 @@ def test_the_calls_of_a_canceled_job_end_with_its_error(masters: Masters):
 
 
 def test_a_drained_queue_closes_its_job_whose_failure_starts_the_follow_up(masters: Masters):
-    follow_up = JobSpec("", (GroupSpec("main", Python("alerts:page")),))
+    follow_up = JobSpec("", TaskSpec("main", Python("alerts:page")))
     client = Client(masters, on_failure=follow_up)
     future = client.submit(b"")
     client.talk()

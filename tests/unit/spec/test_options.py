@@ -52,7 +52,7 @@ def test_a_schedule_is_refused_where_it_would_start_a_single_run():
         tiflow.workflow(lambda: None).options(cron="@daily").start()
 
 
-def test_a_limit_per_group_is_refused_for_calls_in_many_groups():
+def test_a_limit_per_executor_is_refused_for_calls_that_are_admitted_separately():
     for place in (options.SUBMIT, options.EXECUTOR, options.STEP):
         with pytest.raises(InvalidArgument, match="max_per_executor: does not apply to"):
             options.check_options({"placement": {"max_per_executor": 1}}, place)

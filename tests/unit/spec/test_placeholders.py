@@ -6,7 +6,7 @@ import pytest
 
 from tiflow.client.submission import check
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.spec.model import Command, JobSpec, TaskSpec
 
 
 @pytest.mark.parametrize(
@@ -30,6 +30,6 @@ from tiflow.spec.model import Command, GroupSpec, JobSpec
     ],
 )
 def test_an_item_in_a_script_is_found(line: str, warns: bool, caplog: pytest.LogCaptureFixture):
-    check(JobSpec("j", (GroupSpec("g", Command(tuple(shlex.split(line))), items=items_encode(["a"])),)))
+    check(JobSpec("j", TaskSpec("g", Command(tuple(shlex.split(line))), items=items_encode(["a"]))))
 
     assert ("{item} is part of a script" in caplog.text) == warns

@@ -16,12 +16,12 @@ from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import parse_job
 from tiflow.spec.model import (
     Command,
-    GroupSpec,
     JobSpec,
     PlacementPolicy,
     Python,
     RetryPolicy,
     Selector,
+    TaskSpec,
     Ulimits,
 )
 from tiflow.spec.rules import Rule
@@ -71,7 +71,7 @@ resources = st.dictionaries(ids, st.integers(1, 1 << 53), max_size=3).map(lambda
 
 
 @st.composite
-def groups(draw: st.DrawFn) -> GroupSpec:
+def task_specs(draw: st.DrawFn) -> TaskSpec:
     work = draw(commands | pythons | pool_calls)
     items = items_encode(draw(st.lists(texts, max_size=300)))
     names = (
@@ -79,7 +79,7 @@ def groups(draw: st.DrawFn) -> GroupSpec:
         if isinstance(work, Command)
         else ("retry_on", st.sampled_from(["ValueError", "E"]))
     )
-    return GroupSpec(
+    return TaskSpec(
         name=draw(ids),
         work=work,
         count=items_count(items) or draw(st.integers(1, 1_000_000)),
@@ -100,7 +100,7 @@ def groups(draw: st.DrawFn) -> GroupSpec:
 def jobs(draw: st.DrawFn) -> JobSpec:
     return JobSpec(
         id=draw(ids),
-        groups=(draw(groups()),),
+        task=draw(task_specs()),
         priority=draw(st.integers(0, 100)),
         labels=dict(sorted(draw(st.dictionaries(ids, texts, max_size=2)).items())),
         max_failures=draw(st.integers(0, 10_000_000)),
@@ -123,7 +123,7 @@ def test_any_valid_job_is_accepted_and_decoded_unchanged(job: JobSpec):
     assert request.spec == job
 
 
-@pytest.mark.parametrize("kind", [JobSpec, GroupSpec, RetryPolicy, PlacementPolicy, Ulimits, Selector])
+@pytest.mark.parametrize("kind", [JobSpec, TaskSpec, RetryPolicy, PlacementPolicy, Ulimits, Selector])
 def test_every_number_has_bounds(kind: type):
     unbounded = [
         field.name
@@ -137,25 +137,24 @@ def test_every_number_has_bounds(kind: type):
 
 
 ITEMS = items_encode([1])
-GROUP = GroupSpec("g", Command(("true",)))
+TASK = TaskSpec("g", Command(("true",)))
 
 
 def of(**changes: object) -> JobSpec:
-    return JobSpec("j", (replace(GROUP, **changes),))
+    return JobSpec("j", replace(TASK, **changes))
 
 
 @pytest.mark.parametrize(
     ("job", "message"),
     [
-        (JobSpec("", (GROUP,)), 'id = "": must be 1 to 128 letters'),
-        (JobSpec("j\n", (GROUP,)), 'id = "j\\n": must'),
-        (JobSpec("j" * 129, (GROUP,)), "must be 1 to 128 letters"),
-        (JobSpec("j", (GROUP,), on_failure=JobSpec("k", (GROUP,))), 'on_failure.id = "k": is derived from'),
-        (JobSpec("j", ()), "groups: a job needs a group"),
-        (JobSpec("j", (GROUP, replace(GROUP, name="b"))), "groups: must have 0 to 1 entries, got 2"),
-        (JobSpec("j", (GROUP,), priority=101), "priority = 101: must be between 0 and 100"),
-        (JobSpec("j", (GROUP,), labels={"a b": ""}), 'labels = "a b": must be'),
-        (JobSpec("j", (GROUP,), labels={"a": "b" * 257}), "labels.a: must have 0 to 256 characters, got 257"),
+        (JobSpec("", TASK), 'id = "": must be 1 to 128 letters'),
+        (JobSpec("j\n", TASK), 'id = "j\\n": must'),
+        (JobSpec("j" * 129, TASK), "must be 1 to 128 letters"),
+        (JobSpec("j", TASK, on_failure=JobSpec("k", TASK)), 'on_failure.id = "k": is derived from'),
+        (JobSpec("j"), "tasks: are missing"),
+        (JobSpec("j", TASK, priority=101), "priority = 101: must be between 0 and 100"),
+        (JobSpec("j", TASK, labels={"a b": ""}), 'labels = "a b": must be'),
+        (JobSpec("j", TASK, labels={"a": "b" * 257}), "labels.a: must have 0 to 256 characters, got 257"),
         (of(count=-1), "count = -1: must be between 0 and"),
         (of(name="a/b"), 'name = "a/b": must be'),
         (of(count=10_000_001), "count = 10000001: must be between 0 and 10000000"),
@@ -198,7 +197,7 @@ def of(**changes: object) -> JobSpec:
         (of(grace_ms=3_600_001), "grace_ms = 3600001: must be between 0 and 3600000"),
         (
             of(items=items_encode(["x" * 10_000] * 500), count=500),
-            "at most 4194304 bytes, got 5001581; put the items into files",
+            "at most 4194304 bytes, got 5001578; put the items into files",
         ),
     ],
 )

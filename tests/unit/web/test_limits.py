@@ -16,7 +16,7 @@ from tiflow.base.counting import has_too_many_values, is_too_deep
 from tiflow.errors import MASK, InvalidArgument
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.job_file import parse_job
-from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.spec.model import Command, JobSpec, TaskSpec
 from tiflow.spec.validate import check_job
 from tiflow.views.records import JobInfo, JobPage
 from tiflow.web.engine import EngineJob, job_view, spec_of
@@ -82,7 +82,7 @@ def parse(keys: dict[str, Any]) -> None:
     ],
 )
 def test_secrets_within_strings_are_masked(text: str, secret: str):
-    spec = JobSpec("j", (GroupSpec("main", Command(("echo", text.format(secret)))),))
+    spec = JobSpec("j", TaskSpec("main", Command(("echo", text.format(secret)))))
     shown = job_view(JobInfo("j", 1, "waiting", spec=spec)).spec
     assert shown["tasks"]["work"]["argv"] == ["echo", text.format(MASK)]
 
@@ -150,13 +150,13 @@ async def test_a_body_that_another_site_can_send_is_refused(headers: dict[str, s
 
 def test_the_engine_gives_durations_in_nanoseconds():
     spec = spec_of(EngineJob(type="FakeJob", config=b'{"inject-error-interval": 3000000000}'))
-    (block,) = spec.groups[0].items
+    (block,) = spec.task.items
     assert msgpack.decode(block) == [{"target_tick": 0, "inject_error_ms": 3_000}] * 4
 
 
 async def test_a_page_with_large_configs_ends_early(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(jobs, "PAGE_BYTES_MAX", 15_000)
-    spec = JobSpec("j", (GroupSpec("main", Command(("echo", "x" * 10_000))),))
+    spec = JobSpec("j", TaskSpec("main", Command(("echo", "x" * 10_000))))
     page = JobPage(tuple(JobInfo(f"j{uid}", uid, "waiting") for uid in (3, 2, 1)))
     call = call_of(None, ask=AsyncMock(return_value=JobInfo("j", 1, "waiting", spec=spec)))
 

@@ -169,10 +169,10 @@ def _with_items(described: JobSpec) -> JobSpec:
     from tiflow.spec.data.sources import with_items
 
     spec = with_items(described)
-    for group, ready in zip(described.groups, spec.groups, strict=True):
-        if not ready.count:
-            reason = f"no file matches {group.items_glob}" if group.items_glob else "the list of items is empty"
-            echo(f"warning: the job has no tasks: {reason}", err=True)
+    task = described.task
+    if not spec.task.count:
+        reason = f"no file matches {task.items_glob}" if task.items_glob else "the list of items is empty"
+        echo(f"warning: the job has no tasks: {reason}", err=True)
     return spec
 
 
@@ -269,7 +269,7 @@ def _show_results(job: Job[Any], info: JobDetails) -> bool:
         elif info.state == "succeeded":
             echo(result.error, err=True)
         return result.ok
-    if all(isinstance(one.work, CommandWork) and not one.work.result for one in info.spec.groups):
+    if isinstance(info.spec.task.work, CommandWork) and not info.spec.task.work.result:
         if info.succeeded and not info.failed:
             note(f"to see the output: tiflow job logs {info.id} --all")
         return True

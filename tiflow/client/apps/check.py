@@ -72,10 +72,10 @@ def _start(client: Connection, app: str, project: str, version: AppVersion, time
     work = Python(_FUNCTION, version.code.work.path, program=version.program)
     items = items_encode([list(version.modules)])
     # With a preview, a worker would pickle a result that contains a secret, in order to attach a masked text.
-    group = replace(version.code, name="main", work=work, items=items, show_values=False)
+    task = replace(version.code, name="main", work=work, items=items, show_values=False)
     spec = JobSpec(
         "",
-        (group,),
+        task,
         priority=100,  # a fix must not wait behind the calls that it repairs
         labels={"deploy": app},
         job_timeout_ms=2 * timeout_ms,  # in case this process is killed

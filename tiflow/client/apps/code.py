@@ -13,7 +13,7 @@ from tiflow.client.shipping import ship
 from tiflow.client.shipping.packing import Packer, Source
 from tiflow.client.shipping.uploads import Upload
 from tiflow.spec.deployed.apps import VERSION_ID_CHARS, AppVersion
-from tiflow.spec.model import Files, GroupSpec, Python
+from tiflow.spec.model import Files, Python, TaskSpec
 from tiflow.spec.options import with_call_options
 
 #: replaces the app's directory, so that the version does not depend on where the app is deployed from
@@ -30,21 +30,21 @@ def ship_code(settings: AppSettings, sources: Sequence[Source], upload: Upload) 
     names = {source.name for source in sources}
     has_src = "src" in names and "src/__init__.py" not in names
     work = Python("", (".", "src") if has_src else (".",))
-    group = with_call_options(GroupSpec("code", work), options, str(settings.root))
-    group = replace(
-        with_packages(group, settings, upload),
+    task = with_call_options(TaskSpec("code", work), options, str(settings.root))
+    task = replace(
+        with_packages(task, settings, upload),
         files=Files(_ROOT, _ROOT, is_sent=True, has_src=has_src),
     )
-    group = replace(group, attachments=(*group.attachments, *packer.attachments))
-    content = json.encode([settings.modules, group], order="deterministic")
-    return AppVersion(hashlib.sha256(content).hexdigest()[:VERSION_ID_CHARS], group, modules=settings.modules)
+    task = replace(task, attachments=(*task.attachments, *packer.attachments))
+    content = json.encode([settings.modules, task], order="deterministic")
+    return AppVersion(hashlib.sha256(content).hexdigest()[:VERSION_ID_CHARS], task, modules=settings.modules)
 
 
-def with_packages(group: GroupSpec, settings: AppSettings, upload: Upload) -> GroupSpec:
-    """Upload the group's package file, if it has one, and remove this machine's path from the group."""
-    if group.packages is None or not group.packages.file:
-        return group
+def with_packages(task: TaskSpec, settings: AppSettings, upload: Upload) -> TaskSpec:
+    """Upload the task spec's package file, if it has one, and remove this machine's path from the task spec."""
+    if task.packages is None or not task.packages.file:
+        return task
     root = str(settings.root)
-    shipped = ship.ship(replace(group, files=Files(root, root, is_sent=True)), upload)
-    packages = replace(group.packages, file=f"{_ROOT}/{os.path.basename(group.packages.file)}")
-    return replace(group, packages=packages, attachments=shipped.attachments)
+    shipped = ship.ship(replace(task, files=Files(root, root, is_sent=True)), upload)
+    packages = replace(task.packages, file=f"{_ROOT}/{os.path.basename(task.packages.file)}")
+    return replace(task, packages=packages, attachments=shipped.attachments)

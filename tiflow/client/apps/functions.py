@@ -25,7 +25,7 @@ from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import AppFunction, Timing
 from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP, is_job_file
 from tiflow.spec.job_file import with_job_options
-from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec, Python
+from tiflow.spec.model import MASTER_GROUP, JobSpec, Python, TaskSpec
 from tiflow.spec.options import DEPLOY, FOLLOW_UPS, SCHEDULE_KINDS, START, check_options, with_call_options
 from tiflow.spec.parse import parse_packages
 from tiflow.spec.steps import GRACE
@@ -78,15 +78,15 @@ def _job(settings: AppSettings, found: Mapping[str, Found], name: str, upload: U
     work = Python(deployed, durable=function.is_workflow, deployed=deployed)  # `concurrency` is named after it
     if function.is_workflow:
         given.setdefault("grace", GRACE)
-        group = GroupSpec(MASTER_GROUP, work, items=items_encode([Arguments()]))
+        task = TaskSpec(MASTER_GROUP, work, items=items_encode([Arguments()]))
     else:
-        group = GroupSpec("main", work, items=items_encode([msgpack.Ext(ARGUMENTS, msgpack.encode([[], {}]))]))
-    group = with_call_options(group, given, _directory_for(given, settings))
-    group = with_packages(replace(group, work=replace(work, function=function.target)), settings, upload)
-    spec = JobSpec("", (), open=function.is_workflow, is_call=not function.is_workflow)
+        task = TaskSpec("main", work, items=items_encode([msgpack.Ext(ARGUMENTS, msgpack.encode([[], {}]))]))
+    task = with_call_options(task, given, _directory_for(given, settings))
+    task = with_packages(replace(task, work=replace(work, function=function.target)), settings, upload)
+    spec = JobSpec("", open=function.is_workflow, is_call=not function.is_workflow)
     spec = ship.ship_job(with_job_options(spec, given, None), upload)
     follow_ups = {key: _job(settings, found, other, upload, depth + 1) for key, other in function.follow_ups.items()}
-    return replace(spec, groups=(group,), **follow_ups)
+    return replace(spec, task=task, **follow_ups)
 
 
 def _directory_for(given: Mapping[str, Any], settings: AppSettings) -> str | None:
@@ -109,6 +109,6 @@ def _timing(function: Found, job: JobSpec) -> Timing | None:
                 f'cron = "{given["cron"]}": a schedule passes no arguments, and the parameter {parameter.name} has '
                 "no default; give it a default such as tiflow.SCHEDULED, or use client.schedules.create instead"
             )
-    if any(use.limit.key for use in job.groups[0].limits):
+    if any(use.limit.key for use in job.task.limits):
         raise InvalidArgument("cron: a schedule passes no arguments, so the function cannot have a limit with a key")
     return Timing(**given)

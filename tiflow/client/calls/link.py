@@ -401,7 +401,7 @@ class Link:
         for job, part in self.conversation.sent_parts:
             template = part.calls[0].template
             job.sent_s = time.monotonic()
-            job.has_packages |= template.group.packages is not None
+            job.has_packages |= template.task_spec.packages is not None
             if template.shows_output and template.name != job.shown_name:
                 job.shown_name = template.name
                 self._output.add_calls(job.uid, part.position, template.name)
@@ -455,13 +455,13 @@ class Link:
         call, conversation = job.first_call, self.conversation
         assert call is not None
         with self._lock:
-            group = conversation.parts.template_of(call).group
+            task = conversation.parts.template_of(call).task_spec
         own = msgpack.decode(call.options) if call.options else {}
-        selectors = group.selectors + (parsed(own, "selectors") if "selectors" in own else ())
-        if isinstance(group.work, Python):
+        selectors = task.selectors + (parsed(own, "selectors") if "selectors" in own else ())
+        if isinstance(task.work, Python):
             usable_slots(self._masters, selectors, self.stopped)  # refuses other versions of Python
-        group = replace(group, secrets={}, limits=())  # a missing secret or limit fails only the calls that need it
-        spec = replace(job.lane.spec, groups=(group,), open=False)
+        task = replace(task, secrets={}, limits=())  # a missing secret or limit fails only the calls that need it
+        spec = replace(job.lane.spec, task=task, open=False)
         spec = replace(spec, labels=spec.labels | own.get("labels", {}))  # lists can find only jobs, and not calls
 
         def request(id: str, token: str, at_ms: int) -> api.OpenCalls:

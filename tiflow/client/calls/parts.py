@@ -17,7 +17,7 @@ from tiflow.client.shipping.refs import Attachments
 from tiflow.python.encoding import call_item
 from tiflow.rpc import api
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.model import GroupSpec, InputJob, Python
+from tiflow.spec.model import InputJob, Python, TaskSpec
 from tiflow.spec.record import share_defaults
 
 #: A part takes no further calls at this size. Each lease of its calls takes its functions and blobs to an executor.
@@ -30,7 +30,7 @@ TEMPLATES_MAX = 256  #: whose names are remembered; the client keeps their blobs
 class SentTemplate:
     """A template as the leader receives it: with the pickle of the first call's function."""
 
-    group: GroupSpec
+    task_spec: TaskSpec
     function: bytes
     size_bytes: int
     name: str = ""  #: the name under which the leader has stored it; "" until it has answered
@@ -38,14 +38,14 @@ class SentTemplate:
 
 def _sent_template(call: PendingCall, reader: str) -> SentTemplate:
     template = call.template
-    work = template.group.work
+    work = template.task_spec.work
     if type(work) is Python:
         work = replace(work, functions=(call.function,))
     if template.shows_output:
         work = replace(work, reader=reader)
-    group = replace(template.group, name="main", work=work, count=0)
-    share_defaults(group)
-    return SentTemplate(group, call.function, len(api.encode(group)))
+    task = replace(template.task_spec, name="main", work=work, count=0)
+    share_defaults(task)
+    return SentTemplate(task, call.function, len(api.encode(task)))
 
 
 class Part(Struct, eq=False):
@@ -77,7 +77,7 @@ class Part(Struct, eq=False):
         if not self.calls:
             size_bytes += len(call.options) + JOB_BYTES * len(call.job_uids)
         self.calls.append(call)
-        if type(self.template.group.work) is Python:
+        if type(self.template.task_spec.work) is Python:
             self.items.append(call_item(self._functions[call.function], call.arguments, [("", call.text)]))
         else:
             self.items.append(Raw(call.arguments))
@@ -104,14 +104,14 @@ class Part(Struct, eq=False):
                 attachments.add(call.blobs, index)
             arguments = replace(arguments, attachments=attachments.result())
         if calls[0].keys:
-            names = tuple(use.limit.key for use in template.group.limits if use.limit.key)
+            names = tuple(use.limit.key for use in template.task_spec.limits if use.limit.key)
             columns = zip(*(call.keys for call in calls), strict=True)
             keys = tuple(column[:1] if len(set(column)) == 1 else column for column in columns)
             arguments = replace(arguments, keywords=names, keys=keys)
         if calls[0].job_uids:
             arguments = replace(arguments, input_jobs=tuple(map(InputJob, calls[0].job_uids)))
         options = msgpack.decode(calls[0].options) if calls[0].options else {}
-        return api.CallsPart(job_uid, self.position, template.name or template.group, arguments, options)
+        return api.CallsPart(job_uid, self.position, template.name or template.task_spec, arguments, options)
 
 
 class Parts:

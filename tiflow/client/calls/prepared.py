@@ -63,7 +63,7 @@ class Prepared:
         self.options = msgpack.encode(options.traveling) if options.traveling else b""
         self.parameters: tuple[str, ...] | None = None
         # the items of a chunk have no names by which a secret could be recognized
-        if self.template.group.show_values and not isinstance(function, calls.CallEach):
+        if self.template.task_spec.show_values and not isinstance(function, calls.CallEach):
             self.parameters = texts.parameter_names(function)
 
     def pickle_function(self, *, may_change: bool) -> calls.PickledFunction:

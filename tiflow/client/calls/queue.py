@@ -20,6 +20,7 @@ from tiflow.client.connection import Connection
 from tiflow.client.display.tally import Tally
 from tiflow.client.threads import WAIT_S_MAX
 from tiflow.spec.job_file import job_spec
+from tiflow.spec.model import NO_TASK
 from tiflow.spec.validate import check_job
 
 CLIENT_TTL_S = 30.0
@@ -60,7 +61,7 @@ class Queue:
             if lane is not None:
                 return lane
             labels = {"function": name[:LABEL_CHARS_MAX], **options.get("labels", {})}
-            spec = job_spec((), options | {"labels": labels}, open=True)
+            spec = job_spec(NO_TASK, options | {"labels": labels}, open=True)
             check_job(replace(spec, id=spec.id or "generated"))
             lane = self._lanes[key] = Lane(spec, name, key=key)
             if len(self._lanes) > LANES_MAX:

@@ -18,12 +18,12 @@ from tiflow.client.submission import warn_about
 from tiflow.python import calls, running, versions
 from tiflow.python.commands import CommandLine
 from tiflow.python.pickling import pickler
-from tiflow.python.specs import current_directory, dependent_group, group_spec
+from tiflow.python.specs import build_task_spec, current_directory, dependent_task_spec
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.limit_option import with_keys
-from tiflow.spec.model import Attachment, GroupSpec, Program, Python
+from tiflow.spec.model import Attachment, Program, Python, TaskSpec
 from tiflow.spec.options import with_call_options
-from tiflow.spec.validate import check_group
+from tiflow.spec.validate import check_task_spec
 
 CACHED_MAX = 256
 _SHIPPED = ("working_dir", "inputs", "packages", "image")  #: options that send files, or replace `packages`
@@ -34,14 +34,14 @@ class Template:
     """Calls with the same template can share a part of a message."""
 
     name: str  #: name of the function
-    group: GroupSpec  #: its work is attached, and has no pickled functions
-    upload: Upload | None  #: holds the blobs of `group`, and must be flushed before the first call is sent
+    task_spec: TaskSpec  #: its work is attached, and has no pickled functions
+    upload: Upload | None  #: holds the blobs of `task_spec`, and must be flushed before the first call is sent
     shows_output: bool
     is_cached: bool = True
 
     def is_usable(self) -> bool:
         """A working directory is never re-sent as a precaution, because its files may have been edited since."""
-        upload, files = self.upload, self.group.files
+        upload, files = self.upload, self.task_spec.files
         if upload is None:
             return self.is_cached
         if upload.error is not None or not self.is_cached:
@@ -61,7 +61,7 @@ class Templates:
 
     def get(self, name: str, project: str, options: Mapping[str, Any]) -> Template:
         """Return the template for checked options. Raises InvalidArgument, and the errors of pickling."""
-        owner = running.app_group()
+        owner = running.app_task_spec()
         if owner is not None and project == os.environ.get("TIFLOW_PROJECT"):
             return self._of_app(owner, name, project, options)
         files = {key: options[key] for key in _SHIPPED if key in options}
@@ -79,12 +79,12 @@ class Templates:
         shipped = self._shipped.get(files_key)
         if shipped is None or not shipped.is_usable():
             shipped = _remember(self._shipped, files_key, self._ship(path, current, project, files, modules))
-        base = shipped.group
+        base = shipped.task_spec
         others = {key: value for key, value in options.items() if key not in _SHIPPED}
-        group = with_call_options(replace(base, work=replace(base.work, main=main)), others, current_directory())
+        task = with_call_options(replace(base, work=replace(base.work, main=main)), others, current_directory())
         if "selectors" in others:  # the user's selectors have replaced the selector for the Python version
-            group = replace(group, selectors=group.selectors + base.selectors)
-        return _remember(self._complete, key, _checked(name, group, shipped.upload, options))
+            task = replace(task, selectors=task.selectors + base.selectors)
+        return _remember(self._complete, key, _checked(name, task, shipped.upload, options))
 
     def of_command(self, line: CommandLine, project: str, options: Mapping[str, Any]) -> Template:
         """Like `get`, for a command."""
@@ -95,11 +95,11 @@ class Templates:
         if template is not None and template.is_usable():
             return template
         work = replace(line.work(directory), attached=True)
-        group = group_spec("any", work, options, directory=directory, files=line.files(directory))
+        task = build_task_spec("any", work, options, directory=directory, files=line.files(directory))
         upload = Upload(self.blobs, project, is_deferred=True)
-        group = ship(group, upload)
+        task = ship(task, upload)
         warn_about(work, has_items=True)
-        template = _checked(line.__name__, group, upload if group.attachments else None, options)
+        template = _checked(line.__name__, task, upload if task.attachments else None, options)
         return _remember(self._complete, key, template)
 
     def clear(self) -> None:
@@ -108,7 +108,7 @@ class Templates:
         self._shipped.clear()
         self._complete.clear()
 
-    def _of_app(self, owner: GroupSpec, name: str, project: str, options: Mapping[str, Any]) -> Template:
+    def _of_app(self, owner: TaskSpec, name: str, project: str, options: Mapping[str, Any]) -> Template:
         """The calls that a task of an app submits run in the task's version, like the steps of a workflow."""
         main = pickler.dump_main()
         key = name, main, repr(options)
@@ -119,18 +119,18 @@ class Templates:
         upload = Upload(self.blobs, project, is_deferred=True)
         work, attachments = self._work(owner.work.path, owner.work.program, upload)
         work = replace(work, function=name, main=main)  # the leader counts the calls for the app's function by name
-        group = dependent_group(owner, work, options)
-        group = replace(group, name="any", work=work, attachments=(*attachments, *group.attachments))
-        return _remember(self._complete, key, _checked(name, group, upload if attachments else None, options))
+        task = dependent_task_spec(owner, work, options)
+        task = replace(task, name="any", work=work, attachments=(*attachments, *task.attachments))
+        return _remember(self._complete, key, _checked(name, task, upload if attachments else None, options))
 
     def _ship(
         self, path: tuple[str, ...], current: Program, project: str, files: Mapping[str, Any], modules: bytes
     ) -> Template:
         upload = Upload(self.blobs, project, is_deferred=True)
         work, attachments = self._work(path, current, upload)
-        group = group_spec("any", work, files, directory=current_directory(), attachments=attachments)
-        group = ship(with_modules(group, modules, upload), upload)
-        return Template("", group, upload if group.attachments else None, False)
+        task = build_task_spec("any", work, files, directory=current_directory(), attachments=attachments)
+        task = ship(with_modules(task, modules, upload), upload)
+        return Template("", task, upload if task.attachments else None, False)
 
     def _work(self, path: tuple[str, ...], current: Program, upload: Upload) -> tuple[Python, tuple[Attachment, ...]]:
         work = Python("", path, attached=True, program=current, cloudpickle=calls.CLOUDPICKLE, python=versions.PYTHON)
@@ -141,11 +141,11 @@ class Templates:
         return work, attachments.result()
 
 
-def _checked(name: str, group: GroupSpec, upload: Upload | None, options: Mapping[str, Any]) -> Template:
-    any_call = Python("a:b", attached=True) if isinstance(group.work, Python) else group.work
-    any_keys = [("",) * len(group.limits)]
-    check_group(with_keys(replace(group, work=any_call, items=items_encode([None])), any_keys))
-    return Template(name, group, upload, options.get("output") != "log")
+def _checked(name: str, task: TaskSpec, upload: Upload | None, options: Mapping[str, Any]) -> Template:
+    any_call = Python("a:b", attached=True) if isinstance(task.work, Python) else task.work
+    any_keys = [("",) * len(task.limits)]
+    check_task_spec(with_keys(replace(task, work=any_call, items=items_encode([None])), any_keys))
+    return Template(name, task, upload, options.get("output") != "log")
 
 
 def _versions_of(patterns: Any) -> list[tuple[str, int, int]]:

@@ -18,9 +18,9 @@ from tiflow.spec import placeholders
 from tiflow.spec.data import packs
 from tiflow.spec.data.items import item_text
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.model import TASK_FILES_MAX, Files, GroupSpec
+from tiflow.spec.model import TASK_FILES_MAX, Files, TaskSpec
 
-FILES_MAX = 1_000_000  #: maximum number of per-task input files in a group
+FILES_MAX = 1_000_000  #: maximum number of per-task input files in a job
 
 
 def shared_inputs(files: Files, start: str) -> list[Source]:
@@ -34,24 +34,24 @@ def shared_inputs(files: Files, start: str) -> list[Source]:
     return found
 
 
-def own_inputs(group: GroupSpec, files: Files, start: str) -> list[list[Source]]:
+def own_inputs(task: TaskSpec, files: Files, start: str) -> list[list[Source]]:
     """Return the additional inputs of each task, or [] if no input depends on the task."""
     patterns = [_expanded(one, files.base) for one in files.inputs if placeholders.has_any(one)]
     has_stdin = placeholders.has_any(files.stdin_file)
     if not (patterns or has_stdin):
         return []
     key = "inputs" if patterns else "stdin"
-    if group.items_from:
+    if task.items_from:
         raise InvalidField(key, "cannot have {item} or {index} if a schedule reads its items at each run; list them")
     tasks: list[list[Source]] = []
     count = 0
-    for index, item in enumerate(_items(group, [*patterns, files.stdin_file])):
+    for index, item in enumerate(_items(task, [*patterns, files.stdin_file])):
         found = _matches([placeholders.fill(one, glob.escape(item), index) for one in patterns], files.base, start)
         if has_stdin:
             found.append(_stdin(placeholders.fill(files.stdin_file, item, index), files.base))
         tasks.append(found)
         count += len(found)
-        if count > FILES_MAX or group.count > FILES_MAX:
+        if count > FILES_MAX or task.count > FILES_MAX:
             raise InvalidField(key, f"must be at most {FILES_MAX} files for all tasks together; split the job")
     return tasks
 
@@ -64,11 +64,11 @@ def _expanded(pattern: str, base: str) -> str:
     return pattern if path == pattern else path.removeprefix(os.path.join(base, ""))
 
 
-def _items(group: GroupSpec, templates: Sequence[str]) -> Iterator[str]:
-    if not (group.items and any(map(placeholders.count_items, templates))):
-        yield from map(str, range(group.count))
+def _items(task: TaskSpec, templates: Sequence[str]) -> Iterator[str]:
+    if not (task.items and any(map(placeholders.count_items, templates))):
+        yield from map(str, range(task.count))
         return
-    for block in group.items:
+    for block in task.items:
         for item in msgpack.decode(block, type=list[Raw]):
             try:
                 yield _text(item)

@@ -46,7 +46,7 @@ def file_source(name: str, path: str, status: os.stat_result) -> Source:
 
 
 class Packer:
-    """Collects the attachments of a group. Methods raise OSError and TiflowError."""
+    """Collects the attachments of a task spec. Methods raise OSError and TiflowError."""
 
     def __init__(self, upload: Upload) -> None:
         self.attachments: list[Attachment] = []

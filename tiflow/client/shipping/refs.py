@@ -252,7 +252,7 @@ class Packer:
 
 
 class Attachments:
-    """Collects which tasks of a group need which blobs, and the results of which jobs."""
+    """Collects which tasks of a job need which blobs, and the results of which jobs."""
 
     def __init__(self) -> None:
         self._ranges: dict[Blob, tuple[int, int]] = {}

@@ -1,4 +1,4 @@
-"""Sends a group's `working_dir`, `inputs` and `stdin`, and rewrites its paths to point at the tasks' copies."""
+"""Sends a task spec's `working_dir`, `inputs` and `stdin`, and rewrites its paths to point at the tasks' copies."""
 
 import importlib.util
 import marshal
@@ -21,7 +21,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.spec import placeholders
 from tiflow.spec.data import packs
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.model import Command, Files, GroupSpec, Python, Work
+from tiflow.spec.model import Command, Files, Python, TaskSpec, Work
 from tiflow.spec.validate import check_files
 
 COMPILED_BYTES_MIN = 32 << 10  #: a smaller module takes a worker only milliseconds to compile
@@ -29,20 +29,20 @@ COMPILED_BYTES_MAX = 8 << 20  #: total for all modules, because the submission w
 _CHECKED_BY_HASH = (0b11).to_bytes(4, "little")  #: flags of a bytecode file; see PEP 552
 
 
-def ship_files(group: GroupSpec, upload: Upload) -> GroupSpec:
-    """Return the group with its files as attachments. Raises TiflowError."""
-    files = group.files
+def ship_files(task: TaskSpec, upload: Upload) -> TaskSpec:
+    """Return the task spec with its files as attachments. Raises TiflowError."""
+    files = task.files
     if files is None or files.is_sent:
-        return group
-    check_files(with_paths_of_executors(group))
+        return task
+    check_files(with_paths_of_executors(task))
     places, packer = _Places(files), Packer(upload)
     try:
         shared = inputs.shared_inputs(files, places.start)
         code = []
         if files.working_dir:
             code = working_dir.list_files(places.root, {one.name for one in shared})
-        own = inputs.own_inputs(group, files, places.start)
-        work = group.work
+        own = inputs.own_inputs(task, files, places.start)
+        work = task.work
         if files.has_directory:
             work = places.map_work(work, [code, shared, *own])
         code, shared, own = _merge(places.root, code, shared, own)
@@ -58,11 +58,11 @@ def ship_files(group: GroupSpec, upload: Upload) -> GroupSpec:
         raise InvalidArgument(f"{error.filename}: cannot be sent to the tasks: {error.strerror or error}") from None
     files = replace(files, has_src=_has_src({source.name for source in code}))
     return replace(
-        group,
+        task,
         work=work,
-        directory="" if files.has_directory else group.directory,
+        directory="" if files.has_directory else task.directory,
         files=replace(files, stdin_data=b"", start=places.start, is_sent=True),
-        attachments=(*group.attachments, *packer.attachments),
+        attachments=(*task.attachments, *packer.attachments),
     )
 
 

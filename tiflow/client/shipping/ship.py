@@ -1,4 +1,4 @@
-"""Sends what a group of tasks needs from this machine to the stores of the cluster."""
+"""Sends what tasks need from this machine to the stores of the cluster."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,59 +12,59 @@ from tiflow.client.shipping.uploads import Upload
 from tiflow.python import code
 from tiflow.spec.data.items import paginate
 from tiflow.spec.follow_ups import changed
-from tiflow.spec.model import INLINE_BYTES_MAX, Attachment, Command, GroupSpec, JobSpec, Python
+from tiflow.spec.model import INLINE_BYTES_MAX, Attachment, Command, JobSpec, Python, TaskSpec
 from tiflow.spec.packages import files_of
-from tiflow.spec.validate import check_group
+from tiflow.spec.validate import check_task_spec
 
 
 def ship_job(spec: JobSpec, upload: Upload) -> JobSpec:
     """Return the job in the form that masters accept. `upload.flush` stores its blobs. Raises TiflowError."""
-    return changed(spec, lambda one: replace(one, groups=tuple(_ship_of_job(group, upload) for group in one.groups)))
+    return changed(spec, lambda one: replace(one, task=_ship_of_job(one.task, upload)))
 
 
-def _ship_of_job(group: GroupSpec, upload: Upload) -> GroupSpec:
+def _ship_of_job(task: TaskSpec, upload: Upload) -> TaskSpec:
     """A job includes the modules of this program, so later edits do not affect it."""
-    work = group.work
+    work = task.work
     if not isinstance(work, Python) or work.code or work.program != program.current(work.path):
-        return ship(group, upload)
+        return ship(task, upload)
     # a function of another module, with plain arguments, has nothing to do with the modules of this program
-    needs_modules = work.python or group.setup or program.has_imported(work.function.partition(":")[0])
-    if needs_modules and not (group.files and group.files.working_dir):
-        group = with_modules(group, program.packed_modules(work.path), upload)
-    return ship(group, upload)
+    needs_modules = work.python or task.setup or program.has_imported(work.function.partition(":")[0])
+    if needs_modules and not (task.files and task.files.working_dir):
+        task = with_modules(task, program.packed_modules(work.path), upload)
+    return ship(task, upload)
 
 
-def with_modules(group: GroupSpec, modules: bytes, upload: Upload) -> GroupSpec:
-    """Return a group of Python tasks with `modules` attached. They come from `program.packed_modules`."""
+def with_modules(task: TaskSpec, modules: bytes, upload: Upload) -> TaskSpec:
+    """Return the spec of Python tasks with `modules` attached. They come from `program.packed_modules`."""
     if not modules:
-        return group
+        return task
     stored, attachments = program.stored(code.encode("", b"", b"", modules), upload)
-    return replace(group, work=replace(group.work, code=stored), attachments=group.attachments + attachments)
+    return replace(task, work=replace(task.work, code=stored), attachments=task.attachments + attachments)
 
 
-def ship(group: GroupSpec, upload: Upload) -> GroupSpec:
-    """Like `ship_job`, for one group. The calls of `submit` use it once, for their template."""
-    if group.files is not None:
+def ship(task: TaskSpec, upload: Upload) -> TaskSpec:
+    """Like `ship_job`, for one task spec. The calls of `submit` use it once, for their template."""
+    if task.files is not None:
         from tiflow.client.shipping.sent_files import ship_files  # imported late: most jobs do not need it
 
-        group = ship_files(group, upload)
-    return with_pages(with_paths_of_executors(_with_packages(group, upload)), upload)
+        task = ship_files(task, upload)
+    return with_pages(with_paths_of_executors(_with_packages(task, upload)), upload)
 
 
-def with_pages(group: GroupSpec, upload: Upload) -> GroupSpec:
+def with_pages(task: TaskSpec, upload: Upload) -> TaskSpec:
     """Move a long list of items out of the spec. Masters do not read pages, so the items are checked here."""
     if (
-        sum(map(len, group.items)) <= INLINE_BYTES_MAX
-        or group.is_attached
-        or not isinstance(group.work, Command | Python)
+        sum(map(len, task.items)) <= INLINE_BYTES_MAX
+        or task.is_attached
+        or not isinstance(task.work, Command | Python)
     ):
-        return group
-    check_group(group)
+        return task
+    check_task_spec(task)
     pages = (
         Attachment(upload.add(*parts, name="the list of items"), "items", start, stop)
-        for start, stop, parts in paginate(group.items)
+        for start, stop, parts in paginate(task.items)
     )
-    return replace(group, items=(), attachments=(*group.attachments, *pages))
+    return replace(task, items=(), attachments=(*task.attachments, *pages))
 
 
 @contextmanager
@@ -80,11 +80,11 @@ def shipped(spec: JobSpec, upload: Upload, id: str = "") -> Iterator[JobSpec]:
         yield spec
 
 
-def _with_packages(group: GroupSpec, upload: Upload) -> GroupSpec:
-    if group.packages is None or not group.packages.file or files_of(group) is not None:
-        return group
+def _with_packages(task: TaskSpec, upload: Upload) -> TaskSpec:
+    if task.packages is None or not task.packages.file or files_of(task) is not None:
+        return task
     from tiflow.client.shipping.package_files import read_package_files
 
-    working_dir = group.files.working_dir if group.files else ""
-    blob = upload.add(read_package_files(group.packages.file, working_dir), name=group.packages.file)
-    return replace(group, attachments=(*group.attachments, Attachment(blob, "packages")))
+    working_dir = task.files.working_dir if task.files else ""
+    blob = upload.add(read_package_files(task.packages.file, working_dir), name=task.packages.file)
+    return replace(task, attachments=(*task.attachments, Attachment(blob, "packages")))

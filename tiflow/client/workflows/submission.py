@@ -19,7 +19,7 @@ from tiflow.python import calls, code, running, versions, workflows
 from tiflow.python.pickling import classes, manifest
 from tiflow.python.pickling.reducers import without_script_directory
 from tiflow.python.runner import Function, callable_of
-from tiflow.python.specs import current_directory, group_spec
+from tiflow.python.specs import build_task_spec, current_directory
 from tiflow.python.workflows import Arguments, job_arguments
 from tiflow.spec.failures import describe
 from tiflow.spec.job_file import in_project, job_spec
@@ -111,14 +111,14 @@ def spec_of(
     attachments += stored
     work = replace(work, functions=(), main=b"", python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
     work = replace(work, durable=True, code=whole, input_jobs=input_jobs)
-    group = group_spec(MASTER_GROUP, work, given, directory=current_directory(), attachments=attachments)
+    task = build_task_spec(MASTER_GROUP, work, given, directory=current_directory(), attachments=attachments)
     if has_files:  # send the files now, because the version is derived from them
         from tiflow.client.shipping.sent_files import ship_files
 
-        group = ship_files(group, upload)
-        version.update("".join(one.blob.sha256 for one in group.attachments if one.role in ("pack", "file")).encode())
+        task = ship_files(task, upload)
+        version.update("".join(one.blob.sha256 for one in task.attachments if one.role in ("pack", "file")).encode())
     labels = {"function": workflows.name_of(job), "version": version.hexdigest()[:8]}
     given["labels"] = labels | dict(given.get("labels", {}))
     return in_project(
-        job_spec((workflows.with_items(group, MASTER_GROUP, [item]),), given, open=True), upload.project, ""
+        job_spec(workflows.with_items(task, MASTER_GROUP, [item]), given, open=True), upload.project, ""
     )

@@ -8,7 +8,7 @@ from msgspec import Raw, Struct
 
 from tiflow.exec.agent.mask import Mask
 from tiflow.spec.data.packs import Pack
-from tiflow.spec.model import GroupSpec, KeptResult, Result
+from tiflow.spec.model import KeptResult, Result, TaskSpec
 
 
 class Mount(Struct, frozen=True):
@@ -30,7 +30,7 @@ class Container(Struct, frozen=True):
 class Template(Struct, eq=False):
     """The code and the options that assignments have in common. It is decoded once per session."""
 
-    spec: GroupSpec
+    spec: TaskSpec
     project: str
     is_ready: bool  #: whether its tasks need no preparation
     #: An earlier assignment after its preparation, without its arguments and secrets. Later assignments reuse that
@@ -42,12 +42,12 @@ class Template(Struct, eq=False):
 
 
 class Assignment(Struct, frozen=True):
-    """Tasks [start, stop) of a group that the leader placed on this executor."""
+    """Tasks [start, stop) of a job that the leader placed on this executor."""
 
     placement: int
     job_id: str
     job_uid: int
-    spec: GroupSpec  #: without its items
+    spec: TaskSpec  #: without its items
     start: int
     stop: int
     attempt: int

@@ -1,4 +1,4 @@
-"""Chooses batch sizes, so that a worker process needs about BATCH_S for each batch of a group's tasks."""
+"""Chooses batch sizes, so that a worker process needs about BATCH_S for each batch of a job's tasks."""
 
 from typing import TypeAlias
 

@@ -1,6 +1,6 @@
 """The executor's decisions, as a pure state machine: each method takes an event and returns the actions to perform.
 
-The leader assigns placements (ranges of tasks of one group); the agent splits them into batches for its slots and
+The leader assigns placements (ranges of tasks of one job); the agent splits them into batches for its slots and
 reports how the tasks end. An agent that gets no lease grant from the leader for one TTL kills its tasks, so that
 the leader can start them on other executors shortly afterwards.
 
@@ -1261,7 +1261,7 @@ class Agent:
 
 
 def pace_key(assignment: Assignment) -> Key:
-    """Return a key for tasks of similar run time: one group, or the submitted calls of one function."""
+    """Return a key for tasks of similar run time: those of one job, or the submitted calls of one function."""
     work = assignment.spec.work
     if isinstance(work, Python) and work.attached:
         return assignment.job_uid, work.functions or work.function

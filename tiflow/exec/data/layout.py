@@ -96,7 +96,7 @@ def batch_path(box: str) -> str:
 
 
 def new_result(box: str, index: int, attempt: int, placement: int = 0) -> str:
-    """Return the path of a new result. `placement` is only for calls that share a box with other groups' calls."""
+    """Return the path of a new result. `placement` is only for calls that share a box with other jobs' calls."""
     if placement:
         return f"{box}/result.{index}.{attempt}.{placement}"
     return f"{box}/result.{index}.{attempt}"

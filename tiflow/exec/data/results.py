@@ -20,9 +20,9 @@ from tiflow.spec.model import (
     TRACEBACK_CHARS_MAX,
     BatchResult,
     ErrorText,
-    GroupSpec,
     KeptResult,
     Result,
+    TaskSpec,
 )
 
 Count: TypeAlias = Annotated[int, Meta(ge=0, lt=1 << 53)]
@@ -71,9 +71,9 @@ class ResultWriter(Struct, frozen=True):
     #: The URL of the shared store. Without it, large results are written to the box, from which the agent moves them.
     results_url: str = ""
 
-    def for_group(self, group: GroupSpec) -> "ResultWriter":
-        """See `GroupSpec.is_replayed`."""
-        if group.is_replayed:
+    def for_task(self, task: TaskSpec) -> "ResultWriter":
+        """See `TaskSpec.is_replayed`."""
+        if task.is_replayed:
             return ResultWriter(self.box, self.result_bytes_max)
         return self
 
@@ -89,7 +89,7 @@ class ResultWriter(Struct, frozen=True):
         placement: int = 0,
     ) -> Result:
         """Store an encoded result, if it is large. Return the result itself, or a reference to it. See
-        `GroupSpec.has_durable_result` for `is_durable`, and `layout.new_result` for `placement`.
+        `TaskSpec.has_durable_result` for `is_durable`, and `layout.new_result` for `placement`.
 
         Raises:
             ResultTooLarge: The result is too large.

@@ -25,7 +25,7 @@ from tiflow.exec.prepare.task_files import TaskFiles
 from tiflow.rpc import api
 from tiflow.spec import placeholders
 from tiflow.spec.failures import CannotRun, cut
-from tiflow.spec.model import Command, GroupSpec, Python
+from tiflow.spec.model import Command, Python, TaskSpec
 
 ACTIVITIES_MAX = 100  #: per heartbeat, as in `master.sessions.session`
 
@@ -183,7 +183,7 @@ def _prepared_like(assignment: Assignment, prepared: Assignment) -> Assignment:
     )
 
 
-def _is_reusable(spec: GroupSpec) -> bool:
+def _is_reusable(spec: TaskSpec) -> bool:
     """Whether the preparation of a template is the same for all its assignments."""
     if spec.gang or (isinstance(spec.work, Command) and spec.has_pages):
         return False

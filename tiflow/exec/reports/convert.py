@@ -10,11 +10,11 @@ from tiflow.exec.agent.actions import Assignment, Template
 from tiflow.exec.agent.outbox import Batch, Report
 from tiflow.exec.reports.secret_files import read_files
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.spec.model import Command, GroupSpec
+from tiflow.spec.model import Command, TaskSpec
 from tiflow.spec.rules import check_id
 
 _encode = msgpack.Encoder().encode
-_decode_group = msgpack.Decoder(GroupSpec).decode
+_decode_task_spec = msgpack.Decoder(TaskSpec).decode
 _decode_items = msgpack.Decoder(tuple[Raw, ...]).decode
 
 
@@ -23,7 +23,7 @@ def template(message: pb.Assignment) -> Template:
 
     Raises InvalidArgument, for example if a newer master uses unknown fields."""
     try:
-        spec = _decode_group(message.group)
+        spec = _decode_task_spec(message.group)
     except msgspec.ValidationError as error:
         raise InvalidArgument(f"{error}; upgrade the executor") from None
     except (ValueError, RecursionError) as error:
@@ -95,7 +95,7 @@ def event(report: Report) -> pb.TaskEvent:
     )
 
 
-def _needs_preparation(spec: GroupSpec) -> bool:
+def _needs_preparation(spec: TaskSpec) -> bool:
     if spec.gang:
         return True
     if not isinstance(spec.work, Command) and any("$" in value for value in spec.env.values()):

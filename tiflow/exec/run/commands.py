@@ -347,7 +347,7 @@ class CommandDriver(Driver[CommandProcess]):
             if run.assignment.spec.outputs or command.has_left_files():
                 await self._outputs.collect(run, run.start, command.box, command.note)
             if not outcome.error and self._is_current(command):
-                writer = self._context.settings.result_writer(command.box.path).for_group(run.assignment.spec)
+                writer = self._context.settings.result_writer(command.box.path).for_task(run.assignment.spec)
                 outcome.result = await self._store_result(command, lambda: command.store(writer))
         except Exception as problem:  # noqa: BLE001  see `_describe_problem`
             error = self._describe_problem(run, problem)

@@ -14,7 +14,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.exec.worker import env_imports
 from tiflow.python import running
 from tiflow.python.versions import PYTHON
-from tiflow.spec.model import GroupSpec
+from tiflow.spec.model import TaskSpec
 
 STUB = f"{os.path.dirname(__file__)}/stub"
 _STANDARD = os.path.dirname(os.__file__)
@@ -45,7 +45,7 @@ def check(directory: str, for_python: bool) -> list[str]:
     return []
 
 
-def enter(directory: str, spec: GroupSpec) -> None:
+def enter(directory: str, spec: TaskSpec) -> None:
     """Make the packages of an environment the only ones that this process can import, besides tiflow."""
     files = tuple(one for one in spec.attachments if one.role == "packages")
     running.inherited = spec.packages, files

@@ -21,7 +21,7 @@ from tiflow.python.runner import check_named, is_async, undecorated
 from tiflow.python.running import Attempt, Process, importing, run
 from tiflow.spec.data.packs import Pack
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
-from tiflow.spec.model import MASTER_GROUP, Blob, GroupSpec, Python
+from tiflow.spec.model import MASTER_GROUP, Blob, Python, TaskSpec
 
 if TYPE_CHECKING:
     from tiflow.exec.worker.calls import Arguments, Calls
@@ -37,7 +37,7 @@ _decode = msgpack.Decoder().decode
 
 
 #: the fields that `Batch` adds to `Tasks`, up to `reserve_bytes`
-Template: TypeAlias = tuple[GroupSpec, str, dict[str, str], tuple[Pack, ...], str, int]
+Template: TypeAlias = tuple[TaskSpec, str, dict[str, str], tuple[Pack, ...], str, int]
 
 
 class Tasks(Struct, array_like=True, frozen=True):
@@ -63,7 +63,7 @@ class Tasks(Struct, array_like=True, frozen=True):
 class Batch(Tasks, frozen=True):
     """Tasks with their template, for a worker process."""
 
-    spec: GroupSpec  #: `spec.work` is a Python
+    spec: TaskSpec  #: `spec.work` is a Python
     project: str = ""
     variables: dict[str, str] = {}  #: environment variables
     packs: tuple[Pack, ...] = ()
@@ -93,7 +93,7 @@ class Functions:
     def __init__(self) -> None:
         self.is_reusable = True  #: False: a new process must run the remaining tasks
         self.modules: Modules | None = None  #: created for the first task
-        self._spec: GroupSpec | None = None  #: the template for which `modules` were checked
+        self._spec: TaskSpec | None = None  #: the template for which `modules` were checked
         self._group = 0, ""  #: job uid and name of the group for which `modules` were checked
         self._workflow_uid = 0  #: the job of the last replay or step
         self._checked: Python | None = None  #: the last work that `check_named` has accepted

@@ -45,10 +45,10 @@ from tiflow.spec.model import (
     KEPT_TEXT_CHARS_MAX,
     RESULT_INLINE_BYTES_MAX,
     TRACEBACK_CHARS_MAX,
-    GroupSpec,
     KeptResult,
     Python,
     Result,
+    TaskSpec,
     Ulimits,
 )
 
@@ -57,7 +57,7 @@ NOTIFY_NS = 5_000_000  #: minimum interval between two notifications of the agen
 SHARED_BYTES = 2 << 20  #: size of the shared memory; unused pages are not allocated
 #: maximum size of an encoded End
 END_BYTES_MAX = 4 * (ERROR_CHARS_MAX + TRACEBACK_CHARS_MAX + KEPT_TEXT_CHARS_MAX) + DURABLE_INLINE_BYTES_MAX + 128
-#: A process sends this many bytes of a group's exceptions to the cluster's log, which outlives the executor. Later
+#: A process sends this many bytes of a job's exceptions to the cluster's log, which outlives the executor. Later
 #: exceptions are stored like the results of a batch, so that a million failures do not fill the masters' memory.
 LOGGED_EXCEPTIONS_BYTES = 8 << 20
 UNWIND_S_MAX = 2.0  #: time for the `finally` blocks of a workflow that must wait
@@ -223,7 +223,7 @@ def warm_up() -> None:
 
 
 _EXAMPLE = _encode(
-    ((GroupSpec("main", Python("a:b")), "", {}, (), "", 0), [Tasks(1, 1, 1, "", 0, 1, 1, 0, (), {}, "")])
+    ((TaskSpec("main", Python("a:b")), "", {}, (), "", 0), [Tasks(1, 1, 1, "", 0, 1, 1, 0, (), {}, "")])
 )
 
 
@@ -588,7 +588,7 @@ class Worker:
         return 0 < self._settings.growth_bytes_max < rss - self._rss_before
 
     def _start_batch(self, batch: Batch, *, is_new_template: bool) -> None:
-        running.group = batch.spec
+        running.task_spec = batch.spec
         self._mask = batch.mask
         texts.mask_secrets = batch.mask if batch.spec.secrets else None
         procs.set_handler(signal.SIGTERM, self._handler)  # an earlier task may have replaced the handler
@@ -779,7 +779,7 @@ class Worker:
         if len(value) <= RESULT_INLINE_BYTES_MAX:
             return value
         task, is_durable = (batch.job_uid, batch.spec.name, index, batch.attempt), batch.spec.has_durable_result
-        writer = self._result_writer.for_group(batch.spec)
+        writer = self._result_writer.for_task(batch.spec)
         while True:
             try:
                 kept = writer.write(*task, value, is_durable=is_durable, placement=batch.result_owner)

@@ -8,19 +8,19 @@ from msgspec import Raw
 
 from tiflow.spec.data.items import decode_page
 from tiflow.spec.failures import CannotRun
-from tiflow.spec.model import GroupSpec
+from tiflow.spec.model import TaskSpec
 
 CACHED = 2
 
 
 class Pages:
     def __init__(self) -> None:
-        self._spec: GroupSpec | None = None
+        self._spec: TaskSpec | None = None
         self._start = 0
         self._items: list[Raw] = []
 
-    def item(self, spec: GroupSpec, blob_dir: str, index: int) -> Raw | None:
-        """Return the item of a task; None if its group has no pages. Raises CannotRun, OSError."""
+    def item(self, spec: TaskSpec, blob_dir: str, index: int) -> Raw | None:
+        """Return the item of a task; None if its spec has no pages. Raises CannotRun, OSError."""
         if spec is not self._spec or not (0 <= index - self._start < len(self._items) or not self._items):
             page = next(
                 (one for one in spec.attachments if one.role == "items" and one.is_for(index, index + 1)), None

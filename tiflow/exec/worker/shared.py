@@ -154,7 +154,7 @@ class _WorkerCall:
         self.task: asyncio.Task[None] | None = None  #: the event loop keeps only a weak reference
         #: replies from the leader; None means that the call is being stopped
         self.replies: SimpleQueue[bytes | None] = SimpleQueue()
-        self.group = batch.spec
+        self.task_spec = batch.spec
         self.current: running.CurrentAttempt | None = None
         self.at_end: ExitStack | None = None
         self.stopped = False

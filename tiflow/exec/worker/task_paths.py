@@ -3,11 +3,11 @@
 import os
 from collections.abc import Mapping
 
-from tiflow.spec.model import GroupSpec
+from tiflow.spec.model import TaskSpec
 
 
 def completed(
-    spec: GroupSpec, work_dir: str, variables: Mapping[str, str], prepared: Mapping[str, str]
+    spec: TaskSpec, work_dir: str, variables: Mapping[str, str], prepared: Mapping[str, str]
 ) -> dict[str, str]:
     """Return the variables to add to `variables`, where the job may have overridden the `prepared` variables.
 

@@ -106,7 +106,7 @@ class AttemptService:
         call, index = _running_task(state, job, request.index)
         job_id = shown(job.request.id)
         task = f"task {index} of job {job_id}"
-        if isinstance(payloads.group_of(state, call).work, Command):
+        if isinstance(payloads.task_spec_of(state, call).work, Command):
             raise FailedPrecondition(
                 f"{task} is a command, and only Python functions have a stack; see `tiflow job logs {job_id}`"
             )

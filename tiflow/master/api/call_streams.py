@@ -27,7 +27,7 @@ from tiflow.rpc.status import class_name
 from tiflow.sched.state.calls import Call, Code, Kind
 from tiflow.security.principal import Caller
 from tiflow.spec import names
-from tiflow.spec.model import DEFAULT_PROJECT, MAIN_GROUP, GroupSpec
+from tiflow.spec.model import DEFAULT_PROJECT, MAIN_GROUP, TaskSpec
 from tiflow.views.records import JobInfo
 
 #: A larger call by name takes the path of ordinary requests, which may check it in a thread.
@@ -327,14 +327,14 @@ class SubmitStream(Stream):
 
     async def _examine(self, submitter: Submitter, part: api.CallsPart) -> Findings:
         context = self._context
-        job, group = submitter.job(context.state, part.uid), part.template
+        job, task = submitter.job(context.state, part.uid), part.template
         if job is None:
             return NO_FINDINGS
         project, template = job.request.project, None
-        if isinstance(group, GroupSpec) and admission.is_expensive(group):
-            template = await offload(partial(actions.admit_template, group, project))
-        elif isinstance(group, GroupSpec):
-            template = actions.admit_template(group, project)
+        if isinstance(task, TaskSpec) and admission.is_expensive(task):
+            template = await offload(partial(actions.admit_template, task, project))
+        elif isinstance(task, TaskSpec):
+            template = actions.admit_template(task, project)
         if not part.arguments.input_jobs:
             return Findings(template)
         try:

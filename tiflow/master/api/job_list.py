@@ -128,11 +128,9 @@ class _Search:
         job = state.calls.get(uid)
         if job is None or job_state(state, job) not in self._states:
             return None
-        request, group, labels = job.request, payloads.group_of(state, job), dict(options_of(state, job).labels)
-        function = job_function(job, group, labels)
-        if not self._matches(
-            request.id, job_type(job, group), request.project, labels, job.submitted_at_ms, function
-        ):
+        request, task, labels = job.request, payloads.task_spec_of(state, job), dict(options_of(state, job).labels)
+        function = job_function(job, task, labels)
+        if not self._matches(request.id, job_type(job, task), request.project, labels, job.submitted_at_ms, function):
             return None
         return with_arguments(state, job, job_info(state, job))
 

@@ -61,7 +61,7 @@ class RepairService:
             key = key_of(self._context.state, job)
             run_input = RunInput(key, b"".join(arguments.items), blobs, job.request.scheduled)
 
-        show_values = payloads.group_of(state, job).show_values
+        show_values = payloads.task_spec_of(state, job).show_values
         read = partial(step_page, capture(state, job), request.filter, request.start, request.limit)
         page = await offload(partial(read, sees_input=sees_input))
         return replace(
@@ -180,7 +180,7 @@ class RepairService:
         for change in plan:
             assert change.preview is not None
             values = [blob for row in change.preview.kept if row.outcome for blob in row.outcome.blobs]
-            code = [attachment.blob for attachment in change.group.attachments]  # its version may be an old one
+            code = [attachment.blob for attachment in change.task_spec.attachments]  # its version may be an old one
             self._context.leader.blobs.check_stored(state, change.move.job, values + code)
 
     # ---- upgrades

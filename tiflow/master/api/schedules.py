@@ -49,8 +49,7 @@ class ScheduleService:
             items_file = items_glob = ""
         else:
             admitted = await offload(lambda: admission.admit_schedule(request.spec, request.name, caller.name))
-            (group,) = request.spec.groups
-            items_file, items_glob = group.items_file, group.items_glob
+            items_file, items_glob = request.spec.task.items_file, request.spec.task.items_glob
         new = Schedule(
             request.name, timing, admitted.request, request.token, items_file=items_file, items_glob=items_glob
         )

@@ -206,7 +206,7 @@ def _of_map(state: State, job: Call) -> Iterator[Problem]:
 
 
 def _tasks_with_data_on_executors(state: State, job: Call) -> int:
-    if payloads.group_of(state, job).outputs:
+    if payloads.task_spec_of(state, job).outputs:
         return state.maps[job.uid].succeeded
     count = 0
     for row, result in results_from(state, job.uid, 0):

@@ -11,7 +11,7 @@ from tiflow.errors import MASK, redact
 from tiflow.python import texts
 from tiflow.security.principal import SUBMITTER, Principal
 from tiflow.spec.follow_ups import changed
-from tiflow.spec.model import Command, GroupSpec, JobSpec, Python, Work
+from tiflow.spec.model import Command, JobSpec, Python, TaskSpec, Work
 from tiflow.spec.steps import SIGNAL, Step
 from tiflow.views.records import JobInfo, JobUpdate, LimitInfo, TaskInfo
 from tiflow.views.steps import as_result
@@ -26,25 +26,17 @@ def shown_spec(spec: JobSpec, principal: Principal) -> JobSpec:
 
 
 def _shown(spec: JobSpec, *, sees_input: bool) -> JobSpec:
-    groups = (
-        replace(
-            one,
-            items=(),
-            attachments=(),
-            work=one.work if sees_input else _outline(one.work),
-        )
-        for one in spec.groups
-    )
+    task = replace(spec.task, items=(), attachments=())
     if not sees_input:
-        groups = (_for_viewers(one) for one in groups)
+        task = _for_viewers(task)
         spec = replace(spec, arguments="", scheduled_arguments="")
-    return replace(spec, groups=tuple(groups), call=None)  # `call` has parts of the arguments and of `env`
+    return replace(spec, task=task, call=None)  # `call` has parts of the arguments and of `env`
 
 
-def _for_viewers(group: GroupSpec) -> GroupSpec:
+def _for_viewers(task: TaskSpec) -> TaskSpec:
     """A variable or a package URL may contain a password, and the keys of limits are copies of the items."""
-    limits = tuple(replace(use, keys=()) for use in group.limits)
-    return replace(group, packages=None, env={}, limits=limits)
+    limits = tuple(replace(use, keys=()) for use in task.limits)
+    return replace(task, work=_outline(task.work), packages=None, env={}, limits=limits)
 
 
 def shown_job(info: JobInfo, principal: Principal) -> JobInfo:

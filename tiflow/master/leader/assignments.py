@@ -5,7 +5,7 @@ from collections.abc import Hashable
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
-from tiflow.master.sessions.templates import EncodedGroup
+from tiflow.master.sessions.templates import EncodedTaskSpec
 from tiflow.master.work import input_jobs, outcomes, payloads, steps
 from tiflow.master.work.cache import Cache
 from tiflow.master.work.locations import location_of
@@ -15,14 +15,14 @@ from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
 from tiflow.spec.arguments import Arguments
 from tiflow.spec.data.items import items_slice
-from tiflow.spec.model import GRACE_MS, Attachment, GroupSpec, Python
+from tiflow.spec.model import GRACE_MS, Attachment, Python, TaskSpec
 
-#: A key only finds a candidate, which is then compared. That is fast, because equal groups share their fields.
-_encoded_groups = Cache[Hashable, EncodedGroup](64 << 20)
+#: A key only finds a candidate, which is then compared. That is fast, because equal task specs share their fields.
+_encoded_specs = Cache[Hashable, EncodedTaskSpec](64 << 20)
 
 
-def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedGroup]:
-    """Return the assignment for the lease of a call, and its group. The assignment lacks that group and its secrets.
+def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedTaskSpec]:
+    """Return the assignment for the lease of a call, and its task spec. The assignment lacks the spec and secrets.
 
     Raises:
         InvalidArgument: The version of a deployed function that was granted does not take the call's arguments.
@@ -40,18 +40,18 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedGroup
         location = location_of(state, call)
         job, index = location.job, location.index
     first = call.position if call.kind is Kind.ITEMS else 0  # among the items of the arguments
-    common = payloads.group_of(state, call)
-    group = _completed(common, state, call, job, arguments)
+    common = payloads.task_spec_of(state, call)
+    task = _completed(common, state, call, job, arguments)
     if arguments.attachments:
         needed = [one for one in arguments.attachments if one.is_for(first, first + call.count)]
-        group = replace(group, attachments=(*group.attachments, *(_shifted(one, index - first) for one in needed)))
-    key = id(common), group.count, group.attachments, arguments.functions
-    encoded = _encoded_groups.get(key)
-    if arguments.input_jobs:  # no other call has this group
-        encoded = EncodedGroup.of(input_jobs.with_results(state, call, group, arguments.input_jobs))
-    elif encoded is None or encoded.spec != group:
-        encoded = EncodedGroup.of(group)
-        _encoded_groups.add(key, encoded, 2 * len(encoded.data))
+        task = replace(task, attachments=(*task.attachments, *(_shifted(one, index - first) for one in needed)))
+    key = id(common), task.count, task.attachments, arguments.functions
+    encoded = _encoded_specs.get(key)
+    if arguments.input_jobs:  # no other call has this task spec
+        encoded = EncodedTaskSpec.of(input_jobs.with_results(state, call, task, arguments.input_jobs))
+    elif encoded is None or encoded.spec != task:
+        encoded = EncodedTaskSpec.of(task)
+        _encoded_specs.add(key, encoded, 2 * len(encoded.data))
 
     seat = lease.seat
     message = pb.Assignment(
@@ -68,7 +68,7 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedGroup
         devices=seat.devices,
         is_whole_job=call is job and call.kind is Kind.CALL,
     )
-    if seat.sharing_key and group.calls_per_worker > 1:
+    if seat.sharing_key and task.calls_per_worker > 1:
         message.worker = str(seat.id)
     elif seat.sharing_key:
         message.tentative = state.index.loads[seat.executor].seats[seat.id].items > 1
@@ -83,27 +83,27 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedGroup
     return message, encoded
 
 
-def _completed(group: GroupSpec, state: State, call: Call, job: Call, arguments: Arguments) -> GroupSpec:
+def _completed(task: TaskSpec, state: State, call: Call, job: Call, arguments: Arguments) -> TaskSpec:
     """Return the code and the options of a call, with the fields that no template can know."""
     request = call.request
     if call.kind is Kind.ITEMS:
         whole = state.calls[call.owner]
-        group, request = replace(group, count=whole.count, keys_by_item=arguments.keys_by_item), whole.request
+        task, request = replace(task, count=whole.count, keys_by_item=arguments.keys_by_item), whole.request
     elif call.kind is Kind.WORKFLOW:
         # Its `grace` is for the cleanup. The steps in its process use the default for tasks.
-        group = replace(group, grace_ms=min(group.grace_ms, GRACE_MS))
+        task = replace(task, grace_ms=min(task.grace_ms, GRACE_MS))
     elif job.kind is Kind.WORKFLOW:
-        group = steps.group_of_step(state, call, group)
+        task = steps.task_spec_of_step(state, call, task)
 
     if request.is_replayed:
-        group = replace(group, is_replayed=True)
+        task = replace(task, is_replayed=True)
     if request.scheduled is not None:
-        group = replace(group, scheduled=request.scheduled)
+        task = replace(task, scheduled=request.scheduled)
     if request.cause is not None:
-        group = replace(group, cause=payloads.cause_of(request.cause, outcomes.cause_text(request.cause)))
-    if arguments.functions and isinstance(group.work, Python):
-        group = replace(group, work=replace(group.work, functions=arguments.functions))
-    return group
+        task = replace(task, cause=payloads.cause_of(request.cause, outcomes.cause_text(request.cause)))
+    if arguments.functions and isinstance(task.work, Python):
+        task = replace(task, work=replace(task.work, functions=arguments.functions))
+    return task
 
 
 def _shifted(attachment: Attachment, offset: int) -> Attachment:

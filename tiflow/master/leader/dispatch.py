@@ -155,13 +155,13 @@ class Dispatcher:
         """Return None if the call must wait for another lease. Raises Rejected if it cannot run."""
         if predates_restore(state, call):
             return None
-        assignment, group = assignment_of(state, call)
-        if group.spec.secrets:
+        assignment, task = assignment_of(state, call)
+        if task.spec.secrets:
             if not all(is_usable(state, self._secrets.key_ids, name) for name in options_of(state, call).secrets):
                 return None
             job = state.calls[assignment.job_uid]
-            assignment.secrets.update(self._secrets.reveal(job, group.spec.secrets, session.caller))
-        session.templates.attach(assignment, group)  # last, because the assignment must be sent now
+            assignment.secrets.update(self._secrets.reveal(job, task.spec.secrets, session.caller))
+        session.templates.attach(assignment, task)  # last, because the assignment must be sent now
         return assignment
 
     def _end_lease(self, call: Call, outcome: Outcome) -> None:

@@ -19,7 +19,7 @@ from tiflow.sched.state.schedules import Schedule
 from tiflow.spec import validate
 from tiflow.spec.arguments import Arguments, encode_arguments
 from tiflow.spec.data.items import are_distinct, check_items, items_count
-from tiflow.spec.model import SPEC_BYTES_MAX, GroupSpec, JobSpec
+from tiflow.spec.model import SPEC_BYTES_MAX, JobSpec, TaskSpec
 from tiflow.spec.selectors import matches
 
 READ_TIMEOUT_S = 10.0
@@ -51,7 +51,7 @@ class ItemReader:
             InvalidArgument: They are too large or damaged, or the job cannot have them.
         """
         spec = payloads.spec_of_request(self._term.state, schedule.request)
-        reply = await self._ask(schedule, spec.groups[0])
+        reply = await self._ask(schedule, spec.task)
         size = reply.ByteSize()
         if size > SPEC_BYTES_MAX:
             raise InvalidArgument(
@@ -60,9 +60,9 @@ class ItemReader:
             )
         return await offload(lambda: _checked_items(schedule, spec, tuple(reply.items)))
 
-    async def _ask(self, schedule: Schedule, group: GroupSpec) -> pb.ReadItemsReply:
+    async def _ask(self, schedule: Schedule, task: TaskSpec) -> pb.ReadItemsReply:
         executors = (self._term.state.executors.get(uid) for uid in self._term.sessions)
-        fitting = [one for one in executors if one and one.is_alive and matches(group.selectors, one.labels)]
+        fitting = [one for one in executors if one and one.is_alive and matches(task.selectors, one.labels)]
         source = schedule.items_glob or schedule.items_file
         reason = f"cannot read {source}: no executor that the job may run on is connected"
         request = pb.ReadItemsRequest(glob=schedule.items_glob, file=schedule.items_file)
@@ -78,8 +78,8 @@ class ItemReader:
 
 def _checked_items(schedule: Schedule, spec: JobSpec, blocks: tuple[bytes, ...]) -> Items:
     check_items(blocks, "items")
-    group = replace(spec.groups[0], count=items_count(blocks), items=blocks)
-    validate.check_size(group)
-    validate.check_tasks(group)
+    task = replace(spec.task, count=items_count(blocks), items=blocks)
+    validate.check_size(task)
+    validate.check_tasks(task)
     arguments = Arguments(blocks, parameters=spec.parameters, keys_by_item=are_distinct(blocks))
-    return Items(group.count, encode_arguments(arguments), schedule.request.limit_keys)
+    return Items(task.count, encode_arguments(arguments), schedule.request.limit_keys)

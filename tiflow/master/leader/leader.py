@@ -156,7 +156,7 @@ class Leader:
                 self.wake_planner()
 
     def _has_worker(self, call: Call) -> bool:
-        return isinstance(payloads.group_of(self.term.state, call).work, Python)
+        return isinstance(payloads.task_spec_of(self.term.state, call).work, Python)
 
     def _is_secret_usable(self, name: str) -> bool:
         return is_usable(self._machine.state, self._secrets.key_ids, name)

@@ -148,7 +148,7 @@ class StepRequests:
         elif admitted.has_changes:
             await self._proposer.propose_internal(step_requests.take_steps, admitted)
         elif call.kind is Kind.WORKFLOW:
-            checked = payloads.group_of(term.state, call).checks
+            checked = payloads.task_spec_of(term.state, call).checks
             if checked is not None:
                 return await self._compared_steps(call, checked, request.after)
         self._waits.end_stall(message.placement, message.index)

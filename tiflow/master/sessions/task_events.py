@@ -25,7 +25,7 @@ from tiflow.spec.model import (
     BatchResult,
     Blob,
     Command,
-    GroupSpec,
+    TaskSpec,
 )
 
 EXCEPTION_BYTES_MAX = 2 * DURABLE_INLINE_BYTES_MAX + 4 * KEPT_TEXT_CHARS_MAX
@@ -54,7 +54,7 @@ def record_event(state: State, *, executor: str, incarnation: int, event: pb.Tas
     elif kind == "started":
         outcome = None
     elif kind == "failed":
-        outcome = _failure(call, payloads.group_of(state, call), event)
+        outcome = _failure(call, payloads.task_spec_of(state, call), event)
     elif kind in ("released", "canceled"):
         outcome = _interruption(event)
     else:
@@ -104,32 +104,32 @@ def _success(event: pb.TaskEvent, count: int) -> Outcome:
     return Outcome(Code.SUCCEEDED, values, blobs)
 
 
-def _failure(call: Call, group: GroupSpec, event: pb.TaskEvent) -> Outcome:
+def _failure(call: Call, task: TaskSpec, event: pb.TaskEvent) -> Outcome:
     values, blobs = _exception_of(event)
     exit_code = event.exit_code
-    has_exited = isinstance(group.work, Command) and 0 < exit_code < NOT_STARTED
+    has_exited = isinstance(task.work, Command) and 0 < exit_code < NOT_STARTED
     code = _CODES.get(exit_code, Code.CRASHED)
     if code is Code.CRASHED and (values or has_exited):
         code = Code.RAISED
 
     # Only the worker has the class of an exception, so it has compared the exception with `retry_on`.
-    is_final = event.final or (not values and _is_excluded(call, group, exit_code))
+    is_final = event.final or (not values and _is_excluded(call, task, exit_code))
     message = cut(event.error[:ERROR_CHARS_MAX]) or f"exit code {exit_code}"
     if exit_code >= NOT_STARTED:
         exit_code = 0
     return Outcome(code, values, blobs, message, exit_code, is_final)
 
 
-def _is_excluded(call: Call, group: GroupSpec, exit_code: int) -> bool:
+def _is_excluded(call: Call, task: TaskSpec, exit_code: int) -> bool:
     """Whether `retry_on` excludes a failure without an exception."""
-    retry = group.retry
+    retry = task.retry
     if not retry.retry_on:
         return False
     if exit_code in (NOT_STARTED, EXECUTOR_FAULT) and retry.attempts and len(call.lost_on) < FREE_FAULTS:
         return False  # the executor is probably to blame, so this attempt uses up no retry
-    if isinstance(group.work, Command) and exit_code in retry.retry_on:
+    if isinstance(task.work, Command) and exit_code in retry.retry_on:
         return False
-    if isinstance(group.work, Command) and 0 < exit_code < NOT_STARTED:
+    if isinstance(task.work, Command) and 0 < exit_code < NOT_STARTED:
         return True
     return not retry.retries_crashes
 

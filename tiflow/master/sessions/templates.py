@@ -9,21 +9,21 @@ from hashlib import sha256
 from msgspec import Struct, msgpack
 
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.spec.model import GroupSpec
+from tiflow.spec.model import TaskSpec
 
 #: Bounds on the memory of the executor. A full list is emptied, and the templates that are in use are sent again.
 TEMPLATES_MAX, TEMPLATES_BYTES_MAX = 256, 32 << 20
 
 
-class EncodedGroup(Struct, frozen=True):
+class EncodedTaskSpec(Struct, frozen=True):
     """The code and the options of calls, ready to be sent. Sessions remember only the digest."""
 
-    spec: GroupSpec
+    spec: TaskSpec
     data: bytes
     digest: bytes
 
     @classmethod
-    def of(cls, spec: GroupSpec) -> "EncodedGroup":
+    def of(cls, spec: TaskSpec) -> "EncodedTaskSpec":
         data = msgpack.encode(spec)
         return cls(spec, data, sha256(data).digest())
 
@@ -37,15 +37,15 @@ class SentTemplates:
         self._numbers: dict[tuple[str, bytes], int] = {}
         self._size_bytes = 0
 
-    def attach(self, assignment: pb.Assignment, group: EncodedGroup) -> None:
+    def attach(self, assignment: pb.Assignment, encoded: EncodedTaskSpec) -> None:
         """Give an assignment its template, or only the number if it is known. The caller must send the assignment."""
-        key = assignment.project, group.digest
+        key = assignment.project, encoded.digest
         if key in self._numbers:
             assignment.template, assignment.project = self._numbers[key], ""
             return
-        if len(self._numbers) >= TEMPLATES_MAX or self._size_bytes + len(group.data) > TEMPLATES_BYTES_MAX:
+        if len(self._numbers) >= TEMPLATES_MAX or self._size_bytes + len(encoded.data) > TEMPLATES_BYTES_MAX:
             self._numbers.clear()
             self._size_bytes = 0
         assignment.template = self._numbers[key] = len(self._numbers) + 1
-        assignment.group = group.data
-        self._size_bytes += len(group.data)
+        assignment.group = encoded.data
+        self._size_bytes += len(encoded.data)

@@ -71,7 +71,7 @@ def function_info(name: str, function: AppFunction) -> FunctionInfo:
         function.target,
         signature_text(function.parameters),
         function.timing.cron if function.timing else "",
-        tuple(use.limit.name for use in function.job.groups[0].limits),
+        tuple(use.limit.name for use in function.job.task.limits),
         function.summary,
     )
 

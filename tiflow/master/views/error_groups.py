@@ -43,7 +43,7 @@ class Similar:
 async def job_errors(state: State, job: Call) -> JobErrors:
     """Return the errors of a job's failed tasks. Raises Unavailable if the job leaves the state meanwhile."""
     job = task_states.present_job(state, job)
-    values, is_gang = TaskValues(state, job), payloads.group_of(state, job).gang
+    values, is_gang = TaskValues(state, job), payloads.task_spec_of(state, job).gang
     total = task_counts(state, job).failed
     failed: list[Ended] = []
     async for rows in in_slices(failed_rows(state, job, PAGES_MAX)):

@@ -48,11 +48,11 @@ def function_of(state: State, call: Call) -> str:
     if step is not None:
         return function_of_step(state, step)
 
-    group = payloads.group_of(state, call)  # of a future that a task of an app has submitted
-    if "TIFLOW_APP" not in group.env or not isinstance(group.work, Python):
+    task = payloads.task_spec_of(state, call)  # of a future that a task of an app has submitted
+    if "TIFLOW_APP" not in task.env or not isinstance(task.work, Python):
         return ""
-    app = names.key_of(request.project, group.env["TIFLOW_APP"])
-    return _function_named(state, app, names.function_name(group.work.function))
+    app = names.key_of(request.project, task.env["TIFLOW_APP"])
+    return _function_named(state, app, names.function_name(task.work.function))
 
 
 def function_of_step(state: State, step: Step) -> str:

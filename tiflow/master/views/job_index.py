@@ -125,7 +125,7 @@ class JobIndex:
             self._count_deployed(job, sign)
 
     def _count_follow_up(self, job: Call, name: str, sign: int) -> None:
-        if sign > 0 and job_type(job, payloads.group_of(self._machine.state, job)) == NOTIFICATION:
+        if sign > 0 and job_type(job, payloads.task_spec_of(self._machine.state, job)) == NOTIFICATION:
             self._notifications.add(job.uid)
         if job.uid in self._notifications:
             add_to(self._notification_counts, (job.request.project, name), sign)

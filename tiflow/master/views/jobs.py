@@ -17,7 +17,7 @@ from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Event, Kind, Phase
 from tiflow.sched.state.parts import Map
 from tiflow.sched.state.state import State
-from tiflow.spec.model import NOTIFICATION, WEBHOOK, Command, GroupSpec
+from tiflow.spec.model import NOTIFICATION, WEBHOOK, Command, TaskSpec
 from tiflow.views.records import JobInfo, TaskCounts
 
 ENDED_STATES = {
@@ -35,7 +35,7 @@ _decode_info = msgpack.Decoder(JobInfo).decode
 def job_info(state: State, job: Call) -> JobInfo:
     """Return the view of a job. Every start and every result needs one, so this reads only a few rows."""
     job = state.calls.get(job.uid, job)
-    request, group = job.request, payloads.group_of(state, job)
+    request, task = job.request, payloads.task_spec_of(state, job)
     labels = dict(options_of(state, job).labels)
     version, failed_revision = job.version, job.failed_revision
     if job.attempts and not version:
@@ -63,7 +63,7 @@ def job_info(state: State, job: Call) -> JobInfo:
         id=request.id,
         uid=job.uid,
         state=job_state(state, job),
-        type=job_type(job, group),
+        type=job_type(job, task),
         project=request.project,
         tasks=counts,
         submitted_at_ms=job.submitted_at_ms,
@@ -74,8 +74,8 @@ def job_info(state: State, job: Call) -> JobInfo:
         result_rows=next_row(state, job),
         labels=labels,
         is_map=progress is not None,
-        function=job_function(job, group, labels),
-        command=texts.command_text(group.work.argv) if type(group.work) is Command else "",
+        function=job_function(job, task, labels),
+        command=texts.command_text(task.work.argv) if type(task.work) is Command else "",
         version=version,
         start_at_ms=end_of_delay(job) or None,
         unique=request.unique,
@@ -106,26 +106,26 @@ def job_state(state: State, job: Call) -> str:
     return "waiting"
 
 
-def job_type(job: Call, group: GroupSpec) -> str:
+def job_type(job: Call, task: TaskSpec) -> str:
     """Return `JobInfo.type`."""
     if job.kind is Kind.WORKFLOW:
         return "workflow"
     if job.kind is Kind.SUBMISSIONS:
         return "calls"
-    if isinstance(group.work, Command):
+    if isinstance(task.work, Command):
         return "command"
-    if job.request.cause is not None and group.work.function == WEBHOOK:
+    if job.request.cause is not None and task.work.function == WEBHOOK:
         return NOTIFICATION
     return "python"
 
 
-def job_function(job: Call, group: GroupSpec, labels: dict[str, str]) -> str:
+def job_function(job: Call, task: TaskSpec, labels: dict[str, str]) -> str:
     """Return `JobInfo.function`."""
     if job.kind is Kind.SUBMISSIONS and "function" in labels:
         return labels["function"]
-    if isinstance(group.work, Command):
+    if isinstance(task.work, Command):
         return ""
-    return group.work.deployed or group.work.function
+    return task.work.deployed or task.work.function
 
 
 # ---- counts
@@ -292,7 +292,7 @@ def restore_note(job: Call) -> str:
 
 def data_bytes(state: State, job: Call) -> int:
     """Return the size of the large values, items and files that a job was started with."""
-    blobs = {attachment.blob for attachment in payloads.group_of(state, job).attachments}
+    blobs = {attachment.blob for attachment in payloads.task_spec_of(state, job).attachments}
     return sum(blob.size_bytes for blob in blobs.union(job.request.blobs))
 
 

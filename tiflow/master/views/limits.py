@@ -102,7 +102,7 @@ class LimitViews:
 
         head, items = demand.call, state.index.lane_items[lane]
         job = location_of(state, head).job
-        name = work_text(payloads.group_of(state, head).work, words=1)
+        name = work_text(payloads.task_spec_of(state, head).work, words=1)
         caller = LimitCaller(name, items, job.request.id, _waits_since_ms(head, job))
         for spec in demand.options.limits:
             use = self._uses[spec.name]

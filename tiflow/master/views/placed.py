@@ -31,7 +31,7 @@ def placed_tasks(
 
 
 def _tasks_of(state: State, session: Session | None, call: Call) -> Iterator[PlacedTask]:
-    lease, location, spec = call.lease, location_of(state, call), payloads.group_of(state, call)
+    lease, location, spec = call.lease, location_of(state, call), payloads.task_spec_of(state, call)
     assert lease is not None
     work = work_text(spec.work)
     gang_size = state.maps[call.owner].count if spec.gang and call.kind is Kind.ITEMS else int(spec.gang)

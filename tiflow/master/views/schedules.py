@@ -31,7 +31,7 @@ _STOPS = {
 def schedule_info(state: State, schedule: Schedule) -> ScheduleInfo:
     """Return the view of a schedule, without its next times."""
     timing, spec = schedule.timing, payloads.spec_of_request(state, schedule.request)
-    work = spec.groups[0].work
+    work = spec.task.work
     return ScheduleInfo(
         project=schedule.project,
         name=schedule.name,

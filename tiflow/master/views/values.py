@@ -39,7 +39,7 @@ def with_outcome(state: State, job: Call, info: JobInfo) -> JobInfo:
     value = decode_result(outcome.values[0])
     if info.state == "failed":
         return replace(info, traceback=texts.traceback_text(value))
-    if info.state == "succeeded" and payloads.group_of(state, job).show_values:
+    if info.state == "succeeded" and payloads.task_spec_of(state, job).show_values:
         return replace(info, result=texts.result_text(value))
     return info
 
@@ -50,7 +50,7 @@ class TaskValues:
     def __init__(self, state: State, job: Call) -> None:
         self._state = state
         self._job = job
-        self._spec = payloads.group_of(state, job)
+        self._spec = payloads.task_spec_of(state, job)
         self.arguments = payloads.arguments_of(state, job) if job.kind is Kind.MAP else Arguments()
         self._block_number = -1
         self._block: list[Raw] = []

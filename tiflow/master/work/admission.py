@@ -36,7 +36,7 @@ from tiflow.spec import model, names, validate
 from tiflow.spec.arguments import Arguments, encode_arguments
 from tiflow.spec.deployed.apps import deployed_work
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.follow_ups import all_groups, changed, follow_ups
+from tiflow.spec.follow_ups import all_task_specs, changed, follow_ups
 from tiflow.spec.keys import derive_key, id_is_taken
 from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import (
@@ -46,11 +46,11 @@ from tiflow.spec.model import (
     WEBHOOK,
     Attachment,
     Blob,
-    GroupSpec,
     InputJob,
     JobSpec,
     Millis,
     Python,
+    TaskSpec,
 )
 from tiflow.spec.packages import check_sent
 from tiflow.spec.rules import Length, check_fields, is_generated_id
@@ -80,9 +80,9 @@ def admit(spec: JobSpec, by: str) -> Admitted:
         InvalidField: The job is invalid. The message names the field, its value and the remedy.
     """
     admitted = _admit_job(spec, by)
-    if spec.groups[0].items_from:
+    if spec.task.items_from:
         reason = "must be read by the client before it submits the job; only schedules read items at each run"
-        raise InvalidField("items", reason, spec.groups[0].items_from)
+        raise InvalidField("items", reason, spec.task.items_from)
     return admitted
 
 
@@ -97,25 +97,25 @@ def admit_schedule(spec: JobSpec, name: str, by: str) -> Admitted:
     return replace(admitted, request=replace(admitted.request, id=""))
 
 
-def admit_group(group: GroupSpec, project: str) -> Admitted:
-    """Admit the group of a step or of submitted calls. A group of one task becomes a call, and any other a map."""
-    validate.check_size(group)
-    validate.check_tasks(group)
-    if group.items_from:
-        raise InvalidField("items", "must be read by the client", group.items_from)
-    template = _template_of(group, project)
-    request = Request(template.name, project=project, items=None if group.count == 1 else group.count)
-    return Admitted((template,), with_tasks(request, _arguments_of(group), _keys_of(group)), template.options.secrets)
+def admit_task_spec(task: TaskSpec, project: str) -> Admitted:
+    """Admit the spec of a step or of submitted calls. A single task becomes a call, and any other count a map."""
+    validate.check_size(task)
+    validate.check_tasks(task)
+    if task.items_from:
+        raise InvalidField("items", "must be read by the client", task.items_from)
+    template = _template_of(task, project)
+    request = Request(template.name, project=project, items=None if task.count == 1 else task.count)
+    return Admitted((template,), with_tasks(request, _arguments_of(task), _keys_of(task)), template.options.secrets)
 
 
 def admit_copy(job: Call, spec: JobSpec, job_id: str, by: str) -> Admitted:
     """Admit a copy of a job, given the result of `payloads.spec_of`. The copy keeps the time of a scheduled run."""
     spec, request = replace(spec, id=job_id), job.request
-    (group,) = spec.groups
+    task = spec.task
     if payloads.is_deployed(request.function) and not payloads.is_child(job):
         return _admit_copy_by_name(request, spec, by)
-    if isinstance(group.work, Python):  # only its parent can pass a child to another version, so it keeps its code
-        spec = replace(spec, groups=(replace(group, work=replace(group.work, deployed="")),))
+    if isinstance(task.work, Python):  # only its parent can pass a child to another version, so it keeps its code
+        spec = replace(spec, task=replace(task, work=replace(task.work, deployed="")))
     admitted = admit(spec, by)
     return replace(admitted, request=replace(admitted.request, scheduled=request.scheduled))
 
@@ -127,28 +127,28 @@ def _admit_copy_by_name(request: Request, spec: JobSpec, by: str) -> Admitted:
     templates: list[Template] = []
     overrides = options.with_values(request.overrides, own_follow_up_options(spec, explicit, spec.id, templates))
     copy = replace(request, id=spec.id, by=by, overrides=overrides, digest=0, key="", cause=None, schedule="")
-    sources = sources_of(_arguments_of(spec.groups[0]).input_jobs)
+    sources = sources_of(_arguments_of(spec.task).input_jobs)
     return Admitted(tuple(templates), copy, secrets_of(templates), sources=sources)
 
 
-def is_expensive(spec: JobSpec | GroupSpec) -> bool:
+def is_expensive(spec: JobSpec | TaskSpec) -> bool:
     """Whether admitting a description may take so long that it belongs in a thread."""
     if isinstance(spec, JobSpec):
         spec = changed(spec, lambda job: job)  # this refuses follow-ups that are nested too deeply to encode
     if model.encoded_bytes(spec) > INLINE_BYTES_MAX:
         return True
-    groups = all_groups(spec) if isinstance(spec, JobSpec) else (spec,)
-    return any(selector.op == "regex" for group in groups for selector in group.selectors)
+    task_specs = all_task_specs(spec) if isinstance(spec, JobSpec) else (spec,)
+    return any(selector.op == "regex" for task in task_specs for selector in task.selectors)
 
 
 def _admit_job(spec: JobSpec, by: str) -> Admitted:
     is_by_name = deployed_work(spec) is not None
-    validate.check_job(spec, validate.check_group if is_by_name else validate.check_tasks)
+    validate.check_job(spec, validate.check_task_spec if is_by_name else validate.check_tasks)
     if spec.has_submitted_calls or spec.client_ttl_ms:
         raise InvalidField("open", "applies only to workflows; use submit or map for calls that belong to a client")
     _check_limits_agree(spec)
-    (group,) = spec.groups
-    project, arguments = spec.project, _arguments_of(group, spec.parameters)
+    task = spec.task
+    project, arguments = spec.project, _arguments_of(task, spec.parameters)
     request = Request(
         "",
         id=spec.id,
@@ -163,20 +163,20 @@ def _admit_job(spec: JobSpec, by: str) -> Admitted:
     if is_by_name:
         return _admit_by_name(spec, request, arguments)
 
-    templates = [_template_of(group, project, spec.id)]
+    templates = [_template_of(task, project, spec.id)]
     values = options.without_defaults(options.job_options(spec))
     values |= follow_up_options(spec, spec.id, templates)
     own, secrets = options.overrides_of(spec.call or model.CallDetails(), project), secrets_of(templates)
     if own is not None:
         secrets += own.values.secrets
     request = replace(request, function=templates[0].name, overrides=options.with_values(own, values))
-    request = with_tasks(request, arguments, _keys_of(group))
+    request = with_tasks(request, arguments, _keys_of(task))
     return Admitted(tuple(templates), request, secrets, own is not None, sources_of(arguments.input_jobs))
 
 
 def _admit_by_name(spec: JobSpec, request: Request, arguments: Arguments) -> Admitted:
-    """Admit a job that calls a deployed function. Of its group, only the tasks count."""
-    (group,), call = spec.groups, spec.call or model.CallDetails()
+    """Admit a job that calls a deployed function. Only the count and the items of its task spec apply."""
+    task, call = spec.task, spec.call or model.CallDetails()
     values = options.job_options(spec)
     templates: list[Template] = []
     values |= own_follow_up_options(spec, call.explicit, spec.id, templates)
@@ -184,7 +184,7 @@ def _admit_by_name(spec: JobSpec, request: Request, arguments: Arguments) -> Adm
     assert overrides is not None
     request = replace(request, function=_deployed_name(spec), overrides=overrides, digest=call.digest)
     arguments = replace(arguments, positional=call.positional, keywords=call.keywords)
-    keys = _keys_of(group) | keys_by_argument(call.positional, call.keywords, call.keys)
+    keys = _keys_of(task) | keys_by_argument(call.positional, call.keywords, call.keys)
     secrets = overrides.values.secrets + secrets_of(templates)
     request = with_tasks(request, arguments, keys)
     return Admitted(tuple(templates), request, secrets, call.overrides is not None, sources_of(arguments.input_jobs))
@@ -201,8 +201,8 @@ def _deployed_name(spec: JobSpec) -> str:
 def _check_limits_agree(spec: JobSpec) -> None:
     """Raise FailedPrecondition if a job and its follow-ups define a limit in different ways."""
     defined: dict[str, LimitSpec] = {}
-    for group in all_groups(spec):
-        for use in group.limits:
+    for task in all_task_specs(spec):
+        for use in task.limits:
             limit = use.limit
             if not limit.name or limit.is_reference:
                 continue
@@ -217,12 +217,12 @@ def _check_limits_agree(spec: JobSpec) -> None:
 # ---- templates
 
 
-def _template_of(group: GroupSpec, project: str, job_id: str = "") -> Template:
-    """Return the template of a group whose tasks were checked. The rest is checked only the first time."""
-    check_files_are_sent(group)
+def _template_of(task: TaskSpec, project: str, job_id: str = "") -> Template:
+    """Return the template of a spec that has passed `check_tasks`. The rest is checked only the first time."""
+    check_files_are_sent(task)
     shared = replace(
-        group,
-        name=MASTER_GROUP if options.is_workflow(group) else MAIN_GROUP,
+        task,
+        name=MASTER_GROUP if options.is_workflow(task) else MAIN_GROUP,
         count=1,
         items=(),
         items_glob="",
@@ -231,24 +231,24 @@ def _template_of(group: GroupSpec, project: str, job_id: str = "") -> Template:
         scheduled=None,
         keys_by_item=False,
     )
-    if group.attachments:
-        shared = replace(shared, attachments=tuple(one for one in group.attachments if not one.stop))
-    if type(group.work) is Python and group.work.input_jobs:
-        shared = replace(shared, work=replace(group.work, input_jobs=()))
-    if group.limits:
-        shared = replace(shared, limits=tuple(LimitUse(use.limit) for use in group.limits))
-    if all(use.limit.name for use in group.limits):
+    if task.attachments:
+        shared = replace(shared, attachments=tuple(one for one in task.attachments if not one.stop))
+    if type(task.work) is Python and task.work.input_jobs:
+        shared = replace(shared, work=replace(task.work, input_jobs=()))
+    if task.limits:
+        shared = replace(shared, limits=tuple(LimitUse(use.limit) for use in task.limits))
+    if all(use.limit.name for use in task.limits):
         job_id = ""  # only a limit without a name makes the template depend on its job
 
     key = (project, job_id, _encode(shared))
     template = _templates.get(key)
     if template is not None:
         return template
-    validate.check_regex_count((group,))
-    validate.check_group(group)
+    validate.check_regex_count(task)
+    validate.check_task_spec(task)
     template = Template(
         "",
-        options=options.group_options(shared, project, job_id),
+        options=options.task_options(shared, project, job_id),
         payload=_encode(options.with_retry_defaults(shared)),
         blobs=blobs_of(shared.attachments),
         is_workflow=options.is_workflow(shared),
@@ -259,19 +259,19 @@ def _template_of(group: GroupSpec, project: str, job_id: str = "") -> Template:
     return _templates.add(key, _named(template), 2 * len(template.payload))
 
 
-def process_key(group: GroupSpec, project: str) -> str:
+def process_key(task: TaskSpec, project: str) -> str:
     """Return a digest of what async calls must have in common to share a process.
 
     It covers what the executor applies once per process, and what the scheduler holds once per seat.
     """
-    work = group.work
-    if group.calls_per_worker == 1 or not isinstance(work, Python) or not work.program.id:
+    work = task.work
+    if task.calls_per_worker == 1 or not isinstance(work, Python) or not work.program.id:
         return ""
-    files = [one.blob for one in group.attachments if one.role in ("pack", "packages")]
-    code = project, work.program, work.path, group.directory, group.files, files, group.packages, group.image
-    serial = [use.limit.name for use in group.limits if use.limit.concurrency == 1 and not use.limit.key]
-    settings = group.setup, group.env, group.secrets, group.threads, group.ulimits, serial
-    seat = group.resources, group.selectors, group.calls_per_worker, group.preemptible
+    files = [one.blob for one in task.attachments if one.role in ("pack", "packages")]
+    code = project, work.program, work.path, task.directory, task.files, files, task.packages, task.image
+    serial = [use.limit.name for use in task.limits if use.limit.concurrency == 1 and not use.limit.key]
+    settings = task.setup, task.env, task.secrets, task.threads, task.ulimits, serial
+    seat = task.resources, task.selectors, task.calls_per_worker, task.preemptible
     return blake2b(_encode((code, settings, seat)), digest_size=16).hexdigest()
 
 
@@ -281,14 +281,14 @@ def _named(template: Template) -> Template:
     return replace(template, name=names.key_of(template.project, f"#{digest}"))
 
 
-def check_files_are_sent(group: GroupSpec) -> None:
-    """Raise InvalidField if a group still refers to files on the machine of its client."""
-    if group.packages is not None:
-        check_sent(group)
-    if group.files is None:
+def check_files_are_sent(task: TaskSpec) -> None:
+    """Raise InvalidField if a task spec still refers to files on the machine of its client."""
+    if task.packages is not None:
+        check_sent(task)
+    if task.files is None:
         return
-    has_pack = any(attachment.role == "pack" for attachment in group.attachments)
-    if not group.files.is_sent or (group.files.base and not has_pack):
+    has_pack = any(attachment.role == "pack" for attachment in task.attachments)
+    if not task.files.is_sent or (task.files.base and not has_pack):
         raise InvalidField("files", "have not been sent; submit the job file with a client, or clone the job")
 
 
@@ -326,18 +326,18 @@ def own_follow_up_options(
 
 def _follow_up_of(spec: JobSpec, job_id: str, templates: list[Template]) -> FollowUp:
     """A follow-up has no overrides, so its template also has the options of its job, and the blobs of its items."""
-    (group,) = spec.groups
+    task = spec.task
     if deployed_work(spec) is not None:
         return FollowUp(_deployed_name(spec), delay_ms=spec.delay_ms, start_at_ms=spec.start_at_ms)
-    template = _template_of(group, spec.project, job_id)
+    template = _template_of(task, spec.project, job_id)
     values = options.job_options(spec) | follow_up_options(spec, job_id, templates)
-    template = replace(template, options=replace(template.options, **values), blobs=blobs_of(group.attachments))
+    template = replace(template, options=replace(template.options, **values), blobs=blobs_of(task.attachments))
     templates.append(_named(template))
 
     items = _items_of(spec)
-    if items == 1 and getattr(group.work, "function", "") == WEBHOOK:
+    if items == 1 and getattr(task.work, "function", "") == WEBHOOK:
         items = None  # its only item is the URL
-    request = with_tasks(Request(""), _arguments_of(group, spec.parameters), _keys_of(group))
+    request = with_tasks(Request(""), _arguments_of(task, spec.parameters), _keys_of(task))
     return FollowUp(templates[-1].name, request.arguments, request.limit_keys, items, spec.delay_ms, spec.start_at_ms)
 
 
@@ -363,16 +363,16 @@ def keys_by_argument(
 
 
 def _items_of(spec: JobSpec) -> int | None:
-    count = spec.groups[0].count
+    count = spec.task.count
     if count == 1 and not spec.is_map:
         return None
     return count
 
 
-def _arguments_of(group: GroupSpec, parameters: tuple[str, ...] = ()) -> Arguments:
-    attachments = tuple(attachment for attachment in group.attachments if attachment.stop)
-    input_jobs = group.work.input_jobs if type(group.work) is Python else ()
-    return Arguments(group.items, attachments, parameters=parameters, input_jobs=input_jobs)
+def _arguments_of(task: TaskSpec, parameters: tuple[str, ...] = ()) -> Arguments:
+    attachments = tuple(attachment for attachment in task.attachments if attachment.stop)
+    input_jobs = task.work.input_jobs if type(task.work) is Python else ()
+    return Arguments(task.items, attachments, parameters=parameters, input_jobs=input_jobs)
 
 
 def sources_of(input_jobs: Sequence[InputJob]) -> tuple[Source, ...]:
@@ -382,8 +382,8 @@ def sources_of(input_jobs: Sequence[InputJob]) -> tuple[Source, ...]:
     return tuple(Source(job.uid) for job in input_jobs)
 
 
-def _keys_of(group: GroupSpec) -> dict[int | str, tuple[str, ...]]:
-    return {use.limit.key: use.keys for use in group.limits if use.keys}
+def _keys_of(task: TaskSpec) -> dict[int | str, tuple[str, ...]]:
+    return {use.limit.key: use.keys for use in task.limits if use.keys}
 
 
 # ---- starting
@@ -438,8 +438,8 @@ def store(state: State, admitted: Admitted, level: Level = Level.NEW, version: s
     _check_room_for_follow_ups(state, project, overrides.values)
     if admitted.needs_function:
         template = find_template(state, admitted.request, version)
-        group = options.with_overrides(payloads.group_of_template(state, template), template.options, overrides)
-        validate.check_group(validate.with_any_keys(replace(group, attachments=())))
+        task = options.with_overrides(payloads.task_spec_of_template(state, template), template.options, overrides)
+        validate.check_task_spec(validate.with_any_keys(replace(task, attachments=())))
 
 
 def _check_room_for_follow_ups(state: State, project: str, values: Options) -> None:

@@ -16,7 +16,7 @@ from tiflow.spec.deployed import apps
 from tiflow.spec.deployed.apps import AppFunction, AppVersion
 from tiflow.spec.deployed.signatures import KEYWORD_ONLY, POSITIONAL_OR_KEYWORD, check_hints
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.follow_ups import all_groups, changed
+from tiflow.spec.follow_ups import all_task_specs, changed
 from tiflow.spec.job_file import in_project
 from tiflow.spec.limits import check_keys
 from tiflow.spec.model import ATTACHMENTS_MAX, JobSpec, Millis, Python
@@ -86,8 +86,8 @@ def deploy(state: State, admitted: AdmittedVersion, token: str, replaces: int, b
     app = template_actions.deploy(state, release, admitted.functions, replaces)
     for template in admitted.follow_ups:
         template_actions.put_template(state, template, Level.DONE)  # a project that is full of calls can deploy
-    for group in admitted.version.groups():
-        for name in options.stored_secrets(group.secrets.values()):
+    for task in admitted.version.task_specs():
+        for name in options.stored_secrets(task.secrets.values()):
             find_secret(state, release.project, name)
     return app
 
@@ -102,8 +102,7 @@ def _with_defaults(function: AppFunction, project: str, wall_ms: Millis) -> AppF
             raise InvalidArgument(f"{function.target[:300]}: {error}") from None
 
     def complete(spec: JobSpec) -> JobSpec:
-        Length(0, 1).check("groups", spec.groups)
-        spec = replace(spec, groups=tuple(map(options.with_retry_defaults, spec.groups)))
+        spec = replace(spec, task=options.with_retry_defaults(spec.task))
         return in_project(spec, "", project)
 
     return replace(function, job=changed(function.job, complete), timing=timing)
@@ -113,8 +112,8 @@ def _template_of(app: str, version: AppVersion, name: str, follow_ups: list[Temp
     function, key = version.functions[name], f"{app}/{name}"
     job = function.job
     values = options.job_options(job) | admission.follow_up_options(job, key, follow_ups)
-    group = apps.with_code(job.groups[0], version)
-    group_options = options.group_options(group, job.project, key)
+    task = apps.with_code(job.task, version)
+    task_options = options.task_options(task, job.project, key)
     parameters = []
     for position, parameter in enumerate(function.parameters):
         if parameter.kind <= POSITIONAL_OR_KEYWORD:
@@ -124,14 +123,14 @@ def _template_of(app: str, version: AppVersion, name: str, follow_ups: list[Temp
     return Template(
         key,
         version.id,
-        replace(group_options, **values),
+        replace(task_options, **values),
         payload=_encode(function),
-        blobs=admission.blobs_of(job.groups[0].attachments),
+        blobs=admission.blobs_of(job.task.attachments),
         parameters=tuple(parameters),
         is_workflow=function.is_workflow,
         timing=function.timing,
         project=job.project,
-        process_key=admission.process_key(group, job.project),
+        process_key=admission.process_key(task, job.project),
     )
 
 
@@ -152,10 +151,10 @@ def _check_version(app: str, version: AppVersion) -> None:
 
     sample = _check_shared_attachments(version)
     settings_bytes = len(_encode(sample.code))
-    groups = sum(len(all_groups(function.job)) for function in version.functions.values())
-    if groups * settings_bytes > apps.COMBINED_BYTES_MAX:
+    jobs = sum(len(all_task_specs(function.job)) for function in version.functions.values())
+    if jobs * settings_bytes > apps.COMBINED_BYTES_MAX:
         reason = (
-            f"its {len(version.functions)} functions may share at most {apps.COMBINED_BYTES_MAX // groups} bytes of "
+            f"its {len(version.functions)} functions may share at most {apps.COMBINED_BYTES_MAX // jobs} bytes of "
             f"settings, got {settings_bytes}; move large values of env into a file, or split the app"
         )
         raise InvalidField("app", reason, names.bare(app))
@@ -193,7 +192,7 @@ def _check_declaration(app: str, name: str, function: AppFunction) -> None:
         or job.has_submitted_calls
         or job.call is not None
     ):
-        raise InvalidField("function", "must have a job with one group that calls it", name)
+        raise InvalidField("function", "must have a job that calls it", name)
     if job.project != names.project_in(app):
         raise InvalidField(f"{name}.project", "must be the project of the app", job.project)
 
@@ -201,15 +200,15 @@ def _check_declaration(app: str, name: str, function: AppFunction) -> None:
 def _check_job(app: str, function: AppFunction, version: AppVersion, sample: AppVersion) -> None:
     spec = replace(apps.job_of(sample, function), id=app)
     validate.check_job(changed(spec, _with_any_keys))
-    for group in all_groups(spec):
-        admission.check_files_are_sent(group)
-        if group.items_from:
-            raise InvalidField("items", "do not apply to a deployed function", group.items_from)
+    for task in all_task_specs(spec):
+        admission.check_files_are_sent(task)
+        if task.items_from:
+            raise InvalidField("items", "do not apply to a deployed function", task.items_from)
     spec = replace(apps.job_of(version, function), id=app)
-    for group in all_groups(spec):
-        Length(0, ATTACHMENTS_MAX).check("attachments", group.attachments)
+    for task in all_task_specs(spec):
+        Length(0, ATTACHMENTS_MAX).check("attachments", task.attachments)
     validate.check_size(spec)
 
 
 def _with_any_keys(spec: JobSpec) -> JobSpec:
-    return replace(spec, groups=tuple(map(validate.with_any_keys, spec.groups)))
+    return replace(spec, task=validate.with_any_keys(spec.task))

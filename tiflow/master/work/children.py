@@ -13,11 +13,12 @@ from tiflow.sched.state.state import State
 from tiflow.spec import model, names
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.model import GroupSpec, JobSpec, Python
+from tiflow.spec.model import JobSpec, Python, TaskSpec
 from tiflow.spec.steps import NAME_CHARS_MAX
 from tiflow.spec.validate import check_starts_at_once
 
-#: The fields that a child takes from its parent (see `python.specs.dependent_group`), apart from those of the app.
+#: The fields that a child takes from its parent (see `python.specs.dependent_task_spec`), apart from those of the
+#: app.
 _INHERITED = ("setup", "keep_warm_ms", "isolated", "show_values")
 _names = Cache[tuple[str, str], dict[str, str]]()  #: by app and version, the names of the functions by their targets
 
@@ -26,7 +27,7 @@ def admit(state: State, parent: Call, spec: JobSpec, *, is_owned: bool) -> Admit
     """Admit a child workflow or, without `is_owned`, a job that outlives the workflow. Raises Rejected."""
     if is_owned:
         check_starts_at_once(spec, "a child workflow", "remove it")
-    if not (spec.durable or (spec.is_call and not is_owned)) or not spec.groups or spec.groups[0].checks:
+    if not (spec.durable or (spec.is_call and not is_owned)) or spec.task.checks:
         raise InvalidField("child", "must be a workflow, or a call that the workflow starts")
     project = parent.request.project
     job_id = names.new_key("id", spec.id, project)
@@ -35,41 +36,41 @@ def admit(state: State, parent: Call, spec: JobSpec, *, is_owned: bool) -> Admit
 
     labels = {key: value for key, value in options_of(state, parent).labels if key == "version"}
     spec = replace(spec, id=job_id, project=project, labels=labels | spec.labels)
-    template = _deployed_template(state, parent, spec.groups[0])
+    template = _deployed_template(state, parent, spec.task)
     # A started job follows the current version. If a deploy has removed its function, it keeps its parent's code.
     if template is not None and (is_owned or template.name in state.index.current):
         spec = _by_name(state, spec, template, is_owned=is_owned)
     return admission.admit(spec, parent.request.by)
 
 
-def _deployed_template(state: State, parent: Call, group: GroupSpec) -> Template | None:
-    """Return the function that has the code of this group in the parent's version of its app, if there is one."""
+def _deployed_template(state: State, parent: Call, task: TaskSpec) -> Template | None:
+    """Return the function that has the code of this task spec in the parent's version of its app, if there is one."""
     key = (parent.request.function.partition("/")[0], parent.version)
     release = state.releases.get(key)
-    if release is None or not isinstance(group.work, Python):
+    if release is None or not isinstance(task.work, Python):
         return None
     by_target = _names.get(key)
     if by_target is None:
         templates = (state.templates[name, release.version] for name in release.functions)
         by_target = {payloads.function_of(template).target: template.name for template in templates}
         _names.add(key, by_target, 200 * len(by_target))
-    return state.templates.get((by_target.get(group.work.function, ""), release.version))
+    return state.templates.get((by_target.get(task.work.function, ""), release.version))
 
 
 def _by_name(state: State, spec: JobSpec, template: Template, *, is_owned: bool) -> JobSpec:
-    (group,), call = spec.groups, spec.call or model.CallDetails()
-    assert isinstance(group.work, Python)
+    task, call = spec.task, spec.call or model.CallDetails()
+    assert isinstance(task.work, Python)
     if is_owned:
-        call = _with_inherited(call, group, payloads.group_of_template(state, template))
-    work = replace(group.work, deployed=names.bare(template.name))
-    return replace(spec, groups=(replace(group, work=work),), call=call)
+        call = _with_inherited(call, task, payloads.task_spec_of_template(state, template))
+    work = replace(task.work, deployed=names.bare(template.name))
+    return replace(spec, task=replace(task, work=work), call=call)
 
 
-def _with_inherited(call: model.CallDetails, sent: GroupSpec, declared: GroupSpec) -> model.CallDetails:
+def _with_inherited(call: model.CallDetails, sent: TaskSpec, declared: TaskSpec) -> model.CallDetails:
     """Turn the settings that a child has inherited from its parent into options of its caller."""
     paths = [name for name in _INHERITED if getattr(sent, name) != getattr(declared, name)]
     fields = {name: getattr(sent, name) for name in paths}
-    overrides = call.overrides or GroupSpec("overrides", Python("app:function"))
+    overrides = call.overrides or TaskSpec("overrides", Python("app:function"))
     for name in ("env", "secrets"):
         inherited = dict(sorted(getattr(sent, name).items() - getattr(declared, name).items()))
         paths += [f"{name}.{key}" for key in inherited]

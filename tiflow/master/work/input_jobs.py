@@ -11,7 +11,7 @@ from tiflow.sched.actions.inputs import Source
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.parts import Input
 from tiflow.sched.state.state import State
-from tiflow.spec.model import ATTACHMENTS_MAX, Attachment, Blob, GroupSpec, InputJob, Python
+from tiflow.spec.model import ATTACHMENTS_MAX, Attachment, Blob, InputJob, Python, TaskSpec
 
 SENT_BYTES_MAX = 1 << 20  #: of the results in one assignment; the worker reads any further results itself
 _NONE = msgpack.encode(None)
@@ -38,13 +38,13 @@ def _source_of(uid: int, job: Call | None) -> Source:
     return Source(uid, outcome=job.outcome, has_items=job.kind in (Kind.MAP, Kind.SUBMISSIONS))
 
 
-def with_results(state: State, call: Call, group: GroupSpec, jobs: Sequence[InputJob]) -> GroupSpec:
-    """Add the results of the jobs among the arguments to the group of a call, or of some items of a map."""
+def with_results(state: State, call: Call, task: TaskSpec, jobs: Sequence[InputJob]) -> TaskSpec:
+    """Add the results of the jobs among the arguments to the task spec of a call, or of some items of a map."""
     uid, first = call.uid, 0
     if call.kind is Kind.ITEMS:
         uid, first = call.owner, call.position
     index = location_of(state, call).index
-    sent, attachments, size_bytes = [], list(group.attachments), 0
+    sent, attachments, size_bytes = [], list(task.attachments), 0
     for number, job in enumerate(jobs):
         row = state.inputs.get((uid, 0, number))
         if row is None or row.source != job.uid or not job.is_for(first, first + call.count):
@@ -57,8 +57,8 @@ def with_results(state: State, call: Call, group: GroupSpec, jobs: Sequence[Inpu
         else:
             size_bytes += len(result)
         sent.append(InputJob(job.uid, result=result))
-    assert isinstance(group.work, Python)
-    return replace(group, work=replace(group.work, input_jobs=tuple(sent)), attachments=tuple(attachments))
+    assert isinstance(task.work, Python)
+    return replace(task, work=replace(task.work, input_jobs=tuple(sent)), attachments=tuple(attachments))
 
 
 def _result_of(row: Input) -> bytes | Blob | None:

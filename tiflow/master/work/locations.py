@@ -5,12 +5,10 @@ from msgspec import Struct
 from tiflow.sched.actions.lookup import rows_of_items
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
-from tiflow.spec.model import MAIN_GROUP, MASTER_GROUP
 
 
 class Location(Struct, frozen=True):
     job: Call
-    group: str
     #: Of the call's first item. This is 0 for a call that is a job, the index of an item in its map, the position of
     #: a submitted call or item, or the number of a step.
     index: int
@@ -18,13 +16,11 @@ class Location(Struct, frozen=True):
 
 def location_of(state: State, call: Call) -> Location:
     """Return the location of a call that has not ended. The owners of such a call are always in the state."""
-    if call.kind is Kind.WORKFLOW and call.request.id:
-        return Location(call, MASTER_GROUP, 0)
     index = 0
     while not call.request.id:
         index += call.position
         call = state.calls[call.owner]
-    return Location(call, MAIN_GROUP, index)
+    return Location(call, index)
 
 
 def running_call(state: State, job_uid: int, index: int) -> Call | None:

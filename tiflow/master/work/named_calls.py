@@ -31,7 +31,7 @@ from tiflow.spec.deployed.signatures import POSITIONAL_OR_KEYWORD, match_argumen
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import JOB_FIELDS
 from tiflow.spec.limits import LimitSpec, check_keys
-from tiflow.spec.model import DEFAULT_PROJECT, SPEC_BYTES_MAX, GroupSpec, JobSpec, Python
+from tiflow.spec.model import DEFAULT_PROJECT, SPEC_BYTES_MAX, JobSpec, Python, TaskSpec
 from tiflow.spec.options import START, check_options, parsed
 from tiflow.spec.rules import ID_CHARS, Between, InProject
 
@@ -47,7 +47,7 @@ class _Checked(Struct, frozen=True):
     """What the calls of one template with the same options have in common."""
 
     admitted: Admitted  #: without an id, a caller and arguments
-    group: GroupSpec  #: without limits and attachments, for checking the tasks of a call
+    task_spec: TaskSpec  #: without limits and attachments, for checking the tasks of a call
     keyed_limits: tuple[LimitSpec, ...]
     parameters: tuple[str, ...]  #: the names of the positional parameters of a deployed function
 
@@ -160,8 +160,8 @@ def _digest_of(request: Request) -> int:
 
 
 def _check_options(state: State, template: Template, given: Mapping[str, Any]) -> _Checked:
-    project, group = template.project, payloads.group_of_template(state, template)
-    declared = JobSpec("", (group,), project=project, open=template.is_workflow)
+    project, task = template.project, payloads.task_spec_of_template(state, template)
+    declared = JobSpec("", task, project=project, open=template.is_workflow)
     parameters: tuple[str, ...] = ()
     if template.version:
         function = payloads.function_of(template)
@@ -172,12 +172,12 @@ def _check_options(state: State, template: Template, given: Mapping[str, Any]) -
 
     overrides = options.overrides_of(call, project)
     if overrides is not None:
-        if "calls_per_worker" in overrides.names and options.needs_own_process(group):
+        if "calls_per_worker" in overrides.names and options.needs_own_process(task):
             overrides = options.with_values(overrides, {"calls_per_worker": 1})
         assert overrides is not None
-        group = options.with_overrides(group, template.options, overrides)
+        task = options.with_overrides(task, template.options, overrides)
     if given:
-        _check_combination(spec, call, group)
+        _check_combination(spec, call, task)
 
     templates: list[Template] = []
     given_fields = {JOB_FIELDS.get(name) for name in given}
@@ -191,25 +191,25 @@ def _check_options(state: State, template: Template, given: Mapping[str, Any]) -
         delay_ms=spec.delay_ms,
         start_at_ms=spec.start_at_ms,
     )
-    secrets = options.stored_secrets(declared.groups[0].secrets.values()) + admission.secrets_of(templates)
+    secrets = options.stored_secrets(declared.task.secrets.values()) + admission.secrets_of(templates)
     if overrides is not None:
         secrets += overrides.values.secrets
-    keyed_limits = tuple(use.limit for use in group.limits if use.limit.key)
+    keyed_limits = tuple(use.limit for use in task.limits if use.limit.key)
     admitted = Admitted(tuple(templates), request, secrets)
-    return _Checked(admitted, replace(group, limits=(), attachments=()), keyed_limits, parameters)
+    return _Checked(admitted, replace(task, limits=(), attachments=()), keyed_limits, parameters)
 
 
-def _check_combination(spec: JobSpec, call: model.CallDetails, group: GroupSpec) -> None:
+def _check_combination(spec: JobSpec, call: model.CallDetails, task: TaskSpec) -> None:
     """Check the caller's options together with those of the function, with which they may conflict."""
     declared: dict[str, Any] = {key: None for key in ("on_failure", "on_success") if key not in call.explicit}
-    group = validate.with_any_keys(replace(group, items=_ANY_ITEM, attachments=()))
-    validate.check_job(replace(spec, id="any", groups=(group,), call=None, **declared))
+    task = validate.with_any_keys(replace(task, items=_ANY_ITEM, attachments=()))
+    validate.check_job(replace(spec, id="any", task=task, call=None, **declared))
 
 
 def _with_varying(request: Request, varying: Mapping[str, Any]) -> Request:
     """Apply the options in `_VARYING`. None resets an option of the function."""
     given = check_options(varying, START)
-    spec = JobSpec("any", (), labels=given.get("labels", {}), unique=given.get("unique", ""))
+    spec = JobSpec("any", labels=given.get("labels", {}), unique=given.get("unique", ""))
     validate.check_job_fields(spec)
     if "unique" in varying:
         request = replace(request, unique=spec.unique)
@@ -229,9 +229,11 @@ def _with_arguments(
     checked: _Checked, template: Template, arguments: EncodedArguments, parameters: tuple[str, ...]
 ) -> Request:
     items, count = arguments.items, arguments.map_count
-    is_plain = count is None and len(items) == 1 and not arguments.attachments and type(checked.group.work) is Python
+    is_plain = (
+        count is None and len(items) == 1 and not arguments.attachments and type(checked.task_spec.work) is Python
+    )
     if not is_plain or check_items(items, "items") != 1:
-        _check_tasks(checked.group, template, arguments)
+        _check_tasks(checked.task_spec, template, arguments)
     if template.version:
         mismatch = payloads.mismatch_of(template, arguments.positional, arguments.keywords)
         if mismatch:
@@ -245,15 +247,15 @@ def _with_arguments(
     if count is not None:
         request = replace(request, items=count)
         shown_parameters = parameters[: texts.ARGUMENTS_MAX]
-    elif arguments.texts and checked.group.show_values:
+    elif arguments.texts and checked.task_spec.show_values:
         request = replace(request, preview=texts.join_arguments(parameters, arguments.texts))
     encoded = Arguments(items, arguments.attachments, arguments.positional, arguments.keywords, shown_parameters)
     if arguments.functions:
-        if not checked.group.is_attached:
+        if not checked.task_spec.is_attached:
             raise InvalidArgument("functions: apply only to the calls of submit and map")
         encoded = replace(encoded, functions=arguments.functions)
     if arguments.input_jobs:
-        if type(checked.group.work) is not Python:
+        if type(checked.task_spec.work) is not Python:
             raise InvalidArgument("input_jobs: apply only to the calls of Python functions")
         encoded = replace(encoded, input_jobs=arguments.input_jobs)
     request = admission.with_tasks(request, encoded, keys)
@@ -264,7 +266,7 @@ def _with_arguments(
     return request
 
 
-def _check_tasks(group: GroupSpec, template: Template, arguments: EncodedArguments) -> None:
+def _check_tasks(task: TaskSpec, template: Template, arguments: EncodedArguments) -> None:
     count = 1 if arguments.map_count is None else arguments.map_count
     if template.is_workflow and arguments.map_count is not None:
         name = names.bare(template.name)
@@ -273,7 +275,7 @@ def _check_tasks(group: GroupSpec, template: Template, arguments: EncodedArgumen
         raise InvalidField("items", "a workflow must have one item")
     if not all(one.stop and one.role in ("value", "items") for one in arguments.attachments):
         raise InvalidArgument("attachments: must be the arguments of tasks")
-    validate.check_tasks(replace(group, count=count, items=arguments.items, attachments=arguments.attachments))
+    validate.check_tasks(replace(task, count=count, items=arguments.items, attachments=arguments.attachments))
 
 
 def _checked_keys(

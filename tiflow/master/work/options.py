@@ -16,15 +16,15 @@ from tiflow.spec.model import (
     IMAGES_LABEL,
     MASTER_GROUP,
     SECRET_FILE,
-    GroupSpec,
     JobSpec,
     PlacementPolicy,
     Python,
     Selector,
+    TaskSpec,
 )
 from tiflow.spec.names import bare
 
-#: the fields of `Options` that come from a job and not from its group, each with its field in `JobSpec`
+#: the fields of `Options` that come from a job and not from its task spec, each with its field in `JobSpec`
 JOB_OPTIONS = {
     "priority": "priority",
     "labels": "labels",
@@ -50,23 +50,23 @@ _NAMES_OF_PATH = {
     "on_success": (),
 }
 _DEFAULTS = Options()
-_NO_SETTINGS = GroupSpec("overrides", Python("app:function"))
+_NO_SETTINGS = TaskSpec("overrides", Python("app:function"))
 _decode_call = msgpack.Decoder(model.CallDetails).decode
 
 
-def is_workflow(group: GroupSpec) -> bool:
-    """Whether a group runs the function of a workflow. Its steps are durable too, but have another name."""
-    return group.name == MASTER_GROUP and type(group.work) is Python and group.work.durable
+def is_workflow(task: TaskSpec) -> bool:
+    """Whether a task runs the function of a workflow. Its steps are durable too, but have another name."""
+    return task.name == MASTER_GROUP and type(task.work) is Python and task.work.durable
 
 
-def with_retry_defaults(group: GroupSpec) -> GroupSpec:
+def with_retry_defaults(task: TaskSpec) -> TaskSpec:
     """Complete a retry policy, so that a later release with other defaults does not change a stored job."""
-    defaults = DURABLE_RETRY if is_workflow(group) else DEFAULT_RETRY
-    return replace(group, retry=group.retry.with_defaults(defaults))
+    defaults = DURABLE_RETRY if is_workflow(task) else DEFAULT_RETRY
+    return replace(task, retry=task.retry.with_defaults(defaults))
 
 
-def needs_own_process(group: GroupSpec) -> bool:
-    return bool(group.isolated or group.outputs or group.placement.max_per_executor)
+def needs_own_process(task: TaskSpec) -> bool:
+    return bool(task.isolated or task.outputs or task.placement.max_per_executor)
 
 
 def stored_secrets(sources: Iterable[str]) -> tuple[str, ...]:
@@ -77,34 +77,34 @@ def stored_secrets(sources: Iterable[str]) -> tuple[str, ...]:
 # ---- from a description to rows
 
 
-def group_options(group: GroupSpec, project: str, job_id: str = "") -> Options:
-    """Return the options of a checked group. A limit without a name is named after `job_id`."""
-    retry, placement = with_retry_defaults(group).retry, group.placement
+def task_options(task: TaskSpec, project: str, job_id: str = "") -> Options:
+    """Return the options of a checked task spec. A limit without a name is named after `job_id`."""
+    retry, placement = with_retry_defaults(task).retry, task.placement
     assert retry.attempts is not None
     assert retry.backoff_s is not None
     assert retry.backoff_max_s is not None
     own_names = [""]  # the names that the option `concurrency` may have given its limit
-    if isinstance(group.work, Python):
-        own_names += [group.work.function, group.work.deployed]
-    limits = {use.limit.name: _with_id(use.limit, project, job_id) for use in group.limits}
+    if isinstance(task.work, Python):
+        own_names += [task.work.function, task.work.deployed]
+    limits = {use.limit.name: _with_id(use.limit, project, job_id) for use in task.limits}
     return Options(
-        resources=tuple(sorted(group.resources.items())),
-        selectors=group.selectors,
+        resources=tuple(sorted(task.resources.items())),
+        selectors=task.selectors,
         strategy="binpack" if placement.strategy == "binpack" else "spread",
         spread_over=placement.spread_over,
         max_per_executor=placement.max_per_executor,
         limits=tuple(limits.values()),
-        calls_per_worker=group.calls_per_worker,
-        gang=group.gang,
-        preemptible=group.preemptible,
-        secrets=stored_secrets(group.secrets.values()),
-        show_values=group.show_values,
+        calls_per_worker=task.calls_per_worker,
+        gang=task.gang,
+        preemptible=task.preemptible,
+        secrets=stored_secrets(task.secrets.values()),
+        show_values=task.show_values,
         retries=retry.attempts - 1,
         backoff_ms=round(1_000 * min(retry.backoff_s, retry.backoff_max_s)),
         backoff_max_ms=round(1_000 * retry.backoff_max_s),
-        timeout_ms=group.timeout_ms,
-        grace_ms=group.grace_ms,
-        fixed_selectors=tuple(selector for selector in group.selectors if _belongs_to_code(selector, group)),
+        timeout_ms=task.timeout_ms,
+        grace_ms=task.grace_ms,
+        fixed_selectors=tuple(selector for selector in task.selectors if _belongs_to_code(selector, task)),
         fixed_limits=tuple(limit for name, limit in limits.items() if name in own_names),
     )
 
@@ -114,13 +114,13 @@ def _with_id(limit: LimitSpec, project: str, job_id: str) -> LimitSpec:
     return replace(limit, name=limit_id(project, name))
 
 
-def _belongs_to_code(selector: Selector, group: GroupSpec) -> bool:
-    """Whether a selector follows from the image, the app or the Python version of a group."""
-    if group.image and selector.key in (CONTAINERS_LABEL, IMAGES_LABEL):
+def _belongs_to_code(selector: Selector, task: TaskSpec) -> bool:
+    """Whether a selector follows from the image, the app or the Python version of a task spec."""
+    if task.image and selector.key in (CONTAINERS_LABEL, IMAGES_LABEL):
         return True
-    if not isinstance(group.work, Python):
+    if not isinstance(task.work, Python):
         return False
-    return selector in group.work.program.selectors or (bool(group.work.python) and selector.key == "python")
+    return selector in task.work.program.selectors or (bool(task.work.python) and selector.key == "python")
 
 
 def job_options(spec: JobSpec, names: Iterable[str] = JOB_OPTIONS) -> dict[str, Any]:
@@ -145,11 +145,11 @@ def with_values(overrides: Overrides | None, values: Mapping[str, Any]) -> Overr
 
 
 def overrides_of(call: model.CallDetails, project: str) -> Overrides | None:
-    """Return the options that a caller has set for the group of a function."""
+    """Return the options that a caller has set for the task spec of a function."""
     given = call.overrides
     if given is None:
         return None
-    options = group_options(given, project)
+    options = task_options(given, project)
     values: dict[str, Any] = {}
     amounts: dict[str, int] = {}
     paths, settings = [], _NO_SETTINGS
@@ -179,42 +179,42 @@ def overrides_of(call: model.CallDetails, project: str) -> Overrides | None:
 # ---- from rows to a description
 
 
-def with_overrides(group: GroupSpec, options: Options, overrides: Overrides) -> GroupSpec:
-    """Return the group of a template with a caller's options. `options` are those of the template."""
+def with_overrides(task: TaskSpec, options: Options, overrides: Overrides) -> TaskSpec:
+    """Return the task spec of a template with a caller's options. `options` are those of the template."""
     options = overridden(options, overrides)
     backoff_s, backoff_max_s = options.backoff_ms / 1_000, max(options.backoff_ms, options.backoff_max_ms) / 1_000
-    group = replace(
-        group,
+    task = replace(
+        task,
         resources=dict(options.resources),
         selectors=options.selectors,
         placement=PlacementPolicy(options.strategy, options.spread_over, options.max_per_executor),
         calls_per_worker=options.calls_per_worker,
         gang=options.gang,
         preemptible=options.preemptible,
-        retry=replace(group.retry, attempts=options.retries + 1, backoff_s=backoff_s, backoff_max_s=backoff_max_s),
+        retry=replace(task.retry, attempts=options.retries + 1, backoff_s=backoff_s, backoff_max_s=backoff_max_s),
         timeout_ms=options.timeout_ms,
         grace_ms=options.grace_ms,
     )
     if "limits" in overrides.names:
         uses = (LimitUse(replace(limit, name=bare(limit.name))) for limit in options.limits)
-        group = replace(group, limits=tuple(uses))
+        task = replace(task, limits=tuple(uses))
     if overrides.payload:
         call = _decode_call(overrides.payload)
         assert call.overrides is not None
         for path in call.explicit:
-            group = _with_path(group, call.overrides, path)
-    if needs_own_process(group):  # the caller's options may conflict with those of a later version
-        return replace(group, calls_per_worker=1)
-    return group
+            task = _with_path(task, call.overrides, path)
+    if needs_own_process(task):  # the caller's options may conflict with those of a later version
+        return replace(task, calls_per_worker=1)
+    return task
 
 
-def _with_path(group: GroupSpec, source: GroupSpec, path: str) -> GroupSpec:
-    """Copy a field such as "isolated", or a part of a field such as "env.MODE", from another group."""
+def _with_path(task: TaskSpec, source: TaskSpec, path: str) -> TaskSpec:
+    """Copy a field such as "isolated", or a part of a field such as "env.MODE", from another task spec."""
     field, _, part = path.partition(".")
     value = getattr(source, field)
     if part:
-        value = _with_part(getattr(group, field), value, part)
-    return replace(group, **{field: value})
+        value = _with_part(getattr(task, field), value, part)
+    return replace(task, **{field: value})
 
 
 def _with_part(whole: Any, source: Any, part: str) -> Any:

@@ -1,6 +1,6 @@
 """Decodes what the scheduler stores as bytes: the code and the options of templates, and the arguments of calls.
 
-The payload of a script's function or of a command is a `GroupSpec` without tasks. The payload of a deployed function
+The payload of a script's function or of a command is a `TaskSpec` without tasks. The payload of a deployed function
 is its `AppFunction`, and the payload of a release is its `AppVersion` without the functions. The caches are keyed by
 these bytes, so they never become outdated.
 
@@ -27,18 +27,18 @@ from tiflow.spec.arguments import Arguments, decode_arguments
 from tiflow.spec.deployed.apps import AppFunction, AppVersion, with_code
 from tiflow.spec.deployed.calls import check_arguments, scheduled_arguments
 from tiflow.spec.follow_ups import DEPTH_MAX
-from tiflow.spec.model import MAIN_GROUP, MASTER_GROUP, TEXT_CHARS_MAX, GroupSpec, JobSpec, Program, Python
+from tiflow.spec.model import MAIN_GROUP, MASTER_GROUP, TEXT_CHARS_MAX, JobSpec, Program, Python, TaskSpec
 from tiflow.spec.names import bare
 
-_NOT_OF_GROUPS = frozenset({*JOB_OPTIONS, "on_failure", "on_success"})
-_decode_group = msgpack.Decoder(GroupSpec).decode
+_NOT_OF_TASKS = frozenset({*JOB_OPTIONS, "on_failure", "on_success"})
+_decode_task_spec = msgpack.Decoder(TaskSpec).decode
 _decode_function = msgpack.Decoder(AppFunction).decode
 _decode_version = msgpack.Decoder(AppVersion).decode
 
 _functions = Cache[bytes, AppFunction]()
 _versions = Cache[bytes, AppVersion]()
-_groups = Cache[Hashable, GroupSpec](64 << 20)
-_overridden_groups = Cache[Hashable, tuple[GroupSpec, GroupSpec]]()  #: with the group of the template
+_task_specs = Cache[Hashable, TaskSpec](64 << 20)
+_overridden_specs = Cache[Hashable, tuple[TaskSpec, TaskSpec]]()  #: with the task spec of the template
 _mismatches = Cache[Hashable, str]()
 
 
@@ -70,53 +70,53 @@ def version_of(state: State, release: Release) -> AppVersion:
 # ---- code and options
 
 
-def group_of(state: State, call: Call) -> GroupSpec:
+def task_spec_of(state: State, call: Call) -> TaskSpec:
     """Return the code and the options with which a call runs, without its tasks. Equal calls get the same object."""
     template, overrides = template_of(state, call), call.request.overrides
     if template is None:
         return _removed_function(call)
-    group = group_of_template(state, template)
+    task = task_spec_of_template(state, template)
     if call.kind is Kind.ITEMS and overrides is not None:
         overrides = state.calls[call.owner].request.overrides  # only the map has their payload
-    if overrides is None or (not overrides.payload and _NOT_OF_GROUPS.issuperset(overrides.names)):
-        return group
+    if overrides is None or (not overrides.payload and _NOT_OF_TASKS.issuperset(overrides.names)):
+        return task
 
-    key = (id(group), overrides)  # the entry keeps the group alive, so no other object can have its id
-    known = _overridden_groups.get(key)
+    key = (id(task), overrides)  # the entry keeps the task spec alive, so no other object can have its id
+    known = _overridden_specs.get(key)
     if known is None:
-        merged = with_overrides(group, template.options, overrides)
+        merged = with_overrides(task, template.options, overrides)
         size_bytes = len(msgpack.encode(overrides)) + template.size_bytes
-        known = _overridden_groups.add(key, (merged, group), size_bytes)
+        known = _overridden_specs.add(key, (merged, task), size_bytes)
     return known[0]
 
 
-def group_of_template(state: State, template: Template) -> GroupSpec:
+def task_spec_of_template(state: State, template: Template) -> TaskSpec:
     """Return the code and the options of a template."""
     payload = template.payload
     if not template.version:
-        return _groups.get(payload) or _groups.add(payload, _decode_group(payload), len(payload))
+        return _task_specs.get(payload) or _task_specs.add(payload, _decode_task_spec(payload), len(payload))
     release = state.releases.get((template.name.partition("/")[0], template.version))
     key = (payload, template.version if release is None else release.payload)
-    group = _groups.get(key)
-    if group is not None:
-        return group
+    task = _task_specs.get(key)
+    if task is not None:
+        return task
 
-    group = replace(function_of(template).job.groups[0], items=())
+    task = replace(function_of(template).job.task, items=())
     if release is None:  # the archive keeps a release only for a workflow
-        return _groups.add(key, _with_version(group, template.version), len(payload))
-    return _groups.add(key, with_code(group, code_of(release)), len(payload) + len(release.payload))
+        return _task_specs.add(key, _with_version(task, template.version), len(payload))
+    return _task_specs.add(key, with_code(task, code_of(release)), len(payload) + len(release.payload))
 
 
-def _with_version(group: GroupSpec, version: str) -> GroupSpec:
-    assert isinstance(group.work, Python)
-    return replace(group, work=replace(group.work, program=Program(version)))
+def _with_version(task: TaskSpec, version: str) -> TaskSpec:
+    assert isinstance(task.work, Python)
+    return replace(task, work=replace(task.work, program=Program(version)))
 
 
-def _removed_function(call: Call) -> GroupSpec:
+def _removed_function(call: Call) -> TaskSpec:
     name = bare(call.request.function)
     if call.kind is Kind.WORKFLOW:
-        return GroupSpec(MASTER_GROUP, Python(name, durable=True, deployed=name))
-    return GroupSpec(MAIN_GROUP, Python(name, deployed=name))
+        return TaskSpec(MASTER_GROUP, Python(name, durable=True, deployed=name))
+    return TaskSpec(MAIN_GROUP, Python(name, deployed=name))
 
 
 # ---- arguments
@@ -131,7 +131,7 @@ def arguments_of(state: State, call: Call) -> Arguments:
     template = template_of(state, call)
     if template is None or not template.version:
         return Arguments()
-    return Arguments(function_of(template).job.groups[0].items)  # a schedule or a follow-up passes no arguments
+    return Arguments(function_of(template).job.task.items)  # a schedule or a follow-up passes no arguments
 
 
 def mismatch_of(template: Template, positional: int, keywords: tuple[str, ...]) -> str:
@@ -174,7 +174,7 @@ def preview_of(state: State, job: Call) -> str:
     text = job.request.preview
     if job.request.scheduled is not None:
         text = ", ".join(filter(None, (text, _scheduled_arguments(state, job))))
-    if not text or not group_of(state, job).show_values:
+    if not text or not task_spec_of(state, job).show_values:
         return ""
     return text[:TEXT_CHARS_MAX]
 
@@ -197,14 +197,14 @@ def _scheduled_arguments(state: State, job: Call) -> str:
 def spec_of(state: State, job: Call, depth: int = 0) -> JobSpec:
     """Return the description of a job, with its items and its follow-ups. `depth` counts the jobs that it follows."""
     request, options, arguments = job.request, options_of(state, job), arguments_of(state, job)
-    group = _with_tasks(group_of(state, job), request, arguments)
+    task = _with_tasks(task_spec_of(state, job), request, arguments)
     spec = JobSpec(
         request.id,
-        (group,),
+        task,
         project=request.project,
         open=job.kind in (Kind.WORKFLOW, Kind.SUBMISSIONS),
         client_ttl_ms=request.client_ttl_ms,
-        is_call=job.kind is Kind.CALL and (bool(group.items) or group.has_pages),
+        is_call=job.kind is Kind.CALL and (bool(task.items) or task.has_pages),
         delay_ms=request.delay_ms,
         start_at_ms=request.start_at_ms,
         unique=request.unique,
@@ -239,16 +239,16 @@ def _spec_of_follow_up(state: State, follow_up: FollowUp | None, project: str, d
     return spec_of_request(state, Request(**asdict(follow_up), project=project), depth)
 
 
-def _with_tasks(group: GroupSpec, request: Request, arguments: Arguments) -> GroupSpec:
+def _with_tasks(task: TaskSpec, request: Request, arguments: Arguments) -> TaskSpec:
     keys = decode_keys(request.limit_keys)
-    if arguments.input_jobs and isinstance(group.work, Python):
-        group = replace(group, work=replace(group.work, input_jobs=arguments.input_jobs))
+    if arguments.input_jobs and isinstance(task.work, Python):
+        task = replace(task, work=replace(task.work, input_jobs=arguments.input_jobs))
     return replace(
-        group,
+        task,
         count=1 if request.items is None else request.items,
         items=arguments.items,
-        attachments=group.attachments + arguments.attachments,
-        limits=tuple(replace(use, keys=keys.get(use.limit.key, ())) for use in group.limits),
+        attachments=task.attachments + arguments.attachments,
+        limits=tuple(replace(use, keys=keys.get(use.limit.key, ())) for use in task.limits),
         cause=None if request.cause is None else cause_of(request.cause, cause_text(request.cause)),
         scheduled=request.scheduled,
         keys_by_item=arguments.keys_by_item,

@@ -23,7 +23,7 @@ from tiflow.sched.state.parts import Rewind
 from tiflow.sched.state.state import State
 from tiflow.spec import names
 from tiflow.spec.keys import derive_key
-from tiflow.spec.model import CheckedRun, GroupSpec, JobSpec, Python
+from tiflow.spec.model import CheckedRun, JobSpec, Python, TaskSpec
 from tiflow.spec.steps import CONTINUE, END, JOB, JOB_CANCELED, Step, Verdict
 from tiflow.views.records import Repair
 from tiflow.views.schedule_grid import ROWS_MAX, row_of
@@ -35,7 +35,7 @@ class Change(Struct, frozen=True):
     """How one workflow of a run continues."""
 
     move: Move
-    group: GroupSpec  #: the code and the options with which it will be replayed
+    task_spec: TaskSpec  #: the code and the options with which it will be replayed
     is_new_code: bool
     preview: Preview | None = None  #: only in a retry
 
@@ -66,12 +66,12 @@ def version_of(state: State, job: Call) -> str:
     """Return the version of its app with which a workflow runs; "" if it is not a function of an app."""
     if not payloads.is_deployed(job.request.function):
         return ""
-    return job.version or _work_of(payloads.group_of(state, job)).program.id
+    return job.version or _work_of(payloads.task_spec_of(state, job)).program.id
 
 
-def _work_of(group: GroupSpec) -> Python:
-    assert isinstance(group.work, Python)
-    return group.work
+def _work_of(task: TaskSpec) -> Python:
+    assert isinstance(task.work, Python)
+    return task.work
 
 
 # ---- plans
@@ -138,13 +138,13 @@ def _change_of(state: State, move: Move) -> Change:
         refusal = payloads.refusal_of(state, job, payloads.arguments_of(state, job))
         if refusal:
             raise FailedPrecondition(f"job {job.request.id} cannot use the current version: {refusal}")
-    return Change(move, payloads.group_of(state, job), is_new_code)
+    return Change(move, payloads.task_spec_of(state, job), is_new_code)
 
 
 def _change_of_child(state: State, move: Move, parent: Change) -> Change:
     """A child that its app does not list has no version. It gets the code of its parent when the parent adopts it."""
     change = _change_of(state, move)
-    own, inherited = _work_of(change.group), _work_of(parent.group)
+    own, inherited = _work_of(change.task_spec), _work_of(parent.task_spec)
     if move.version or own.program.id == inherited.program.id or not inherited.program.is_deployed:
         return change
     if own.functions:
@@ -154,14 +154,14 @@ def _change_of_child(state: State, move: Move, parent: Change) -> Change:
             f"with `{retry_command(state, parent.move.job, move.job.position)}`, or keep the old code with "
             "--same-version"
         )
-    group = replace(
-        change.group,
+    task = replace(
+        change.task_spec,
         work=replace(own, path=inherited.path, program=inherited.program),
-        files=parent.group.files,
-        attachments=parent.group.attachments,
-        packages=parent.group.packages,
+        files=parent.task_spec.files,
+        attachments=parent.task_spec.attachments,
+        packages=parent.task_spec.packages,
     )
-    return Change(move, group, is_new_code=True)
+    return Change(move, task, is_new_code=True)
 
 
 def _with_preview(state: State, change: Change) -> Change:
@@ -246,21 +246,21 @@ def check_spec(state: State, change: Change, key: str) -> JobSpec:
 
     `state` may be that of an archived job, so the caller passes the `key` of the workflow.
     """
-    job, from_step, work = change.move.job, change.move.rewind.from_step, _work_of(change.group)
+    job, from_step, work = change.move.job, change.move.rewind.from_step, _work_of(change.task_spec)
     arguments = payloads.arguments_of(state, job)
     digest = derive_key(key, retrying.digest_of(state, job, work.program.id), job.ended_at_ms, from_step)
-    group = replace(
-        change.group,
+    task = replace(
+        change.task_spec,
         work=replace(work, deployed="", checks=CheckedRun(job.request.id, job.uid, key, from_step)),
         items=arguments.items,
-        attachments=change.group.attachments + arguments.attachments,
+        attachments=change.task_spec.attachments + arguments.attachments,
         scheduled=job.request.scheduled,
         limits=(),
         outputs=(),
     )
     return JobSpec(
         names.key_of(job.request.project, f"check-{digest[:16]}"),
-        (group,),
+        task,
         priority=100,  # a user is waiting for the result
         labels={"check": str(job.uid)},
         job_timeout_ms=CHECK_MS_MAX,

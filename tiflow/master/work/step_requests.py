@@ -34,7 +34,7 @@ from tiflow.spec.data.items import check_items, check_texts
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.keys import derive_key
 from tiflow.spec.limits import check_keys
-from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, MASTER_GROUP, Attachment, GroupSpec, Python, Work
+from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, MASTER_GROUP, Attachment, Python, TaskSpec, Work
 from tiflow.spec.steps import (
     AWAIT,
     CALL,
@@ -112,7 +112,7 @@ def admit(state: State, call: Call, request: StepRequest) -> Steps:
     assert call.lease is not None
     holder = Holder(call.uid, call.lease.fence)
     takes_steps = bool(request.finished or request.calls or request.begin or request.awaits)
-    is_function = call.kind is Kind.WORKFLOW and payloads.group_of(state, call).checks is None
+    is_function = call.kind is Kind.WORKFLOW and payloads.task_spec_of(state, call).checks is None
     if call.kind is not Kind.WORKFLOW and not steps.is_step(state, call):
         raise InvalidArgument("only a workflow can have steps")
     if (request.report is not None if is_function else takes_steps) or not _has_matching_kinds(request):
@@ -121,16 +121,17 @@ def admit(state: State, call: Call, request: StepRequest) -> Steps:
         raise InvalidField("report", f"must have at most {DURABLE_INLINE_BYTES_MAX} bytes")
 
     admitted_calls, child = [], None
-    groups: dict[int, Admitted] = {}
+    by_spec: dict[int, Admitted] = {}
     spec = request.begin
     try:
         if spec is not None and request.child is not None:
             child = children.admit(state, call, request.child, is_owned=spec.kind == JOB)
         for remote in request.calls:
             spec = remote.spec
-            if remote.group not in groups:
-                groups[remote.group] = _admit_group(request.groups[remote.group], call.request.project)
-            admitted_calls.append(_with_arguments(groups[remote.group], remote, request.groups[remote.group].work))
+            task = request.task_specs[remote.task_spec]
+            if remote.task_spec not in by_spec:
+                by_spec[remote.task_spec] = _admit_task_spec(task, call.request.project)
+            admitted_calls.append(_with_arguments(by_spec[remote.task_spec], remote, task.work))
     except Rejected as error:
         assert spec is not None
         raise _naming(spec, error) from None
@@ -146,7 +147,7 @@ def _has_matching_kinds(request: StepRequest) -> bool:
         if finished.spec.kind not in _FINISHED_KINDS or finished.spec.wait_ms is not None:
             return False
     for remote in request.calls:
-        if remote.spec.kind != CALL or remote.spec.wait_ms is not None or remote.group >= len(request.groups):
+        if remote.spec.kind != CALL or remote.spec.wait_ms is not None or remote.task_spec >= len(request.task_specs):
             return False
     spec = request.begin
     if spec is None:
@@ -156,17 +157,17 @@ def _has_matching_kinds(request: StepRequest) -> bool:
     return spec.kind in kinds and has_matching_wait and len(spec.needs) == int(spec.kind in (CANCEL, AWAIT))
 
 
-def _admit_group(group: GroupSpec, project: str) -> Admitted:
-    work = group.work
+def _admit_task_spec(task: TaskSpec, project: str) -> Admitted:
+    work = task.work
     is_step = not isinstance(work, Python) or (work.durable and not work.checks)
-    if not is_step or work.attached or group.name == MASTER_GROUP:
-        raise InvalidField("groups", "must consist of steps")
-    if group.count != 1 or group.gang:
-        raise InvalidField("groups", "must have one task for each step")
-    return admission.admit_group(validate.with_any_keys(group), project)  # each call brings its own keys
+    if not is_step or work.attached or task.name == MASTER_GROUP:
+        raise InvalidField("task_specs", "must consist of steps")
+    if task.count != 1 or task.gang:
+        raise InvalidField("task_specs", "must have one task for each step")
+    return admission.admit_task_spec(validate.with_any_keys(task), project)  # each call brings its own keys
 
 
-def _with_arguments(group: Admitted, remote: RemoteStep, work: Work) -> Admitted:
+def _with_arguments(admitted: Admitted, remote: RemoteStep, work: Work) -> Admitted:
     check_items((remote.item,), "item")
     if not isinstance(work, Python):
         check_texts((remote.item,), "item")
@@ -179,7 +180,9 @@ def _with_arguments(group: Admitted, remote: RemoteStep, work: Work) -> Admitted
     for name, key in remote.keys.items():
         check_keys((key,), "keys")
         keys[name] = (key,)
-    return replace(group, request=admission.with_tasks(group.request, Arguments((remote.item,), attachments), keys))
+    return replace(
+        admitted, request=admission.with_tasks(admitted.request, Arguments((remote.item,), attachments), keys)
+    )
 
 
 def _naming(spec: StepSpec, error: Rejected) -> Rejected:

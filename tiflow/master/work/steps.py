@@ -11,7 +11,7 @@ from tiflow.sched.actions.lookup import newest_step
 from tiflow.sched.state import calls, parts
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code
 from tiflow.sched.state.state import State
-from tiflow.spec.model import Attachment, Blob, GroupSpec, KeptResult, Python
+from tiflow.spec.model import Attachment, Blob, KeptResult, Python, TaskSpec
 from tiflow.spec.steps import AWAIT, END, FUTURE_CANCELED, JOB_CANCELED, Outcome, Step, workflow_warnings
 
 WARNED_SIGNALS_MAX = 8  #: names of signals in the warning of a job
@@ -26,22 +26,22 @@ def is_step(state: State, call: Call) -> bool:
     return call.owner in state.workflows and not call.request.id
 
 
-def group_of_step(state: State, call: Call, group: GroupSpec) -> GroupSpec:
-    """Complete the group of a step's call for its executor.
+def task_spec_of_step(state: State, call: Call, task: TaskSpec) -> TaskSpec:
+    """Complete the task spec of a step's call for its executor.
 
     The template of a step has no code, because each closure has a template of its own, and all of them would repeat
     the code of the workflow. The executor also fetches the large values that the step takes as inputs.
     """
-    if not isinstance(group.work, Python):
-        return replace(group, is_replayed=True)
-    workflow = payloads.group_of(state, state.calls[call.owner]).work
+    if not isinstance(task.work, Python):
+        return replace(task, is_replayed=True)
+    workflow = payloads.task_spec_of(state, state.calls[call.owner]).work
     assert isinstance(workflow, Python)
     blobs: dict[Blob, None] = {}
     for row in inputs_of(state, call):
         assert row.outcome is not None
         blobs.update(dict.fromkeys(row.outcome.blobs))
-    work = replace(group.work, code=workflow.code, deployed=workflow.deployed)
-    return replace(group, work=work, attachments=(*group.attachments, *map(Attachment, blobs)))
+    work = replace(task.work, code=workflow.code, deployed=workflow.deployed)
+    return replace(task, work=work, attachments=(*task.attachments, *map(Attachment, blobs)))
 
 
 def inputs_of(state: State, call: Call, start: int = 0, stop: int | None = None) -> list[parts.Step]:

@@ -147,7 +147,7 @@ class Request(Record, frozen=True):
     cause: Cause | None = None
     schedule: str = ""  #: for a run of a schedule, the name of the schedule
     scheduled: ScheduledTime | None = None  #: also set in the steps, children and follow-ups of a run
-    is_replayed: bool = False  #: whether a workflow has started this job; see `GroupSpec.is_replayed`
+    is_replayed: bool = False  #: whether a workflow has started this job; see `TaskSpec.is_replayed`
 
 
 class Seat(Record, frozen=True):

@@ -1,4 +1,4 @@
-"""Encodes a group's items as blocks: msgpack arrays of ITEMS_PER_BLOCK items each. The last block may be shorter.
+"""Encodes the items of a job as blocks: msgpack arrays of ITEMS_PER_BLOCK items each. The last block may be shorter.
 
 Only clients and workers decode items. Masters extract ranges from the blocks by copying bytes. Long lists are stored
 in blobs instead of the log. These blobs are called pages, and are msgpack arrays of any length.

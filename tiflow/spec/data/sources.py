@@ -18,7 +18,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.spec import placeholders
 from tiflow.spec.data.items import items_count, items_encode
 from tiflow.spec.limit_option import with_item_keys
-from tiflow.spec.model import SPEC_BYTES_MAX, STDLIB, Files, GroupSpec, JobSpec
+from tiflow.spec.model import SPEC_BYTES_MAX, STDLIB, Files, JobSpec, TaskSpec
 
 CHARS_MAX = 512 << 20  #: total length of the items that a client reads
 
@@ -103,13 +103,15 @@ def lines(text: str) -> list[str]:
 
 def with_items(spec: JobSpec) -> JobSpec:
     """Read the items that a job takes from files. Raises InvalidArgument if a file cannot be read."""
-    return replace(spec, groups=tuple(_with_items(group) if group.items_from else group for group in spec.groups))
+    if not spec.task.items_from:
+        return spec
+    return replace(spec, task=_with_items(spec.task))
 
 
-def _with_items(group: GroupSpec) -> GroupSpec:
-    names = read_items(group.items_glob, group.items_file, chars_max=CHARS_MAX)
-    items = items_encode(_as_sent(names, group.files) if group.items_glob and group.files else names)
-    return with_item_keys(replace(group, count=items_count(items), items=items, items_glob="", items_file=""))
+def _with_items(task: TaskSpec) -> TaskSpec:
+    names = read_items(task.items_glob, task.items_file, chars_max=CHARS_MAX)
+    items = items_encode(_as_sent(names, task.files) if task.items_glob and task.files else names)
+    return with_item_keys(replace(task, count=items_count(items), items=items, items_glob="", items_file=""))
 
 
 def _as_sent(paths: list[str], files: Files) -> list[str]:

@@ -16,10 +16,10 @@ from msgspec.structs import replace
 from tiflow.spec import model
 from tiflow.spec.deployed.signatures import Parameter
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.follow_ups import all_groups, changed
+from tiflow.spec.follow_ups import all_task_specs, changed
 from tiflow.spec.images import with_inherited_image, with_selector
 from tiflow.spec.limits import LimitSpec
-from tiflow.spec.model import GroupSpec, JobSpec, Program, Python
+from tiflow.spec.model import JobSpec, Program, Python, TaskSpec
 from tiflow.spec.record import Record
 from tiflow.spec.rules import Length, OneOf
 
@@ -51,7 +51,7 @@ class AppFunction(Record, frozen=True):
     """A task or a workflow of an app."""
 
     target: str  #: module:qualified.name
-    #: A call without arguments, with the decorator's options. Its single group does not include `AppVersion.code`.
+    #: A call without arguments, with the decorator's options. Its task does not include `AppVersion.code`.
     job: JobSpec
     parameters: Annotated[tuple[Parameter, ...], Length(0, PARAMETERS_MAX)] = ()
     options: bytes = b"{}"  #: the options of the decorator as a JSON object, as `check_options` returns them
@@ -83,7 +83,7 @@ class AppVersion(Record, frozen=True):
     id: Annotated[str, Length(VERSION_ID_CHARS, VERSION_ID_CHARS)]
     #: what all functions share: `work.path`, `files`, `attachments`, `packages`, `env`, `secrets`, `setup` and
     #: `selectors`. Its other fields have no meaning
-    code: GroupSpec
+    code: TaskSpec
     functions: Annotated[dict[str, AppFunction], Length(0, FUNCTIONS_MAX)] = {}  #: by name, without the app
     modules: tuple[str, ...] = ()  #: the modules in which the functions were found
 
@@ -91,15 +91,15 @@ class AppVersion(Record, frozen=True):
     def program(self) -> Program:
         return Program(self.id, selectors=self.code.selectors)
 
-    def groups(self) -> Iterator[GroupSpec]:
-        """Yield the groups that hold this version's attachments and secrets."""
+    def task_specs(self) -> Iterator[TaskSpec]:
+        """Yield the task specs that hold this version's attachments and secrets."""
         yield self.code
         for function in self.functions.values():
-            yield from all_groups(function.job)
+            yield from all_task_specs(function.job)
 
     def limits(self) -> list[LimitSpec]:
         """Return the named limits that the functions define, each definition once."""
-        used = (use.limit for group in self.groups() for use in group.limits)
+        used = (use.limit for task in self.task_specs() for use in task.limits)
         return list(dict.fromkeys(limit for limit in used if limit.name and not limit.is_reference))
 
 
@@ -107,44 +107,42 @@ def job_of(version: AppVersion, function: AppFunction) -> JobSpec:
     """Return the complete job for a call of a function without arguments. Its id is not set."""
 
     def complete(spec: JobSpec) -> JobSpec:
-        return replace(spec, groups=tuple(with_code(group, version) for group in spec.groups))
+        return replace(spec, task=with_code(spec.task, version))
 
     return changed(function.job, complete)
 
 
-def with_code(group: GroupSpec, version: AppVersion) -> GroupSpec:
-    """Add the code and the settings of a version to a group that calls a deployed function.
+def with_code(task: TaskSpec, version: AppVersion) -> TaskSpec:
+    """Add the code and the settings of a version to a task spec that calls a deployed function.
 
-    The group's own packages, image, variables, secrets and setup take precedence. Other groups, such as webhooks, are
-    returned unchanged.
+    The task spec's own packages, image, variables, secrets and setup take precedence. Other task specs, such as
+    webhooks, are returned unchanged.
     """
-    work, code = group.work, version.code
+    work, code = task.work, version.code
     if not isinstance(work, Python) or not work.deployed:
-        return group
+        return task
     assert isinstance(code.work, Python)
     shared = code.attachments
-    group = with_inherited_image(group, code)
-    if group.packages is not None or group.image:
+    task = with_inherited_image(task, code)
+    if task.packages is not None or task.image:
         shared = tuple(attachment for attachment in shared if attachment.role != "packages")
-    group = replace(
-        group,
+    task = replace(
+        task,
         work=replace(work, path=code.work.path, program=version.program),
         files=code.files,
-        attachments=(*group.attachments, *shared),
-        packages=None if group.image else group.packages or code.packages,
-        env=code.env | group.env,
-        secrets=code.secrets | group.secrets,
-        setup=group.setup or code.setup,
-        selectors=(*code.selectors, *group.selectors),
+        attachments=(*task.attachments, *shared),
+        packages=None if task.image else task.packages or code.packages,
+        env=code.env | task.env,
+        secrets=code.secrets | task.secrets,
+        setup=task.setup or code.setup,
+        selectors=(*code.selectors, *task.selectors),
     )
-    return with_selector(group)
+    return with_selector(task)
 
 
 def deployed_work(spec: JobSpec) -> Python | None:
     """Return the work of a job that calls a deployed function; None for any other job."""
-    if not spec.groups:
-        return None
-    work = spec.groups[0].work
+    work = spec.task.work
     if type(work) is Python and work.deployed:
         return work
     return None

@@ -12,12 +12,12 @@ from tiflow.spec.job_file import JOB_FIELDS, with_job_options
 from tiflow.spec.limit_option import key_of
 from tiflow.spec.model import (
     CALLER_SETTINGS_MAX,
-    GROUP_FIELDS,
     INLINE_BYTES_MAX,
+    TASK_FIELDS,
     CallDetails,
-    GroupSpec,
     JobSpec,
     Python,
+    TaskSpec,
 )
 from tiflow.spec.options import (
     CALL_KINDS,
@@ -33,7 +33,7 @@ from tiflow.spec.options import (
 _OF_THE_APP = ("packages", "image", "working_dir", "inputs", "setup")  #: these belong to the code
 ONLY_DEPLOYED = (*_OF_THE_APP, "concurrency")  #: the options that a caller cannot set
 _MERGED = ("env", "secrets", "resources")  #: the caller's entries are merged into the version's entries
-_PATHS = GROUP_FIELDS | {
+_PATHS = TASK_FIELDS | {
     "limit": "limits",
     "retries": "retry.attempts",
     "retry_on": "retry.retry_on",
@@ -54,7 +54,7 @@ TRAVELING = frozenset(
 TRAVELING_BYTES_MAX = 1 << 10  #: larger options go into a template
 _RETRY = frozenset({"retries", *NEED_RETRIES})
 _NEVER_LARGE = frozenset({int, float, str, bool, type(None)})
-_DEFAULT_JOB = JobSpec("", ())
+_DEFAULT_JOB = JobSpec("")
 
 
 def traveling(given: Mapping[str, Any], names: Iterable[str]) -> dict[str, Any]:
@@ -133,7 +133,7 @@ def _checked(spec: JobSpec, options: Mapping[str, Any]) -> dict[str, Any]:
         raise InvalidArgument(f"options: {error}") from None
     if spec.durable:
         return check_options(options, WORKFLOW)
-    has_retries = spec.groups[0].retry.attempts not in (None, 1)
+    has_retries = spec.task.retry.attempts not in (None, 1)
     return check_options(options, START._replace(is_retried=has_retries and "retries" not in options))
 
 
@@ -155,7 +155,7 @@ def recorded(call: CallDetails, options: Mapping[str, Any], given: Mapping[str, 
     overrides = None
     if not CALL_KINDS.keys().isdisjoint(options):
         own = {name: value for name, value in given.items() if name not in _OF_THE_APP}
-        overrides = with_call_options(GroupSpec("overrides", Python("app:function")), own, None)
+        overrides = with_call_options(TaskSpec("overrides", Python("app:function")), own, None)
     return replace(call, explicit=tuple(sorted(paths)), overrides=overrides)
 
 

@@ -162,7 +162,7 @@ async def submit_job(call: RouteRequest) -> Job:
 async def start_tree(call: RouteRequest, tree: dict[str, Any], name: str, *, dry_run: bool = False) -> JobInfo:
     """Start the job that `tree` describes with the keys of a job file. Error messages refer to `tree` as `name`."""
     spec = await _spec(call, tree, name)
-    if any(group.items_from for group in spec.groups):
+    if spec.task.items_from:
         raise InvalidArgument(
             "items: only schedules can have items-glob or items-file here; send the items as a list"
         )
@@ -252,7 +252,7 @@ async def put_schedule(call: RouteRequest) -> ScheduleInfo:
     del given["job"]
     arguments = [given.pop("args"), given.pop("kwargs")]
     if job is None:
-        given |= {"spec": JobSpec("", ()), "arguments": api.JsonArguments(json.encode(arguments))}
+        given |= {"spec": JobSpec(""), "arguments": api.JsonArguments(json.encode(arguments))}
     elif given["function"] or any(arguments):
         raise InvalidArgument("job: conflicts with function, args and kwargs; remove one of them")
     else:

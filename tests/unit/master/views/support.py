@@ -14,7 +14,7 @@ from tiflow.sched.leader import Leader
 from tiflow.sched.state.calls import Call, Request
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.options import Options
-from tiflow.spec.model import GroupSpec, Python
+from tiflow.spec.model import Python, TaskSpec
 from tiflow.spec.steps import StepSpec
 from tiflow.views.records import Explanation, JobInfo, TaskInfo
 
@@ -41,9 +41,9 @@ class Viewed(Cluster):
             listener(applied)
 
     def function(self, name: str = "f", *, is_workflow: bool = False, project: str = "default", **options) -> str:
-        group = GroupSpec("main", Python(f"module:{name}", durable=is_workflow), gang=options.get("gang", False))
+        task = TaskSpec("main", Python(f"module:{name}", durable=is_workflow), gang=options.get("gang", False))
         template = Template(
-            name, "", Options(**options), msgpack.encode(group), is_workflow=is_workflow, project=project
+            name, "", Options(**options), msgpack.encode(task), is_workflow=is_workflow, project=project
         )
         self.run(templates.put_template, template)
         return name

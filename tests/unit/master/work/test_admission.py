@@ -36,15 +36,15 @@ from tiflow.spec.model import (
     Command,
     Files,
     FollowUpEvent,
-    GroupSpec,
     JobSpec,
     Program,
     Python,
     ScheduledTime,
+    TaskSpec,
 )
 
-GROUP = GroupSpec("main", Command(("true",)))
-ALARM = JobSpec("", (GROUP,))
+TASK = TaskSpec("main", Command(("true",)))
+ALARM = JobSpec("", TASK)
 CODE, VALUE = Blob("a" * 64, 1), Blob("b" * 64, 2)
 KEY = "0" * 32
 _numbers = count(1)
@@ -61,12 +61,12 @@ def job_file(**keys: Any) -> JobSpec:
 
 
 def completed(spec: JobSpec) -> JobSpec:
-    return changed(spec, lambda job: replace(job, groups=tuple(map(options.with_retry_defaults, job.groups))))
+    return changed(spec, lambda job: replace(job, task=options.with_retry_defaults(job.task)))
 
 
 SPECS = {
-    "command": JobSpec("job", (GROUP,)),
-    "empty map": JobSpec("job", (replace(GROUP, count=0),)),
+    "command": JobSpec("job", TASK),
+    "empty map": JobSpec("job", replace(TASK, count=0)),
     "map of one item": job_file(items=["a"]),
     "map without items": job_file(count=1_000, gang=True),
     "all kinds of options": job_file(
@@ -91,19 +91,17 @@ SPECS = {
     ),
     "call": JobSpec(
         "job",
-        (
-            GroupSpec(
-                "main",
-                Python("m:f", code=CODE),
-                items=items_encode([1]),
-                attachments=(Attachment(CODE), Attachment(VALUE, "value", 0, 1)),
-            ),
+        TaskSpec(
+            "main",
+            Python("m:f", code=CODE),
+            items=items_encode([1]),
+            attachments=(Attachment(CODE), Attachment(VALUE, "value", 0, 1)),
         ),
         is_call=True,
         arguments="x=1",
     ),
     "workflow": JobSpec(
-        "job", (GroupSpec(MASTER_GROUP, Python("m:f", durable=True), items=items_encode([1])),), open=True
+        "job", TaskSpec(MASTER_GROUP, Python("m:f", durable=True), items=items_encode([1])), open=True
     ),
 }
 
@@ -134,21 +132,21 @@ def test_the_scheduler_acts_on_the_options():
 def test_jobs_that_differ_in_their_tasks_and_job_options_share_a_template_that_is_checked_once(monkeypatch):
     cluster = Cluster()
     first = start(cluster, job_file(items=["a"], env={"TEST": "once"}))
-    monkeypatch.setattr(validate, "check_group", None)
+    monkeypatch.setattr(validate, "check_task_spec", None)
     second = start(cluster, job_file(id="other", items=["b", "c"], env={"TEST": "once"}, labels={"a": "b"}))
 
     assert len(cluster.state.templates) == 1
-    assert payloads.group_of(cluster.state, first) is payloads.group_of(cluster.state, second)
+    assert payloads.task_spec_of(cluster.state, first) is payloads.task_spec_of(cluster.state, second)
     spec = job_file(items=["a"], env={"TEST": "once"})
     with pytest.raises(InvalidArgument, match="count = 2: differs from the number of items"):
-        admission.admit(replace(spec, groups=(replace(spec.groups[0], count=2),)), "ada")
+        admission.admit(replace(spec, task=replace(spec.task, count=2)), "ada")
 
 
 def test_projects_share_no_template():
     cluster = Cluster()
     cluster.run(set_project, Project("team"))
-    start(cluster, JobSpec("job", (GROUP,)))
-    start(cluster, JobSpec("team:job", (GROUP,), project="team"))
+    start(cluster, JobSpec("job", TASK))
+    start(cluster, JobSpec("team:job", TASK, project="team"))
     assert sorted(template.project for template in cluster.state.templates.values()) == ["default", "team"]
 
 
@@ -161,29 +159,29 @@ def test_rows_list_their_blobs():
 
 
 def test_a_client_cannot_set_what_only_the_cluster_sets():
-    group = replace(
-        GROUP, cause=FollowUpEvent("failed"), scheduled=ScheduledTime("2030", "UTC", "job", 1), keys_by_item=True
+    task = replace(
+        TASK, cause=FollowUpEvent("failed"), scheduled=ScheduledTime("2030", "UTC", "job", 1), keys_by_item=True
     )
     cluster = Cluster()
-    job = start(cluster, JobSpec("job", (group,)))
+    job = start(cluster, JobSpec("job", task))
 
     request = job.request
     assert (request.by, request.key, request.schedule, request.client) == ("ada", "", "", "")
     assert (request.cause, request.scheduled) == (None, None)
-    assert payloads.spec_of(cluster.state, job) == completed(JobSpec("job", (GROUP,)))
+    assert payloads.spec_of(cluster.state, job) == completed(JobSpec("job", TASK))
 
 
 @pytest.mark.parametrize(
     ("spec", "message"),
     [
-        (JobSpec("job", (GROUP,), open=True), "applies only to workflows"),
-        (JobSpec("job", (), open=True), "applies only to workflows"),
-        (JobSpec("job", (GROUP,), client_ttl_ms=1), "applies only to workflows"),
-        (JobSpec("a b", (GROUP,)), "id = "),
-        (JobSpec("job", (replace(GROUP, count=0, items_glob="/*"),)), "must be read by the client"),
-        (JobSpec("job", (replace(GROUP, files=Files("/home")),)), "have not been sent"),
-        (JobSpec("job", (replace(GROUP, timeout_ms=-1),)), "timeout_ms"),
-        (JobSpec("job", (replace(GROUP, count=-1),)), "count"),
+        (JobSpec("job", TASK, open=True), "applies only to workflows"),
+        (JobSpec("job", open=True), "applies only to workflows"),
+        (JobSpec("job", TASK, client_ttl_ms=1), "applies only to workflows"),
+        (JobSpec("a b", TASK), "id = "),
+        (JobSpec("job", replace(TASK, count=0, items_glob="/*")), "must be read by the client"),
+        (JobSpec("job", replace(TASK, files=Files("/home"))), "have not been sent"),
+        (JobSpec("job", replace(TASK, timeout_ms=-1)), "timeout_ms"),
+        (JobSpec("job", replace(TASK, count=-1)), "count"),
     ],
 )
 def test_an_invalid_job_is_refused(spec: JobSpec, message: str):
@@ -193,16 +191,16 @@ def test_an_invalid_job_is_refused(spec: JobSpec, message: str):
 
 
 def test_a_schedule_may_read_its_items_but_must_start_at_once():
-    spec = JobSpec("", (replace(GROUP, count=0, items_glob="/*"),))
+    spec = JobSpec("", replace(TASK, count=0, items_glob="/*"))
     assert admission.admit_schedule(spec, "nightly", "ada").request.id == ""
     with pytest.raises(InvalidArgument, match="delay: does not apply to a schedule"):
         admission.admit_schedule(replace(spec, delay_ms=1), "nightly", "ada")
 
 
-def test_a_group_becomes_a_call_or_a_map_with_its_keys():
+def test_a_task_spec_becomes_a_call_or_a_map_with_its_keys():
     limits = (LimitUse(LimitSpec("mail", 1, key="to"), ("ada", "bob")),)
-    group = GroupSpec("step-7", Python("m:f", durable=True), 2, items_encode([1, 2]), limits=limits)
-    admitted = admission.admit_group(group, "default")
+    task = TaskSpec("step-7", Python("m:f", durable=True), 2, items_encode([1, 2]), limits=limits)
+    admitted = admission.admit_task_spec(task, "default")
     assert (admitted.request.items, admitted.templates[0].is_workflow) == (2, False)
 
     cluster = Cluster()
@@ -228,17 +226,17 @@ def nested(depth: int) -> JobSpec:
         (nested(4), InvalidArgument, "at most 3 jobs can follow"),
         (replace(ALARM, project="other"), InvalidArgument, 'on_failure.project = "other"'),
         (replace(ALARM, priority=101), InvalidArgument, "on_failure.priority = 101"),
-        (JobSpec("", (replace(GROUP, secrets={"A": "other/db"}),)), PermissionDenied, "other/db"),
-        (JobSpec("", (replace(GROUP, secrets={"A": "default/db"}),)), NotFound, "default/db"),
-        (JobSpec("", (replace(GROUP, count=0, items_glob="/*"),)), InvalidArgument, "on_failure.items_glob"),
-        (JobSpec("", (replace(GROUP, count=11),)), ResourceExhausted, "its quota is 10 tasks"),
+        (JobSpec("", replace(TASK, secrets={"A": "other/db"})), PermissionDenied, "other/db"),
+        (JobSpec("", replace(TASK, secrets={"A": "default/db"})), NotFound, "default/db"),
+        (JobSpec("", replace(TASK, count=0, items_glob="/*")), InvalidArgument, "on_failure.items_glob"),
+        (JobSpec("", replace(TASK, count=11)), ResourceExhausted, "its quota is 10 tasks"),
     ],
 )
 def test_a_follow_up_is_checked_when_its_job_is_submitted(follow_up: JobSpec, error: type, message: str):
     cluster = Cluster()
     cluster.run(set_project, Project("default", tasks_max=10))
     with pytest.raises(error, match=message):
-        start(cluster, JobSpec("job", (GROUP,), on_failure=follow_up))
+        start(cluster, JobSpec("job", TASK, on_failure=follow_up))
     assert not cluster.state.templates
 
 
@@ -254,10 +252,10 @@ def test_a_follow_up_runs_with_its_own_items_and_options():
 
     (uid,) = (uid for job_id, uid in cluster.state.index.jobs.items() if job_id != "job")
     spec = payloads.spec_of(cluster.state, cluster[uid])
-    (group,) = spec.groups
-    assert (group.cause.state, group.cause.job_id) == ("failed", "job")
-    assert "broken" in group.cause.error
-    spec = replace(spec, id="", groups=(replace(group, cause=None),))
+    task = spec.task
+    assert (task.cause.state, task.cause.job_id) == ("failed", "job")
+    assert "broken" in task.cause.error
+    spec = replace(spec, id="", task=replace(task, cause=None))
     assert spec == completed(SPECS["follow-ups"]).on_failure
 
 
@@ -268,8 +266,8 @@ def test_the_archive_receives_the_templates_of_all_follow_ups():
 
 
 def test_the_limits_of_a_job_and_its_follow_ups_must_agree():
-    def limited(concurrency: int) -> tuple[GroupSpec]:
-        return (replace(GROUP, limits=(LimitUse(LimitSpec("mail", concurrency)),)),)
+    def limited(concurrency: int) -> TaskSpec:
+        return replace(TASK, limits=(LimitUse(LimitSpec("mail", concurrency)),))
 
     start(Cluster(), JobSpec("job", limited(0), on_failure=JobSpec("", limited(1))))
     with pytest.raises(FailedPrecondition, match="defines it twice"):
@@ -280,25 +278,25 @@ def test_the_limits_of_a_job_and_its_follow_ups_must_agree():
 
 
 def test_a_repeat_is_answered_although_its_job_could_not_start_now():
-    cluster, spec = Cluster(), JobSpec("job", (GROUP,))
+    cluster, spec = Cluster(), JobSpec("job", TASK)
     job = start(cluster, spec, f"{KEY}#1")
-    assert start(cluster, replace(spec, groups=(replace(GROUP, secrets={"A": "default/gone"}),)), f"{KEY}#1") == job
+    assert start(cluster, replace(spec, task=replace(TASK, secrets={"A": "default/gone"})), f"{KEY}#1") == job
     with pytest.raises(AlreadyExists):
         start(cluster, spec, f"{KEY}#2")
 
 
 def test_the_id_of_an_archived_job_is_taken():
-    archived = start(Cluster(), JobSpec("job", (GROUP,)))
+    archived = start(Cluster(), JobSpec("job", TASK))
     with pytest.raises(AlreadyExists):
-        start(Cluster(), JobSpec("job", (GROUP,)), archived=archived)
+        start(Cluster(), JobSpec("job", TASK), archived=archived)
 
 
 def test_an_idempotency_key_is_recognized_after_its_receipt_was_dropped():
-    cluster, spec = Cluster(receipts_max=1), JobSpec("job", (GROUP,))
+    cluster, spec = Cluster(receipts_max=1), JobSpec("job", TASK)
     job = start(cluster, spec, f"{KEY}=7")
     with pytest.raises(FailedPrecondition, match="already used"):
         start(cluster, spec, f"{KEY}=8")
-    start(cluster, JobSpec("other", (GROUP,)))
+    start(cluster, JobSpec("other", TASK))
     assert KEY not in cluster.state.receipts
 
     assert start(cluster, spec, f"{KEY}=7") == job
@@ -308,9 +306,9 @@ def test_an_idempotency_key_is_recognized_after_its_receipt_was_dropped():
 
 
 def test_a_repeat_without_its_receipt_does_not_make_the_client_generate_another_id():
-    cluster, spec = Cluster(receipts_max=1), JobSpec(new_id("f", Random(1), WALL_MS), (GROUP,))
+    cluster, spec = Cluster(receipts_max=1), JobSpec(new_id("f", Random(1), WALL_MS), TASK)
     start(cluster, spec, f"{KEY}#1")
-    start(cluster, JobSpec("other", (GROUP,)))
+    start(cluster, JobSpec("other", TASK))
 
     with pytest.raises(FailedPrecondition, match="cannot tell whether the job has already run"):
         start(cluster, spec, f"{KEY}#1")
@@ -319,11 +317,11 @@ def test_a_repeat_without_its_receipt_does_not_make_the_client_generate_another_
 def test_an_id_that_has_joined_a_job_does_not_start_the_work_again():
     cluster = Cluster()
     cluster.join()
-    holder = start(cluster, JobSpec("first", (GROUP,), unique="key"))
-    assert start(cluster, JobSpec("first", (GROUP,), unique="key")).uid == holder.uid
-    assert start(cluster, JobSpec("second", (GROUP,), unique="key")).uid == holder.uid
+    holder = start(cluster, JobSpec("first", TASK, unique="key"))
+    assert start(cluster, JobSpec("first", TASK, unique="key")).uid == holder.uid
+    assert start(cluster, JobSpec("second", TASK, unique="key")).uid == holder.uid
     cluster.report(holder.uid)
-    assert start(cluster, JobSpec("second", (GROUP,), unique="key")).uid == holder.uid
+    assert start(cluster, JobSpec("second", TASK, unique="key")).uid == holder.uid
 
 
 def test_only_a_newly_generated_id_needs_no_search_of_the_archive():
@@ -353,9 +351,9 @@ def test_a_copy_has_its_own_concurrency():
 def test_async_calls_of_a_script_share_a_process_unless_its_settings_differ(other: Any, shares: bool) -> None:
     cluster = Cluster()
     cluster.join(slots=2)
-    group = GroupSpec("main", Python("app:fetch", program=Program("0" * 32)), calls_per_worker=10)
+    task = TaskSpec("main", Python("app:fetch", program=Program("0" * 32)), calls_per_worker=10)
 
-    first = start(cluster, JobSpec("first", (group,)))
-    second = start(cluster, JobSpec("second", (replace(group, **other),)))
+    first = start(cluster, JobSpec("first", task))
+    second = start(cluster, JobSpec("second", replace(task, **other)))
 
     assert (first.lease.seat == second.lease.seat) == shares

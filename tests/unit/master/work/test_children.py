@@ -13,9 +13,11 @@ from tiflow.spec.steps import JOB, START, StepRequest, StepSpec
 
 def workflow(name: str) -> AppFunction:
     task = function(name)
-    (group,) = task.job.groups
-    group = replace(group, name=MASTER_GROUP, work=replace(group.work, function=f"m:{name}", durable=True))
-    return replace(task, target=f"m:{name}", job=JobSpec("", (group,), open=True))
+    task_spec = task.job.task
+    task_spec = replace(
+        task_spec, name=MASTER_GROUP, work=replace(task_spec.work, function=f"m:{name}", durable=True)
+    )
+    return replace(task, target=f"m:{name}", job=JobSpec("", task_spec, open=True))
 
 
 @pytest.mark.parametrize("kind", [JOB, START])
@@ -28,11 +30,11 @@ def test_a_run_can_begin_a_workflow_that_a_later_deploy_has_removed(kind: str):
     deploy(cluster, "b", send=workflow("send"))
 
     parent = cluster[parent.uid]
-    own = payloads.group_of(cluster.state, parent)
+    own = payloads.task_spec_of(cluster.state, parent)
     items = payloads.arguments_of(cluster.state, parent).items
-    group = replace(own, work=replace(own.work, function="m:ship", deployed=""), items=items)
-    request = StepRequest(begin=StepSpec(1, kind, "ship"), child=JobSpec("child", (group,), open=True))
+    task = replace(own, work=replace(own.work, function="m:ship", deployed=""), items=items)
+    request = StepRequest(begin=StepSpec(1, kind, "ship"), child=JobSpec("child", task, open=True))
     cluster.run(step_requests.take_steps, step_requests.admit(cluster.state, parent, request))
 
     child = cluster[cluster.state.index.jobs["child"]]
-    assert payloads.group_of(cluster.state, child).env == {"VERSION": "a", "REGION": "eu"}
+    assert payloads.task_spec_of(cluster.state, child).env == {"VERSION": "a", "REGION": "eu"}

@@ -25,15 +25,15 @@ from tiflow.spec.model import (
     Attachment,
     Blob,
     Command,
-    GroupSpec,
     JobSpec,
     Python,
     RetryPolicy,
     Selector,
+    TaskSpec,
 )
 from tiflow.spec.rules import check_fields
 
-CODE = GroupSpec("code", Python("", (".",)))
+CODE = TaskSpec("code", Python("", (".",)))
 ADA = EncodedArguments(items_encode(["ada"]), 1, keys=(("ada",),), texts=(("", "'ada'"),))
 PER_CUSTOMER = LimitUse(LimitSpec("per-customer", 1, key="customer"))
 _numbers = count(1)
@@ -44,16 +44,16 @@ def send(customer="nobody", order=1):
 
 
 def function(name: str = "send", job: dict[str, Any] | None = None, **fields: Any) -> AppFunction:
-    group = GroupSpec("main", Python("m:send", deployed=f"shop/{name}"), items=items_encode([{}]), **fields)
-    return AppFunction("m:send", JobSpec("", (group,), is_call=True, **(job or {})), parameters_of(send))
+    task = TaskSpec("main", Python("m:send", deployed=f"shop/{name}"), items=items_encode([{}]), **fields)
+    return AppFunction("m:send", JobSpec("", task, is_call=True, **(job or {})), parameters_of(send))
 
 
-def admit(code: GroupSpec = CODE, letter: str = "a", **functions: AppFunction) -> apps.AdmittedVersion:
+def admit(code: TaskSpec = CODE, letter: str = "a", **functions: AppFunction) -> apps.AdmittedVersion:
     code = replace(code, env={"VERSION": letter, **code.env})
     return apps.admit_version("shop", AppVersion(letter * 12, code, functions), WALL_MS)
 
 
-def deploy(cluster: Cluster, letter: str = "a", code: GroupSpec = CODE, **functions: AppFunction) -> None:
+def deploy(cluster: Cluster, letter: str = "a", code: TaskSpec = CODE, **functions: AppFunction) -> None:
     known = cluster.state.apps.get("shop")
     admitted = admit(code, letter, **(functions or {"send": function()}))
     cluster.run(apps.deploy, admitted, f"deploy-{next(_numbers)}", known.deploy if known else 0, "ada")
@@ -69,8 +69,8 @@ def call(cluster: Cluster, arguments: EncodedArguments = ADA, id: str = "", **op
     return run(cluster, named_calls.admit_call(cluster.state, "shop/send", arguments, options, "ada", job_id, not id))
 
 
-def group_of(cluster: Cluster, job: Call) -> GroupSpec:
-    return payloads.group_of(cluster.state, cluster[job.uid])
+def task_spec_of(cluster: Cluster, job: Call) -> TaskSpec:
+    return payloads.task_spec_of(cluster.state, cluster[job.uid])
 
 
 def test_a_plain_call_has_only_its_name_and_its_arguments():
@@ -81,9 +81,9 @@ def test_a_plain_call_has_only_its_name_and_its_arguments():
     assert (job.request.overrides, job.priority) == (None, 70)
     assert payloads.preview_of(cluster.state, job) == "customer='ada'"
     assert payloads.arguments_of(cluster.state, job).items == ADA.items
-    group = group_of(cluster, job)
-    assert (group.work.program.id, group.env, group.timeout_ms) == ("a" * 12, {"VERSION": "a"}, 5)
-    assert group is group_of(cluster, call(cluster, priority=1, labels={"a": "b"}))
+    task = task_spec_of(cluster, job)
+    assert (task.work.program.id, task.env, task.timeout_ms) == ("a" * 12, {"VERSION": "a"}, 5)
+    assert task is task_spec_of(cluster, call(cluster, priority=1, labels={"a": "b"}))
 
 
 def test_waiting_items_get_the_new_version_and_keep_the_callers_options():
@@ -95,11 +95,11 @@ def test_waiting_items_get_the_new_version_and_keep_the_callers_options():
     cluster.report(running, None)
 
     deploy(cluster, "b", send=function(timeout_ms=2_000, grace_ms=2))
-    assert group_of(cluster, running).env == {"VERSION": "a", "MODE": "x"}
+    assert task_spec_of(cluster, running).env == {"VERSION": "a", "MODE": "x"}
     cluster.report(running.uid)
-    group = group_of(cluster, cluster.running()[0])
-    assert (group.resources, group.grace_ms, group.timeout_ms) == ({}, 2, 7_000)
-    assert group.env == {"VERSION": "b", "MODE": "x"}
+    task = task_spec_of(cluster, cluster.running()[0])
+    assert (task.resources, task.grace_ms, task.timeout_ms) == ({}, 2, 7_000)
+    assert task.env == {"VERSION": "b", "MODE": "x"}
     assert payloads.spec_of(cluster.state, job).parameters == ("customer", "order")
 
 
@@ -108,13 +108,13 @@ def test_options_of_the_scheduler_do_not_keep_calls_from_sharing_a_process():
     deploy(cluster)
     job = call(cluster, timeout=1, retries=2, backoff=600, memory="1MiB", deadline=5, unique="key", delay=3)
     assert (job.request.overrides.payload, job.request.unique, job.request.delay_ms) == (b"", "key", 3_000)
-    assert group_of(cluster, job).retry == RetryPolicy(3, 600.0, 2.0, 600.0)
+    assert task_spec_of(cluster, job).retry == RetryPolicy(3, 600.0, 2.0, 600.0)
     assert options_of(cluster.state, job).deadline_ms == 5_000
 
 
 def test_none_resets_an_option_of_the_function():
     cluster = Cluster()
-    declared = {"priority": 70, "unique": "key", "on_failure": JobSpec("", (GroupSpec("main", Command(("a",))),))}
+    declared = {"priority": 70, "unique": "key", "on_failure": JobSpec("", TaskSpec("main", Command(("a",))))}
     deploy(cluster, send=function(timeout_ms=5, retry=RetryPolicy(4), resources={"cpu": 1}, job=declared))
     job = call(cluster, timeout=None, retries=None, cpu=None, priority=None, unique=None, on_failure=None)
 
@@ -141,7 +141,7 @@ def test_a_caller_cannot_replace_the_selectors_of_the_app_or_the_concurrency_of_
     job = call(cluster, selectors=["zone=new"], limit={"name": "shop/send", "concurrency": 9})
 
     assert options_of(cluster.state, job).selectors == (of_app, Selector("zone", "eq", ("new",)))
-    assert group_of(cluster, job).limits == (own,)
+    assert task_spec_of(cluster, job).limits == (own,)
     assert cluster.state.limits["default:shop/send"].concurrency == 1
 
 
@@ -150,7 +150,7 @@ def test_an_isolated_call_does_not_share_a_process_in_a_later_version():
     deploy(cluster, "a")
     job = call(cluster, isolated=True)
     deploy(cluster, "b", send=function(calls_per_worker=10))
-    assert group_of(cluster, job).calls_per_worker == options_of(cluster.state, job).calls_per_worker == 1
+    assert task_spec_of(cluster, job).calls_per_worker == options_of(cluster.state, job).calls_per_worker == 1
 
 
 def test_a_new_limit_takes_its_keys_from_the_arguments_of_waiting_calls():
@@ -183,7 +183,7 @@ def test_a_job_can_be_described_after_its_function_was_removed():
     deploy(cluster, "a")
     job = call(cluster, delay=60, env={"A": "b"})
     deploy(cluster, "b", other=function("other"))
-    assert payloads.spec_of(cluster.state, job).groups[0].work.deployed == "shop/send"
+    assert payloads.spec_of(cluster.state, job).task.work.deployed == "shop/send"
     with pytest.raises(NotFound, match="the app shop has no such function; its functions are: other"):
         call(cluster)
 
@@ -211,13 +211,13 @@ def test_a_copy_of_a_call_follows_the_app_with_the_callers_options():
 
 def test_a_stored_template_of_a_script_can_be_called_by_its_name():
     cluster = Cluster()
-    admitted = admission.admit_group(GroupSpec("main", Python("m:send"), 0, limits=(PER_CUSTOMER,)), "default")
+    admitted = admission.admit_task_spec(TaskSpec("main", Python("m:send"), 0, limits=(PER_CUSTOMER,)), "default")
     name, arguments = admitted.request.function, replace(ADA, positional=0, keywords=("customer",))
     with pytest.raises(NotFound):
         named_calls.admit_call(cluster.state, name, arguments, {}, "ada", "job")
     cluster.run(admission.store, admitted)
     job = run(cluster, named_calls.admit_call(cluster.state, name, arguments, {"retries": 1}, "ada", "job", False))
-    assert (job.keys, job.request.digest, group_of(cluster, job).retry.attempts) == (("ada",), 0, 2)
+    assert (job.keys, job.request.digest, task_spec_of(cluster, job).retry.attempts) == (("ada",), 0, 2)
 
 
 @pytest.mark.parametrize(
@@ -268,7 +268,7 @@ def test_an_invalid_call_is_refused(arguments: EncodedArguments, options: dict[s
 def test_forged_overrides_in_the_description_of_a_call_are_refused(path: str, fields: dict[str, Any], message: str):
     cluster = Cluster()
     deploy(cluster, send=function(directory="/data"))
-    overrides = replace(GroupSpec("overrides", Python("m:f")), **fields)
+    overrides = replace(TaskSpec("overrides", Python("m:f")), **fields)
     spec = replace(function().job, id="job", call=model.CallDetails(explicit=(path,), overrides=overrides))
     with pytest.raises(InvalidArgument, match=message):
         run(cluster, admission.admit(spec, "ada"))
@@ -301,13 +301,13 @@ def test_a_deploy_updates_the_schedules_of_its_app():
 def test_the_follow_ups_of_a_function_are_functions_or_templates():
     cluster = Cluster()
     cluster.join()
-    command = JobSpec("", (GroupSpec("main", Command(("alarm",))),))
+    command = JobSpec("", TaskSpec("main", Command(("alarm",))))
     alert = function("alert", job={"on_success": command})
     deploy(cluster, send=function(job={"on_failure": alert.job}), alert=alert)
     cluster.advance(2 * cluster.state.bounds.unused_kept_ms)
 
     cluster.report(call(cluster), Code.RAISED)
-    works = [payloads.group_of(cluster.state, job).work for job in cluster.drain_work()]
+    works = [payloads.task_spec_of(cluster.state, job).work for job in cluster.drain_work()]
     assert (works[0].deployed, works[1].argv) == ("shop/alert", ("alarm",))
 
 

@@ -19,7 +19,7 @@ from tiflow.sched.actions.jobs import Token
 from tiflow.sched.state.calls import Call, Phase
 from tiflow.sched.state.cluster import Project
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.model import MASTER_GROUP, Blob, Command, GroupSpec, JobSpec, Python
+from tiflow.spec.model import MASTER_GROUP, Blob, Command, JobSpec, Python, TaskSpec
 from tiflow.spec.steps import (
     AWAIT,
     CALL,
@@ -36,8 +36,8 @@ from tiflow.spec.steps import (
     StepSpec,
 )
 
-GROUP = GroupSpec("main", Python("shop:charge", durable=True))
-COMMAND = GroupSpec("main", Command(("true",)))
+TASK = TaskSpec("main", Python("shop:charge", durable=True))
+COMMAND = TaskSpec("main", Command(("true",)))
 WAIT = StepSpec(2, AWAIT, "true", needs=(1,))
 ITEMS = items_encode([{}])
 LARGE = Blob("0" * 64, 100_000)
@@ -46,13 +46,13 @@ LARGE = Blob("0" * 64, 100_000)
 def start(slots: int = 4) -> tuple[Cluster, Call]:
     cluster = Cluster()
     cluster.join(slots=slots)
-    group = GroupSpec(MASTER_GROUP, Python("shop:order", durable=True, code=b"code"), items=ITEMS)
-    admitted = admission.admit(JobSpec("order", (group,), open=True), "ada")
+    task = TaskSpec(MASTER_GROUP, Python("shop:order", durable=True, code=b"code"), items=ITEMS)
+    admitted = admission.admit(JobSpec("order", task, open=True), "ada")
     return cluster, cluster[cluster.run(admission.start, admitted, Token("client", 1, cluster.now_ms)).uid]
 
 
 def ask(cluster: Cluster, call: Call, **fields: object) -> StepReply:
-    admitted = step_requests.admit(cluster.state, call, StepRequest(groups=(GROUP,), **fields))
+    admitted = step_requests.admit(cluster.state, call, StepRequest(task_specs=(TASK,), **fields))
     cluster.run(step_requests.take_steps, admitted)
     return step_requests.reply(cluster.state, admitted)
 
@@ -85,8 +85,8 @@ def test_a_step_gets_the_code_of_its_workflow_and_the_large_value_of_its_input()
     ask(cluster, call_of(cluster, workflow, 1), report=Outcome(LARGE))
 
     second = call_of(cluster, workflow, 2)
-    group = steps.group_of_step(cluster.state, second, GROUP)
-    assert (group.work.code, [attachment.blob for attachment in group.attachments]) == (b"code", [LARGE])
+    task = steps.task_spec_of_step(cluster.state, second, TASK)
+    assert (task.work.code, [attachment.blob for attachment in task.attachments]) == (b"code", [LARGE])
     assert [step.outcome for step in ask(cluster, second).steps] == [Outcome(LARGE)]
     page = step_page(capture(cluster.state, cluster[workflow.uid]), StepFilter(), 1, 10)
     assert (page.states, page.counts) == ({2: ("running", 1)}, {"succeeded": 1, "running": 1})
@@ -106,7 +106,7 @@ def test_a_workflow_keeps_the_calls_that_fit_into_its_quota_and_tries_again_late
 
 def start_job(cluster: Cluster, workflow: Call, **fields: Any) -> Call:
     """Let step 1 start a command, and return the job."""
-    child = JobSpec("child", (COMMAND,), is_call=True, **fields)
+    child = JobSpec("child", COMMAND, is_call=True, **fields)
     ask(cluster, workflow, begin=StepSpec(1, START, "true"), child=child)
     return call_of(cluster, workflow, 1)
 
@@ -117,8 +117,8 @@ def test_a_large_result_that_a_workflow_may_record_never_goes_to_a_shared_store(
     writer = ResultWriter(str(tmp_path), 1 << 20, "s3://bucket")
 
     assert job.request.is_replayed
-    assert not writer.for_group(steps.group_of_step(cluster.state, job, COMMAND)).results_url
-    assert writer.for_group(COMMAND).results_url
+    assert not writer.for_task(steps.task_spec_of_step(cluster.state, job, COMMAND)).results_url
+    assert writer.for_task(COMMAND).results_url
 
 
 def test_a_workflow_waits_for_a_job_that_has_moved_to_the_archive():
@@ -139,7 +139,7 @@ def test_a_workflow_waits_for_a_job_that_has_moved_to_the_archive():
 
 def test_a_workflow_that_has_joined_a_map_gets_an_error_instead_of_none():
     cluster, workflow = start()
-    a_map = admission.admit(JobSpec("map", (replace(COMMAND, count=2),), unique="key"), "ada")
+    a_map = admission.admit(JobSpec("map", replace(COMMAND, count=2), unique="key"), "ada")
     cluster.run(admission.start, a_map, Token("other", 1, cluster.now_ms))
     start_job(cluster, workflow, unique="key")
 
@@ -150,7 +150,7 @@ def test_a_workflow_that_has_joined_a_map_gets_an_error_instead_of_none():
 
 def test_a_refusal_names_its_step():
     cluster, workflow = start()
-    request = StepRequest(calls=(remote(1),), groups=(replace(GROUP, secrets={"KEY": "default/missing"}),))
+    request = StepRequest(calls=(remote(1),), task_specs=(replace(TASK, secrets={"KEY": "default/missing"}),))
 
     with pytest.raises(InvalidArgument, match=r"step 1, call charge at shop\.py:3: .*missing"):
         cluster.run(step_requests.take_steps, step_requests.admit(cluster.state, workflow, request))
@@ -164,7 +164,7 @@ def test_a_refusal_names_its_step():
         {"begin": StepSpec(1, SLEEP)},
         {"begin": WAIT},
         {"finished": (FinishedStep(StepSpec(1, SLEEP, wait_ms=1), Outcome()),)},
-        {"calls": (replace(remote(1), group=1),)},
+        {"calls": (replace(remote(1), task_spec=1),)},
         {"calls": (replace(remote(1), item=items_encode([1, 2])[0]),)},
         {"calls": (remote(1, 7),)},
     ],

@@ -19,7 +19,7 @@ from tiflow.sched.state.calls import Call, Kind, Phase
 from tiflow.sched.state.state import State
 from tiflow.security.principal import SUBMITTER, Principal
 from tiflow.spec.deployed.call_options import TRAVELING, TRAVELING_BYTES_MAX
-from tiflow.spec.model import GroupSpec, Python
+from tiflow.spec.model import Python, TaskSpec
 
 SEND_AGAIN = ""  #: see `CallsNews.answers`
 
@@ -41,7 +41,7 @@ class Submitter(Struct, frozen=True):
 class Findings(Struct, frozen=True):
     """What the leader finds out about a part beforehand, because an action can neither wait nor take long."""
 
-    template: Admitted | Rejected | None = None  #: if the part has a group, the result of `admit_template`
+    template: Admitted | Rejected | None = None  #: if the part has a task spec, the result of `admit_template`
     sources: tuple[Source, ...] = ()  #: if the part has jobs among its arguments, the result of `find_sources`
 
 
@@ -53,26 +53,25 @@ def admit_job(request: api.OpenCalls, by: str) -> Admitted:
     spec = request.spec
     if spec.delay_ms or spec.start_at_ms or spec.unique:
         raise InvalidArgument("delay and unique: do not apply to submitted calls; use start")
-    for group in spec.groups:
-        _check_attached(group)
+    _check_attached(spec.task)
     admitted = admission.admit(spec, by)
     own = replace(admitted.request, client=request.client, client_ttl_ms=request.ttl_ms, items=None, arguments=b"")
     return replace(admitted, request=own)
 
 
-def admit_template(group: GroupSpec, project: str) -> Admitted | Rejected:
+def admit_template(task: TaskSpec, project: str) -> Admitted | Rejected:
     """Check the template of a part. An error is returned, because it must not fail the other parts."""
     try:
-        _check_attached(group)
-        return admission.admit_group(group, project)
+        _check_attached(task)
+        return admission.admit_task_spec(task, project)
     except Rejected as error:
         return error
 
 
-def _check_attached(group: GroupSpec) -> None:
-    work = group.work
+def _check_attached(task: TaskSpec) -> None:
+    work = task.work
     is_plain = not isinstance(work, Python) or not (work.deployed or work.durable)
-    if not work.attached or not is_plain or group.count:
+    if not work.attached or not is_plain or task.count:
         raise InvalidArgument("work: must describe submitted calls, and have no tasks")
 
 
