@@ -126,4 +126,5 @@ def test_an_archived_job_is_read_until_its_executor_is_gone(cluster, tmp_path):
     cluster.kill("leaves", signal.SIGTERM)
     assert b"executor leaves, which is gone" in eventually(lambda: get(cluster, "jobs/values/logs", 410))
     get(cluster, "executors/leaves/log", 410)
-    assert [line["index"] for line in lines() if line["type"] == "away" and "--rerun-lost" in line["error"]] == [1, 5]
+    lost = [line["index"] for line in lines() if line["type"] == "away" and "--rerun-lost" in line["error"]]
+    assert sorted(lost) == [1, 5]

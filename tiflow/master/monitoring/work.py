@@ -182,7 +182,9 @@ class WorkMetrics:
             if old is None or new is None:
                 continue
             job = state.calls[uid]
-            function = self._tally.functions.get((uid, job.request.function)) if state.apps else ""
+            function: str | None = ""  # submitted calls count for their functions one by one
+            if state.apps and job.kind is not Kind.SUBMISSIONS:
+                function = self._tally.functions.get((uid, job.request.function))
             if function is None:
                 function = self._tally.learn_function(state, uid, job)
             if not job.request.id:
