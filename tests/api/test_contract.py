@@ -4,6 +4,7 @@ Each test runs one scenario in all ways, and compares a table of what has happen
 """
 
 import json
+import re
 import traceback
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -177,10 +178,14 @@ def test_no_way_runs_a_task_on_an_executor_that_it_excludes(cluster: Cluster, tm
             for start in WAYS.values()
         ]
 
-        def jobs_that_wait() -> int:
-            return sum("nowhere" in str(client.job(job.id).info().waiting) for job in client.jobs())
+        def all_tasks_wait() -> bool:
+            """Count tasks instead of jobs, because `submit` and `map` share a job."""
+            reasons = [str(client.job(job.id).info().waiting) for job in client.jobs()]
+            counts = re.findall(r"(\d+) of \d+ tasks wait: needs nowhere", "\n".join(reasons))
+            assert sum(map(int, counts)) == len(WAYS), reasons
+            return True
 
-        eventually(lambda: jobs_that_wait() == len(WAYS), within_s=WAIT_S)
+        eventually(all_tasks_wait, within_s=WAIT_S)
         for call in calls:
             call.cancel()
         assert [outcome_of(call) for call in calls] == [tiflow.errors.CallCanceled] * len(WAYS)
