@@ -139,6 +139,20 @@ def test_a_claim_ends_if_its_call_cannot_start_and_is_not_renewed_while_a_limit_
     assert site.is_running(other)
 
 
+def test_a_claim_holds_nothing_back_while_the_room_of_its_call_stays_taken(site: Site) -> None:
+    site.machine_with()
+    limits = (limit("a", 1),)
+    site.start("large")  # it never ends
+    other = site.call(limits=limits)
+    site.call("large", limits=limits)
+
+    for _ in range(3):
+        site.advance(PATIENCE_MS)
+        site.report(other)
+        other = site.call(limits=limits)
+        assert site.is_running(other)
+
+
 def test_large_calls_do_not_starve_small_calls_either(site: Site) -> None:
     site.machine_with(cores=5)
     site.start("small")  # it never ends, so the large calls always have a reservation

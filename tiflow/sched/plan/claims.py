@@ -21,7 +21,9 @@ class Claim(Struct):
     keys: tuple[str, ...]
     buckets: tuple[Bucket, ...]
     since_ms: Millis  #: log time at which the call was first blocked
-    has_seen_room: bool = False
+    #: Seats from this id on were opened while the claim watched. Their room has thus been free, although the call may
+    #: have been set aside at that moment.
+    first_new_seat: int = 0
     until_ms: Millis = 0  #: log time until which a place in each bucket is held back
 
 
@@ -49,27 +51,31 @@ class Claims:
             return None
         return claim
 
-    def add(self, claim: Claim) -> None:
+    def add(self, claim: Claim, next_seat: int) -> None:
         """Store a claim, and begin to watch its needs."""
         self.by_lane[claim.lane] = claim
-        claim.has_seen_room = False
+        claim.first_new_seat = next_seat
         for bucket in claim.buckets:
             self._unseen.setdefault(bucket, set()).add(claim.lane)
 
     def note_free(self, bucket: Bucket) -> None:
         self._unseen.pop(bucket, None)
 
-    def hold_if_due(self, claim: Claim, now_ms: Millis) -> None:
-        """Hold back the places of a claim if each of its needs has been free, and no claim holds one of them."""
-        waited_ms = now_ms - claim.since_ms
-        if waited_ms < PATIENCE_MS or not claim.has_seen_room:
-            return
+    def is_due(self, claim: Claim, now_ms: Millis) -> bool:
+        """Whether a claim has waited long enough, each of its buckets has been free, and no claim holds one."""
+        if now_ms - claim.since_ms < PATIENCE_MS:
+            return False
         for bucket in claim.buckets:
             if claim.lane in self._unseen.get(bucket, ()) or self.holder_of(bucket, now_ms) is not None:
-                return
+                return False
+        return True
+
+    def hold(self, claim: Claim, now_ms: Millis, next_seat: int) -> None:
+        """Hold back the places of a claim for as long as its call has waited."""
+        waited_ms = now_ms - claim.since_ms
         claim.until_ms = now_ms + waited_ms
         self._holders.update(dict.fromkeys(claim.buckets, claim))
-        self.add(claim)  # before it holds them again, each need must be free again
+        self.add(claim, next_seat)  # before it holds them again, each need must be free again
 
     def remove(self, claim: Claim) -> None:
         del self.by_lane[claim.lane]

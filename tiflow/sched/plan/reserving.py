@@ -74,18 +74,37 @@ def _claim_limits(state: State, conditions: Conditions, demand: Demand) -> None:
     """Note which needs of a blocked call are free now, and hold back its limits if the rules of `claims` allow."""
     claims, now_ms = conditions.claims, state.clock.now_ms
     if demand.lane not in claims.by_lane:
-        claims.add(Claim(demand.lane, demand.call.keys, demand.buckets, now_ms))
+        claims.add(Claim(demand.lane, demand.call.keys, demand.buckets, now_ms), state.next_uid)
     claim = claims.by_lane[demand.lane]
     if claim.buckets != demand.buckets:
         return
     for bucket in claim.buckets:
         if fit.bucket_obstacle(state, bucket) is None:
             claims.note_free(bucket)
-    if not claim.has_seen_room:
-        shunned = fit.shunned_executors(state, conditions, demand)
-        rooms = (fit.room_on(state, conditions, load, demand, shunned) for load in state.index.free.values())
-        claim.has_seen_room = any(isinstance(room, int) for room in rooms)
-    claims.hold_if_due(claim, now_ms)
+    if claims.is_due(claim, now_ms) and _has_had_room(state, conditions, demand, claim.first_new_seat):
+        claims.hold(claim, now_ms, state.next_uid)
+
+
+def _has_had_room(state: State, conditions: Conditions, demand: Demand, first_new_seat: int) -> bool:
+    """Whether a call would fit on some executor, if the seats from `first_new_seat` on had not been opened."""
+    shunned = fit.shunned_executors(state, conditions, demand)
+    for load in state.index.loads.values():
+        if load.executor is None or not fit.idle_room(state, conditions, load.executor, demand):
+            continue
+        room = fit.room_on(state, conditions, _without_new_seats(load, first_new_seat), demand, shunned)
+        if isinstance(room, int):
+            return True
+    return False
+
+
+def _without_new_seats(load: Load, first_new_seat: int) -> Load:
+    if max(load.seats, default=0) < first_new_seat:
+        return load
+    older = load.copy()
+    for use in load.seats.values():
+        if use.seat.id >= first_new_seat:
+            older.count_items(use.seat, -use.items, -use.begun, -use.blocked)
+    return older
 
 
 def _can_fill_quota(state: State, demand: Demand) -> bool:
