@@ -74,7 +74,8 @@ def redact(text: str, url: str = "") -> str:
         text = _URL.sub(_redact_url, text)
     if "?" in text:
         text = _BARE_QUERY.sub(_redact_query, text)
-    text = _WEBHOOK_PATH.sub(rf"\1{MASK}", text)
+    if _WEBHOOK_PATH.search(text):
+        text = _WEBHOOK_PATH.sub(rf"\1{MASK}", text)
     login = url.partition("://")[2].rpartition("@")[0]
     secret = login.partition(":")[2] or login
     if secret and redact(url) != url:

@@ -78,7 +78,7 @@ def masked(value: Any, name: str = "", depth: int = 0) -> Any:
 def masked_text(text: str) -> str:
     text = redact(text)
     lowered = text.lower()
-    has_clue = any(clue in lowered for clue in _CLUES) or ("_" in text and re.search(_OWN_TOKEN, text))
+    has_clue = any(map(lowered.__contains__, _CLUES)) or ("_" in text and re.search(_OWN_TOKEN, text))
     if text.isascii() and not has_clue:  # the patterns have their own case folding for non-ASCII letters
         return text
     for pattern in _PATTERNS:

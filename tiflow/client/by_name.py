@@ -45,6 +45,8 @@ from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX, Attachment, Pyt
 from tiflow.spec.options import START, Options
 from tiflow.views.records import JobInfo
 
+KNOWN_FUNCTIONS_MAX = 1_000
+
 
 @dataclass(frozen=True)
 class NamedFunction:
@@ -196,11 +198,31 @@ def _noting(items: Iterable[Any], values: list[Any]) -> Iterator[Any]:
         yield item
 
 
-def named_function(client: Connection, function: Function) -> NamedFunction | None:
-    """Return the deployed version of a task or workflow, or None if TIFLOW_APP is not set."""
-    app = os.environ.get(APP_VARIABLE)
-    if not app:
-        return None
+class DeployedFunctions:
+    """Finds the deployed versions of tasks and workflows. A web server starts the same few again and again."""
+
+    def __init__(self, client: Connection) -> None:
+        self._client = client
+        self._known: dict[tuple[str, Function], NamedFunction] = {}  #: by app and function
+
+    def find(self, function: Function) -> NamedFunction | None:
+        """Return None if TIFLOW_APP is not set."""
+        app = os.environ.get(APP_VARIABLE)
+        if not app:
+            return None
+        named = self._known.get((app, function))
+        if named is not None:
+            return named
+
+        named = _named_function(self._client, app, function)
+        if not named._options:  # the caller may still change a dictionary or a list among its options
+            if len(self._known) >= KNOWN_FUNCTIONS_MAX:
+                self._known.clear()
+            self._known[app, function] = named
+        return named
+
+
+def _named_function(client: Connection, app: str, function: Function) -> NamedFunction:
     check_app_name(APP_VARIABLE, names.bare(app))
     target = f"{function.__module__}:{function.__qualname__}"
     if function.__module__ == "__main__":  # a module of the app may run as a script

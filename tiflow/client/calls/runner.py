@@ -45,6 +45,7 @@ class ClusterRunner:
         self._queues: list[Queue] = []  #: kept until they have ended and their results have been fetched
         self.queue = self.new_queue(CLIENT_TTL_S)  #: the queue for `submit` and `map`
         self._inputs = Inputs()
+        self._deployed = by_name.DeployedFunctions(client)
         self._refusal = ""
         self._is_closing = False
 
@@ -232,7 +233,7 @@ class ClusterRunner:
     def start(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if function.is_command:
             return starting.start_command(self.client, function, args, kwargs)
-        named = by_name.named_function(self.client, function)
+        named = self._deployed.find(function)
         if named is not None:
             return named.start(*args, **kwargs)
         if function.is_workflow:
@@ -243,7 +244,7 @@ class ClusterRunner:
     def start_map(self, function: Function, iterables: Sequence[Iterable[Any]], kwargs: dict[str, Any]) -> Any:
         if function.is_command:
             return starting.start_command_map(self.client, function, iterables, kwargs)
-        named = by_name.named_function(self.client, function)
+        named = self._deployed.find(function)
         if named is not None:
             return named.start_map(*iterables, **kwargs)
         options, of_caller = options_for(function, START), function.caller_options
