@@ -3,7 +3,8 @@
 runner, future, limits, workflows   what tasks and workflows are, and what runs their calls
 specs, code, versions               the task specs that Python code submits, and the modules that are sent with them
 calls, encoding, pickling/          how functions, arguments and results become bytes
-json_copy, raised, frames, hints    results for other languages, exceptions, and remedies for common errors
+json_copy, raised, hints            results for other languages, exceptions, and remedies for common errors
+commands                            what the task of a command has instead of a function
 texts                               short texts for arguments and results, which masters can also derive
 discovery, signatures               the functions of an app, and their parameters
 running, event_loop, loop_state, progress, django_connections, exiting

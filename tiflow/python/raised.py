@@ -18,10 +18,23 @@ from msgspec import Struct, msgpack
 from tiflow.errors import RemoteError, redact
 from tiflow.python import hints
 from tiflow.python.encoding import RAISED
-from tiflow.python.frames import INNER_FRAMES, LEADING_FRAMES
 from tiflow.spec.failures import cut, describe, describe_with_notes
 from tiflow.spec.model import TRACEBACK_CHARS_MAX
 
+#: modules whose frames users do not see in a traceback before the first frame of user code
+LEADING_FRAMES = (
+    "tiflow.exec.",
+    "tiflow.python.",
+    "tiflow.sdk.",
+    "tiflow.replay.",
+    "tiflow.testing.eager",
+    "tiflow.django.",
+    "asyncio.",
+    "contextvars",
+    "importlib",
+)
+#: modules that are hidden after the first frame of user code
+INNER_FRAMES = ("tiflow.python.calls", "tiflow.python.runner", "tiflow.sdk.", "tiflow.replay.")
 Mask: TypeAlias = Callable[[str], str]  #: hides the secrets in a text
 
 CAUSES_MAX = 8
