@@ -152,6 +152,20 @@ def test_an_entry_has_no_effect_before_its_commit_nor_after_another_entry() -> N
         cluster.machine.apply(stale[:-1])
 
 
+def test_the_leader_decodes_its_own_rows_once_and_never_mistakes_other_rows_for_them() -> None:
+    cluster = unchecked()
+    leader = Leader(cluster.state, cluster.conditions)
+    committed = leader.next_entry(cluster.clock, deque([cluster.starting(id="committed")])).entry
+    leader.next_entry(cluster.clock, deque([cluster.starting(id="dropped")]))
+    cluster.machine.apply(committed)
+    assert list(cluster.state.index.jobs) == ["committed"]
+
+    own = leader.next_entry(cluster.clock, deque([cluster.starting(id="own")])).entry
+    cluster.state.calls._decode = None
+    cluster.machine.apply(own)
+    assert list(cluster.state.index.jobs) == ["committed", "own"]
+
+
 def test_a_master_stops_rather_than_skip_a_field_that_it_does_not_know() -> None:
     cluster = unchecked()
     cluster.report(cluster.start())

@@ -39,6 +39,7 @@ class Table(dict[Key, Row], Generic[Key, Row]):
         self._journal = journal
         self._field_names = row_type.__struct_fields__
         self._decode = _decoder(row_type, key_fields)
+        self._checked: tuple[Raw, Any] | None = None  #: the newest result of `encode`, and its decoded form
 
     def put(self, row: Row) -> Row:
         """Add a row, or replace the row that has the same key. Return the row."""
@@ -92,7 +93,7 @@ class Table(dict[Key, Row], Generic[Key, Row]):
                 patch = dict(compress(zip(self._field_names, values, strict=True), is_changed))
                 patched.append((key, len(patch), patch))
         data = Raw(_encode((added, patched, deleted)))
-        self._decode(data)
+        self._checked = data, self._decode(data)
         return data
 
     def encode_rows(self, rows: list[Row]) -> Raw:
@@ -101,7 +102,11 @@ class Table(dict[Key, Row], Generic[Key, Row]):
 
     def decode(self, data: Raw) -> list[Change]:
         """Return the changes that `encode` has encoded, relative to the present rows. Raises MsgspecError."""
-        added, patched, deleted = self._decode(data)
+        checked, self._checked = self._checked, None
+        if checked is not None and checked[0] == data:  # the leader applies the entry that it has just made
+            added, patched, deleted = checked[1]
+        else:
+            added, patched, deleted = self._decode(data)
         changes: list[Change] = list(zip(map(self.key_of, added), repeat(None), added))
         for key, field_count, patch in patched:
             if len(patch) != field_count:  # the decoder has skipped a field
