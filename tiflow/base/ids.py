@@ -1,6 +1,7 @@
 """Generated ids."""
 
 import os
+from functools import lru_cache
 from random import Random
 from uuid import UUID
 
@@ -30,8 +31,12 @@ def new_id(prefix: str, rng: Random, now_ms: int) -> str:
 def is_new_id(job_id: str, now_ms: int) -> bool:
     """Whether an id from `new_id` was generated within NEW_MS of this time."""
     time_chars = job_id.rpartition("-")[2][:_TIME_CHARS]
-    seconds = int(time_chars.translate(_TO_DIGITS), 32)
-    return abs(now_ms - seconds * 1_000) < NEW_MS
+    return abs(now_ms - _time_ms(time_chars)) < NEW_MS
+
+
+@lru_cache(16)  # all ids of one second share these characters
+def _time_ms(time_chars: str) -> int:
+    return int(time_chars.translate(_TO_DIGITS), 32) * 1_000
 
 
 class SubmissionToken:
