@@ -173,10 +173,12 @@ class Index:
                 add_to(self.template_uses, (old.request.function, old.version), -1)
                 add_to(self.template_uses, (new.request.function, new.version), 1)
             return
-        for call, sign in ((old, -1), (new, 1)):
-            if call is not None:
-                self._count_phase(call, sign)
-                self._count_identity(call, sign)
+        if old is not None:
+            self._count_phase(old, -1)
+            self._count_identity(old, -1)
+        if new is not None:
+            self._count_phase(new, 1)
+            self._count_identity(new, 1)
 
     def _count_identity(self, call: Call, sign: int) -> None:
         request = call.request
@@ -192,14 +194,15 @@ class Index:
                 add_to(self.owned_calls, call.owner, sign)
 
     def _count_phase(self, call: Call, sign: int) -> None:
-        request, phase = call.request, call.phase
-        items = call.count
-        if call.lease is not None:
-            items = call.lease.left.bit_count()
-            self._count_lease(call, call.lease, sign)
+        request, phase, lease = call.request, call.phase, call.lease
+        if lease is None:
+            items = sign * call.count
+        else:
+            items = sign * lease.left.bit_count()
+            self._count_lease(call, lease, items, sign)
         if call.kind not in OWNER_KINDS:
             key = (request.function, phase)
-            total = self.counts.pop(key, 0) + sign * items
+            total = self.counts.pop(key, 0) + items
             if total:
                 self.counts[key] = total
         if call.attempts or call.notes or call.outcome is not None:
@@ -212,16 +215,18 @@ class Index:
             return
 
         usage = self.usage[request.project]
-        if request.id and request.cause is None:
-            usage.jobs += sign
-        elif request.id:
-            usage.follow_ups += sign
-        if request.id and call.owner:
-            add_to(self.open_children, call.owner, sign)
-        if phase in _WAITING and call.kind not in OWNER_KINDS:
-            usage.waiting += sign * items
-        if phase is Phase.QUEUED:
-            self._count_queued(call, sign)
+        if request.id:
+            if request.cause is None:
+                usage.jobs += sign
+            else:
+                usage.follow_ups += sign
+            if call.owner:
+                add_to(self.open_children, call.owner, sign)
+        if phase in _WAITING:
+            if call.kind not in OWNER_KINDS:
+                usage.waiting += items
+            if phase is Phase.QUEUED:
+                self._count_queued(call, sign)
         if request.unique:
             _set_entry(self.unique, (request.project, request.unique), call.uid, sign)
         if request.client:
@@ -271,14 +276,17 @@ class Index:
         if not queues:
             del self.lanes[lane], self.lane_items[lane]
 
-    def _count_lease(self, call: Call, lease: Lease, sign: int) -> None:
+    def _count_lease(self, call: Call, lease: Lease, items: int, sign: int) -> None:
+        """`items` is the number of items that are left, multiplied by `sign`."""
         seat = lease.seat
-        items = sign * lease.left.bit_count()
         load = self.loads.get(seat.executor)
         if load is None:
             load = self.loads[seat.executor] = Load()
-        seats, slots = load.count_items(seat, items, sign * lease.begun.bit_count(), sign * lease.blocked.bit_count())
-        self.usage[call.request.project].slots += slots
+        if lease.begun or lease.blocked:
+            begun, blocked = sign * lease.begun.bit_count(), sign * lease.blocked.bit_count()
+            seats, slots = load.count_items(seat, items, begun, blocked)
+        else:
+            seats, slots = load.count_items(seat, items)
         if lease.is_stalled:
             self.usage[call.request.project].stalled += sign * lease.blocked.bit_count()
         if sign > 0:
@@ -299,6 +307,7 @@ class Index:
             for bucket in call.holds:
                 add_to(self.unbegun, bucket, sign)
         if seats or slots:
+            self.usage[call.request.project].slots += slots
             self._list_seat(seat, load)
 
     def _list_seat(self, seat: Seat, load: Load) -> None:

@@ -60,6 +60,9 @@ class Load(Struct):
         use = self.seats.get(seat.id)
         if use is None:
             use = self.seats[seat.id] = SeatUse(seat)
+        elif not (begun or blocked) and use.blocked < use.items and use.blocked < use.items + items:
+            use.items += items  # the seat stays active, so it takes the same slot and the same resources
+            return 0, 0
         was_present = use.items > 0
         was_active = use.items > use.blocked
         use.items += items

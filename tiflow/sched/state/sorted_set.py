@@ -43,7 +43,9 @@ class SortedSet(Generic[Value]):
         self.size += sign
         if not chunks:
             chunks.append([])
-        number = bisect_left(chunks, value, hi=len(chunks) - 1, key=_last_value)
+        number = len(chunks) - 1
+        if number and value < chunks[number][0]:  # most values are uids or times, and so belong to the last chunk
+            number = bisect_left(chunks, value, hi=number, key=_last_value)
         chunk = chunks[number]
         if sign > 0:
             insort(chunk, value)
