@@ -218,15 +218,26 @@ class TaskFailed(Exception):
         function: Name of the function or the program, unless the task was created by `start` or is a step.
         exit_code: The exit code of the task's process, or the negative number of the signal that killed it; 0 if the
             task has failed in another way.
+        failed_input: Id of the job among the arguments whose failure kept the task from running, or "".
     """
 
-    def __init__(self, error: str, job_id: str = "", index: int = 0, function: str = "", exit_code: int = 0) -> None:
+    def __init__(
+        self,
+        error: str,
+        job_id: str = "",
+        index: int = 0,
+        function: str = "",
+        exit_code: int = 0,
+        failed_input: str = "",
+    ) -> None:
         super().__init__(error, job_id, index)
         self.error, self.job_id, self.index = error, job_id, index
-        self.function, self.exit_code = function, exit_code
+        self.function, self.exit_code, self.failed_input = function, exit_code, failed_input
 
     def __str__(self) -> str:
         text = escape(self.error, keep="\n\t")  # tracebacks are printed on terminals
+        if self.failed_input:  # the task has no log
+            return f"job {self.job_id} did not run, because its input {self.failed_input} has failed: {text}"
         if self.job_id:
             text += f" (its log: `tiflow job logs {self.job_id} --task {self.index}`)"
         if self.function:

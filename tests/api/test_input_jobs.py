@@ -36,7 +36,8 @@ def test_every_kind_of_call_waits_in_the_cluster_and_receives_the_result(client:
     dependents = dependents_of(first)
     chained = total.start(dependents[0], first, more=same.start(1))
 
-    assert "among its arguments" in dependents[0].info().waiting[0]
+    assert dependents[0].info().waiting[0] == f"it waits for job {first.id} among its arguments"
+    assert dependents[0].info().arguments == f"value=<job {first.id}>"
     eventually(lambda: all(future.part and future.part.is_accepted for future in dependents[3:]))
     first.signal("open", 5)
     assert tiflow.gather([*dependents, chained], LONG_S) == [5, [5], [5], 5, 6, 7, 11]
@@ -92,6 +93,25 @@ def test_a_call_is_canceled_with_its_input(client: tiflow.Client, force: bool):
 
     errors = tiflow.gather(dependents, LONG_S, return_exceptions=True)
     assert [isinstance(error, tiflow.Canceled) for error in errors] == [True] * 6
+    for job, error in zip(dependents[:3], errors, strict=False):
+        assert str(error) == f"job {job.id} was canceled with its input {first.id}"
+
+
+def test_a_job_names_the_input_that_has_failed(client: tiflow.Client, cluster: Cluster):
+    bad = tiflow.command(["sh", "-c", "exit 3"]).start()
+    call, of_map = same.start(bad), same.start_map([same.start(1), bad])
+
+    of_call, of_item = tiflow.gather([call, of_map], LONG_S, return_exceptions=True)
+
+    verdict = f"job {call.id} did not run, because its input {bad.id} has failed"
+    assert (str(of_call), of_call.exit_code) == (f"{verdict}: exit code 3", 3)
+    assert (of_item.failed_input, of_item.index) == (bad.id, 1)
+    for command in ("get", "retry"):
+        done = cluster.cli("job", command, call.id)
+        assert f"{verdict}; run `tiflow job retry {bad.id}` first" in done.stdout + done.stderr
+        assert "job logs" not in done.stdout + done.stderr
+    bad.delete()
+    assert call.info().failed_input == bad.id
 
 
 @pytest.mark.usefixtures("admin")

@@ -142,11 +142,13 @@ class JobReader:
         if record.exception is not None:
             return record.exception
         if record.state == "canceled" and job.state != "failed":
-            return CallCanceled(f"job {self._id} was canceled")
+            with_input = f" with its input {job.failed_input}" if job.failed_input else ""
+            return CallCanceled(f"job {self._id} was canceled{with_input}")
         reason = record.error
         if record.state == "canceled" or job.durable:
             reason = job.error or reason
-        return TaskFailed(reason, self._id, record.index, exit_code=record.exit_code)
+        index = job.failed_input_task if job.failed_input else record.index
+        return TaskFailed(reason, self._id, index, exit_code=record.exit_code, failed_input=job.failed_input)
 
     def _arrivals(self) -> Iterator[Result]:
         """Yield the results of the tasks that have a row, in the order of the rows."""

@@ -151,6 +151,8 @@ class _Writer:
             return str(value)
         if issubclass(kind, Summarized):
             return repr(value)
+        if kind.__name__ == "Job" and kind.__module__ == "tiflow.client.job":  # masters must not import the client
+            return f"<job {value.id}>"
         # a custom `__repr__` may exist to hide a secret
         if kind not in _BRACKETS and kind is not dict and _has_own_repr(kind):
             return self._object(value)

@@ -187,6 +187,8 @@ class JobInfo(Struct, frozen=True):
     arguments: str = ""
     result: str = ""  #: the result of a job with one call as a short text; only from `Job.info`
     traceback: str = ""  #: the shortened traceback of a call or a workflow that has failed; only from `Job.info`
+    failed_input: str = ""  #: id of the failed or canceled job among the arguments that kept this job from running
+    failed_input_task: int = 0  #: the first task that needs `failed_input`
 
     @property
     def call(self) -> str:

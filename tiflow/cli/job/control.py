@@ -18,7 +18,7 @@ from tiflow.cli.common.output import echo, note, plural
 from tiflow.cli.common.several import for_each
 from tiflow.cli.common.tasks import TASK
 from tiflow.cli.job.selection import Action, read_ids, select, selection_options
-from tiflow.cli.job.text import verdict
+from tiflow.cli.job.text import input_verdict, verdict
 from tiflow.client.job import Job
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError
 from tiflow.views.records import JobInfo
@@ -140,6 +140,8 @@ def retry(tasks: tuple[int, ...], same_version: bool, from_step: str | None, wai
     def change(job: Job[Any]) -> JobInfo:
         info = retry_job(job, progress=progress)
         _note_repair(info, "continues")
+        if info.failed_input:  # it has ended again at once
+            note(input_verdict(info))
         retried.append(client.job(info.id, uid=info.uid))
         return info
 

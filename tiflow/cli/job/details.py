@@ -24,7 +24,7 @@ from tiflow.cli.common.output import (
 )
 from tiflow.cli.common.several import for_each
 from tiflow.cli.job.records import JobDescription
-from tiflow.cli.job.text import acknowledged_by, long_cell, took
+from tiflow.cli.job.text import acknowledged_by, input_verdict, long_cell, took
 from tiflow.spec.steps import StepState
 from tiflow.views.attempts import ErrorGroup, JobDetails
 from tiflow.views.records import FollowUpInfo, JobInfo, TaskCounts
@@ -106,7 +106,7 @@ def _show_job(info: JobDetails) -> None:
         ("progress", info.progress),
         *_usage_fields(info),
         ("result", info.result),
-        ("error", "" if repeats_task else info.error.strip()),
+        ("error", "" if repeats_task and not info.failed_input else info.error.strip()),
         ("warning", "\n".join(info.warnings)),
         ("waiting", "\n".join(info.waiting)),
         ("acknowledged", acknowledged_by(info.acknowledged)),
@@ -145,6 +145,9 @@ def _usage_fields(info: JobInfo) -> list[tuple[str, str]]:
 
 def print_errors(info: JobDetails, *, err: bool) -> None:
     """Print the failed tasks of a job grouped by their errors, and the command that shows their output."""
+    if info.failed_input:  # the job has no output
+        echo(input_verdict(info), err=err)
+        return
     if info.durable:  # the job's own error is more useful, because a failed step may be harmless
         if info.state == "failed":
             note(f"to see the output: tiflow job logs {info.id}")

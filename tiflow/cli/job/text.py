@@ -2,10 +2,22 @@
 
 from tiflow.cli.common.output import is_wide, plural, span, when
 from tiflow.errors import escape
+from tiflow.spec.names import bare
 from tiflow.views.records import Acknowledged, JobInfo, Progress, RunInfo
 
 CELL_CHARS = 80
 _OUTCOMES = {"succeeded": "succeeded", "failed": "failed", "canceled": "was canceled"}
+
+
+def input_verdict(info: JobInfo) -> str:
+    """Say which job among its arguments has kept a job from running, and what to do."""
+    project = info.id.removesuffix(bare(info.id))
+    source = project + info.failed_input
+    outcome = "has failed" if info.state == "failed" else "was canceled"
+    return (
+        f"job {info.id} did not run, because its input {source} {outcome}; "
+        f"run `tiflow job retry {source}` first, and then `tiflow job retry {info.id}`"
+    )
 
 
 def verdict(info: JobInfo) -> str:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from tiflow.base.terminal import size, span
 from tiflow.base.values import show_duration
 from tiflow.master.views.jobs import task_counts
+from tiflow.master.work.input_jobs import responsible_input
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.outcomes import limit_text
 from tiflow.sched.actions.lookup import find_project, options_of, template_of
@@ -148,8 +149,7 @@ def _held_by_phase(state: State, call: Call, clock: Clock) -> _Held:
         left = span(max(0, call.start_at_ms - clock.wall_ms) / 1_000)
         return _Held("delay", f"the job is delayed, and starts in {left}", f"its delay (starts in {left})")
     if call.phase is Phase.AWAITING_INPUTS:
-        text = f"it waits for {call.missing_inputs} of the futures or jobs among its arguments"
-        return _Held("inputs", text, "its inputs")
+        return _held_by_inputs(state, call)
 
     active = first_active(state, call.request.schedule)
     if active is not None and (active.stop is not None or active.cleanup_from):
@@ -157,6 +157,17 @@ def _held_by_phase(state: State, call: Call, clock: Clock) -> _Held:
         return _Held("delay", text, "the previous run to stop")
     text = f"the run starts when the earlier runs of schedule {bare(call.request.schedule)} have ended"
     return _Held("delay", text, "the earlier runs of its schedule")
+
+
+def _held_by_inputs(state: State, call: Call) -> _Held:
+    row = responsible_input(state, call)
+    if row is None or not row.job_id:
+        what = f"{call.missing_inputs} of the futures or jobs"
+        return _Held("inputs", f"it waits for {what} among its arguments", "its inputs")
+    what = f"job {row.job_id}"
+    if call.missing_inputs > 1:
+        what += f" and {call.missing_inputs - 1} more"
+    return _Held("inputs", f"it waits for {what} among its arguments", what)
 
 
 def _held_by_backoff(state: State, call: Call, clock: Clock) -> _Held:

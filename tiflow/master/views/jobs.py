@@ -7,6 +7,7 @@ from tiflow.base import bitsets
 from tiflow.errors import NotFound
 from tiflow.master.views.results import next_row, outcome_at, results_from, task_error
 from tiflow.master.work import payloads
+from tiflow.master.work.input_jobs import responsible_input
 from tiflow.master.work.outcomes import TASK_FAILURES, code_text, error_text
 from tiflow.master.work.steps import warnings_of
 from tiflow.meta.records import JobRow
@@ -54,6 +55,10 @@ def job_info(state: State, job: Call) -> JobInfo:
         changes = (state.workflows[job.uid].order, state.index.owned_running.get(job.uid, 0))
         warnings = warnings_of(state, job)
 
+    failed_input, failed_input_task = "", 0
+    if (job.outcome or job.stop) and not (job.started_at_ms or job.missing_inputs):
+        failed_input, failed_input_task = _failed_input(state, job)
+
     begun = job.lease.begun if job.lease is not None else 0
     noted_at_ms = job.notes[-1].at_ms if job.notes else 0
     # These are all integers, whose hash is the same on every master.
@@ -83,6 +88,8 @@ def job_info(state: State, job: Call) -> JobInfo:
         failed_revision=failed_revision,
         scheduled_at=request.scheduled.local if request.scheduled is not None else "",
         warnings=warnings,
+        failed_input=failed_input,
+        failed_input_task=failed_input_task,
     )
 
 
@@ -212,6 +219,15 @@ def _cursor_of_map(state: State, job: Call) -> int:
 
 
 # ---- errors
+
+
+def _failed_input(state: State, job: Call) -> tuple[str, int]:
+    """Return `JobInfo.failed_input` and `JobInfo.failed_input_task` of a job whose inputs have all ended."""
+    row = responsible_input(state, job)
+    if row is None or not row.job_id:
+        return "", 0
+    uses = payloads.arguments_of(state, job).input_jobs
+    return row.job_id, next((use.start for use in uses if use.uid == row.source), 0)
 
 
 def early_error(state: State, job: Call) -> str:

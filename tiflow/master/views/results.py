@@ -8,6 +8,8 @@ have no rows, and neither do tasks that have succeeded without a result.
 from collections.abc import Iterator
 from itertools import islice
 
+from msgspec.structs import replace
+
 from tiflow.base import bitsets
 from tiflow.master.work.outcomes import TASK_FAILURES, decode_result, error_text, exception_of, results_of
 from tiflow.sched.actions import results
@@ -221,7 +223,8 @@ def _ended(state: State, job: Call, result: Result, row: int, start: int, stop: 
     else:
         name, error, exception = "failed", task_error(state, job, result, start), exception_of(outcome)
     if not result.attempts:
-        return Ended(start, stop, 0, name, "", job.ended_at_ms, error, 0.0, 0, row, "", values, exception)
+        ended = Ended(start, stop, 0, name, "", job.ended_at_ms, error, 0.0, 0, row, "", values, exception)
+        return replace(ended, exit_code=outcome.exit_code)  # that of a failed input
 
     attempt = result.attempts[-1]
     # A later incarnation of the executor uses the same directory, and still has the large results.

@@ -7,11 +7,12 @@ from msgspec.structs import replace
 
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.outcomes import decode_result
-from tiflow.sched.actions.inputs import Source
-from tiflow.sched.state.calls import Call, Kind
+from tiflow.sched.actions.inputs import Source, inputs_of
+from tiflow.sched.state.calls import Call, Code, Kind
 from tiflow.sched.state.parts import Input
 from tiflow.sched.state.state import State
 from tiflow.spec.model import ATTACHMENTS_MAX, Attachment, Blob, InputJob, Python, TaskSpec
+from tiflow.spec.names import bare
 
 SENT_BYTES_MAX = 1 << 20  #: of the results in one assignment; the worker reads any further results itself
 _NONE = msgpack.encode(None)
@@ -35,7 +36,18 @@ async def find_sources(
 def _source_of(uid: int, job: Call | None) -> Source:
     if job is None or not job.request.id:
         return Source(uid)
-    return Source(uid, outcome=job.outcome, has_items=job.kind in (Kind.MAP, Kind.SUBMISSIONS))
+    has_items = job.kind in (Kind.MAP, Kind.SUBMISSIONS)
+    return Source(uid, outcome=job.outcome, has_items=has_items, job_id=bare(job.request.id))
+
+
+def responsible_input(state: State, call: Call) -> Input | None:
+    """Return the first input for which a call still waits, or else the input that has kept it from running."""
+    for row in inputs_of(state, call.uid):
+        if row.outcome is None:
+            return row
+        if not (call.missing_inputs or row.is_only_awaited or row.outcome.code is Code.SUCCEEDED):
+            return row
+    return None
 
 
 def with_results(state: State, call: Call, task: TaskSpec, jobs: Sequence[InputJob]) -> TaskSpec:

@@ -24,6 +24,7 @@ class Source(Struct, frozen=True):
     outcome: Outcome | None = None  #: the leader sets this if it has found the source in the archive
     is_only_awaited: bool = False  #: see `Input`
     has_items: bool = False  #: see `Input`
+    job_id: str = ""  #: see `Input`
 
 
 class SourceNotFound(NotFound):
@@ -57,7 +58,7 @@ def link(state: State, uid: int, project: str, sources: Sequence[Source], step: 
             )
         has_items = source.has_items or (source.position == WHOLE and source.uid in state.maps)
         row = Input(uid, step, number, source.uid, source.position, None, source.is_only_awaited, project, has_items)
-        row = state.inputs.put(with_outcome(row, outcome))
+        row = state.inputs.put(with_outcome(replace(row, job_id=source.job_id), outcome))
         if row.outcome is None:
             missing += 1
             continue

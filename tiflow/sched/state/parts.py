@@ -104,6 +104,7 @@ class Input(Record, frozen=True):
     is_only_awaited: bool = False  #: whether the call merely runs after the source, whatever its outcome is
     project: str = DEFAULT_PROJECT
     has_items: bool = False  #: whether the source is a whole map, whose results are not a part of its outcome
+    job_id: str = ""  #: of a job among the arguments, without its project; only for messages
 
 
 class Rewind(Record, frozen=True):
