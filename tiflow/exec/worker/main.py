@@ -762,8 +762,11 @@ class Worker:
         if len(data) <= DURABLE_INLINE_BYTES_MAX and may_log:
             self._logged = group, logged_bytes + len(data)
             return data
+        writer = self._result_writer
+        if batch.spec.has_durable_result:  # it becomes a blob, because steps and other jobs cannot read the store
+            writer = replace(writer, results_url="")
         try:
-            kept = self._result_writer.write(*group, index, batch.attempt, data, placement=batch.result_owner)
+            kept = writer.write(*group, index, batch.attempt, data, placement=batch.result_owner)
         except (OSError, ResultTooLarge) as problem:
             self._streams.write_error(f"tiflow: only a description of this task's exception is kept: {problem}\n")
             return Raised(raised.description).encode()
