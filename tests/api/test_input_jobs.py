@@ -83,6 +83,14 @@ def test_a_call_fails_with_the_exception_of_its_input(client: tiflow.Client, siz
         assert (call.info().state, of_map.wait(LONG_S).state) == ("failed", "failed")
 
 
+def test_a_call_says_that_its_input_has_failed_if_there_is_no_exception(client: tiflow.Client):
+    first = tiflow.command(["false"]).start()
+
+    errors = tiflow.gather([same.start(first), same.submit(first)], LONG_S, return_exceptions=True)
+
+    assert ["a call that it depends on has failed: exit code 1" in str(error) for error in errors] == [True] * 2
+
+
 @pytest.mark.parametrize("force", [False, True])
 def test_a_call_is_canceled_with_its_input(client: tiflow.Client, force: bool):
     first = gate.start()

@@ -143,6 +143,8 @@ def error_text(state: State, call: Call, outcome: Outcome, attempts: Sequence[At
             return _deadlock_text(state.limits.get(outcome.message), outcome)
         case Code.CANNOT_RUN if not outcome.message and (attempts is None or call.kind is Kind.MAP):
             return _cannot_run_text(state, call)
+        case Code.INPUT_FAILED if outcome.message and not outcome.values:  # the call itself has not run
+            return f"{_SENTENCES[Code.INPUT_FAILED]}: {outcome.message}"
     if attempts is not None:  # the options of the map or the workflow say nothing about such an outcome
         return code_text(outcome)
     return _text_with_options(state, call, outcome) or code_text(outcome)
