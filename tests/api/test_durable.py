@@ -192,6 +192,19 @@ def test_a_replay_that_differs_fails_and_harms_nothing(log: Path, tmp_path: Path
     assert names(log) == ["first", "last"]
 
 
+def test_the_wait_for_a_job_among_the_arguments_has_the_line_of_the_call():
+    def nested():
+        value = same(same.start(3))
+        replay()
+        return value
+
+    job = run.start(nested)
+
+    assert job.result(timeout=LONG_S) == 3
+    line = f"test_durable.py:{nested.__code__.co_firstlineno + 1}"
+    assert [step.line for step in steps_of(job).steps[:3]] == [line] * 3
+
+
 def test_a_retry_repeats_the_failed_steps_of_a_job_and_its_children_unless_it_has_reacted(log: Path, tmp_path: Path):
     gate = tmp_path / "gate"
 

@@ -65,19 +65,25 @@ def check(spec: JobSpec) -> None:
 
 def warn_about(command: Command, *, has_items: bool) -> None:
     """Log a warning for each likely mistake in a command."""
-    log = logging.getLogger(__name__)
     if has_items and placeholders.has_item_in_script(command.argv):
-        log.warning(
-            "{item} is part of a script in argv, so tasks fail if their item has spaces or special characters; %s",
-            placeholders.REMEDY,
-        )
+        _warn_once_about_script(tuple(command.argv))
     engine = engine_in(command)
     if engine:
-        log.warning(
+        logging.getLogger(__name__).warning(
             "tiflow cannot stop a container that `%s run` starts, so it may still run after a timeout and alongside "
             "the next attempt; set the option `image` instead, and put only the command in argv",
             engine,
         )
+
+
+@lru_cache(maxsize=1024)
+def _warn_once_about_script(argv: tuple[str, ...]) -> None:
+    logging.getLogger(__name__).warning(
+        "{item} is part of a script in the command `%s`, so tasks fail if their item has spaces or special "
+        "characters; %s",
+        texts.command_text(argv),
+        placeholders.REMEDY,
+    )
 
 
 def checked_options(options: Mapping[str, Any], place: Place) -> Mapping[str, Any]:

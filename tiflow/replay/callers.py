@@ -15,6 +15,8 @@ from tiflow.python.runner import Function, layers
 from tiflow.spec.steps import NAME_CHARS_MAX
 
 _CACHED = type(functools.cache(len))
+#: cloudpickle is on the stack when a step waits for a job among its arguments
+_NOT_USER_CODE = ("tiflow.", "cloudpickle.")
 
 
 class Callers:
@@ -29,7 +31,7 @@ class Callers:
         line, frame = "", sys._getframe(1)
         while frame.f_back and frame.f_code is not running.run.__code__:
             code, variables = frame.f_code, frame.f_globals
-            if not str(variables.get("__name__")).startswith("tiflow."):
+            if not str(variables.get("__name__")).startswith(_NOT_USER_CODE):
                 line = line or f"{os.path.basename(code.co_filename)}:{frame.f_lineno}"
                 if id(code) not in self._watched:
                     self._watched[id(code)] = code, variables, _state(code, variables)

@@ -4,6 +4,7 @@ Masters create them, and clients return them unchanged: from the Python API, and
 field needs a default, which clients see when an older master answers. Clients ignore fields that they do not know.
 """
 
+import re
 from typing import Annotated
 
 from msgspec import Meta, Struct
@@ -14,6 +15,7 @@ from tiflow.views.usage import GpuUsage, Usage
 
 ENDED = ("succeeded", "failed", "canceled")
 
+_FIRST_WORD = re.compile(r"'[^']*'|\S+")  #: of `JobInfo.command`, which quotes a word that has spaces
 _Amount = Annotated[int, Meta(ge=0, le=10**18)] | Annotated[float, Meta(ge=0, le=1e18)]  # which excludes NaN
 
 
@@ -191,9 +193,14 @@ class JobInfo(Struct, frozen=True):
     @property
     def call(self) -> str:
         """The function with its arguments, or the command; "" if the job runs several different ones."""
-        if self.arguments:  # the module would leave little room for them
-            return f"{self.function.rpartition(':')[2]}({self.arguments})"
-        return self.function or self.command
+        if not self.arguments:
+            return self.function or self.command
+        # A module, a directory or a whole command line would leave little room for the arguments.
+        if program := _FIRST_WORD.match(self.command):
+            name = program[0].strip("'").rpartition("/")[2]
+        else:
+            name = self.function.rpartition(":")[2]
+        return f"{name}({self.arguments})"
 
     @property
     def durable(self) -> bool:

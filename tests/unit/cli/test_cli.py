@@ -129,3 +129,9 @@ pickle.loads(pickle.dumps(print))
     assert "commands never load pickles" in done.stderr
     assert main(argv[3:]) == 0
     assert pickle.loads(pickle.dumps(print)) is print, "a program that calls `main` keeps its pickles"
+
+
+@pytest.mark.parametrize("command", ["sh -c 'exit {item}'", "/bin/sh {item}", "'/my tools/sh' {item}"])
+def test_the_call_of_a_command_names_its_program(command: str):
+    assert JobInfo(command=command, arguments="item=3").call == "sh(item=3)"
+    assert JobInfo(command=command).call == command
