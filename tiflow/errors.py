@@ -237,7 +237,7 @@ class TaskFailed(Exception):
     def __str__(self) -> str:
         text = escape(self.error, keep="\n\t")  # tracebacks are printed on terminals
         if self.failed_input:  # the task has no log
-            return f"job {self.job_id} did not run, because its input {self.failed_input} has failed: {text}"
+            return f"job {self.job_id} did not run because of its input {self.failed_input}: {text}"
         if self.job_id:
             text += f" (its log: `tiflow job logs {self.job_id} --task {self.index}`)"
         if self.function:

@@ -111,9 +111,11 @@ def test_a_job_names_the_input_that_has_failed(client: tiflow.Client, cluster: C
 
     of_call, of_item = tiflow.gather([call, of_map], LONG_S, return_exceptions=True)
 
-    verdict = f"job {call.id} did not run, because its input {bad.id} has failed"
-    assert (str(of_call), of_call.exit_code) == (f"{verdict}: exit code 3", 3)
+    reason = "a call that it depends on has failed: exit code 3"
+    assert str(of_call) == f"job {call.id} did not run because of its input {bad.id}: {reason}"
+    assert of_call.exit_code == 3
     assert (of_item.failed_input, of_item.index) == (bad.id, 1)
+    verdict = f"job {call.id} did not run, because its input {bad.id} has failed"
     for command in ("get", "retry"):
         done = cluster.cli("job", command, call.id)
         assert f"{verdict}; run `tiflow job retry {bad.id}` first" in done.stdout + done.stderr
