@@ -24,3 +24,16 @@ def test_an_archived_job_passes_on_its_result_or_its_exception(new_cluster, tmp_
         for call in (size.start, size.submit, by_name.start):
             *sizes, error = tiflow.gather([call(job) for job in inputs], LONG_S, return_exceptions=True)
             assert (sizes, repr(error)) == ([3, 1 << 20, 2], "ValueError('negative count')")
+
+        # A retry sees that its input has been repaired, although that input is back in the archive.
+        file = tmp_path / "data"
+        first = tiflow.task(lambda: file.read_bytes()).start()
+        second = size.start(first)
+        assert second.wait(timeout=LONG_S).state == "failed"
+        file.write_bytes(b"abcd")
+        first.retry()
+        assert first.result(LONG_S) == b"abcd"
+        # The job of the submitted calls may still be open.
+        eventually(lambda: leader_overview(client).archived >= len(client.jobs()) - 1, within_s=LONG_S)
+        second.retry()
+        assert second.result(LONG_S) == 4

@@ -36,6 +36,7 @@ from tiflow.master.work.steps import signal_value
 from tiflow.rpc import api
 from tiflow.sched.actions import archive as archiving
 from tiflow.sched.actions import jobs, retries, workflows
+from tiflow.sched.actions.inputs import failed_inputs
 from tiflow.sched.actions.jobs import Token
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.cluster import Receipt
@@ -337,7 +338,19 @@ class JobService:
         Length(1, TOKEN_CHARS_MAX).check("token", request.token)
         if job.retry_token != request.token and job.outcome is not None and job.kind is not Kind.SUBMISSIONS:
             self._context.leader.blobs.check_stored(state, job)
-        await self.change(job_id, job.uid, retries.retry, job_id, job.uid, request.token, request.tasks, caller.name)
+        failed = [row.source for row in failed_inputs(state, job.uid)]
+        sources = await find_sources(self._context.state, self._context.archived, job.request.project, failed)
+        await self.change(
+            job_id,
+            job.uid,
+            retries.retry,
+            job_id,
+            job.uid,
+            request.token,
+            request.tasks,
+            caller.name,
+            sources=sources,
+        )
         return job_info(*await self._context.find(self._context.state, job_id, job.uid))
 
     async def change(self, job_id: str, uid: int, action: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

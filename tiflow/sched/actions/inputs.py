@@ -78,6 +78,21 @@ def with_outcome(row: Input, outcome: Outcome | None) -> Input:
     return replace(row, outcome=outcome)
 
 
+def update_failures(state: State, uid: int, sources: Sequence[Source]) -> None:
+    """Give the unsuccessful inputs of a call the newest outcomes of those sources that are in the archive."""
+    outcomes = {source.uid: source.outcome for source in sources if source.uid not in state.calls}
+    for row in failed_inputs(state, uid):
+        outcome = outcomes.get(row.source)
+        if outcome is not None:
+            state.inputs.put(with_outcome(row, outcome))
+
+
+def failed_inputs(state: State, uid: int) -> list[Input]:
+    """Return the inputs of a call that have failed or were canceled."""
+    rows = inputs_of(state, uid)
+    return [row for row in rows if row.outcome is not None and row.outcome.code is not Code.SUCCEEDED]
+
+
 def relink_failures(state: State, call: Call) -> int:
     """Let a call that is retried wait again for its unsuccessful inputs, which may have been retried as well. Return
     how many inputs have not ended. An input whose source has left the state keeps its outcome."""

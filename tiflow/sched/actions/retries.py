@@ -29,6 +29,7 @@ def retry(
     ranges: Ranges = (),
     by: str = "",
     how: WorkflowRetry = PLAIN_RETRY,
+    sources: Sequence[inputs.Source] = (),
 ) -> Call:
     """Run a failed or canceled job again, and return it. Items and steps that have succeeded keep their results.
 
@@ -36,6 +37,7 @@ def retry(
         token: Identifies the request, so that a repeat does nothing.
         ranges: The items of a map to retry; by default, all that have not succeeded.
         how: The options that apply only to a workflow.
+        sources: The jobs whose failure has kept this job from running. They may have succeeded since.
 
     Raises:
         FailedPrecondition: The job has not ended, has succeeded, or cannot run now.
@@ -62,6 +64,7 @@ def retry(
         raise FailedPrecondition(f"job {job_id} has succeeded, so there is nothing to retry")
     else:
         check_quota(state, job.request.project, Level.NEW, 0, items=1)
+    inputs.update_failures(state, job.uid, sources)
     return reopen(state, job, token, by)
 
 
