@@ -109,6 +109,8 @@ def test_many_calls_are_one_job(client: tiflow.Client):
         assert [future.result(LONG_S) for future in [pool.submit(square, i) for i in range(2_000)]][-1] == 1_999**2
         assert sum(pool.map(square, range(500))) == sum(i * i for i in range(500))
         pool.submit(square, 1).result(LONG_S)
+        # A lone call's result may arrive before the masters have recorded it.
+        eventually(lambda: client.job(pool.id).info().succeeded >= 2_501)
         info = client.job(pool.id).info()
         assert info.type == "calls"
         assert info.total == info.succeeded == 2_501
