@@ -153,6 +153,7 @@ async def test_reports_that_were_not_acknowledged_are_sent_again_unchanged(start
     await leader.until(lambda: leader.event_seqs)
 
     second = await lead(term=2)
+    leader.redirect = second.address  # like a real follower, it also redirects an executor that comes back
     leader.send(redirect=pb.Redirect(leader=second.address))
     await second.until(lambda: len(second.ends()) == 100)
 
