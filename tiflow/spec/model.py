@@ -231,10 +231,8 @@ class RetryPolicy(Record, frozen=True):
     #: attempts per task, including the first one; attempts that were lost with their executor do not count. 0 means
     #: unlimited
     attempts: Annotated[int | None, Between(1, ATTEMPTS_MAX, or_zero=True)] = None
-    #: delay before the second attempt, in seconds
+    #: delay before the second attempt, in seconds; each further delay is twice as long
     backoff_s: Annotated[float | None, Between(0, 30 * DAY_S, whole=False)] = None
-    #: factor by which each further delay grows
-    backoff_multiplier: Annotated[float | None, Between(1, 10, whole=False)] = None
     #: longest delay, in seconds
     backoff_max_s: Annotated[float | None, Between(0, 30 * DAY_S, whole=False)] = None
     #: the exit codes of commands, or the exception types of functions, that are retried; () means all failures. A
@@ -250,15 +248,6 @@ class RetryPolicy(Record, frozen=True):
         """Whether `retry_on` includes failures without an exception or an exit code, such as crashes and timeouts."""
         return not self.retry_on or TASK_FAILED in self.retry_on
 
-    def backoff_after_s(self, failures: int) -> float:
-        """Return the time between a failure and the next attempt, given the number of failures so far."""
-        longest_s, wait_s = self.backoff_max_s or 0.0, self.backoff_s or 0.0
-        for _ in range(min(failures, _GROWTH_STEPS_MAX) - 1):
-            if wait_s >= longest_s:
-                break
-            wait_s *= self.backoff_multiplier or 1.0
-        return min(wait_s, longest_s)
-
     def with_defaults(self, defaults: "RetryPolicy") -> "RetryPolicy":
         """Fill the fields that are not set from `defaults`. A default limit never shortens an explicit backoff."""
         if self.backoff_s is not None and defaults.backoff_max_s is not None:
@@ -267,11 +256,9 @@ class RetryPolicy(Record, frozen=True):
         return replace(self, **{name: getattr(defaults, name) for name in names})
 
 
-_GROWTH_STEPS_MAX = 1_000  #: even with a multiplier near 1, the backoff stops growing after this many failures
-
-DEFAULT_RETRY = RetryPolicy(1, 1.0, 2.0, 300.0)  #: for tasks and commands
+DEFAULT_RETRY = RetryPolicy(1, 1.0, 300.0)  #: for tasks and commands
 #: for crashes of a workflow function. The count of crashes is reset after each step
-DURABLE_RETRY = RetryPolicy(10, 0.1, 2.0, 10.0)
+DURABLE_RETRY = RetryPolicy(10, 0.1, 10.0)
 
 
 class PlacementPolicy(Record, frozen=True):

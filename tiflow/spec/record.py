@@ -97,13 +97,6 @@ def check_depth(record: Record, at: str = "", depth: int = 1) -> None:
                 check_depth(part, f"{at}{key}.", depth + 1)
 
 
-def clear_newer_fields(record: Record, format: int) -> None:
-    """Reset the fields of a new record that are newer than `format`, because older masters do not set them."""
-    for _, _, part, field in tuple(_introduced_after(record, format)):
-        if field is not None:
-            force_setattr(part, field.name, _default(field))
-
-
 def share_defaults(record: Record) -> None:
     """Replace values that equal a field's default with the default object, because msgspec compares by identity."""
     for name, default, holds_records in _compared_fields(type(record)):

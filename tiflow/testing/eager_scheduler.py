@@ -109,7 +109,7 @@ def plain_task_spec(task: TaskSpec, function: Callable[..., Any] | None = None) 
         work,
         task.count,
         task.items,
-        retry=RetryPolicy(attempts, 0, 1, 0, task.retry.retry_on),
+        retry=RetryPolicy(attempts, 0, 0, task.retry.retry_on),
         grace_ms=task.grace_ms,
         attachments=tuple(attachment for attachment in task.attachments if attachment.stop),
         show_values=task.show_values,

@@ -28,12 +28,14 @@ def test_an_archived_job_passes_on_its_result_or_its_exception(new_cluster, tmp_
         # A retry sees that its input has been repaired, although that input is back in the archive.
         file = tmp_path / "data"
         first = tiflow.task(lambda: file.read_bytes()).start()
-        second = size.start(first)
-        assert second.wait(timeout=LONG_S).state == "failed"
+        flow = tiflow.workflow(lambda data: len(data))
+        dependents = [size.start(first), size.start_map([first]), flow.start(first)]
+        assert [job.wait(timeout=LONG_S).state for job in dependents] == ["failed"] * 3
         file.write_bytes(b"abcd")
         first.retry()
         assert first.result(LONG_S) == b"abcd"
         # The job of the submitted calls may still be open.
         eventually(lambda: leader_overview(client).archived >= len(client.jobs()) - 1, within_s=LONG_S)
-        second.retry()
-        assert second.result(LONG_S) == 4
+        for job in dependents:
+            job.retry()
+        assert tiflow.gather(dependents, LONG_S) == [4, [4], 4]

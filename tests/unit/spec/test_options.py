@@ -25,7 +25,7 @@ def test_python_and_job_files_give_the_same_job():
 def test_an_explicit_backoff_wins_over_the_default_limit():
     policy = options.retry_policy({"retries": 1, "backoff": "1h"}).with_defaults(DEFAULT_RETRY)
 
-    assert policy.backoff_after_s(1) == 3_600
+    assert (policy.backoff_s, policy.backoff_max_s) == (3_600, 3_600)
 
 
 @pytest.mark.parametrize(

@@ -56,7 +56,6 @@ retries = st.builds(
     RetryPolicy,
     attempts=st.none() | st.integers(1, 600),
     backoff_s=st.none() | st.floats(0, 3_600),
-    backoff_multiplier=st.none() | st.floats(1, 10),
     backoff_max_s=st.none() | st.floats(0, 86_400),
 )
 
@@ -226,20 +225,13 @@ def test_an_error_about_a_job_file_uses_its_keys_and_units():
 
 
 def test_a_retry_policy_takes_missing_fields_from_another():
-    defaults = RetryPolicy(9, 2, 2, 60)
+    defaults = RetryPolicy(9, 2, 60)
     some = RetryPolicy(attempts=0, backoff_s=0.007, retry_on=(2,))
 
-    assert some.with_defaults(defaults) == RetryPolicy(0, 0.007, 2, 60, (2,))
+    assert some.with_defaults(defaults) == RetryPolicy(0, 0.007, 60, (2,))
     assert RetryPolicy().with_defaults(defaults) == defaults
 
 
 def test_a_retry_policy_allows_a_number_of_attempts_or_any():
     assert [RetryPolicy(3).allows_retry(failures) for failures in (1, 2, 3, 4)] == [True, True, False, False]
     assert RetryPolicy(0).allows_retry(10**9)
-
-
-def test_the_backoff_grows_up_to_a_limit():
-    policy = RetryPolicy(0, 1.0, 2.0, 60.0)
-
-    assert [policy.backoff_after_s(failures) for failures in (1, 2, 3, 6, 7, 10**9)] == [1, 2, 4, 32, 60, 60]
-    assert RetryPolicy(0, 1.0, 1.0, 300.0).backoff_after_s(10**9) == 1

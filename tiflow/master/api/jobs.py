@@ -36,7 +36,7 @@ from tiflow.master.work.steps import signal_value
 from tiflow.rpc import api
 from tiflow.sched.actions import archive as archiving
 from tiflow.sched.actions import jobs, retries, workflows
-from tiflow.sched.actions.inputs import failed_inputs
+from tiflow.sched.actions.inputs import Source, failed_inputs
 from tiflow.sched.actions.jobs import Token
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.cluster import Receipt
@@ -338,8 +338,7 @@ class JobService:
         Length(1, TOKEN_CHARS_MAX).check("token", request.token)
         if job.retry_token != request.token and job.outcome is not None and job.kind is not Kind.SUBMISSIONS:
             self._context.leader.blobs.check_stored(state, job)
-        failed = [row.source for row in failed_inputs(state, job.uid)]
-        sources = await find_sources(self._context.state, self._context.archived, job.request.project, failed)
+        sources = await self.find_failed_sources(state, job)
         await self.change(
             job_id,
             job.uid,
@@ -352,6 +351,11 @@ class JobService:
             sources=sources,
         )
         return job_info(*await self._context.find(self._context.state, job_id, job.uid))
+
+    async def find_failed_sources(self, state: State, job: Call) -> tuple[Source, ...]:
+        """Return the jobs whose failure has kept a job from running, with their present outcomes."""
+        uids = [row.source for row in failed_inputs(state, job.uid)]
+        return await find_sources(self._context.state, self._context.archived, job.request.project, uids)
 
     async def change(self, job_id: str, uid: int, action: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Run an action that can change an ended job, and return its value. If the job is archived, it returns to

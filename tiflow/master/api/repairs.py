@@ -103,10 +103,11 @@ class RepairService:
         repair, needs_check = repairs.describe_retry(state, plan), repairs.needs_check(state, plan)
         self._check_stored(state, plan)
         how = replace(how, checked=plan[0].move.digest)
+        sources = await self._jobs.find_failed_sources(state, job)
 
         def retry(state: State, *, is_trial: bool) -> None:
             since = len(state.journal)
-            retries.retry(state, job.request.id, job.uid, request.token, by=caller.name, how=how)
+            retries.retry(state, job.request.id, job.uid, request.token, by=caller.name, how=how, sources=sources)
             if is_trial:
                 state.undo(since)
 

@@ -49,6 +49,7 @@ def retry(
         raise FailedPrecondition(
             f"job {job_id} cannot be retried, because its client is gone; submit the calls again"
         )
+    inputs.update_failures(state, job.uid, sources)
     if job.kind is Kind.WORKFLOW and ranges:
         raise InvalidArgument(f"tasks: job {job_id} is a workflow; use --from STEP to choose what it repeats")
     if job.kind is Kind.WORKFLOW:
@@ -64,7 +65,6 @@ def retry(
         raise FailedPrecondition(f"job {job_id} has succeeded, so there is nothing to retry")
     else:
         check_quota(state, job.request.project, Level.NEW, 0, items=1)
-    inputs.update_failures(state, job.uid, sources)
     return reopen(state, job, token, by)
 
 

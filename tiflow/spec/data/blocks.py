@@ -14,11 +14,5 @@ def items_in(block: bytes) -> int:
     raise InvalidField("items", f"a block is not a msgpack array of at most {ITEMS_PER_BLOCK} items")
 
 
-def join_blocks(first: bytes, second: bytes) -> bytes:
-    """Return a block with the items of two short blocks."""
-    count = items_in(first) + items_in(second)
-    return b"".join((b"\xdc", count.to_bytes(2), without_header(first), without_header(second)))
-
-
 def without_header(block: bytes) -> memoryview:
     return memoryview(block)[3 if block[0] == 0xDC else 1 :]

@@ -108,7 +108,7 @@ def test_options_of_the_scheduler_do_not_keep_calls_from_sharing_a_process():
     deploy(cluster)
     job = call(cluster, timeout=1, retries=2, backoff=600, memory="1MiB", deadline=5, unique="key", delay=3)
     assert (job.request.overrides.payload, job.request.unique, job.request.delay_ms) == (b"", "key", 3_000)
-    assert task_spec_of(cluster, job).retry == RetryPolicy(3, 600.0, 2.0, 600.0)
+    assert task_spec_of(cluster, job).retry == RetryPolicy(3, 600.0, 600.0)
     assert options_of(cluster.state, job).deadline_ms == 5_000
 
 
