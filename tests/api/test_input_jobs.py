@@ -115,10 +115,10 @@ def test_a_job_names_the_input_that_has_failed(client: tiflow.Client, cluster: C
     assert str(of_call) == f"job {call.id} did not run because of its input {bad.id}: {reason}"
     assert of_call.exit_code == 3
     assert (of_item.failed_input, of_item.index) == (bad.id, 1)
-    verdict = f"job {call.id} did not run, because its input {bad.id} has failed"
+    verdict = f"job {call.id} did not run, because its input {bad.id} had not succeeded"
     for command in ("get", "retry"):
         done = cluster.cli("job", command, call.id)
-        assert f"{verdict}; run `tiflow job retry {bad.id}` first" in done.stdout + done.stderr
+        assert f"{verdict}; once {bad.id} has succeeded, run" in done.stdout + done.stderr
         assert "job logs" not in done.stdout + done.stderr
     bad.delete()
     assert call.info().failed_input == bad.id

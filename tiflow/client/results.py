@@ -131,6 +131,8 @@ class JobReader:
         records = list(self.records(ordered=True))
         missing = [record for record in records if not record.ok]
         failed = [record for record in missing if record.state == "failed"]  # the cause of other missing results
+        if self._job.failed_input:
+            failed = [record for record in missing if record.index == self._job.failed_input_task]
         if missing:
             raise self._exception((failed or missing)[0])
         if self._job.is_map:
@@ -147,8 +149,7 @@ class JobReader:
         reason = record.error
         if record.state == "canceled" or job.durable:
             reason = job.error or reason
-        index = job.failed_input_task if job.failed_input else record.index
-        return TaskFailed(reason, self._id, index, exit_code=record.exit_code, failed_input=job.failed_input)
+        return TaskFailed(reason, self._id, record.index, exit_code=record.exit_code, failed_input=job.failed_input)
 
     def _arrivals(self) -> Iterator[Result]:
         """Yield the results of the tasks that have a row, in the order of the rows."""

@@ -76,7 +76,7 @@ def check_format(record: Record, format: int) -> None:
 
     The leader checks each row before it appends it to the log.
     """
-    for needed, what, _, _ in _introduced_after(record, format):
+    for needed, what in _introduced_after(record, format):
         raise FailedPrecondition(
             f"{what} needs format {needed}, and the cluster has {format}; upgrade all masters, then run "
             "`tiflow cluster finalize-upgrade`"
@@ -110,11 +110,11 @@ def share_defaults(record: Record) -> None:
                 share_defaults(part)
 
 
-def _introduced_after(record: Record, format: int) -> Iterator[tuple[int, str, Record, FieldInfo | None]]:
-    """Yield (format, name, record, field or None) for each part of a record that is newer than `format`."""
+def _introduced_after(record: Record, format: int) -> Iterator[tuple[int, str]]:
+    """Yield the format and the name of each part of a record that is newer than `format`."""
     kind = type(record)
     if kind.since > format:
-        yield kind.since, kind.__name__, record, None
+        yield kind.since, kind.__name__
     for field in _fields_with(kind, _is_newer):
         value = getattr(record, field.name)
         if value == _default(field):
@@ -124,7 +124,7 @@ def _introduced_after(record: Record, format: int) -> Iterator[tuple[int, str, R
             what = f"{kind.__name__}.{field.name}"
             if since.values:
                 what += f" = {value!r}"
-            yield since.format, what, record, field
+            yield since.format, what
         elif any(_kinds(field.type)):
             for part in _records_in(value):
                 yield from _introduced_after(part, format)

@@ -13,10 +13,9 @@ def input_verdict(info: JobInfo) -> str:
     """Say which job among its arguments has kept a job from running, and what to do."""
     project = info.id.removesuffix(bare(info.id))
     source = project + info.failed_input
-    outcome = "has failed" if info.state == "failed" else "was canceled"
     return (
-        f"job {info.id} did not run, because its input {source} {outcome}; "
-        f"run `tiflow job retry {source}` first, and then `tiflow job retry {info.id}`"
+        f"job {info.id} did not run, because its input {source} had not succeeded; "
+        f"once {source} has succeeded, run `tiflow job retry {info.id}`"
     )
 
 
