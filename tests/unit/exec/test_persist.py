@@ -160,3 +160,23 @@ async def test_a_worker_dies_while_the_files_of_its_task_are_moved(tmp_path: Pat
     assert [call[0] for call in agent.method_calls] == ["succeeded", "worker_died"]
     assert agent.succeeded.call_args.args[2] == [end.result]
     assert is_kept(tmp_path, 3)
+
+
+async def test_the_last_task_of_a_batch_is_reported_only_when_its_process_can_take_the_retry(tmp_path: Path):
+    agent, guardian, memories = Mock(Agent, slots=0), Mock(), []
+    agent.failed.return_value = agent.batch_ended.return_value = []
+    guardian.start_worker.side_effect = lambda request, fds: memories.append(os.dup(fds[1]))
+    driver = PythonDriver(context_in(tmp_path, agent=agent, guardian=guardian), lambda actions: None)
+    spec = replace(RUN.assignment.spec, outputs=())
+    driver.start(replace(RUN, assignment=replace(RUN.assignment, spec=spec), stop=4))
+    ends = [main.End(None, 1, "boom")]
+
+    write(memories[0], ends, {})
+    driver.poll()
+    assert not agent.method_calls
+
+    write(memories[0], ends, {main.DONE: RUN.number})
+    driver.poll()
+    assert [call[0] for call in agent.method_calls] == ["failed", "batch_ended"]
+    os.close(memories[0])
+    driver.forget_all()

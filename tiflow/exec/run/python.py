@@ -91,12 +91,12 @@ class PythonDriver(Driver[WorkerProcess]):
         if worker.run is not None and self.busy.get(worker.run.slot) is worker:
             self._perform(self._read_ends(worker.run.slot))
 
-    def _read_ends(self, slot: int, *, blocks: bool = False) -> list[Action]:
+    def _read_ends(self, slot: int, *, blocks: bool = False, has_exited: bool = False) -> list[Action]:
         """Pass the outcomes in the shared memory of a worker process to the agent."""
         agent, worker = self._agent, self.busy[slot]
         done = worker.done  # read before the ends: if `done` is set, the ends are complete
         try:
-            worker.read()
+            worker.read(is_final=done or has_exited or blocks)
         except Damaged as error:
             log.warning("worker_memory_damaged", job=worker.job_id, error=str(error))
             self.signal(slot, signal.SIGKILL)  # `_worker_died` fails the running task
@@ -174,7 +174,7 @@ class PythonDriver(Driver[WorkerProcess]):
         actions: list[Action] = []
         if worker.run is not None:
             worker.note_exit()
-            actions = self._read_ends(worker.run.slot)  # the tasks that it has completed count
+            actions = self._read_ends(worker.run.slot, has_exited=True)  # the tasks that it has completed count
         if worker.is_persisting:
             self._context.tasks.spawn(self._end_when_persisted(worker, end, kill_reason))
             self._perform(actions)

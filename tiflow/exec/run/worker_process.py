@@ -343,8 +343,11 @@ class WorkerProcess:
     async def wait_until_persisted(self) -> None:
         await asyncio.wait([asyncio.wrap_future(one) for one in self._persisting])
 
-    def read(self) -> None:
-        """Fetch the new Ends for `ends`. Raises worker.Damaged once, if the shared memory is invalid."""
+    def read(self, *, is_final: bool) -> None:
+        """Fetch the new Ends for `ends`. Raises worker.Damaged once, if the shared memory is invalid.
+
+        The last End waits for the final read, when the process is done or gone. Otherwise its retry, or the next call
+        of its client, could arrive before this process is idle, and would have to start in a new process."""
         assert self.run is not None
         if self._damaged:
             return
@@ -353,6 +356,8 @@ class WorkerProcess:
             self.pass_on_told()
         self._pipes.drain()  # the logs must be complete before the end of a task is reported
         most = self.run.stop - self.run.start + len(self._followers) - self._ends - len(self._unreported)
+        if not is_final and (filled >> 32) - (self._read >> 32) == most:
+            return
         try:
             self._unreported += worker.ends(self._memory, self._read, filled, most, is_durable=self._is_durable)
         except worker.Damaged:
