@@ -3,6 +3,7 @@
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from operator import attrgetter
 
 from msgspec.structs import replace
 
@@ -56,6 +57,8 @@ async def job_errors(state: State, job: Call) -> JobErrors:
         if failed and not failed[0].start and any(row.error == failed[0].error for row in failed[1:]):
             del failed[0]
         total = len(failed)
+    if not is_gang:  # the examples must not depend on the order in which the tasks have ended
+        failed.sort(key=attrgetter("start"))
     names = {uid: executor_name(state, uid) for uid in {row.executor for row in failed}}
     errors = await offload(lambda: grouped(failed, names))
     if is_gang and failed:  # the first row belongs to the member that has broken the gang

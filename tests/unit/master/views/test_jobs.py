@@ -127,6 +127,16 @@ async def test_the_rows_and_the_errors_of_a_large_map(cluster: Viewed, monkeypat
     assert [(one.message, one.count, one.executors) for one in found.errors] == [("no file …", 30, {"e0": 30})]
 
 
+async def test_the_example_of_an_error_is_its_first_task_even_if_that_task_has_ended_last(cluster: Viewed):
+    cluster.join(slots=2)
+    uid = cluster.start(items=2)
+    for call in reversed(cluster.running()):
+        cluster.report(call, Code.RAISED, message="no data")
+
+    assert [row.start for row in all_rows(cluster, uid)] == [1, 0]
+    assert [one.index for one in (await job_errors(cluster.state, cluster[uid])).errors] == [0]
+
+
 async def test_the_member_that_has_broken_a_gang_comes_first(cluster: Viewed):
     cluster.join(slots=3)
     uid = cluster.start(cluster.function("ranks", gang=True), items=3)
