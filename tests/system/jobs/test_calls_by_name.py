@@ -134,7 +134,7 @@ def test_a_call_whose_function_or_class_is_gone_fails_and_can_be_retried(shop: S
 def test_a_workflow_and_its_children_keep_their_version_until_a_retry(shop: Shop):
     def suspended():
         job = shop.client.function(f"{shop.name}/flow")._start_words(["2026-03-01"], {})
-        eventually(lambda: job.info().version)
+        eventually(lambda: job.info(details=True).steps.total)  # a run that is only placed would get a new version
         return job
 
     first = suspended()
@@ -263,6 +263,8 @@ def work(index):
     while index == 1_000 and not os.path.exists("{tmp_path}/go"):
         open("{tmp_path}/waiting", "w").close()
         time.sleep(0.01)
+    if index != 1_000 and not os.path.exists("{tmp_path}/go"):
+        return "early"
     return WORD
 """
     with Cluster(1, 1, 1) as cluster, tiflow.connect(cluster.master_addrs) as client:
@@ -274,4 +276,6 @@ def work(index):
         eventually(lambda: job.info(spec=True).spec.task.work.program.id == version)
         list(job.logs(1_000))  # the executor answers this after the earlier message of the leader
         (tmp_path / "go").touch()
-        assert job.result()[1_000:] == ["bad", *["good"] * 9]
+        words = job.result()
+    assert words.pop(1_000) == "bad"
+    assert set(words) <= {"early", "good"}  # items that the executor has given back run after later items

@@ -26,8 +26,9 @@ def test_recursive_calls_finish_with_a_quota_of_one_slot_and_under_a_new_leader(
     client.projects.set("default", slots=1)
     try:
         with client.executor() as pool:
+            jobs_before = len(client.jobs())
             whole = pool.submit(tree, 2)
-            eventually(lambda: len(client.jobs(state="running")) > 2)
+            eventually(lambda: len(client.jobs()) > jobs_before + 2)  # three run together only for a moment
             client.admin.transfer_leadership()
             assert whole.result(LONG_S) == 7
     finally:

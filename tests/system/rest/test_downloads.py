@@ -119,7 +119,9 @@ def test_an_archived_job_is_read_until_its_executor_is_gone(cluster, tmp_path):
 
     eventually(is_archived, every_s=0.3)
     assert backup_file.verify(tmp_path / "backup", tmp_path / "scratch")[1] >= 1
-    assert (lines(), lines(f"from_row={found[6]['row']}")) == (found, found[6:])
+    assert lines() == found
+    last_row = found[-1]["row"]  # tasks that have ended together share a row
+    assert lines(f"from_row={last_row}") == [line for line in found if line["row"] == last_row]
     assert get(cluster, "jobs/values/logs") == b"hi\n"
     assert b"executor_started" in get(cluster, "executors/leaves/log")
 
