@@ -1,6 +1,7 @@
 """Commands are tasks: on a cluster, in eager mode, and when they are called directly."""
 
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,7 @@ from tests.support.calls import steps_of
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.rest import Http
 from tests.support.work.durable import run, same
-from tiflow.errors import InvalidArgument
+from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.testing import eager
 
 LONG_S = 60 * SLOWDOWN
@@ -114,10 +115,19 @@ def test_a_command_is_a_recorded_step(client: tiflow.Client, tmp_path: Path):
 def test_a_replay_compares_the_arguments_of_the_program(client: tiflow.Client, tmp_path: Path):
     def changing():
         tiflow.command(["touch", tmp_path / str(len(list(tmp_path.iterdir())))])()
-        tiflow.sleep(0.1)
+        tiflow.signal("go").result()  # a short sleep may end in the same process, without a replay
+
+    def has_no_process() -> bool:
+        info = job.info()
+        return info.ended or ("signal go" in "".join(info.waiting) and not info.running)
+
+    job = run.start(changing)
+    eventually(has_no_process, within_s=60)
+    with suppress(FailedPrecondition):  # the wait for the command may have led to a replay already
+        job.signal("go")
 
     with pytest.raises(Exception, match=r"call touch .* with other arguments"):
-        run.start(changing).result(LONG_S)
+        job.result(LONG_S)
 
 
 def test_a_test_can_replace_a_command():

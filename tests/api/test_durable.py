@@ -270,7 +270,7 @@ def test_concurrency_holds_for_steps_with_different_options():
     def span():
         return time.time(), time.sleep(0.5) or time.time()
 
-    first, second = result(lambda: [span.options(timeout=LONG_S + more).submit() for more in range(2)])
+    first, second = sorted(result(lambda: [span.options(timeout=LONG_S + more).submit() for more in range(2)]))
     assert first[1] <= second[0]
 
 

@@ -37,7 +37,8 @@ OPERATIONS: list[Callable[[tiflow.Job[Any]], object]] = [
 
 
 @pytest.fixture
-def client(cluster: Cluster) -> Iterator[tiflow.Client]:
+def client(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[tiflow.Client]:
+    monkeypatch.setattr("tiflow.client.job.ANSWER_S", 60)  # even a short wait must get the answer of a busy master
     with cluster.client() as client:
         yield client
 

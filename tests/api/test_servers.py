@@ -36,22 +36,22 @@ for number in range(200):
 assert slow.result() is None
 """
 
+#: Each call ends only if another greenlet can run while the program waits for the result.
 GEVENT = """
-import time, tiflow
+import pathlib, tempfile, time, tiflow
 tiflow.connect()
 from gevent import monkey; monkey.patch_all()
 import gevent
-ticks = []
-def tick():
-    while True:
-        ticks.append(gevent.sleep(0.01))
-gevent.spawn(tick)
-slow = tiflow.task(lambda: __import__("time").sleep(0.5))
-for start in (slow.submit, tiflow.workflow(lambda: tiflow.sleep(0.5)).start):
-    pending = start()
-    ticks.clear()
-    assert pending.result() is None
-    assert len(ticks) > 2
+@tiflow.task
+def wait_for(gate):
+    while not gate.exists():
+        time.sleep(0.01)
+for start in (wait_for.submit, tiflow.workflow(lambda gate: wait_for(gate)).start):
+    with tempfile.TemporaryDirectory() as directory:
+        gate = pathlib.Path(directory, "gate")
+        pending = start(gate)
+        gevent.spawn_later(0.05, gate.touch)
+        assert pending.result() is None
 """
 
 PYDANTIC = """

@@ -189,7 +189,8 @@ def test_the_stream_is_not_reopened_for_jobs_that_have_ended(connected: tiflow.C
 
     eventually(lambda: ended.job.last_error)
     requests.clear()
-    stays.queue.link._stream.is_draining = True  # as if the master had asked for a new connection
+    stream = eventually(lambda: stays.queue.link._stream)  # there is none while the client moves to the leader
+    stream.is_draining = True  # as if the master had asked for a new connection
     assert eventually(lambda: requests)[-1].follow == (stays.job.uid,)
 
 

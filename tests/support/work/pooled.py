@@ -32,8 +32,8 @@ def notes(path: str | Path) -> list[str]:
 
 def hold(path: str, word: str, gate: str) -> str:
     """Record the start, run until the file `gate` exists, and record how the call ends."""
-    note(path, word)
     try:
+        note(path, word)  # a test may stop the call as soon as it sees this
         while not os.path.exists(gate):
             time.sleep(0.01)
     except SystemExit:

@@ -201,7 +201,12 @@ class Servers:
 
 
 @pytest.fixture
-def servers() -> Iterator[Servers]:
+def servers(monkeypatch: pytest.MonkeyPatch) -> Iterator[Servers]:
+    # The tests count requests and connections, so a client must not give up on a server that is merely slow.
+    for module in ("rpc.to_masters", "client.start_streams", "client.calls.link"):
+        monkeypatch.setattr(f"tiflow.{module}.ATTEMPT_S_MAX", LONG_S)
+    monkeypatch.setattr("tiflow.rpc.channel.CONNECT_S", LONG_S)
+    monkeypatch.setattr("tiflow.rpc.duplex._IDLE_READS_MAX", 100)  # each frame may arrive on its own
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()

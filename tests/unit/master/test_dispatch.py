@@ -31,6 +31,13 @@ async def stage() -> AsyncIterator[Stage]:
     await stage.end()
 
 
+@pytest.fixture
+def merging(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a message that is not urgent wait for the next message, however long that takes."""
+    monkeypatch.setattr("tiflow.master.sessions.session.DELAY_S", 3_600)
+    stage.session.merges = True
+
+
 def revocations(stage: Stage) -> list[pb.Revoke]:
     return [one.revoke for one in stage.received if one.HasField("revoke")]
 
@@ -86,8 +93,8 @@ async def test_a_task_spec_is_encoded_once_and_again_when_it_differs(stage: Stag
     assert task.spec.scheduled.local == "2000"
 
 
+@pytest.mark.usefixtures("merging")
 async def test_an_executor_never_waits_for_two_acknowledgements(stage: Stage):
-    stage.session.merges = True
     stage.send(1, stage.event(0, "started"))
     await stage.until(lambda: stage.session.outbox)
 
@@ -96,8 +103,8 @@ async def test_an_executor_never_waits_for_two_acknowledgements(stage: Stage):
     await stage.until(lambda: [two.events_ack.seq for two in stage.received[-1].more] == [2])
 
 
+@pytest.mark.usefixtures("merging")
 async def test_the_last_acknowledgement_waits_for_another_message_unless_the_executor_leaves(stage: Stage):
-    stage.session.merges = True
     stage.send(7, stage.event(0), stage.event(1))
     await stage.until(lambda: any(one.HasField("events_ack") for one in stage.session.outbox))
 

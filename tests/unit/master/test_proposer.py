@@ -109,8 +109,9 @@ async def test_actions_that_raft_has_no_room_for_are_proposed_again_in_order():
 async def test_at_the_end_of_a_term_only_the_entry_in_flight_has_an_unknown_outcome():
     async with leading() as world:
         world.raft.open.clear()
-        in_flight = asyncio.create_task(world.register(1))
-        await asyncio.sleep(0.01)
+        is_in_entry = asyncio.Event()
+        in_flight = world.proposer.propose(lambda state: is_in_entry.set())
+        await is_in_entry.wait()
         queued = asyncio.create_task(world.register(2))
         await asyncio.sleep(0)
         world.raft.is_leader, world.raft.leader = False, Member("m2", "h:2")
@@ -144,8 +145,9 @@ async def test_a_nearly_full_disk_admits_only_actions_that_end_work_and_grants_n
 
         world.raft.disk = DiskSpace()
         await world.register(1)
-        await asyncio.sleep(0.05)
-        assert Phase.RUNNING in (world.phase("a"), world.phase("c"))
+        async with asyncio.timeout(30):
+            while Phase.RUNNING not in (world.phase("a"), world.phase("c")):  # noqa: ASYNC110
+                await asyncio.sleep(0.001)
 
 
 async def test_nothing_is_granted_before_the_given_time():

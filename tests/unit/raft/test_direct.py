@@ -60,6 +60,7 @@ async def test_connections_without_a_valid_ticket_are_closed_and_do_not_block_ot
     for reader, writer in silent:
         assert await reader.read() == b""  # closed after the timeout, or not accepted
         writer.close()
+    monkeypatch.setattr(direct, "TIMEOUT_S", 30)
     assert await echoed(listener.port, [HELLO]) == [HELLO]
 
 
