@@ -16,13 +16,14 @@ from tiflow.meta.tables import METADATA, open_engine
 from tiflow.sched.state import cluster
 
 CLUSTER = "c0ffee"
+WAIT_S = 60  #: replaces the product's waits for a write, which a busy disk can exceed
 
 
 @pytest.fixture(params=["sqlite", pytest.param("mysql", marks=pytest.mark.mysql)])
 def url(request: pytest.FixtureRequest, tmp_path: object) -> str:
     """An empty database."""
     if request.param == "sqlite":
-        return f"sqlite:///{tmp_path}/metadata.db"
+        return f"sqlite:///{tmp_path}/metadata.db?timeout={WAIT_S}"
     return create_database(request.getfixturevalue("mysql"))
 
 
@@ -44,6 +45,11 @@ def _short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     }.items():
         monkeypatch.setattr(projector, name, seconds)
     monkeypatch.setattr(projector, "REFUSED_RETRY_S", 0.05)
+
+
+@pytest.fixture(autouse=True)
+def _patient_archive(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tiflow.master.archive.copy.WAIT_S", WAIT_S)
 
 
 def backup(url: str) -> dict[sa.Table, list[dict[str, Any]]]:

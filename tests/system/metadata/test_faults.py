@@ -4,7 +4,7 @@ import asyncio
 import os
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from urllib.parse import quote
@@ -107,23 +107,19 @@ async def test_too_many_connections(server: Server) -> None:
     url = create_database(server)
     state = State()
     state.put("job")
-    server.execute("SET GLOBAL max_connections = 10")
-    held: list[pymysql.Connection] = []  # type: ignore[type-arg]
-    try:
-        with suppress(pymysql.err.OperationalError):
-            while True:
-                connection = pymysql.connect(host="127.0.0.1", port=server.port, user=USER, password=PASSWORD)
-                held.append(connection)
-        projector = projector_of(url, state)
+    projector = projector_of(url, state)
+    with ExitStack() as stack:
+        # Connections of earlier tests may close at any time, so these alone exceed the limit, and also use up the
+        # extra place for an administrator.
+        for _ in range(11):
+            held = stack.enter_context(pymysql.connect(user="root", unix_socket=str(server.socket_path)))
+        held.query("SET GLOBAL max_connections = 10")
+        raise_limit = partial(held.query, "SET GLOBAL max_connections = DEFAULT")
+        stack.callback(raise_limit)
         async with running(projector):
             await until(lambda: has_error(projector, "Too many connections"))
-            while held:
-                held.pop().close()
+            raise_limit()
             await check_recovery(projector, state, url)
-    finally:
-        for connection in held:
-            connection.close()
-        server.execute("SET GLOBAL max_connections = 151")
 
 
 def kill_one(server: Server, query: str) -> bool:

@@ -222,6 +222,7 @@ def test_incomplete_scheduled_backups_are_reported_and_leave_the_last_complete_o
     argv = ["sh", "-c", "touch out; exit {index}"]  # the second task waits for its retry, so the job does not end
     job = start_command(client, argv, id="rerun", count=2, outputs=["out"], retries=1, backoff="1h")
     eventually(lambda: job.info().tasks.succeeded)
+    eventually(lambda: leader_overview(client).metadata.backup_at_ms)  # a complete backup, before any data is lost
     start_map(client, "builtins:len", [os.urandom(200_000)], id="lost", selectors=["nowhere"])
     for path in (*blob_files(cluster, "m1"), *blob_files(cluster, "e1")):
         path.unlink()

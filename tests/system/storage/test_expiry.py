@@ -103,6 +103,8 @@ def test_archived_jobs_raise_their_own_exceptions_until_their_keep_is_over(new_c
     expiring = [start(client, "operator:neg", 1), start(client, "operator:getitem", {}, 1, keep=0)]
 
     eventually(lambda: leader_overview(client).pruned == 6, within_s=60)
+    # The file lags behind the state, so it may lack the last two jobs merely because they are not written yet.
+    eventually(lambda: leader_overview(client).archived == 4)
     eventually(lambda: sorted(archived_ids(cluster, "m1")) == ["call", "kept", "large", "map"])
 
     assert kept.result() == -1
