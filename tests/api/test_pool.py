@@ -13,6 +13,7 @@ import signal
 import subprocess
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent import futures
 from concurrent.futures import CancelledError, as_completed
@@ -400,6 +401,12 @@ def test_a_shutdown_can_cancel_waiting_calls(pool, hold, gate, tmp_path: Path, w
     assert all(future.cancelled() for future in waiting)
     assert [future.result(LONG_S) for future in running] == ["a", "b"]
     opener.join()
+
+
+def test_an_idle_pool_does_not_keep_the_last_result_alive(pool: Executor):
+    result = weakref.ref(pool.submit(partial, print).result(LONG_S))
+
+    eventually(lambda: result() is None)
 
 
 def test_a_pool_without_references_ends(client: tiflow.Client):

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 import tiflow
-from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster
+from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tiflow.client.calls.executor import Executor
 
 DIRECTORY = REPOSITORY / ".tools" / "cpython"
@@ -28,6 +28,9 @@ cpython: Any = importlib.import_module("test_concurrent_futures")
 # calls of 6 s must exceed timeouts of 5 s, and quick calls must not: scale both times for slow machines
 SCALE = 3 * SLOWDOWN
 text = re.sub(r"(timeout=|sleep, |0, 0, )([56])\b", rf"\g<1>{SCALE:g} * \2", Path(cpython.__file__).read_text())
+# the thread that delivers a result still refers to it for a moment after it has woken the caller
+text = text.replace("self.assertIsNone(wr())\n\n\nclass ", "eventually(lambda: wr() is None)\n\n\nclass ")
+cpython.eventually = eventually
 exec(compile(text, cpython.__file__, "exec"), vars(cpython))
 
 PARALLEL = 3

@@ -233,6 +233,7 @@ class Link:
         self.receivers.add(threading.get_ident())
         while (deliver := self._received.get()) is not None:
             deliver()
+            del deliver  # it would keep its futures and their results alive while this thread waits
         self.receivers.discard(threading.get_ident())  # a later thread may get the same id
         self._output.stop(read_rest=True)
         self.ended.set()
