@@ -31,6 +31,8 @@ class Attempt(Struct, frozen=True, gc=False):
     exit_code: int | None = None  #: exit code of a command; -N if signal N killed it
     reason: str = ""  #: why the attempt did not succeed
     gpus: str = ""  #: GPUs that an ended attempt used, as in CUDA_VISIBLE_DEVICES; "" if it used no GPUs
+    #: if the attempt ran in the process of its workflow, the attempt of task 0 that has its output; otherwise 0
+    workflow_attempt: int = 0
 
 
 class TaskAttempts(Struct, frozen=True):

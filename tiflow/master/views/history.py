@@ -16,7 +16,7 @@ from tiflow.master.views import task_states
 from tiflow.master.views.jobs import ENDED_STATES, check_task, early_error, task_counts
 from tiflow.master.views.schedules import no_items_warning
 from tiflow.master.views.tasks import executor_name
-from tiflow.master.work.outcomes import TASK_FAILURES, attempt_text, error_text, tasks_text
+from tiflow.master.work.outcomes import TASK_FAILURES, attempt_text, code_text, error_text, tasks_text
 from tiflow.master.work.steps import rows_of, warnings_of
 from tiflow.sched.actions import results
 from tiflow.sched.state import calls
@@ -140,6 +140,8 @@ def note_text(note: Note) -> tuple[str, str]:
             message = FOLLOW_UP_REFUSED
         case Event.ENDED:
             message = ENDED_STATES[Phase[note.text]]
+            if note.failure is not None:
+                message += f": {code_text(note.failure)}"
         case Event.BUILDING:
             message = f"executor {note.text} builds the environment"
     return _KINDS_OF_NOTES[note.event], message
@@ -249,9 +251,8 @@ def _add_ended(
             started_at_ms = max(attempt.granted_at_ms, attempt.ended_at_ms - attempt.run_us // 1_000)
         name, times_ms = executor_name(state, attempt.executor), (attempt.granted_at_ms, started_at_ms)
         outcome, reason = outcome_name(attempt.code), attempt_text(attempt)
-        log.attempts.append(
-            Attempt(name, start, count, attempt.number, outcome, *times_ms, attempt.ended_at_ms, reason=reason)
-        )
+        ended = Attempt(name, start, count, attempt.number, outcome, *times_ms, attempt.ended_at_ms, reason=reason)
+        log.attempts.append(replace(ended, workflow_attempt=attempt.workflow_attempt))
         if attempt.code is not Code.SUCCEEDED and (is_unfinished or attempt is not attempts[-1]):
             log.retried.add((start, attempt.number))
 

@@ -13,7 +13,7 @@ from tiflow.sched.actions.repairs import retrying
 from tiflow.sched.actions.repairs.retrying import PLAIN_RETRY, WorkflowRetry
 from tiflow.sched.actions.schedules import runs
 from tiflow.sched.state import sizes
-from tiflow.sched.state.calls import ENDED, Call, Event, Kind, Note, Phase
+from tiflow.sched.state.calls import ENDED, Call, Event, Kind, Note, Outcome, Phase
 from tiflow.sched.state.parts import Chore, Work
 from tiflow.sched.state.state import State
 
@@ -191,7 +191,7 @@ def reopen(state: State, job: Call, token: str, by: str = "", text: str = "") ->
     check_quota(state, request.project, Level.NEW, 0, jobs=1)
     if request.schedule:
         runs.record_retry(state, job)
-    job = replace(job, notes=(*job.notes, Note(Event.ENDED, job.ended_at_ms, text=job.phase.name)))
+    job = replace(job, notes=(*job.notes, _note_of_end(job)))
     job = calls.with_note(state, job, Event.RETRIED, by, text)
     job = replace(
         job,
@@ -207,3 +207,11 @@ def reopen(state: State, job: Call, token: str, by: str = "", text: str = "") ->
     job = jobs.with_deadlines(job, options_of(state, job), state.clock.now_ms)
     job = jobs.with_inputs(state, job, inputs.relink_failures(state, job))
     return calls.wait(state, job)
+
+
+def _note_of_end(job: Call) -> Note:
+    """Return what the history keeps of an end that a retry removes."""
+    outcome, failure = job.outcome, None
+    if outcome is not None and job.phase in (Phase.FAILED, Phase.SKIPPED):
+        failure = Outcome(outcome.code, message=outcome.message[: calls.NOTE_CHARS_MAX], exit_code=outcome.exit_code)
+    return Note(Event.ENDED, job.ended_at_ms, text=job.phase.name, failure=failure)

@@ -207,6 +207,7 @@ class Attempt(Record, frozen=True):
     message: str = ""
     exit_code: int = 0
     version: str = ""
+    workflow_attempt: int = 0  #: for a task's attempt in its workflow's process, the attempt that has its output
 
 
 class Event(IntEnum):
@@ -230,6 +231,7 @@ class Note(Record, frozen=True):
     at_ms: Millis  #: wall clock
     by: str = ""
     text: str = ""
+    failure: Outcome | None = None  #: for ENDED, why the job had failed; without values
 
 
 class Role(IntEnum):

@@ -19,7 +19,7 @@ def history_bytes(call: Call) -> int:
         size += RECORD_BYTES + len(attempt.message)
     size = max(0, size - RECORD_BYTES - INCLUDED_MESSAGE_CHARS)
     for note in call.notes:
-        size += RECORD_BYTES + len(note.text)
+        size += RECORD_BYTES + len(note.text) + outcome_bytes(note.failure)
     return size + outcome_bytes(call.outcome)
 
 

@@ -12,7 +12,7 @@ from tiflow.master.views.values import with_outcome
 from tiflow.master.work import outcomes
 from tiflow.sched.actions import jobs, retries, workflows
 from tiflow.sched.actions.executors import expire
-from tiflow.sched.state.calls import CANCELLATIONS, Code, Outcome
+from tiflow.sched.state.calls import CANCELLATIONS, Code, Outcome, Request
 from tiflow.sched.state.options import FollowUp
 from tiflow.spec.model import KeptResult, decode_results
 from tiflow.spec.steps import StepSpec
@@ -102,6 +102,7 @@ def test_a_retry_replaces_only_the_failures_that_it_repeats(cluster: Viewed):
     assert kinds(cluster, uid) == "submitted started ended retried ended"
     after = history.job_events(cluster.state, cluster[uid])
     assert [(event.revision, event.seq) for event in before] == [(event.revision, event.seq) for event in after[:3]]
+    assert after[2].message == "failed: ValueError: 0"
     story = history.job_story(cluster.state, cluster[uid], 0)
     assert [(step.kind, step.again) for step in story.steps if step.kind != "placed"] == [
         ("failed", True),
@@ -211,6 +212,19 @@ async def test_the_steps_of_a_workflow_are_its_tasks(cluster: Viewed):
     story = history.job_story(cluster.state, cluster[uid])
     of_steps = [(step.start, step.stop, step.kind) for step in story.steps if step.start]
     assert of_steps == [(1, 3, "placed"), (1, 2, "failed")], "equal events of adjacent tasks are merged"
+
+
+def test_an_attempt_in_the_process_of_a_workflow_names_the_log_that_has_its_output(cluster: Viewed):
+    cluster.join()
+    uid = cluster.start(cluster.function("flow", is_workflow=True, retries=1))
+    cluster.report(uid, Code.CRASHED)
+    cluster.advance(5_000)
+    holder, spec = workflows.Holder(uid, cluster[uid].lease.fence), StepSpec(1, "call", "flaky")
+    request = Request(cluster.function("flaky", retries=1))
+    cluster.run(workflows.begin_call, holder, spec, request, failure=Outcome(Code.RAISED))
+
+    first = history.attempt_log(cluster.state, cluster[uid], 1).attempts[0]
+    assert (first.attempt, first.workflow_attempt) == (1, 2)
 
 
 def test_a_workflow_warns_once_of_each_class_that_a_replay_cannot_compare(cluster: Viewed):

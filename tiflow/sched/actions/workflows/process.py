@@ -100,6 +100,7 @@ def begin_call(
         end_owned(state, workflow, call)
     elif failure is not None and child is None:
         attempt = _local_attempt(state, workflow, floor + 1, failure, run_us)
+        attempt = replace(attempt, workflow_attempt=workflow.attempt)
         attempts.retry_or_close(state, replace(call, attempt=floor + 1, attempts=(attempt,)), failure)
 
 

@@ -107,7 +107,7 @@ function Byline({ job, spec }) {
   const [, schedule] = by?.match(/^schedule (\S+)$/) ?? [];
   const submitter = schedule ? html`<a href=${href("schedules", schedule)}>${by}</a>` : by;
   const retried = events.findLastIndex((event) => event.kind === "retried");
-  const failure = events.findLast((event, at) => at < retried && event.kind === "failures");
+  const earlierEnd = events.findLast((event, at) => at < retried && event.kind === "ended");
   const work = job.command || job.function;
   const app = job.function.includes("/") && job.function.split("/")[0];
   const code = html`<code title=${work}>${app ? html`<a href=${href("functions", work)}>${work}</a>` : work}</code>`;
@@ -125,9 +125,9 @@ function Byline({ job, spec }) {
     ${secrets && html`<span>secrets <code title=${secrets}>${secrets}</code></span>`}
     ${labels.map((label) => html`<a class="tag" href=${href("jobs", "", { label })}>${label}</a>`)}
     ${
-      failure &&
+      earlierEnd &&
       html`<a class="clamped" href=${href("jobs", job.id, { tab: "events" })}>
-      Before the last retry, ${failure.message}
+      Before the last retry, it ended as ${earlierEnd.message}
     </a>`
     }
   </p>`;

@@ -83,12 +83,12 @@ function Output({ job, step, query }) {
   const answer = useData(index > 0 && pathOf("jobs", job.id, `tasks/${index}`), untilEnd(job));
   const attempts = answer.data?.attempts.filter((one) => (one.ended_at_ms ?? Infinity) >= step.began_at_ms) ?? [];
   if (!attempts.length) attempts.push({ index, attempt: step.attempt, outcome: step.state });
-  if (hasMoved(step) && answer.data) attempts.unshift({ index: 0, attempt: attempts[0].attempt - 1 });
   const chosen = attempts.find((one) => `${one.attempt}` === query.attempt) ?? attempts.at(-1);
-  const isShared = chosen.index === 0;
+  const writer = chosen.workflow_attempt ? { index: 0, attempt: chosen.workflow_attempt } : chosen;
+  const isShared = writer.index === 0;
   const path = withQuery(pathOf("jobs", job.id, "logs"), {
-    task: chosen.index,
-    attempt: chosen.attempt,
+    task: writer.index,
+    attempt: writer.attempt,
   });
   const options = attempts
     .map((one, at) => [one === attempts.at(-1) ? "" : `${one.attempt}`, `Attempt ${at + 1}`])
@@ -158,6 +158,7 @@ const isWait = (step) => ["sleep", "signal", "await"].includes(step.kind);
 const endOf = (job, step) => (step.fold ?? step).ended_at_ms ?? job.ended_at_ms ?? now.value;
 const isOf = (step) => (bar) =>
   bar.attempt > 0 &&
+  !bar.workflow_attempt &&
   step.task >= bar.index &&
   step.task < bar.index + bar.tasks &&
   bar.ended_at_ms >= step.began_at_ms;
