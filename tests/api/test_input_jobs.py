@@ -6,6 +6,8 @@ from typing import Any
 import pytest
 
 import tiflow
+import tiflow.testing
+from tests.support.calls import steps_of
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tiflow.errors import NotFound
 
@@ -65,6 +67,23 @@ def test_a_map_stands_for_the_list_of_its_results(client: tiflow.Client):
     results = [bytes(1), bytes(1_000)]
 
     assert tiflow.gather([same.start(items), flow.start(items)], LONG_S) == [results, [results]]
+
+
+def test_a_workflow_reads_the_results_of_a_map_only_once(client: tiflow.Client):
+    @tiflow.workflow
+    def wait(items: list[bytes]) -> object:
+        return items, tiflow.signal("open").result()
+
+    items = zeros.start_map([1, 100_000])
+    job = wait.start(items)
+    eventually(lambda: len(steps_of(job).steps) == 2 and not job.info().tasks.running)
+
+    items.delete()
+    job.signal("open", 3)
+
+    assert job.result(LONG_S) == ([bytes(1), bytes(100_000)], 3)
+    assert [step.name for step in steps_of(job).steps] == ["tiflow.input", "open"]
+    tiflow.testing.replay(wait, job)
 
 
 @pytest.mark.parametrize("size", [1, 100_000])

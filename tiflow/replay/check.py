@@ -12,6 +12,8 @@ class CheckLedger(Ledger):
     """Treats each unrecorded step as if it had already begun, so the replay never runs it. The check is over when
     the function ends, or waits for a step without an outcome. The ledger then reports the verdict and leaves."""
 
+    is_check = True
+
     def __init__(self, process: Process, steps: Iterable[Step], report: Callable[[Verdict], object]) -> None:
         super().__init__(process, is_first_attempt=True)
         self._report = report

@@ -66,10 +66,8 @@ def run_job(
         )
         workflow_runner.set(replay)
         try:
-            args, kwargs = _arguments_in(item, attempt, store)
-            if attempt.spec.cause is not None and _takes_argument(function):  # the job is an `on_failure` handler
-                args = [json.loads(os.environ[EVENT_VARIABLE])]
-            value = _run_round(process, replay, function, *replay.begin(args, kwargs))
+            args, kwargs = replay.begin() or _first_arguments(function, item, attempt, store, replay)
+            value = _run_round(process, replay, function, args, kwargs)
             result = calls.encode(value)
         except BaseException as error:  # noqa: BLE001  whatever the user raises
             replay.ledger.check_caller()
@@ -96,13 +94,18 @@ def run_job(
             process.retire()
 
 
-def _arguments_in(item: Arguments, attempt: Attempt, store: Store) -> Any:
-    """Return (args, kwargs) of the function of a workflow."""
-    if not item.pickled:
-        return item.args, item.kwargs
-    assert isinstance(attempt.spec.work, Python)
-    with input_jobs.providing(attempt.spec.work.input_jobs, store.read):
-        return pickle.loads(store.read(item.pickled))
+def _first_arguments(
+    function: Callable[..., Any], item: Arguments, attempt: Attempt, store: Store, replay: Replay
+) -> tuple[Any, Any]:
+    """Return (args, kwargs) for the first round of a workflow."""
+    args, kwargs = item.args, item.kwargs
+    if item.pickled:
+        assert isinstance(attempt.spec.work, Python)
+        with input_jobs.providing(attempt.spec.work.input_jobs, store.read), input_jobs.recording(replay.input):
+            args, kwargs = pickle.loads(store.read(item.pickled))
+    if attempt.spec.cause is not None and _takes_argument(function):  # the job is an `on_failure` handler
+        args = [json.loads(os.environ[EVENT_VARIABLE])]
+    return args, kwargs
 
 
 def check_job(

@@ -22,6 +22,7 @@ from tiflow.spec.steps import (
     CANCELED,
     CONTINUE,
     END,
+    INPUT,
     JOB,
     JOB_CANCELED,
     LINGER_MS_MAX,
@@ -69,6 +70,8 @@ def ask(process: Process, request: StepRequest) -> StepReply:
 
 class Ledger:
     """Always holds every change up to some `Step.order`, so steps end in the same order in each replay."""
+
+    is_check = False  #: whether the replay only compares the function with the recorded steps
 
     def __init__(self, process: Process, *, is_first_attempt: bool) -> None:
         global _has_replayed
@@ -153,7 +156,9 @@ class Ledger:
         if kind not in (END, CONTINUE):
             self.check_canceled()
         self.count += 1
-        name, line = name[:NAME_CHARS_MAX], "" if kind == END else self.callers.note()
+        name, line = name[:NAME_CHARS_MAX], ""
+        if kind != END and (kind, name) != (CALL, INPUT):  # these two are taken outside of the function
+            line = self.callers.note()
         ordinal = self._counts[kind, name]
         spec = StepSpec(self.count, kind, name, digest, line, (), wait_ms, ordinal, self.round, self.has_raised)
         self._counts[kind, name] += 1

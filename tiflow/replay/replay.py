@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, Canceled, FailedPrecondition, TaskStopped
 from tiflow.python import commands, running, texts, workflows
+from tiflow.python.calls import encode
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import Function, callable_of, options_for, workflow_threads
@@ -36,6 +37,7 @@ from tiflow.spec.steps import (
     CALL,
     CONTINUE,
     END,
+    INPUT,
     JOB,
     JOB_CANCELED,
     NEEDS_MAX,
@@ -74,8 +76,9 @@ class Replay:
         #: for each step, the steps whose futures are among its arguments
         self._inputs: dict[int, tuple[int, ...]] = {}
 
-    def begin(self, args: Any, kwargs: Any) -> tuple[Any, Any]:
-        """Return the arguments of this round. In a canceled job, first wait until the calls have stopped."""
+    def begin(self) -> tuple[Any, Any] | None:
+        """Return the arguments of this round; None in the first round. In a canceled job, first wait until the calls
+        have stopped."""
         ledger = self.ledger
         if ledger.cancel_order:
             calls = (step for step in ledger.steps.values() if step.spec.kind == CALL)
@@ -84,7 +87,23 @@ class Replay:
         if first is not None and first.spec.begins_round and first.outcome is not None:
             ledger.count, ledger.round = 1, first.spec.round
             args, kwargs = pickle.loads(self._store.read(first.outcome.data))
-        return args, kwargs
+            return args, kwargs
+        return None
+
+    def input(self, uid: int, read: Callable[[], Any]) -> Any:
+        """Return the result of a job among the arguments, of which the masters have no copy. The result is read once
+        and recorded as a step, because the job may be rerun or deleted before the next replay."""
+        ledger = self.ledger
+        known = ledger.steps.get(ledger.count + 1)
+        if known is not None and (known.spec.name, known.spec.digest) == (INPUT, uid):
+            ledger.next(CALL, INPUT, uid)
+        elif ledger.is_check:  # the checked run got this result from the masters, or has not read it yet
+            return read()
+        else:
+            ledger.check_canceled()
+            outcome = self._store.success(encode(read(), is_readable=False))
+            ledger.record(ledger.next(CALL, INPUT, uid), outcome)
+        return value_of(ledger.steps[ledger.count], self._store)
 
     # ---- calls of tasks
 

@@ -29,6 +29,7 @@ KINDS = (CALL, JOB, SLEEP, SIGNAL, START, AWAIT, CANCEL, CANCELED, CONTINUE, END
 
 ANY: Final = -1  #: as the number of an awaited step, means whichever step ends next
 TIMEOUT: Final = "timeout"  #: the name of a sleep that limits the wait for other steps
+INPUT: Final = "tiflow.input"  #: the name of a CALL that records the result of the job whose uid is its digest
 FORCE: Final = "force"  #: the name of a CANCEL that also stops a running call
 # The next six limits are part of the format: they also apply when a log or a snapshot is read.
 NAME_CHARS_MAX = 128

@@ -2,7 +2,8 @@
 
 The masters hold the call back until these jobs have ended, and send their results along with the call
 (`Python.input_jobs`). They have no copy of the results of a map, or of a result in a shared store. The worker then
-reads the result from the job itself, as any client would.
+reads the result from the job itself, as any client would. Such a result can change or expire, so a workflow records
+it as a step.
 """
 
 import pickle
@@ -12,7 +13,7 @@ from contextlib import contextmanager
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, TypeAlias
 
 from tiflow.base.task_variables import call_variables
 from tiflow.python import calls
@@ -23,6 +24,10 @@ READER = "tiflow.client.connect:read_result"  #: most worker processes never loa
 
 #: by the uid of a job, the function that loads the result which the masters have sent
 _sent: ContextVar[dict[int, Callable[[], Any]] | None] = ContextVar("sent_results", default=None)
+
+#: Returns a result that the masters have not sent, given the uid of its job and the function that reads it.
+Recorder: TypeAlias = Callable[[int, Callable[[], Any]], Any]
+_recorder: ContextVar[Recorder | None] = ContextVar("recorder", default=None)
 
 
 @dataclass(frozen=True)
@@ -47,11 +52,28 @@ def providing(jobs: Sequence[InputJob], fetch: Fetch, loads: Callable[..., Any] 
         _sent.reset(reset)
 
 
+@contextmanager
+def recording(recorder: Recorder) -> Iterator[None]:
+    """Let the pickles that are loaded in the block get all other results through `recorder`."""
+    reset = _recorder.set(recorder)
+    try:
+        yield
+    finally:
+        _recorder.reset(reset)
+
+
 def load_result(job_id: str, uid: int) -> Any:
     """Return the result of a job. Do not rename this: the pickles of stored jobs refer to it."""
     load = (_sent.get() or {}).get(uid)
     if load is not None:
         return load()
+    recorder = _recorder.get()
+    if recorder is not None:
+        return recorder(uid, partial(_read_result, job_id, uid))
+    return _read_result(job_id, uid)
+
+
+def _read_result(job_id: str, uid: int) -> Any:
     context = Context()  # without the replay of a workflow, which refuses the requests of clients
     context.run(call_variables.set, call_variables.get())
     return context.run(pkgutil.resolve_name(READER), job_id, uid)
