@@ -29,7 +29,7 @@ def current() -> CurrentAttempt:
     if "TIFLOW_JOB_KEY" in env:
         index = int(env["TIFLOW_INDEX"])
         task = env.get("TIFLOW_ITEM_KEY") or index
-        key = derive_key(env["TIFLOW_JOB_KEY"], "task", env["TIFLOW_GROUP"], task)
+        key = derive_key(env["TIFLOW_JOB_KEY"], "task", task)
         attempt = CurrentAttempt(
             env["TIFLOW_JOB_ID"], int(env["TIFLOW_ATTEMPT"]), key, int(env["TIFLOW_FENCE"]), 0, index, scheduled_at()
         )

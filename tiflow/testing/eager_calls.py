@@ -56,7 +56,6 @@ def attempt_variables(job_id: str, job_key: str, index: int, attempt: int) -> di
     return {
         "TIFLOW_JOB_ID": job_id,
         "TIFLOW_JOB_KEY": job_key,
-        "TIFLOW_GROUP": "main",
         "TIFLOW_INDEX": str(index),
         "TIFLOW_ATTEMPT": str(attempt),
         "TIFLOW_FENCE": "0",

@@ -201,7 +201,6 @@ def identity_variables(run: Run) -> dict[str, str]:
         "TIFLOW_PROJECT": names.project_in(assignment.job_id),
         "TIFLOW_JOB_UID": str(assignment.job_uid),
         "TIFLOW_JOB_KEY": assignment.job_key,
-        "TIFLOW_GROUP": assignment.spec.name,
         "TIFLOW_INDEX": str(run.start),
         "TIFLOW_ITEM_KEY": item_key(run.items[0]) if has_item_key else "",
         "TIFLOW_ATTEMPT": str(assignment.attempt),
