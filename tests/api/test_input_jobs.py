@@ -132,7 +132,7 @@ def test_a_job_names_the_input_that_has_failed(client: tiflow.Client, cluster: C
 
     reason = "a call that it depends on has failed: exit code 3"
     assert str(of_call) == f"job {call.id} did not run because of its input {bad.id}: {reason}"
-    assert of_call.exit_code == 3
+    assert (of_call.exit_code, of_item.exit_code) == (3, 3)
     assert (of_item.failed_input, of_item.index) == (bad.id, 1)
     verdict = f"job {call.id} did not run, because its input {bad.id} had not succeeded"
     for command in ("get", "retry"):

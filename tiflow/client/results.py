@@ -149,7 +149,8 @@ class JobReader:
         reason = record.error
         if record.state == "canceled" or job.durable:
             reason = job.error or reason
-        return TaskFailed(reason, self._id, record.index, exit_code=record.exit_code, failed_input=job.failed_input)
+        exit_code = record.exit_code or job.failed_input_exit_code  # an item that never ran has no row
+        return TaskFailed(reason, self._id, record.index, exit_code=exit_code, failed_input=job.failed_input)
 
     def _arrivals(self) -> Iterator[Result]:
         """Yield the results of the tasks that have a row, in the order of the rows."""

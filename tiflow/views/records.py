@@ -191,6 +191,7 @@ class JobInfo(Struct, frozen=True):
     traceback: str = ""  #: the shortened traceback of a call or a workflow that has failed; only from `Job.info`
     failed_input: str = ""  #: id of the failed or canceled job among the arguments that kept this job from running
     failed_input_task: int = 0  #: the first task that needs `failed_input`
+    failed_input_exit_code: int = 0  #: the `TaskFailed.exit_code` of `failed_input`
 
     @property
     def call(self) -> str:

@@ -180,7 +180,7 @@ def write_files_and_sleep(i):
     time.sleep(60)
 def set_variable(i): os.environ["LEFT"] = "over"
 def environment(i):
-    assert os.environ["PATH"] and os.environ["TIFLOW_JOB_ID"]
+    assert os.environ["PATH"] and os.environ["TIFLOW_INDEX"]
     return {name: value for name, value in os.environ.items() if name != "PATH" and not name.startswith("TIFLOW_")}
 def allocate(mib): return len(bytearray(mib << 20))
 def open_many(n):

@@ -71,9 +71,10 @@ class ResultWriter(Struct, frozen=True):
     #: The URL of the shared store. Without it, large results are written to the box, from which the agent moves them.
     results_url: str = ""
 
-    def for_task(self, task: TaskSpec) -> "ResultWriter":
-        """See `TaskSpec.is_replayed`."""
-        if task.is_replayed:
+    def for_task(self, task: TaskSpec, *, is_exception: bool = False) -> "ResultWriter":
+        """Return the writer for the result or the exception of a task. It bypasses the shared store if the data must
+        become a blob: a workflow may record it (`TaskSpec.is_replayed`), or a job that waits for it may raise it."""
+        if task.is_replayed or (is_exception and task.has_durable_result):
             return ResultWriter(self.box, self.result_bytes_max)
         return self
 

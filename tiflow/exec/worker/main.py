@@ -762,9 +762,7 @@ class Worker:
         if len(data) <= DURABLE_INLINE_BYTES_MAX and may_log:
             self._logged = group, logged_bytes + len(data)
             return data
-        writer = self._result_writer
-        if batch.spec.has_durable_result:  # it becomes a blob, because steps and other jobs cannot read the store
-            writer = replace(writer, results_url="")
+        writer = self._result_writer.for_task(batch.spec, is_exception=True)
         try:
             kept = writer.write(*group, index, batch.attempt, data, placement=batch.result_owner)
         except (OSError, ResultTooLarge) as problem:

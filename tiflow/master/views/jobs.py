@@ -55,9 +55,9 @@ def job_info(state: State, job: Call) -> JobInfo:
         changes = (state.workflows[job.uid].order, state.index.owned_running.get(job.uid, 0))
         warnings = warnings_of(state, job)
 
-    failed_input, failed_input_task = "", 0
+    failed_input, failed_input_task, failed_input_exit_code = "", 0, 0
     if (job.outcome or job.stop) and not (job.started_at_ms or job.missing_inputs):
-        failed_input, failed_input_task = _failed_input(state, job)
+        failed_input, failed_input_task, failed_input_exit_code = _failed_input(state, job)
 
     begun = job.lease.begun if job.lease is not None else 0
     noted_at_ms = job.notes[-1].at_ms if job.notes else 0
@@ -90,6 +90,7 @@ def job_info(state: State, job: Call) -> JobInfo:
         warnings=warnings,
         failed_input=failed_input,
         failed_input_task=failed_input_task,
+        failed_input_exit_code=failed_input_exit_code,
     )
 
 
@@ -221,13 +222,15 @@ def _cursor_of_map(state: State, job: Call) -> int:
 # ---- errors
 
 
-def _failed_input(state: State, job: Call) -> tuple[str, int]:
-    """Return `JobInfo.failed_input` and `JobInfo.failed_input_task` of a job whose inputs have all ended."""
+def _failed_input(state: State, job: Call) -> tuple[str, int, int]:
+    """Return `JobInfo.failed_input`, with its task and its exit code, for a job whose inputs have all ended."""
     row = responsible_input(state, job)
     if row is None or not row.job_id:
-        return "", 0
+        return "", 0, 0
     uses = payloads.arguments_of(state, job).input_jobs
-    return row.job_id, next((use.start for use in uses if use.uid == row.source), 0)
+    task = next((use.start for use in uses if use.uid == row.source), 0)
+    exit_code = 0 if row.outcome is None else row.outcome.exit_code
+    return row.job_id, task, exit_code
 
 
 def early_error(state: State, job: Call) -> str:

@@ -55,11 +55,14 @@ def with_results(state: State, call: Call, task: TaskSpec, jobs: Sequence[InputJ
     uid, first = call.uid, 0
     if call.kind is Kind.ITEMS:
         uid, first = call.owner, call.position
+    stop = first + call.count
     index = location_of(state, call).index
     sent, attachments, size_bytes = [], list(task.attachments), 0
     for number, job in enumerate(jobs):
+        if not job.is_for(first, stop):  # most jobs of a large map belong to other items
+            continue
         row = state.inputs.get((uid, 0, number))
-        if row is None or row.source != job.uid or not job.is_for(first, first + call.count):
+        if row is None or row.source != job.uid:
             continue
         result = _result_of(row)
         if result is None or size_bytes >= SENT_BYTES_MAX or len(attachments) >= ATTACHMENTS_MAX:

@@ -21,6 +21,13 @@ function JobFailure({ job }) {
   <//>`;
 }
 
+/** The job among the arguments that has kept this job from running. Its id lacks the project. */
+export function FailedInput({ job }) {
+  if (!job.failed_input) return null;
+  const id = job.id.slice(0, job.id.indexOf(":") + 1) + job.failed_input;
+  return html`<p>Did not run, because its input <a href=${href("jobs", id)}>${id}</a> had not succeeded.</p>`;
+}
+
 function Outcome({ job }) {
   if (job.error) return html`<${JobFailure} job=${job} />`;
   return job.result && html`<${Part} title="Result"><${Text} of=${job.result} /><//>`;

@@ -5,7 +5,7 @@ import { href } from "../route.js";
 import { Icon, Note, Section, Stat, State, Took, isWorkflow } from "../ui.js";
 import { Errors } from "./errors.js";
 import { Grid } from "./grid.js";
-import { Call, Explanation, FollowUp } from "./sections.js";
+import { Call, Explanation, FailedInput, FollowUp } from "./sections.js";
 import { JobStatus } from "./status.js";
 import { Steps } from "./steps.js";
 import { TimeSpent } from "./timeline.js";
@@ -47,6 +47,7 @@ function WorkflowSummary({ job, query }) {
   return html`
     <${Call} job=${job} />
     ${job.warnings?.map(warning)}
+    <${FailedInput} job=${job} />
     <${JobStatus} job=${job} />
     ${awaitsStep && html`<p><${State} of="waiting">${capital(reason)}<//></p>`}
     ${reason && !awaitsStep && html`<${Section} title="Why tasks are waiting"><${Explanation} job=${job} /><//>`}
@@ -69,6 +70,7 @@ function TaskSummary({ job, query }) {
   return html`
     ${showsError && html`<div class="banner bad"><${Icon} name="bad" />${error}</div>`}
     ${isCall && html`<${Call} job=${job} />`}
+    <${FailedInput} job=${job} />
     <${JobStatus} job=${job} />
     <${Stats} job=${job} counts=${counts} isCall=${isCall} />
     ${!job.started_at_ms && waits}
