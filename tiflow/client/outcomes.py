@@ -20,7 +20,7 @@ from tiflow.views.records import Ended, JobUpdate
 FETCH_THREADS = 8
 
 
-class Outcome(Struct, frozen=True, gc=False):
+class TaskOutcome(Struct, frozen=True, gc=False):
     """How a task has ended."""
 
     index: int
@@ -43,7 +43,7 @@ class Outcome(Struct, frozen=True, gc=False):
         return RemoteError(self.error)
 
 
-def outcomes_in(row: Ended, *, pickles: bool = True) -> list[Outcome]:
+def outcomes_in(row: Ended, *, pickles: bool = True) -> list[TaskOutcome]:
     """Return the outcome of each task of a row. Without `pickles`, exceptions are only described."""
     count, error = row.stop - row.start, ""
     if row.outcome != "succeeded":
@@ -59,7 +59,7 @@ def outcomes_in(row: Ended, *, pickles: bool = True) -> list[Outcome]:
     for index, data in enumerate(values, start=row.start):
         if isinstance(data, KeptResult):
             data = Kept(row, index, data)
-        outcomes.append(Outcome(index, row.attempt, error, data, row.exit_code))
+        outcomes.append(TaskOutcome(index, row.attempt, error, data, row.exit_code))
     return outcomes
 
 
@@ -71,7 +71,7 @@ class OutcomeReader:
         self.stop = threading.Event()  #: set to give up all fetches
         self._fetcher, self._pickles = fetcher, pickles
 
-    def read(self, update: JobUpdate) -> Iterator[Outcome]:
+    def read(self, update: JobUpdate) -> Iterator[TaskOutcome]:
         """Yield the outcomes in the rows that are new. A task that has run again has several outcomes."""
         self._fetcher.job_has_ended, self._fetcher.is_workflow = update.job.ended, update.job.durable
         first_row = self.next_row  # several rows of an update may have the same number
@@ -81,7 +81,7 @@ class OutcomeReader:
             self.next_row = row.row + 1
             yield from outcomes_in(row, pickles=self._pickles)
 
-    def fetch(self, outcome: Outcome, others_from: Callable[[Kept], int] | None = None) -> Outcome | None:
+    def fetch(self, outcome: TaskOutcome, others_from: Callable[[Kept], int] | None = None) -> TaskOutcome | None:
         """Return an outcome with its large result, or None if it is lost and the task reruns. See `Fetcher`."""
         assert isinstance(outcome.data, Kept)
         fetched = self._fetcher(outcome.data, self.stop, others_from)

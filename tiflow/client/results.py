@@ -17,7 +17,7 @@ from tiflow.base.threads import OwnThread
 from tiflow.client.connection import Connection
 from tiflow.client.fetch import Kept
 from tiflow.client.job_list import LIST_MAX
-from tiflow.client.outcomes import FETCH_THREADS, Outcome
+from tiflow.client.outcomes import FETCH_THREADS, TaskOutcome
 from tiflow.client.threads import WAIT_S_MAX, Threads, resolve
 from tiflow.errors import CallCanceled, NotFound, TaskFailed
 from tiflow.python.encoding import NoJson, decode_plain
@@ -98,11 +98,11 @@ class JobReader:
         self._watches = 0  #: number of watches opened so far
         self._done = bytearray()  #: one byte per task: 1 if its result was yielded
         self._states: dict[int, str] = {}  #: the states of some tasks that have no row
-        self._arrived: OrderedDict[int, Outcome] = OrderedDict()  #: not yielded yet; oldest first
+        self._arrived: OrderedDict[int, TaskOutcome] = OrderedDict()  #: not yielded yet; oldest first
         self._threads = Threads("tiflow-fetch", FETCH_THREADS)
-        self._fetching: dict[int, tuple[Kept, Future[Outcome | None]]] = {}
+        self._fetching: dict[int, tuple[Kept, Future[TaskOutcome | None]]] = {}
         #: results whose tasks are rerunning, each with the number of the watch during which it was lost
-        self._lost: dict[int, tuple[Outcome, int]] = {}
+        self._lost: dict[int, tuple[TaskOutcome, int]] = {}
 
     def records(self, *, ordered: bool) -> Generator[Result, None, None]:
         """Yield the result of each task as soon as it is available."""
@@ -206,7 +206,7 @@ class JobReader:
             size_bytes = sum(kept.file.size_bytes for kept, _ in self._fetching.values())
             if index != needed and size_bytes + outcome.data.file.size_bytes > FETCH_AHEAD_BYTES:
                 return
-            future: Future[Outcome | None] = Future()
+            future: Future[TaskOutcome | None] = Future()
             self._fetching[index] = outcome.data, future
             self._threads.run(partial(resolve, [future], partial(self._reader.fetch, outcome, self._first_row)))
 
@@ -215,7 +215,7 @@ class JobReader:
         rows = [one.data.row for one in list(dict.values(self._arrived)) if isinstance(one.data, Kept)]
         return min((row.row for row in rows if row.executor == lost.row.executor), default=lost.row.row)
 
-    def _wait_for_fetch(self, index: int, outcome: Outcome) -> Outcome | None:
+    def _wait_for_fetch(self, index: int, outcome: TaskOutcome) -> TaskOutcome | None:
         _, future = self._fetching.pop(index)
         while not future.done():
             wait([future], WAIT_S_MAX)
@@ -230,7 +230,7 @@ class JobReader:
                 return None
         return fetched
 
-    def _result_of(self, outcome: Outcome) -> Result:
+    def _result_of(self, outcome: TaskOutcome) -> Result:
         index, attempt = outcome.index, outcome.attempt
         if outcome.error:
             return Result(index, None, outcome.error, attempt, "failed", outcome.load_exception(), outcome.exit_code)

@@ -5,7 +5,7 @@ from typing import Any, Never
 
 from tiflow.python.running import Process
 from tiflow.replay.ledger import Ledger, difference
-from tiflow.spec.steps import END, FinishedStep, Step, StepReply, StepSpec, Verdict
+from tiflow.spec.steps import END, FinishedStep, RecordedStep, StepReply, StepSpec, Verdict
 
 
 class CheckLedger(Ledger):
@@ -14,7 +14,7 @@ class CheckLedger(Ledger):
 
     is_check = True
 
-    def __init__(self, process: Process, steps: Iterable[Step], report: Callable[[Verdict], object]) -> None:
+    def __init__(self, process: Process, steps: Iterable[RecordedStep], report: Callable[[Verdict], object]) -> None:
         super().__init__(process, is_first_attempt=True)
         self._report = report
         kept = [step for step in steps if step.spec.kind != END]
@@ -25,14 +25,14 @@ class CheckLedger(Ledger):
         spec = super().next(*args, **kwargs)
         if spec.number > self._last and spec.kind != END:
             self.conclude(Verdict())
-        self.steps.setdefault(spec.number, Step(spec, 0, 0, 0))
+        self.steps.setdefault(spec.number, RecordedStep(spec, 0, 0, 0))
         return spec
 
     def send(self, *finished: FinishedStep, **fields: Any) -> Never:
         self.check_complete(f"a wait for an earlier step at {self.callers.note()}")
         self.conclude(Verdict())
 
-    def diverge(self, recorded: Step, instead: str) -> None:
+    def diverge(self, recorded: RecordedStep, instead: str) -> None:
         self.conclude(Verdict(difference(recorded.spec, instead)))
 
     def conclude(self, verdict: Verdict) -> Never:

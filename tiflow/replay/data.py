@@ -15,7 +15,7 @@ from tiflow.python.raised import Raised
 from tiflow.python.running import Attempt, Process
 from tiflow.replay.ledger import ask
 from tiflow.spec.model import INLINE_BYTES_MAX, Blob
-from tiflow.spec.steps import ERROR_CHARS_MAX, Data, Outcome, StepRequest
+from tiflow.spec.steps import ERROR_CHARS_MAX, Data, StepOutcome, StepRequest
 
 if TYPE_CHECKING:
     from tiflow.client.shipping.uploads import Upload
@@ -50,15 +50,15 @@ class Store:
                 return packing.read_file(self._blob_dir, data)
         return self._with_retries(partial(_download, self._project, data))
 
-    def success(self, encoded: bytes) -> Outcome:
+    def success(self, encoded: bytes) -> StepOutcome:
         data = self.keep(encoded)
         text = texts.result_text(encoded) if isinstance(data, Blob) else ""
-        return Outcome(data, text=text)
+        return StepOutcome(data, text=text)
 
-    def failure(self, raised: Raised) -> Outcome:
+    def failure(self, raised: Raised) -> StepOutcome:
         data = self.keep(raised.encode())
         text = texts.printable_traceback(raised.trace) if isinstance(data, Blob) else ""
-        return Outcome(data, raised.description, text)
+        return StepOutcome(data, raised.description, text)
 
     def _with_retries(self, action: Callable[[], T]) -> T:
         until_s = time.monotonic() + STORE_S_MAX

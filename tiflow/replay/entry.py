@@ -30,7 +30,7 @@ from tiflow.spec import names
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.follow_ups import EVENT_VARIABLE
 from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, CheckedRun, Python
-from tiflow.spec.steps import JOB_CANCELED, Outcome, Step, StepRequest, Verdict
+from tiflow.spec.steps import JOB_CANCELED, RecordedStep, StepOutcome, StepRequest, Verdict
 
 
 def run_task(process: Process, attempt: Attempt, function: Callable[..., Any], item: Any) -> bytes:
@@ -135,7 +135,7 @@ def _run_check(
     """The function sees the identity of the checked run, because it may have passed that to its steps."""
 
     def report(verdict: Verdict) -> None:
-        ask(process, StepRequest(report=Outcome(msgpack.encode(verdict))))
+        ask(process, StepRequest(report=StepOutcome(msgpack.encode(verdict))))
 
     ledger = CheckLedger(process, Ledger(process, is_first_attempt=False).steps.values(), report)
     identity = {
@@ -196,7 +196,7 @@ def run_step(
 ) -> bytes:
     """Run a step as an ordinary task. Only a large outcome takes another way, because every replay must be able to
     read it, whereas an executor may keep a large result or exception for itself."""
-    inputs: list[Step] = []
+    inputs: list[RecordedStep] = []
     while len(inputs) < item.inputs:
         inputs += ask(process, StepRequest(len(inputs))).steps
     retry = attempt.spec.retry if attempt.spec.retry.allows_retry(attempt.failures + 1) else None

@@ -27,8 +27,8 @@ from tiflow.spec.steps import (
     SIGNAL,
     SLEEP,
     TIMEOUT,
-    Outcome,
-    Step,
+    RecordedStep,
+    StepOutcome,
     StepSpec,
     outcome_if_skipped,
 )
@@ -347,7 +347,7 @@ class Waiter:
         """Return the step of the signal that arrived first, or 0 if another step ended before any signal.
 
         Signals that arrived before the workflow asked for them end in the order in which their steps begin, so
-        `Step.order` cannot rank them against each other.
+        `RecordedStep.order` cannot rank them against each other.
         """
         ledger = self._ledger
         arrived = list(filter(ledger.has_ended, offered))
@@ -379,11 +379,11 @@ class Waiter:
                     self._give_back(future.number, future)
             raise
 
-    def value_of_unconfirmed(self, spec: StepSpec, outcome: Outcome) -> Any:
+    def value_of_unconfirmed(self, spec: StepSpec, outcome: StepOutcome) -> Any:
         """Return the value of a call that has just succeeded in this process, as a replay will load it."""
         self.seen[spec.number] = self._ledger.count
         self.was_read.add(spec.number)
-        return value_of(Step(spec, 0, 0, 0, outcome), self._store)
+        return value_of(RecordedStep(spec, 0, 0, 0, outcome), self._store)
 
     def read(self, number: int) -> tuple[Any, BaseException | None]:
         """Return the value and the exception of a step that has ended."""

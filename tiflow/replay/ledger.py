@@ -31,9 +31,9 @@ from tiflow.spec.steps import (
     REQUEST_BYTES_MAX,
     Crash,
     FinishedStep,
-    Outcome,
+    RecordedStep,
     Renewal,
-    Step,
+    StepOutcome,
     StepReply,
     StepRequest,
     StepSpec,
@@ -69,7 +69,7 @@ def ask(process: Process, request: StepRequest) -> StepReply:
 
 
 class Ledger:
-    """Always holds every change up to some `Step.order`, so steps end in the same order in each replay."""
+    """Always holds every change up to some `RecordedStep.order`, so steps end in the same order in each replay."""
 
     is_check = False  #: whether the replay only compares the function with the recorded steps
 
@@ -78,7 +78,7 @@ class Ledger:
         # the first replay also pays for importing the modules
         self._began_s = time.process_time() if _has_replayed else 0.0
         _has_replayed = True
-        self.steps: dict[int, Step] = {}  #: by number
+        self.steps: dict[int, RecordedStep] = {}  #: by number
         self.ended: list[int] = []  #: numbers, in the order in which they have ended
         self.count = 0  #: number of steps that the function has reached
         self._counts: Counter[tuple[str, str]] = Counter()  #: like `count`, by kind and name
@@ -184,14 +184,14 @@ class Ledger:
         if later:
             self.diverge(min(later, key=lambda step: step.spec.number), instead)
 
-    def diverge(self, recorded: Step, instead: str) -> None:
+    def diverge(self, recorded: RecordedStep, instead: str) -> None:
         self._process.leave(f"the replay differs: {difference(recorded.spec, instead)}; {_RULE}")
 
-    def record(self, spec: StepSpec, outcome: Outcome, run_us: int = 0) -> None:
+    def record(self, spec: StepSpec, outcome: StepOutcome, run_us: int = 0) -> None:
         """Record a step together with its outcome, and wait until it is durable."""
         self.send(FinishedStep(spec, outcome, run_us))
 
-    def record_later(self, spec: StepSpec, outcome: Outcome, run_us: int) -> None:
+    def record_later(self, spec: StepSpec, outcome: StepOutcome, run_us: int) -> None:
         """Record a call that has succeeded, but let the function continue until its next step.
 
         The next request includes this step. If the function returns instead, the step shares a log entry with the

@@ -17,7 +17,7 @@ from tiflow.spec.failures import is_retried
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import DEFAULT_PROJECT, RetryPolicy
 from tiflow.spec.names import key_of
-from tiflow.spec.steps import Outcome, Step, outcome_if_skipped
+from tiflow.spec.steps import RecordedStep, StepOutcome, outcome_if_skipped
 
 
 def perform(
@@ -26,12 +26,12 @@ def perform(
     path: str,
     attempt_number: int,
     pickled: bytes,
-    inputs: Sequence[Step],
+    inputs: Sequence[RecordedStep],
     retry: RetryPolicy | None,
     process: Process,
     attempt: Attempt,
     store: data.Store,
-) -> Outcome:
+) -> StepOutcome:
     """Call a function with pickled arguments. If one of its `inputs` has failed, the step is skipped instead.
 
     Raises:
@@ -80,12 +80,12 @@ def run(process: Process, function: Callable[..., Any], args: Any, kwargs: Any) 
         raise
 
 
-def value_of(step: Step, store: data.Store) -> Any:
+def value_of(step: RecordedStep, store: data.Store) -> Any:
     """Return the value of a step that has ended, or raise its exception."""
     assert step.outcome is not None
     if step.outcome.is_canceled:
         raise CancelledError(step.outcome.error)
-    if step.outcome == Outcome():  # the outcome of a timer
+    if step.outcome == StepOutcome():  # the outcome of a timer
         return None
     if not step.outcome.data:
         # include the project, because the error may be read from another project

@@ -45,8 +45,8 @@ from tiflow.spec.steps import (
     START,
     UNCOMPARED_MAX,
     WAIT_MS_MAX,
-    Outcome,
     RemoteStep,
+    StepOutcome,
     StepSpec,
     outcome_if_skipped,
 )
@@ -123,7 +123,7 @@ class Replay:
         self._inputs[spec.number] = self.ledger.steps[spec.number].spec.needs
         return StepFuture(self._waiter, spec.number).result()
 
-    def _call_here(self, spec: StepSpec, function: Any, options: Mapping[str, Any], given: Any) -> Outcome | None:
+    def _call_here(self, spec: StepSpec, function: Any, options: Mapping[str, Any], given: Any) -> StepOutcome | None:
         """Run a new step. Return its outcome if the ledger does not have the step yet; see `Ledger.record_later`."""
         dumped = self._dump(spec, given)
         if dumped is None:
@@ -139,7 +139,7 @@ class Replay:
         if crash is not None and crash.step == spec.number:  # the step killed the previous process
             failure = crash.error
             if retry is None or not retry.retries_crashes:
-                self.ledger.record(spec, Outcome.of_error(failure), run_us)
+                self.ledger.record(spec, StepOutcome.of_error(failure), run_us)
                 return None
         else:
             inputs = [self.ledger.steps[number] for number in spec.needs]
@@ -148,7 +148,7 @@ class Replay:
             try:
                 outcome = self._perform(function, spec.number, spec.path, 1 + losses, pickled, inputs, retry)
                 run_us += (time.monotonic_ns() - began_ns) // 1_000
-                if isinstance(outcome, Outcome):
+                if isinstance(outcome, StepOutcome):
                     return self._record(spec, outcome, run_us)
                 failure = outcome.description
                 self._process.end_leftovers()
@@ -158,11 +158,11 @@ class Replay:
         spec_number = self._task_spec_for(spec, function, options)
         if spec_number is not None:  # the leader schedules its retries
             step = self._remote_step(spec, spec_number, pickled, {}, losses)
-            self._unsent.append(replace(step, failure=Outcome.of_error(failure).error, run_us=run_us))
+            self._unsent.append(replace(step, failure=StepOutcome.of_error(failure).error, run_us=run_us))
             self.flush()
         return None
 
-    def _record(self, spec: StepSpec, outcome: Outcome, run_us: int) -> Outcome | None:
+    def _record(self, spec: StepSpec, outcome: StepOutcome, run_us: int) -> StepOutcome | None:
         """See `_call_here`. The function must not react to a failure that is not durable, and the upload of a large
         value ends with this task, so only a small value is recorded later."""
         is_large = isinstance(outcome.data, Blob) or len(outcome.data) > UNCONFIRMED_BYTES_MAX
@@ -173,13 +173,13 @@ class Replay:
         self.ledger.record_later(spec, outcome, run_us)
         return outcome
 
-    def _perform(self, *step: Any) -> Outcome | Raised:
+    def _perform(self, *step: Any) -> StepOutcome | Raised:
         """Run the first attempt of a step, with the arguments of `perform`. Return the exception for a retry."""
         workflow_threads.update(set(threading.enumerate()).difference(self._threads))
         try:
             self.ledger.is_active, self._process.unwinds = False, True
             try:
-                outcome: Outcome | Raised = self._attempt.call(
+                outcome: StepOutcome | Raised = self._attempt.call(
                     running.in_new_context, perform, *step, self._process, self._attempt, self._store
                 )
             finally:
@@ -393,7 +393,7 @@ class Replay:
         spec = self.ledger.next(CALL, "tiflow.now")
         if spec.number not in self.ledger.steps:
             self.flush()
-            self.ledger.record(spec, Outcome())
+            self.ledger.record(spec, StepOutcome())
         return self.ledger.steps[spec.number].ended_at_ms
 
     def signal(self, name: str) -> StepFuture:
@@ -473,7 +473,7 @@ class Replay:
         """Return `StepSpec.unclaimed`."""
         return self._waiter.unreceived()[:NEEDS_MAX]
 
-    def record_end(self, make: Callable[[], Outcome]) -> None:
+    def record_end(self, make: Callable[[], StepOutcome]) -> None:
         """Record the outcome of the function, with the failures and timeouts that a retry must keep."""
         ledger = self.ledger
         timers = (number for number, seen_at in self._waiter.expired.items() if seen_at < ledger.count)

@@ -153,7 +153,7 @@ class StepSpec(Record, frozen=True):
         return len(self.needs) == NEEDS_MAX
 
 
-class Outcome(Record, frozen=True):
+class StepOutcome(Record, frozen=True):
     """How a step has ended."""
 
     #: the value or the exception, for `calls.decode`. Empty for a sleep, and for errors that are not exceptions, such
@@ -168,7 +168,7 @@ class Outcome(Record, frozen=True):
     exit_code: int = 0  #: see `TaskFailed.exit_code`; only the leader sets it
 
     @classmethod
-    def of_error(cls, error: str) -> "Outcome":
+    def of_error(cls, error: str) -> "StepOutcome":
         return cls(error=error[:ERROR_CHARS_MAX])
 
     @property
@@ -177,18 +177,18 @@ class Outcome(Record, frozen=True):
 
 
 # The outcomes of steps that were canceled.
-FUTURE_CANCELED: Final = Outcome(error="the step was canceled")
-JOB_CANCELED: Final = Outcome(error="the workflow was canceled")
+FUTURE_CANCELED: Final = StepOutcome(error="the step was canceled")
+JOB_CANCELED: Final = StepOutcome(error="the workflow was canceled")
 
 
-class Step(Record, frozen=True):
+class RecordedStep(Record, frozen=True):
     """A step as replays and clients receive it; see `tiflow.master.work.steps`. Times are wall-clock."""
 
     spec: StepSpec
     order: int  #: increases within its job whenever a step begins or ends
     began_at_ms: Millis
     attempt: int  #: the attempt that ended the step; until then, the running or the next attempt of its task
-    outcome: Outcome | None = None
+    outcome: StepOutcome | None = None
     ended_at_ms: Millis = 0
     index: int = 0  #: the number of the step if it runs as a task of its own; otherwise 0
     child_id: str = ""
@@ -205,7 +205,7 @@ class Step(Record, frozen=True):
         return self.began_at_ms + self.spec.wait_ms
 
 
-def outcome_if_skipped(inputs: Iterable[Step]) -> Outcome | None:
+def outcome_if_skipped(inputs: Iterable[RecordedStep]) -> StepOutcome | None:
     """Return the outcome of a step if one of its inputs has failed or was canceled, and otherwise None."""
     for step in inputs:
         outcome = step.outcome
@@ -214,7 +214,7 @@ def outcome_if_skipped(inputs: Iterable[Step]) -> Outcome | None:
         if outcome.is_canceled:
             return outcome
         cause = outcome.cause or step.spec.number
-        return Outcome(error=f"step {cause} has failed", cause=cause)
+        return StepOutcome(error=f"step {cause} has failed", cause=cause)
     return None
 
 
@@ -248,7 +248,7 @@ class FinishedStep(Record, frozen=True):
     """A step that is recorded together with its outcome, usually because it has run in the workflow's process."""
 
     spec: StepSpec
-    outcome: Outcome
+    outcome: StepOutcome
     run_us: RunTime = 0  #: 0 if no function was called
 
 
@@ -272,7 +272,7 @@ class StepRequest(Record, frozen=True):
     become durable together, in the order of the fields. The task of a step sends it to read its inputs.
     """
 
-    #: the last known `Step.order`; for the task of a step, the number of inputs received so far
+    #: the last known `RecordedStep.order`; for the task of a step, the number of inputs received so far
     after: Annotated[int, Meta(ge=0)] = 0
     finished: Annotated[tuple[FinishedStep, ...], Meta(max_length=2)] = ()
     calls: Annotated[tuple[RemoteStep, ...], Meta(max_length=BEGIN_MAX)] = ()
@@ -286,13 +286,15 @@ class StepRequest(Record, frozen=True):
     #: whether the process has sent `finished` without waiting for the reply; see `running.Process.tell`
     is_told: bool = False
     #: Ends the task of a step or of a check at once. This is for outcomes that do not fit into an executor's report.
-    report: Outcome | None = None
+    report: StepOutcome | None = None
     #: why the task cannot store a value that it holds. Any task can send this alone; the reply tells it to try again
     no_room: Annotated[str, Meta(max_length=ERROR_CHARS_MAX)] = ""
 
 
 class StepReply(Record, frozen=True):
-    steps: tuple[Step, ...] = ()  #: by `order` for the workflow function, and the inputs for the task of a step
+    steps: tuple[
+        RecordedStep, ...
+    ] = ()  #: by `order` for the workflow function, and the inputs for the task of a step
     more: bool = False  #: whether more steps did not fit into the reply
     must_exit: bool = False  #: whether the job is suspended, paused or canceled, or the executor is drained
     error: str = ""  #: why the request was rejected
@@ -300,7 +302,7 @@ class StepReply(Record, frozen=True):
     crash: Crash | None = None  #: for the workflow function, until the step is recorded
     losses: int = 0  #: for the workflow function: how often it was lost with its executor since its last step began
     attempt_floor: int = 0  #: for the workflow function: the attempts of new calls are numbered from above this
-    cancel_order: int = 0  #: the first `Step.order` after the job was canceled; 0 if it was not canceled
+    cancel_order: int = 0  #: the first `RecordedStep.order` after the job was canceled; 0 if it was not canceled
     renewals: tuple[Renewal, ...] = ()  #: for the workflow function, with its first steps
 
 
@@ -333,7 +335,7 @@ class Fold(Struct, frozen=True):
 class StepPage(Record, frozen=True):
     """Steps of a job, for clients."""
 
-    steps: tuple[Step, ...] = ()  #: by number
+    steps: tuple[RecordedStep, ...] = ()  #: by number
     next: int = 0  #: first step number of the next page; 0 on the last page
     total: int = 0
     #: by name, the number of signals that have arrived but that no step has consumed yet

@@ -116,7 +116,7 @@ class Executor:
             return self.failure_of(Raised.capture(error), is_final=not _is_retried(error, work.task_spec))
 
     def outcome_of(self, data: bytes, error: str = "") -> Outcome:
-        return steps.stored(records.Outcome(self.store.keep(data, DURABLE_INLINE_BYTES_MAX), error))
+        return steps.stored(records.StepOutcome(self.store.keep(data, DURABLE_INLINE_BYTES_MAX), error))
 
     def failure_of(self, raised: Raised, *, is_final: bool) -> Outcome:
         return replace(self.outcome_of(raised.encode(), raised.description), is_final=is_final)

@@ -23,7 +23,7 @@ from tiflow.replay.entry import check_job
 from tiflow.rpc import api
 from tiflow.spec import names
 from tiflow.spec.model import MASTER_GROUP, Blob, Python, TaskSpec
-from tiflow.spec.steps import END, JOB_CANCELED, RunInput, Step, Verdict
+from tiflow.spec.steps import END, JOB_CANCELED, RecordedStep, RunInput, Verdict
 from tiflow.testing.eager_calls import MemoryStore, as_attempt, attempt_variables
 from tiflow.testing.eager_stack import Stack
 
@@ -31,7 +31,7 @@ from tiflow.testing.eager_stack import Stack
 class _Recording(Struct):
     id: str
     input: RunInput
-    steps: list[Step]
+    steps: list[RecordedStep]
     blobs: dict[str, bytes]  #: by their SHA-256
 
 

@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from tiflow.python import texts
 from tiflow.spec.model import Blob, KeptResult, Millis, Result
-from tiflow.spec.steps import CALL, END, JOB, SIGNAL, Fold, Outcome, Step, StepPage
+from tiflow.spec.steps import CALL, END, JOB, SIGNAL, Fold, RecordedStep, StepOutcome, StepPage
 
 NEEDS_SHOWN_MAX = 1_000
 
@@ -66,7 +66,7 @@ def job_steps(page: StepPage) -> JobSteps:
     return JobSteps(steps, page.total, page.next, page.signals, page.counts)
 
 
-def state_of(step: Step, pending: Mapping[int, tuple[str, int]]) -> str:
+def state_of(step: RecordedStep, pending: Mapping[int, tuple[str, int]]) -> str:
     """Return `StepInfo.state`. `pending` has the same form as `StepPage.states`."""
     if step.outcome is None:
         return pending[step.spec.number][0]
@@ -79,8 +79,8 @@ def state_of(step: Step, pending: Mapping[int, tuple[str, int]]) -> str:
     return "failed"
 
 
-def _step_info(step: Step, page: StepPage) -> StepInfo:
-    spec, outcome = step.spec, step.outcome or Outcome()
+def _step_info(step: RecordedStep, page: StepPage) -> StepInfo:
+    spec, outcome = step.spec, step.outcome or StepOutcome()
     state, attempt = page.states.get(spec.number) or (state_of(step, {}), step.attempt)
     task: int | None = step.index
     if spec.kind != CALL or state == "skipped":  # the step has no task
@@ -116,7 +116,7 @@ def _step_info(step: Step, page: StepPage) -> StepInfo:
     )
 
 
-def _needs(step: Step) -> tuple[int, ...]:
+def _needs(step: RecordedStep) -> tuple[int, ...]:
     needs = step.spec.needs
     if step.spec.kind == END:  # END uses the field for another purpose
         return ()
@@ -125,7 +125,7 @@ def _needs(step: Step) -> tuple[int, ...]:
     return needs
 
 
-def step_result(step: Step, *, show_values: bool) -> str:
+def step_result(step: RecordedStep, *, show_values: bool) -> str:
     """Return `StepInfo.result`. `show_values` is the option of the workflow."""
     if step.spec.kind not in (SIGNAL, END):
         show_values = step.spec.arguments is not None
@@ -134,7 +134,7 @@ def step_result(step: Step, *, show_values: bool) -> str:
     return texts.result_text(as_result(step.outcome))
 
 
-def as_result(outcome: Outcome) -> Result:
+def as_result(outcome: StepOutcome) -> Result:
     """Convert the data of an outcome to the form of a task result."""
     data = outcome.data
     if isinstance(data, Blob):

@@ -29,7 +29,7 @@ from tiflow.spec.steps import (
     JOB,
     JOB_CANCELED,
     TIMEOUT,
-    Step,
+    RecordedStep,
     StepRequest,
 )
 
@@ -37,7 +37,7 @@ from tiflow.spec.steps import (
 _EXPECTED = ("programs.Failure", "Failure: ", "TaskFailed", "TimeoutError", "CancelledError")
 
 
-def steps_of(state: State, uid: int) -> dict[int, Step]:
+def steps_of(state: State, uid: int) -> dict[int, RecordedStep]:
     return {row.number: step_of(state, row) for row in rows_of(state, uid)}
 
 
@@ -46,7 +46,7 @@ def is_paused_by_restore(job: Call) -> bool:
 
 
 class KnownJob(Struct):
-    ended: dict[int, Step] = {}  #: the recorded steps
+    ended: dict[int, RecordedStep] = {}  #: the recorded steps
     history: list[str] = []  #: what its function has seen since the last retry
     signals: dict[str, list[int]] = {}  #: the accepted values, by name
     effects: dict[tuple[int, int], tuple[int, ...]] = {}  #: by step and fence: its value
@@ -57,7 +57,7 @@ class KnownJob(Struct):
     names: dict[int, str] = {}  #: by step: the name of its effect
     strays: bool = False  #: whether its replays differ from now on
     was_canceled: bool = False  #: by a user
-    known_at_end: int = 0  #: the last `Step.order` that the function can have seen before it has ended
+    known_at_end: int = 0  #: the last `RecordedStep.order` that the function can have seen before it has ended
     identity: str = ""  #: of a submitted job: the cluster and the request, as the clients know them
     round: int = 0
     received: list[str] = []  #: the names of the signals that earlier rounds have received
@@ -238,7 +238,7 @@ class Model:
             for step in new.values():
                 self._check_new(state, job, step)
 
-    def _begin_round(self, state: State, uid: int, steps: dict[int, Step]) -> None:
+    def _begin_round(self, state: State, uid: int, steps: dict[int, RecordedStep]) -> None:
         known = self.jobs[uid]
         self.require(len(steps) == 1, "a new round has old steps", steps)
         self.require(uid not in state.index.owned_calls, "a new round has old tasks", uid)
@@ -247,7 +247,7 @@ class Model:
         known.round, known.received, known.strays = known.round + 1, known.received_at_end, False
         self.counts["rounds"] += 1
 
-    def _check_cancel(self, state: State, job: Call, steps: dict[int, Step]) -> None:
+    def _check_cancel(self, state: State, job: Call, steps: dict[int, RecordedStep]) -> None:
         if not job.cleanup_from:
             return
         job_id, cancel_order = job.request.id, state.workflows[job.uid].cancel_order
@@ -267,7 +267,7 @@ class Model:
                 is_canceled = child.outcome or child.stop or child.cleanup_from
                 self.require(is_canceled, "a child is not canceled", child.request.id)
 
-    def _check_new(self, state: State, job: Call, step: Step) -> None:
+    def _check_new(self, state: State, job: Call, step: RecordedStep) -> None:
         known, spec, outcome = self.jobs[job.uid], step.spec, step.outcome
         self.counts[f"{spec.kind} {'failed' if outcome.error else 'ended'}"] += 1
         if spec.kind == JOB and outcome.error == f"job {step.child_id} was canceled":
@@ -289,7 +289,7 @@ class Model:
             inputs = [known.ended.get(number) for number in spec.needs]
             self.require(None not in inputs, "a step has run before one that it needs", step)
 
-    def _repeat_from(self, known: KnownJob, steps: dict[int, Step], from_step: int, child_step: int) -> None:
+    def _repeat_from(self, known: KnownJob, steps: dict[int, RecordedStep], from_step: int, child_step: int) -> None:
         """A retry repeats these steps. Effects that had succeeded need new keys, and received signals are used up."""
         if child_step:
             self.require(child_step not in steps, "a parent does not wait for its child again", child_step)
@@ -309,7 +309,7 @@ class Model:
             if step.arrival and number not in unclaimed:
                 known.signals[step.spec.name].remove(calls.decode(step.outcome.data))
 
-    def _check_retry(self, known: KnownJob, steps: dict[int, Step]) -> None:
+    def _check_retry(self, known: KnownJob, steps: dict[int, RecordedStep]) -> None:
         """A job was continued. Only failures are repeated: none on which a step depends, and all that came late."""
         if known.rewind is not None:
             self._repeat_from(known, steps, known.rewind.from_step, known.rewind.child_step)

@@ -18,7 +18,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions import archive, jobs
 from tiflow.sched.state.calls import Call, Phase
 from tiflow.spec.steps import CALL as CALL_KIND
-from tiflow.spec.steps import SLEEP, FinishedStep, Outcome, StepReply, StepRequest, StepSpec
+from tiflow.spec.steps import SLEEP, FinishedStep, StepOutcome, StepReply, StepRequest, StepSpec
 
 CALL = ["call", {}, [], 0]
 WAIT = ["signal", "a", None]
@@ -174,7 +174,7 @@ def ask_after_a_restore(world: World, request: StepRequest) -> Call:
 
 @pytest.mark.parametrize(("known", "recorded"), [(0, [1]), (4, [])])
 def test_a_function_that_outlasts_a_restore_exits_and_records_nothing_after_lost_steps(world, known, recorded):
-    finished = FinishedStep(StepSpec(known + 1, CALL_KIND), Outcome(error="failed"))
+    finished = FinishedStep(StepSpec(known + 1, CALL_KIND), StepOutcome(error="failed"))
 
     job = ask_after_a_restore(world, StepRequest(known, (finished,)))
 

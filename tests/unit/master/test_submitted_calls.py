@@ -16,7 +16,7 @@ from tiflow.client.calls.future import CallFuture
 from tiflow.client.calls.inputs import PendingCall
 from tiflow.client.calls.job import CallsJob, Lane
 from tiflow.client.calls.templates import Template
-from tiflow.client.outcomes import Outcome
+from tiflow.client.outcomes import TaskOutcome
 from tiflow.errors import CallCanceled, NotFound, ResourceExhausted, Unavailable
 from tiflow.master.leader.clients import actions, feed
 from tiflow.master.leader.clients.actions import NO_FINDINGS, Findings, Submitter
@@ -199,7 +199,7 @@ class Client:
 
     def value(self, future: CallFuture) -> Any:
         outcome = self.outcomes[future]
-        return outcome.data if isinstance(outcome, Outcome) else outcome
+        return outcome.data if isinstance(outcome, TaskOutcome) else outcome
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from typing import Any, cast
 from msgspec import msgpack
 
 from tiflow.client.display import notebook
-from tiflow.client.outcomes import Outcome
+from tiflow.client.outcomes import TaskOutcome
 from tiflow.client.shipping.refs import InputFuture, Ref
 from tiflow.client.threads import WAIT_S_MAX
 from tiflow.errors import CallCanceled, TaskFailed, escape
@@ -75,14 +75,14 @@ class CallFuture(InputFuture):
     is_claimed = False  #: whether a thread has taken over ending the future
     is_started = False
     is_wanted = True  #: whether a large result is fetched at once, and not only after `prefetch`
-    kept: Outcome | None = None  #: the location of a large result that has not been requested yet
+    kept: TaskOutcome | None = None  #: the location of a large result that has not been requested yet
     _unread: BaseException | None = None
 
     def __init__(self, queue: Any, lane: Any, function_name: str) -> None:
         super().__init__()
         self.queue, self.lane, self.function_name = queue, lane, function_name
 
-    def resolve(self, outcome: Outcome | Ref[Any] | BaseException | None) -> None:
+    def resolve(self, outcome: TaskOutcome | Ref[Any] | BaseException | None) -> None:
         """End the future with an outcome, a result that stays in the cluster, an error, or None to cancel."""
         if outcome is None:
             try:
@@ -95,13 +95,13 @@ class CallFuture(InputFuture):
         try:
             if isinstance(outcome, Ref):
                 self.outcome = outcome
-            elif isinstance(outcome, Outcome) and outcome.error:
+            elif isinstance(outcome, TaskOutcome) and outcome.error:
                 error = outcome.load_exception()
                 if error is None:
                     error = TaskFailed(
                         outcome.error, self.job.id, outcome.index, self.function_name, outcome.exit_code
                     )
-            elif isinstance(outcome, Outcome):
+            elif isinstance(outcome, TaskOutcome):
                 value = self._decode(cast("bytes", outcome.data))
         except BaseException as problem:  # noqa: BLE001  unpickling may raise anything
             error = problem

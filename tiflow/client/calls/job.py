@@ -16,7 +16,7 @@ from tiflow.client.calls.future import CallFuture
 from tiflow.client.calls.inputs import PendingCall
 from tiflow.client.calls.parts import Part, Parts
 from tiflow.client.fetch import Kept
-from tiflow.client.outcomes import Outcome, outcomes_in
+from tiflow.client.outcomes import TaskOutcome, outcomes_in
 from tiflow.errors import CallCanceled, FailedPrecondition
 from tiflow.rpc import api
 from tiflow.spec.model import JobSpec
@@ -24,7 +24,7 @@ from tiflow.spec.model import JobSpec
 MESSAGE_BYTES = 1 << 20  #: size at which a message takes no further calls
 POSITIONS_MAX = 1 << 31  #: executors number tasks with 32 bits, so a lane then continues in a new job
 
-Arrival: TypeAlias = tuple[CallFuture, Outcome | None]  #: None if the call was canceled
+Arrival: TypeAlias = tuple[CallFuture, TaskOutcome | None]  #: None if the call was canceled
 
 
 @dataclass(eq=False)

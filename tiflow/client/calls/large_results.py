@@ -13,7 +13,7 @@ from tiflow.client.calls.future import CallFuture
 from tiflow.client.calls.job import CallsJob
 from tiflow.client.connection import Connection
 from tiflow.client.fetch import Fetcher, Kept
-from tiflow.client.outcomes import FETCH_THREADS, Outcome, OutcomeReader
+from tiflow.client.outcomes import FETCH_THREADS, OutcomeReader, TaskOutcome
 from tiflow.client.shipping.refs import Ref, of_outcome
 from tiflow.client.threads import Threads
 from tiflow.spec.data.blobs import ResultFile
@@ -48,7 +48,7 @@ class LargeResults:
         self._fetching_bytes = 0
         self._freed = threading.Condition(lock)
 
-    def fetch(self, outcome: Outcome, future: CallFuture) -> None:
+    def fetch(self, outcome: TaskOutcome, future: CallFuture) -> None:
         """Fetch a large result, or note where it is until it is wanted. The caller holds the lock."""
         job, client = future.job, self._client
         future.is_started = True
@@ -80,7 +80,7 @@ class LargeResults:
                 job.run_again(job.sent[kept.task], kept.row.attempt)
         return True  # otherwise the future gets the error of its job
 
-    def _fetch(self, reader: OutcomeReader, outcome: Outcome, future: CallFuture) -> None:
+    def _fetch(self, reader: OutcomeReader, outcome: TaskOutcome, future: CallFuture) -> None:
         kept, job = outcome.data, future.job
         assert isinstance(kept, Kept)
         with self._room_for(kept.file.size_bytes):
@@ -112,7 +112,7 @@ class LargeResults:
                 self._receivers.remove(threading.get_ident())
                 self._freed.notify_all()
 
-    def _of_input(self, outcome: Outcome, job: CallsJob) -> Outcome | None:
+    def _of_input(self, outcome: TaskOutcome, job: CallsJob) -> TaskOutcome | None:
         """Fetch the large exception of a job among the arguments. Unlike a call's own outcome, it is a blob."""
         kept = outcome.data
         if not (isinstance(kept, Kept) and kept.file.is_blob):

@@ -196,7 +196,7 @@ class CommandProcess:
 
 
 @dataclass
-class Outcome:
+class CommandOutcome:
     """How the task of a program has ended. See `Agent.command_ended`."""
 
     error: str  #: empty if the task has succeeded
@@ -339,7 +339,7 @@ class CommandDriver(Driver[CommandProcess]):
         _explain(command, outcome)
         self._report(command, outcome, ended)
 
-    async def _store_outputs(self, command: CommandProcess, outcome: Outcome) -> None:
+    async def _store_outputs(self, command: CommandProcess, outcome: CommandOutcome) -> None:
         """Store the output files and the result. If that is not possible, the task fails."""
         run = command.run
         try:
@@ -357,14 +357,14 @@ class CommandDriver(Driver[CommandProcess]):
             outcome.error = outcome.error or error
             outcome.final = outcome.final or isinstance(problem, ResultTooLarge)
 
-    def _outcome(self, end: ChildEnded, kill_reason: str) -> Outcome:
+    def _outcome(self, end: ChildEnded, kill_reason: str) -> CommandOutcome:
         """Return the outcome of a program as far as the guardian knows it."""
         if isinstance(end, StartFailed):
-            return Outcome(end.error[:ERROR_CHARS_MAX], NOT_STARTED, Used(cpu_us=0, memory_bytes=0), end.final)
+            return CommandOutcome(end.error[:ERROR_CHARS_MAX], NOT_STARTED, Used(cpu_us=0, memory_bytes=0), end.final)
         error = kill_reason
         if end.exit_code and not error:
             error = self._describe_exit(end)
-        return Outcome(error, end.exit_code, Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes))
+        return CommandOutcome(error, end.exit_code, Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes))
 
     async def _store_result(
         self, process: CommandProcess, store: Callable[[], Awaitable[Result | None]]
@@ -393,7 +393,7 @@ class CommandDriver(Driver[CommandProcess]):
         del self.busy[process.run.slot]
         process.close()
 
-    def _report(self, process: CommandProcess, outcome: Outcome, ended: float) -> None:
+    def _report(self, process: CommandProcess, outcome: CommandOutcome, ended: float) -> None:
         """Pass an outcome to the agent. `ended` is the time at which the program exited."""
         actions = self._agent.command_ended(
             process.run.slot,
@@ -410,7 +410,7 @@ class CommandDriver(Driver[CommandProcess]):
         self._perform(actions)
 
 
-def _explain(command: CommandProcess, outcome: Outcome) -> None:
+def _explain(command: CommandProcess, outcome: CommandOutcome) -> None:
     """Add the last line of stderr to the outcome of a failed command, and how its sandbox may have caused it."""
     directory = command.run.assignment.spec.directory
     last_line = command.last_line.text() if outcome.exit_code not in (0, EXECUTOR_FAULT) else ""

@@ -12,7 +12,7 @@ from tiflow.python import texts
 from tiflow.security.principal import SUBMITTER, Principal
 from tiflow.spec.follow_ups import changed
 from tiflow.spec.model import Command, JobSpec, Python, TaskSpec, Work
-from tiflow.spec.steps import SIGNAL, Step
+from tiflow.spec.steps import SIGNAL, RecordedStep
 from tiflow.views.records import JobInfo, JobUpdate, LimitInfo, TaskInfo
 from tiflow.views.steps import as_result
 
@@ -63,14 +63,14 @@ def shown_update(update: JobUpdate, principal: Principal) -> JobUpdate:
     return replace(update, rows=tuple(rows))
 
 
-def shown_steps(steps: tuple[Step, ...], principal: Principal) -> tuple[Step, ...]:
+def shown_steps(steps: tuple[RecordedStep, ...], principal: Principal) -> tuple[RecordedStep, ...]:
     """Hide signal values and arguments from viewers. The digest is hidden too, as it could confirm a guess."""
     if principal.has_role(SUBMITTER):
         return steps
     return tuple(map(_without_input, steps))
 
 
-def _without_input(step: Step) -> Step:
+def _without_input(step: RecordedStep) -> RecordedStep:
     outcome = step.outcome
     if outcome and (outcome.error or step.spec.kind == SIGNAL):
         trace = texts.raw_traceback(as_result(outcome)) if outcome.error else ""

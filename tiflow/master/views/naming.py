@@ -13,7 +13,7 @@ from tiflow.rpc import api
 from tiflow.security.principal import Caller, Principal
 from tiflow.spec import names
 from tiflow.spec.model import DEFAULT_PROJECT
-from tiflow.spec.steps import Step, StepPage
+from tiflow.spec.steps import RecordedStep, StepPage
 from tiflow.views.apps import AppInfo, Deployment, FunctionDetails, FunctionError
 from tiflow.views.attempts import PlacedTask
 from tiflow.views.events import ClusterEvent, EventBatch
@@ -57,7 +57,7 @@ _FIELDS: dict[type, tuple[str, ...]] = {
     ReservedRoom: ("job_id",),
     RunInfo: ("id",),
     ScheduleInfo: ("name", "runs", "follow_up", "app"),
-    Step: ("child_id",),
+    RecordedStep: ("child_id",),
     StepPage: ("steps",),
 }
 

@@ -29,7 +29,7 @@ from tiflow.spec.steps import (
     SLEEP,
     START,
     Fold,
-    Step,
+    RecordedStep,
     StepFilter,
     StepPage,
 )
@@ -49,7 +49,7 @@ class Captured(Struct, frozen=True):
     rows: list[parts.Step]  #: by number
     calls: dict[int, Call]  #: by uid, the calls and the children of the steps that have not ended
     signals: Counter[str]  #: those that the function has not received, by name
-    arrivals: dict[str, int] = {}  #: by token, `Step.arrival` of the signals that steps have received
+    arrivals: dict[str, int] = {}  #: by token, `RecordedStep.arrival` of the signals that steps have received
 
 
 def capture(state: State, job: Call) -> Captured:
@@ -59,7 +59,7 @@ def capture(state: State, job: Call) -> Captured:
     return Captured(job, rows_of(state, job.uid), calls, unreceived_signals(state, job), arrivals)
 
 
-def all_steps(captured: Captured) -> tuple[list[Step], dict[int, tuple[str, int]]]:
+def all_steps(captured: Captured) -> tuple[list[RecordedStep], dict[int, tuple[str, int]]]:
     """Return the steps of a workflow with their attempts and times, and `StepPage.states`."""
     job, steps, pending = captured.job, [], {}
     for row in captured.rows:
@@ -77,7 +77,7 @@ def all_steps(captured: Captured) -> tuple[list[Step], dict[int, tuple[str, int]
     return steps, pending
 
 
-def _with_attempts(step: Step, row: parts.Step, call: Call | None) -> Step:
+def _with_attempts(step: RecordedStep, row: parts.Step, call: Call | None) -> RecordedStep:
     """Add what the attempts of a call say about its step. `call` is None once the step has ended."""
     if row.job_id:
         return replace(step, attempt=1)
@@ -138,7 +138,7 @@ def step_page(
     )
 
 
-def _unused_timeouts(job: Call, steps: Sequence[Step]) -> set[int]:
+def _unused_timeouts(job: Call, steps: Sequence[RecordedStep]) -> set[int]:
     """Return the numbers of the timeouts whose waits ended in time. Their timers keep running and end normally.
 
     A wait ended in time if the function began its next step, or ended, before the timeout. A loop over `as_completed`
@@ -154,28 +154,28 @@ def _unused_timeouts(job: Call, steps: Sequence[Step]) -> set[int]:
     return unused
 
 
-def _is_work(step: Step, unused_timeouts: set[int]) -> bool:
+def _is_work(step: RecordedStep, unused_timeouts: set[int]) -> bool:
     return step.spec.kind != END and step.spec.number not in unused_timeouts
 
 
-def as_at_end(job: Call, step: Step) -> Step:
+def as_at_end(job: Call, step: RecordedStep) -> RecordedStep:
     """Show a sleep as unfinished if it ended after its job, because the function never saw it end."""
     if step.spec.kind == SLEEP and 0 < job.ended_at_ms < step.ended_at_ms:
         return replace(step, outcome=None, ended_at_ms=0)
     return step
 
 
-def _series(step: Step) -> tuple[str, str, str]:
+def _series(step: RecordedStep) -> tuple[str, str, str]:
     return step.spec.kind, step.spec.name, step.spec.line
 
 
-def _searched(step: Step, sees_input: bool) -> str:
+def _searched(step: RecordedStep, sees_input: bool) -> str:
     error = step.outcome.error if step.outcome else ""
     arguments = step.spec.arguments if sees_input else ""
     return f"{step.spec.name} {arguments or ''} {step.child_id} {error}".casefold()
 
 
-def _entries(steps: Sequence[Step], longest: int) -> dict[int, list[Step]]:
+def _entries(steps: Sequence[RecordedStep], longest: int) -> dict[int, list[RecordedStep]]:
     """Return the steps that each list entry represents, keyed by the number of the entry's first step."""
     lengths = Counter(map(_series, steps))
     firsts: dict[tuple[str, str, str], int] = {}
@@ -188,7 +188,7 @@ def _entries(steps: Sequence[Step], longest: int) -> dict[int, list[Step]]:
     return entries
 
 
-def _with_origin(step: Step, steps: Mapping[int, Step], state: str) -> Step:
+def _with_origin(step: RecordedStep, steps: Mapping[int, RecordedStep], state: str) -> RecordedStep:
     """`rows=<step 12>` does not say which partition a step works on, so add the arguments of that earlier step. This
     applies to steps that take one future, if they have failed or have no other arguments."""
     text = step.spec.arguments
@@ -206,7 +206,7 @@ def _with_origin(step: Step, steps: Mapping[int, Step], state: str) -> Step:
     return replace(step, spec=replace(step.spec, arguments=text))
 
 
-def _fold(members: Sequence[Step], states: Mapping[int, str]) -> Fold:
+def _fold(members: Sequence[RecordedStep], states: Mapping[int, str]) -> Fold:
     counts = Counter(states[step.spec.number] for step in members)
     ended_at_ms = None
     if not (counts["waiting"] or counts["running"]):
@@ -214,7 +214,9 @@ def _fold(members: Sequence[Step], states: Mapping[int, str]) -> Fold:
     return Fold(dict(counts), ended_at_ms)
 
 
-def _links(shown: Mapping[int, list[Step]], entries: Mapping[int, list[Step]]) -> dict[int, tuple[int, ...]]:
+def _links(
+    shown: Mapping[int, list[RecordedStep]], entries: Mapping[int, list[RecordedStep]]
+) -> dict[int, tuple[int, ...]]:
     """Return for each shown entry the other entries whose futures it takes."""
     entry_of = {step.spec.number: number for number, members in entries.items() for step in members}
     links = {}

@@ -24,7 +24,7 @@ from tiflow.sched.state.state import State
 from tiflow.spec import names
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import CheckedRun, JobSpec, Python, TaskSpec
-from tiflow.spec.steps import CONTINUE, END, JOB, JOB_CANCELED, Step, Verdict
+from tiflow.spec.steps import CONTINUE, END, JOB, JOB_CANCELED, RecordedStep, Verdict
 from tiflow.views.records import Repair
 from tiflow.views.schedule_grid import ROWS_MAX, row_of
 
@@ -48,7 +48,7 @@ def preview_of(state: State, job: Call, rewind: Rewind) -> Preview:
     return selection.preview(state.workflows[job.uid], steps.rows_of(state, job.uid), rewind)
 
 
-def compared_steps(state: State, job: Call, from_step: int, after: int) -> Iterator[Step]:
+def compared_steps(state: State, job: Call, from_step: int, after: int) -> Iterator[RecordedStep]:
     """Yield the steps that new code must take, by `order`, beginning after the order `after`."""
     if job.outcome is None:
         rows, continued = steps.rows_of(state, job.uid), set()

@@ -51,9 +51,9 @@ from tiflow.spec.steps import (
     SLEEP,
     START,
     Crash,
-    Outcome,
+    RecordedStep,
     RemoteStep,
-    Step,
+    StepOutcome,
     StepReply,
     StepRequest,
     StepSpec,
@@ -138,7 +138,7 @@ def admit(state: State, call: Call, request: StepRequest) -> Steps:
     return Steps(holder, request, tuple(admitted_calls), child)
 
 
-def _fits_into_job(outcome: Outcome) -> bool:
+def _fits_into_job(outcome: StepOutcome) -> bool:
     return isinstance(outcome.data, bytes) and len(outcome.data) <= DURABLE_INLINE_BYTES_MAX
 
 
@@ -256,7 +256,7 @@ def take_steps(state: State, admitted: Steps) -> None:
         suspend_if_waiting(state, admitted)
 
 
-def _report(state: State, holder: Holder, reported: Outcome) -> None:
+def _report(state: State, holder: Holder, reported: StepOutcome) -> None:
     call = leased_call(state, holder.uid, holder.fence)
     if call is None or call.lease is None:
         return
@@ -408,13 +408,13 @@ def _is_out_of_memory(state: State, call: Call) -> bool:
     return False
 
 
-def page_of(all_steps: Iterable[Step]) -> StepReply:
+def page_of(all_steps: Iterable[RecordedStep]) -> StepReply:
     """Return a reply with as many of these steps as fit."""
     pages = in_parts(all_steps, size_of, PAGE_BYTES, PAGE_STEPS)
     first = next(pages, [])
     return StepReply(tuple(first), more=next(pages, None) is not None)
 
 
-def size_of(step: Step) -> int:
+def size_of(step: RecordedStep) -> int:
     """Return about how many bytes a step takes in a message."""
     return len(msgpack.encode(step))

@@ -12,13 +12,13 @@ from tiflow.sched.state import calls, parts
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code
 from tiflow.sched.state.state import State
 from tiflow.spec.model import Attachment, Blob, KeptResult, Python, TaskSpec
-from tiflow.spec.steps import AWAIT, END, FUTURE_CANCELED, JOB_CANCELED, Outcome, Step, workflow_warnings
+from tiflow.spec.steps import AWAIT, END, FUTURE_CANCELED, JOB_CANCELED, RecordedStep, StepOutcome, workflow_warnings
 
 WARNED_SIGNALS_MAX = 8  #: names of signals in the warning of a job
 
 #: Like `outcomes.decode_result`, but a step keeps larger values in the log than a call does.
 _decode_value = msgpack.Decoder(bytes | KeptResult).decode
-_NO_VALUE = Outcome(error="its result was not stored in the cluster, so a replay could not read it")
+_NO_VALUE = StepOutcome(error="its result was not stored in the cluster, so a replay could not read it")
 
 
 def is_step(state: State, call: Call) -> bool:
@@ -58,7 +58,7 @@ def rows_of(state: State, uid: int) -> list[parts.Step]:
 # ---- from rows to records
 
 
-def step_of(state: State, row: parts.Step) -> Step:
+def step_of(state: State, row: parts.Step) -> RecordedStep:
     """Return a step as a replay receives it."""
     step = record_of(row)
     signal = state.signals.get((row.uid, row.signal))
@@ -67,30 +67,32 @@ def step_of(state: State, row: parts.Step) -> Step:
     return step
 
 
-def record_of(row: parts.Step) -> Step:
+def record_of(row: parts.Step) -> RecordedStep:
     """Return what the row itself says about a step. `views.step_pages` adds its attempts."""
-    step = Step(row.spec, row.order, row.began_at_ms, 0, outcome_of(row), row.ended_at_ms, child_id=row.job_id)
+    step = RecordedStep(
+        row.spec, row.order, row.began_at_ms, 0, outcome_of(row), row.ended_at_ms, child_id=row.job_id
+    )
     if row.call and not row.job_id:
         return replace(step, index=row.number)
     return step
 
 
-def outcome_of(row: parts.Step) -> Outcome | None:
+def outcome_of(row: parts.Step) -> StepOutcome | None:
     """Return the outcome of a step. It depends only on the row, because every replay must see the same error."""
     outcome = row.outcome
     if outcome is None:
         return None
     code = outcome.code
     if code is Code.SUCCEEDED and not outcome.values:
-        return Outcome()
+        return StepOutcome()
     if row.cause:
-        return Outcome(error=f"step {row.cause} has failed", cause=row.cause)
+        return StepOutcome(error=f"step {row.cause} has failed", cause=row.cause)
     if code in CANCELLATIONS and row.spec.kind == AWAIT:
-        return Outcome.of_error(f"job {row.job_id} was canceled")
+        return StepOutcome.of_error(f"job {row.job_id} was canceled")
     if code is Code.OWNER_CANCELED:
         return JOB_CANCELED
     if code in CANCELLATIONS and row.job_id and not row.canceled_by:
-        return Outcome.of_error(f"job {row.job_id} was canceled")
+        return StepOutcome.of_error(f"job {row.job_id} was canceled")
     if code in CANCELLATIONS:
         return FUTURE_CANCELED
 
@@ -98,15 +100,15 @@ def outcome_of(row: parts.Step) -> Outcome | None:
     if code is not Code.SUCCEEDED:
         error = outcomes.code_text(outcome)
     if outcome.values:
-        return _with_value(Outcome.of_error(error), outcome.values[0])
+        return _with_value(StepOutcome.of_error(error), outcome.values[0])
     if row.spec.kind == AWAIT and code is Code.CANNOT_RUN:
         error = f"job {row.job_id} has no result: {error}"
     elif row.job_id:
         error = f"job {row.job_id} has failed: {error}"
-    return replace(Outcome.of_error(error), exit_code=outcome.exit_code)
+    return replace(StepOutcome.of_error(error), exit_code=outcome.exit_code)
 
 
-def _with_value(outcome: Outcome, encoded: bytes) -> Outcome:
+def _with_value(outcome: StepOutcome, encoded: bytes) -> StepOutcome:
     value = _decode_value(encoded)
     if isinstance(value, bytes):
         return replace(outcome, data=value)
@@ -118,7 +120,7 @@ def _with_value(outcome: Outcome, encoded: bytes) -> Outcome:
 # ---- from records to rows
 
 
-def stored(outcome: Outcome) -> calls.Outcome:
+def stored(outcome: StepOutcome) -> calls.Outcome:
     """Return an outcome that a process has sent, as the scheduler stores it."""
     if outcome.cause:
         return calls.Outcome(Code.INPUT_FAILED)

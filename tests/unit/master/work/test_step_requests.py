@@ -28,9 +28,9 @@ from tiflow.spec.steps import (
     SLEEP,
     START,
     FinishedStep,
-    Outcome,
     RemoteStep,
     StepFilter,
+    StepOutcome,
     StepReply,
     StepRequest,
     StepSpec,
@@ -82,12 +82,12 @@ def test_a_step_gets_the_code_of_its_workflow_and_the_large_value_of_its_input()
     cluster, workflow = start()
     ask(cluster, workflow, calls=(remote(1), remote(2, 1)))
 
-    ask(cluster, call_of(cluster, workflow, 1), report=Outcome(LARGE))
+    ask(cluster, call_of(cluster, workflow, 1), report=StepOutcome(LARGE))
 
     second = call_of(cluster, workflow, 2)
     task = steps.task_spec_of_step(cluster.state, second, TASK)
     assert (task.work.code, [attachment.blob for attachment in task.attachments]) == (b"code", [LARGE])
-    assert [step.outcome for step in ask(cluster, second).steps] == [Outcome(LARGE)]
+    assert [step.outcome for step in ask(cluster, second).steps] == [StepOutcome(LARGE)]
     page = step_page(capture(cluster.state, cluster[workflow.uid]), StepFilter(), 1, 10)
     assert (page.states, page.counts) == ({2: ("running", 1)}, {"succeeded": 1, "running": 1})
 
@@ -134,7 +134,7 @@ def test_a_workflow_waits_for_a_job_that_has_moved_to_the_archive():
     source = step_requests.source_in_archive(archived, step_requests.start_of_awaited(cluster.state, admitted))
     cluster.run(step_requests.take_steps, replace(admitted, archived=source))
 
-    assert steps.outcome_of(cluster.state.steps[workflow.uid, 2]) == Outcome(b"value")
+    assert steps.outcome_of(cluster.state.steps[workflow.uid, 2]) == StepOutcome(b"value")
 
 
 def test_a_workflow_that_has_joined_a_map_gets_an_error_instead_of_none():
@@ -159,11 +159,11 @@ def test_a_refusal_names_its_step():
 @pytest.mark.parametrize(
     "fields",
     [
-        {"report": Outcome(b"a forged result")},
+        {"report": StepOutcome(b"a forged result")},
         {"begin": StepSpec(1, CALL)},
         {"begin": StepSpec(1, SLEEP)},
         {"begin": WAIT},
-        {"finished": (FinishedStep(StepSpec(1, SLEEP, wait_ms=1), Outcome()),)},
+        {"finished": (FinishedStep(StepSpec(1, SLEEP, wait_ms=1), StepOutcome()),)},
         {"calls": (replace(remote(1), task_spec=1),)},
         {"calls": (replace(remote(1), item=items_encode([1, 2])[0]),)},
         {"calls": (remote(1, 7),)},
