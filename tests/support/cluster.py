@@ -425,6 +425,10 @@ class Cluster:
                 (answers[name],) = api.decode_reply(api.RaftStatus, future.result())
         return answers
 
+    def status_of(self, name: str) -> MasterInfo:
+        """Wait until a master answers, and return its status."""
+        return eventually(lambda: self.status()[name], retry=(KeyError,))
+
     def get(self, name: str, path: str = "/metrics") -> str:
         """Read a path from the HTTP port of a master without TLS, as an administrator. Raises OSError."""
         request = Request(f"http://{self.http_addresses[name]}{path}", headers=dict(self.metadata(name)))

@@ -33,25 +33,33 @@ def parcel(path: str, first: list[Any]) -> list[Any]:
 
 @tiflow.workflow
 def order(path: str) -> tuple[list[Any], list[Any]]:
-    """Return the values of all steps, and the signals. Each replay notes the values that it sees."""
-    values = []
+    """Return the values of all steps, and the signals. Each replay notes the durable values that it sees."""
+    values: list[Any] = []
+    noted = 0
 
-    def see(*new: list[Any]) -> None:
-        for value in new:
-            note(path, seen=value[:3])
-            values.append(value[:3])
+    def see(*new: list[Any], is_last_direct: bool = False) -> None:
+        """The value of a direct call may change until the next step has begun, so it is noted later."""
+        nonlocal noted
+        values.extend(value[:3] for value in new)
+        durable = len(values)
+        if is_last_direct:
+            durable -= 1
+        for value in values[noted:durable]:
+            note(path, seen=value)
+        noted = durable
 
     try:
-        see(first := effect(path))
+        first = effect(path)
+        see(first, is_last_direct=True)
         futures = effect.map([path] * 3, [first] * 3)
         futures += [effect.submit(path, futures, size=1_000), effect.submit(path, size=100_000)]
         child: Any = parcel.submit(path, first)
         for future in tiflow.as_completed(futures):
             see(future.result())
-        see(effect(path, values))  # the job fails if a replay sees another order
+        see(effect(path, values), is_last_direct=True)  # the job fails if a replay sees another order
         signals = [tiflow.signal("go").result() for _ in range(3)]
         tiflow.sleep(0.1)
-        see(*child.result(), effect(path, futures[-1]), effect(path, signals))
+        see(*child.result(), effect(path, futures[-1]), effect(path, signals), is_last_direct=True)
     finally:
-        see(effect(path, len(values)))
+        see(effect(path, len(values)), is_last_direct=True)
     return values, signals

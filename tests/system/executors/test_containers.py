@@ -211,13 +211,15 @@ def test_the_python_of_an_image_starts_within_the_limits_of_its_task(cluster: Cl
     podman.build("localhost/hangs:1", files={"/bin/python3": script})
 
     with cluster.client():
-        options = {"timeout": "2s", "ulimits": {"open_files": 77, "nice": 3}}
-        job = tiflow.task("os:getpid", image="localhost/hangs:1", **options).start()
+        hangs = tiflow.task("os:getpid", image="localhost/hangs:1", ulimits={"open_files": 77, "nice": 3})
+        job = hangs.start()
+        timed = hangs.options(timeout="500ms").start()  # it may be stopped before it has written anything
         niceness = tiflow.task("os:nice", image=PYTHON, ulimits={"nice": 3}).submit(0)
 
         with pytest.raises(tiflow.TaskFailed, match="timed out"):
-            job.result(60)
-        assert f"files 77, nice {os.nice(0) + 3}" in logs_of(cluster, job)
+            timed.result(60)
+        eventually(lambda: f"files 77, nice {os.nice(0) + 3}" in logs_of(cluster, job), within_s=60)
+        job.cancel()
         assert niceness.result(60) == os.nice(0) + 3  # it is not applied twice
 
 

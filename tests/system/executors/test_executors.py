@@ -85,9 +85,18 @@ def test_results_and_logs_are_deleted_with_their_job(cluster: Cluster):
 
 def test_recent_output_of_a_task_can_be_read_and_followed(cluster: Cluster, tmp_path: Path):
     client = cluster.client()
-    go = tmp_path / "go"
-    script = f"echo early; sleep 2; echo between; while ! test -e {go}; do sleep 0.1; done; echo late"
+    logged, go = tmp_path / "logged", tmp_path / "go"
+    script = f"""
+        echo early
+        until test -e {logged}; do sleep 0.05; done
+        sleep 1  # the shortest time between two time stamps of a log
+        echo between
+        until test -e {go}; do sleep 0.05; done
+        echo late
+    """
     job = start_command(client, ["sh", "-c", script])
+    eventually(lambda: "early" in cluster.cli("job", "logs", job.id).stdout)
+    logged.touch()
     eventually(lambda: "between" in cluster.cli("job", "logs", job.id).stdout)
     (task,) = job.tasks()
     log = next(cluster.data_dir(task.executor).glob(f"logs/{job.uid}/main/0.1.out"))
@@ -110,7 +119,7 @@ def test_a_report_of_the_death_of_another_incarnation_changes_nothing(cluster: C
     client = cluster.client()
     executor = client.admin.executors()[0]
     leader = cluster.wait_leader()
-    cluster_id = cluster.status()[leader].cluster_id
+    cluster_id = cluster.status_of(leader).cluster_id
 
     def report(**hello: Any) -> str:
         message = pb.Hello(uid=executor.uid, gone=True, **hello)

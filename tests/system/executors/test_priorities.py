@@ -51,7 +51,8 @@ def test_an_urgent_large_task_starts_before_the_small_tasks_that_wait(new_cluste
 def test_a_preempted_task_gets_its_grace_period_and_runs_again_even_if_the_leader_dies(
     new_cluster: NewCluster, tmp_path: Path
 ):
-    cluster = new_cluster(masters=3, executors=1, slots=2)
+    long_lease = {"keepalive-ttl": "600s"}  # a slow election must not end the grace period
+    cluster = new_cluster(masters=3, executors=1, slots=2, master_config=long_lease)
     script = f"""
         cd {tmp_path}
         trap 'touch stopping-$TIFLOW_INDEX; until [ -e saved ]; do sleep 0.05; done; exit 1' TERM

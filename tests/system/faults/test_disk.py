@@ -55,10 +55,10 @@ def test_a_leader_whose_disk_is_almost_full_transfers_its_leadership(
     cluster.wait_leader(other_than=old)
     submissions.wait_for_more()
 
-    assert cluster.status()[old].disk == "low"
+    assert cluster.status_of(old).disk == "low"
     assert "low: " in cluster.cli("raft", "status", check=True).stdout
     disks[old].remove()
-    eventually(lambda: cluster.status()[old].disk == "ok")
+    eventually(lambda: cluster.status_of(old).disk == "ok")
     assert_no_job_was_lost(cluster, submissions)
 
 
@@ -74,7 +74,7 @@ def test_masters_without_disk_space_refuse_commands_and_recover_by_themselves(
 
     for disk in disks.values():
         disk.leave(4 * MIB)
-    eventually(lambda: all(status.disk == "low" for status in cluster.status().values()))
+    eventually(lambda: all(cluster.status_of(name).disk == "low" for name in MASTERS))
     leader = cluster.wait_leader()
 
     def refusal() -> str:
@@ -107,7 +107,7 @@ def test_cancel_delete_and_drain_work_without_disk_space(disks: Disks, new_clust
     cluster.cli("deploy", "--id", "due", "job.toml", "--cron", "* * * * * *", check=True)
     for disk in disks.values():
         disk.leave(5 * MIB)
-    eventually(lambda: all(status.disk == "low" for status in cluster.status().values()))
+    eventually(lambda: all(cluster.status_of(name).disk == "low" for name in MASTERS))
     eventually(lambda: "scheduling_paused" in cluster.log(cluster.wait_leader()))
 
     canceled.cancel()
@@ -123,7 +123,7 @@ def test_cancel_delete_and_drain_work_without_disk_space(disks: Disks, new_clust
     eventually(lambda: cluster.get("m2", "/readyz"), retry=(OSError,))  # it has registered its new token
     for disk in disks.values():
         disk.leave(MIB)
-    eventually(lambda: all(status.disk_free_bytes < 2 * MIB for status in cluster.status().values()))
+    eventually(lambda: all(cluster.status_of(name).disk_free_bytes < 2 * MIB for name in MASTERS))
     with pytest.raises(TiflowError):  # the rest of the reserve is for elections
         cluster.client(timeout=1.5).job(moved.id).cancel()
     for disk in disks.values():
@@ -140,9 +140,9 @@ def test_a_write_that_fails_on_a_full_disk_loses_nothing(new_cluster: NewCluster
     with strace.inject(cluster.pid(old), "pwrite64", "error=ENOSPC", journals(cluster, old)):
         cluster.wait_leader(other_than=old)
         submissions.wait_for_more()
-        eventually(lambda: cluster.status()[old].disk == "full", retry=(KeyError, AssertionError))
+        eventually(lambda: cluster.status_of(old).disk == "full")
 
-    eventually(lambda: cluster.status()[old].disk == "ok")
+    eventually(lambda: cluster.status_of(old).disk == "ok")
     catch_up(cluster, old)
     eventually(lambda: "raft_disk_full" in cluster.log(old))
     assert_no_job_was_lost(cluster, submissions)

@@ -62,7 +62,8 @@ def test_recorded_steps_never_change_and_each_attempt_has_one_effect(
     with tiflow.connect(cluster.master_addrs), ThreadPoolExecutor(CLIENTS) as threads:
         clients = [threads.submit(run_orders) for _ in range(CLIENTS)]
         try:
-            while time.monotonic() < until_s or not faults["executor"]:
+            while time.monotonic() < until_s or not faults["worker"]:
+                assert time.monotonic() < until_s + LONG_S, "no worker process was killed"
                 for kind in ("leader", "executor"):
                     faults["worker"] += kill_workers(cluster, log, random.uniform(0.5, 2), used)
                     name = cluster.wait_leader() if kind == "leader" else random.choice(cluster.executors)
@@ -81,13 +82,13 @@ def test_recorded_steps_never_change_and_each_attempt_has_one_effect(
         else:
             assert line["key"] not in seen, f"a recorded step has run again: {line}"
             effects[line["key"]].append((line["attempt"], line["nonce"]))
+    for values, signals in results:
+        assert signals == [0, 1, 2]
+        for key, attempt, nonce in values:
+            assert seen.setdefault(key, (attempt, nonce)) == (attempt, nonce), "the job has returned another value"
     for key, runs in effects.items():
         attempts = [attempt for attempt, _ in runs]
         assert attempts == sorted(set(attempts)), f"the attempts of {key} do not rise"
         assert seen[key] == runs[-1], f"the value of {key} is not that of its last attempt"
-    for values, signals in results:
-        assert signals == [0, 1, 2]
-        assert [seen[key] for key, *_ in values] == [(attempt, nonce) for _, attempt, nonce in values]
     assert len(effects) == STEPS * len(results)
-    assert faults["worker"]
     print(f"{len(results)} jobs, {len(effects)} steps, {sum(map(len, effects.values()))} effects; killed: {faults}")

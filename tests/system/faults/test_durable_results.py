@@ -103,7 +103,7 @@ def test_results_survive_a_power_cut_and_then_their_executor(
 
     assert has_largest()
     jobs[700_000].delete()
-    eventually(lambda: not has_largest(), within_s=LONG_S)
+    eventually(lambda: not has_largest(), within_s=LONG_S, retry=(FileNotFoundError,))
 
 
 def test_the_shared_store_survives_a_power_cut(power: PowerCut, new_cluster: NewCluster, tmp_path: Path):
@@ -127,7 +127,8 @@ def test_the_shared_store_survives_a_power_cut(power: PowerCut, new_cluster: New
 
 
 def test_a_result_waits_for_the_quota_of_its_project(new_cluster: NewCluster, tmp_path: Path):
-    cluster = new_cluster(masters=1, executors=1, slots=1)
+    long_lease = {"keepalive-ttl": "600s"}  # no task may run again, even if the master restarts slowly
+    cluster = new_cluster(masters=1, executors=1, slots=1, master_config=long_lease)
     client, runs = cluster.client(), tmp_path / "runs"
     assert cluster.cli("project", "set", "small", "--data-max", "1MiB").returncode == 0
     first = run_function(client, runs, 700_000, project="small")

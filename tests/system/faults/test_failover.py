@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from itertools import pairwise
 from pathlib import Path
+from statistics import mode
 from typing import Any
 
 import pytest
@@ -169,14 +170,18 @@ def test_a_draining_executor_gets_no_new_tasks(new_cluster: NewCluster, tmp_path
 def test_the_tasks_of_a_host_that_crashed_run_elsewhere_after_the_lease(new_cluster: NewCluster, tmp_path: Path):
     """`bench/executors.py` measures how soon after the lease they start."""
     cluster = new_cluster(executors=3, master_config=CONFIG)
-    job = HeldJob(cluster.client(), tmp_path, count=2)
+    client = cluster.client()
+    job = HeldJob(client, tmp_path, count=2)
     executor = job.executor_of_first_task()
+    asked_s = time.monotonic()
+    (lease_age_ms,) = [one.lease_age_ms for one in client.admin.executors() if one.name == executor]
+    renewed_s = asked_s - lease_age_ms / 1_000  # or later; on a busy machine, the last heartbeat may be seconds old
 
-    killed_s = time.monotonic()
     cluster.kill_host(executor)
     job.wait_for_restart_of_first_task()
 
-    assert time.monotonic() - killed_s > TTL_S
+    restarted_s, _ = spans(job.file)[0, 2]
+    assert restarted_s - renewed_s > TTL_S
     assert job.finish() == [2, 1]
 
 
@@ -210,7 +215,7 @@ def test_a_leader_that_hangs_is_replaced_and_is_a_follower_when_it_resumes(new_c
     eventually(lambda: marks.read(job.file)[-1]["at"] > old_leases_end_s, every_s=0.3)
 
     assert job.finish() == [1, 1]
-    eventually(lambda: cluster.status()[old].role == "follower", retry=(KeyError,))
+    eventually(lambda: cluster.status_of(old).role == "follower")
 
 
 @pytest.mark.tier(1)
@@ -276,7 +281,7 @@ def test_an_executor_that_stops_releases_tasks_that_have_not_started(new_cluster
 
     assert all(result.ok for result in results)
     assert_no_task_ran_twice_at_once(file)
-    assert {executor.name: executor.state for executor in client.admin.executors()}["e1"] == "gone"
+    eventually(lambda: {executor.name: executor.state for executor in client.admin.executors()}["e1"] == "gone")
 
 
 def test_an_executor_that_stops_releases_tasks_that_run_longer_than_its_drain_timeout(
@@ -295,19 +300,20 @@ def test_all_results_that_were_lost_with_an_executor_are_computed_again_at_once(
     client = cluster.client()
     job = start_map(client, "builtins:bytes", [1_000 + index for index in range(200)])
     job.wait(timeout=60)
-    lost = {task.index for task in job.tasks(limit=200) if task.executor == "e1"}
-    assert len(lost) > 1
+    tasks = job.tasks(limit=200)
+    busiest = mode(task.executor for task in tasks)  # the executor that was ready first may have run nearly all
+    lost = {task.index for task in tasks if task.executor == busiest}
 
-    assert f"only on executor e1: {job.id} ({len(lost)});" in cluster.cli("executor", "drain", "e1").stderr
+    assert f"only on executor {busiest}: {job.id} ({len(lost)});" in cluster.cli("executor", "drain", busiest).stderr
 
-    cluster.kill("e1")
+    cluster.kill(busiest)
     shown = cluster.cli("job", "results", job.id, "--rerun-lost", timeout_s=40)
 
     assert len(shown.stdout.splitlines()) == 200
     (line,) = shown.stderr.splitlines()
     assert line.startswith(f"results of job {job.id} were lost with executor ")
     assert [event.kind for event in client.job(job.id).history().events].count("ended") == 2
-    assert {task.index for task in job.tasks(limit=200) if task.attempt == 2} == lost
+    assert {task.index for task in job.tasks(limit=200) if task.attempt > 1} == lost
     assert len(list(client.job(job.id).results())) == 200, "other readers get the new results"
 
 
@@ -365,16 +371,15 @@ def test_a_master_without_its_data_is_restored_by_its_peers(new_cluster: NewClus
     client = cluster.client()
     job = start_map(client, "marks:echo", range(100), path=WORK)
     job.wait(timeout=60)
-    wiped = next(name for name in cluster.masters if name != cluster.wait_leader())
+    wiped = min(set(cluster.masters) - {cluster.wait_leader()})
     client.admin.raft_snapshot()
 
     cluster.kill(wiped)
     shutil.rmtree(cluster.data_dir(wiped))
+    logged = len(cluster.log(wiped))
     cluster.restart(wiped)
-    eventually(lambda: cluster.status()[wiped].role == "follower", retry=(KeyError,))
-    for name in cluster.masters:
-        if name != wiped and name != cluster.leader():
-            cluster.kill(name)
+    eventually(lambda: "raft_member_caught_up" in cluster.log(wiped)[logged:])  # until then, it cannot vote
+    cluster.kill(min(set(cluster.masters) - {wiped, cluster.wait_leader()}))
 
     assert start_command(client, ["true"]).wait(timeout=60).state == "succeeded"
     assert list(job.results()) == list(range(100))

@@ -5,6 +5,7 @@ import socket
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from tempfile import mkdtemp
 
 import pytest
 
@@ -94,7 +95,7 @@ def test_a_failed_gang_points_at_the_member_that_broke_it(new_cluster):
 def test_a_workflow_is_told_how_to_start_a_gang_and_that_starts_it_once(cluster: Cluster, tmp_path: Path):
     @tiflow.task(gang=True)
     def member(value):
-        (tmp_path / str(os.getpid())).touch()
+        mkdtemp(dir=tmp_path)
         return value * tiflow.current().world_size
 
     @tiflow.task(retries=1, backoff=0)
@@ -119,7 +120,7 @@ def test_a_workflow_is_told_how_to_start_a_gang_and_that_starts_it_once(cluster:
             with pytest.raises(tiflow.TiflowError, match="an ordinary task that starts the gang"):
                 flow.start(method).result(60)
         assert flow.start("").result(60) == [2, 4]
-    assert len(list(tmp_path.glob("[0-9]*"))) == 2
+    assert len(list(tmp_path.iterdir())) == 2
 
 
 def test_two_gangs_of_three_tasks_do_not_deadlock_on_four_slots(new_cluster, tmp_path: Path):

@@ -20,6 +20,7 @@ def most_at_once(spans: list[tuple[float, float]]) -> int:
 def test_no_limit_is_exceeded_when_the_leader_and_an_executor_are_killed(new_cluster, tmp_path: Path):
     cluster, record = new_cluster(masters=3, executors=3), tmp_path / "record"
     record.touch()
+    killed = tmp_path / "killed"
     limits = [tiflow.Limit("all", concurrency=2), tiflow.Limit("each", concurrency=1, key="customer")]
 
     @tiflow.task(limit=limits)
@@ -27,6 +28,8 @@ def test_no_limit_is_exceeded_when_the_leader_and_an_executor_are_killed(new_clu
         for _ in range(10):  # an attempt that is killed leaves its last sign of life
             with open(record, "a") as file:
                 file.write(f"{customer} {number}/{tiflow.current().attempt} {time.monotonic()}\n")
+            time.sleep(0.02)
+        while number == 39 and not killed.exists():  # so that the jobs cannot end before the faults
             time.sleep(0.02)
         return number
 
@@ -41,6 +44,7 @@ def test_no_limit_is_exceeded_when_the_leader_and_an_executor_are_killed(new_clu
         wait_for_lines(145)
         running = eventually(lambda: [task for job in jobs for task in job.tasks(state="running")], within_s=120)
         cluster.kill_host(running[0].executor)
+        killed.touch()
         assert tiflow.gather(jobs, 180) == [list(range(20)), list(range(20, 40))]
 
     times = defaultdict(list)

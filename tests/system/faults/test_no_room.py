@@ -13,10 +13,14 @@ import tiflow
 from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.volumes import small_disks
-from tests.system.faults.test_blob_faults import CONFIG, FULL_DISK, LONG_S, MIB
+from tests.system.faults import test_blob_faults
+from tests.system.faults.test_blob_faults import FULL_DISK, LONG_S, MIB
 from tiflow.client.workflows.submission import submit
 from tiflow.rpc import api
 from tiflow.spec.model import Blob
+
+#: If the lease of an executor ran out on a busy machine, its steps would run twice.
+CONFIG = test_blob_faults.CONFIG | {"keepalive-ttl": "600s"}
 
 NewCluster = Callable[..., Cluster]
 

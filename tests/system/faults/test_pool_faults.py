@@ -157,10 +157,10 @@ def test_results_that_were_lost_with_their_host_are_computed_again(new_cluster: 
     with delayed.client.executor() as pool:
         futures = [pool.submit(pooled.blob, size) for size in SIZES]
         eventually(lambda: delayed.client.job(pool.id).info().succeeded == len(SIZES))
-        assert kept_by(cluster, "e1")
+        holders = [name for name in cluster.executors if kept_by(cluster, name)]
 
         pool.shutdown(wait=False)
-        cluster.kill_host("e1")
+        cluster.kill_host(holders[0])
         delayed.may_fetch.set()
 
         assert [len(future.result(LONG_S)) for future in futures] == SIZES

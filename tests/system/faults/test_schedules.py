@@ -12,7 +12,7 @@ from tiflow.spec.model import Command, JobSpec, TaskSpec
 
 def test_a_schedule_starts_one_job_per_time_although_leaders_die(new_cluster: Callable[..., Cluster], tmp_path: Path):
     """The schedule starts a job every second, and each must run exactly once. The leader is killed three times."""
-    cluster = new_cluster()
+    cluster = new_cluster(master_config={"keepalive-ttl": "600s"})  # a slow election must not restart a task
     client, ran = cluster.client(), tmp_path / "ran"
     ran.touch()
     spec = JobSpec("", TaskSpec("g", Command(("sh", "-c", f"echo $TIFLOW_JOB_ID >> {ran}"))))

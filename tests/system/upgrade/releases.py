@@ -68,7 +68,7 @@ def roll_masters(cluster: Cluster, release: str) -> None:
             for name in cluster.masters:
                 restart(cluster, name, release)
                 lead(cluster, name)
-                wanted = cluster.status()[name].commit_index + 10
+                wanted = cluster.status_of(name).commit_index + 10
                 eventually(lambda wanted=wanted: _applied_by_all(cluster) >= wanted, within_s=30)
             client.admin.raft_snapshot()  # the next release to start has to read it
         finally:
