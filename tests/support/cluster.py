@@ -40,6 +40,7 @@ from tiflow.security import certificates
 from tiflow.security.local_key import LocalKey
 from tiflow.security.principal import Principal
 from tiflow.security.tls import Tls, open_channel
+from tiflow.views.health import can_vote
 from tiflow.views.overview import Overview
 from tiflow.views.records import ExecutorInfo, MasterInfo
 
@@ -275,13 +276,14 @@ class Cluster:
         self._kill_everything()
 
     def start(self) -> None:
-        """Start all processes. Wait until there is a leader and all executors are connected."""
+        """Start all processes. Wait for a leader, and until all masters can vote and all executors are connected."""
         self._check_place()
         Cluster.living.add(self)
         for process in self._processes.values():
             process.start()
         if self.masters:
             self.wait_leader()
+            self._wait_voters()
         if self.masters and self.executors:
             self.wait_executors(len(self.executors))
 
@@ -520,6 +522,17 @@ class Cluster:
                 "only tests in tests/system may start their own cluster; "
                 "move the test there, or use the fixture `cluster` in tests/api"
             )
+
+    def _wait_voters(self) -> None:
+        """Two masters can elect a leader before the third has joined. Until then, the cluster survives no failure."""
+
+        def all_can_vote() -> bool:
+            self._check_alive()
+            voters = [name for name, status in self.status().items() if can_vote(status)]
+            assert voters == self.masters, f"only {voters} can vote"
+            return True
+
+        eventually(all_can_vote)
 
     def _terminate(self, processes: Sequence[Process]) -> list[str]:
         """Stop processes with SIGTERM. Return the problems that occurred."""

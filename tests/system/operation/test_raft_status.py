@@ -3,10 +3,11 @@
 import json
 import time
 from collections.abc import Callable
+from functools import partial
 
 import tiflow
 from tests.support.calls import start_command
-from tests.support.cluster import SLOWDOWN, Cluster
+from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tiflow.views.records import MasterInfo
 
 
@@ -25,8 +26,8 @@ def shown(cluster: Cluster, name: str) -> tuple[int, dict[str, object]]:
 
 
 def test_every_master_shows_the_same_table(cluster: Cluster):
-    leader = cluster.wait_leader()
-    for name in cluster.masters:
+    def shows_the_table(name: str) -> bool:
+        leader = cluster.wait_leader()
         code, status = shown(cluster, name)
         assert (code, status["healthy"], status["trouble"]) == (0, True, "")
         assert [one["role"] for one in status["masters"]].count("leader") == 1
@@ -36,6 +37,10 @@ def test_every_master_shows_the_same_table(cluster: Cluster):
             cluster.addresses[leader]
         }
         assert {one.leader for one in masters.values()} == {cluster.addresses[leader]}
+        return True
+
+    for name in cluster.masters:  # a follower may not know the leader yet, and a slow master counts as unreachable
+        eventually(partial(shows_the_table, name))
 
 
 def test_the_leadership_is_transferred_without_an_outage(cluster: Cluster):
@@ -55,7 +60,7 @@ def test_the_leadership_is_transferred_without_an_outage(cluster: Cluster):
 def test_a_dead_master_is_shown_as_unreachable_during_an_election(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(executors=0)
     dead = cluster.wait_leader()
-    term = cluster.status()[dead].term
+    term = eventually(lambda: cluster.status().get(dead)).term
     survivors = [name for name in cluster.masters if name != dead]
     cluster.kill(dead)
 
@@ -75,7 +80,7 @@ def test_a_dead_master_is_shown_as_unreachable_during_an_election(new_cluster: C
     assert min(leaders) > term
     assert all(len(names) == 1 for names in leaders.values())
     cluster.wait_leader()
-    assert {shown(cluster, name)[0] for name in survivors} == {0}
+    eventually(lambda: {shown(cluster, name)[0] for name in survivors} == {0})
 
 
 def test_a_master_that_hangs_is_shown_as_unreachable(new_cluster: Callable[..., Cluster]):
@@ -86,7 +91,7 @@ def test_a_master_that_hangs_is_shown_as_unreachable(new_cluster: Callable[..., 
     try:
         assert seen_by(cluster, asked)[hung].role == "unreachable"
         cluster.wait_leader(other_than=hung)
-        assert shown(cluster, asked)[0] == 0
+        eventually(lambda: shown(cluster, asked)[0] == 0)
     finally:
         cluster.resume(hung)
 

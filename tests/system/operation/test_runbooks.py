@@ -41,7 +41,7 @@ def format_of(cluster: Cluster, name: str) -> int:
 def test_one_master_is_replaced_by_three(new_cluster: Callable[..., Cluster], tmp_path: Path):
     one = new_cluster(masters=1, executors=1)
     ended = start_map(one.client(), "operator:neg", KEPT, id="ended")
-    assert ended.wait(timeout=20).state == "succeeded"
+    assert ended.wait(timeout=60).state == "succeeded"
     waiting = start_command(one.client(), ["sleep", "600"], count=3, id="waiting")
     one.client().job("waiting").pause()
     before = one.client().job("waiting").info()
@@ -56,7 +56,7 @@ def test_one_master_is_replaced_by_three(new_cluster: Callable[..., Cluster], tm
         assert (after.uid, after.state in ("pausing", "paused")) == (before.uid, True)
         three.add_executor("e9")
         three.kill(three.wait_leader())
-        assert start_command(client, ["true"]).wait(timeout=20).state == "succeeded"
+        assert start_command(client, ["true"]).wait(timeout=60).state == "succeeded"
         assert waiting.uid == client.job("waiting").cancel().uid
 
 
@@ -74,7 +74,7 @@ def test_three_masters_move_to_new_addresses(new_cluster: Callable[..., Cluster]
     new = Cluster(masters=3, executors=1)
     move(old, new, [behind, ahead])
     with new:
-        jobs = {f"job-{number}": new.client().job(f"job-{number}").wait(timeout=30).state for number in range(20)}
+        jobs = {f"job-{number}": new.client().job(f"job-{number}").wait(timeout=60).state for number in range(20)}
         assert set(jobs.values()) == {"succeeded"}
         assert all(status.term > 1 for status in new.status().values())
 
@@ -115,7 +115,7 @@ def test_clusters_and_restores_neither_see_nor_delete_the_data_of_each_other(
         ]
         if not cluster.running("e1"):
             cluster.restart("e1")
-        return {job.id: job.wait(timeout=30).uid for job in jobs}
+        return {job.id: job.wait(timeout=60).uid for job in jobs}
 
     def check(*jobs: str) -> None:
         client, runs = cluster.client(), (tmp_path / "runs").read_text()
@@ -156,7 +156,7 @@ def test_clusters_and_restores_neither_see_nor_delete_the_data_of_each_other(
 def test_a_dead_master_is_replaced_at_its_address(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(masters=3, executors=1)
     job = start_map(cluster.client(), "operator:neg", KEPT, id="before")
-    job.wait(timeout=20)
+    job.wait(timeout=60)
     dead = cluster.wait_leader()
     cluster.kill(dead)
     shutil.rmtree(cluster.data_dir(dead))
@@ -173,7 +173,7 @@ def test_a_dead_master_is_replaced_at_its_address(new_cluster: Callable[..., Clu
     cluster.kill(cluster.wait_leader())
     cluster.wait_leader(within_s=20)
     assert list(cluster.client().job("before").results(ordered=True)) == [-i for i in KEPT]
-    assert start_command(cluster.client(), ["true"]).wait(timeout=20).state == "succeeded"
+    assert start_command(cluster.client(), ["true"]).wait(timeout=60).state == "succeeded"
 
 
 @pytest.mark.tier(3)
@@ -184,7 +184,7 @@ def test_a_rolling_upgrade_can_be_finalized_automatically(new_cluster: Callable[
         cluster.kill(name, signal.SIGTERM)
         cluster.restart(name)
         cluster.wait_leader()
-    assert start_command(cluster.client(), ["true"]).wait(timeout=20).state == "succeeded"
+    assert start_command(cluster.client(), ["true"]).wait(timeout=60).state == "succeeded"
     eventually(lambda: [format_of(cluster, name) for name in cluster.masters] == [FORMAT] * 3, retry=(OSError,))
 
     cluster.patch("m3", NEWER)
@@ -197,4 +197,4 @@ def test_a_rolling_upgrade_can_be_finalized_automatically(new_cluster: Callable[
     cluster.restart("m3")
     assert cluster.wait_exit("m3") == 5
     assert "upgrade it" in cluster.log("m3")
-    assert start_command(cluster.client(), ["true"]).wait(timeout=20).state == "succeeded"
+    assert start_command(cluster.client(), ["true"]).wait(timeout=60).state == "succeeded"

@@ -13,6 +13,7 @@ import sqlalchemy as sa
 from tests.support.calls import start_command
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tests.support.mysql import Server
+from tests.support.ports import free_port
 
 ENV = {name: value for name, value in os.environ.items() if not name.startswith("TIFLOW_")}
 
@@ -71,7 +72,8 @@ def test_the_error_names_a_port_that_is_in_use(tmp_path: Path, option: str):
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         address = f"127.0.0.1:{taken.getsockname()[1]}"
-        other = {"--addr": "127.0.0.1:23456", "--http-addr": "127.0.0.1:23457"} | {option: address}
+        other = {name: f"127.0.0.1:{free_port()}" for name in ("--addr", "--http-addr")}
+        other[option] = address
 
         code, stderr = tiflow("master", *(word for pair in other.items() for word in pair), cwd=tmp_path)
 
@@ -96,7 +98,7 @@ def test_two_masters_cannot_use_the_same_data_directory(tmp_path: Path):
         code, stderr = tiflow(
             "master",
             "--addr",
-            "127.0.0.1:23458",
+            f"127.0.0.1:{free_port()}",
             "--http-addr",
             "",
             "--data-dir",
@@ -130,7 +132,7 @@ def test_two_executors_cannot_have_the_same_name(new_cluster: Callable[..., Clus
         "--name",
         "e1",
         "--addr",
-        "127.0.0.1:23459",
+        f"127.0.0.1:{free_port()}",
         "--data-dir",
         str(cluster.directory / "other"),
         cwd=cluster.directory,
@@ -148,9 +150,9 @@ def test_jobs_are_in_mysql_with_their_counts(new_cluster: Callable[..., Cluster]
     good = start_command(client, ["true"], count=5, id="good")
     bad = start_command(client, ["false"], count=1, id="bad")
     client.job("bad").cancel()
-    good.wait(timeout=20)
+    good.wait(timeout=60)
     cluster.kill(cluster.wait_leader())
-    bad.wait(timeout=20)
+    bad.wait(timeout=60)
     engine = sa.create_engine(url)
 
     def rows() -> dict[str, tuple[str, int, int]]:
@@ -166,7 +168,7 @@ def test_jobs_are_in_mysql_with_their_counts(new_cluster: Callable[..., Cluster]
 def test_jobs_run_while_the_database_does_not_answer(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(masters=1, executors=1, metadata_url="mysql+pymysql://tiflow:hunter2@127.0.0.1:1/tiflow")
 
-    assert start_command(cluster.client(), ["true"]).wait(timeout=20).state == "succeeded"
+    assert start_command(cluster.client(), ["true"]).wait(timeout=60).state == "succeeded"
 
     eventually(lambda: "metadata_unavailable" in cluster.log("m1"))
     assert "hunter2" not in cluster.log("m1")

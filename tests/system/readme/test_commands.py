@@ -14,9 +14,11 @@ everywhere = pytest.mark.parametrize(
 in_namespaces = pytest.mark.parametrize("hosts", ["namespaces"], indirect=True)
 
 
-def roles(host: Host) -> list[str]:
-    status = json.loads(host.run("tiflow raft status --master-addrs ${ip0}:10240 --json").stdout)
-    return sorted(master["role"] for master in status["masters"])
+def has_three_voters(host: Host) -> bool:
+    """Two masters already serve while the third is still joining, or cannot vote yet."""
+    masters = json.loads(host.run("tiflow raft status --master-addrs ${ip0}:10240 --json").stdout)["masters"]
+    assert sorted(master["role"] for master in masters) == ["follower", "follower", "leader"]
+    return not any(master["learner"] for master in masters)
 
 
 @pytest.mark.tier(3)
@@ -50,9 +52,9 @@ def test_three_masters_with_peers_are_one_cluster(hosts: list[Host]):
     masters += [hosts[number].start(f"{master_of_three(number)} --peers {PEERS}") for number in (1, 0)]
     hosts[1].start(EXECUTOR_OF_THREE).wait_for("session_opened")
 
-    assert roles(hosts[0]) == ["follower", "follower", "leader"]
+    eventually(lambda: has_three_voters(hosts[0]))
     assert not any("not_highly_available" in master.log() for master in masters)
-    status = hosts[0].run("tiflow status --master-addrs ${ip0}:10240").stdout
+    status = eventually(lambda: hosts[0].run("tiflow status --master-addrs ${ip0}:10240").stdout)
     assert status.count("joined without a token") == 3
 
     masters[-1].process.kill()
@@ -123,4 +125,4 @@ def test_the_error_for_peers_that_are_added_later_has_commands_that_work(hosts: 
         master.wait_for("master_started")
 
     assert ("early" in hosts[1].run("tiflow job list").stdout) == keeps_jobs
-    assert roles(hosts[0]) == ["follower", "follower", "leader"]
+    eventually(lambda: has_three_voters(hosts[0]))

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.clocks import WrongClocks
-from tests.support.cluster import REPOSITORY
+from tests.support.cluster import REPOSITORY, eventually
 from tests.system.readme.hosts import CONFIG, EXECUTOR, MASTER, PEERS, Host, Server, master_of_three
+from tests.system.readme.test_commands import has_three_voters
 
 AT_MASTER = "--master-addrs ${ip0}:10240"
 #: asks the founder for the CA in the name of a peer, and prints the answer
@@ -171,7 +172,7 @@ def test_each_peer_is_admitted_once_and_only_from_its_address(hosts: list[Host])
 def test_a_master_that_lost_its_disk_waits_for_a_copy_of_the_ca(hosts: list[Host], lost: int):
     masters = [hosts[number].start(f"{master_of_three(number)} --peers {PEERS}") for number in range(3)]
     masters[2].wait_for("master_started")
-    hosts[2].run("tiflow job list --master-addrs ${ip2}:10240")
+    eventually(lambda: has_three_voters(hosts[0]))
     masters[lost].stop()
     shutil.rmtree(hosts[lost].data / "master")
 

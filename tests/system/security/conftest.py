@@ -31,6 +31,7 @@ def cluster() -> Iterator[Cluster]:
         name: f"from tests.system.security import probe; probe.install('{name}.step')" for name in ("m1", "m2", "m3")
     }
     with Cluster(executors=1, slots=2, tls=True, master_config=TIMINGS, patches=patches) as cluster:
+        eventually(lambda: "session_opened" in cluster.log("e1"))  # `target` looks for later sessions
         yield cluster
 
 
@@ -51,7 +52,8 @@ def target(cluster: Cluster, attacker: Tls, tmp_path: Path) -> Iterator[Target]:
         job = start_command(client, ["sh", "-c", f"echo start >> {marks}; read line < {gate}; echo end >> {marks}"])
         eventually(marks.exists)
         target = Target(cluster, attacker, stack)
-        term, logged = cluster.status()[target.leader].term, len(cluster.log("e1"))
+        term = eventually(lambda: cluster.status().get(target.leader)).term
+        logged = len(cluster.log("e1"))
 
         yield target
 

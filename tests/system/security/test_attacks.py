@@ -216,7 +216,7 @@ def test_idle_connections_on_all_ports_are_limited_and_closed(target: Target):
 def test_a_snapshot_that_cannot_open_its_file_is_repeated(target: Target):
     follower, pid = target.follower, target.cluster.pid(target.follower)
     assert target.ask(api.RaftStatus(), to=follower) == "accepted"
-    before = target.cluster.status()[follower].snapshot_index
+    before = eventually(lambda: target.cluster.status().get(follower)).snapshot_index
 
     limits = resource.prlimit(pid, resource.RLIMIT_NOFILE, (3, HARD_FILES))
     try:

@@ -7,7 +7,7 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from tests.support.calls import start_command
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, eventually
 
 #: the master has room for 30 gRPC connections, and renews them after a second
 PATCH = """
@@ -31,7 +31,7 @@ def receive_until_closed(connection: socket.socket) -> bytes:
 def test_idle_connections_are_closed_and_sessions_continue(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(masters=1, executors=1, patches={"m1": PATCH})
     host, port = cluster.addresses["m1"].split(":")
-    sessions = cluster.log("m1").count("session_opened")
+    sessions = eventually(lambda: cluster.log("m1").count("session_opened"))
 
     with ExitStack() as stack:
         idle = []

@@ -104,7 +104,11 @@ def test_a_viewer_cannot_fetch_a_large_exception(callers: Callers):
         viewer._masters.call(api.ReadResult(job.id, job.uid, row.row))
     with pytest.raises(tiflow.RemoteError, match="refused"):
         viewer.job(job.id).result()
-    assert [one.reason for one in viewer.admin.overview().problems if one.name == job.id] == ["ValueError: refused"]
+
+    def reasons() -> list[str]:  # if the leader is slow, the follower answers from its own state, which may be behind
+        return [one.reason for one in viewer.admin.overview().problems if one.name == job.id]
+
+    assert eventually(reasons, retry=(tiflow.errors.Unavailable,)) == ["ValueError: refused"]
 
 
 def test_a_revocation_ends_only_the_logs_that_the_revoked_caller_follows(callers: Callers, tmp_path: Path):

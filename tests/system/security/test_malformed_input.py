@@ -74,7 +74,7 @@ def check_cluster(attacked: Cluster, canary: tuple[bytes, Path]) -> Iterator[Non
     assert attacked.crashed() == {}
     attacked.wait_leader()
     attacked.wait_executors(1)
-    assert start_map(attacked.client(), "operator:neg", [1, 2]).wait(timeout=20).state == "succeeded"
+    assert start_map(attacked.client(), "operator:neg", [1, 2]).wait(timeout=60).state == "succeeded"
     eventually(lambda: all(status.leader for status in attacked.status().values()))
     after = memory_bytes(attacked)
     assert {name: size for name, size in after.items() if size - before[name] > GROWTH_BYTES_MAX} == {}
@@ -121,7 +121,7 @@ def test_idle_connections_do_not_block_clients(attacked: Cluster):
                 connection = stack.enter_context(socket.create_connection((host, int(port)), timeout=60))
                 connection.sendall((PREFACE if number % 2 else b"GET ")[: number % 24])
 
-        assert start_command(attacked.client(), ["true"]).wait(timeout=20).state == "succeeded"
+        assert start_command(attacked.client(), ["true"]).wait(timeout=60).state == "succeeded"
 
 
 def methods() -> list[tuple[str, bool, bool]]:

@@ -65,7 +65,7 @@ def test_an_executor_restarts_on_its_port_which_no_other_process_can_take(
         return re.findall(r"guardian=(\d+)", (tmp_path / "dev/e0.log").read_text())
 
     for starts in (2, 3):
-        reaper = reapers()[-1]
+        reaper = eventually(reapers)[-1]
         os.kill(int(Path(f"/proc/{reaper}/task/{reaper}/children").read_text()), signal.SIGKILL)
         eventually(lambda starts=starts: len(reapers()) == starts)
     with tiflow.connect(cluster["master_addrs"]) as client:

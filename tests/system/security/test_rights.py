@@ -230,7 +230,7 @@ def test_lists_show_only_the_own_projects_and_viewers_see_no_input(callers: Call
     for request in (api.ListJobs(), api.ListSchedules(), api.GetOverview(), api.ListExecutorTasks("e1")):
         assert ["hidden" in repr(one._masters.call(request)) for one in (admin, viewer)] == [True, False], request
     for read in (
-        lambda client: client.admin.overview(),
+        lambda client: eventually(client.admin.overview, retry=(tiflow.errors.Unavailable,)),  # it waits only briefly
         lambda client: list(client.admin.cluster_events(tail=10_000)),
     ):
         assert ["hidden" in repr(read(one)) for one in (admin, viewer)] == [True, False], read

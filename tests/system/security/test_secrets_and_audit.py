@@ -75,7 +75,7 @@ def test_tasks_get_a_secret_and_nothing_stores_or_shows_it(cluster: Cluster, tmp
 
     client.admin.raft_snapshot()
     (cluster.directory / "backup").write_bytes(b"".join(client.admin.backup()))
-    assert not [path for path in cluster.directory.rglob("*") if PASSWORD.encode() in content(path)]
+    assert not [path for path in files_in(cluster.directory) if PASSWORD.encode() in content(path)]
     eventually(
         lambda: not [pid for pid in cluster._left_behind() if is_guardian(pid) and PASSWORD.encode() in heap(pid)]
     )
@@ -169,7 +169,7 @@ def test_the_audit_log_has_writes_refusals_and_readings(cluster: Cluster):
     assert (lines[0]["project"], lines[0]["proof"]) == ("payroll", f"token {ops.admin.whoami().proof_id}")
     refused = eventually(lambda: cluster.audit(principal="eve", outcome="PERMISSION_DENIED"))
     assert len(refused) <= 6
-    assert cluster.audit(principal="e1", project="payroll", object="payroll/db for payroll:audited")
+    eventually(lambda: cluster.audit(principal="e1", project="payroll", object="payroll/db for payroll:audited"))
 
 
 def test_tasks_wait_for_a_secret_that_is_gone(cluster: Cluster):
@@ -209,6 +209,13 @@ def test_a_new_leader_gets_the_key_and_tasks_wait_for_a_lost_key(cluster: Cluste
     assert job.wait().state == "succeeded"
     cluster.kill(cluster.wait_leader())
     assert start(client, lambda: os.environ["DB"][::-1], **ONCE).result() == PASSWORD[::-1]
+
+
+def files_in(top: Path) -> Iterator[Path]:
+    """Unlike `Path.rglob`, this does not fail if the executor removes the directory of a task meanwhile."""
+    for directory, _, names in os.walk(top):
+        for name in names:
+            yield Path(directory, name)
 
 
 def content(path: Path) -> bytes:

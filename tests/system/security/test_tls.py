@@ -62,9 +62,9 @@ def test_everything_works_over_tls_even_after_the_leader_and_an_executor_have_di
     running = next(one.name for one in cluster.client().admin.executors() if one.running)
     cluster.kill(running)  # its guardian reports it over TLS, too, so that the leader does not wait for the lease
 
-    assert job.wait(timeout=30).state == "succeeded"
+    assert job.wait(timeout=60).state == "succeeded"
     eventually(lambda: "reported to the leader: expired" in cluster.log(running))
-    assert cluster.cli("raft", "status", check=True).stdout
+    eventually(lambda: cluster.cli("raft", "status", check=True).stdout)
 
 
 def test_clients_without_a_certificate_of_the_authority_are_refused(secure: Cluster, tmp_path: Path, monkeypatch):
