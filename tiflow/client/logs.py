@@ -22,7 +22,7 @@ from tiflow.rpc.executor_calls import (
     why_no_output,
 )
 from tiflow.rpc.own_task import own_task
-from tiflow.rpc.to_executors import Canceled, ExecutorChannels
+from tiflow.rpc.to_executors import CanceledByCaller, ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.views.records import TaskInfo
 
@@ -68,7 +68,7 @@ def read_logs(
                 return
             except NotFound:
                 continue  # the task ran elsewhere
-            except Canceled:
+            except CanceledByCaller:
                 raise  # the client was closed
             except Unavailable as error:
                 if may_have_log(executor.name, task, request.attempt):

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from tiflow.python import json_copy, texts, versions
 from tiflow.python.encoding import PICKLED, RAISED, NoJson, Pickled, encode_plain
 from tiflow.python.pickling import pickler, singletons
-from tiflow.python.pickling.constant_functions import Snapshot, snapshot_of
+from tiflow.python.pickling.constant_functions import FunctionSnapshot, snapshot_of
 from tiflow.python.pickling.packing import Fetch, NeedsPackage, Package, content, expand
 from tiflow.python.pickling.reducers import MAIN_NAMES, hides_directory
 from tiflow.python.raised import Raised
@@ -39,7 +39,7 @@ _SIMPLE_BYTES_MAX = INLINE_BYTES_MAX // 2  #: in memory; UTF-8 may need twice as
 _FUNCTIONS = (FunctionType, BuiltinFunctionType, Function)
 _decode_pickled = msgpack.Decoder(tuple[memoryview, memoryview, str, str]).decode  # a `Pickled`, without copies
 #: by the id of a function, which its snapshot keeps alive, and by `hides_directory`
-_constant_pickles: dict[tuple[int, bool], tuple[bytes, pickler.Pickler, Snapshot]] = {}
+_constant_pickles: dict[tuple[int, bool], tuple[bytes, pickler.Pickler, FunctionSnapshot]] = {}
 
 
 def dumps(value: object) -> bytes:
@@ -53,7 +53,7 @@ class Packer(Protocol):
     inline_bytes: int  #: maximum size of a pickle that does not need a package
 
     def pack(
-        self, value: object, role: pickler.Role, parts: Iterable[object], name: str
+        self, value: object, role: pickler.PickleRole, parts: Iterable[object], name: str
     ) -> tuple[Any, pickler.Pickler]:
         """Like `pickler.pack_for_call`. The first value must be equal for equal content."""
 
@@ -70,13 +70,13 @@ class PickledFunction:
     def __init__(self, function: Callable[..., Any], packer: Packer, *, may_change: bool = False) -> None:
         self._function, self._packer, self._may_change = function, packer, may_change
         self._first: pickler.Pickler | None = None
-        self._snapshot: Snapshot | None = None
+        self._snapshot: FunctionSnapshot | None = None
         self.pickled: Any
         if goes_by_name(function):
             self.pickled = pickle.dumps(function, pickle.HIGHEST_PROTOCOL)
         else:
             self.pickled, self._first = self._dump_function()
-        self._of_items = pickler.Role(first=self._first, digesters=None if may_change else {})
+        self._of_items = pickler.PickleRole(first=self._first, digesters=None if may_change else {})
 
     def _dump_function(self) -> tuple[Any, pickler.Pickler]:
         try:
@@ -91,7 +91,7 @@ class PickledFunction:
         if self._first is not None and self._snapshot is None:
             return None
         reusable = copy(self)
-        reusable._may_change, reusable._of_items = True, pickler.Role(first=self._first)
+        reusable._may_change, reusable._of_items = True, pickler.PickleRole(first=self._first)
         return reusable
 
     def is_current(self) -> bool:
@@ -122,14 +122,14 @@ class PickledFunction:
         pickled, second = _dump_item(item, self._of_items, self._packer, "the arguments", parts)
         if self._first is None or not second.shares_data_with(self._first) or self._is_outdated():
             return pickled
-        role = pickler.Role(first=self._first, is_continued=True)
+        role = pickler.PickleRole(first=self._first, is_continued=True)
         return _dump_item(item, role, self._packer, "the arguments", parts)[0]
 
     def _is_outdated(self) -> bool:
         return self._may_change and bool(self._dump_function()[0] != self.pickled)
 
 
-def _dump_small_function(function: Callable[..., Any]) -> tuple[bytes, pickler.Pickler, Snapshot | None]:
+def _dump_small_function(function: Callable[..., Any]) -> tuple[bytes, pickler.Pickler, FunctionSnapshot | None]:
     """Pickle a function, unless it is unchanged since the last time. Raises as `pickler.dump_for_call`."""
     if cloudpickle.list_registry_pickle_by_value():  # snapshots assume that modules are pickled by name
         return *pickler.dump_for_call(function, pickler.FUNCTION, INLINE_BYTES_MAX), None
@@ -153,7 +153,7 @@ def dump_item(item: object, packer: Packer, name: str, parts: Sequence[object] =
 
 
 def _dump_item(
-    item: object, role: pickler.Role, packer: Packer, name: str, parts: Sequence[object]
+    item: object, role: pickler.PickleRole, packer: Packer, name: str, parts: Sequence[object]
 ) -> tuple[Any, pickler.Pickler]:
     with suppress(NeedsPackage):
         return pickler.dump_for_call(item, role, packer.inline_bytes)

@@ -22,7 +22,7 @@ NOT_OWN = ("tiflow", *MAIN_NAMES)  #: packages that are never among the user's m
 Sources: TypeAlias = dict[str, tuple[str, bytes]]  #: the path and the content of each module's file, by module name
 
 
-class Code(Struct, array_like=True):
+class WorkflowCode(Struct, array_like=True):
     """The content of `Python.code`."""
 
     function: str  #: the function of the submitted job; this field and the next two are as in `Python`
@@ -31,12 +31,12 @@ class Code(Struct, array_like=True):
     modules: bytes  #: see `pack`
 
 
-decode = msgpack.Decoder(Code).decode
+decode = msgpack.Decoder(WorkflowCode).decode
 _decode_sources = msgpack.Decoder(Sources).decode
 
 
 def encode(function: str, pickled: bytes, main: bytes, modules: bytes) -> bytes:
-    return msgpack.encode(Code(function, pickled and zlib.compress(pickled), main, modules))
+    return msgpack.encode(WorkflowCode(function, pickled and zlib.compress(pickled), main, modules))
 
 
 def own_modules(directories: Sequence[str], known: Set[str] = frozenset()) -> dict[str, tuple[str, object]]:
@@ -75,7 +75,7 @@ def source_of(file: str, spec: object) -> bytes:
     return loader.get_data(file)
 
 
-def unpack(data: bytes) -> tuple[Code, Sources]:
+def unpack(data: bytes) -> tuple[WorkflowCode, Sources]:
     """Decode code. Return it with `pickled` decompressed, together with the sources of its modules."""
     code = decode(data)
     code.pickled = code.pickled and zlib.decompress(code.pickled)

@@ -29,7 +29,7 @@ _NO_TOTAL = -1.0
 FILE_BYTES_MAX = RECORDS_MAX * _RECORD_BYTES
 
 
-class Report(NamedTuple):
+class ProgressReport(NamedTuple):
     placement: int
     task_index: int
     at_ns: int  #: monotonic time
@@ -119,7 +119,7 @@ class Writer:
 writer = Writer()
 
 
-def parse(data: bytes) -> Iterator[Report]:
+def parse(data: bytes) -> Iterator[ProgressReport]:
     """Yield the complete records of a file. A task can write anything there, so the values are not checked."""
     for start in range(0, len(data) - _RECORD_BYTES + 1, _RECORD_BYTES):
         fields = data[start : start + _FIELDS.size]
@@ -128,7 +128,7 @@ def parse(data: bytes) -> Iterator[Report]:
         placement, index, at_ns, done, total, size, text = _FIELDS.unpack(fields)
         if total == _NO_TOTAL:
             total = None
-        yield Report(placement, index, at_ns, done, total, text[:size])
+        yield ProgressReport(placement, index, at_ns, done, total, text[:size])
 
 
 def _checksum(fields: bytes) -> bytes:

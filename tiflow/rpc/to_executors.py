@@ -42,7 +42,7 @@ class Interrupted(Unavailable):
     """A stream broke after its first reply. Another route may be able to continue it."""
 
 
-class Canceled(Unavailable):
+class CanceledByCaller(Unavailable):
     """This process canceled the call."""
 
 
@@ -199,7 +199,7 @@ class ExecutorChannels:
                     yield from self._read_by(route, read)
                 self._uids[address] = executor.holder
                 return
-            except (Interrupted, Canceled):
+            except (Interrupted, CanceledByCaller):
                 raise
             except (Unavailable, FailedPrecondition) as error:
                 errors.append(error)
@@ -223,7 +223,7 @@ class ExecutorChannels:
                 yield decode_reply(read.method, data)
         except CallError as failure:
             if call.cancelled() or times_closed != self._masters.times_closed:
-                raise Canceled("the call was canceled") from None
+                raise CanceledByCaller("the call was canceled") from None
             error = _route_error(route, failure)
             if isinstance(error, _TicketEnded):
                 self._tickets.pop((read.executor.holder, read.job_uid), None)

@@ -51,7 +51,7 @@ from tiflow.spec.options import (
     SCHEDULE_KINDS,
     START,
     WORKFLOW,
-    Kind,
+    OptionKind,
     Place,
     check_options,
     parsed,
@@ -246,7 +246,7 @@ def _key(at: str, name: str) -> str:
     return at + name.replace("_", "-")
 
 
-def _checked(table: Mapping[str, Any], kinds: Mapping[str, Kind], place: Place, at: str) -> dict[str, Any]:
+def _checked(table: Mapping[str, Any], kinds: Mapping[str, OptionKind], place: Place, at: str) -> dict[str, Any]:
     """Run `check_options` on the options of a table that are in `kinds`, and return the result."""
     options = {name: table.get(name.replace("_", "-")) for name in kinds}
     try:

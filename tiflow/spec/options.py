@@ -217,7 +217,7 @@ class Options(TypedDict, total=False):
 # ---- the values of the options
 
 
-class Kind(NamedTuple):
+class OptionKind(NamedTuple):
     """How an option is checked."""
 
     type: Any  #: type of its value in TOML and JSON, to which `plain` converts Python objects
@@ -225,20 +225,20 @@ class Kind(NamedTuple):
     parse: Callable[[Any, str], Any] = lambda value, key: value
 
 
-def _duration(minimum_ms: int, maximum_ms: int = TIMEOUT_MS_MAX) -> Kind:
-    return Kind(float | str, partial(duration_ms, minimum_ms=minimum_ms, maximum_ms=maximum_ms))
+def _duration(minimum_ms: int, maximum_ms: int = TIMEOUT_MS_MAX) -> OptionKind:
+    return OptionKind(float | str, partial(duration_ms, minimum_ms=minimum_ms, maximum_ms=maximum_ms))
 
 
-def _size(minimum: int, maximum: int) -> Kind:
-    return Kind(int | str, lambda value, key: parse_bytes(str(value), key, minimum, maximum))
+def _size(minimum: int, maximum: int) -> OptionKind:
+    return OptionKind(int | str, lambda value, key: parse_bytes(str(value), key, minimum, maximum))
 
 
-def _number(minimum: int, maximum: int) -> Kind:
+def _number(minimum: int, maximum: int) -> OptionKind:
     def parse(value: int, key: str) -> int:
         Between(minimum, maximum).check(key, value)
         return value
 
-    return Kind(int, parse)
+    return OptionKind(int, parse)
 
 
 def _retry_on(value: Any, key: str) -> tuple[int | str, ...]:
@@ -286,7 +286,7 @@ def _gpu(value: float, key: str) -> int:
     return parse_amount("gpu", value, key)
 
 
-def _table(kinds: Mapping[str, Kind], table: Mapping[str, Any], key: str) -> dict[str, Any]:
+def _table(kinds: Mapping[str, OptionKind], table: Mapping[str, Any], key: str) -> dict[str, Any]:
     """Parse the value of an option that is a table. `_check_names` must have checked its keys."""
     parsed = {}
     for written, value in table.items():
@@ -296,7 +296,9 @@ def _table(kinds: Mapping[str, Kind], table: Mapping[str, Any], key: str) -> dic
     return parsed
 
 
-def _check_names(kinds: Mapping[str, Kind], table: Mapping[str, Any], key: str, key_of: Callable[[str], str]) -> None:
+def _check_names(
+    kinds: Mapping[str, OptionKind], table: Mapping[str, Any], key: str, key_of: Callable[[str], str]
+) -> None:
     for written in table:
         if written.replace("-", "_") not in kinds:
             raise InvalidArgument(f"{key}.{written}: is not known; {suggest(written, list(map(key_of, kinds)))}")
@@ -320,8 +322,8 @@ def _ulimits(value: Mapping[str, Any], key: str) -> Ulimits:
 
 
 _PLACEMENT = {
-    "strategy": Kind(str),
-    "spread_over": Kind(str, _label),
+    "strategy": OptionKind(str),
+    "spread_over": OptionKind(str, _label),
     "max_per_executor": _number(0, TASKS_PER_JOB_MAX),
 }
 _ULIMITS = {
@@ -331,47 +333,47 @@ _ULIMITS = {
     "nice": _number(0, 19),
 }
 _TABLES = {"placement": _PLACEMENT, "ulimits": _ULIMITS}
-_FOLLOW_UP = Kind(str | list[str] | dict[str, Any])
+_FOLLOW_UP = OptionKind(str | list[str] | dict[str, Any])
 
 CALL_KINDS = {
     "retries": _number(UNLIMITED_RETRIES, ATTEMPTS_MAX - 1),
-    "retry_on": Kind(int | str | list[int | str], _retry_on),
+    "retry_on": OptionKind(int | str | list[int | str], _retry_on),
     "backoff": _duration(0),
     "backoff_max": _duration(0),
     "timeout": _duration(1),
     "grace": _duration(0, GRACE_MS_MAX),
-    "cpu": Kind(float | str, partial(parse_amount, "cpu")),
-    "memory": Kind(float | str, partial(parse_amount, "memory")),
-    "gpu": Kind(float, _gpu),
-    "resources": Kind(dict[str, Any], parse_resources),
-    "selectors": Kind(list[str], _selectors),
-    "placement": Kind(dict[str, Any], _placement),
-    "ulimits": Kind(dict[str, Any], _ulimits),
-    "packages": Kind(str | list[str]),
-    "image": Kind(str, _image),
-    "env": Kind(dict[str, str]),
-    "secrets": Kind(dict[str, str]),
-    "working_dir": Kind(str),
-    "inputs": Kind(list[str]),
-    "outputs": Kind(list[str], lambda value, key: tuple(value)),
-    "output": Kind(Literal["show", "log"]),
-    "setup": Kind(str),
-    "limit": Kind(str | dict[str, Any] | list[str | dict[str, Any]], parse_limits),
+    "cpu": OptionKind(float | str, partial(parse_amount, "cpu")),
+    "memory": OptionKind(float | str, partial(parse_amount, "memory")),
+    "gpu": OptionKind(float, _gpu),
+    "resources": OptionKind(dict[str, Any], parse_resources),
+    "selectors": OptionKind(list[str], _selectors),
+    "placement": OptionKind(dict[str, Any], _placement),
+    "ulimits": OptionKind(dict[str, Any], _ulimits),
+    "packages": OptionKind(str | list[str]),
+    "image": OptionKind(str, _image),
+    "env": OptionKind(dict[str, str]),
+    "secrets": OptionKind(dict[str, str]),
+    "working_dir": OptionKind(str),
+    "inputs": OptionKind(list[str]),
+    "outputs": OptionKind(list[str], lambda value, key: tuple(value)),
+    "output": OptionKind(Literal["show", "log"]),
+    "setup": OptionKind(str),
+    "limit": OptionKind(str | dict[str, Any] | list[str | dict[str, Any]], parse_limits),
     "concurrency": _number(1, TASKS_PER_JOB_MAX),
     "calls_per_worker": _number(1, CALLS_PER_WORKER_MAX),
     "keep_warm": _duration(0, DAY_MS),
-    "isolated": Kind(bool),
-    "gang": Kind(bool),
-    "preemptible": Kind(bool),
-    "show_values": Kind(bool),
+    "isolated": OptionKind(bool),
+    "gang": OptionKind(bool),
+    "preemptible": OptionKind(bool),
+    "show_values": OptionKind(bool),
 }
 JOB_KINDS = {
-    "id": Kind(str),
-    "unique": Kind(str, _unique),
-    "delay": Kind(float | str, _delay),
-    "project": Kind(str),
+    "id": OptionKind(str),
+    "unique": OptionKind(str, _unique),
+    "delay": OptionKind(float | str, _delay),
+    "project": OptionKind(str),
     "priority": _number(0, 100),
-    "labels": Kind(dict[str, str]),
+    "labels": OptionKind(dict[str, str]),
     "deadline": _duration(1),
     "expires": _duration(1),
     "max_failures": _number(0, TASKS_PER_JOB_MAX),
@@ -380,10 +382,10 @@ JOB_KINDS = {
     "on_success": _FOLLOW_UP,
 }
 SCHEDULE_KINDS = {
-    "cron": Kind(str),
-    "timezone": Kind(str),
-    "overlap": Kind(Literal["skip", "allow", "replace"]),
-    "missed": Kind(Literal["skip", "run-once"]),
+    "cron": OptionKind(str),
+    "timezone": OptionKind(str),
+    "overlap": OptionKind(Literal["skip", "allow", "replace"]),
+    "missed": OptionKind(Literal["skip", "run-once"]),
 }
 KINDS = CALL_KINDS | JOB_KINDS | SCHEDULE_KINDS
 FOLLOW_UPS = ("on_failure", "on_success")

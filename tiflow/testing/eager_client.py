@@ -38,7 +38,7 @@ from tiflow.spec.model import MASTER_GROUP, Command, JobSpec, Python
 from tiflow.spec.options import FOLLOW_UPS, START, SUBMIT, WORKFLOW, check_options
 from tiflow.spec.steps import GRACE
 from tiflow.testing.eager_calls import MemoryStore, to_test_thread
-from tiflow.testing.eager_executor import Work, command_function
+from tiflow.testing.eager_executor import EagerWork, command_function
 from tiflow.testing.eager_masters import NEEDS_CLUSTER, EagerMasters
 
 #: options that are validated but otherwise ignored, because they need files or machines, or start other jobs
@@ -288,11 +288,11 @@ class _Runner:
         return found
 
 
-def _work_of(function: Function, spec: JobSpec) -> Work:
+def _work_of(function: Function, spec: JobSpec) -> EagerWork:
     task = spec.task
     if function.is_command:
-        return Work(command_function(function, task), task)
-    return Work(callable_of(function), task)
+        return EagerWork(command_function(function, task), task)
+    return EagerWork(callable_of(function), task)
 
 
 def _spec_of(function: Function, given: dict[str, Any], *, is_call: bool) -> JobSpec:

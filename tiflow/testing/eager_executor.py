@@ -44,7 +44,7 @@ from tiflow.testing.eager_stack import Stack
 
 
 @dataclass
-class Work:
+class EagerWork:
     """What a job or a step runs. The scheduler never sees this, so a function is not pickled, and can be a mock."""
 
     function: Callable[..., Any]
@@ -58,7 +58,7 @@ class Executor:
     def __init__(self, scheduler: Scheduler) -> None:
         self.scheduler = scheduler
         self.store = MemoryStore()
-        self.work: dict[int, Work] = {}  #: by the uid of a job, or of the call of a step
+        self.work: dict[int, EagerWork] = {}  #: by the uid of a job, or of the call of a step
         self.paused: dict[int, _Process] = {}  #: by uid, the suspended workflows that can continue without a replay
 
     def commit(self, action: Action) -> Any:
@@ -130,7 +130,7 @@ def _is_retried(error: BaseException, task: TaskSpec) -> bool:
 
 
 def command_function(task: Any, task_spec: TaskSpec) -> Callable[..., Any]:
-    """Return `Work.function` for the task of a command."""
+    """Return `EagerWork.function` for the task of a command."""
     return replacement_of(task) or partial(line_of(task), env=task_spec.env)
 
 
@@ -141,7 +141,7 @@ class _Process:
     unwinds = True
     is_leaving = False
 
-    def __init__(self, executor: Executor, work: Work) -> None:
+    def __init__(self, executor: Executor, work: EagerWork) -> None:
         self.has_handlers = False  #: whether the paused function would run a `finally` block if it had to leave
         self._executor, self._scheduler, self._work = executor, executor.scheduler, work
         self._stack: Stack | None = None
@@ -250,9 +250,9 @@ class _Process:
             if not isinstance(task.work, Python):
                 args = [item for block in task.items for item in msgpack.decode(block) if item is not None]
                 function = command_function(self._work.functions[task.work], task)
-                self._executor.work[row.call] = Work(function, task, [pickle.dumps((args, {}))])
+                self._executor.work[row.call] = EagerWork(function, task, [pickle.dumps((args, {}))])
                 continue
-            work = Work(self._work.functions[task.work.function, task.work.functions], task)
+            work = EagerWork(self._work.functions[task.work.function, task.work.functions], task)
             if not task.work.durable:
                 (item,) = msgpack.decode(task.items[0])
                 pickled = next((one.blob for one in task.attachments if one.stop), call_parts(item.data)[2])

@@ -24,7 +24,7 @@ from tiflow.sched.state.calls import Call, Code, Kind, Outcome, Phase
 from tiflow.sched.state.state import State
 from tiflow.spec.model import JobSpec, KeptResult
 from tiflow.spec.steps import AWAIT
-from tiflow.testing.eager_executor import Executor, Work
+from tiflow.testing.eager_executor import EagerWork, Executor
 from tiflow.testing.eager_scheduler import Scheduler, plain_job
 from tiflow.views.records import JobInfo, JobPage, JobUpdate
 
@@ -48,7 +48,7 @@ class EagerMasters:
 
     # ---- running jobs
 
-    def start(self, spec: JobSpec, work: Work, digest: int = 0, input_uids: Sequence[int] = ()) -> Call:
+    def start(self, spec: JobSpec, work: EagerWork, digest: int = 0, input_uids: Sequence[int] = ()) -> Call:
         """Start a job, and run it as far as possible. With a `digest` of the arguments, a repeat returns the job."""
         self._read.update(input_uids)  # the job takes over their failures
         spec = replace(plain_job(spec, work.function), id=spec.id or f"eager-{next(self._numbers)}")
@@ -67,7 +67,7 @@ class EagerMasters:
         job: Call = self.executor.commit(start)
         return job
 
-    def submit(self, spec: JobSpec, work: Work) -> list[bytes]:
+    def submit(self, spec: JobSpec, work: EagerWork) -> list[bytes]:
         """Run a map that is not listed among the jobs. Return the encoded value or exception of each item."""
         job = self.start(replace(spec, id=f"calls-{next(self._numbers)}"), work)
         with self.scheduler.lock:

@@ -17,7 +17,7 @@ from tiflow.cli.common.paths import OutputPath
 from tiflow.errors import FailedPrecondition, InvalidArgument, redact
 
 if TYPE_CHECKING:
-    from tiflow.master.archive.backup import Findings
+    from tiflow.master.archive.backup import BackupFindings
     from tiflow.raft.backup import Backup
     from tiflow.sched.state.state import State
     from tiflow.security.tls import Credentials
@@ -282,7 +282,7 @@ def facts(made: "Backup", state: "State") -> dict[str, Any]:
     }
 
 
-def show_facts(facts: dict[str, Any], findings: "Findings", *, is_refused: bool = False) -> None:
+def show_facts(facts: dict[str, Any], findings: "BackupFindings", *, is_refused: bool = False) -> None:
     """Print the facts, then the problems, and the result last."""
     result = "ok" if findings.is_complete else "incomplete"
     if is_refused:

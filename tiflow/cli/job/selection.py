@@ -45,7 +45,7 @@ class Action(NamedTuple):
     check: Callable[[JobInfo], None] = lambda job: None
 
 
-class Selection(NamedTuple):
+class JobSelection(NamedTuple):
     """The jobs to change."""
 
     uids: dict[str, int]  #: maps job ids to uids; 0 matches any job with that id
@@ -118,7 +118,7 @@ def selection_options(function: F) -> F:
 
 def select(
     action: Action, ids: tuple[str, ...], by_filter: bool, yes: bool, dry_run: bool, **filters: Any
-) -> Selection:
+) -> JobSelection:
     """Return the jobs to change. A dry run prints them, and ends the command."""
     named = [f"--{name}" for name, value in filters.items() if value]
     if "--project" in named and not by_filter:
@@ -128,7 +128,7 @@ def select(
     if bool(ids) == by_filter:
         raise click.UsageError("specify either job ids, or --all with filters")
     if ids:
-        selection = Selection(dict.fromkeys(read_ids(ids), 0), ids == ("-",) or len(ids) > 1)
+        selection = JobSelection(dict.fromkeys(read_ids(ids), 0), ids == ("-",) or len(ids) > 1)
         if not selection.uids:
             note(f"no ids on stdin; nothing to {action.verb}")
         if dry_run and not action.has_dry_run:
@@ -153,7 +153,7 @@ def select(
         if changed:
             echo(f"warning: skipping jobs that no longer match: {', '.join(changed)}", err=True)
         jobs = tuple(job for job in jobs if job.uid in matching)
-    return Selection({job.id: job.uid for job in jobs}, True)
+    return JobSelection({job.id: job.uid for job in jobs}, True)
 
 
 def _list_dry_run(action: Action, jobs: Sequence[JobInfo]) -> int:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from tiflow.client.apps.files import explaining_errors
 from tiflow.client.apps.settings import AppSettings
 from tiflow.client.shipping import ship
-from tiflow.client.shipping.packing import Packer, Source
+from tiflow.client.shipping.packing import Packer, SentFile
 from tiflow.client.shipping.uploads import Upload
 from tiflow.spec.deployed.apps import VERSION_ID_CHARS, AppVersion
 from tiflow.spec.model import Files, Python, TaskSpec
@@ -20,7 +20,7 @@ from tiflow.spec.options import with_call_options
 _ROOT = "/app"
 
 
-def ship_code(settings: AppSettings, sources: Sequence[Source], upload: Upload) -> AppVersion:
+def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload) -> AppVersion:
     """Add the files of an app to an upload. Return its version, still without functions. Raises TiflowError."""
     options = {key: value for key, value in settings.options.items() if key != "inputs"}
     options["env"] = dict(sorted({**options.get("env", {}), "TIFLOW_APP": settings.name}.items()))

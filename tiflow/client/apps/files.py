@@ -20,7 +20,7 @@ from tiflow.base import terminal
 from tiflow.base.paths import with_slashes
 from tiflow.client.apps.settings import AppSettings
 from tiflow.client.shipping import inputs, working_dir
-from tiflow.client.shipping.packing import Source, file_source
+from tiflow.client.shipping.packing import SentFile, file_source
 from tiflow.errors import InvalidArgument
 from tiflow.spec import placeholders
 from tiflow.spec.data import packs
@@ -56,7 +56,7 @@ def explaining_errors() -> Iterator[None]:
 
 
 @explaining_errors()
-def list_files(settings: AppSettings, project: str) -> list[Source]:
+def list_files(settings: AppSettings, project: str) -> list[SentFile]:
     """Return the files to deploy, ordered by name, and warn about the others. Raises InvalidArgument."""
     root = str(settings.root)
     patterns = tuple(settings.options.get("inputs", ()))
@@ -91,11 +91,11 @@ def list_files(settings: AppSettings, project: str) -> list[Source]:
 
     # Empty directories are left out, as in git. Otherwise the caches of tools would change the version.
     directories = {str(parent) for name in files for parent in PurePosixPath(name).parents[:-1]}
-    files |= {name: Source(packs.DIRECTORY, name) for name in directories}
+    files |= {name: SentFile(packs.DIRECTORY, name) for name in directories}
     return [files[name] for name in sorted(files)]
 
 
-def _inputs(root: str, patterns: tuple[str, ...]) -> dict[str, Source]:
+def _inputs(root: str, patterns: tuple[str, ...]) -> dict[str, SentFile]:
     for pattern in patterns:
         if placeholders.has_any(pattern):
             raise InvalidArgument(
@@ -203,7 +203,7 @@ def _warn(kind: str, patterns: Sequence[str], first_remedy: str = "") -> None:
     )
 
 
-def _warn_of_large(sources: Iterable[Source]) -> None:
+def _warn_of_large(sources: Iterable[SentFile]) -> None:
     large = sorted((one for one in sources if one.size_bytes > LARGE_BYTES), key=lambda one: -one.size_bytes)
     if large:
         log.warning(

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from tiflow.client.apps.code import with_packages
 from tiflow.client.apps.settings import AppSettings
 from tiflow.client.shipping import local_projects, ship
-from tiflow.client.shipping.packing import Source
+from tiflow.client.shipping.packing import SentFile
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
 from tiflow.python.discovery import FOLLOW_UP_RULE, Found
@@ -40,7 +40,7 @@ _REFUSED = {
 
 
 def build_functions(
-    settings: AppSettings, sources: Sequence[Source], found: Mapping[str, Found], upload: Upload
+    settings: AppSettings, sources: Sequence[SentFile], found: Mapping[str, Found], upload: Upload
 ) -> dict[str, AppFunction]:
     """Return the functions of a version with the files `sources`. Raises InvalidArgument, and errors of `upload`."""
     deployed_paths = [source.path for source in sources if source.kind in (packs.FILE, packs.PROGRAM)]

@@ -28,7 +28,7 @@ TEXT_MAX = 300  #: characters of a name or a note
 COLUMNS = ("", "ended", "", "waiting", "running", "succeeded", "failed", "canceled")
 
 
-class Table(NamedTuple):
+class NotebookTable(NamedTuple):
     title: str
     rows: Sequence[Row] = ()
     notes: Sequence[str] = ()
@@ -42,9 +42,9 @@ def is_active() -> bool:
 
 
 def show_job(id: str, info: Callable[[], JobInfo]) -> None:
-    last, answered_s = Table(f"job {id}"), time.monotonic()
+    last, answered_s = NotebookTable(f"job {id}"), time.monotonic()
 
-    def read() -> Table:
+    def read() -> NotebookTable:
         nonlocal last, answered_s
         try:
             last, answered_s = _job_table(info()), time.monotonic()
@@ -58,12 +58,12 @@ def show_job(id: str, info: Callable[[], JobInfo]) -> None:
 
 
 def show_calls(title: str, tally: Tally, is_silent: Callable[[], bool], is_closed: Callable[[], bool]) -> "_Display":
-    def read() -> Table:
+    def read() -> NotebookTable:
         was_closed, rows = is_closed(), tally.rows()
         notes = ["no master answers"] if is_silent() else []
         if not was_closed or any(row.ended < row.total for row in rows):
-            return Table(title, rows, notes)
-        return Table(title and f"{title}, closed", rows, notes, is_final=True)
+            return NotebookTable(title, rows, notes)
+        return NotebookTable(title and f"{title}, closed", rows, notes, is_final=True)
 
     return _Display(read, read())
 
@@ -78,12 +78,12 @@ def show_futures(futures: Iterable[Future[Any]]) -> "_Display":
     return show_calls("", Tally(futures), is_silent, lambda: True)
 
 
-def _job_table(job: JobInfo) -> Table:
+def _job_table(job: JobInfo) -> NotebookTable:
     rows = [Row("tasks", job.total, job.running, job.succeeded, job.failed, job.canceled + job.skipped)]
-    return Table(f"job {job.id}: {job.state}", rows, [*job.waiting[:ROWS_MAX], job.error], job.ended)
+    return NotebookTable(f"job {job.id}: {job.state}", rows, [*job.waiting[:ROWS_MAX], job.error], job.ended)
 
 
-def render(table: Table) -> dict[str, str]:
+def render(table: NotebookTable) -> dict[str, str]:
     """Return the table as HTML and as text, by MIME type."""
     title = _line(table.title)
     notes = [_line(note) for note in (*table.notes, *(f"{r.name}: {r.error}" for r in table.rows if r.error)) if note]
@@ -117,7 +117,7 @@ _live: list["_Display"] = []  #: oldest first
 class _Display:
     """The output of a cell, which a thread updates until its table is final."""
 
-    def __init__(self, read: Callable[[], Table], first: Table) -> None:
+    def __init__(self, read: Callable[[], NotebookTable], first: NotebookTable) -> None:
         self._read, self._shown, self._lock = read, first, threading.Lock()
         self._output = import_module("IPython.display").display(render(first), raw=True, display_id=True)
         if not first.is_final:

@@ -12,7 +12,7 @@ from typing import Any
 from msgspec import Raw, msgpack
 
 from tiflow.base.paths import for_executors, with_slashes
-from tiflow.client.shipping.packing import Source, file_source
+from tiflow.client.shipping.packing import SentFile, file_source
 from tiflow.python.encoding import CALL, call_parts
 from tiflow.spec import placeholders
 from tiflow.spec.data import packs
@@ -23,18 +23,18 @@ from tiflow.spec.model import TASK_FILES_MAX, Files, TaskSpec
 FILES_MAX = 1_000_000  #: maximum number of per-task input files in a job
 
 
-def shared_inputs(files: Files, start: str) -> list[Source]:
+def shared_inputs(files: Files, start: str) -> list[SentFile]:
     """Return the inputs that all tasks share. `start` is where tasks start, relative to their own directory."""
     patterns = [_expanded(one, files.base) for one in files.inputs if not placeholders.has_any(one)]
     found = _matches(patterns, files.base, start)
     if files.stdin_data:
-        found.append(Source(packs.STDIN, "", size_bytes=len(files.stdin_data), data=files.stdin_data))
+        found.append(SentFile(packs.STDIN, "", size_bytes=len(files.stdin_data), data=files.stdin_data))
     elif files.stdin_file and not placeholders.has_any(files.stdin_file):
         found.append(_stdin(files.stdin_file, files.base))
     return found
 
 
-def own_inputs(task: TaskSpec, files: Files, start: str) -> list[list[Source]]:
+def own_inputs(task: TaskSpec, files: Files, start: str) -> list[list[SentFile]]:
     """Return the additional inputs of each task, or [] if no input depends on the task."""
     patterns = [_expanded(one, files.base) for one in files.inputs if placeholders.has_any(one)]
     has_stdin = placeholders.has_any(files.stdin_file)
@@ -43,7 +43,7 @@ def own_inputs(task: TaskSpec, files: Files, start: str) -> list[list[Source]]:
     key = "inputs" if patterns else "stdin"
     if task.items_from:
         raise InvalidField(key, "cannot have {item} or {index} if a schedule reads its items at each run; list them")
-    tasks: list[list[Source]] = []
+    tasks: list[list[SentFile]] = []
     count = 0
     for index, item in enumerate(_items(task, [*patterns, files.stdin_file])):
         found = _matches([placeholders.fill(one, glob.escape(item), index) for one in patterns], files.base, start)
@@ -95,16 +95,16 @@ class _PathLoader(pickle.Unpickler):
         return super().find_class(module, name)
 
 
-def _stdin(file: str, base: str) -> Source:
+def _stdin(file: str, base: str) -> SentFile:
     path = os.path.join(base, os.path.expanduser(file))
     status = os.stat(path)
     if not stat.S_ISREG(status.st_mode):
         raise InvalidField("stdin_file", "must be a regular file", path)
-    return Source(packs.STDIN, "", path, status.st_size)
+    return SentFile(packs.STDIN, "", path, status.st_size)
 
 
-def _matches(patterns: Sequence[str], base: str, start: str) -> list[Source]:
-    found: dict[str, Source] = {}
+def _matches(patterns: Sequence[str], base: str, start: str) -> list[SentFile]:
+    found: dict[str, SentFile] = {}
     for pattern in map(with_slashes, patterns):
         if not pattern or for_executors(pattern).startswith("/") or ".." in pattern.split("/") or "\0" in pattern:
             raise InvalidField("inputs", f"must be a relative name below {base}, which tasks use, too", pattern)
@@ -122,7 +122,7 @@ def _matches(patterns: Sequence[str], base: str, start: str) -> list[Source]:
     return [found[name] for name in sorted(found) if name != "."]
 
 
-def _below(name: str, path: str) -> Iterator[Source]:
+def _below(name: str, path: str) -> Iterator[SentFile]:
     """Yield a file, or a directory and everything in it. Links are followed."""
     pending: list[tuple[str, str, tuple[tuple[int, int], ...]]] = [(name, path, ())]
     while pending:
@@ -135,6 +135,6 @@ def _below(name: str, path: str) -> Iterator[Source]:
         elif (identity := (status.st_dev, status.st_ino)) in parents:
             raise InvalidField("inputs", "is a link to a directory that contains it; list the files instead", path)
         else:
-            yield Source(packs.DIRECTORY, name)
+            yield SentFile(packs.DIRECTORY, name)
             parents = (*parents, identity)
             pending += [(posixpath.normpath(f"{name}/{one}"), f"{path}/{one}", parents) for one in os.listdir(path)]

@@ -16,7 +16,7 @@ from tiflow.spec.model import ATTACHMENTS_MAX, Attachment, Blob
 PACK_BYTES, PACK_ENTRIES, PACKS_MAX = 1 << 20, 256, 500
 
 
-class Source(NamedTuple):
+class SentFile(NamedTuple):
     """A file, link or directory that a task receives."""
 
     kind: str
@@ -36,13 +36,13 @@ class Source(NamedTuple):
         return data
 
 
-def file_source(name: str, path: str, status: os.stat_result) -> Source:
+def file_source(name: str, path: str, status: os.stat_result) -> SentFile:
     """Describe a local file. Raises OSError."""
     is_program = bool(status.st_mode & 0o100)
     if sys.platform == "win32":  # Windows has no execute permission
         with open(path, "rb") as file:
             is_program = file.read(4).startswith((b"#!", b"\x7fELF"))
-    return Source(packs.PROGRAM if is_program else packs.FILE, name, path, status.st_size)
+    return SentFile(packs.PROGRAM if is_program else packs.FILE, name, path, status.st_size)
 
 
 class Packer:
@@ -53,14 +53,14 @@ class Packer:
         self._upload = upload
         self._data = bytearray()
         self._entries: list[Entry] = []
-        self._large: dict[Source, Blob] = {}
+        self._large: dict[SentFile, Blob] = {}
 
-    def add_shared(self, sources: Sequence[Source], label: str) -> None:
+    def add_shared(self, sources: Sequence[SentFile], label: str) -> None:
         """Add the files that all tasks share. `label` is shown in progress bars and errors."""
         self._add(packs.ALL, sources, label)
         self._end_pack(label)
 
-    def add_each(self, tasks: Sequence[Sequence[Source]]) -> None:
+    def add_each(self, tasks: Sequence[Sequence[SentFile]]) -> None:
         """Add the files of each individual task."""
         total = sum(min(sum(one.size_bytes for one in sources), COPIED_BYTES_MAX) for sources in tasks)
         pack_bytes = max(PACK_BYTES, total // PACKS_MAX)
@@ -76,7 +76,7 @@ class Packer:
         if not self.attachments:
             self._attach(self._upload.add(packs.encode_index(())), "pack", packs.ALL, packs.ALL)
 
-    def _add(self, task: int, sources: Sequence[Source], label: str) -> None:
+    def _add(self, task: int, sources: Sequence[SentFile], label: str) -> None:
         large = packs.choose_large([source.size_bytes for source in sources])
         for at, source in enumerate(sources):
             if source.name.count("/") >= packs.DEPTH_MAX:
@@ -98,7 +98,7 @@ class Packer:
             if len(self._data) >= COPIED_BYTES_MAX:
                 self._end_pack(label)
 
-    def _add_large(self, source: Source) -> Blob:
+    def _add_large(self, source: SentFile) -> Blob:
         if source not in self._large:
             name, upload = source.name or "stdin", self._upload
             if source.path:

@@ -75,7 +75,7 @@ def put(value: T, upload: Upload, bytes_max: int = HANDLE_BYTES_MAX) -> Ref[T]:
     if isinstance(value, Ref):
         raise InvalidArgument(f"value = {value!r}: is already in the cluster; pass the handle to tasks")
     try:
-        package = pickler.pack(value, packing.Writer(upload, "the value"))
+        package = pickler.pack(value, packing.SectionWriter(upload, "the value"))
     except TiflowError:
         raise
     except Exception as error:  # a user's __reduce__ may raise anything
@@ -239,11 +239,11 @@ class Packer:
         self.upload, self.inline_bytes, self._takes_jobs = upload, inline_bytes, takes_jobs
 
     def pack(
-        self, value: object, role: pickler.Role, parts: Iterable[object], name: str
+        self, value: object, role: pickler.PickleRole, parts: Iterable[object], name: str
     ) -> tuple[Packed | bytes, pickler.Pickler]:
         upload = self.upload
         parts = [one for one in parts if not isinstance(one, _NOT_SHARED)]
-        package, used = pickler.pack_for_call(value, packing.Writer(upload, name), role, parts)
+        package, used = pickler.pack_for_call(value, packing.SectionWriter(upload, name), role, parts)
         packed = Packed(package, upload)
         if self._takes_jobs:
             packed.take_jobs()

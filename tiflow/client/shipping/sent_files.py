@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from tiflow.base.paths import is_of_executors, with_slashes
 from tiflow.client.shipping import inputs, working_dir
-from tiflow.client.shipping.packing import Packer, Source
+from tiflow.client.shipping.packing import Packer, SentFile
 from tiflow.client.shipping.sent_paths import with_paths_of_executors
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
@@ -47,7 +47,7 @@ def ship_files(task: TaskSpec, upload: Upload) -> TaskSpec:
             work = places.map_work(work, [code, shared, *own])
         code, shared, own = _merge(places.root, code, shared, own)
         if files.has_directory:
-            start = [Source(packs.DIRECTORY, places.start)] if places.start else []
+            start = [SentFile(packs.DIRECTORY, places.start)] if places.start else []
             packer.add_shared([*code, *start], "working_dir")
         if isinstance(work, Python):
             packer.add_shared(list(_bytecode(code)), "bytecode")
@@ -67,14 +67,14 @@ def ship_files(task: TaskSpec, upload: Upload) -> TaskSpec:
 
 
 def _merge(
-    root: str, code: list[Source], shared: list[Source], own: list[list[Source]]
-) -> tuple[list[Source], list[Source], list[list[Source]]]:
+    root: str, code: list[SentFile], shared: list[SentFile], own: list[list[SentFile]]
+) -> tuple[list[SentFile], list[SentFile], list[list[SentFile]]]:
     """Return the same files, arranged so that no file replaces another. An input behind a link in `code` is placed
     at the link's target. If the target is outside the copy, the input is sent instead of the link."""
     links = {one.name for one in code if one.kind == packs.LINK}
     replaced: set[str] = set()
 
-    def place(source: Source) -> Source:
+    def place(source: SentFile) -> SentFile:
         if not links:
             return source
         parts, at = source.name.split("/"), 0
@@ -90,7 +90,7 @@ def _merge(
             parts, at = [*target.relative_to(root).parts, *parts[at:]], 0
         return source._replace(name="/".join(parts))
 
-    def new(sources: list[Source], known: set[str]) -> list[Source]:
+    def new(sources: list[SentFile], known: set[str]) -> list[SentFile]:
         placed = {one.name: one for one in map(place, sources) if one.name or one.kind == packs.STDIN}
         return [one for name, one in placed.items() if name not in known]
 
@@ -111,7 +111,7 @@ class _Places:
         name = self._name_of(files.base)
         self.start = "" if name in (None, ".") else str(name)
 
-    def map_work(self, work: Work, sent: Sequence[Sequence[Source]]) -> Work:
+    def map_work(self, work: Work, sent: Sequence[Sequence[SentFile]]) -> Work:
         names = {source.name for sources in sent for source in sources}
         if isinstance(work, Command):
             return self._map_command(work, names)
@@ -163,7 +163,7 @@ def _has_src(names: set[str]) -> bool:
     return "src" in names and "src/__init__.py" not in names
 
 
-def _bytecode(code: Sequence[Source]) -> Iterator[Source]:
+def _bytecode(code: Sequence[SentFile]) -> Iterator[SentFile]:
     """Compile the largest modules here, and not in each worker process. Other Python versions ignore the result."""
     left = COMPILED_BYTES_MAX
     for source in sorted(code, key=lambda one: -one.size_bytes):
@@ -172,7 +172,7 @@ def _bytecode(code: Sequence[Source]) -> Iterator[Source]:
             if data := _compile(source.name, source.read()):
                 directory, name = posixpath.split(source.name)
                 name = f"{name.removesuffix('.py')}.{sys.implementation.cache_tag}.pyc"
-                yield Source(packs.FILE, posixpath.join(directory, packs.BYTECODE_DIR, name), "", len(data), data)
+                yield SentFile(packs.FILE, posixpath.join(directory, packs.BYTECODE_DIR, name), "", len(data), data)
 
 
 @lru_cache(COMPILED_BYTES_MAX // COMPILED_BYTES_MIN // 4)

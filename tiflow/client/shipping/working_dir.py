@@ -16,7 +16,7 @@ from pathspec.patterns.gitignore.spec import GitIgnoreSpecPattern
 
 from tiflow.base import terminal
 from tiflow.base.paths import for_executors, with_slashes
-from tiflow.client.shipping.packing import Source, file_source
+from tiflow.client.shipping.packing import SentFile, file_source
 from tiflow.errors import InvalidArgument
 from tiflow.security.files import config_dir
 from tiflow.spec.data import packs
@@ -46,7 +46,7 @@ _has_known_name = re.compile(
 _is_example = re.compile(r"(\b|_)(example|sample|template|dist)(\.env)?\Z").search
 
 
-class Rule(NamedTuple):
+class IgnoreRule(NamedTuple):
     """A line of an ignore file."""
 
     directory: str  #: the directory of the ignore file, with a trailing slash
@@ -55,7 +55,7 @@ class Rule(NamedTuple):
     is_own: bool  #: whether the line is in a .tiflowignore
 
 
-def list_files(root: str, named: Container[str] = ()) -> list[Source]:
+def list_files(root: str, named: Container[str] = ()) -> list[SentFile]:
     """Return the files, links and directories to send, in a fixed order. Raises InvalidArgument and OSError.
 
     `named` contains the files that `inputs` lists explicitly.
@@ -71,13 +71,13 @@ def list_files(root: str, named: Container[str] = ()) -> list[Source]:
     return [one for one in found if one.name not in keys]
 
 
-def scan(root: str, ignored: list[str] | None = None) -> list[Source]:
+def scan(root: str, ignored: list[str] | None = None) -> list[SentFile]:
     """Return what `walk` yields, including credentials. Raises InvalidArgument if it is too much, and OSError."""
     if not os.path.isdir(root):
         raise InvalidField("working_dir", "must be a directory on this machine", root)
     if _is_one_of(root, _DATA_DIRS):
         raise InvalidField("working_dir", "is a data directory of tiflow; keep the code in another one", root)
-    found: list[Source] = []
+    found: list[SentFile] = []
     for source in walk(root, ignored):
         found.append(source)
         if len(found) > FILES_MAX:
@@ -101,7 +101,7 @@ def has_name_of_credentials(name: str) -> bool:
     return bool(_has_known_name(name)) and not _is_example(name)
 
 
-def has_credentials(source: Source) -> bool:
+def has_credentials(source: SentFile) -> bool:
     """Whether a file looks as if it contains credentials. Raises OSError."""
     if source.kind not in (packs.FILE, packs.PROGRAM):  # some file systems mark every file as executable
         return False
@@ -121,7 +121,7 @@ def is_in_environment(path: str, root: str) -> bool:
     return any(_is_one_of(parent, _ENVIRONMENTS) for parent in parents)
 
 
-def walk(root: str, ignored: list[str] | None = None) -> Iterator[Source]:
+def walk(root: str, ignored: list[str] | None = None) -> Iterator[SentFile]:
     """Yield the entries of a directory tree that are not ignored. Raises InvalidArgument and OSError.
 
     The names of the ignored files and directories are appended to `ignored`. Those directories are not entered.
@@ -146,9 +146,9 @@ def walk(root: str, ignored: list[str] | None = None) -> Iterator[Source]:
                 status = found.stat()
             if is_directory:
                 pending.append((found.path, rules))
-                yield Source(packs.DIRECTORY, name)
+                yield SentFile(packs.DIRECTORY, name)
             elif stat.S_ISLNK(status.st_mode):
-                yield Source(packs.LINK, name, _link_target(found.path, root))
+                yield SentFile(packs.LINK, name, _link_target(found.path, root))
             elif stat.S_ISREG(status.st_mode):
                 yield file_source(name, found.path, status)
 
@@ -170,7 +170,7 @@ def tiflowignore_of(root: str) -> Callable[[str], bool]:
     """
 
     @cache
-    def rules_for(directory: Path) -> tuple[Rule, ...]:
+    def rules_for(directory: Path) -> tuple[IgnoreRule, ...]:
         if directory == Path(root):
             inherited = tuple(rule for rule in _outer_rules(root) if rule.is_own)
         else:
@@ -203,7 +203,7 @@ def _link_target(link: str, root: str) -> str:
     )
 
 
-def _outer_rules(root: str) -> tuple[Rule, ...]:
+def _outer_rules(root: str) -> tuple[IgnoreRule, ...]:
     """Return the repository's ignore rules from above `root`, except from files that would ignore `root` itself."""
     parents = [str(one) for one in (Path(root), *Path(root).parents)]
     top = next((at for at, one in enumerate(parents) if os.path.exists(f"{one}/.git")), None)
@@ -211,7 +211,7 @@ def _outer_rules(root: str) -> tuple[Rule, ...]:
         return ()
     files = [_rules_in(parents[top], (".git/info/exclude",)), *map(_rules_in, parents[top:0:-1])]
 
-    def ignores_root(rules: tuple[Rule, ...]) -> bool:
+    def ignores_root(rules: tuple[IgnoreRule, ...]) -> bool:
         return any(
             is_ignored(one, tuple(rule for rule in rules if one.startswith(rule.directory)), is_directory=True)
             for one in parents[:top]
@@ -222,7 +222,7 @@ def _outer_rules(root: str) -> tuple[Rule, ...]:
     return tuple(chain(*files))
 
 
-def _rules_in(directory: str, names: tuple[str, ...] = _IGNORE_FILES) -> tuple[Rule, ...]:
+def _rules_in(directory: str, names: tuple[str, ...] = _IGNORE_FILES) -> tuple[IgnoreRule, ...]:
     paths = filter(os.path.isfile, (f"{directory}/{name}" for name in names))
     rules = []
     for path in paths:
@@ -233,11 +233,11 @@ def _rules_in(directory: str, names: tuple[str, ...] = _IGNORE_FILES) -> tuple[R
             with suppress(ValueError, re.error):  # git skips invalid patterns, too
                 pattern = GitIgnoreSpecPattern(text)
                 if pattern.include is not None:
-                    rules.append(Rule(os.path.join(directory, ""), pattern, whole.endswith("/"), is_own))
+                    rules.append(IgnoreRule(os.path.join(directory, ""), pattern, whole.endswith("/"), is_own))
     return tuple(rules)
 
 
-def is_ignored(path: str, rules: tuple[Rule, ...], *, is_directory: bool) -> bool:
+def is_ignored(path: str, rules: tuple[IgnoreRule, ...], *, is_directory: bool) -> bool:
     """The last rule that matches decides. As in git, a rule that matches only a parent does not count."""
     for rule in reversed(rules):
         if is_directory or not rule.only_directories:

@@ -61,7 +61,7 @@ from tiflow.exec.agent.actions import (
     is_only_here,
 )
 from tiflow.exec.agent.batch_size import Key, Paces
-from tiflow.exec.agent.devices import Holder, Share, Warm, choose
+from tiflow.exec.agent.devices import DeviceHolder, Share, Warm, choose
 from tiflow.exec.agent.outbox import Outbox, Used
 from tiflow.exec.agent.shared import LOAD_S_MAX, STARTED_AFTER_S, Death, SentCall, SharedProcess, Verdict
 from tiflow.spec.failures import cut
@@ -791,17 +791,17 @@ class Agent:
         shared = [next(iter(process.calls.values())).assignment for process in self._shared.values()]
         return [batch.placement.assignment for batch in self._batches if batch is not None] + shared
 
-    def holders(self) -> dict[int, Holder]:
+    def holders(self) -> dict[int, DeviceHolder]:
         """Return the tasks that hold GPUs, by slot. A shared process is represented by one of its calls."""
         holders = {}
         for slot, batch in enumerate(self._batches):
             if batch is not None and batch.devices:
                 task = batch.placement.assignment
-                holders[slot] = Holder(Share.of(task, batch.devices), task.devices)
+                holders[slot] = DeviceHolder(Share.of(task, batch.devices), task.devices)
         for slot, process in self._shared.items():
             if process.devices and process.calls:
                 task = next(iter(process.calls.values())).assignment
-                holders[slot] = Holder(Share.of(task, process.devices), task.devices)
+                holders[slot] = DeviceHolder(Share.of(task, process.devices), task.devices)
         return holders
 
     def claimed(self, placement_id: int) -> tuple[str, ...] | None:
@@ -942,12 +942,12 @@ class Agent:
         holders = [*self.holders().values(), *self._claimants()]
         return choose(self._devices, need * count, assignment.devices, holders, self.warm_for(assignment)) or None
 
-    def _claimants(self) -> Iterator[Holder]:
+    def _claimants(self) -> Iterator[DeviceHolder]:
         """Yield the members of gangs that have claimed GPUs."""
         for placement_id, claim in self._claims.items():
             assignment = self._placements[placement_id].assignment
             for devices in filter(None, claim):
-                yield Holder(Share.of(assignment, devices), assignment.devices)
+                yield DeviceHolder(Share.of(assignment, devices), assignment.devices)
 
     def _batch_on(self, seat: int) -> _Batch | None:
         for batch in self._batches:

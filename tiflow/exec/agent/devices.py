@@ -23,7 +23,7 @@ class Share(NamedTuple):
         return cls(devices, min(assignment.spec.resources.get("gpu", 0), DEVICE))
 
 
-class Holder(NamedTuple):
+class DeviceHolder(NamedTuple):
     """A task that holds devices. It keeps them while it is blocked, because its data is still on them."""
 
     share: Share
@@ -47,7 +47,7 @@ def load_of(shares: Iterable[Share]) -> Counter[str]:
 
 
 def choose(
-    devices: Sequence[str], need: int, numbers: tuple[int, ...], holders: Sequence[Holder], warm: Warm
+    devices: Sequence[str], need: int, numbers: tuple[int, ...], holders: Sequence[DeviceHolder], warm: Warm
 ) -> tuple[str, ...]:
     """Return the devices for a process that needs `need` thousandths, or an empty tuple if too few are free.
 

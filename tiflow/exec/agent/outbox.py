@@ -46,14 +46,14 @@ class Report(Struct, array_like=True):
     step: int = 0
 
 
-class Batch(Struct, frozen=True):
+class ReportBatch(Struct, frozen=True):
     seq: int
     reports: tuple[Report, ...]
 
 
 class Outbox:
     def __init__(self) -> None:
-        self.in_flight: dict[int, Batch] = {}  #: sent batches by sequence number, ascending
+        self.in_flight: dict[int, ReportBatch] = {}  #: sent batches by sequence number, ascending
         self.pending: dict[int, Report] = {}  #: reports that are in no batch yet, by number, ascending
         self._number = 0  #: number of the newest report
         self._open: dict[tuple[int, int], int] = {}  #: (placement, stop) → pending report that can be extended
@@ -124,7 +124,7 @@ class Outbox:
         report.step = step
         self._end(report)
 
-    def take(self) -> Batch:
+    def take(self) -> ReportBatch:
         """Return the next batch, with the oldest reports. Call this only if `sendable` is true."""
         assert self.sendable
         self._seq += 1
@@ -141,7 +141,7 @@ class Outbox:
                 self._started.pop((report.placement, report.start), None)
             elif self._open.get((report.placement, report.stop)) == number:
                 del self._open[report.placement, report.stop]
-        batch = self.in_flight[self._seq] = Batch(self._seq, tuple(taken))
+        batch = self.in_flight[self._seq] = ReportBatch(self._seq, tuple(taken))
         return batch
 
     def take_unjournaled(self) -> list[Report]:

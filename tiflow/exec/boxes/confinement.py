@@ -71,7 +71,7 @@ def task_user_of(config: ExecutorConfig) -> tuple[TaskUser | None, range]:
     check_trusted(data_dir if data_dir.is_symlink() else data_dir.absolute().parent, "data-dir")
     try:
         user = task_user.set_up(name or DEFAULT_USER, own, config.data_dir, private)
-    except task_user.Unusable as error:
+    except task_user.UnusableUser as error:
         raise FailedPrecondition(f"sandbox.user = {name or DEFAULT_USER}: {error}") from None
     return user, own or range(user.uid, user.uid + 1)
 

@@ -25,7 +25,7 @@ _PR_SET_DUMPABLE = 4
 _OF_EXECUTOR = ("results", "files", "logs", "journal", "lock", "executor.json", "histories.json", "projects.msgpack")
 
 
-class Unusable(Exception):
+class UnusableUser(Exception):
     """Tasks cannot run as this user. The message gives the reason and the remedy."""
 
 
@@ -41,7 +41,7 @@ class TaskUser(NamedTuple):
         try:
             entry = pwd.getpwnam(name)
         except (KeyError, ValueError):
-            raise Unusable("there is no such user; create it with useradd") from None
+            raise UnusableUser("there is no such user; create it with useradd") from None
         return cls(name, entry.pw_uid, entry.pw_gid, entry.pw_dir)
 
     @property
@@ -78,10 +78,10 @@ def set_up(name: str, uids: range, data_dir: str, private: dict[str, str]) -> Ta
     global _user
     user = TaskUser.named(name)
     if user.uid in (0, os.geteuid()):
-        raise Unusable("must be neither root nor the user of the executor; create a user for tasks")
+        raise UnusableUser("must be neither root nor the user of the executor; create a user for tasks")
     missing = missing_capabilities()
     if missing:
-        raise Unusable(f"the executor lacks {', '.join(missing)}; grant them, or start it as root")
+        raise UnusableUser(f"the executor lacks {', '.join(missing)}; grant them, or start it as root")
     if uids:
         _check_uids(uids, user)
     os.initgroups(name, user.gid)  # children and `file_access` keep the supplementary groups of this process
@@ -89,10 +89,10 @@ def set_up(name: str, uids: range, data_dir: str, private: dict[str, str]) -> Ta
     _divide(data_dir)
     with file_access():
         if not os.path.isdir(f"{os.path.abspath(data_dir)}/."):
-            raise Unusable(f"this user cannot enter a parent of data-dir = {data_dir}; use another directory")
+            raise UnusableUser(f"this user cannot enter a parent of data-dir = {data_dir}; use another directory")
     for key, path in private.items():
         if path and can_read(path):
-            raise Unusable(f"this user can read {key} = {path}; give it to the executor's user, with mode 0600")
+            raise UnusableUser(f"this user can read {key} = {path}; give it to the executor's user, with mode 0600")
     return user
 
 
@@ -107,21 +107,21 @@ def missing_capabilities() -> list[str]:
 
 def _check_uids(uids: range, user: TaskUser) -> None:
     if os.getegid() in os.getgrouplist(user.name, user.gid):
-        raise Unusable(
+        raise UnusableUser(
             "is in the group of the executor, so tasks could read each other's files; remove it from there"
         )
     taken = [one.pw_name for one in pwd.getpwall() if one.pw_uid in uids]
     if os.geteuid() in uids:
         taken.append("this executor")
     if taken:
-        raise Unusable(f"task-uids includes the uid of {taken[0]}; choose an unused range")
+        raise UnusableUser(f"task-uids includes the uid of {taken[0]}; choose an unused range")
     groups = [one.gr_name for one in grp.getgrall() if one.gr_gid in uids]
     if groups:  # see `project_groups`
-        raise Unusable(f"task-uids includes the gid of the group {groups[0]}; choose an unused range")
+        raise UnusableUser(f"task-uids includes the gid of the group {groups[0]}; choose an unused range")
     for kind in ("uid", "gid"):
         mapped = [[*map(int, line.split())] for line in procs.read(f"/proc/self/{kind}_map").splitlines()]
         if not any(first <= uids.start and uids.stop <= first + count for first, _, count in mapped):
-            raise Unusable(
+            raise UnusableUser(
                 f"task-uids includes {kind}s that this container lacks; choose a range in /proc/self/{kind}_map"
             )
 
@@ -196,7 +196,7 @@ def _divide(data_dir: str) -> None:
     """Make each part of the data directory private. Tasks can only pass through it, to their boxes."""
     os.makedirs(data_dir, 0o700, exist_ok=True)
     if os.path.realpath(data_dir) in ("/", "/tmp", "/var/tmp"):
-        raise Unusable(f"data-dir = {data_dir} is shared with other programs; use a directory below it")
+        raise UnusableUser(f"data-dir = {data_dir} is shared with other programs; use a directory below it")
     os.chown(data_dir, os.geteuid(), os.getegid())
     os.chmod(data_dir, 0o711)
     for path in (f"{data_dir}/{name}" for name in _OF_EXECUTOR):

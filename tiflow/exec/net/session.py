@@ -22,7 +22,7 @@ from tiflow.base.clock import SystemClock, proven_offset_ms
 from tiflow.base.ids import new_uid
 from tiflow.daemon.eventloop import Wakeup, next_round
 from tiflow.daemon.tasks import first
-from tiflow.exec.agent.outbox import Batch
+from tiflow.exec.agent.outbox import ReportBatch
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
 from tiflow.exec.net.gate import Gate
@@ -413,7 +413,7 @@ class Session:
             self._flushed_at = now()
             self._send_events(stream, outbox.take())
 
-    def _send_events(self, stream: Stream, batch: Batch) -> None:
+    def _send_events(self, stream: Stream, batch: ReportBatch) -> None:
         """Send reports. Progress and the last step of a workflow go first, because the leader ignores them later."""
         if self._runner.workers.step_calls.has_told:
             self._send_step_calls(stream)

@@ -19,7 +19,7 @@ from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, outputs
 from tiflow.exec.prepare.step import doing
-from tiflow.exec.worker.pages import Pages
+from tiflow.exec.worker.pages import MemoryPages
 from tiflow.rpc import api
 from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, STALLED_S, Key, ResultFile, Route
 from tiflow.spec.data.items import check_values
@@ -197,7 +197,7 @@ class Blobs:
 
 def _items_of_commands(assignment: Assignment) -> tuple[Raw, ...]:
     """Return the items of commands. The agent decodes them in its event loop, so it checks them as masters do."""
-    pages, items, size_bytes = Pages(), [], 0
+    pages, items, size_bytes = MemoryPages(), [], 0
     for index in range(assignment.start, assignment.stop):
         item = pages.item(assignment.spec, assignment.blob_dir, index)
         assert item is not None

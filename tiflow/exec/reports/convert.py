@@ -7,7 +7,7 @@ from msgspec import Raw, msgpack
 
 from tiflow.errors import InvalidArgument
 from tiflow.exec.agent.actions import Assignment, Template
-from tiflow.exec.agent.outbox import Batch, Report
+from tiflow.exec.agent.outbox import Report, ReportBatch
 from tiflow.exec.reports.secret_files import read_files
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import Command, TaskSpec
@@ -72,7 +72,7 @@ def assignment(message: pb.Assignment, secret_files: Sequence[str] = (), known: 
     )
 
 
-def events(batch: Batch) -> pb.Events:
+def events(batch: ReportBatch) -> pb.Events:
     return pb.Events(seq=batch.seq, events=map(event, batch.reports))
 
 

@@ -19,7 +19,7 @@ from tiflow.exec.run.driver import Driver, Position
 from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.exec.run.worker_process import WorkerProcess
 from tiflow.exec.worker.image_entry import UNUSABLE_EXIT_CODE
-from tiflow.exec.worker.main import Damaged
+from tiflow.exec.worker.main import DamagedMemory
 from tiflow.spec.failures import cut
 
 log = structlog.get_logger()
@@ -97,7 +97,7 @@ class PythonDriver(Driver[WorkerProcess]):
         done = worker.done  # read before the ends: if `done` is set, the ends are complete
         try:
             worker.read(is_final=done or has_exited or blocks)
-        except Damaged as error:
+        except DamagedMemory as error:
             log.warning("worker_memory_damaged", job=worker.job_id, error=str(error))
             self.signal(slot, signal.SIGKILL)  # `_worker_died` fails the running task
             return []

@@ -360,7 +360,7 @@ class WorkerProcess:
             return
         try:
             self._unreported += worker.ends(self._memory, self._read, filled, most, is_durable=self._is_durable)
-        except worker.Damaged:
+        except worker.DamagedMemory:
             self._damaged = True
             raise
         self._read = filled

@@ -13,7 +13,7 @@ from msgspec.structs import astuple, replace
 from tiflow.errors import InvalidArgument
 from tiflow.exec.agent.mask import Mask
 from tiflow.exec.worker.modules import Modules, shadowed
-from tiflow.exec.worker.pages import Pages
+from tiflow.exec.worker.pages import MemoryPages
 from tiflow.python import code, hints, texts
 from tiflow.python.encoding import ARGUMENTS, CALL, JSON, SCALARS, encode_plain, json_text_of
 from tiflow.python.pickling import packing
@@ -100,7 +100,7 @@ class Functions:
         self._blob_dir = ""
         self._has_asyncio_tasks = False  #: whether `setup` has left any
         self._examined: set[str] = set()  #: the functions that `_warn_if_plain` has seen
-        self._pages = Pages()
+        self._pages = MemoryPages()
         self._found: dict[str, Callable[[Any], Any]] = {}
         self._calls: Calls | None = None  # created for the first pickle, because it imports cloudpickle
 
@@ -271,12 +271,12 @@ class Functions:
         return function
 
 
-def _code_of(batch: Batch) -> tuple[code.Code, code.Sources]:
+def _code_of(batch: Batch) -> tuple[code.WorkflowCode, code.Sources]:
     return _unpack(getattr(batch.spec.work, "code", b""), batch.blob_dir)
 
 
 @lru_cache(CODES_MAX)
-def _unpack(data: bytes | Blob, blob_dir: str) -> tuple[code.Code, code.Sources]:
+def _unpack(data: bytes | Blob, blob_dir: str) -> tuple[code.WorkflowCode, code.Sources]:
     if isinstance(data, Blob):
         return code.unpack(packing.read_file(blob_dir, data))
     return code.unpack(data or code.encode("", b"", b"", b""))

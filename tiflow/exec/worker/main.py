@@ -151,7 +151,7 @@ class _NoFiles(Exception):
     """The files of a task cannot be copied, for example because the disk is full."""
 
 
-class Damaged(Exception):
+class DamagedMemory(Exception):
     """The shared memory has invalid data: a task has overwritten it."""
 
 
@@ -159,12 +159,12 @@ def ends(memory: mmap.mmap, before: int, filled: int, most: int, *, is_durable: 
     """Decode the Ends between two values of FILLED, at most `most`. Raises Damaged."""
     (first, start), (count, stop) = divmod(before, 1 << 32), divmod(filled, 1 << 32)
     if not (0 <= count - first <= most and start <= stop <= SHARED_BYTES - ENDS_AT):
-        raise Damaged(f"it has {count} outcomes in {stop} bytes, after {first} in {start}")
+        raise DamagedMemory(f"it has {count} outcomes in {stop} bytes, after {first} in {start}")
     data = _ARRAY.pack(0xDD, count - first) + memory[ENDS_AT + start : ENDS_AT + stop]
     try:
         return list(_decode_durable_ends(data)) if is_durable else _decode_ends(data)
     except (ValueError, RecursionError) as error:
-        raise Damaged(str(error)) from None
+        raise DamagedMemory(str(error)) from None
 
 
 def _is_stopped_or_retried(batch: Batch, end: End) -> bool:
@@ -258,7 +258,7 @@ class Worker:
         self._result_writer = settings.result_writer(settings.box)
         self.functions = Functions()
         self._streams = Streams(self.words)
-        self._files = unfinished.Files()
+        self._files = unfinished.OpenFiles()
         self._is_interrupted = False  #: whether SIGTERM has interrupted the task, which happens only once
         self.unwinds = True  #: see `running.Process`
         self._pid = os.getpid()

@@ -13,7 +13,7 @@ from tiflow.spec.model import TaskSpec
 CACHED = 2
 
 
-class Pages:
+class MemoryPages:
     def __init__(self) -> None:
         self._spec: TaskSpec | None = None
         self._start = 0

@@ -101,7 +101,7 @@ def has_children() -> bool:
     return True
 
 
-class Files:
+class OpenFiles:
     """The regular files that tasks keep open for writing, for example in a global variable."""
 
     def __init__(self) -> None:

@@ -54,7 +54,7 @@ class SubmissionService:
         return await self._jobs.started_info(await self._jobs.start(admitted, token, request.waiter))
 
 
-class Stream:
+class CallStream:
     """The leader's end of one stream. One task passes it the client's messages, and another task sends its own.
 
     Raises NotLeader on any other master.
@@ -91,7 +91,7 @@ class Stream:
         self.wakeup.set()
 
 
-class StartStream(Stream):
+class StartStream(CallStream):
     """Serves `StartJobs`."""
 
     def __init__(self, context: Context, answer: Answer) -> None:
@@ -217,7 +217,7 @@ def _function_and_project(name: str, current_project: str) -> tuple[str, str]:
     return function, names.project_in(function)
 
 
-class SubmitStream(Stream):
+class SubmitStream(CallStream):
     """Serves `SubmitCalls`."""
 
     def __init__(self, context: Context) -> None:

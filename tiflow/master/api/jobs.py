@@ -19,7 +19,7 @@ from tiflow.master.api.watch import Watch
 from tiflow.master.archive.archive import has_expired
 from tiflow.master.auth.redaction import shown_job, shown_spec, shown_update
 from tiflow.master.context import Context, job_not_found
-from tiflow.master.monitoring.wait_reasons import Reason, WaitReasons, explanations
+from tiflow.master.monitoring.wait_reasons import WaitReason, WaitReasons, explanations
 from tiflow.master.sessions.session import preparations
 from tiflow.master.views import history, usage
 from tiflow.master.views import jobs as views
@@ -231,7 +231,7 @@ class JobService:
             infos.append(replace(info, progress=self._context.progress_of(info.uid)))
         return replace(page, jobs=tuple(infos))
 
-    async def wait_reasons(self, infos: Sequence[JobInfo]) -> dict[int, Reason]:
+    async def wait_reasons(self, infos: Sequence[JobInfo]) -> dict[int, WaitReason]:
         """See `WaitReasons.of`. A follower returns no reasons."""
         leader = self._context.reading_leader
         if leader is None:

@@ -405,14 +405,14 @@ def _read_expired(history: History, job_id: str, uid: int) -> State | None:
     return state
 
 
-def _read_batches(history: History, uid: int) -> list[unarchiving.Batch]:
+def _read_batches(history: History, uid: int) -> list[unarchiving.ReturnedRows]:
     job_rows = _read_rows(history, uid)
     if job_rows is None:
         raise Unavailable("the job has just left the archive; try again")
     return list(unarchiving.batches_of(job_rows))
 
 
-def _add_last_batch(state: State, ticket: int, batch: unarchiving.Batch, then: Action | None) -> Any:
+def _add_last_batch(state: State, ticket: int, batch: unarchiving.ReturnedRows, then: Action | None) -> Any:
     unarchiving.add_batch(state, ticket, batch)
     return None if then is None else then(state)
 

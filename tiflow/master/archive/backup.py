@@ -31,7 +31,7 @@ from tiflow.base.files import atomic_writer, sync_directory
 from tiflow.config.security import OWN_TLS, has_own_authority
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unavailable
 from tiflow.master.archive import backup_blobs, backup_check, rows
-from tiflow.master.archive.backup_check import Available, Problem
+from tiflow.master.archive.backup_check import Available, BackupProblem
 from tiflow.master.archive.copy import page_of
 from tiflow.master.auth.secret_keys import SecretKeys
 from tiflow.master.replica.machine import Machine
@@ -234,12 +234,12 @@ def _blobs_in(file: zipfile.ZipFile) -> set[Key]:
     return blobs
 
 
-class Findings(Struct, frozen=True):
+class BackupFindings(Struct, frozen=True):
     """What a restore from some backups would lack."""
 
     #: describes the archived jobs that the masters had lost or not yet copied; may be empty
     lacks: str
-    problems: list[Problem]
+    problems: list[BackupProblem]
 
     @property
     def is_complete(self) -> bool:
@@ -249,10 +249,10 @@ class Findings(Struct, frozen=True):
 class WouldLose(FailedPrecondition):
     """A restore was refused before it wrote anything."""
 
-    findings: Findings
+    findings: BackupFindings
 
 
-def inspect(newest: Reader, others: Sequence[Reader] = (), keys: Sequence[Path] = ()) -> Findings:
+def inspect(newest: Reader, others: Sequence[Reader] = (), keys: Sequence[Path] = ()) -> BackupFindings:
     """Check the state in `newest` against the data in all the backups. `keys` are directories that hold keys, laid
     out like a master's data directory. Without `keys`, anything that needs a key is reported, but not as a loss."""
     state, readers = newest.machine.state, (newest, *others)
@@ -270,14 +270,14 @@ def inspect(newest: Reader, others: Sequence[Reader] = (), keys: Sequence[Path] 
         *backup_check.of_results(newest.backup, backup_check.ended_results(state, newest.pages()), blobs),
         *backup_check.of_authority(newest.backup.cluster_id, newest.authority, authority),
     ]
-    return Findings(lacks, problems)
+    return BackupFindings(lacks, problems)
 
 
 class Restored(Struct, frozen=True):
     identity: Identity
     backup: Backup
     state: State
-    findings: Findings
+    findings: BackupFindings
 
 
 def restore(
@@ -320,7 +320,7 @@ def restore(
     return Restored(identity, chosen, state, findings)
 
 
-def _check_no_loss(path: Path, backups: Sequence[Backup], findings: Findings) -> None:
+def _check_no_loss(path: Path, backups: Sequence[Backup], findings: BackupFindings) -> None:
     """Report all losses in a single error, because --allow-loss accepts all of them at once."""
     reasons = []
     try:

@@ -20,7 +20,7 @@ from tiflow.spec.model import Blob, KeptResult
 _KEYS_REMEDY = "restore with --keys DIR, where DIR/secret-keys and DIR/tls are copies from an old master"
 
 
-class Problem(Struct, frozen=True):
+class BackupProblem(Struct, frozen=True):
     """Something that a restored cluster would lack."""
 
     kind: str  #: job, schedule, app, secret or cluster
@@ -101,7 +101,7 @@ def _add_code(state: State, call: Call, needs: Needs) -> None:
             needs.secrets.update(state.index.current[follow_up.function].options.secrets)
 
 
-def problems(state: State, available: Available) -> Iterator[Problem]:
+def problems(state: State, available: Available) -> Iterator[BackupProblem]:
     """Yield the problems of the unfinished jobs, the schedules, the apps and the secrets."""
     key_ids = available.key_ids
     locked = {name: one.key_id for name, one in state.secrets.items() if one.key_id not in (key_ids or ())}
@@ -116,7 +116,7 @@ def problems(state: State, available: Available) -> Iterator[Problem]:
         if key_ids is not None:
             reason += ", and not among the given keys"
         remedy = f"{_KEYS_REMEDY}, or run `tiflow secret put {name}` after the restore"
-        yield Problem("secret", "", name, reason, remedy, is_loss=key_ids is not None)
+        yield BackupProblem("secret", "", name, reason, remedy, is_loss=key_ids is not None)
 
 
 def ended_results(state: State, archive: Iterable[Page]) -> list[tuple[str, list[Key]]]:
@@ -143,7 +143,9 @@ def ended_results(state: State, archive: Iterable[Page]) -> list[tuple[str, list
     return list(by_uid.values())
 
 
-def of_results(made: Backup, results: Iterable[tuple[str, list[Key]]], kept: Container[Key]) -> Iterator[Problem]:
+def of_results(
+    made: Backup, results: Iterable[tuple[str, list[Key]]], kept: Container[Key]
+) -> Iterator[BackupProblem]:
     """Yield the problems with the `ended_results` that are not among `kept`.
 
     An offline backup promises to lose nothing. An online backup omits these results by design, so its restore must
@@ -156,14 +158,16 @@ def of_results(made: Backup, results: Iterable[tuple[str, list[Key]]], kept: Con
             "running (--executor-dir reads stopped ones); if the old cluster had already dropped it, use --allow-loss"
         )
         for job_id, project in missing:
-            yield Problem("job", project, job_id, "has ended, and its large result is not in the backup", remedy)
+            yield BackupProblem(
+                "job", project, job_id, "has ended, and its large result is not in the backup", remedy
+            )
     elif missing:
         reason = f"online backups omit the large results of ended jobs ({len(missing):,}, such as {missing[0][0]})"
         remedy = "only the copies on executors survive a restore; to keep all results, back up with --offline"
-        yield Problem("cluster", "", made.cluster_id, reason, remedy, is_loss=False)
+        yield BackupProblem("cluster", "", made.cluster_id, reason, remedy, is_loss=False)
 
 
-def of_authority(cluster_id: str, expected: bytes, found: bytes | None) -> Iterator[Problem]:
+def of_authority(cluster_id: str, expected: bytes, found: bytes | None) -> Iterator[BackupProblem]:
     """Compare the CA certificates that the masters created with the certificates that were found. Empty bytes mean
     that there are no certificates, and None means that no key directory was specified."""
     own, _, _ = expected.partition(b"-----END")  # during a rotation, the file also has the previous CA
@@ -172,10 +176,10 @@ def of_authority(cluster_id: str, expected: bytes, found: bytes | None) -> Itera
     reason = "its masters had their own CA, without which no executor or token is accepted, and "
     reason += "tls/ca.pem is another CA" if found else "that CA is in no backup"
     remedy = f"{_KEYS_REMEDY}, or let executors join again and create new tokens"
-    yield Problem("cluster", "", cluster_id, reason, remedy, is_loss=found is not None)
+    yield BackupProblem("cluster", "", cluster_id, reason, remedy, is_loss=found is not None)
 
 
-def _of_needs(needs: Needs, locked: Container[str], available: Available) -> Iterator[Problem]:
+def _of_needs(needs: Needs, locked: Container[str], available: Available) -> Iterator[BackupProblem]:
     """Yield the problems with blobs and secrets. `locked` has the names of the secrets whose keys are missing."""
     subject = needs.kind, needs.project, needs.name
     missing = [key for key in needs.blobs if key not in available.blobs]
@@ -186,23 +190,23 @@ def _of_needs(needs: Needs, locked: Container[str], available: Available) -> Ite
             "back up again while the executors are running (--executor-dir reads stopped ones), or add "
             f"other backups; after a restore without the data, start an executor that has it, or {again}"
         )
-        yield Problem(*subject, f"{size} of its code and data are not in the backup", remedy)
+        yield BackupProblem(*subject, f"{size} of its code and data are not in the backup", remedy)
     names = sorted(name for name in needs.secrets if name in locked)
     if names:
         reason = f"needs the secret {', '.join(names)}, whose key is in no backup"
         remedy = f"{_KEYS_REMEDY}, or store the secret again"
-        yield Problem(*subject, reason, remedy, is_loss=available.key_ids is not None)
+        yield BackupProblem(*subject, reason, remedy, is_loss=available.key_ids is not None)
 
 
-def _of_map(state: State, job: Call) -> Iterator[Problem]:
+def _of_map(state: State, job: Call) -> Iterator[BackupProblem]:
     subject = "job", job.request.project, job.request.id
     if job.kind is Kind.SUBMISSIONS:
         reason = "consists of a program's calls, and continues only if that program reaches the restored masters"
-        yield Problem(*subject, reason, "otherwise cancel the job, and run the program again", is_loss=False)
+        yield BackupProblem(*subject, reason, "otherwise cancel the job, and run the program again", is_loss=False)
     elif count := _tasks_with_data_on_executors(state, job):
         reason = f"the large results or output files of {count} finished tasks are only on their executors"
         remedy = "keep these executors, or the tasks must run again when their results are needed"
-        yield Problem(*subject, reason, remedy, is_loss=False)
+        yield BackupProblem(*subject, reason, remedy, is_loss=False)
 
 
 def _tasks_with_data_on_executors(state: State, job: Call) -> int:

@@ -13,7 +13,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from tiflow.daemon.threads import Threads
 from tiflow.errors import Unavailable
 from tiflow.master.archive.peers import ArchiveReply, Peers
-from tiflow.master.archive.rows import Packer
+from tiflow.master.archive.rows import RecordPacker
 from tiflow.master.replica.machine import Machine
 from tiflow.meta.archive_file import ArchiveFile, Extent, Page, is_damage
 from tiflow.meta.job_records import PAGE_BYTES, PAGE_JOBS
@@ -235,7 +235,7 @@ class ArchiveCopy(ExternalState):
 
 def page_of(after: int, updates: Iterable[ArchiveUpdate]) -> Page:
     """Return a page with the first of these changes, which end at a gap in their numbers."""
-    packer, changes, size_bytes = Packer(), [], 0
+    packer, changes, size_bytes = RecordPacker(), [], 0
     for number, update in enumerate(updates, after + 1):
         if update.change.number != number or size_bytes >= PAGE_BYTES:
             break

@@ -177,7 +177,7 @@ class MirrorSource:
 
 
 def _records_of(archived: list[JobRecord], jobs: list[tuple[JobRow, Rows]]) -> tuple[JobRecord, ...]:
-    packer = rows.Packer()
+    packer = rows.RecordPacker()
     records = [record if record.job is None else rows.archived_for_mirror(record) for record in archived]
     return (*records, *(packer.for_mirror(row, some_rows) for row, some_rows in jobs))
 

@@ -150,7 +150,7 @@ def checksum_of(job: Call) -> int:
     return zlib.crc32(_encode(job)) + 1
 
 
-class Packer:
+class RecordPacker:
     """Makes the records of one batch of jobs, and encodes the code that they share only once."""
 
     def __init__(self) -> None:

@@ -15,7 +15,7 @@ from tiflow.views.overview import Throughput
 PERIOD_MS = 10_000
 SHOWN, KEPT = 90, 360  #: periods: 15 minutes, and an hour
 TIME_BITS = 4  #: significant bits of a duration: it is rounded down by at most an eighth
-CALLS_MAX = 20_000  #: `Calls` records in all periods together; beyond that, the oldest periods lose their records
+CALLS_MAX = 20_000  #: `CallActivity` records in all periods; beyond that, the oldest periods lose their records
 
 
 class Durations(dict[int, int]):
@@ -42,7 +42,7 @@ def percentiles(parts: list[Durations], *shares: float) -> list[int | None]:
     return [max(0, ordered[bisect_left(ranks, share * ranks[-1])]) for share in shares]
 
 
-class Calls:
+class CallActivity:
     """What happened to the calls of one function in one period."""
 
     __slots__ = ("failed", "queued", "runs_ms", "succeeded", "waits_ms")
@@ -58,8 +58,8 @@ class _Period:
         self.succeeded = self.failed = 0
         self.failed_on: Counter[str] = Counter()
         self.waits_ms = Durations()
-        self.calls: dict[str, Calls] = {}  #: by the key of the function
-        self.has_queues = False  #: whether `Calls.queued` was sampled
+        self.calls: dict[str, CallActivity] = {}  #: by the key of the function
+        self.has_queues = False  #: whether `CallActivity.queued` was sampled
 
 
 class Activity:
@@ -103,7 +103,7 @@ class Activity:
     def count_wait(self, wall_ms: int, wait_ms: int, tasks: int) -> None:
         self._period(wall_ms).waits_ms.add(wait_ms, tasks)
 
-    def calls(self, function: str, wall_ms: int) -> Calls:
+    def calls(self, function: str, wall_ms: int) -> CallActivity:
         """Return the record in which the calls of a function are counted now."""
         period = self._period(wall_ms)
         calls = period.calls.get(function)
@@ -112,7 +112,7 @@ class Activity:
                 oldest = min(number for number, one in self._periods.items() if one.calls)
                 self._forget_calls(self._periods[oldest])
                 self._calls_since_ms = (oldest + 1) * PERIOD_MS
-            calls = period.calls[function] = Calls()
+            calls = period.calls[function] = CallActivity()
             self._calls_kept += 1
         return calls
 

@@ -33,7 +33,7 @@ def _explanations(leader: Leader, uid: int) -> Iterator[Explanation]:
     yield from explain_job(state, leader.conditions, job, Clock(proposer.now_ms(), proposer.wall_ms()))
 
 
-class Reason(Struct, frozen=True):
+class WaitReason(Struct, frozen=True):
     explanation: Explanation | None = None  #: None: the job does not wait, or has not been explained yet
     is_urgent: bool = False  #: whether the job would also wait in an idle cluster
     revision: int = 0
@@ -52,9 +52,9 @@ class Reason(Struct, frozen=True):
 
 class WaitReasons:
     def __init__(self) -> None:
-        self._known: dict[int, Reason] = {}  #: by job uid, the oldest first
+        self._known: dict[int, WaitReason] = {}  #: by job uid, the oldest first
 
-    async def of(self, leader: Leader, jobs: Sequence[JobInfo]) -> dict[int, Reason]:
+    async def of(self, leader: Leader, jobs: Sequence[JobInfo]) -> dict[int, WaitReason]:
         """Return reasons by uid, for jobs without running tasks, and for jobs whose tasks wait for room."""
         stalled = leader.waits.stalled_jobs()
         active = (job for job in jobs if job.state in ("waiting", "running"))
@@ -75,16 +75,16 @@ class WaitReasons:
         reasons = {job.uid: self._get(job) for job in waiting}
         return {uid: reason for uid, reason in reasons.items() if reason.text}
 
-    def _get(self, job: JobInfo) -> Reason:
+    def _get(self, job: JobInfo) -> WaitReason:
         known = self._known.get(job.uid)
         if known is not None and known.revision == job.revision:
             return known
-        return Reason()
+        return WaitReason()
 
 
-def _reason(job: JobInfo, first: Explanation | None) -> Reason:
+def _reason(job: JobInfo, first: Explanation | None) -> WaitReason:
     if first is None:
-        return Reason(None, False, job.revision, monotonic())
+        return WaitReason(None, False, job.revision, monotonic())
     has_none = any(one.name in ("disk", "drain", "selector", "capacity") and not one.leaves for one in first.filters)
     is_urgent = has_none or first.cause == "room"
-    return Reason(first, is_urgent, job.revision, monotonic())
+    return WaitReason(first, is_urgent, job.revision, monotonic())

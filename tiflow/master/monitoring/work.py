@@ -41,7 +41,7 @@ _LOSS_REASONS = {
 }
 
 
-class Role(Protocol):
+class MasterRole(Protocol):
     @property
     def is_leader(self) -> bool:
         """False until the entries of earlier terms are applied."""
@@ -76,7 +76,7 @@ class _Tally:
 class WorkMetrics:
     """Follows a state machine."""
 
-    def __init__(self, machine: Machine, role: Role) -> None:
+    def __init__(self, machine: Machine, role: MasterRole) -> None:
         self._machine = machine
         self._role = role
         self._tally = _Tally(0, is_leader=False)

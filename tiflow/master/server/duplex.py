@@ -22,7 +22,7 @@ import grpc
 from tiflow.daemon.offload import INLINE_BYTES_MAX
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import Internal, NotLeader, OutcomeUnknown, TiflowError, Unavailable
-from tiflow.master.api.call_streams import StartStream, Stream, SubmitStream
+from tiflow.master.api.call_streams import CallStream, StartStream, SubmitStream
 from tiflow.master.auth.forwarding import on_behalf
 from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.context import Context
@@ -101,7 +101,7 @@ class DuplexServer:
         finally:
             stream.close()
 
-    def _new_stream(self, kind: Kind) -> Stream:
+    def _new_stream(self, kind: Kind) -> CallStream:
         if kind is api.StartJobs:
             return StartStream(self._master, self._router.answer_decoded)
         return SubmitStream(self._master)
@@ -133,7 +133,7 @@ class DuplexServer:
 
     # ---- on the leader
 
-    async def _answer(self, incoming: _Incoming, stream: Stream) -> None:
+    async def _answer(self, incoming: _Incoming, stream: CallStream) -> None:
         await _announce_limit(incoming)
         reading = self._spawn(self._read(incoming, partial(self._take, incoming, stream)))
         reading.add_done_callback(lambda _: stream.wakeup.set())
@@ -141,7 +141,7 @@ class DuplexServer:
         await self._spawn(_write(incoming, stream, reading))
         _check(reading)
 
-    async def _take(self, incoming: _Incoming, stream: Stream, data: bytes) -> None:
+    async def _take(self, incoming: _Incoming, stream: CallStream, data: bytes) -> None:
         kind, caller, allowance = incoming.kind, incoming.caller, None
         is_small = len(data) <= INLINE_BYTES_MAX
         may_be_renewal = kind is api.SubmitCalls and is_small
@@ -201,7 +201,7 @@ async def _announce_limit(incoming: _Incoming) -> None:
         await incoming.context.send_initial_metadata(((MESSAGES_MAX, str(incoming.messages_max)),))
 
 
-async def _write(incoming: _Incoming, stream: Stream, reading: asyncio.Task[None]) -> None:
+async def _write(incoming: _Incoming, stream: CallStream, reading: asyncio.Task[None]) -> None:
     """Write the messages of a stream until it has failed, its reader has ended, or it has been idle for too long."""
     while True:
         message = stream.next_message()

@@ -43,7 +43,7 @@ class Cell(IntEnum):
 STATE_NAMES = ("waiting", "placed", "running", "succeeded", "failed", "canceled", "skipped", "waiting")  #: by `Cell`
 
 
-class Task(Struct, frozen=True):
+class KnownTask(Struct, frozen=True):
     """What the state knows about one task."""
 
     index: int
@@ -192,7 +192,7 @@ def packed_cells(cells: dict[Cell, int], count: int) -> bytes:
 # ---- single tasks
 
 
-def tasks_of_chunk(state: State, job: Call, start: int, most: int, states: Collection[str] = ()) -> list[Task]:
+def tasks_of_chunk(state: State, job: Call, start: int, most: int, states: Collection[str] = ()) -> list[KnownTask]:
     """Return up to `most` tasks, from `start` to the end of its chunk. With `states`, return only such tasks."""
     first = start - start % CHUNK_ITEMS
     cells_by_index = {}
@@ -209,12 +209,12 @@ def tasks_of_chunk(state: State, job: Call, start: int, most: int, states: Colle
         if indexes[0]:
             return steps
         return [_task_of_call(0, cells_by_index[0], job), *steps]
-    tasks_by_index = {index: Task(index, cells_by_index[index]) for index in indexes}
+    tasks_by_index = {index: KnownTask(index, cells_by_index[index]) for index in indexes}
     _add_details(state, job, indexes, 0, tasks_by_index)
     return list(tasks_by_index.values())
 
 
-def task_at(state: State, job: Call, index: int) -> Task | None:
+def task_at(state: State, job: Call, index: int) -> KnownTask | None:
     """Return a task; None for a step that has not run in a process of its own."""
     for task in tasks_of_chunk(state, job, index, 1):
         if task.index == index:
@@ -222,14 +222,14 @@ def task_at(state: State, job: Call, index: int) -> Task | None:
     return None
 
 
-def _task_of_call(index: int, cell: Cell, call: Call) -> Task:
+def _task_of_call(index: int, cell: Cell, call: Call) -> KnownTask:
     outcome = call.stop if call.phase is Phase.CLOSING else call.outcome
     if outcome is None:
-        return Task(index, cell, call, None, call.attempts)
-    return Task(index, cell, None, Result(index, 1, outcome, call.attempts), call.attempts)
+        return KnownTask(index, cell, call, None, call.attempts)
+    return KnownTask(index, cell, None, Result(index, 1, outcome, call.attempts), call.attempts)
 
 
-def _add_details(state: State, owner: Call, indexes: Sequence[int], offset: int, tasks: dict[int, Task]) -> None:
+def _add_details(state: State, owner: Call, indexes: Sequence[int], offset: int, tasks: dict[int, KnownTask]) -> None:
     """Add the results and the rows of a map or of submissions to some tasks. Its first item is the task `offset`."""
     start, stop = indexes[0] - offset, indexes[-1] + 1 - offset
     for page in _pages_with(state, owner, start, stop):
@@ -257,9 +257,11 @@ def _add_details(state: State, owner: Call, indexes: Sequence[int], offset: int,
                 tasks[index] = _with_attempts(tasks[index], None, result, row.attempts)
 
 
-def _with_attempts(task: Task, call: Call | None, result: Result | None, attempts: tuple[Attempt, ...]) -> Task:
+def _with_attempts(
+    task: KnownTask, call: Call | None, result: Result | None, attempts: tuple[Attempt, ...]
+) -> KnownTask:
     new = tuple(attempt for attempt in attempts if attempt not in task.attempts)
-    return Task(task.index, task.cell, call, result, task.attempts + new)
+    return KnownTask(task.index, task.cell, call, result, task.attempts + new)
 
 
 def _within(indexes: Sequence[int], start: int, stop: int) -> Sequence[int]:
@@ -300,12 +302,12 @@ def _steps_of_chunk(state: State, job: Call, first: int) -> Iterator[Step]:
             yield step
 
 
-def _task_of_step(state: State, step: Step) -> Task:
+def _task_of_step(state: State, step: Step) -> KnownTask:
     if step.outcome is None:
         call = state.calls.get(step.call)
         if call is None:  # it was stopped with its workflow
-            return Task(step.number, Cell.CANCELED)
+            return KnownTask(step.number, Cell.CANCELED)
         return _task_of_call(step.number, _cell_of_call(call), call)
     cell = Cell.SKIPPED if step.outcome.code is Code.INPUT_FAILED else _cell_of_outcome(step.outcome)
     result = Result(step.number, 1, step.outcome, step.attempts)
-    return Task(step.number, cell, None, result, step.attempts)
+    return KnownTask(step.number, cell, None, result, step.attempts)

@@ -11,7 +11,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.master.views import task_states
 from tiflow.master.views.jobs import check_task
 from tiflow.master.views.results import task_error
-from tiflow.master.views.task_states import STATE_NAMES, Cell, Task
+from tiflow.master.views.task_states import STATE_NAMES, Cell, KnownTask
 from tiflow.master.views.values import TaskValues
 from tiflow.sched.state.calls import Call, Kind, Phase
 from tiflow.sched.state.parts import CHUNK_ITEMS
@@ -57,7 +57,7 @@ async def list_tasks(
     return [info async for info in in_slices(task_infos(state, job, start, limit, states)) if info is not None]
 
 
-def task_info(state: State, job: Call, task: Task, values: TaskValues) -> TaskInfo:
+def task_info(state: State, job: Call, task: KnownTask, values: TaskValues) -> TaskInfo:
     info = TaskInfo(task.index, STATE_NAMES[task.cell], item=values.item(task.index))
     if task.call is not None:
         return _with_call(state, info, task.call)

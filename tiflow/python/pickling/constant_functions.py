@@ -1,9 +1,9 @@
 """Tells whether a function of a script is unchanged, which is much faster than pickling it.
 
 A client must notice each change that the script makes to the globals of a function. Most functions only use
-constants, modules and other such functions. A client pickles such a function once, as long as its `Snapshot` is
-current. A function that can reach any other object, such as a list or a class of the script, has no snapshot, so it
-is pickled for each call.
+constants, modules and other such functions. A client pickles such a function once, as long as its `FunctionSnapshot`
+is current. A function that can reach any other object, such as a list or a class of the script, has no snapshot, so
+it is pickled for each call.
 """
 
 import dis
@@ -31,7 +31,7 @@ class _NotConstant(Exception):
     """The function can reach an object whose changes a snapshot would miss."""
 
 
-class Snapshot:
+class FunctionSnapshot:
     """Remembers which object is in each place that the pickle of a function reads.
 
     Objects are compared by identity, because equal values such as 1 and True have different pickles.
@@ -144,10 +144,10 @@ class Snapshot:
         return value
 
 
-def snapshot_of(function: object) -> Snapshot | None:
+def snapshot_of(function: object) -> FunctionSnapshot | None:
     """Return a snapshot of a function or a task, or None if it is not constant."""
     try:
-        return Snapshot(function)
+        return FunctionSnapshot(function)
     except Exception:  # noqa: BLE001  a metaclass or a lazy annotation may raise anything
         return None
 

@@ -60,7 +60,7 @@ class Reference:
     _package: Package
 
 
-class Writer:
+class SectionWriter:
     """The file that a pickler writes to. Small sections stay inline in the package."""
 
     def __init__(self, sink: Sink, name: str) -> None:

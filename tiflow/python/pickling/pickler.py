@@ -72,7 +72,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def __init__(self, file: Any, first: "Pickler | None" = None) -> None:
         """`first` has pickled the function of the call. Its globals and definitions are not pickled again."""
         self._file, self._first = file, first
-        self._writer = file if type(file) is packing.Writer else None
+        self._writer = file if type(file) is packing.SectionWriter else None
         super().__init__(file, pickle.HIGHEST_PROTOCOL, getattr(file, "take_buffer", None))
         main = sys.modules["__main__"]
         if main.__name__ == "__mp_main__":  # the script in a process that multiprocessing has spawned
@@ -89,7 +89,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self._signatures: list[object] = []
         self._schemas: list[object] = []
         self._objects: dict[int, tuple[int, object]] | None = None
-        self.digesters: dict[str, _Digester] = {}  #: by key; see `Role`
+        self.digesters: dict[str, _Digester] = {}  #: by key; see `PickleRole`
         #: for sentinels that are not variables; for results, the search is not worth the time
         self._searches_left = 0
         self.used: dict[str, Any] = {}  #: globals of the script to which functions refer
@@ -476,7 +476,7 @@ def dump_result(value: object) -> bytes:
         return file.getvalue()
 
 
-class Role(NamedTuple):
+class PickleRole(NamedTuple):
     """The place of a pickle in its call."""
 
     is_function: bool = False
@@ -486,10 +486,10 @@ class Role(NamedTuple):
     digesters: dict[str, _Digester] | None = None
 
 
-FUNCTION, ALONE = Role(is_function=True), Role()
+FUNCTION, ALONE = PickleRole(is_function=True), PickleRole()
 
 
-def dump_for_call(value: object, role: Role = ALONE, bytes_max: float = math.inf) -> tuple[bytes, Pickler]:
+def dump_for_call(value: object, role: PickleRole = ALONE, bytes_max: float = math.inf) -> tuple[bytes, Pickler]:
     """Pickle a part of a call for `script.Loader`.
 
     Raises NeedsPackage if the value needs a package, or its pickle exceeds `bytes_max`.
@@ -505,7 +505,7 @@ def dump_for_call(value: object, role: Role = ALONE, bytes_max: float = math.inf
 
 
 def pack_for_call(
-    value: object, writer: packing.Writer, role: Role = ALONE, parts: Iterable[object] = ()
+    value: object, writer: packing.SectionWriter, role: PickleRole = ALONE, parts: Iterable[object] = ()
 ) -> tuple[packing.Package, Pickler]:
     """Like `dump_for_call`, for any size. `parts` are objects in the value that other calls may share."""
     pickler = _begin(writer, role)
@@ -519,7 +519,7 @@ def pack_for_call(
     return writer.package, pickler
 
 
-def pack(value: object, writer: packing.Writer) -> packing.Package:
+def pack(value: object, writer: packing.SectionWriter) -> packing.Package:
     """Pickle the value of a handle, with a manifest."""
     pickler = Pickler(writer)
     pickler.dump(value)
@@ -529,13 +529,13 @@ def pack(value: object, writer: packing.Writer) -> packing.Package:
     return writer.package
 
 
-def _begin(file: Any, role: Role) -> Pickler:
+def _begin(file: Any, role: PickleRole) -> Pickler:
     pickler = Pickler(file, role.first)
     if role.digesters is not None:
         pickler.digesters = role.digesters
     if role.first is not None and role.is_continued:
         file.write(script.CONTINUED)
-        if type(file) is packing.Writer:
+        if type(file) is packing.SectionWriter:
             file.cut()
         pickler.continue_from(role.first)
     return pickler

@@ -36,7 +36,7 @@ class SnapshotDamaged(FailedPrecondition):
     """The snapshot file is damaged."""
 
 
-class Runner(Protocol):
+class ThreadRunner(Protocol):
     """Runs each `work` in a thread, one at a time, and then calls `done(result or exception)` in the event loop."""
 
     def __call__(self, work: Callable[[], T], done: Callable[[T | BaseException], None]) -> None: ...
@@ -137,7 +137,9 @@ class SnapshotStore:
     Call all methods in the event loop's thread; they use `run` for work that blocks.
     """
 
-    def __init__(self, directory: Path, *, run: Runner, fsync: bool = True, chunk_bytes: int = CHUNK_BYTES) -> None:
+    def __init__(
+        self, directory: Path, *, run: ThreadRunner, fsync: bool = True, chunk_bytes: int = CHUNK_BYTES
+    ) -> None:
         self.index = 0  #: index of the last entry that the newest snapshot covers; 0: no snapshot
         self.size = 0  #: size of the newest snapshot's body, in bytes
         self.chunk_bytes = chunk_bytes

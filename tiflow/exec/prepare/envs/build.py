@@ -20,7 +20,7 @@ from tiflow.exec.boxes.guardian_client import GuardianClient
 from tiflow.exec.boxes.pool import Box
 from tiflow.exec.linux import task_user
 from tiflow.exec.prepare.envs import backend
-from tiflow.exec.prepare.envs.index import Index, Opened
+from tiflow.exec.prepare.envs.index import Opened, PackageIndex
 from tiflow.exec.prepare.envs.index_proxy import Relay
 from tiflow.python.versions import LABEL
 from tiflow.spec.failures import CannotRun
@@ -54,7 +54,7 @@ _DEFAULT_INDEX = re.compile(rb"^[ \t]{0,80}(?:-i|--index-url)[ =]*(\S{1,2000})",
 class Build:
     """One build in a box. `variables` are the environment variables of tasks."""
 
-    def __init__(self, guardian: GuardianClient, box: Box, index: Index, variables: Mapping[str, str]) -> None:
+    def __init__(self, guardian: GuardianClient, box: Box, index: PackageIndex, variables: Mapping[str, str]) -> None:
         self._guardian, self._box, self._index = guardian, box, index
         self.directory = f"{box.path}/env"
         self._variables = {name: one for name, one in variables.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}

@@ -32,7 +32,7 @@ from tiflow.exec.guardian.protocol import CheckEnvironment
 from tiflow.exec.linux.trees import remove_tree
 from tiflow.exec.prepare.envs import trees
 from tiflow.exec.prepare.envs.build import Build, failure
-from tiflow.exec.prepare.envs.index import Index
+from tiflow.exec.prepare.envs.index import PackageIndex
 from tiflow.exec.prepare.step import SharedWork, doing
 from tiflow.exec.worker import env_entry
 from tiflow.spec.failures import CannotRun
@@ -65,7 +65,7 @@ class Environments:
         self._boxes = context.boxes
         self._data_dir = context.data_dir
         self._directory = f"{layout.public_dir(context.data_dir)}/envs"
-        self._index = Index(context.config.packages, os.environ)
+        self._index = PackageIndex(context.config.packages, os.environ)
         self._built: dict[str, _Built] = {}  #: by key, least recently used first
         self._builds = SharedWork(context.tasks)
         self._building: Counter[str] = Counter()  #: by project

@@ -35,7 +35,7 @@ class Opened(NamedTuple):
     relays: dict[str, Relay]  #: by the URL of their index, without the login
 
 
-class Index:
+class PackageIndex:
     def __init__(self, config: PackagesConfig, environ: Mapping[str, str]) -> None:
         found = {ours: environ[name] for name, ours in _OF_PIP.items() if environ.get(name)}
         if "UV_FIND_LINKS" in found:

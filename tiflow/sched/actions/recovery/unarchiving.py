@@ -32,7 +32,7 @@ KEPT_MS_MIN = 2_000  #: a job that has returned stays at least this long, for th
 _LAST_TABLES = ("calls", "maps", "templates", "releases")
 
 
-class Batch(Struct, frozen=True):
+class ReturnedRows(Struct, frozen=True):
     """The rows of an archived job that one log entry returns."""
 
     job: Call
@@ -41,7 +41,7 @@ class Batch(Struct, frozen=True):
     size_bytes: int  #: about how much memory the rows take
 
 
-def batches_of(rows: Rows) -> Iterator[Batch]:
+def batches_of(rows: Rows) -> Iterator[ReturnedRows]:
     """Divide the rows of an archived job. The same rows always give the same batches."""
     (job,) = rows["calls"]
     # The row of a workflow comes before its steps, because a sleep may end as soon as its step has returned.
@@ -52,10 +52,10 @@ def batches_of(rows: Rows) -> Iterator[Batch]:
         some_rows: Rows = {}
         for table, row, _ in part:
             some_rows.setdefault(table, []).append(row)
-        yield Batch(job, number, some_rows, sum(size_bytes for _, _, size_bytes in part))
+        yield ReturnedRows(job, number, some_rows, sum(size_bytes for _, _, size_bytes in part))
         number += 1
     size_bytes = sizes.CALL_BYTES + job.request_bytes + sizes.history_bytes(job)
-    yield Batch(job, number, {table: rows.get(table, []) for table in _LAST_TABLES}, size_bytes)
+    yield ReturnedRows(job, number, {table: rows.get(table, []) for table in _LAST_TABLES}, size_bytes)
 
 
 def _size_of(row: Any) -> int:
@@ -77,7 +77,7 @@ def begin(state: State, uid: int) -> int:
     return state.unarchivings.put(Unarchiving(uid, state.new_uid(), state.clock.now_ms + ABANDONED_AFTER_MS)).ticket
 
 
-def add_batch(state: State, ticket: int, batch: Batch) -> None:
+def add_batch(state: State, ticket: int, batch: ReturnedRows) -> None:
     """Store the next batch of a job. After the last batch, the job is in the state. A repeat does nothing.
 
     Raises:

@@ -26,7 +26,7 @@ TIMES_MAX = 10_000
 RETRY_MS = 10_000  #: how long a backfill waits after the cluster has refused a run
 
 
-class Selection(Struct, frozen=True):
+class SelectedTimes(Struct, frozen=True):
     """The times that a user has asked to backfill."""
 
     timing: Timing
@@ -34,7 +34,7 @@ class Selection(Struct, frozen=True):
     only_fills_gaps: bool
 
 
-def select(schedule: Schedule, start: str, end: str, only: Collection[str], wall_ms: Millis) -> Selection:
+def select(schedule: Schedule, start: str, end: str, only: Collection[str], wall_ms: Millis) -> SelectedTimes:
     """Return the past times of a schedule between two dates or times, which are both included.
 
     This function is not an action. It may take a second, so the leader calls it in a thread.
@@ -63,7 +63,7 @@ def select(schedule: Schedule, start: str, end: str, only: Collection[str], wall
         raise InvalidArgument(f"schedule {schedule.name} has no past time from {start} to {end}")
     if only:
         periods = _with_states(schedule, periods, only)
-    return Selection(timing, tuple(periods), bool(only))
+    return SelectedTimes(timing, tuple(periods), bool(only))
 
 
 def _with_states(schedule: Schedule, periods: list[Period], only: Collection[str]) -> list[Period]:
@@ -88,7 +88,7 @@ def start(
     state: State,
     name: str,
     token: str,
-    selection: Selection,
+    selection: SelectedTimes,
     *,
     concurrency: int = 1,
     stops_on_failure: bool = False,
