@@ -30,7 +30,7 @@ from tiflow.spec import names
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.follow_ups import EVENT_VARIABLE
 from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, CheckedRun, Python
-from tiflow.spec.steps import JOB_CANCELED, Outcome, Step, StepRequest, Verdict
+from tiflow.spec.steps import JOB_CANCELED, RecordedStep, StepOutcome, StepRequest, Verdict
 
 
 def run_task(process: Process, attempt: Attempt, function: Callable[..., Any], item: Any) -> bytes:
@@ -66,10 +66,8 @@ def run_job(
         )
         workflow_runner.set(replay)
         try:
-            args, kwargs = _arguments_in(item, attempt, store)
-            if attempt.spec.cause is not None and _takes_argument(function):  # the job is an `on_failure` handler
-                args = [json.loads(os.environ[EVENT_VARIABLE])]
-            value = _run_round(process, replay, function, *replay.begin(args, kwargs))
+            args, kwargs = replay.begin() or _first_arguments(function, item, attempt, store, replay)
+            value = _run_round(process, replay, function, args, kwargs)
             result = calls.encode(value)
         except BaseException as error:  # noqa: BLE001  whatever the user raises
             replay.ledger.check_caller()
@@ -96,13 +94,18 @@ def run_job(
             process.retire()
 
 
-def _arguments_in(item: Arguments, attempt: Attempt, store: Store) -> Any:
-    """Return (args, kwargs) of the function of a workflow."""
-    if not item.pickled:
-        return item.args, item.kwargs
-    assert isinstance(attempt.spec.work, Python)
-    with input_jobs.providing(attempt.spec.work.input_jobs, store.read):
-        return pickle.loads(store.read(item.pickled))
+def _first_arguments(
+    function: Callable[..., Any], item: Arguments, attempt: Attempt, store: Store, replay: Replay
+) -> tuple[Any, Any]:
+    """Return (args, kwargs) for the first round of a workflow."""
+    args, kwargs = item.args, item.kwargs
+    if item.pickled:
+        assert isinstance(attempt.spec.work, Python)
+        with input_jobs.providing(attempt.spec.work.input_jobs, store.read), input_jobs.recording(replay.input):
+            args, kwargs = pickle.loads(store.read(item.pickled))
+    if attempt.spec.cause is not None and _takes_argument(function):  # the job is an `on_failure` handler
+        args = [json.loads(os.environ[EVENT_VARIABLE])]
+    return args, kwargs
 
 
 def check_job(
@@ -132,7 +135,7 @@ def _run_check(
     """The function sees the identity of the checked run, because it may have passed that to its steps."""
 
     def report(verdict: Verdict) -> None:
-        ask(process, StepRequest(report=Outcome(msgpack.encode(verdict))))
+        ask(process, StepRequest(report=StepOutcome(msgpack.encode(verdict))))
 
     ledger = CheckLedger(process, Ledger(process, is_first_attempt=False).steps.values(), report)
     identity = {
@@ -193,7 +196,7 @@ def run_step(
 ) -> bytes:
     """Run a step as an ordinary task. Only a large outcome takes another way, because every replay must be able to
     read it, whereas an executor may keep a large result or exception for itself."""
-    inputs: list[Step] = []
+    inputs: list[RecordedStep] = []
     while len(inputs) < item.inputs:
         inputs += ask(process, StepRequest(len(inputs))).steps
     retry = attempt.spec.retry if attempt.spec.retry.allows_retry(attempt.failures + 1) else None
