@@ -13,6 +13,8 @@ from tiflow.master.archive import backup
 from tiflow.sched.state.cluster import FORMAT
 
 NEWER = f"from tiflow.sched.state import cluster; cluster.FORMAT = {FORMAT + 1}"
+#: Makes uids independent of the clock, so that they repeat after a restore, as they can if a clock is set back.
+REPEATING_UIDS = "from tiflow.spec import keys; keys.FIRST_FENCE_MAX = 0"
 KEPT = list(range(30))
 
 
@@ -102,7 +104,9 @@ def test_clusters_and_restores_neither_see_nor_delete_the_data_of_each_other(
     new_cluster: Callable[..., Cluster], tmp_path: Path
 ):
     config = {"results": {"store": f"file://{tmp_path}/store"}}
-    cluster = new_cluster(masters=1, executors=1, master_config=config, executor_config=config)
+    cluster = Cluster(masters=1, executors=1, master_config=config, executor_config=config)
+    cluster.patch("m1", REPEATING_UIDS)
+    new_cluster(cluster)
     master, address = cluster.data_dir("m1"), cluster.addresses["m1"]
 
     def run(name: str, count: int) -> dict[str, int]:
