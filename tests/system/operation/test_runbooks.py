@@ -104,9 +104,8 @@ def test_clusters_and_restores_neither_see_nor_delete_the_data_of_each_other(
     new_cluster: Callable[..., Cluster], tmp_path: Path
 ):
     config = {"results": {"store": f"file://{tmp_path}/store"}}
-    cluster = Cluster(masters=1, executors=1, master_config=config, executor_config=config)
-    cluster.patch("m1", REPEATING_UIDS)
-    new_cluster(cluster)
+    patches = {"m1": REPEATING_UIDS}
+    cluster = new_cluster(masters=1, executors=1, master_config=config, executor_config=config, patches=patches)
     master, address = cluster.data_dir("m1"), cluster.addresses["m1"]
 
     def run(name: str, count: int) -> dict[str, int]:

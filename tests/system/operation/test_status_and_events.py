@@ -71,7 +71,7 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path:
         "job get a b": "exit code 3: no file",
         "job tasks a -o wide": "exit code 3: no file",
         "job history a --task 0": "exit code 3: no file",
-        "job history a": "1 task ",
+        "job history a": "0 failed 1 e1 exit code 3: no file",
         "job history a --chart": "e1",
         "executor list": "alive,health-unknown",
         "executor get e1 --json": '"connected":null',
