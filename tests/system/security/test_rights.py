@@ -344,7 +344,7 @@ def test_a_call_that_waits_for_its_turn_does_not_outlive_its_token(tmp_path: Pat
     patches = {"m1": HOLD_CALLS.format(path=str(held))}
     with Cluster(masters=1, executors=0, patches=patches) as cluster, ThreadPoolExecutor() as threads:
         token = cluster.cli("token", "create", "leaver", "--role", "submitter", check=True).stdout.strip()
-        submission = threads.submit(cluster.client(token=token).command, ["true"])
+        submission = threads.submit(start_command, cluster.client(token=token), ["true"])
         eventually(held.exists)
 
         cluster.client().tokens.revoke(token)
