@@ -51,8 +51,8 @@ def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_clu
         cluster._processes[name].argv = [*cluster._processes[name].argv, "--metadata-url", url]
         cluster.restart(name)
         cluster.wait_leader()
-    for id in ("large", "larger"):
-        start_command(client, ["true"], id=id, selectors=["nowhere"], env=LARGE_ENV)
+    for id in ("large", "larger"):  # with different commands, because the archive stores equal templates only once
+        start_command(client, ["echo", id], id=id, selectors=["nowhere"], env=LARGE_ENV)
         client.job(id).cancel()
 
     for name in cluster.masters:
