@@ -1,14 +1,14 @@
 """Idempotency keys and fencing tokens, which other systems store. See decision 55 for the rationale.
 
-A key is a hash of its parent key and a path. It contains no uid, revision or submission time, because a restored
-cluster reassigns these values. The paths are part of the format:
+A key is a hash of its parent key and a path. If a restored cluster may create a job a second time, the job's path
+contains no uid, revision or submission time, because these values would differ. The paths are part of the format:
 
-    origin of the cluster ─┬─ project, "job", id, token        a submitted job
-                           ├─ project, "run", schedule, time   a run of a schedule
-                           └─ project, "trigger", schedule, token
+    origin of the cluster ─┬─ uid                              a submitted job, or a run that was started by hand
+                           ├─ idempotency key, digest          the same, if its request has an idempotency key
+                           └─ project, "run", schedule, time   a run of a schedule
     key of a job ──────────┬─ `StepSpec.path`                  a step; a child job has the key of its step
-                           ├─ "task", name, index              a task of an ordinary job
-                           ├─ "task", name, `item_key`         the same, with `TaskSpec.keys_by_item`
+                           ├─ "task", index                    a task of an ordinary job
+                           ├─ "task", `item_key`               the same, with `TaskSpec.keys_by_item`
                            └─ outcome, count                   a follow-up
 
 The fencing token of an attempt is the id of its placement. These ids increase in the replicated state. Because the

@@ -112,7 +112,8 @@ def test_the_tasks_of_a_run_keep_their_keys_although_it_finds_other_items_after_
     def run(cluster: Cluster, customers: str) -> None:
         lines.write_text("".join(f"{books} {customer}\n" for customer in customers))
         client = cluster.client()
-        job = client._masters.call(api.TriggerSchedule("bill", "token", round(time.time() * 1_000)))
+        token = "a" * 32 + "=1"  # an idempotency key, with which the restored cluster starts the same run again
+        job = client._masters.call(api.TriggerSchedule("bill", token, round(time.time() * 1_000)))
         assert client.job(job.id).wait(timeout=60).state == "succeeded"
 
     one = new_cluster(masters=1, executors=1)
