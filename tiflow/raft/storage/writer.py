@@ -14,6 +14,9 @@ from tiflow.raft.storage.journal import JournalFile, Op
 #: how long the event loop may block for a write; on a busy machine, a wakeup from the writer thread takes longer
 WAIT_S: Final = 0.002
 MEASURE_PAUSE_S: Final = 0.01  #: writes within this time share a measurement of the free space
+#: While this much is free in addition to the reserve, the writes within ROOMY_PAUSE_S share a measurement.
+ROOMY_BYTES: Final = 1 << 30
+ROOMY_PAUSE_S: Final = 0.1
 
 
 class JournalWriter:
@@ -39,7 +42,7 @@ class JournalWriter:
             file.on_no_space = self._wait_for_space
         self.quick = False  #: whether the last write took less than WAIT_S
         self.write_seconds = Histogram()
-        self._measured_at = float("-inf")
+        self._measure_at = float("-inf")
         self._position = 0  # position of the last batch on disk
         self._waiter: queue.SimpleQueue[None] | None = None  # wakes the event loop while `wait` blocks
         self._lock = threading.Lock()  # protects `_position` and `_waiter`
@@ -99,9 +102,12 @@ class JournalWriter:
                 return
 
     def _measure_space(self, now: float) -> None:
-        if self._guard is not None and now >= self._measured_at + MEASURE_PAUSE_S:
-            self._measured_at = now
-            self._guard.measure()
+        if self._guard is None or now < self._measure_at:
+            return
+        self._guard.measure()
+        space = self._guard.space
+        is_roomy = not space.short and space.free_bytes >= space.reserve_bytes + ROOMY_BYTES
+        self._measure_at = now + (ROOMY_PAUSE_S if is_roomy else MEASURE_PAUSE_S)
 
     def _report_durable(self, position: int) -> None:
         with self._lock:
