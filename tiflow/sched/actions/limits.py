@@ -176,9 +176,12 @@ class _Column(Struct, array_like=True):
 
 
 _decode_columns = msgpack.Decoder(list[tuple[int | str, _Column]]).decode
+_NO_STARTS = memoryview(b"")
 
 
 def _column_of(keys: Sequence[str]) -> _Column:
+    if len(keys) == 1:
+        return _Column(memoryview(keys[0].encode()), _NO_STARTS)
     encoded = [key.encode() for key in keys]
     starts = list(accumulate(map(len, encoded[:-1])))
     return _Column(memoryview(b"".join(encoded)), memoryview(pack(f"<{len(starts)}I", *starts)))
