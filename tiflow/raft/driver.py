@@ -48,6 +48,7 @@ T = TypeVar("T")
 
 TICK_S: Final = 0.15  # longer than a heartbeat interval, so that idle members wake only for heartbeats
 FOLLOWER_TICK_S: Final = 0.02  # minimum interval between the ticks that messages trigger in a follower
+LOADED_FOLLOWER_TICK_S: Final = 0.1  # the same under load; an idle follower learns of a commit just as late
 ADDRESS_CHECK_S: Final = 5.0  # interval of `watch_address`
 ADDRESS_TIMEOUT_S: Final = 1.0  # short, because it delays the start if the address drops packets
 
@@ -440,7 +441,8 @@ class Driver:
 
     def _tick_soon(self) -> None:
         if self._core.following:
-            pause = self._ticked_at + FOLLOWER_TICK_S - now_s()
+            interval_s = LOADED_FOLLOWER_TICK_S if self._journal.under_load else FOLLOWER_TICK_S
+            pause = self._ticked_at + interval_s - now_s()
             if pause > 0:
                 self._arm_timer(pause)
                 return

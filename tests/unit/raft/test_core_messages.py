@@ -3,7 +3,8 @@
 import pytest
 
 from tests.unit.raft.groups import OurGroup, patch_clock
-from tiflow.raft.consensus.replication import BATCH_S
+from tiflow.raft.consensus.replication import BATCH_S, LOADED_BATCH_S
+from tiflow.raft.storage.journal import LOAD_ENTRIES, LOAD_PAUSE_S
 from tiflow.raft.wire import raft_pb2 as pb
 from tiflow.raft.wire.codec import BadMessage
 
@@ -150,3 +151,27 @@ def test_the_follower_that_is_not_needed_gets_batches_and_replaces_one_that_stop
 
     assert all(proposal.committed for proposal in proposals)
     assert appended(group, "A", "C") == [b"z"]
+
+
+def test_batches_are_rarer_only_while_the_log_is_under_load(make_group):
+    group = make_group()
+    group.lead("A")
+    group.settle()
+    for _ in range(LOAD_ENTRIES):
+        group.propose("A", "load")
+    group.tick("A")
+
+    def count_receivers(entry):
+        group.tick("A")
+        return sum(entry in appended(group, "A", follower) for follower in "BC")
+
+    group.clock.now += 1.1 * LOADED_BATCH_S
+    assert count_receivers(b"load") == 2
+    group.clock.now += 2 * BATCH_S
+    group.propose("A", "x")
+    assert count_receivers(b"x") == 1
+    group.clock.now += LOADED_BATCH_S
+    assert count_receivers(b"x") == 2
+
+    group.clock.now += LOAD_PAUSE_S
+    assert not group.cores["A"]._journal.under_load

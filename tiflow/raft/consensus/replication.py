@@ -2,7 +2,7 @@
 
 A commit needs only a majority. While entries arrive in quick succession, the leader sends each entry immediately to
 the fastest followers that complete a majority, and sends batches to the other followers. A follower that is overtaken
-no longer counts among the fastest, so a follower that stops delays a commit by at most BATCH_S.
+no longer counts among the fastest, so a follower that stops delays a commit by at most one interval of batches.
 
 Source: the "thrifty" variant in Moraru et al., "There is more consensus in egalitarian parliaments" (2013).
 """
@@ -16,6 +16,7 @@ from tiflow.raft.storage.journal import Entry
 from tiflow.raft.wire.codec import BadMessage, Message
 
 BATCH_S: Final = 0.01  # interval of appends to the followers that are not needed for a majority
+LOADED_BATCH_S: Final = 0.05  # the same under load, when the CPU time of each append matters more
 APPEND_ENTRIES_MAX: Final = 2048
 BACKLOG_BYTES_MAX: Final = 4 << 20  # maximum size of the queue for one peer; more is sent when the peer replies
 SNAPSHOT_WINDOW_BYTES: Final = 2 << 20  # maximum amount of snapshot data that is sent but not acknowledged
@@ -202,13 +203,19 @@ class Replication(Election):
     def _send_to_majority(self) -> None:
         """Send new entries and the number of the read round."""
         now, needed = now_s(), (len(self.peers) + 1) // 2
+        batch_s = self._batch_s()
         for peer in self._fastest:
-            if needed > 0 or now >= self._sent_at[peer.id] + BATCH_S:
+            if needed > 0 or now >= self._sent_at[peer.id] + batch_s:
                 self._send_now(peer, now)
                 needed -= self.isNodeConnected(peer)
             else:
                 self._postponed.add(peer.id)
         self._plan_next_append()
+
+    def _batch_s(self) -> float:
+        if self._journal.under_load:
+            return min(LOADED_BATCH_S, self._timing.heartbeat_s)  # a batch also serves as a heartbeat
+        return BATCH_S
 
     def _send_now(self, peer: Peer, now: float) -> None:
         self._send_entries(peer, heartbeat=True)
@@ -216,8 +223,8 @@ class Replication(Election):
         self._postponed.discard(peer.id)
 
     def _plan_next_append(self) -> None:
-        heartbeat_s, postponed = self._timing.heartbeat_s, self._postponed
-        times = [at + (BATCH_S if name in postponed else heartbeat_s) for name, at in self._sent_at.items()]
+        heartbeat_s, batch_s, postponed = self._timing.heartbeat_s, self._batch_s(), self._postponed
+        times = [at + (batch_s if name in postponed else heartbeat_s) for name, at in self._sent_at.items()]
         self._SyncObj__newAppendEntriesTime = min(times, default=float("inf"))
 
     def _send_entries(self, peer: Peer, *, heartbeat: bool) -> None:
