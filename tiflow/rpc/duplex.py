@@ -266,13 +266,17 @@ class Duplex(Frames):
             return False  # gevent replaces the class, and an older socket would block all greenlets
         try:
             for _ in range(_IDLE_READS_MAX):
+                if self._wire.is_quiet():
+                    break
                 self.parse(self._wire.read(0))
+            else:
+                return False
         except BlockingIOError:
-            self.messages.clear()
-            return not (self.has_ended or self.is_draining)
+            pass
         except BROKEN:
             return False
-        return False
+        self.messages.clear()
+        return not (self.has_ended or self.is_draining)
 
     def cancel(self) -> None:
         """Make the present or the next use of the stream fail."""

@@ -1,5 +1,6 @@
 """The TCP connection of a client, with optional TLS. `channel` and `duplex` speak HTTP/2 over it."""
 
+import select
 import socket
 import ssl
 import struct
@@ -12,18 +13,26 @@ from tiflow.base.values import address_host, address_port
 READ_BYTES, WINDOW_BYTES = 1 << 18, 8 << 20
 WRITE_S_MAX = 9.0  #: time for which a server may accept no data
 PREFIX = struct.Struct(">BI")  #: prefix of a gRPC message: whether the message is compressed, and its size
+_ACCEPTS_NO_DATA = "the server accepts no data"
+_POLL_MS_MAX = (1 << 31) - 1  #: 24 days; `poll` refuses a longer time
 
 
 class Wire:
     """A connection that one thread uses at a time. Its methods raise OSError.
 
     TLS runs on memory buffers, so that another thread can safely shut down the plain socket to cancel a call.
+
+    Each change of a socket's timeout is a system call, and a socket with a timeout polls before every `send`. So the
+    socket does not block, and `read` waits with a poll object. Without one, the timeout is set for each operation.
     """
 
     def __init__(self, address: str, timeout_s: float) -> None:
         self.socket = socket.create_connection((address_host(address), address_port(address)), timeout_s)
         weakref.finalize(self, self.socket.close).atexit = False
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._poll = _poll_for(self.socket)
+        if self._poll is not None:
+            self.socket.settimeout(0)
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
 
@@ -38,9 +47,18 @@ class Wire:
             self._incoming.write(self.read(time_until(deadline_s)))
         self._tls = tls  # the end of the handshake leaves with the first data
 
+    def is_quiet(self) -> bool:
+        """Whether the connection is open and certainly has nothing to read. Cheaper than the error of `read(0)`."""
+        return self._poll is not None and self.socket.fileno() >= 0 and not self._poll.poll(0)
+
     def read(self, timeout_s: float) -> bytes:
         """Return the next bytes. With TLS, they may be none. Raises BlockingIOError if `timeout_s` is 0."""
-        self.socket.settimeout(timeout_s)
+        if self._poll is None:
+            self.socket.settimeout(timeout_s)
+        elif self.socket.fileno() < 0:
+            pass  # `recv` raises the error; another file may have the number that the poll object knows
+        elif timeout_s > 0 and not self._poll.poll(min(timeout_s * 1e3, _POLL_MS_MAX)):
+            raise TimeoutError("timed out")
         data = self.socket.recv(READ_BYTES)
         if not data:
             raise ConnectionError("Socket closed")
@@ -60,12 +78,36 @@ class Wire:
             self._tls.write(data)
             data = self._outgoing.read()
         left = memoryview(data)
-        while left:
-            self.socket.settimeout(WRITE_S_MAX)
-            try:
+        try:
+            if left and self._poll is not None:
                 left = left[self.socket.send(left) :]
-            except TimeoutError:
-                raise ConnectionError("the server accepts no data") from None
+        except BlockingIOError:
+            pass
+        except TimeoutError:
+            raise ConnectionError(_ACCEPTS_NO_DATA) from None
+        if not left:
+            return
+
+        self.socket.settimeout(WRITE_S_MAX)
+        try:
+            while left:
+                left = left[self.socket.send(left) :]
+        except TimeoutError:
+            raise ConnectionError(_ACCEPTS_NO_DATA) from None
+        finally:
+            if self._poll is not None:
+                self.socket.settimeout(0)
+
+
+def _poll_for(connection: socket.socket) -> "select.poll | None":
+    """Return an object that waits for data. Return None on Windows, and if gevent has replaced either class."""
+    if not hasattr(select, "poll") or type(connection).__module__ != "socket":
+        return None
+    poll = select.poll()
+    if type(poll).__module__ != "select":
+        return None
+    poll.register(connection, select.POLLIN)
+    return poll
 
 
 def time_until(deadline_s: float) -> float:
