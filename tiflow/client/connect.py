@@ -135,6 +135,9 @@ def current_client() -> Client:
     connection = current_connection()
     if isinstance(connection, Client):
         return connection
+    client = _automatic.get(None)
+    if client is not None and not (client._is_closed or client._is_on_executor) and running.task_spec is None:
+        return client  # this process runs no tasks, so there is no need to read the environment
     task = own_task()
     client = _automatic.get(task)
     if client is not None and not client._is_closed:

@@ -387,6 +387,8 @@ def current_connection(*, is_for_call: bool = True) -> Connection | None:
     for entry in reversed(_own_stack.get()):
         if _is_usable(entry.connection):
             return entry.connection
+    if not _main_stack:
+        return None
     is_in_coroutine = _is_in_coroutine() or serves_coroutine.get()
     for entry in reversed(_main_stack.copy()):
         is_of_request = entry.is_block and entry.is_of_coroutine
