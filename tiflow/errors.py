@@ -76,6 +76,8 @@ def redact(text: str, url: str = "") -> str:
         text = _BARE_QUERY.sub(_redact_query, text)
     if _WEBHOOK_PATH.search(text):
         text = _WEBHOOK_PATH.sub(rf"\1{MASK}", text)
+    if not url:
+        return text
     login = url.partition("://")[2].rpartition("@")[0]
     secret = login.partition(":")[2] or login
     if secret and redact(url) != url:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
 from functools import lru_cache
-from itertools import chain, islice, repeat
+from itertools import islice
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any, TypeAlias
 from urllib.parse import ParseResult, SplitResult
@@ -61,6 +61,10 @@ def value_text(value: object, chars_max: int = TEXT_CHARS_MAX) -> str:
     """Describe a value in at most `chars_max` printable characters. Never raises."""
     if type(value) is int and mask_secrets is None and value.bit_length() < chars_max:  # most ids are numbers
         return repr(value)
+    if type(value) is str and mask_secrets is None:
+        is_short = len(value) <= chars_max - 3 and len(value) <= SEARCHED_CHARS
+        if is_short and (_is_harmless(value) or masked_text(value) == value):
+            return _printable(repr(value), chars_max)
     return _Writer(chars_max, mask_secrets).whole(value)
 
 
@@ -72,9 +76,14 @@ def has_secret(value: object) -> bool:
 def describe_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Described:
     """Describe the first arguments of a call. They share the space, so a long argument does not hide the others."""
     chars_max = max(ARGUMENT_CHARS_MIN, TEXT_CHARS_MAX // max(1, len(args) + len(kwargs)))
-    keywords = chain(repeat("", len(args)), map(_printable, kwargs, repeat(TEXT_CHARS_MAX)))
-    values = map(value_text, chain(args, kwargs.values()), repeat(chars_max))
-    return list(islice(zip(keywords, values, strict=False), ARGUMENTS_MAX + 1))
+    described = []
+    for value in args[: ARGUMENTS_MAX + 1]:
+        text = value_text(value, chars_max)
+        described.append(("", text))
+    if kwargs:
+        for keyword, value in islice(kwargs.items(), ARGUMENTS_MAX + 1 - len(described)):
+            described.append((_printable(keyword, TEXT_CHARS_MAX), value_text(value, chars_max)))
+    return described
 
 
 def join_arguments(parameters: Sequence[str], described: Described) -> str:
