@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from tiflow.errors import InvalidArgument
 from tiflow.spec.job_file import JOB_FIELDS, with_job_options
 from tiflow.spec.limit_option import key_of
+from tiflow.spec.limits import short_key
 from tiflow.spec.model import (
     CALLER_SETTINGS_MAX,
     INLINE_BYTES_MAX,
@@ -170,7 +171,13 @@ def argument_keys(columns: Iterable[Sequence[Any]]) -> tuple[tuple[str, ...], ..
 
 def call_keys(values: Iterable[Any]) -> tuple[tuple[str, ...], ...]:
     """Like `argument_keys`, given the arguments of a single call."""
-    return tuple(map(_column_keys, zip(values, strict=True)))
+    keys: list[tuple[str, ...]] = []
+    for value in values:
+        if type(value) is str:  # a string is always a valid key
+            keys.append((short_key(value),))
+        else:
+            keys.append(_column_keys((value,)))
+    return tuple(keys)
 
 
 def _column_keys(values: Sequence[Any]) -> tuple[str, ...]:
