@@ -1237,15 +1237,16 @@ encode = msgpack.Encoder().encode
 
 
 def encode_request(request: Request[Any]) -> bytes:
-    with_records: Request[Any] = request
+    with_records: Request[Any] | None = request
     if type(request) is StartJobs:
-        with_records = request.job or request
-    for name in with_records.__struct_fields__:
-        value = getattr(with_records, name)
-        parts = value if type(value) is tuple else (value,)
-        for part in parts:
-            if isinstance(part, Record):
-                share_defaults(part)
+        with_records = request.job
+    if with_records is not None:
+        for name in with_records.__struct_fields__:
+            value = getattr(with_records, name)
+            parts = value if type(value) is tuple else (value,)
+            for part in parts:
+                if isinstance(part, Record):
+                    share_defaults(part)
     try:
         return encode(request)
     except OverflowError:
