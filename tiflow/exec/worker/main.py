@@ -194,7 +194,13 @@ def serve(fd: int, memory_fd: int, settings: Settings) -> "Worker":
     waiting.register(fd, select.POLLIN)
     if not waiting.poll(0):
         warm_up()
-    while not worker.words[STOP] and (body := worker.receive()):
+    while not worker.words[STOP]:
+        # Linux also wakes a process that waits in `read` when the agent takes its notification from the socket.
+        # No message can wait in the buffer of `receive`, because the agent sends a batch only to an idle process.
+        waiting.poll()
+        body = worker.receive()
+        if not body:
+            break
         if body == SHARE:
             return worker
         worker.run(*_decode_message(body))
