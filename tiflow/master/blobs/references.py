@@ -178,7 +178,7 @@ class _Search:
 
     async def add_table(self, table: str, keys: Iterable[Any]) -> None:
         state = self._state
-        if table == "templates" and not all(version for _, version in keys):  # an app keeps its templates anyway
+        if table == "templates":
             await self._add_ended_jobs()
         async for row in in_slices(filter(None, map(state.tables[table].get, list(keys)))):
             if table == "calls":
