@@ -13,7 +13,7 @@ from tiflow.views.events import ClusterEvent
 
 _LEVELS = {
     **dict.fromkeys(("failed", "lost", "blocked", "disconnected"), "critical"),
-    **dict.fromkeys(("failing", "failures", "warning", "rerun", "reset"), "warning"),
+    **dict.fromkeys(("failing", "warning", "rerun", "reset"), "warning"),
     **dict.fromkeys(("succeeded", "joined", "elected", "connected"), "ok"),
 }
 

@@ -344,7 +344,7 @@ class WorkerProcess:
         await asyncio.wait([asyncio.wrap_future(one) for one in self._persisting])
 
     def read(self, *, is_final: bool) -> None:
-        """Fetch the new Ends for `ends`. Raises worker.Damaged once, if the shared memory is invalid.
+        """Fetch the new Ends for `ends`. Raises worker.DamagedMemory once, if the shared memory is invalid.
 
         The last End waits for the final read, when the process is done or gone. Otherwise its retry, or the next call
         of its client, could arrive before this process is idle, and would have to start in a new process."""
