@@ -156,7 +156,7 @@ class DamagedMemory(Exception):
 
 
 def ends(memory: mmap.mmap, before: int, filled: int, most: int, *, is_durable: bool) -> list[End]:
-    """Decode the Ends between two values of FILLED, at most `most`. Raises Damaged."""
+    """Decode the Ends between two values of FILLED, at most `most`. Raises DamagedMemory."""
     (first, start), (count, stop) = divmod(before, 1 << 32), divmod(filled, 1 << 32)
     if not (0 <= count - first <= most and start <= stop <= SHARED_BYTES - ENDS_AT):
         raise DamagedMemory(f"it has {count} outcomes in {stop} bytes, after {first} in {start}")
