@@ -302,7 +302,10 @@ class ReplyStream:
     def _check_status(self, status: dict[str, str]) -> None:
         error = error_in(status)
         if error is not None:
-            raise error
+            try:
+                raise error
+            finally:
+                del error  # a reference cycle with its traceback would keep the variables of all callers alive
         if self._buffer:
             raise ConnectionError("the reply is incomplete")
 

@@ -1,5 +1,6 @@
 """The data of jobs when executors, masters, clients, files and disks fail."""
 
+import gc
 import hashlib
 import os
 import shutil
@@ -131,6 +132,7 @@ def test_the_data_of_an_archived_job_is_kept_until_it_is_deleted_or_room_is_need
     cluster.restart("m1")
     passing = client.put(bytes(MIB))
     del passing
+    gc.collect()
     eventually(lambda: len(stores.files(cluster, "e1")) == 1)  # garbage has been collected
     assert list(client.start(from_job=first.id).results()) == [len(DATA)]
 

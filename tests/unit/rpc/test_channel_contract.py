@@ -1,5 +1,7 @@
 """The channel of clients behaves like grpcio's channel, against a real grpcio server."""
 
+import gc
+import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -103,6 +105,21 @@ def test_replies_and_errors_equal_those_of_grpcio(address: str):
     with new_channel(address, None, CHANNEL_OPTIONS, aio=False) as theirs:
         for method, request in calls:
             assert outcome(ours, method, request) == outcome(theirs, method, request), method
+
+
+def test_an_error_of_the_server_keeps_no_variable_of_the_caller_alive(address: str):
+    """Such a variable may be the lease of a value, which would then use up the quota until a garbage collection."""
+
+    def call() -> weakref.ref[Event]:
+        variable = Event()
+        assert "NOT_FOUND" in outcome(Channel(address, None), "fail_late", b"")
+        return weakref.ref(variable)
+
+    gc.disable()
+    try:
+        assert call()() is None
+    finally:
+        gc.enable()
 
 
 def test_a_canceled_call_never_disturbs_the_next_call_on_its_connection(address: str):

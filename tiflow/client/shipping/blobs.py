@@ -90,7 +90,7 @@ class Blobs:
         self, lease: Lease, request: api.KeepBlobs, blobs: Mapping[Blob, Read], bar: ProgressBar, name: str
     ) -> None:
         failures: Counter[str] = Counter()
-        failure: TiflowError | None = None
+        failure, lacks_space = "", False  # not the error, whose traceback would keep this frame and the lease alive
         problem_s = 0.0  # when the leader first had no holder for the next copy
         while True:
             kept = self._keep(lease, request)
@@ -102,13 +102,13 @@ class Blobs:
                     self._write(kept.target, kept.project, missing, bar, name)
                     bar.show(1, 1, f"copying {name} to a second machine")
                 except (Unavailable, NotFound) as error:
-                    failure = error
-                    failures[kept.target.holder] += WRITE_FAILURES_MAX if isinstance(error, NoSpace) else 1
+                    failure, lacks_space = str(error), isinstance(error, NoSpace)
+                    failures[kept.target.holder] += WRITE_FAILURES_MAX if lacks_space else 1
                     avoid = [holder for holder, count in failures.items() if count >= WRITE_FAILURES_MAX]
                     request = replace(request, avoid=tuple(avoid[-100:]))
             elif kept.problem:
                 problem_s = problem_s or time.monotonic()
-                if (kept.is_full or isinstance(failure, NoSpace)) and time.monotonic() - problem_s > FULL_S:
+                if (kept.is_full or lacks_space) and time.monotonic() - problem_s > FULL_S:
                     reason = kept.problem if kept.is_full else failure
                     raise ResourceExhausted(f"there is no room for two copies: {reason}; free disk space")
                 if time.monotonic() - problem_s > self._masters.timeout_s:
