@@ -48,7 +48,7 @@ class _Originals(Cluster):
         return Clock(self.wall_ms, self.wall_ms, 1)
 
     def _run_job(self, name: str, code: Code) -> Call:
-        admitted = admission.admit(JobSpec(name, TaskSpec("main", Command(("true",)))), "")
+        admitted = admission.admit(JobSpec(name, TaskSpec(Command(("true",)))), "")
         uid = self.run(admission.start, admitted, Token(name, 1, self.wall_ms)).uid
         self.report(uid, code, is_final=True)
         return self[uid]

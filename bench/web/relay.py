@@ -42,7 +42,7 @@ def measure() -> list[tuple[str, float, float]]:
                 return sum(map(len, iter(partial(response.read, 1 << 20), b"")))
 
         def grpc() -> int:
-            logs = pb.LogsRequest(job_uid=job.uid, group="main").SerializeToString()
+            logs = pb.LogsRequest(job_uid=job.uid).SerializeToString()
             request = api.ReadExecutor(client.admin.executors()[0].uid, "Logs", logs)
             replies = client._masters.stream(lambda: request, limit_s=None)
             sizes = (len(pb.LogChunk.FromString(reply).data) for reply in replies)

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.tier(2)
 def test_two_jobs_share_a_concurrency_and_a_rate(cluster: Cluster, tmp_path):
     script = 'mkdir "$0/lock" && date +%s%N >> "$0/starts" && rmdir "$0/lock"'
     use = LimitUse(LimitSpec("shared-by-two-jobs", 1, Rate(1, 200)))
-    task = TaskSpec("g", Command(("sh", "-c", script, str(tmp_path))), 4, limits=(use,))
+    task = TaskSpec(Command(("sh", "-c", script, str(tmp_path))), 4, limits=(use,))
     client = cluster.client()
 
     jobs = [client.start(JobSpec("", task)) for _ in range(2)]

@@ -56,11 +56,11 @@ def test_a_job_with_one_task_does_not_wait_for_a_job_with_very_many(cluster: Clu
     """The short tasks of the large job fill the backlogs of all executors, which are refilled all the time."""
     client = cluster.client()
     items = items_encode([0.002] * 100_000)
-    work = TaskSpec("main", Python("marks:slow", (WORK,)), 100_000, items, retry=RetryPolicy(1))
+    work = TaskSpec(Python("marks:slow", (WORK,)), 100_000, items, retry=RetryPolicy(1))
     many = client.start(JobSpec("many", work))
     eventually(lambda: many.info().succeeded > 500, within_s=30)
 
-    one = client.start(JobSpec("one", TaskSpec("main", Command(("true",)))))
+    one = client.start(JobSpec("one", TaskSpec(Command(("true",)))))
 
     assert one.wait(timeout=60).state == "succeeded"
     assert not many.info().ended

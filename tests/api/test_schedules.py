@@ -12,7 +12,7 @@ from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
 from tiflow.spec.job_file import load_job
 from tiflow.spec.model import Command, JobSpec, TaskSpec
 
-TRUE = JobSpec("", TaskSpec("g", Command(("true",))))
+TRUE = JobSpec("", TaskSpec(Command(("true",))))
 
 
 @pytest.mark.tier(2)
@@ -66,7 +66,7 @@ def test_each_run_uses_the_files_that_exist_when_it_starts(cluster: Cluster, tmp
     for id in (triggered.id, fired[-1]):
         client.job(id).wait(timeout=20)
         assert b"".join(chunk.data for chunk in client.job(id).logs()).decode() == f"{tuesday}\n"
-    task = TaskSpec("g", Command(("true",)), 0, items_file=str(tmp_path / "none"))
+    task = TaskSpec(Command(("true",)), 0, items_file=str(tmp_path / "none"))
     client.schedules.create("lost", JobSpec("", task), "0 0 1 1 *")
     with pytest.raises(FailedPrecondition, match=r"cannot read its items: items-file = .*none: cannot be read"):
         client.schedules.trigger("lost")

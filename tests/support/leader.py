@@ -127,7 +127,7 @@ class Stage:
 
     async def start(self, job_id: str, *, delay_ms: int = 0, **fields: Any) -> Call:
         """Start a command. `fields` are those of its task spec."""
-        spec = JobSpec(job_id, TaskSpec("main", Command(("true",)), **fields), delay_ms=delay_ms)
+        spec = JobSpec(job_id, TaskSpec(Command(("true",)), **fields), delay_ms=delay_ms)
         token = Token(f"client-{next(self._numbers)}", 1, self.proposer.now_ms())
         receipt = await self.proposer.propose(admission.start, admission.admit(spec, "me"), token)
         return self.state.calls[receipt.uid]

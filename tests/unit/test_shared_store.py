@@ -17,13 +17,13 @@ def base(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 def test_an_object_can_be_read_until_it_is_removed(base: str):
     for index in range(3):
-        shared_store.put(f"{base}/7/g/{index}.1", bytes([index]) * 1_000)
+        shared_store.put(f"{base}/7/{index}.1", bytes([index]) * 1_000)
 
-    assert shared_store.get(f"{base}/7/g/2.1", 1_000) == b"\2" * 1_000
+    assert shared_store.get(f"{base}/7/2.1", 1_000) == b"\2" * 1_000
     shared_store.remove(f"{base}/7")
     shared_store.remove(f"{base}/7")
     with pytest.raises(FileNotFoundError):
-        shared_store.get(f"{base}/7/g/2.1", 1_000)
+        shared_store.get(f"{base}/7/2.1", 1_000)
 
 
 @pytest.mark.parametrize(("name", "size_bytes"), [("link", 5), ("pipe", 0), ("file", 4)])
@@ -37,7 +37,7 @@ def test_only_a_regular_file_of_the_reported_size_is_read(tmp_path: Path, name: 
 
 
 def test_a_file_is_written_atomically(tmp_path: Path):
-    shared_store.put(f"file://{tmp_path}/7/g/0.1", b"value")
+    shared_store.put(f"file://{tmp_path}/7/0.1", b"value")
 
     assert [path.name for path in tmp_path.rglob("*") if path.is_file()] == ["0.1"]
 
@@ -45,8 +45,8 @@ def test_a_file_is_written_atomically(tmp_path: Path):
 def test_a_failed_write_raises_an_os_error_with_the_url(tmp_path: Path):
     (tmp_path / "file").touch()
 
-    with pytest.raises(OSError, match=r"the result \(5 bytes\) cannot be written to file:///.*/file/7/g/0.1"):
-        shared_store.put(f"file://{tmp_path}/file/7/g/0.1", b"value")
+    with pytest.raises(OSError, match=r"the result \(5 bytes\) cannot be written to file:///.*/file/7/0.1"):
+        shared_store.put(f"file://{tmp_path}/file/7/0.1", b"value")
 
 
 @pytest.mark.parametrize(

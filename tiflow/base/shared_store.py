@@ -53,9 +53,9 @@ def job_url(base: str, directory: str, job_uid: int) -> str:
     return "/".join(filter(None, (base.rstrip("/"), directory, str(job_uid))))
 
 
-def result_url(base: str, directory: str, job_uid: int, group: str, index: int, attempt: int) -> str:
+def result_url(base: str, directory: str, job_uid: int, index: int, attempt: int) -> str:
     """Return the URL of a result in a shared store."""
-    return f"{job_url(base, directory, job_uid)}/{group}/{index}.{attempt}"
+    return f"{job_url(base, directory, job_uid)}/{index}.{attempt}"
 
 
 def put(url: str, data: bytes) -> None:
@@ -66,9 +66,9 @@ def put(url: str, data: bytes) -> None:
             files.makedirs(path.rpartition("/")[0], exist_ok=True)
             with atomic_writer(path, mode=0o666) as file:
                 file.write(data)
-            # The directories of the group, the job and the cluster may be new, or another process may have just
+            # The directories of the job and the cluster may be new, or another process may have just
             # created them. A sandbox may hide the topmost parent, which is then not a part of the store.
-            for parent in list(PurePath(path).parents)[1:4]:
+            for parent in list(PurePath(path).parents)[1:3]:
                 with suppress(PermissionError):
                     sync_directory(parent)
         else:

@@ -116,7 +116,7 @@ class NamedFunction:
             with pickler.only_importable():
                 blocks, _ = submission.encode_items(starting.map_items(sources, kwargs), None, packer, attachments)
             count = items_count(blocks)
-            task = TaskSpec("main", Python("app:function"), count, blocks, attachments=attachments.result())
+            task = TaskSpec(Python("app:function"), count, blocks, attachments=attachments.result())
             task = ship.with_pages(task, upload)
             keys = argument_keys((*columns, *([value] for value in kwargs.values())))
             digest = 0

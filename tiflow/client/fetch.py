@@ -23,7 +23,7 @@ from tiflow.rpc.executor_calls import STORE_READERS_MAX, alive_first
 from tiflow.rpc.to_executors import DamagedResult, ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.failures import COPIES_ARE_AWAY, executor_is_away, lost_for_good, with_rerun_remedy
-from tiflow.spec.model import KeptResult, group_name
+from tiflow.spec.model import KeptResult
 from tiflow.views.records import Ended, ExecutorInfo
 
 if TYPE_CHECKING:
@@ -78,7 +78,6 @@ class Fetcher:
         self._uid = uid
         self._is_retry = is_retry
         self.job_has_ended = False  #: as far as the caller knows; then the masters need not be told of a loss
-        self.is_workflow = False
         self._warned: set[str] = set()  #: executors whose lost results were logged
         self._gone: set[str] = set()  #: executors that were gone when the masters were last asked
         #: the executor that read the store when this process could not
@@ -183,14 +182,13 @@ class Fetcher:
             return str(error)
 
     def _request(self, kept: Kept) -> pb.FetchRequest:
-        group = group_name(self.is_workflow, kept.task)
-        return pb.FetchRequest(job_uid=self._uid, group=group, index=kept.task, attempt=kept.row.attempt)
+        return pb.FetchRequest(job_uid=self._uid, index=kept.task, attempt=kept.row.attempt)
 
     def _url(self, kept: Kept) -> str:
         """Return the URL that a result must have in the shared store, or "" if there is no shared store."""
         if self._store is None:
             self._store = self._masters.call(api.GetResultStore())
-        task = self._uid, group_name(self.is_workflow, kept.task), kept.task, kept.row.attempt
+        task = self._uid, kept.task, kept.row.attempt
         directory = shared_store.directory_of(self._store, kept.file.url)
         return self._store and shared_store.result_url(self._store, directory, *task)
 

@@ -7,7 +7,6 @@ from pathlib import Path
 
 from tiflow.errors import InvalidArgument, Unavailable
 from tiflow.rpc.to_executors import ExecutorChannels
-from tiflow.spec.model import MAIN_GROUP
 from tiflow.views.records import Ended, ExecutorInfo, JobInfo
 
 
@@ -27,9 +26,7 @@ class TaskFile:
         """Yield the content of the file in chunks. Raises NotFound or Unavailable."""
         from tiflow.rpc.tiflow_pb2 import FetchRequest  # most commands do not need protobuf
 
-        request = FetchRequest(
-            job_uid=self.job_uid, group=MAIN_GROUP, index=self.index, attempt=self.attempt, file=self.name
-        )
+        request = FetchRequest(job_uid=self.job_uid, index=self.index, attempt=self.attempt, file=self.name)
         channels: ExecutorChannels = vars(self)["_channels"]
         return channels.read(self.address, request)
 
@@ -79,7 +76,6 @@ def list_files(
                 job_uid=job.uid,
             )
             for file in found
-            if file.group == MAIN_GROUP
         ]
     newest: Counter[int] = Counter()
     for file in files:

@@ -28,7 +28,7 @@ from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec import names
 from tiflow.spec.failures import describe
-from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX, group_name
+from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX
 from tiflow.spec.steps import StepFilter, StepState, check_signal_name, signal_token
 from tiflow.views.attempts import JobDetails, JobHistory, TaskStack
 from tiflow.views.records import Ended, JobEvent, JobInfo, TaskInfo
@@ -351,7 +351,6 @@ class Job(HasFuture[R_co]):
             raise NotFound(f"task {index} of job {self.id} not found; the job has {job.total} tasks, numbered from 0")
         request = pb.LogsRequest(
             job_uid=job.uid,
-            group=group_name(job.durable, index),
             index=index,
             attempt=attempt,
             follow=follow,

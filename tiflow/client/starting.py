@@ -251,7 +251,7 @@ def _with_own(spec: JobSpec, own: Mapping[str, Any]) -> JobSpec:
 
 
 def _task_spec(work: Work, options: dict[str, Any], **fields: Any) -> TaskSpec:
-    return build_task_spec("main", work, options, **fields, directory=current_directory())
+    return build_task_spec(work, options, **fields, directory=current_directory())
 
 
 def start_spec(

@@ -103,7 +103,7 @@ def check_traveling(options: Mapping[str, Any]) -> None:
     if "labels" in options:
         check_job_fields(JobSpec("any", labels=options["labels"]))
     if not options.keys().isdisjoint(("env", "secrets", "gpu", "resources", "selectors")):
-        check_task_spec(with_call_options(TaskSpec("any", Python("any:function")), options, None))
+        check_task_spec(with_call_options(TaskSpec(Python("any:function")), options, None))
 
 
 def python_work(

@@ -10,11 +10,11 @@ from tiflow.errors import InvalidArgument
 from tiflow.python import running, versions
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.images import with_inherited_image, with_selector
-from tiflow.spec.model import MASTER_GROUP, Command, Files, Python, TaskSpec, Work
+from tiflow.spec.model import Command, Files, Python, TaskSpec, Work
 from tiflow.spec.options import with_call_options
 
 
-def build_task_spec(name: str, work: Work, given: Mapping[str, Any], **fields: Any) -> TaskSpec:
+def build_task_spec(work: Work, given: Mapping[str, Any], **fields: Any) -> TaskSpec:
     """Create a task spec. Functions that a task submits inherit the task's files and packages.
 
     Args:
@@ -25,7 +25,7 @@ def build_task_spec(name: str, work: Work, given: Mapping[str, Any], **fields: A
         InvalidArgument: `packages` is invalid.
     """
     directory = current_directory()
-    task = TaskSpec(name, work, **fields)
+    task = TaskSpec(work, **fields)
     if not isinstance(work, Command):
         if running.working_dir:
             given = {"working_dir": running.working_dir, **given}
@@ -55,7 +55,7 @@ def dependent_task_spec(owner: TaskSpec, work: Work, options: Mapping[str, Any])
     _check_files(owner.files or Files(""), name, options)
     if isinstance(work, Python):
         work = replace(work, input_jobs=())
-    task = build_task_spec(MASTER_GROUP, work, {**options, "working_dir": ""})
+    task = build_task_spec(work, {**options, "working_dir": ""})
     task = with_inherited_image(task, owner)
     packages = task.packages
     if not task.image:

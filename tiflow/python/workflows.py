@@ -132,9 +132,9 @@ def name_of(function: Callable[..., Any]) -> str:
     return re.sub(r"[^A-Za-z0-9_]", "", name).lstrip("_")[:NAME_CHARS_MAX] or "step"
 
 
-def with_items(task: TaskSpec, name: str, items: Sequence[Arguments]) -> TaskSpec:
+def with_items(task: TaskSpec, items: Sequence[Arguments]) -> TaskSpec:
     blobs = tuple(one for index, item in enumerate(items) for one in item.attachments(index))
-    return replace(task, name=name, count=len(items), items=items_encode(items), attachments=task.attachments + blobs)
+    return replace(task, count=len(items), items=items_encode(items), attachments=task.attachments + blobs)
 
 
 def is_workflow(value: object) -> TypeGuard[Function]:

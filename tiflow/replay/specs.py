@@ -17,7 +17,7 @@ from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.call_options import argument_keys, recorded
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import job_spec
-from tiflow.spec.model import MASTER_GROUP, Blob, CallDetails, JobSpec, Python, TaskSpec, Work
+from tiflow.spec.model import Blob, CallDetails, JobSpec, Python, TaskSpec, Work
 from tiflow.spec.steps import Data
 from tiflow.spec.validate import check_starts_at_once
 
@@ -48,8 +48,8 @@ def _python_work(attempt: Attempt, function: Callable[..., Any]) -> Python:
 def task_spec_of_steps(master: TaskSpec, work: Work, options: Mapping[str, Any]) -> TaskSpec:
     """Return the task spec of a step, without its item, for checked options. Raises InvalidArgument."""
     if isinstance(work, Python):
-        work = replace(work, code=b"", deployed="")  # the leader adds both
-    return replace(dependent_task_spec(master, work, options), name="main")
+        work = replace(work, runs_as="step", code=b"", deployed="")  # the leader adds `code` and `deployed`
+    return dependent_task_spec(master, work, options)
 
 
 def child(attempt: Attempt, workflow: Function, item: Arguments, id: str = "") -> JobSpec:
@@ -58,8 +58,8 @@ def child(attempt: Attempt, workflow: Function, item: Arguments, id: str = "") -
     given = _job_options(attempt, workflow, id)
     work = _python_work(attempt, function)
     call = _call_by_name(work, workflow, given)
-    task = dependent_task_spec(attempt.spec, replace(work, deployed=""), given)
-    spec = job_spec(with_items(task, MASTER_GROUP, [item]), given, open=True, call=call)
+    task = dependent_task_spec(attempt.spec, replace(work, runs_as="workflow", deployed=""), given)
+    spec = job_spec(with_items(task, [item]), given, open=True, call=call)
     if item.is_child:
         check_starts_at_once(spec, "a child workflow", "call tiflow.sleep first, or use `start`")
     return spec
@@ -98,11 +98,10 @@ def _started_call(attempt: Attempt, task: Function, arguments: Arguments, id: st
     if isinstance(pickled, Blob):
         pickled = packing.encode(packing.Package([pickled]))
     task_spec = dependent_task_spec(
-        attempt.spec, replace(work, durable=False, deployed="", main=pickler.dump_main()), given
+        attempt.spec, replace(work, runs_as="task", deployed="", main=pickler.dump_main()), given
     )
     task_spec = replace(
         task_spec,
-        name="main",
         count=1,
         items=items_encode([call_item(0, pickled)]),
         attachments=task_spec.attachments + arguments.attachments(0),

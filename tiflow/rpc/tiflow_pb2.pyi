@@ -361,7 +361,7 @@ class Access(_message.Message):
     def __init__(self, revoked_revision: _Optional[int] = ..., authorities: _Optional[bytes] = ...) -> None: ...
 
 class Assignment(_message.Message):
-    __slots__ = ("template", "is_whole_job", "placement", "job_id", "job_uid", "group", "start", "stop", "attempt", "items", "left", "tentative", "secrets", "project", "failures", "job_key", "losses", "worker", "seat", "devices")
+    __slots__ = ("template", "is_whole_job", "placement", "job_id", "job_uid", "spec", "start", "stop", "attempt", "items", "left", "tentative", "secrets", "project", "failures", "job_key", "losses", "worker", "seat", "devices")
     class SecretsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -374,7 +374,7 @@ class Assignment(_message.Message):
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     JOB_UID_FIELD_NUMBER: _ClassVar[int]
-    GROUP_FIELD_NUMBER: _ClassVar[int]
+    SPEC_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
@@ -394,7 +394,7 @@ class Assignment(_message.Message):
     placement: int
     job_id: str
     job_uid: int
-    group: bytes
+    spec: bytes
     start: int
     stop: int
     attempt: int
@@ -409,7 +409,7 @@ class Assignment(_message.Message):
     worker: str
     seat: int
     devices: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, template: _Optional[int] = ..., is_whole_job: bool = ..., placement: _Optional[int] = ..., job_id: _Optional[str] = ..., job_uid: _Optional[int] = ..., group: _Optional[bytes] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., attempt: _Optional[int] = ..., items: _Optional[bytes] = ..., left: _Optional[bytes] = ..., tentative: bool = ..., secrets: _Optional[_Mapping[str, str]] = ..., project: _Optional[str] = ..., failures: _Optional[int] = ..., job_key: _Optional[str] = ..., losses: _Optional[int] = ..., worker: _Optional[str] = ..., seat: _Optional[int] = ..., devices: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, template: _Optional[int] = ..., is_whole_job: bool = ..., placement: _Optional[int] = ..., job_id: _Optional[str] = ..., job_uid: _Optional[int] = ..., spec: _Optional[bytes] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., attempt: _Optional[int] = ..., items: _Optional[bytes] = ..., left: _Optional[bytes] = ..., tentative: bool = ..., secrets: _Optional[_Mapping[str, str]] = ..., project: _Optional[str] = ..., failures: _Optional[int] = ..., job_key: _Optional[str] = ..., losses: _Optional[int] = ..., worker: _Optional[str] = ..., seat: _Optional[int] = ..., devices: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Assignments(_message.Message):
     __slots__ = ("term", "assignments")
@@ -524,20 +524,18 @@ class Refused(_message.Message):
     def __init__(self, code: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
-    __slots__ = ("job_uid", "group", "index", "attempt", "file", "exception")
+    __slots__ = ("job_uid", "index", "attempt", "file", "exception")
     JOB_UID_FIELD_NUMBER: _ClassVar[int]
-    GROUP_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     FILE_FIELD_NUMBER: _ClassVar[int]
     EXCEPTION_FIELD_NUMBER: _ClassVar[int]
     job_uid: int
-    group: str
     index: int
     attempt: int
     file: str
     exception: str
-    def __init__(self, job_uid: _Optional[int] = ..., group: _Optional[str] = ..., index: _Optional[int] = ..., attempt: _Optional[int] = ..., file: _Optional[str] = ..., exception: _Optional[str] = ...) -> None: ...
+    def __init__(self, job_uid: _Optional[int] = ..., index: _Optional[int] = ..., attempt: _Optional[int] = ..., file: _Optional[str] = ..., exception: _Optional[str] = ...) -> None: ...
 
 class AttemptsRequest(_message.Message):
     __slots__ = ("cluster_id", "job_uid", "executor", "tasks", "from_ms", "to_ms", "limit")
@@ -551,11 +549,11 @@ class AttemptsRequest(_message.Message):
     cluster_id: str
     job_uid: int
     executor: str
-    tasks: _containers.RepeatedCompositeFieldContainer[GroupRange]
+    tasks: _containers.RepeatedCompositeFieldContainer[TaskRange]
     from_ms: int
     to_ms: int
     limit: int
-    def __init__(self, cluster_id: _Optional[str] = ..., job_uid: _Optional[int] = ..., executor: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[GroupRange, _Mapping]]] = ..., from_ms: _Optional[int] = ..., to_ms: _Optional[int] = ..., limit: _Optional[int] = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., job_uid: _Optional[int] = ..., executor: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[TaskRange, _Mapping]]] = ..., from_ms: _Optional[int] = ..., to_ms: _Optional[int] = ..., limit: _Optional[int] = ...) -> None: ...
 
 class StackRequest(_message.Message):
     __slots__ = ("placement", "index")
@@ -564,16 +562,6 @@ class StackRequest(_message.Message):
     placement: int
     index: int
     def __init__(self, placement: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
-
-class GroupRange(_message.Message):
-    __slots__ = ("group", "start", "stop")
-    GROUP_FIELD_NUMBER: _ClassVar[int]
-    START_FIELD_NUMBER: _ClassVar[int]
-    STOP_FIELD_NUMBER: _ClassVar[int]
-    group: str
-    start: int
-    stop: int
-    def __init__(self, group: _Optional[str] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ...) -> None: ...
 
 class StoredRequest(_message.Message):
     __slots__ = ("task", "url", "size_bytes", "sha256")
@@ -620,18 +608,16 @@ class FileList(_message.Message):
     def __init__(self, files: _Optional[_Iterable[_Union[KeptFile, _Mapping]]] = ...) -> None: ...
 
 class KeptFile(_message.Message):
-    __slots__ = ("group", "index", "attempt", "name", "size_bytes")
-    GROUP_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("index", "attempt", "name", "size_bytes")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
-    group: str
     index: int
     attempt: int
     name: str
     size_bytes: int
-    def __init__(self, group: _Optional[str] = ..., index: _Optional[int] = ..., attempt: _Optional[int] = ..., name: _Optional[str] = ..., size_bytes: _Optional[int] = ...) -> None: ...
+    def __init__(self, index: _Optional[int] = ..., attempt: _Optional[int] = ..., name: _Optional[str] = ..., size_bytes: _Optional[int] = ...) -> None: ...
 
 class Chunk(_message.Message):
     __slots__ = ("data",)
@@ -640,7 +626,7 @@ class Chunk(_message.Message):
     def __init__(self, data: _Optional[bytes] = ...) -> None: ...
 
 class LogsRequest(_message.Message):
-    __slots__ = ("job_uid", "group", "index", "attempt", "follow", "stream", "tail_bytes", "since_ms", "offsets", "tail_lines", "timestamps")
+    __slots__ = ("job_uid", "index", "attempt", "follow", "stream", "tail_bytes", "since_ms", "offsets", "tail_lines", "timestamps")
     class OffsetsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -649,7 +635,6 @@ class LogsRequest(_message.Message):
         value: int
         def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     JOB_UID_FIELD_NUMBER: _ClassVar[int]
-    GROUP_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     FOLLOW_FIELD_NUMBER: _ClassVar[int]
@@ -660,7 +645,6 @@ class LogsRequest(_message.Message):
     TAIL_LINES_FIELD_NUMBER: _ClassVar[int]
     TIMESTAMPS_FIELD_NUMBER: _ClassVar[int]
     job_uid: int
-    group: str
     index: int
     attempt: int
     follow: bool
@@ -670,7 +654,7 @@ class LogsRequest(_message.Message):
     offsets: _containers.ScalarMap[str, int]
     tail_lines: int
     timestamps: bool
-    def __init__(self, job_uid: _Optional[int] = ..., group: _Optional[str] = ..., index: _Optional[int] = ..., attempt: _Optional[int] = ..., follow: bool = ..., stream: _Optional[str] = ..., tail_bytes: _Optional[int] = ..., since_ms: _Optional[int] = ..., offsets: _Optional[_Mapping[str, int]] = ..., tail_lines: _Optional[int] = ..., timestamps: bool = ...) -> None: ...
+    def __init__(self, job_uid: _Optional[int] = ..., index: _Optional[int] = ..., attempt: _Optional[int] = ..., follow: bool = ..., stream: _Optional[str] = ..., tail_bytes: _Optional[int] = ..., since_ms: _Optional[int] = ..., offsets: _Optional[_Mapping[str, int]] = ..., tail_lines: _Optional[int] = ..., timestamps: bool = ...) -> None: ...
 
 class OutputRequest(_message.Message):
     __slots__ = ("job_uid", "position", "follow", "reader")

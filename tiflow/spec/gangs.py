@@ -28,7 +28,7 @@ def gang_variables(size: int, host: str, port: int) -> dict[str, str]:
 def check_gang(task: TaskSpec) -> None:
     """Raise InvalidField unless the tasks can start together."""
     key, work = "gang", task.work
-    if work.attached or (isinstance(work, Python) and work.durable):
+    if work.attached or (isinstance(work, Python) and work.runs_as != "task"):
         raise InvalidField(key, "applies only to start_map, commands and job files; remove it", True)
     if task.count > GANG_TASKS_MAX:
         reason = f"must have at most {GANG_TASKS_MAX} tasks, got {task.count}; let each task start several processes"

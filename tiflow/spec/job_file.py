@@ -258,7 +258,7 @@ def _checked(table: Mapping[str, Any], kinds: Mapping[str, OptionKind], place: P
 def _place_of(work: Work) -> Place:
     if isinstance(work, Command):
         return COMMAND
-    if isinstance(work, Python) and work.durable:
+    if isinstance(work, Python) and work.runs_as == "workflow":
         return WORKFLOW
     return START
 
@@ -306,7 +306,7 @@ def _task_spec(file: TasksFile, table: Mapping[str, Any], at: str, directory: Pa
     if file.stdin_file:
         files = Files(str(directory), stdin_file=file.stdin_file)
     items = _items(file, at, directory)
-    task = TaskSpec("main", work, directory=str(directory or ""), files=files, **items)
+    task = TaskSpec(work, directory=str(directory or ""), files=files, **items)
     return _with_table(task, table, at, directory)
 
 

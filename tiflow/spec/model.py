@@ -174,8 +174,9 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     main: bytes = b""  #: the name and the package of the client's script (`tiflow.python.pickling.script`)
     python: str = ""  #: minor Python version of the client, such as 3.11, which the worker must match; "" accepts any
     cloudpickle: str = ""  #: the client's cloudpickle version; the worker needs the same major version
-    #: whether this is a workflow or one of its steps; the item holds the arguments (`tiflow.spec.steps`)
-    durable: bool = False
+    #: "workflow" for the function of a workflow, and "step" for one of its steps. The item of either holds the
+    #: arguments as described in `tiflow.spec.steps`
+    runs_as: Annotated[str, OneOf(("task", "workflow", "step"))] = "task"
     #: the user's modules and, for a workflow, its function and `main` (`tiflow.python.code`); a blob is an attachment
     code: bytes | Blob = b""
     initializer: bytes = b""  #: pickled (function, arguments) that each worker process calls before its first call
@@ -194,17 +195,10 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
 
 
 Work: TypeAlias = Command | Python
-#: Executors file the logs and results of a task under one of these two names; see `group_name`. Users never see them.
-MASTER_GROUP, MAIN_GROUP = "master", "main"
 GROUP_LABEL = "group"  #: the label that holds the name of an executor's `ExecutorGroup`
 CONTAINERS_LABEL = "containers"  #: set on executors that can run tasks with an image
 IMAGES_LABEL = "images.allowed"  #: the patterns of the setting with this name, separated by spaces
 IMAGES_LABEL_CHARS_MAX = 4_096
-
-
-def group_name(is_workflow: bool, index: int) -> str:
-    """Return the name by which executors know a task. Task 0 of a workflow is its function."""
-    return MASTER_GROUP if is_workflow and not index else MAIN_GROUP
 
 
 def is_automatic(label: str) -> bool:
@@ -363,7 +357,6 @@ class ScheduledTime(Record, frozen=True):
 class TaskSpec(Record, frozen=True):
     """The description that `count` tasks have in common. A job with a `count` of 0 succeeds at once."""
 
-    name: Id
     work: Work
     count: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 1
     #: msgpack arrays of ITEMS_PER_BLOCK items (the last may be shorter). Without items, tasks receive their index
@@ -432,6 +425,16 @@ class TaskSpec(Record, frozen=True):
         return self.count == 1 and not self.is_attached
 
     @property
+    def is_workflow(self) -> bool:
+        """Whether the task runs the function of a workflow, and not one of its steps."""
+        return type(self.work) is Python and self.work.runs_as == "workflow"
+
+    @property
+    def is_workflow_or_step(self) -> bool:
+        """Whether the task runs the function of a workflow or of a step. A command is neither."""
+        return type(self.work) is Python and self.work.runs_as != "task"
+
+    @property
     def is_attached(self) -> bool:
         """See `Python.attached`."""
         return self.work.attached
@@ -450,7 +453,7 @@ class TaskSpec(Record, frozen=True):
 
 
 #: stands for the task of a `JobSpec` that only holds options. The masters do not start such a job
-NO_TASK = TaskSpec(MAIN_GROUP, Command(()), 0)
+NO_TASK = TaskSpec(Command(()), 0)
 
 #: maps each option that sets a single field of a task spec to that field
 TASK_FIELDS = {
@@ -537,7 +540,7 @@ class JobSpec(Record, frozen=True):
     def durable(self) -> bool:
         """Whether the job is a workflow, that is, its first task runs a `tiflow.workflow` function."""
         work = self.task.work
-        return type(work) is Python and work.durable
+        return type(work) is Python and work.runs_as == "workflow"
 
     @property
     def is_map(self) -> bool:

@@ -38,7 +38,6 @@ _KEYS = {
     "ended_at_ms": "d",
     "error": "e",
     "executor": "x",
-    "group": "g",
     "incarnation": "i",
     "kind": "k",
     "left": "l",

@@ -23,7 +23,6 @@ from tiflow.spec.model import (
     DEVICE,
     DEVICE_VARIABLES,
     LABEL_CHARS_MAX,
-    MASTER_GROUP,
     NO_TASK,
     RESOURCES_MAX,
     SPEC_BYTES_MAX,
@@ -134,7 +133,7 @@ def _check_call(spec: JobSpec, call: CallDetails) -> None:
             raise InvalidField("limit.name", "is missing; give the limit a name")
         if use.keys:
             raise InvalidField("limit", "gets its keys from the arguments of the call; remove them", use.limit.name)
-    check_task_spec(with_any_keys(replace(call.overrides, name=task.name, work=task.work)))
+    check_task_spec(with_any_keys(replace(call.overrides, work=task.work)))
     check_regex_count(call.overrides)
 
 
@@ -205,8 +204,7 @@ def check_task_spec(task: TaskSpec) -> None:
     _check_outputs(task)
     if task.calls_per_worker > 1:
         _check_shared_process(task)
-    is_workflow = isinstance(task.work, Python) and task.work.durable and task.name == MASTER_GROUP
-    if task.preemptible and is_workflow:
+    if task.preemptible and task.is_workflow:
         raise InvalidField("preemptible", "applies only to tasks and commands; remove it", True)
     if task.files is not None:
         check_files(task)
@@ -255,7 +253,7 @@ def _check_work(task: TaskSpec) -> None:
                 "argv", 'is empty; write a program and its arguments, for example ["sh", "-c", "date"]'
             )
     else:
-        by_name = not (work.functions or work.durable)  # a durable one may be pickled in its `code`
+        by_name = not work.functions and work.runs_as == "task"  # a workflow may be pickled in its `code`
         if by_name and (len(work.function) > FUNCTION_CHARS_MAX or not _is_function(work.function)):
             raise InvalidField(
                 "function", 'must be MODULE:FUNCTION, for example "wordcount:count_words"', work.function
@@ -424,10 +422,12 @@ _is_exception = re.compile(r"([\w.]+:[\w.<>]+)|[^\W\d]\w*").fullmatch
 
 
 def _check_durable(spec: JobSpec) -> None:
-    if not spec.durable:
+    task = spec.task
+    if type(task.work) is not Python or task.work.runs_as == "task":
         return
-    master = spec.task
-    if (master.name, master.count, len(master.items)) != (MASTER_GROUP, 1, 1):
-        raise InvalidField("task", f"a workflow must have a single task, named {MASTER_GROUP}, with one item")
+    if task.work.runs_as == "step":
+        raise InvalidField("task", "is a step, which only a workflow can start")
+    if (task.count, len(task.items)) != (1, 1):
+        raise InvalidField("task", "a workflow must have a single task with one item")
     if not spec.open or spec.client_ttl_ms or spec.max_failures:
         raise InvalidField("open", "must be true for a workflow, and client_ttl_ms and max_failures must be 0")

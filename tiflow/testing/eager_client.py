@@ -34,7 +34,7 @@ from tiflow.spec.failures import describe
 from tiflow.spec.job_file import job_spec
 from tiflow.spec.limit_option import parse_limits
 from tiflow.spec.limits import LimitUse
-from tiflow.spec.model import MASTER_GROUP, Command, JobSpec, Python
+from tiflow.spec.model import Command, JobSpec, Python
 from tiflow.spec.options import FOLLOW_UPS, START, SUBMIT, WORKFLOW, check_options
 from tiflow.spec.steps import GRACE
 from tiflow.testing.eager_calls import MemoryStore, to_test_thread
@@ -303,13 +303,13 @@ def _spec_of(function: Function, given: dict[str, Any], *, is_call: bool) -> Job
     checked: Command | Python = Python("any:function")
     if function.is_command:
         work = checked = commands.line_of(function).work()
-    spec = job_spec(build_task_spec("main", checked, applied), applied, is_call=is_call)
+    spec = job_spec(build_task_spec(checked, applied), applied, is_call=is_call)
     submission.check(replace(spec, id=spec.id or "any"))
     # The limits are only needed to enforce the rule that a plain call must not bypass them.
     limits = parse_limits(with_own_limit(given, function).get("limit", []), "limit")
     task = replace(spec.task, work=work, limits=tuple(map(LimitUse, limits)))
     if function.is_workflow:
-        task = replace(task, name=MASTER_GROUP, work=replace(work, durable=True))
+        task = replace(task, work=replace(work, runs_as="workflow"))
     return replace(spec, task=task, open=function.is_workflow)
 
 

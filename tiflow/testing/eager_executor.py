@@ -253,7 +253,7 @@ class _Process:
                 self._executor.work[row.call] = EagerWork(function, task, [pickle.dumps((args, {}))])
                 continue
             work = EagerWork(self._work.functions[task.work.function, task.work.functions], task)
-            if not task.work.durable:
+            if task.work.runs_as == "task":
                 (item,) = msgpack.decode(task.items[0])
                 pickled = next((one.blob for one in task.attachments if one.stop), call_parts(item.data)[2])
                 work.arguments = [self._executor.store.read(pickled)]

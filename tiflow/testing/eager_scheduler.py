@@ -102,10 +102,9 @@ def plain_task_spec(task: TaskSpec, function: Callable[..., Any] | None = None) 
     """
     work = task.work
     if isinstance(work, Python):
-        work = Python(work.function, functions=(b"%d" % id(function),), durable=work.durable)
+        work = Python(work.function, functions=(b"%d" % id(function),), runs_as=work.runs_as)
     attempts = UNLIMITED_ATTEMPTS_MAX if task.retry.attempts == 0 else task.retry.attempts
     return TaskSpec(
-        task.name,
         work,
         task.count,
         task.items,

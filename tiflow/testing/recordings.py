@@ -22,7 +22,7 @@ from tiflow.replay.check import CheckLedger
 from tiflow.replay.entry import check_job
 from tiflow.rpc import api
 from tiflow.spec import names
-from tiflow.spec.model import MASTER_GROUP, Blob, Python, TaskSpec
+from tiflow.spec.model import Blob, Python, TaskSpec
 from tiflow.spec.steps import END, JOB_CANCELED, RecordedStep, RunInput, Verdict
 from tiflow.testing.eager_calls import MemoryStore, as_attempt, attempt_variables
 from tiflow.testing.eager_stack import Stack
@@ -121,7 +121,7 @@ def replay(workflow: Function, run: Job[Any] | bytes) -> None:
     recording = msgpack.decode(run, type=_Recording)
     function, store, key = callable_of(workflow), _RecordedStore(recording), recording.input.key
     item = _arguments(function, msgpack.decode(recording.input.items)[0], store)
-    attempt = Attempt(TaskSpec(MASTER_GROUP, Python("", durable=True)), 1, 0, key, 0)
+    attempt = Attempt(TaskSpec(Python("", runs_as="workflow")), 1, 0, key, 0)
     steps = [step for step in recording.steps if not step.spec.is_cleanup and step.outcome != JOB_CANCELED]
     process = _LocalProcess()
 

@@ -16,7 +16,7 @@ from tiflow.replay import entry
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.calls import Seat
 from tiflow.spec.failures import CannotRun
-from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, MASTER_GROUP, TaskSpec
+from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, TaskSpec
 
 if TYPE_CHECKING:
     from tests.sim.durable.model import Model
@@ -32,9 +32,9 @@ class Process:
     current: ClassVar["Process"]
 
     def __init__(self, model: "Model", calls: StepCalls, seat: Seat, assignment: pb.Assignment) -> None:
-        spec = msgpack.decode(assignment.group, type=TaskSpec)
+        spec = msgpack.decode(assignment.spec, type=TaskSpec)
         self.model, self.seat, self.assignment = model, seat, assignment
-        self.uid, self.fence, self.is_function = assignment.job_uid, assignment.placement, spec.name == MASTER_GROUP
+        self.uid, self.fence, self.is_function = assignment.job_uid, assignment.placement, spec.is_workflow
         self.stopped, self.unwinds, self.is_leaving = False, True, False
         self.at = "start"  #: the boundary at which it is paused
         self.end: pb.TaskEvent | None = None
@@ -59,7 +59,7 @@ class Process:
         self._greenlet = greenlet(self._run)
 
     def __repr__(self) -> str:
-        return f"{self.assignment.job_id}/{self._spec.name}/{self.assignment.start}#{self.assignment.attempt}"
+        return f"{self.assignment.job_id}/{self.assignment.start}#{self.assignment.attempt}"
 
     # ---- for the simulation
 

@@ -19,9 +19,9 @@ from tiflow.sched.actions.repairs.retrying import WorkflowRetry
 from tiflow.sched.state.calls import Call
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import AppFunction, AppVersion
-from tiflow.spec.model import MASTER_GROUP, JobSpec, Python, TaskSpec
+from tiflow.spec.model import JobSpec, Python, TaskSpec
 
-WORK = Python(f"{programs.__name__}:interpret", durable=True, deployed="app/interpret")
+WORK = Python(f"{programs.__name__}:interpret", runs_as="workflow", deployed="app/interpret")
 
 
 class Upgrades:
@@ -51,10 +51,10 @@ class Upgrades:
 
     def _deploy(self) -> None:
         state = self._world.state
-        job = JobSpec("", TaskSpec(MASTER_GROUP, WORK, items=items_encode([{}])), open=True)
+        job = JobSpec("", TaskSpec(WORK, items=items_encode([{}])), open=True)
         function = AppFunction(WORK.function, job, parameters_of(programs.interpret.function))
         id = f"{state.revision:011}{self._rng.choice('123999')}"
-        version = AppVersion(id, TaskSpec("code", Python("", (".",))), {"interpret": function})
+        version = AppVersion(id, TaskSpec(Python("", (".",))), {"interpret": function})
         known = state.apps.get("app")
         admitted = apps.admit_version("app", version, self._world.now_ms)
         self._world.apply(apps.deploy, admitted, id, known.deploy if known else 0, "")

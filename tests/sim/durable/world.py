@@ -45,7 +45,7 @@ from tiflow.sched.state.state import State
 from tiflow.sched.transaction import Reply
 from tiflow.spec import model
 from tiflow.spec.limits import LimitUse
-from tiflow.spec.model import DAY_MS, MASTER_GROUP, Blob, JobSpec, Python, TaskSpec
+from tiflow.spec.model import DAY_MS, Blob, JobSpec, Python, TaskSpec
 
 EXECUTORS = ("e1", "e2")
 SETTLE_EVENTS_MAX = 50_000
@@ -225,7 +225,7 @@ class World:
     def start_process(self, call: Call) -> None:
         self.model.check_start(call.lease.fence)
         assignment, task = assignment_of(self.state, call)
-        assignment.group = task.data
+        assignment.spec = task.data
         self.processes.append(Process(self.model, self.calls[call.lease.seat.executor], call.lease.seat, assignment))
 
     def enqueue(self, action: Action, *, is_urgent: bool = True) -> asyncio.Future[Any]:
@@ -326,7 +326,7 @@ class World:
     # ---- clients
 
     def submit(self, id: str, program: list[Any], limits: tuple[LimitUse, ...] = ()) -> None:
-        parent = Attempt(TaskSpec(MASTER_GROUP, Python("", durable=True)), 1, 0, "", 0)
+        parent = Attempt(TaskSpec(Python("", runs_as="workflow")), 1, 0, "", 0)
         spec = specs.child(parent, programs.interpret, Arguments([program]), id)
         spec = replace(spec, task=replace(spec.task, limits=limits))
         if self.deployed:

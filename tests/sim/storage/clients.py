@@ -62,7 +62,7 @@ class StorageClients(Clients):
 
     async def _start(self, master, _, id="", program="true"):
         name = f"job-{next(self._numbers)}"
-        admitted = admission.admit(JobSpec(id or name, TaskSpec("main", Command((program,)))), "")
+        admitted = admission.admit(JobSpec(id or name, TaskSpec(Command((program,)))), "")
         await master.proposer.propose(admission.start, admitted, jobs.Token(name, 1, master.proposer.now_ms()))
 
     async def _cancel(self, master, _, id):

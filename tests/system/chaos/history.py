@@ -120,7 +120,7 @@ def a_job(_: Sequence[Operation]) -> tuple[Hashable, Step]:
 
 
 def _submit(client: tiflow.Client, key: str, name: str) -> str:
-    task = TaskSpec(name="main", work=Command(("true",)), selectors=NOWHERE)
+    task = TaskSpec(Command(("true",)), selectors=NOWHERE)
     try:
         client.start(JobSpec(id=key, task=task, labels={"by": name}, keep_ms=KEEP_S * 1_000))
     except AlreadyExists:

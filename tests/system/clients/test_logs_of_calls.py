@@ -16,7 +16,7 @@ def test_the_logs_of_successes_push_out_only_each_other(new_cluster):
     say = tiflow.task(lambda number: print(f"call {number}") or 1 / number)
 
     def logged() -> set[bytes]:
-        files = (cluster.data_dir("e1") / "logs").glob("*/*/*.out")
+        files = (cluster.data_dir("e1") / "logs").glob("*/*.out")
         try:
             return {file.read_bytes().strip() for file in files}
         except FileNotFoundError:

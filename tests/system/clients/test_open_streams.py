@@ -9,7 +9,7 @@ from tiflow.spec.model import Command, JobSpec, TaskSpec
 
 pytestmark = pytest.mark.tier(2)
 
-TASK = TaskSpec("main", Command(("true",)))
+TASK = TaskSpec(Command(("true",)))
 LOG_FAILED_READS = """
 import sys
 from tiflow.master.server.duplex import DuplexServer

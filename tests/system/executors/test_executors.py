@@ -99,7 +99,7 @@ def test_recent_output_of_a_task_can_be_read_and_followed(cluster: Cluster, tmp_
     logged.touch()
     eventually(lambda: "between" in cluster.cli("job", "logs", job.id).stdout)
     (task,) = job.tasks()
-    log = next(cluster.data_dir(task.executor).glob(f"logs/{job.uid}/main/0.1.out"))
+    log = next(cluster.data_dir(task.executor).glob(f"logs/{job.uid}/0.1.out"))
     eventually(lambda: Path(f"{log}.at").exists())
 
     recent = cluster.cli("job", "logs", job.id, "--task", "0", "--attempt", "1", "--since", "1h", check=True)

@@ -68,8 +68,8 @@ def test_tasks_cannot_access_the_files_of_masters_and_executors(cluster: Cluster
 def test_the_executor_does_not_read_its_own_files_for_a_job(cluster: Cluster):
     client, top = cluster.client(), cluster.directory
     job = start_command(client, ["ln", "-s", str(top), "../files.0.1"], outputs=["x"], retries=0).wait(timeout=60)
-    assert (top / f"e1/files/{job.uid}/main/0.1").is_symlink()
-    (results := top / f"e1/results/{job.uid}/main").mkdir(parents=True)
+    assert (top / f"e1/files/{job.uid}/0.1").is_symlink()
+    (results := top / f"e1/results/{job.uid}").mkdir(parents=True)
     (results / "0.1").symlink_to(top / "key")  # a Python task can swap its result just before it is moved
 
     assert list(client.job(job.id).files()) == []
@@ -77,7 +77,7 @@ def test_the_executor_does_not_read_its_own_files_for_a_job(cluster: Cluster):
         executor = rpc.ExecutorStub(channel)
         for file in ("", "key"):
             with pytest.raises(grpc.RpcError, match="not found"):
-                list(executor.FetchResult(pb.FetchRequest(job_uid=job.uid, group="main", attempt=1, file=file)))
+                list(executor.FetchResult(pb.FetchRequest(job_uid=job.uid, attempt=1, file=file)))
         with pytest.raises(grpc.RpcError, match="Permission denied"):
             executor.ReadItems(pb.ReadItemsRequest(file=f"{top}/key"))
 

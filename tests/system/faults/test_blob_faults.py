@@ -186,7 +186,7 @@ def test_a_full_disk_refuses_new_data_and_other_executors_run_the_tasks(new_clus
 def test_the_data_of_a_schedule_survives_the_loss_of_all_executors(new_cluster: NewCluster):
     cluster = new_cluster(masters=1, executors=2, master_config=CONFIG)
     client, items = cluster.client(), ["a" * 40_000, "b" * 40_000]
-    task = TaskSpec("main", Command(("printf", "%.1s", "{item}"), result="stdout"), 2, items_encode(items))
+    task = TaskSpec(Command(("printf", "%.1s", "{item}"), result="stdout"), 2, items_encode(items))
     client.schedules.create("rare", JobSpec("", task), "0 0 1 1 *")
     eventually(lambda: stores.files(cluster, "m1"))
     for name in ("e1", "e2"):

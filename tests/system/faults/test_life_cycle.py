@@ -17,7 +17,7 @@ def cancel_stubborn_job(cluster: Cluster, directory: Path, then: Callable[[], ob
     grace_s = 0.5
     ready = Path(mkdtemp(dir=directory))
     ignores = Command(("sh", "-c", "trap '' TERM; : >\"$0\"; while :; do sleep 0.1; done", f"{ready}/{{index}}"))
-    task = TaskSpec("main", ignores, count=2, grace_ms=int(grace_s * 1_000))
+    task = TaskSpec(ignores, count=2, grace_ms=int(grace_s * 1_000))
     job = cluster.client().start(JobSpec("", task))
     eventually(lambda: len(list(ready.iterdir())) == 2)
 

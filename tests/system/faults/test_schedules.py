@@ -15,7 +15,7 @@ def test_a_schedule_starts_one_job_per_time_although_leaders_die(new_cluster: Ca
     cluster = new_cluster(master_config={"keepalive-ttl": "600s"})  # a slow election must not restart a task
     client, ran = cluster.client(), tmp_path / "ran"
     ran.touch()
-    spec = JobSpec("", TaskSpec("g", Command(("sh", "-c", f"echo $TIFLOW_JOB_ID >> {ran}"))))
+    spec = JobSpec("", TaskSpec(Command(("sh", "-c", f"echo $TIFLOW_JOB_ID >> {ran}"))))
     client.schedules.create("tick", spec, "* * * * * *", overlap="allow")
 
     for _ in range(3):
@@ -43,7 +43,7 @@ def test_a_backfill_continues_under_the_next_leader(new_cluster: Callable[..., C
     cluster = new_cluster()
     client, ran, gate = cluster.client(), tmp_path / "ran", tmp_path / "gate"
     script = f"echo {{scheduled_date}} $TIFLOW_SCHEDULED_AT >> {ran}; until [ -e {gate} ]; do sleep 0.05; done"
-    spec = JobSpec("", TaskSpec("g", Command(("sh", "-c", script))))
+    spec = JobSpec("", TaskSpec(Command(("sh", "-c", script))))
     client.schedules.create("daily", spec, "@daily", timezone="Asia/Tokyo", paused=True)
     client.schedules.backfill("daily", "2025-01-01", "2025-01-05")
     eventually(ran.exists)

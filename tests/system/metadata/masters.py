@@ -28,7 +28,7 @@ from tiflow.spec.model import Command, JobSpec, TaskSpec
 
 #: Each archived job is due at once, but the test decides when the leader looks for due jobs.
 AT_ONCE = Retention(Keep(0, 0), 1 << 30, lambda: True)
-TASK = TaskSpec("main", Command(("true",)))
+TASK = TaskSpec(Command(("true",)))
 
 
 class Master:

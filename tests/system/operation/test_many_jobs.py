@@ -36,7 +36,7 @@ NOT_SENT |= {"RefusePlacement", "JoinGang", "KeepResult"}  # only executors send
 NOT_SENT |= {"ReadResult"}  # it needs a result from an executor
 NOT_SENT |= {"GetStack"}  # it needs a running task
 NOT_SENT |= {"AcknowledgeExecutor"}  # it needs a lost executor
-NOWHERE = TaskSpec("main", Command(("true",)), selectors=(Selector("nowhere", "exists"),))
+NOWHERE = TaskSpec(Command(("true",)), selectors=(Selector("nowhere", "exists"),))
 
 Ask = Callable[[api.Request[Any]], Any]
 
@@ -141,7 +141,7 @@ def change_jobs(ask: Ask) -> None:
 
 def use_durable(ask: Ask) -> None:
     items = items_encode([{}])
-    master = replace(NOWHERE, name="master", work=Python("a:b", durable=True), items=items)
+    master = replace(NOWHERE, work=Python("a:b", runs_as="workflow"), items=items)
     ask(api.SubmitJob(JobSpec("durable", master, open=True), *token()))
     ask(api.SendSignal("durable", "go", b"\xc0", token()[0]))
     assert ask(api.ListSteps("durable")).signals == {"go": 1}
@@ -151,10 +151,10 @@ def use_durable(ask: Ask) -> None:
 
 def use_app(ask: Ask) -> None:
     job = JobSpec("", replace(NOWHERE, work=Python("a:f", deployed="shop/f")), is_call=True)
-    master = replace(NOWHERE, name="master", work=Python("a:w", durable=True, deployed="shop/w"))
+    master = replace(NOWHERE, work=Python("a:w", runs_as="workflow", deployed="shop/w"))
     workflow = JobSpec("", replace(master, items=items_encode([{}])), open=True)
     functions = {"f": AppFunction("a:f", job), "w": AppFunction("a:w", workflow)}
-    version = AppVersion("a" * 12, TaskSpec("code", Python("")), functions)
+    version = AppVersion("a" * 12, TaskSpec(Python("")), functions)
     ask(api.DeployApp("shop", version, token()[0]))
     ask(api.StartCall("shop/f", api.JsonArguments(b"[[], {}]"), "call", *token()))
     ask(api.GetArguments("call"))
@@ -175,7 +175,7 @@ def use_app(ask: Ask) -> None:
 
 
 def use_pool(ask: Ask) -> None:
-    calls, client = TaskSpec("calls", Python("m:f", attached=True), 0, selectors=NOWHERE.selectors), "1" * 32
+    calls, client = TaskSpec(Python("m:f", attached=True), 0, selectors=NOWHERE.selectors), "1" * 32
     uid = ask(api.OpenCalls(JobSpec("pool", calls), client, 60_000, *token())).uid
     part = api.CallsPart(uid, 0, calls, api.EncodedArguments(items_encode([0, 1]), 0, map_count=2))
     ask(api.SubmitCalls(client, follow=(uid,), parts=(part,)))

@@ -26,7 +26,7 @@ def main(options: list[str]) -> int:
         (document := cluster.directory / "openapi.json").write_bytes(json.encode(openapi.document()))
         failed |= subprocess.call([*TOOL, VALIDATOR, document])
         leader = cluster.wait_leader()
-        client, spec = cluster.client(), JobSpec("example", TaskSpec("main", Command(("true",)), 300))
+        client, spec = cluster.client(), JobSpec("example", TaskSpec(Command(("true",)), 300))
         client.start(spec)
         client.schedules.create("example", spec, "0 0 29 2 *")
         for name in (leader, min(set(cluster.masters) - {leader})):

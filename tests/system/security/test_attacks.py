@@ -44,8 +44,8 @@ def array(value: Any, count: int) -> Any:
     return Raw(b"\xdd" + count.to_bytes(4, "big") + api.encode(value) * count)
 
 
-def task(work: Any = TRUE, name: str = "g", **fields: Any) -> TaskSpec:
-    return TaskSpec(name, work, **{"selectors": NOWHERE} | fields)
+def task(work: Any = TRUE, **fields: Any) -> TaskSpec:
+    return TaskSpec(work, **{"selectors": NOWHERE} | fields)
 
 
 def submit(spec: Any, id: str = "") -> api.SubmitJob:
@@ -57,8 +57,8 @@ def regexes(pattern: str, count: int) -> list[Selector]:
 
 
 REQUESTS: dict[str, tuple[Callable[[], api.Request[Any]], str]] = {
-    "tasks": (lambda: submit(array(TaskSpec("g", TRUE), 50_000)), TOO_MANY),
-    "fewer tasks": (lambda: submit(array(TaskSpec("g", TRUE), 4_500)), "spec.task"),
+    "tasks": (lambda: submit(array(TaskSpec(TRUE), 50_000)), TOO_MANY),
+    "fewer tasks": (lambda: submit(array(TaskSpec(TRUE), 4_500)), "spec.task"),
     "selectors": (lambda: submit(task(selectors=array(Selector("k"), 300_000))), TOO_MANY),
     "arguments": (lambda: submit(task(Command(array("a", 49_000)))), "accepted"),
     "all selectors": (lambda: submit(task(selectors=NOWHERE * 32)), "accepted"),

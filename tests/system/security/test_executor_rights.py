@@ -93,7 +93,7 @@ def test_a_viewer_cannot_fetch_a_large_exception(callers: Callers):
     kept, viewer = decode_exception(row.exception), callers.client(callers.token("viewer"))
 
     def fetch(client: tiflow.Client, digest: str) -> bytes:
-        request = pb.FetchRequest(job_uid=job.uid, group="main", attempt=1, exception=digest)
+        request = pb.FetchRequest(job_uid=job.uid, attempt=1, exception=digest)
         return b"".join(client._executors.read(executor.address, request))
 
     assert b"password" in fetch(admin, kept.sha256)

@@ -26,7 +26,7 @@ def test_the_files_of_a_job_are_listed_despite_odd_directories_among_them():
         client = cluster.client()
         job = start_command(client, ["touch", "report"], outputs=["report"])
         job.wait(timeout=60)
-        names = f"main/odd main/1 main/1.x main/².1 main/{2**32}.1 main/0.{'9' * 30} $(printf '\\377')/0.1"
+        names = f"odd 1 1.x ².1 {2**32}.1 0.{'9' * 30} $(printf '\\377').1"
         odd = f"cd {cluster.data_dir('e1')}/files/{job.uid}; mkdir -p {names}"
         assert start_command(client, ["sh", "-ec", odd], retries=0).wait(timeout=60).state == "succeeded"
 

@@ -199,7 +199,7 @@ class Rogue:
     def __init__(self, cluster: Cluster) -> None:
         self._outgoing: queue.SimpleQueue[pb.ExecutorMessage | None] = queue.SimpleQueue()
         self._events = 0
-        self.assigned: dict[str, pb.Assignment] = {}  #: name of the task spec → assignment
+        self.placement = 0  #: of the latest assignment
         address = cluster.addresses[cluster.wait_leader()]
         self.channel = channel_of("master", address)
         labels = {"odd": "1"}
@@ -219,19 +219,16 @@ class Rogue:
     def send(self, **body: Any) -> None:
         self._outgoing.put(pb.ExecutorMessage(**body))
 
-    def end(self, name: str, kind: str, **fields: Any) -> None:
-        """Report that the only task with this name has ended."""
+    def end(self, placement: int, kind: str, **fields: Any) -> None:
+        """Report that the only task of a placement has ended."""
         self._events += 1
-        event = pb.TaskEvent(placement=self.assigned[name].placement, stop=1, kind=kind, **fields)
+        event = pb.TaskEvent(placement=placement, stop=1, kind=kind, **fields)
         self.send(events=pb.Events(seq=self._events, events=[event]))
 
     def _receive(self) -> None:
-        names: dict[int, str] = {}  #: of the task specs, by template
         for message in rpc.SessionsStub(self.channel).Session(iter(self._outgoing.get, None)):
             for assignment in message.assignments.assignments:
-                if assignment.group:
-                    names[assignment.template] = decode_task_spec(assignment.group).name
-                self.assigned[names[assignment.template]] = assignment
+                self.placement = assignment.placement
             if message.WhichOneof("body") == "lease_grant":
                 self.send(heartbeat=pb.Heartbeat(seq=message.lease_grant.seq + 1))
 
@@ -239,14 +236,14 @@ class Rogue:
 def answer_with_garbage(rogue: Rogue, client: Client) -> Job[Any]:
     """Run a task on the fake executor, and report an invalid result."""
     job = client.start({"function": "builtins:abs", "items": [1]}, selectors=["odd"], retries=0)
-    eventually(lambda: "main" in rogue.assigned)
+    eventually(lambda: rogue.placement)
     answered = set()
 
     def has_ended() -> bool:  # the first faults of executors do not count, so the task is placed again
-        placement = rogue.assigned["main"].placement
+        placement = rogue.placement
         if placement not in answered:
             answered.add(placement)
-            rogue.end("main", "succeeded", results=b"\x91\xc1")
+            rogue.end(placement, "succeeded", results=b"\x91\xc1")
         return job.info().ended
 
     eventually(has_ended)

@@ -62,7 +62,7 @@ ALLOWED = {
 }
 #: claims that only a master is believed
 FORGED = (FORWARDED, "m1"), (ON_BEHALF, api.encode((named("m1"), "127.0.0.1")))
-TASK = TaskSpec("main", Command(("true",)), env={"PASSWORD": "hunter2"})
+TASK = TaskSpec(Command(("true",)), env={"PASSWORD": "hunter2"})
 
 
 class Callers:

@@ -193,9 +193,9 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
     )
     assert "memory" in ends.pop().error.lower()
     assert [end.error for end in ends] == ["", "", "exit code 7", "killed by SIGUSR1"]
-    assert (data / "results/2/g/0.1").stat().st_size > 2_000_000
-    assert (data / "files/3/g/0.1/out/x").read_text() == "kept\n"
-    assert (data / "logs/3/g/0.1.out").read_text() == "late\n"
+    assert (data / "results/2/0.1").stat().st_size > 2_000_000
+    assert (data / "files/3/0.1/out/x").read_text() == "kept\n"
+    assert (data / "logs/3/0.1.out").read_text() == "late\n"
     await eventually(lambda: leader.ends(1) or (site.sleeper(601) and site.sleeper(602)), WAIT_S)
     assert not leader.ends(1)
 
@@ -205,9 +205,9 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
         "key": site.key,
         "settings": site.settings,
         "journal": data / "journal",
-        "result": data / "results/2/g/0.1",
-        "output": data / "files/3/g/0.1/out/x",
-        "log": data / "logs/3/g/0.1.out",
+        "result": data / "results/2/0.1",
+        "output": data / "files/3/0.1/out/x",
+        "log": data / "logs/3/0.1.out",
         "token": secret.parents[1] / "token",
         "work": secret,
     }
@@ -229,7 +229,7 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
     ):
         (end,) = await site.run(attack)
         assert end.kind == "succeeded", end.error
-        check(json.loads((data / f"logs/{attack.placement}/g/0.1.out").read_text()), promised, row)
+        check(json.loads((data / f"logs/{attack.placement}/0.1.out").read_text()), promised, row)
 
     pending = int(Path(f"/proc/{victim}/status").read_text().partition("ShdPnd:")[2].split()[0], 16)
     if "signals" in promised or row == "ordinary-off":

@@ -21,7 +21,7 @@ from tiflow.rpc import api
 from tiflow.spec.model import Command, JobSpec, TaskSpec
 
 LONG_S = 60 * SLOWDOWN
-SPEC = JobSpec("", TaskSpec("main", Command(("true",))))
+SPEC = JobSpec("", TaskSpec(Command(("true",))))
 
 pytestmark = pytest.mark.tier(2)
 _numbers = count()

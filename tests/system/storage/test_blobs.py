@@ -207,7 +207,7 @@ def test_a_forged_page_fails_only_its_task(client: tiflow.Client):
     with client._new_upload("default") as upload:
         pages = (Attachment(upload.add(page), "items", 0, 1),)
         upload.flush()
-        job = client.start(JobSpec("", TaskSpec("main", Command(("echo", "{item}")), attachments=pages)))
+        job = client.start(JobSpec("", TaskSpec(Command(("echo", "{item}")), attachments=pages)))
 
     with pytest.raises(tiflow.TaskFailed, match=r"items\[0\].* must have at most 50000 keys and values"):
         list(job.results())

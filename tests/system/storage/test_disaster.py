@@ -90,9 +90,7 @@ def test_a_new_cluster_restores_the_jobs_from_the_database(
     client.job("gone").wait(timeout=20)
     client.job("gone").delete()
     client.secrets.put("default/db", "password")
-    client.start(
-        JobSpec("secretive", TaskSpec("g", Command(("true",)), secrets={"DB": "default/db"}, resources={"x": 1}))
-    )
+    client.start(JobSpec("secretive", TaskSpec(Command(("true",)), secrets={"DB": "default/db"}, resources={"x": 1})))
     lost_id = leader_overview(client).cluster_id
     eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0, within_s=30)
 
@@ -176,8 +174,8 @@ def test_after_a_rebuild_a_job_of_a_project_gets_its_data_and_keeps_its_result_a
     client, data = cluster.client(), bytes(range(256)) * 1_000
     cluster.cli("project", "set", "shop", check=True)
     start_map(client, bytes, [data], id="copy", project="shop", selectors=["later"])
-    work = TaskSpec("g", Command(("true",)), selectors=(Selector("later", "exists"),))
-    report = JobSpec("", TaskSpec("g", Command(("touch", str(tmp_path / "reported")))))
+    work = TaskSpec(Command(("true",)), selectors=(Selector("later", "exists"),))
+    report = JobSpec("", TaskSpec(Command(("touch", str(tmp_path / "reported")))))
     client.start(JobSpec("work", work, project="shop", on_success=report))
     eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0)
 

@@ -107,7 +107,7 @@ def test_the_tasks_of_a_run_keep_their_keys_although_it_finds_other_items_after_
     new_cluster: Callable[..., Cluster], tmp_path: Path
 ):
     books, file, lines = tmp_path / "books", tmp_path / "backup", tmp_path / "lines"
-    task = TaskSpec("g", Python(f"{payments.__name__}:charge_line"), 0, items_file=str(lines))
+    task = TaskSpec(Python(f"{payments.__name__}:charge_line"), 0, items_file=str(lines))
 
     def run(cluster: Cluster, customers: str) -> None:
         lines.write_text("".join(f"{books} {customer}\n" for customer in customers))

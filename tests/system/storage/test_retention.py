@@ -27,7 +27,7 @@ copy.ArchiveCopy.has_room = lambda self: os.path.exists("archive-now") and has_r
 records.PART_BYTES = 5_000
 actions.ID_KEPT_MS = 500
 """
-TRUE = TaskSpec("main", Command(("true",)))
+TRUE = TaskSpec(Command(("true",)))
 
 
 def archive(cluster: Cluster, client: Client, jobs: int) -> None:

@@ -78,7 +78,7 @@ def test_a_python_job(tmp_path: Path):
     task = spec.task
     given = ("backoff", "grace", "retries", "selectors", "timeout")
     assert task.work == Python("wordcount:count_words", (str(tmp_path), str(tmp_path / "lib")), options=given)
-    assert (task.name, task.count, items(task)) == ("main", 3, ["a", {"b": 1}, [2, 3.5]])
+    assert (task.count, items(task)) == (3, ["a", {"b": 1}, [2, 3.5]])
     assert task.retry == RetryPolicy(attempts=5, backoff_s=2)
     assert (task.timeout_ms, task.grace_ms) == (30_000, 0)
     assert task.selectors == (
@@ -95,7 +95,6 @@ def test_a_command_job(tmp_path: Path):
     assert spec.id == "mine"
     assert spec.task == (
         TaskSpec(
-            "main",
             Command(("echo", "{index}"), "/tmp"),
             4,
             retry=RetryPolicy(),

@@ -45,13 +45,13 @@ class FakeExecutor(rpc.ExecutorServicer):  # type: ignore[misc]
 
     def __init__(self) -> None:
         self.address = ""
-        self.kept: dict[tuple[str, int, int], bytes] = {}  #: (group, index, attempt) → result
-        self.written: dict[tuple[str, int], list[pb.LogChunk]] = {}  #: (group, index) → output
+        self.kept: dict[tuple[int, int], bytes] = {}  #: (index, attempt) → result
+        self.written: dict[int, list[pb.LogChunk]] = {}  #: index → output
         self.fetched = 0  #: number of requests for results
         self.damaged = 0  #: number of further replies that are damaged
 
-    def keep(self, index: int, data: bytes, *, group: str = "main", attempt: int = 1) -> list[Any]:
-        self.kept[group, index, attempt] = data
+    def keep(self, index: int, data: bytes, *, attempt: int = 1) -> list[Any]:
+        self.kept[index, attempt] = data
         return [len(data), hashlib.sha256(data).hexdigest()]
 
     def Identify(self, request: pb.IdentifyRequest, context: Any) -> pb.IdentifyReply:
@@ -59,7 +59,7 @@ class FakeExecutor(rpc.ExecutorServicer):  # type: ignore[misc]
 
     def FetchResult(self, request: pb.FetchRequest, context: Any) -> Iterator[pb.Chunk]:
         self.fetched += 1
-        data = self.kept.get((request.group, request.index, request.attempt))
+        data = self.kept.get((request.index, request.attempt))
         if data is None:
             fail(context, NotFound("no such result"))
         assert data is not None
@@ -70,7 +70,7 @@ class FakeExecutor(rpc.ExecutorServicer):  # type: ignore[misc]
             yield pb.Chunk(data=data[start : start + 1_000])
 
     def Logs(self, request: pb.LogsRequest, context: Any) -> Iterator[pb.LogChunk]:
-        chunks = self.written.get((request.group, request.index))
+        chunks = self.written.get(request.index)
         if chunks is None:
             fail(context, NotFound("never ran here"))
         yield from (chunk for chunk in chunks or () if request.stream in ("", chunk.stream))

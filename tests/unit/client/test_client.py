@@ -159,7 +159,7 @@ def test_options_of_a_pool_are_checked_before_it_is_submitted(
 
 def test_a_value_that_equals_its_default_is_not_sent():
     # an older master refuses unknown fields
-    task = TaskSpec("g", Command(("a",)), grace_ms=int("5000"), ulimits=Ulimits())
+    task = TaskSpec(Command(("a",)), grace_ms=int("5000"), ulimits=Ulimits())
     spec = JobSpec("j", task, project="".join(["def", "ault"]))
 
     data = b"".join(
@@ -222,7 +222,7 @@ def test_a_module_cannot_submit_jobs_while_it_is_imported_for_a_task(client: Cli
 def test_a_job_without_items_has_no_tasks(client: Client, master: Any, tmp_path: Path):
     start_map(client, "a:b", [], id="python")
     start_command(client, ["a"], items=[], id="command")
-    client.start(JobSpec("glob", TaskSpec("g", Command(("a",)), 0, items_glob=f"{tmp_path}/*")))
+    client.start(JobSpec("glob", TaskSpec(Command(("a",)), 0, items_glob=f"{tmp_path}/*")))
 
     task_specs = [spec.task for spec in master.specs.values()]
     assert [(task.count, task.items, task.items_from) for task in task_specs] == [(0, (), "")] * 3
@@ -718,7 +718,7 @@ def test_logs_are_read_from_the_executor_that_has_them(client: Client, master: A
         ExecutorInfo(uid="v", name="v", address="127.0.0.1:1", state="alive"),
         ExecutorInfo(uid="u", name="u", address=executor.address, state="alive"),
     ]
-    executor.written["main", 2] = [
+    executor.written[2] = [
         pb.LogChunk(stream="stdout", data=b"out\n", attempt=1),
         pb.LogChunk(stream="stderr", data=b"err\n", attempt=1),
     ]

@@ -62,9 +62,7 @@ def test_a_tilde_is_the_home_directory(tmp_path: Path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "a.csv").touch()
 
-    task = build_task_spec(
-        "g", Command(("ls",)), {"working_dir": "~/p", "packages": "~/r.txt", "inputs": ["~/*.csv"]}
-    )
+    task = build_task_spec(Command(("ls",)), {"working_dir": "~/p", "packages": "~/r.txt", "inputs": ["~/*.csv"]})
 
     assert (task.files.working_dir, task.packages.file) == (f"{tmp_path}/p", f"{tmp_path}/r.txt")
     assert [one.name for one in inputs.shared_inputs(task.files, "")] == ["a.csv"]

@@ -37,7 +37,7 @@ def write(top: Path, files: Mapping[str, str]) -> None:
 
 
 def shipped(files: Files, work: Work = Command(("true",)), **fields: Any) -> TaskSpec:  # noqa: B008
-    return ship_files(TaskSpec("main", work, files=files, **fields), Hashes())
+    return ship_files(TaskSpec(work, files=files, **fields), Hashes())
 
 
 def test_ignored_files_environments_and_keys_stay_here(tmp_path: Path):
@@ -102,7 +102,7 @@ def test_a_copy_leaves_the_reserve_free(tmp_path: Path, monkeypatch, free_mib: l
 async def test_an_executor_without_room_for_a_copy_leaves_the_tasks_to_others(tmp_path: Path):
     (tmp_path / "public").mkdir()
     pack = Attachment(Blob("0" * 64, 1 << 60), "pack")
-    spec = TaskSpec("main", Command(("true",)), files=Files("/", "/app", is_sent=True), attachments=(pack,))
+    spec = TaskSpec(Command(("true",)), files=Files("/", "/app", is_sent=True), attachments=(pack,))
 
     with pytest.raises(NoSpace, match="the copy of working_dir and inputs needs"):
         TaskFiles(context_in(tmp_path), list).prepare(Assignment(1, "job", 1, spec, 0, 1, 1))

@@ -195,9 +195,9 @@ def assignment(placement: int, work: Work, start: int, stop: int, **fields: Any)
     task_fields = {
         name: fields.pop(name) for name in list(fields) if name in TaskSpec.__struct_fields__ and name != "items"
     }
-    spec = TaskSpec(**{"name": "g", "work": work, "count": max(2, stop), "grace_ms": 0, **task_fields})
+    spec = TaskSpec(**{"work": work, "count": max(2, stop), "grace_ms": 0, **task_fields})
     defaults = {"job_id": "j", "job_uid": placement, "attempt": 1}
-    return pb.Assignment(placement=placement, start=start, stop=stop, group=msgpack.encode(spec), **defaults | fields)
+    return pb.Assignment(placement=placement, start=start, stop=stop, spec=msgpack.encode(spec), **defaults | fields)
 
 
 def python(placement: int, function: str, stop: int = 1, *, start: int = 0, path: Any = (), **fields: Any) -> Any:

@@ -19,8 +19,8 @@ PYTHON = Python("m:f")
 COMMAND = Command(("true",))
 
 
-def assignment(placement, stop, *, start=0, work=PYTHON, group="g", timeout_ms=0, grace_ms=0, **fields):
-    spec = TaskSpec(group, work, stop, timeout_ms=timeout_ms, grace_ms=grace_ms)
+def assignment(placement, stop, *, start=0, work=PYTHON, timeout_ms=0, grace_ms=0, **fields):
+    spec = TaskSpec(work, stop, timeout_ms=timeout_ms, grace_ms=grace_ms)
     return Assignment(placement, "j", 1, spec, start, stop, 1, **fields)
 
 
@@ -496,14 +496,14 @@ def test_a_running_task_that_is_revoked_is_stopped_and_the_others_continue():
     assert reports(agent) == [("canceled", 1, 0, 1), ("succeeded", 1, 1, 2)]
 
 
-def test_the_batch_size_for_calls_of_a_function_does_not_depend_on_their_group():
+def test_the_batch_size_for_calls_of_a_function_does_not_depend_on_their_options():
     agent = leased()
     work = Python("", attached=True, functions=(b"f",))
     (run,) = agent.assign([assignment(1, 1, work=work)], now=0.0)
     agent.succeeded(0, run.number, [b"x"], 10, now=0.1)
     agent.batch_ended(0, run.number, now=0.1)
 
-    other = assignment(2, 20, work=work, group="g2")
+    other = assignment(2, 20, work=work, grace_ms=1)
     (run,) = agent.assign([other], now=0.2)
 
     assert run.stop - run.start == 8

@@ -13,7 +13,7 @@ from tiflow.spec.model import RUN_ALONE, TIMED_OUT, Python, TaskSpec
 
 
 def calls(placement, count, worker="a", timeout_ms=0, attempt=1):
-    spec = TaskSpec("g", Python("m:f"), count, timeout_ms=timeout_ms, grace_ms=1_000, calls_per_worker=9)
+    spec = TaskSpec(Python("m:f"), count, timeout_ms=timeout_ms, grace_ms=1_000, calls_per_worker=9)
     return Assignment(placement, "job", placement, spec, 0, count, attempt, worker=worker)
 
 

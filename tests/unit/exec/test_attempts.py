@@ -11,7 +11,7 @@ from tiflow.exec.data.logs import LastLine
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import Command, TaskSpec
 
-ASSIGNMENT = Assignment(1, "j", 7, TaskSpec(name="main", work=Command(("false",)), count=1), 0, 1, 1)
+ASSIGNMENT = Assignment(1, "j", 7, TaskSpec(work=Command(("false",)), count=1), 0, 1, 1)
 
 
 async def test_a_damaged_file_is_replaced_and_keeps_the_newest_attempts_within_its_limit(tmp_path: Path):

@@ -17,7 +17,7 @@ from tiflow.exec.sandbox.policy import Policy
 
 uid = task_user.set_up("nobody", range(0), sys.argv[1], {}).uid
 print(pool.Boxes(sys.argv[1], b"key", None, Policy("user"), range(uid, uid + 1)).take("task").exists)
-print(open(sys.argv[1] + "/results/1/main/0.1").read(), open(sys.argv[1] + "/files/1/main/0.1").read())
+print(open(sys.argv[1] + "/results/1/0.1").read(), open(sys.argv[1] + "/files/1/0.1").read())
 """
 
 
@@ -25,7 +25,7 @@ print(open(sys.argv[1] + "/results/1/main/0.1").read(), open(sys.argv[1] + "/fil
 def test_four_capabilities_are_enough_to_make_boxes_and_to_read_old_results():
     with tempfile.TemporaryDirectory() as data_dir:  # tasks cannot enter the parents of `tmp_path`
         for part in ("work", "results", "files"):
-            file = Path(data_dir, part, "1/main/0.1")
+            file = Path(data_dir, part, "1/0.1")
             file.parent.mkdir(parents=True)
             file.write_text(part)
             for path in (file, *file.parents[:3]):

@@ -39,9 +39,9 @@ async def test_a_command_gets_its_index_item_and_environment(start, leader):
 
     assert leader.ends()[1, 0].kind == "succeeded"
     assert (leader.ends()[1, 1].error, leader.ends()[1, 1].exit_code) == ("exit code 1: oops", 1)
-    assert (executor.data_dir / "logs/1/g/0.1.out").read_text() == "0 {index} 0 j7 m0\n"
-    assert (executor.data_dir / "logs/1/g/1.1.out").read_text() == '1 {"k":1} 1 j7 m1\n'
-    assert (executor.data_dir / "logs/1/g/1.1.err").read_text() == "oops\n"
+    assert (executor.data_dir / "logs/1/0.1.out").read_text() == "0 {index} 0 j7 m0\n"
+    assert (executor.data_dir / "logs/1/1.1.out").read_text() == '1 {"k":1} 1 j7 m1\n'
+    assert (executor.data_dir / "logs/1/1.1.err").read_text() == "oops\n"
 
 
 async def test_an_item_does_not_become_code_of_a_script(start, leader, tmp_path):
@@ -53,7 +53,7 @@ async def test_an_item_does_not_become_code_of_a_script(start, leader, tmp_path)
     await leader.until(lambda: len(leader.ends()) == 4)
 
     assert not (tmp_path / "ran").exists()
-    assert (executor.data_dir / "logs/1/g/0.1.out").read_text() == "/a/ü-1.txt 5 7\n"
+    assert (executor.data_dir / "logs/1/0.1.out").read_text() == "/a/ü-1.txt 5 7\n"
     for index in (1, 2, 3):
         assert leader.ends()[1, index].final
         assert "would be split or run as code" in leader.ends()[1, index].error
@@ -67,7 +67,7 @@ async def test_commands_in_processes_that_were_forked_in_advance_are_like_others
     leader.assign(command(3, "true", "x" * 100_000, stop=1, job_uid=3))
     await leader.until(lambda: len(leader.ends()) == 22)
 
-    assert len({(executor.data_dir / f"logs/1/g/{index}.1.out").read_text() for index in range(20)}) == 1
+    assert len({(executor.data_dir / f"logs/1/{index}.1.out").read_text() for index in range(20)}) == 1
     assert [end.exit_code for _, end in sorted(leader.ends().items())] == [*[3] * 20, NOT_STARTED, 0]
 
 
@@ -116,13 +116,15 @@ async def test_an_item_that_makes_no_valid_command_fails_only_its_own_task(start
 
 async def test_an_invalid_assignment_fails_only_its_own_tasks(start, leader):
     await start(leader)
+    unreadable = command(2, "true")
+    unreadable.spec = b"\xc1"
     newer = command(1, "true")
-    newer.group = msgpack.encode(msgpack.decode(newer.group) | {"of_tomorrow": 1})
+    newer.spec = msgpack.encode(msgpack.decode(newer.spec) | {"of_tomorrow": 1})
 
-    leader.send(deleted=pb.Deleted(results=[pb.FetchRequest(job_uid=1, group="../g")]))
+    leader.send(deleted=pb.Deleted(results=[pb.FetchRequest(job_uid=1, index=9)]))
     leader.assign(
         newer,
-        command(2, "true", name="../g"),
+        unreadable,
         command(3, "true", items=b"\xc1"),
         command(4, "true", items=b"\x91" * 100_000),
         command(5, "true", items=msgpack.encode(["a"]), stop=2),
@@ -133,7 +135,7 @@ async def test_an_invalid_assignment_fails_only_its_own_tasks(start, leader):
     errors = {key: end.error for key, end in leader.ends().items() if end.kind == "failed"}
     assert sorted(errors) == [(1, 0), (2, 0), (3, 0), (4, 0), (5, 0), (5, 1)]
     assert "unknown field `of_tomorrow`; upgrade the executor" in errors[1, 0]
-    assert errors[2, 0].startswith('the executor cannot accept this assignment: group = "../g": must be 1 to 128')
+    assert errors[2, 0].startswith("the executor cannot accept this assignment: MessagePack data is malformed")
 
 
 async def test_the_stdout_of_a_command_can_be_its_result(start, leader):
@@ -152,7 +154,7 @@ async def test_the_stdout_of_a_command_can_be_its_result(start, leader):
 
     ends = {uid: end for (uid, _), end in leader.ends().items()}
     results = {uid: msgpack.decode(end.results)[0] for uid, end in ends.items() if end.kind == "succeeded"}
-    results[3] = (executor.data_dir / "results/3/g/0.1").read_bytes()
+    results[3] = (executor.data_dir / "results/3/0.1").read_bytes()
     assert {uid: msgpack.decode(result) for uid, result in results.items()} == {
         uid: expected for uid, (_, expected) in commands.items() if expected is not None
     }
@@ -161,7 +163,7 @@ async def test_the_stdout_of_a_command_can_be_its_result(start, leader):
         True,
     )
     assert ends[5].error == "exit code 3"
-    assert (executor.data_dir / "logs/3/g/0.1.out").stat().st_size == 48_894
+    assert (executor.data_dir / "logs/3/0.1.out").stat().st_size == 48_894
 
 
 async def test_files_that_match_outputs_are_kept_and_the_others_are_removed_and_listed(start, leader):
@@ -173,10 +175,10 @@ async def test_files_that_match_outputs_are_kept_and_the_others_are_removed_and_
     )
     await leader.until(lambda: len(leader.ends()) == 3)
 
-    kept = {str(path.relative_to(executor.data_dir)) for path in executor.data_dir.glob("files/*/*/*/**/*.csv")}
-    assert kept == {f"files/1/g/{index}.1/{name}" for index in (0, 1) for name in ("a/b/c.csv", "d.csv")}
+    kept = {str(path.relative_to(executor.data_dir)) for path in executor.data_dir.glob("files/*/*/**/*.csv")}
+    assert kept == {f"files/1/{index}.1/{name}" for index in (0, 1) for name in ("a/b/c.csv", "d.csv")}
     assert leader.ends()[1, 0].results == leader.ends()[2, 0].results != b"", "the masters know where files are"
-    assert (executor.data_dir / "logs/1/g/0.1.err").read_text() == (
+    assert (executor.data_dir / "logs/1/0.1.err").read_text() == (
         "tiflow: removed with the task's directory: e.csv, f (13 bytes); `outputs` keeps files\n"
     )
     await eventually(lambda: not any((executor.data_dir / "work").glob("*/c*")))
@@ -219,7 +221,7 @@ async def test_only_the_newest_output_of_a_command_is_kept(start, leader):
     whole = "".join(f"{number}\n" for number in range(1, 100_001)).encode()
     async with grpc.aio.insecure_channel(executor.address) as channel:
         for job_uid, bytes_max in ((1, 200_000), (2, 100_000)):
-            request = pb.LogsRequest(job_uid=job_uid, group="g", index=0, stream="stdout")
+            request = pb.LogsRequest(job_uid=job_uid, index=0, stream="stdout")
             data = b"".join([chunk.data async for chunk in ExecutorStub(channel).Logs(request)])
             note, _, log = data.partition(b"\n")
             assert note == b"[tiflow: %d bytes of older output are gone]" % (len(whole) - len(log))
@@ -254,7 +256,7 @@ async def test_background_processes_get_the_grace_period_while_other_commands_en
 
     assert leader.results(1) == {0: "all\n"}
     assert [leader.ends()[placement, 0].kind for placement in (2, 3)] == ["succeeded", "canceled"]
-    assert "background processes of this command were killed" in (executor.data_dir / "logs/2/g/0.1.err").read_text()
+    assert "background processes of this command were killed" in (executor.data_dir / "logs/2/0.1.err").read_text()
 
 
 async def test_hidden_and_constantly_forking_processes_of_a_canceled_command_are_killed(start, leader, tmp_path):
@@ -368,7 +370,7 @@ async def test_each_attempt_has_an_empty_working_directory_of_its_own(start, lea
     assert [names for names, _ in places.values()] == [[]] * 20
     work = executor.data_dir / "work"
     assert {str(Path(place).parents[1]) for _, place in places.values()} == {str(work)}
-    shown = [(executor.data_dir / f"logs/2/g/{i}.1.out").read_text().splitlines() for i in range(4)]
+    shown = [(executor.data_dir / f"logs/2/{i}.1.out").read_text().splitlines() for i in range(4)]
     assert all(len(lines) == 1 and Path(lines[0]).match(f"{work}/*/c*") for lines in shown), shown
     assert len({lines[0] for lines in shown}) == 4
     await eventually(
@@ -423,7 +425,7 @@ async def test_a_segfault_is_reported_and_fails_only_its_attempt(start, leader, 
         (1, 1): "worker was killed by SIGSEGV",
         (2, 0): "killed by SIGSEGV",
     }
-    assert "Fatal Python error: Segmentation fault" in (executor.data_dir / "logs/1/g/1.1.err").read_text()
+    assert "Fatal Python error: Segmentation fault" in (executor.data_dir / "logs/1/1.1.err").read_text()
 
 
 async def test_cpu_time_and_memory_of_an_attempt_are_reported(start, leader, tasks):
@@ -467,5 +469,5 @@ async def test_an_executor_raises_its_own_limit_of_open_files_and_not_that_of_it
     await leader.until(lambda: len(leader.ends(1)) == 60, 30.0)
 
     assert {end.kind for end in leader.ends(1).values()} == {"succeeded"}
-    logs = [path.read_text() for path in (executor.data_dir / "logs/1/g").iterdir()]
+    logs = [path.read_text() for path in (executor.data_dir / "logs/1").iterdir()]
     assert logs == ["128\n"] * 120

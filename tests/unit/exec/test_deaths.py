@@ -199,8 +199,8 @@ async def test_a_large_result_and_files_that_were_still_in_the_box_survive_the_a
     await leader.until(lambda: len(leader.hellos) == 2)
 
     assert [(event.placement, event.kind) for event in leader.late_events] == [(1, "succeeded")]
-    assert (executor.data_dir / "results/1/g/0.1").read_bytes() == msgpack.encode("x" * 100_000)
-    assert (executor.data_dir / "files/1/g/0.1/out").read_text() == "0"
+    assert (executor.data_dir / "results/1/0.1").read_bytes() == msgpack.encode("x" * 100_000)
+    assert (executor.data_dir / "files/1/0.1/out").read_text() == "0"
 
 
 def program_name(pid: int) -> str:

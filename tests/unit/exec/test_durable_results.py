@@ -34,7 +34,7 @@ async def test_a_durable_result_waits_for_room_beyond_the_time_limit(
 
     leader.assign(python(1, "tasks:big", path=[tasks], items=msgpack.encode([9_000]), **single))
     leader.assign(assignment(2, Command(("head", "-c", "9000", "/dev/zero"), result="stdout"), 0, 1, **single))
-    await eventually(lambda: leader.ends() or sum(map(waits, data_dir.glob("logs/*/*/*.err"))) == 2)
+    await eventually(lambda: leader.ends() or sum(map(waits, data_dir.glob("logs/*/*.err"))) == 2)
     leader.assign(command(4, "sleep", "60", **single))
     await leader.until(lambda: leader.ends())
     assert {key: end.error for key, end in leader.ends().items()} == {
@@ -56,7 +56,7 @@ def test_a_command_does_not_wait_for_room_if_a_part_of_its_stdout_is_lost(tmp_pa
     stdout.write(b"lost")
 
     with pytest.raises(OSError, match="No space") as raised:
-        stdout.store(Mock(), Task(1, "g", 0, 1), is_durable=True)
+        stdout.store(Mock(), Task(1, 0, 1), is_durable=True)
 
     stdout.close()
     assert not is_out_of_room(raised.value)

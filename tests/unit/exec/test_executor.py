@@ -112,7 +112,7 @@ async def test_logs_are_followed_until_the_task_ends(start, leader, tmp_path):
 
     received = b""
     async with grpc.aio.insecure_channel(executor.address) as channel:
-        async for chunk in ExecutorStub(channel).Logs(pb.LogsRequest(job_uid=1, group="g", index=0, follow=True)):
+        async for chunk in ExecutorStub(channel).Logs(pb.LogsRequest(job_uid=1, index=0, follow=True)):
             received += chunk.data
             assert (chunk.stream, chunk.attempt) == ("stdout", 1)
             if b"one" in received:

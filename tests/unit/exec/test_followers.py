@@ -21,7 +21,7 @@ WORK = Python("m:f", program=Program("v1"))
 
 
 def calls(count, work=WORK, **options):
-    template = Template(TaskSpec("main", work, grace_ms=0, **options), "shop", is_ready=True)
+    template = Template(TaskSpec(work, grace_ms=0, **options), "shop", is_ready=True)
     return [
         Assignment(fence, "j", fence, template.spec, 0, 1, 1, tentative=True, template=template)
         for fence in range(1, count + 1)
@@ -63,7 +63,7 @@ def test_a_call_that_differs_does_not_follow(difference):
 
 @pytest.mark.parametrize(
     "options",
-    [{"isolated": True}, {"outputs": ("*",)}, {"work": Python("m:f")}, {"work": replace(WORK, durable=True)}],
+    [{"isolated": True}, {"outputs": ("*",)}, {"work": Python("m:f")}, {"work": replace(WORK, runs_as="step")}],
 )
 def test_some_templates_have_no_followers(options):
     (run,) = leased().assign(calls(2, **options), 0.0)
@@ -274,7 +274,7 @@ async def test_each_call_keeps_its_identity_and_outcome_around_a_cancel_and_a_cr
     assert leader.ends()[6, 0].error.endswith("code 3: err of 6")
     assert (tasks / "ran").read_text() == "1 2 3 4 5 6 7 8 "
     for fence in range(1, 9):
-        logs = executor.data_dir / f"logs/{fence}/g"
+        logs = executor.data_dir / f"logs/{fence}"
         assert (logs / "0.1.out").read_text() == f"out of {fence}\n"
         assert re.findall(r"err of \d", (logs / "0.1.err").read_text()) == [f"err of {fence}"]
     results = {fence: leader.results(fence)[0] for fence in (1, 3, 5, 7, 8)}
@@ -315,4 +315,4 @@ async def test_large_results_do_not_replace_each_other(start, leader, send):
     await leader.until(lambda: len(leader.ends()) == 3)
 
     for fence in (1, 2, 3):
-        assert str(fence).encode() * 10_000 in (executor.data_dir / f"results/{fence}/g/0.1").read_bytes()
+        assert str(fence).encode() * 10_000 in (executor.data_dir / f"results/{fence}/0.1").read_bytes()

@@ -87,14 +87,14 @@ def test_hip_counts_within_the_devices_that_rocr_shows():
 )
 def test_requests_that_no_device_can_meet_are_refused(fields, message):
     with pytest.raises(InvalidArgument, match=message):
-        check_task_spec(TaskSpec("g", COMMAND, 2, **fields))
+        check_task_spec(TaskSpec(COMMAND, 2, **fields))
 
 
 @given(st.lists(st.sampled_from([0, 250, 400, 600, 1_000, 2_000, 3_000]), max_size=12), st.data())
 def test_no_device_is_overbooked_and_all_tasks_start(needs, data):
     agent = Agent(4, ("a", "b", "c"))
     agent.grant(10.0, now=0.0)
-    specs = [TaskSpec("g", COMMAND, 1, resources={"gpu": need} if need else {}) for need in needs]
+    specs = [TaskSpec(COMMAND, 1, resources={"gpu": need} if need else {}) for need in needs]
     running = agent.assign([Assignment(number, "j", 1, spec, 0, 1, 1) for number, spec in enumerate(specs)], 0.0)
     started = list(running)
 
@@ -116,12 +116,12 @@ def test_no_device_is_overbooked_and_all_tasks_start(needs, data):
 
 
 def task(placement: int, gpu: int = 1_000, device: int = 0) -> Assignment:
-    spec = TaskSpec("g", COMMAND, 1, resources={"gpu": gpu} if gpu else {})
+    spec = TaskSpec(COMMAND, 1, resources={"gpu": gpu} if gpu else {})
     return Assignment(placement, "j", placement, spec, 0, 1, 1, devices=(device,))
 
 
 def members(placement: int, start: int, stop: int) -> Assignment:
-    spec = TaskSpec("g", COMMAND, 4, resources={"gpu": 1_000}, gang=True)
+    spec = TaskSpec(COMMAND, 4, resources={"gpu": 1_000}, gang=True)
     return Assignment(placement, "gang", 99, spec, start, stop, 1, is_ready=False)
 
 

@@ -19,7 +19,7 @@ from tiflow.spec.model import Command, JobSpec, Selector, TaskSpec
 
 
 def job_of(*argv: str) -> JobSpec:
-    return JobSpec("job", TaskSpec("main", Command(argv)))
+    return JobSpec("job", TaskSpec(Command(argv)))
 
 
 @pytest.mark.parametrize(

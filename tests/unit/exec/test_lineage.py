@@ -79,9 +79,9 @@ def test_an_attempt_that_a_restored_cluster_repeats_has_only_its_own_files(tmp_p
     for name in ("old", "new"):
         (work / name).touch()
         outputs.collect(str(work), ["*"], layout.new_files(box, 0, 1))
-        persist.store_files(box, persist.Task(7, "main", 0, 1))
+        persist.store_files(box, persist.Task(7, 0, 1))
 
-    assert os.listdir(tmp_path / "files/7/main/0.1") == ["new"]
+    assert os.listdir(tmp_path / "files/7/0.1") == ["new"]
 
 
 @pytest.mark.parametrize("directory", ["..", "cluster-", "cluster-a..", "other"])
@@ -90,4 +90,4 @@ def test_a_task_cannot_name_another_directory_of_the_store(tmp_path: Path, direc
     (tmp_path / f"results/7/shared.{directory}").touch()  # which it can without a sandbox
 
     assert layout.store_dirs(str(tmp_path), 7) == []
-    assert shared_store.directory_of("s3://store", f"s3://store/{directory}/7/main/0.1") == ""
+    assert shared_store.directory_of("s3://store", f"s3://store/{directory}/7/0.1") == ""

@@ -100,10 +100,10 @@ def test_time_stamps_are_written_rarely(tmp_path, monkeypatch):
 
 def test_expired_logs_are_removed_and_then_the_oldest_until_the_rest_fits(tmp_path):
     for uid, age_s in ((1, 500), (2, 400), (3, 300), (4, 200), (5, 1_000)):
-        path = tmp_path / f"logs/{uid}/g/0.1.out"
+        path = tmp_path / f"logs/{uid}/0.1.out"
         path.parent.mkdir(parents=True)
         path.write_bytes(bytes(100_000))
-        for one in (path, path.parent, path.parent.parent):
+        for one in (path, path.parent):
             os.utime(one, (time.time() - age_s, time.time() - age_s))
 
     old, _ = logs.prune(str(tmp_path), 1 << 30, running={5: [range(1)]})
@@ -122,7 +122,7 @@ def test_the_directory_of_every_possible_uid_is_listed(tmp_path):
 
 
 def test_a_job_that_keeps_running_loses_the_oldest_logs_of_its_ended_tasks(tmp_path):
-    for age_s, name in enumerate(("2/g/0", "1/g/3", "1/g/2", "1/g/1", "1/g/0"), 1):
+    for age_s, name in enumerate(("2/0", "1/3", "1/2", "1/1", "1/0"), 1):
         path = tmp_path / f"logs/{name}.1.out"
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(bytes(100_000))
@@ -131,7 +131,7 @@ def test_a_job_that_keeps_running_loses_the_oldest_logs_of_its_ended_tasks(tmp_p
     logs.prune(str(tmp_path), 360_000, running={1: [range(1)]})
 
     left = sorted(str(path.relative_to(tmp_path / "logs")) for path in tmp_path.rglob("*.out"))
-    assert left == ["1/g/0.1.out", "1/g/3.1.out", "2/g/0.1.out"]
+    assert left == ["1/0.1.out", "1/3.1.out", "2/0.1.out"]
 
 
 def test_submitted_calls_that_succeed_push_out_only_each_other(tmp_path):

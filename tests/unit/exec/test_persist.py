@@ -28,7 +28,7 @@ from tiflow.spec.model import Python, TaskSpec
 
 LARGE = bytes(100_000)
 #: tasks 3 and 4 of job 7, in placement 5
-RUN = Run(0, 1, Assignment(5, "j", 7, TaskSpec("g", Python("a:b"), 5, outputs=("*",)), 3, 5, 1), 3, 5, ())
+RUN = Run(0, 1, Assignment(5, "j", 7, TaskSpec(Python("a:b"), 5, outputs=("*",)), 3, 5, 1), 3, 5, ())
 FIRST = persist.task_of(RUN, 3)
 
 
@@ -36,7 +36,7 @@ def finish(box: str, index: int) -> main.End:
     """Leave a file and a large result in a box, as a worker process does."""
     os.makedirs(files := layout.new_files(box, index, 1))
     Path(files, "out").write_text(str(index))
-    return main.End(ResultWriter(box, 1 << 20).write(7, "g", index, 1, LARGE), 1)
+    return main.End(ResultWriter(box, 1 << 20).write(7, index, 1, LARGE), 1)
 
 
 def write(memory_fd: int, ends: list[main.End], words: dict[int, int]) -> None:
@@ -48,7 +48,7 @@ def write(memory_fd: int, ends: list[main.End], words: dict[int, int]) -> None:
 
 
 def is_kept(data_dir: Path, index: int) -> bool:
-    result, file = data_dir / f"results/7/g/{index}.1", data_dir / f"files/7/g/{index}.1/out"
+    result, file = data_dir / f"results/7/{index}.1", data_dir / f"files/7/{index}.1/out"
     return result.read_bytes() == LARGE and file.read_text() == str(index)
 
 
@@ -82,16 +82,16 @@ def test_salvage_continues_where_the_agent_has_died(tmp_path: Path, box: str, me
 
 @pytest.mark.parametrize(("size", "kinds"), [(4_096, ["succeeded"]), (4_097, [])])
 def test_salvage_reports_a_single_task_only_if_its_result_is_durable(box: str, memory: int, size: int, kinds: list):
-    run = Run(0, 1, Assignment(5, "j", 7, TaskSpec("g", Python("a:b")), 0, 1, 1), 0, 1, ())
+    run = Run(0, 1, Assignment(5, "j", 7, TaskSpec(Python("a:b")), 0, 1, 1), 0, 1, ())
     Path(layout.batch_path(box)).write_bytes(salvage.record(run))
-    result = ResultWriter(box, 1 << 20).write(7, "g", 0, 1, bytes(size), is_durable=True)
+    result = ResultWriter(box, 1 << 20).write(7, 0, 1, bytes(size), is_durable=True)
     write(memory, [main.End(result, 1)], {main.PLACEMENT: 5, main.START: 0})
 
     assert [report.kind for report in salvage.reports(memory, box)] == kinds
 
 
 def test_salvage_gives_each_follower_its_own_outcome(box: str, memory: int):
-    spec = TaskSpec("g", Python("a:b"))
+    spec = TaskSpec(Python("a:b"))
     first, *followers = (Run(0, n, Assignment(n, "j", n, spec, 0, 1, 1), 0, 1, ()) for n in (5, 6, 7))
     Path(layout.batch_path(box)).write_bytes(salvage.record(replace(first, followers=tuple(followers))))
     write(memory, [main.End(b"a", 1), main.End(None, 1, "error")], {main.PLACEMENT: 5, main.START: 0})
@@ -131,7 +131,7 @@ def test_links_in_place_of_a_result_or_of_files_are_not_followed(tmp_path: Path,
     persist.store_ends(box, FIRST, [end], has_outputs=True)
 
     assert list(outputs.kept(str(tmp_path), 7)) == []
-    for path, name in (("results/7/g", "3.1"), ("files/7/g/3.1", "key")):
+    for path, name in (("results/7", "3.1"), ("files/7/3.1", "key")):
         with pytest.raises(FileNotFoundError):
             outputs.open_kept(str(tmp_path / path), name)
 
@@ -152,7 +152,7 @@ async def test_a_worker_dies_while_the_files_of_its_task_are_moved(tmp_path: Pat
     os.close(memories[0])
 
     driver.child_ended(Exited(process.token, 9), "")
-    await eventually((tmp_path / "files/7/g/3.1").exists)
+    await eventually((tmp_path / "files/7/3.1").exists)
     assert not agent.method_calls, "nothing is reported before the files are on the disk"
     may_sync.set()
     await eventually(lambda: agent.worker_died.called)

@@ -13,7 +13,7 @@ from tiflow.spec.model import Command, TaskSpec
 
 
 def slot(data_dir: Path) -> CommandProcess:
-    assignment = Assignment(1, "j", 1, TaskSpec("g", Command(("true",))), 0, 1, 1)
+    assignment = Assignment(1, "j", 1, TaskSpec(Command(("true",))), 0, 1, 1)
     return CommandProcess(context_in(data_dir), "c1", Run(0, 1, assignment, 0, 1, ()))
 
 
@@ -29,7 +29,7 @@ async def test_output_that_is_left_in_the_pipes_is_read_after_the_process_has_en
 
     command.close()
 
-    assert (tmp_path / "logs/1/g/0.1.out").read_bytes() == b"x" * written
+    assert (tmp_path / "logs/1/0.1.out").read_bytes() == b"x" * written
     for fd in command.child_fds:
         os.close(fd)
 
@@ -55,6 +55,6 @@ async def test_a_process_that_was_not_killed_and_keeps_writing_delays_nothing(
 
     command.close()
 
-    assert (tmp_path / "logs/1/g/0.1.out").read_bytes().startswith(b"last output")
+    assert (tmp_path / "logs/1/0.1.out").read_bytes().startswith(b"last output")
     for fd in command.child_fds:
         os.close(fd)

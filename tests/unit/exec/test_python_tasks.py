@@ -62,7 +62,7 @@ async def test_a_failed_task_reports_its_exception_and_its_log_has_the_traceback
 
     assert leader.ends()[1, 2].error == "ValueError: no 2"
     assert not leader.ends()[1, 2].final
-    assert 'raise ValueError(f"no {x}")' in (executor.data_dir / "logs/1/g/2.1.err").read_text()
+    assert 'raise ValueError(f"no {x}")' in (executor.data_dir / "logs/1/2.1.err").read_text()
 
 
 @pytest.mark.parametrize(
@@ -155,7 +155,7 @@ async def test_the_output_of_a_task_is_in_its_own_log(start, leader, tasks):
     leader.assign(python(1, "tasks:print_index", 3, path=[tasks]), python(2, "tasks:same", 9, path=[tasks]))
     await leader.until(lambda: len(leader.ends()) == 12)
 
-    logs = {path.name: path.read_text() for path in (executor.data_dir / "logs/1/g").iterdir()}
+    logs = {path.name: path.read_text() for path in (executor.data_dir / "logs/1").iterdir()}
     assert logs == {f"{i}.1.out": f"out {i}\nC" for i in range(3)} | {f"{i}.1.err": f"err {i}\n" for i in range(3)}
     assert leader.results(1) == {i: str(i) for i in range(3)}
     assert not (executor.data_dir / "logs/2").exists()  # no file for a task that wrote nothing
@@ -164,11 +164,11 @@ async def test_the_output_of_a_task_is_in_its_own_log(start, leader, tasks):
 async def test_all_output_of_a_task_is_in_its_log_even_if_it_closes_or_replaces_its_streams(start, leader, tasks):
     executor = await start(leader)
     leader.assign(python(1, "tasks:same", 300, path=[tasks]))  # so that batches are large
-    leader.assign(python(2, "tasks:print_in_many_ways", 50, path=[tasks], job_uid=1, name="h"))
+    leader.assign(python(2, "tasks:print_in_many_ways", 50, path=[tasks], job_uid=1))
     await leader.until(lambda: len(leader.ends()) == 350)
 
     assert {end.error for end in leader.ends(2).values()} == {""}
-    logs = {int(path.name.split(".")[0]): path.read_text() for path in (executor.data_dir / "logs/1/h").iterdir()}
+    logs = {int(path.name.split(".")[0]): path.read_text() for path in (executor.data_dir / "logs/1").iterdir()}
     expected = (
         "program {}\n",
         "closed {}\n",
@@ -196,7 +196,7 @@ async def test_a_program_that_a_task_left_behind_and_that_keeps_writing_delays_n
     leader.assign(python(1, "tasks:start_noise", 20, path=[tasks]))
     await leader.until(lambda: len(leader.ends()) == 20)
 
-    logs = [(executor.data_dir / f"logs/1/g/{index}.1.err").read_text() for index in range(20)]
+    logs = [(executor.data_dir / f"logs/1/{index}.1.err").read_text() for index in range(20)]
     assert logs == [f"own {index}\n" for index in range(20)]
 
 
@@ -213,8 +213,8 @@ async def test_tasks_start_in_the_directory_of_their_job_or_in_one_of_their_own(
     assert leader.results(1) == {0: str(project), 1: str(project)}
     assert sorted(path.name for path in project.iterdir()) == ["a.csv", "b"]
     kept = [str(path.relative_to(executor.data_dir)) for path in (executor.data_dir / "files").rglob("*.*/*")]
-    assert sorted(kept) == ["files/2/g/0.1/a.csv", "files/2/g/1.1/a.csv", "files/3/g/0.1/a.csv"]
-    for log in ("logs/2/g/1.1.err", "logs/3/g/0.1.err"):
+    assert sorted(kept) == ["files/2/0.1/a.csv", "files/2/1.1/a.csv", "files/3/0.1/a.csv"]
+    for log in ("logs/2/1.1.err", "logs/3/0.1.err"):
         text = (executor.data_dir / log).read_text()
         assert text == "tiflow: removed with the task's directory: b (4 bytes); `outputs` keeps files\n"
 
@@ -237,8 +237,8 @@ async def test_a_worker_that_exits_right_after_a_task_does_not_lose_its_files(st
     await leader.until(lambda: len(leader.ends()) == 5)
 
     assert {end.kind for end in leader.ends(1).values()} == {"succeeded"}
-    kept = sorted(str(path.relative_to(executor.data_dir)) for path in executor.data_dir.glob("files/*/*/*/*"))
-    assert kept == [f"files/{task}.1/a.csv" for task in ("1/g/0", "1/g/1", "1/g/2", "2/g/0")]
+    kept = sorted(str(path.relative_to(executor.data_dir)) for path in executor.data_dir.glob("files/*/*/*"))
+    assert kept == [f"files/{task}.1/a.csv" for task in ("1/0", "1/1", "1/2", "2/0")]
 
 
 async def test_a_large_result_stays_on_the_executor_and_can_be_fetched(start, leader, tasks):
@@ -251,16 +251,12 @@ async def test_a_large_result_stays_on_the_executor_and_can_be_fetched(start, le
     assert leader.results(1) == {0: [len(data), hashlib.sha256(data).hexdigest(), "", False, "<977 KiB>"]}
     async with grpc.aio.insecure_channel(executor.address) as channel:
         stub = ExecutorStub(channel)
-        request = pb.FetchRequest(job_uid=1, group="g", index=0, attempt=1)
+        request = pb.FetchRequest(job_uid=1, index=0, attempt=1)
         chunks = [chunk.data async for chunk in stub.FetchResult(request)]
         assert b"".join(chunks) == data
-        for bad, code in (
-            (pb.FetchRequest(job_uid=1, group="g", index=1, attempt=1), grpc.StatusCode.NOT_FOUND),
-            (pb.FetchRequest(job_uid=1, group="../1/g", index=0, attempt=1), grpc.StatusCode.INVALID_ARGUMENT),
-        ):
-            with pytest.raises(grpc.aio.AioRpcError) as refusal:
-                [chunk async for chunk in stub.FetchResult(bad)]
-            assert refusal.value.code() is code
+        with pytest.raises(grpc.aio.AioRpcError) as refusal:
+            [chunk async for chunk in stub.FetchResult(pb.FetchRequest(job_uid=1, index=1, attempt=1))]
+        assert refusal.value.code() is grpc.StatusCode.NOT_FOUND
 
 
 async def test_a_new_job_imports_the_current_modules_in_its_path_before_standard_ones(start, leader, tasks):
@@ -516,7 +512,7 @@ async def test_a_task_does_not_wait_for_the_idle_thread_of_joblib(start, leader,
     leader.assign(endings(1, "pooled", grace_ms=50))
     await leader.until(leader.ends)
 
-    assert not list(executor.data_dir.glob("logs/1/g/*.err"))
+    assert not list(executor.data_dir.glob("logs/1/*.err"))
 
 
 @pytest.mark.parametrize("reason", ["job ended", "recycled", "executor stopped"])
@@ -542,4 +538,4 @@ async def test_a_thread_that_does_not_end_is_named_in_the_log_and_killed(start, 
     leader.send(ended=pb.Ended(job_uids=[1]))
 
     await eventually(lambda: not alive(leader.results(1)[0]))
-    assert "may be killed: endless;" in (executor.data_dir / "logs/1/g/0.1.err").read_text()
+    assert "may be killed: endless;" in (executor.data_dir / "logs/1/0.1.err").read_text()

@@ -48,7 +48,7 @@ def tracebacks(logs: list[Any]) -> list[str]:
 async def test_a_bug_in_storing_the_files_of_a_command_fails_its_task(tmp_path: Path):
     with capture_logs() as logs:
         async with Scope("executor") as tasks:
-            runner, context = start(tmp_path, tasks, TaskSpec("g", Command(("true",)), outputs=("*",)))
+            runner, context = start(tmp_path, tasks, TaskSpec(Command(("true",)), outputs=("*",)))
 
             runner.handle_event(Exited(runner.processes()[0].token, 0))
 
@@ -59,7 +59,7 @@ async def test_a_bug_in_storing_the_files_of_a_command_fails_its_task(tmp_path: 
 
 async def test_a_bug_in_building_an_environment_fails_its_tasks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(Build, "run", AsyncMock(side_effect=BUG))
-    spec = TaskSpec("g", Command(("true",)), packages=Packages(("numpy",)))
+    spec = TaskSpec(Command(("true",)), packages=Packages(("numpy",)))
     with capture_logs() as logs:
         async with Scope("executor") as tasks:
             runner, context = start(tmp_path, tasks, spec, is_ready=False)
@@ -73,7 +73,7 @@ async def test_a_bug_in_building_an_environment_fails_its_tasks(tmp_path: Path, 
 async def test_a_bug_in_killing_all_tasks_stops_the_executor(tmp_path: Path):
     async def lose_the_lease() -> None:
         async with Scope("executor") as tasks:
-            runner, context = start(tmp_path, tasks, TaskSpec("g", Command(("true",))))
+            runner, context = start(tmp_path, tasks, TaskSpec(Command(("true",))))
             context.guardian.kill_all.side_effect = [BUG, None]
             runner.perform(context.agent.expire())
             try:

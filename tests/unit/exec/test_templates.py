@@ -21,8 +21,8 @@ DATA = (Attachment(Blob("a" * 64, 1)),)
 
 
 def shorten(sent, message):
-    task = EncodedTaskSpec.of(decode(message.group, type=TaskSpec))
-    message.ClearField("group")
+    task = EncodedTaskSpec.of(decode(message.spec, type=TaskSpec))
+    message.ClearField("spec")
     sent.attach(message, task)
 
 
@@ -33,7 +33,7 @@ def test_both_ends_agree_while_the_list_overflows(monkeypatch):
     for name in "aabacadabb":
         message = python(1, f"tasks:{name}", project="shop")
         shorten(sent, message)
-        if message.group:
+        if message.spec:
             with_template += name
         template = received.find(message)
         assert (template.spec.work.function, template.project) == (f"tasks:{name}", "shop")
@@ -53,7 +53,7 @@ def test_each_assignment_of_an_unusable_template_is_refused():
     received = ReceivedTemplates()
     message = python(1, "tasks:same", template=1)
     for task in (b"\x81\xa3new\x01", b""):
-        message.group = task
+        message.spec = task
         with pytest.raises(InvalidArgument, match="upgrade the executor"):
             received.find(message)
     message.template = 2

@@ -4,7 +4,7 @@ import pytest
 from msgspec import msgpack
 
 from tests.unit.exec.fake_leader import assignment
-from tiflow.spec.model import MASTER_GROUP, Python
+from tiflow.spec.model import Python
 from tiflow.spec.steps import StepRequest
 
 pytestmark = pytest.mark.tier(2)
@@ -29,9 +29,9 @@ def flow(how):
 async def test_the_last_step_arrives_before_the_end_although_nothing_waits_for_it(start, leader, tasks, how, end):
     (tasks / "flows.py").write_text(FLOWS)
     await start(leader)
-    work, items = Python("flows:flow", (str(tasks),), durable=True), msgpack.encode([{"args": [how]}])
+    work, items = Python("flows:flow", (str(tasks),), runs_as="workflow"), msgpack.encode([{"args": [how]}])
 
-    leader.assign(assignment(1, work, 0, 1, name=MASTER_GROUP, count=1, items=items))
+    leader.assign(assignment(1, work, 0, 1, count=1, items=items))
 
     def requests() -> list[StepRequest]:
         return [msgpack.decode(call.request, type=StepRequest) for call in leader.step_calls]

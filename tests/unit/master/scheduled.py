@@ -16,7 +16,7 @@ MINUTE_MS = 60_000
 
 def put_schedule(state: State, name: str, timing: Timing, items_file: str = "") -> None:
     """An action that creates the schedule of a command."""
-    task = TaskSpec("main", Command(("true",)), 0 if items_file else 1, items_file=items_file)
+    task = TaskSpec(Command(("true",)), 0 if items_file else 1, items_file=items_file)
     admitted = admission.admit_schedule(JobSpec("", task, project=project_in(name)), name, "ada")
     admission.store(state, admitted)
     definitions.put_schedule(state, Schedule(name, timing, admitted.request, name, items_file=items_file))

@@ -388,7 +388,7 @@ def test_a_stream_beyond_the_limit_is_not_read_any_further(servers: Servers, cli
     masters = client._masters
 
     def start(job_id: str) -> api.StartJobs:
-        spec = JobSpec(job_id, TaskSpec("main", Command(("true",))))
+        spec = JobSpec(job_id, TaskSpec(Command(("true",))))
         return api.StartJobs(job=api.SubmitJob(spec, job_id, SystemClock().now_ms()))
 
     servers.leader.proposer.is_running = False

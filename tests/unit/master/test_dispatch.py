@@ -73,11 +73,11 @@ async def test_executors_learn_of_cancellations_drains_and_ends(stage: Stage):
 
 
 async def test_each_session_receives_a_template_once(stage: Stage):
-    assert [(one.template, bool(one.group)) for one in stage.assignments()] == [(1, True), (1, False)]
+    assert [(one.template, bool(one.spec)) for one in stage.assignments()] == [(1, True), (1, False)]
 
     await reconnect(stage)
 
-    assert [(one.template, bool(one.group)) for one in stage.assignments()] == [(1, True), (1, False)]
+    assert [(one.template, bool(one.spec)) for one in stage.assignments()] == [(1, True), (1, False)]
 
 
 async def test_a_task_spec_is_encoded_once_and_again_when_it_differs(stage: Stage, monkeypatch: pytest.MonkeyPatch):

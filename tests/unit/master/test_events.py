@@ -16,7 +16,7 @@ from tiflow.spec.model import AMOUNT_MAX, ERROR_CHARS_MAX, Command, JobSpec, Tas
 def test_large_values_of_an_event_are_truncated():
     cluster, most = Cluster(), (1 << 64) - 1
     executor = cluster.join()
-    admitted = admission.admit(JobSpec("job", TaskSpec("main", Command(("false",)))), "ada")
+    admitted = admission.admit(JobSpec("job", TaskSpec(Command(("false",)))), "ada")
     uid = cluster.run(admission.start, admitted, Token("client", 1, cluster.now_ms)).uid
     event = pb.TaskEvent(
         placement=cluster[uid].lease.fence,

@@ -29,7 +29,7 @@ from tiflow.spec.model import Command, JobSpec, Python, Selector, TaskSpec
 
 ITEMS = items_encode(["a", {"k": 1}])
 WORKS = (Command(("echo", "{item}")), Python("a:b", ("/x",)), Python("f", functions=(b"f",)))
-JOBS = [JobSpec("j", TaskSpec("main", work, 2, ITEMS, (Selector("zone", "eq", ("a",)),))) for work in WORKS]
+JOBS = [JobSpec("j", TaskSpec(work, 2, ITEMS, (Selector("zone", "eq", ("a",)),))) for work in WORKS]
 
 
 def submit(cluster: Cluster, spec: JobSpec) -> int:
@@ -57,7 +57,7 @@ def test_a_job_is_refused_or_can_run(sent: Any):
     agent.grant(9.0, 0.0)
     for call in cluster.running():
         message, task = assignment_of(cluster.state, call)
-        message.group = task.data
+        message.spec = task.data
         start(agent.assign([executors.assignment(message)], 1.0))
 
 
@@ -68,14 +68,14 @@ def start(actions: list[Action]) -> None:
                 expand_command(run, {})
 
 
-TASK = TaskSpec("g", Command(("echo", "{item}")))
-ASSIGNMENT = pb.Assignment(placement=1, job_id="j", job_uid=1, group=encode(TASK), stop=2, attempt=1, items=ITEMS[0])
+TASK = TaskSpec(Command(("echo", "{item}")))
+ASSIGNMENT = pb.Assignment(placement=1, job_id="j", job_uid=1, spec=encode(TASK), stop=2, attempt=1, items=ITEMS[0])
 
 
 def with_task_spec(task: Any) -> pb.Assignment:
     message = pb.Assignment()
     message.CopyFrom(ASSIGNMENT)
-    message.group = encode(task)
+    message.spec = encode(task)
     return message
 
 

@@ -24,7 +24,7 @@ EACH = LimitSpec("each", 1, key="customer")
 def start(cluster: Cluster, job_id: str, keys: list[str], limit: LimitSpec = EACH, **fields: Any) -> int:
     """Start a command with one task for each key."""
     use = LimitUse(limit, tuple(keys) if limit.key else ())
-    task = TaskSpec("main", Command(("send",)), len(keys), limits=(use,), **fields)
+    task = TaskSpec(Command(("send",)), len(keys), limits=(use,), **fields)
     token = jobs.Token(job_id, 1, cluster.now_ms)
     return cluster.run(admission.start, admission.admit(JobSpec(job_id, task), "ada"), token).uid
 

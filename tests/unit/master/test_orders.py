@@ -20,7 +20,7 @@ async def test_a_job_that_is_submitted_during_the_request_is_never_returned_unch
         return cluster.run(*arguments, **keywords)
 
     async def read() -> State:
-        admitted = admission.admit(JobSpec("j", TaskSpec("main", Command(("true",)))), "bob")
+        admitted = admission.admit(JobSpec("j", TaskSpec(Command(("true",)))), "bob")
         cluster.run(admission.start, admitted, admission.token_of("token", cluster.now_ms, "j"))
         return cluster.state
 

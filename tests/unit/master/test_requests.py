@@ -112,7 +112,7 @@ def test_every_handler_returns_the_declared_type(kind: type[Request[Any]], handl
         (GetJob, [1], "GetJob: expected `object`, got `array`"),
         (
             SubmitJob,
-            {"spec": {"id": "j", "task": {"n": "g", "nice": 1}}, "token": "t", "token_at_ms": 1},
+            {"spec": {"id": "j", "task": {"nice": 1}}, "token": "t", "token_at_ms": 1},
             "spec.task: object contains unknown field `nice`",
         ),
         (GetJob, {"id": "x" * REQUEST_BYTES_MAX}, f"must have at most {REQUEST_BYTES_MAX} bytes"),

@@ -39,7 +39,7 @@ ADA = Principal(USER, "ada", SUBMITTER)
 
 
 def template(**fields: Any) -> Template:
-    return Template("f", TaskSpec("any", Python("", attached=True), **fields), None, True)
+    return Template("f", TaskSpec(Python("", attached=True), **fields), None, True)
 
 
 PLAIN = template()
@@ -406,7 +406,7 @@ def test_the_calls_of_a_canceled_job_end_with_its_error(masters: Masters):
 
 
 def test_a_drained_queue_closes_its_job_whose_failure_starts_the_follow_up(masters: Masters):
-    follow_up = JobSpec("", TaskSpec("main", Python("alerts:page")))
+    follow_up = JobSpec("", TaskSpec(Python("alerts:page")))
     client = Client(masters, on_failure=follow_up)
     future = client.submit(b"")
     client.talk()

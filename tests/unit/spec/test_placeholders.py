@@ -30,13 +30,13 @@ from tiflow.spec.model import Command, JobSpec, TaskSpec
     ],
 )
 def test_an_item_in_a_script_is_found(line: str, warns: bool, caplog: pytest.LogCaptureFixture):
-    check(JobSpec("j", TaskSpec("g", Command(tuple(shlex.split(line))), items=items_encode(["a"]))))
+    check(JobSpec("j", TaskSpec(Command(tuple(shlex.split(line))), items=items_encode(["a"]))))
 
     assert ("{item} is part of a script" in caplog.text) == warns
 
 
 def test_the_warning_names_the_command_and_appears_once(caplog: pytest.LogCaptureFixture):
     for script in ("first {item}", "second {item}", "first {item}"):
-        check(JobSpec("j", TaskSpec("g", Command(("sh", "-c", script)), items=items_encode(["a"]))))
+        check(JobSpec("j", TaskSpec(Command(("sh", "-c", script)), items=items_encode(["a"]))))
 
     assert [message.split("`")[1] for message in caplog.messages] == ["sh -c 'first {item}'", "sh -c 'second {item}'"]

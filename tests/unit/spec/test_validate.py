@@ -79,7 +79,6 @@ def task_specs(draw: st.DrawFn) -> TaskSpec:
         else ("retry_on", st.sampled_from(["ValueError", "E"]))
     )
     return TaskSpec(
-        name=draw(ids),
         work=work,
         count=items_count(items) or draw(st.integers(1, 1_000_000)),
         items=items,
@@ -136,7 +135,7 @@ def test_every_number_has_bounds(kind: type):
 
 
 ITEMS = items_encode([1])
-TASK = TaskSpec("g", Command(("true",)))
+TASK = TaskSpec(Command(("true",)))
 
 
 def of(**changes: object) -> JobSpec:
@@ -155,7 +154,8 @@ def of(**changes: object) -> JobSpec:
         (JobSpec("j", TASK, labels={"a b": ""}), 'labels = "a b": must be'),
         (JobSpec("j", TASK, labels={"a": "b" * 257}), "labels.a: must have 0 to 256 characters, got 257"),
         (of(count=-1), "count = -1: must be between 0 and"),
-        (of(name="a/b"), 'name = "a/b": must be'),
+        (of(work=Python("m:f", runs_as="other")), 'runs_as = "other": must be'),
+        (of(work=Python("m:f", runs_as="step")), "task: is a step, which only a workflow can start"),
         (of(count=10_000_001), "count = 10000001: must be between 0 and 10000000"),
         (of(count=2, items=ITEMS), "count = 2: differs from the number of items, 1"),
         (of(items=(b"\xff",)), "items: a block is not a msgpack array"),

@@ -82,7 +82,7 @@ def parse(keys: dict[str, Any]) -> None:
     ],
 )
 def test_secrets_within_strings_are_masked(text: str, secret: str):
-    spec = JobSpec("j", TaskSpec("main", Command(("echo", text.format(secret)))))
+    spec = JobSpec("j", TaskSpec(Command(("echo", text.format(secret)))))
     shown = job_view(JobInfo("j", 1, "waiting", spec=spec)).spec
     assert shown["tasks"]["work"]["argv"] == ["echo", text.format(MASK)]
 
@@ -156,7 +156,7 @@ def test_the_engine_gives_durations_in_nanoseconds():
 
 async def test_a_page_with_large_configs_ends_early(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(jobs, "PAGE_BYTES_MAX", 15_000)
-    spec = JobSpec("j", TaskSpec("main", Command(("echo", "x" * 10_000))))
+    spec = JobSpec("j", TaskSpec(Command(("echo", "x" * 10_000))))
     page = JobPage(tuple(JobInfo(f"j{uid}", uid, "waiting") for uid in (3, 2, 1)))
     call = call_of(None, ask=AsyncMock(return_value=JobInfo("j", 1, "waiting", spec=spec)))
 

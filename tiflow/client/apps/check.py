@@ -72,7 +72,7 @@ def _start(client: Connection, app: str, project: str, version: AppVersion, time
     work = Python(_FUNCTION, version.code.work.path, program=version.program)
     items = items_encode([list(version.modules)])
     # With a preview, a worker would pickle a result that contains a secret, in order to attach a masked text.
-    task = replace(version.code, name="main", work=work, items=items, show_values=False)
+    task = replace(version.code, work=work, items=items, show_values=False)
     spec = JobSpec(
         "",
         task,

@@ -30,7 +30,7 @@ def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload
     names = {source.name for source in sources}
     has_src = "src" in names and "src/__init__.py" not in names
     work = Python("", (".", "src") if has_src else (".",))
-    task = with_call_options(TaskSpec("code", work), options, str(settings.root))
+    task = with_call_options(TaskSpec(work), options, str(settings.root))
     task = replace(
         with_packages(task, settings, upload),
         files=Files(_ROOT, _ROOT, is_sent=True, has_src=has_src),

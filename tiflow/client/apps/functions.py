@@ -25,7 +25,7 @@ from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import AppFunction, Timing
 from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP, is_job_file
 from tiflow.spec.job_file import with_job_options
-from tiflow.spec.model import MASTER_GROUP, JobSpec, Python, TaskSpec
+from tiflow.spec.model import JobSpec, Python, TaskSpec
 from tiflow.spec.options import DEPLOY, FOLLOW_UPS, SCHEDULE_KINDS, START, check_options, with_call_options
 from tiflow.spec.parse import parse_packages
 from tiflow.spec.steps import GRACE
@@ -75,12 +75,13 @@ def _job(settings: AppSettings, found: Mapping[str, Found], name: str, upload: U
     options = {key: value for key, value in function.options.items() if key != "output"}  # it is for `submit`
     given = check_options(options, DEPLOY if function.is_workflow else _DEPLOYED_TASK)
     deployed = f"{settings.name}/{name}"
-    work = Python(deployed, durable=function.is_workflow, deployed=deployed)  # `concurrency` is named after it
+    work = Python(deployed, deployed=deployed)  # `concurrency` is named after it
     if function.is_workflow:
         given.setdefault("grace", GRACE)
-        task = TaskSpec(MASTER_GROUP, work, items=items_encode([Arguments()]))
+        work = replace(work, runs_as="workflow")
+        task = TaskSpec(work, items=items_encode([Arguments()]))
     else:
-        task = TaskSpec("main", work, items=items_encode([msgpack.Ext(ARGUMENTS, msgpack.encode([[], {}]))]))
+        task = TaskSpec(work, items=items_encode([msgpack.Ext(ARGUMENTS, msgpack.encode([[], {}]))]))
     task = with_call_options(task, given, _directory_for(given, settings))
     task = with_packages(replace(task, work=replace(work, function=function.target)), settings, upload)
     spec = JobSpec("", open=function.is_workflow, is_call=not function.is_workflow)

@@ -17,7 +17,6 @@ from tiflow.client.outcomes import FETCH_THREADS, OutcomeReader, TaskOutcome
 from tiflow.client.shipping.refs import Ref, of_outcome
 from tiflow.client.threads import Threads
 from tiflow.spec.data.blobs import ResultFile
-from tiflow.spec.model import MAIN_GROUP
 
 FETCH_BYTES_MAX = 4 << 20  #: size of results that are fetched at the same time; a larger one is fetched alone
 LEFT_BYTES_MIN = 1 << 20  #: a larger result that is passed to other calls is only fetched if the program reads it
@@ -125,7 +124,7 @@ class LargeResults:
         if not future.is_input or row.error or file.url or file.size_bytes <= LEFT_BYTES_MIN:
             return None
         upload = self._client._new_upload(future.job.lane.spec.project)
-        result = ResultFile(row.executor, future.job.uid, MAIN_GROUP, index, row.attempt)
+        result = ResultFile(row.executor, future.job.uid, index, row.attempt)
         lease = upload.blobs.adopt(upload.project, file.blob, result)
         if lease is None:
             return None

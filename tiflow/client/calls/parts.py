@@ -43,7 +43,7 @@ def _sent_template(call: PendingCall, reader: str) -> SentTemplate:
         work = replace(work, functions=(call.function,))
     if template.shows_output:
         work = replace(work, reader=reader)
-    task = replace(template.task_spec, name="main", work=work, count=0)
+    task = replace(template.task_spec, work=work, count=0)
     share_defaults(task)
     return SentTemplate(task, call.function, len(api.encode(task)))
 

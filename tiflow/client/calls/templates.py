@@ -95,7 +95,7 @@ class Templates:
         if template is not None and template.is_usable():
             return template
         work = replace(line.work(directory), attached=True)
-        task = build_task_spec("any", work, options, directory=directory, files=line.files(directory))
+        task = build_task_spec(work, options, directory=directory, files=line.files(directory))
         upload = Upload(self.blobs, project, is_deferred=True)
         task = ship(task, upload)
         warn_about(work, has_items=True)
@@ -120,7 +120,7 @@ class Templates:
         work, attachments = self._work(owner.work.path, owner.work.program, upload)
         work = replace(work, function=name, main=main)  # the leader counts the calls for the app's function by name
         task = dependent_task_spec(owner, work, options)
-        task = replace(task, name="any", work=work, attachments=(*attachments, *task.attachments))
+        task = replace(task, work=work, attachments=(*attachments, *task.attachments))
         return _remember(self._complete, key, _checked(name, task, upload if attachments else None, options))
 
     def _ship(
@@ -128,7 +128,7 @@ class Templates:
     ) -> Template:
         upload = Upload(self.blobs, project, is_deferred=True)
         work, attachments = self._work(path, current, upload)
-        task = build_task_spec("any", work, files, directory=current_directory(), attachments=attachments)
+        task = build_task_spec(work, files, directory=current_directory(), attachments=attachments)
         task = ship(with_modules(task, modules, upload), upload)
         return Template("", task, upload if task.attachments else None, False)
 

@@ -23,7 +23,7 @@ from tiflow.python.specs import build_task_spec, current_directory
 from tiflow.python.workflows import Arguments, job_arguments
 from tiflow.spec.failures import describe
 from tiflow.spec.job_file import in_project, job_spec
-from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, InputJob, JobSpec
+from tiflow.spec.model import INLINE_BYTES_MAX, InputJob, JobSpec
 from tiflow.spec.steps import Data
 
 #: maximum size of pickled arguments; the item and its keys must fit in the spec
@@ -110,8 +110,8 @@ def spec_of(
     whole, stored = program.stored(code.encode(work.function, pickled, work.main, modules), upload)
     attachments += stored
     work = replace(work, functions=(), main=b"", python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
-    work = replace(work, durable=True, code=whole, input_jobs=input_jobs)
-    task = build_task_spec(MASTER_GROUP, work, given, directory=current_directory(), attachments=attachments)
+    work = replace(work, runs_as="workflow", code=whole, input_jobs=input_jobs)
+    task = build_task_spec(work, given, directory=current_directory(), attachments=attachments)
     if has_files:  # send the files now, because the version is derived from them
         from tiflow.client.shipping.sent_files import ship_files
 
@@ -119,6 +119,4 @@ def spec_of(
         version.update("".join(one.blob.sha256 for one in task.attachments if one.role in ("pack", "file")).encode())
     labels = {"function": workflows.name_of(job), "version": version.hexdigest()[:8]}
     given["labels"] = labels | dict(given.get("labels", {}))
-    return in_project(
-        job_spec(workflows.with_items(task, MASTER_GROUP, [item]), given, open=True), upload.project, ""
-    )
+    return in_project(job_spec(workflows.with_items(task, [item]), given, open=True), upload.project, "")

@@ -93,10 +93,6 @@ class Assignment(Struct, frozen=True):
         return of_executor if self.container is None else self.container.env
 
     @property
-    def group(self) -> str:
-        return self.spec.name
-
-    @property
     def start_in_copy(self) -> str | None:
         """The start directory of tasks within their copy of the client's files, or None if there is no copy."""
         files = self.spec.files

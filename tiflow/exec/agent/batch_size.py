@@ -9,7 +9,7 @@ BATCH_TASKS_MAX = 512
 BATCH_GROWTH = 8  #: maximum ratio of a batch to the largest completed one
 PACES_MAX = 1_024  #: number of keys to remember
 
-Key: TypeAlias = tuple[int, str | tuple[bytes, ...]]  #: job uid, group or pickled functions
+Key: TypeAlias = tuple[int, str | tuple[bytes, ...]]  #: see `core.pace_key`
 
 
 class _Pace(Struct):

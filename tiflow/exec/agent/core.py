@@ -821,21 +821,16 @@ class Agent:
             indexes.setdefault(assignment.job_uid, []).append(range(assignment.start, assignment.stop))
         return indexes
 
-    def runs(self, job_uid: int, group: str, index: int, attempt: int) -> bool:
+    def runs(self, job_uid: int, index: int, attempt: int) -> bool:
         """Whether this attempt may still write to its log."""
         for call in (call for process in self._shared.values() for call in process.calls.values()):
             task = call.assignment
-            if call.index == index and (task.job_uid, task.group, task.attempt) == (job_uid, group, attempt):
+            if call.index == index and (task.job_uid, task.attempt) == (job_uid, attempt):
                 return True
         return any(
             batch is not None
             and batch.next <= index < batch.stop
-            and (
-                batch.placement.assignment.job_uid,
-                batch.placement.assignment.group,
-                batch.placement.assignment.attempt,
-            )
-            == (job_uid, group, attempt)
+            and (batch.placement.assignment.job_uid, batch.placement.assignment.attempt) == (job_uid, attempt)
             for batch in self._batches
         )
 
@@ -1263,9 +1258,11 @@ class Agent:
 def pace_key(assignment: Assignment) -> Key:
     """Return a key for tasks of similar run time: those of one job, or the submitted calls of one function."""
     work = assignment.spec.work
-    if isinstance(work, Python) and work.attached:
+    if not isinstance(work, Python):
+        return assignment.job_uid, ""
+    if work.attached:
         return assignment.job_uid, work.functions or work.function
-    return assignment.job_uid, assignment.group
+    return assignment.job_uid, work.runs_as  # the function of a workflow says nothing about its steps
 
 
 def _may_lead(run: Run) -> bool:
@@ -1274,7 +1271,7 @@ def _may_lead(run: Run) -> bool:
     spec, work = call.spec, call.spec.work
     if call.template is None or call.stop - call.start > 1 or run.devices:
         return False
-    return type(work) is Python and not (work.durable or spec.isolated or spec.outputs)
+    return type(work) is Python and work.runs_as == "task" and not (spec.isolated or spec.outputs)
 
 
 def _may_follow(call: Assignment, first: Assignment) -> bool:

@@ -36,10 +36,10 @@ _SCHEMA = """
     PRAGMA synchronous = OFF;
     PRAGMA journal_mode = TRUNCATE;
     CREATE TABLE IF NOT EXISTS attempts (
-        job, cluster, grp, start, tasks, attempt, outcome, placed_ms, started_ms, ended_ms, run_us, cpu_us,
+        job, cluster, start, tasks, attempt, outcome, placed_ms, started_ms, ended_ms, run_us, cpu_us,
         memory_bytes, exit_code, reason, gpus
     );
-    CREATE INDEX IF NOT EXISTS by_task ON attempts (job, grp, start);
+    CREATE INDEX IF NOT EXISTS by_task ON attempts (job, start);
 """
 _USED_BYTES = """SELECT (page_count - freelist_count) * page_size
     FROM pragma_page_count, pragma_freelist_count, pragma_page_size"""
@@ -67,7 +67,7 @@ class AttemptStore:
         """Record attempts that have just ended. `now`: the clock of the agent."""
         cluster, now_ms = crc32(cluster_id.encode()), time.time_ns() // 1_000_000
         for one in ended[: PENDING_MAX - len(self._pending)]:
-            task = (one.assignment.job_uid, cluster, one.assignment.spec.name, one.start, one.tasks)
+            task = (one.assignment.job_uid, cluster, one.start, one.tasks)
             placed_ms = now_ms - int((now - one.assigned_at) * 1_000)
             times = (placed_ms, max(placed_ms, now_ms - one.run_us // 1_000), now_ms)
             reason = one.error and elided(one.error, REASON_CHARS_MAX)
@@ -152,9 +152,9 @@ def _of_tasks(db: sqlite3.Connection, job: tuple[int, int], request: pb.Attempts
     rows: list[Any] = []
     for one in request.tasks:
         rows += db.execute(
-            f"SELECT {_EACH} {_OF_JOB} AND grp = ? AND start > ? AND start < ? AND start + tasks > ?"
+            f"SELECT {_EACH} {_OF_JOB} AND start > ? AND start < ? AND start + tasks > ?"
             " ORDER BY attempt DESC LIMIT ?",
-            (*job, one.group, one.start - BATCH_TASKS_MAX, one.stop, one.start, ATTEMPTS_MAX - len(rows)),
+            (*job, one.start - BATCH_TASKS_MAX, one.stop, one.start, ATTEMPTS_MAX - len(rows)),
         )
     return rows
 

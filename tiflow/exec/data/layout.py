@@ -1,9 +1,9 @@
 """Layout of an executor's data directory.
 
-    results/<job uid>/<group>/<index>.<attempt>
+    results/<job uid>/<index>.<attempt>
     results/<job uid>/shared.<directory>                 marks a job with results there in the shared store
-    files/<job uid>/<group>/<index>.<attempt>/…          output files of tasks; see `outputs`
-    logs/<job uid>/<group>/<index>.<attempt>.out, .err   see `logs`
+    files/<job uid>/<index>.<attempt>/…                  output files of tasks; see `outputs`
+    logs/<job uid>/<index>.<attempt>.out, .err           see `logs`
     logs/workers.log                                     output of worker processes outside of tasks
     results/, files/, logs/<job uid>.<history>           data of other clusters; see `lineage`
     histories.json                                       see `lineage`
@@ -106,29 +106,29 @@ def new_files(box: str, index: int, attempt: int) -> str:
     return f"{box}/files.{index}.{attempt}"
 
 
-def result_path(data_dir: str, job_uid: int, group: str, index: int, attempt: int, exception: str = "") -> str:
+def result_path(data_dir: str, job_uid: int, index: int, attempt: int, exception: str = "") -> str:
     """Return the path of a stored result or exception.
 
     `exception` is the SHA-256 of the exception that the task raised. The masters do not reveal it to viewers, so
     viewers cannot request that file. It is hashed again, because it is untrusted and must not contain a slash."""
-    path = f"{data_dir}/results/{job_uid}/{group}/{index}.{attempt}"
+    path = f"{data_dir}/results/{job_uid}/{index}.{attempt}"
     if exception:
         path += f".{hashlib.sha256(exception.encode()).hexdigest()}"
     return path
 
 
-def files_path(data_dir: str, job_uid: int, group: str, index: int, attempt: int) -> str:
-    return f"{data_dir}/files/{job_uid}/{group}/{index}.{attempt}"
+def files_path(data_dir: str, job_uid: int, index: int, attempt: int) -> str:
+    return f"{data_dir}/files/{job_uid}/{index}.{attempt}"
 
 
-def attempts_with_files(data_dir: str, job_uid: int) -> list[tuple[str, int, int, str]]:
-    """Return group, index, attempt and directory of the attempts of a job that have output files. Other names and
+def attempts_with_files(data_dir: str, job_uid: int) -> list[tuple[int, int, str]]:
+    """Return index, attempt and directory of the attempts of a job that have output files. Other names and
     links are skipped, because a task without a sandbox can create them."""
     found = []
-    for path in Path(data_dir, "files", str(job_uid)).glob("*/*"):
+    for path in Path(data_dir, "files", str(job_uid)).glob("*"):
         index, _, attempt = path.name.partition(".")
-        if path.parent.name.isascii() and _is_uint32(index) and _is_uint32(attempt) and not path.is_symlink():
-            found.append((path.parent.name, int(index), int(attempt), str(path)))
+        if _is_uint32(index) and _is_uint32(attempt) and not path.is_symlink():
+            found.append((int(index), int(attempt), str(path)))
     return sorted(found)
 
 

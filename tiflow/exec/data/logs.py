@@ -32,9 +32,9 @@ LINE_CHARS_MAX = 200
 _COLORS = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
 
 
-def log_path(data_dir: str, job_uid: int, group: str, index: int, attempt: int, stream: str) -> str:
+def log_path(data_dir: str, job_uid: int, index: int, attempt: int, stream: str) -> str:
     """Return the path of the first segment. `stream`: stdout or stderr."""
-    return f"{data_dir}/logs/{job_uid}/{group}/{index}.{attempt}.{STREAMS[stream]}"
+    return f"{data_dir}/logs/{job_uid}/{index}.{attempt}.{STREAMS[stream]}"
 
 
 def write_worker_log(data_dir: str, data: bytes, bytes_max: int) -> None:
@@ -45,12 +45,10 @@ def write_worker_log(data_dir: str, data: bytes, bytes_max: int) -> None:
         file.write(data)
 
 
-def newest_attempt(data_dir: str, job_uid: int, group: str, index: int) -> int:
+def newest_attempt(data_dir: str, job_uid: int, index: int) -> int:
     """Return the newest attempt of a task that has a log here; 0: none."""
     prefix = f"{index}."
-    attempts = (
-        name.split(".")[1] for name in _names(f"{data_dir}/logs/{job_uid}/{group}") if name.startswith(prefix)
-    )
+    attempts = (name.split(".")[1] for name in _names(f"{data_dir}/logs/{job_uid}") if name.startswith(prefix))
     return max((int(attempt) for attempt in attempts if _is_number(attempt)), default=0)
 
 
@@ -326,8 +324,7 @@ def _is_number(name: str) -> bool:
 def _disk_usage(path: str) -> Iterator[tuple[float, int, str]]:
     """Yield the time of the last write, the size on disk in bytes, and the path of each directory and file."""
     for directory, below, names in os.walk(path):
-        if directory != path:
-            below.clear()  # logs are in the directories of groups; a task may have made deeper ones
+        below.clear()  # a job's logs have no subdirectories, but a task may have made some
         for entry in (directory, *(f"{directory}/{name}" for name in names)):
             try:
                 stat = os.lstat(entry)

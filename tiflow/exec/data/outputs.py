@@ -96,7 +96,6 @@ def _sync(path: str) -> None:
 
 
 class KeptFile(TypedDict):
-    group: str
     index: int
     attempt: int
     name: str  #: "": the attempt has no files
@@ -104,12 +103,12 @@ class KeptFile(TypedDict):
 
 
 def kept(data_dir: str, job_uid: int) -> Iterator[KeptFile]:
-    """Yield the files of a job on this executor, ordered by group and task."""
-    for group, index, attempt, path in layout.attempts_with_files(data_dir, job_uid):
+    """Yield the files of a job on this executor, ordered by task."""
+    for index, attempt, path in layout.attempts_with_files(data_dir, job_uid):
         # `collect` stores only valid names, but a task may have written here
         for name in [name for name in _files(path) if _text(name) == name] or [""]:
             size = os.lstat(f"{path}/{name}").st_size if name else 0
-            yield KeptFile(group=group, index=index, attempt=attempt, name=name, size_bytes=size)
+            yield KeptFile(index=index, attempt=attempt, name=name, size_bytes=size)
 
 
 def open_kept(path: str, name: str) -> BinaryIO:

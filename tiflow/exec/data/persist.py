@@ -27,13 +27,12 @@ ENTRIES_MAX = 3 * outputs.FILES_MAX  #: files and directories of one attempt
 
 class Task(NamedTuple):
     job_uid: int
-    group: str
     number: int  #: the task's index
     attempt: int
 
 
 def task_of(run: Run, index: int) -> Task:
-    return Task(run.assignment.job_uid, run.assignment.group, index, run.assignment.attempt)
+    return Task(run.assignment.job_uid, index, run.assignment.attempt)
 
 
 def store_result(
@@ -58,7 +57,7 @@ def store_files(box: str, task: Task) -> None:
     target = layout.files_path(layout.data_dir_of(box), *task)
     try:
         _move(layout.new_files(box, task.number, task.attempt), target, ENTRIES_MAX)
-        for parent in PurePath(target).parents[:3]:  # the directories that may be new
+        for parent in PurePath(target).parents[:2]:  # the directories that may be new
             sync_directory(parent)
     except OSError as error:
         raise OSError(f"the executor cannot store the files of this task: {error.strerror}") from None

@@ -81,7 +81,6 @@ class ResultWriter(Struct, frozen=True):
     def write(
         self,
         job_uid: int,
-        group: str,
         index: int,
         attempt: int,
         data: bytes,
@@ -106,7 +105,7 @@ class ResultWriter(Struct, frozen=True):
         path = layout.new_result(self.box, index, attempt, placement)
         if self.results_url:
             directory = layout.store_dir(layout.data_dir_of(self.box))
-            place = directory, job_uid, group, index, attempt
+            place = directory, job_uid, index, attempt
             shared_store.put(shared_store.result_url(self.results_url, *place), data)
             return KeptResult(len(data), digest, shared_store.result_url(redact(self.results_url), *place))
         try:

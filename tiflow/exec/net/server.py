@@ -27,7 +27,6 @@ from tiflow.rpc.host import host_info
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorServicer
 from tiflow.security.tls import Tls
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.rules import check_id
 
 CHUNK_BYTES = 256 << 10
 LOG_CHUNK_BYTES = 128 << 10  #: a master that serves a log has several copies of a chunk
@@ -101,8 +100,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
             self._boxes.release(box, may_run=may_run)
 
     async def FetchResult(self, request: pb.FetchRequest, context: _Context) -> AsyncIterator[pb.Chunk]:
-        check_id("group", request.group)  # it becomes part of a path
-        task = (self._data_dir, request.job_uid, request.group, request.index, request.attempt)
+        task = (self._data_dir, request.job_uid, request.index, request.attempt)
         try:
             if request.file:
                 file = outputs.open_kept(layout.files_path(*task), request.file)
@@ -144,10 +142,9 @@ class Server(ExecutorServicer):  # type: ignore[misc]
             yield pb.FileList(files=[pb.KeptFile(**file) for file in files])
 
     async def Logs(self, request: pb.LogsRequest, context: _Context) -> AsyncIterator[pb.LogChunk]:
-        check_id("group", request.group)  # it becomes part of a path
         streams = _streams(request.stream)
         attempt = self._attempt(request)
-        task = (request.job_uid, request.group, request.index, attempt)
+        task = (request.job_uid, request.index, attempt)
         readers = [(stream, logs.LogReader(logs.log_path(self._data_dir, *task, stream))) for stream in streams]
         for stream, reader in readers:
             if stream in request.offsets:
@@ -178,9 +175,8 @@ class Server(ExecutorServicer):  # type: ignore[misc]
     def _stored(self, request: pb.StoredRequest) -> bytes:
         """Read a result from the shared store. Because of the digest, a symbolic link reveals no other file."""
         task, store = request.task, self._config.results.store
-        check_id("group", task.group)  # it becomes part of a path
         directory = shared_store.directory_of(store, request.url)
-        place = directory, task.job_uid, task.group, task.index, task.attempt
+        place = directory, task.job_uid, task.index, task.attempt
         is_expected = request.url == shared_store.result_url(redact(store), *place)
         if not (store and is_expected) or request.size_bytes > self._config.result_bytes_max:
             raise FailedPrecondition("the result does not match results.store or result-bytes-max of this executor")
@@ -196,7 +192,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
 
     def _attempt(self, request: pb.LogsRequest) -> int:
         """Return the requested attempt, or the newest one. Raises NotFound if it neither runs nor has a log here."""
-        task = (request.job_uid, request.group, request.index)
+        task = (request.job_uid, request.index)
         if request.attempt:
             paths = (logs.log_path(self._data_dir, *task, request.attempt, stream) for stream in logs.STREAMS)
             if self._agent.runs(*task, request.attempt) or any(logs.LogReader(path).exists() for path in paths):

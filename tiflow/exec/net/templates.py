@@ -15,7 +15,7 @@ class ReceivedTemplates:
         number = message.template
         if not number:
             return convert.template(message)
-        if message.group:
+        if message.spec:
             if number == 1:
                 self._templates.clear()
             try:

@@ -81,7 +81,7 @@ class Blobs:
         return {Key(task.project, one.blob) for task in self._agent.assignments() for one in task.spec.attachments}
 
     def _open_result(self, result: ResultFile, sha256: str) -> BinaryIO:
-        task = self._data_dir, result.job_uid, result.group, result.index, result.attempt
+        task = self._data_dir, result.job_uid, result.index, result.attempt
         try:
             return outputs.open_kept(*os.path.split(layout.result_path(*task)))
         except FileNotFoundError:

@@ -117,7 +117,7 @@ class Preparer:
             if not isinstance(error, NoSpace):
                 break
             is_released = await self._is_better_elsewhere(assignment, error)
-            if is_released or not getattr(assignment.spec.work, "durable", False):
+            if is_released or not assignment.spec.is_workflow_or_step:
                 break
             await asyncio.sleep(NO_ROOM_S)  # a failure would become the step's permanent outcome
         if self._running.get(assignment.placement) is not asyncio.current_task():

@@ -39,9 +39,8 @@ class TaskFiles:
         """Refuse tasks if not even one copy of their common files would fit.
 
         `unpacking` knows the exact size and checks it again, but by then the attempt has begun."""
-        group = assignment.job_uid, assignment.group
         copies_now = isinstance(assignment.spec.work, Command) and self._agent.busy_slots < self._agent.slots
-        if not copies_now and any(one.packs and (one.job_uid, one.group) == group for one in self._in_use()):
+        if not copies_now and any(one.packs and one.job_uid == assignment.job_uid for one in self._in_use()):
             return  # the tasks may reuse an existing copy, or the space that it frees
         needed = _common_bytes(assignment)
         if not needed or assignment.start_in_copy is None:

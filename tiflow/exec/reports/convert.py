@@ -11,7 +11,6 @@ from tiflow.exec.agent.outbox import Report, ReportBatch
 from tiflow.exec.reports.secret_files import read_files
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import Command, TaskSpec
-from tiflow.spec.rules import check_id
 
 _encode = msgpack.Encoder().encode
 _decode_task_spec = msgpack.Decoder(TaskSpec).decode
@@ -23,12 +22,11 @@ def template(message: pb.Assignment) -> Template:
 
     Raises InvalidArgument, for example if a newer master uses unknown fields."""
     try:
-        spec = _decode_task_spec(message.group)
+        spec = _decode_task_spec(message.spec)
     except msgspec.ValidationError as error:
         raise InvalidArgument(f"{error}; upgrade the executor") from None
     except (ValueError, RecursionError) as error:
         raise InvalidArgument(str(error)) from None
-    check_id("group", spec.name)  # it becomes part of a path
     return Template(spec, message.project, is_ready=not _needs_preparation(spec))
 
 

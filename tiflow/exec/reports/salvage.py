@@ -44,7 +44,6 @@ class _Tasks(Struct, array_like=True):
 
 class _Batch(Struct, array_like=True):
     parts: list[_Tasks]  #: of the batch itself and of its followers
-    group: str
     has_outputs: bool
     has_durable_result: bool
 
@@ -52,7 +51,7 @@ class _Batch(Struct, array_like=True):
 def record(run: Run) -> bytes:
     """Encode the agent's copy of what a worker process runs. A task can write anything into the shared memory."""
     spec = run.assignment.spec
-    batch = _Batch([], spec.name, bool(spec.outputs), spec.has_durable_result)
+    batch = _Batch([], bool(spec.outputs), spec.has_durable_result)
     for part in (run, *run.followers):
         task = part.assignment
         batch.parts.append(_Tasks(task.placement, part.start, part.stop, task.job_uid, task.attempt))
@@ -84,7 +83,7 @@ def reports(memory_fd: int, box: str) -> list[Report]:
 
 
 def _reports_of(box: str, batch: _Batch, part: _Tasks, ends: list[End]) -> list[Report]:
-    first = persist.Task(part.job_uid, batch.group, part.start, part.attempt)
+    first = persist.Task(part.job_uid, part.start, part.attempt)
     found = []
     for at, end in enumerate(persist.store_ends(box, first, ends, has_outputs=batch.has_outputs), start=part.start):
         if batch.has_durable_result and is_only_here(end.result or end.exception):

@@ -186,7 +186,7 @@ class Driver(ABC, Generic[P]):
         return cut(f"the executor cannot store the outputs of this task: {type(problem).__name__}: {problem}")
 
     def _log_failure(self, run: Run, error: str) -> None:
-        log.debug("task_failed", job=run.assignment.job_id, group=run.assignment.group, error=error)
+        log.debug("task_failed", job=run.assignment.job_id, error=error)
 
 
 def identity_variables(run: Run) -> dict[str, str]:

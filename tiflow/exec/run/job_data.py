@@ -15,7 +15,6 @@ from tiflow.exec.data.lineage import LineageStore
 from tiflow.exec.linux import task_user
 from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.spec.rules import check_id
 from tiflow.store.local import Store
 
 log = structlog.get_logger()
@@ -80,7 +79,6 @@ class JobData:
         data_dir, url = self._context.data_dir, self._context.settings.results_url.rstrip("/")
         for result in results:
             with suppress(Exception):  # fsspec's backends raise their own
-                check_id("group", result.group)
                 if url:
-                    self._remove_shared(url, result.job_uid, f"{result.group}/{result.index}.{result.attempt}")
-                os.unlink(layout.result_path(data_dir, result.job_uid, result.group, result.index, result.attempt))
+                    self._remove_shared(url, result.job_uid, f"{result.index}.{result.attempt}")
+                os.unlink(layout.result_path(data_dir, result.job_uid, result.index, result.attempt))

@@ -62,7 +62,7 @@ class OutputPipes:
 def open_log(context: ExecutorContext, run: Run, index: int, stream: str) -> logs.BoundedLog:
     """Return a log of a task. Its size is limited by the executor and by the job."""
     task, bytes_max = run.assignment, context.settings.log_bytes_max
-    path = logs.log_path(context.data_dir, task.job_uid, task.group, index, task.attempt, stream)
+    path = logs.log_path(context.data_dir, task.job_uid, index, task.attempt, stream)
     log = logs.BoundedLog(path, min(task.spec.ulimits.output_bytes or bytes_max, bytes_max))
     if task.spec.is_attached:
         context.call_logs.add(task.job_uid, index, task.attempt, log)

@@ -59,7 +59,7 @@ class ResultCopies:
 
     async def _until_safe(self, assignment: Assignment, result: KeptResult) -> None:
         uid = self._context.uid
-        file = ResultFile(uid, assignment.job_uid, assignment.group, assignment.start, assignment.attempt)
+        file = ResultFile(uid, assignment.job_uid, assignment.start, assignment.attempt)
         has_copied = False
         while True:
             try:

@@ -267,7 +267,7 @@ class _Channel:
 
     def _ask(self, call: _RunningCall, ask: protocol.Ask) -> None:
         work = call.run.assignment.spec.work
-        if not (isinstance(work, Python) and work.durable and len(ask.request) <= REQUEST_BYTES_MAX):
+        if not (isinstance(work, Python) and work.runs_as != "task" and len(ask.request) <= REQUEST_BYTES_MAX):
             raise ValueError("only a step can send a request to the leader")
         self._step_calls.forget(call.request_id)
         call.request_id = self._step_calls.ask(

@@ -414,7 +414,7 @@ class WorkerProcess:
     def pass_on_told(self) -> None:
         """Queue the request that a workflow has left in the shared memory; see `running.Process.tell`."""
         told, run = self._words[worker.TOLD], self.run
-        if told in (0, self._told) or run is None or not getattr(run.assignment.spec.work, "durable", False):
+        if told in (0, self._told) or run is None or not run.assignment.spec.is_workflow_or_step:
             return
         request = self._memory[worker.TOLD_AT : worker.TOLD_AT + (told & 0xFFFFFFFF)]
         if self._words[worker.TOLD] == told:  # otherwise the process has sent the step itself in the meantime
@@ -567,7 +567,7 @@ class WorkerProcess:
             return is_notified
         (size,) = worker.LENGTH.unpack_from(self._received, len(worker.ASK))
         run, position = self.run, self.position()
-        if run and position and size <= REQUEST_BYTES_MAX and getattr(run.assignment.spec.work, "durable", False):
+        if run and position and size <= REQUEST_BYTES_MAX and run.assignment.spec.is_workflow_or_step:
             if len(self._received) < start + size:
                 return is_notified
             self._step_calls.forget(self._call_id)

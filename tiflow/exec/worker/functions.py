@@ -21,7 +21,7 @@ from tiflow.python.runner import check_named, is_async, undecorated
 from tiflow.python.running import Attempt, Process, importing, run
 from tiflow.spec.data.packs import Pack
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
-from tiflow.spec.model import MASTER_GROUP, Blob, Python, TaskSpec
+from tiflow.spec.model import Blob, Python, TaskSpec
 
 if TYPE_CHECKING:
     from tiflow.exec.worker.calls import Arguments, Calls
@@ -94,7 +94,7 @@ class Functions:
         self.is_reusable = True  #: False: a new process must run the remaining tasks
         self.modules: Modules | None = None  #: created for the first task
         self._spec: TaskSpec | None = None  #: the template for which `modules` were checked
-        self._group = 0, ""  #: job uid and name of the group for which `modules` were checked
+        self._checked_for = 0, ""  #: the job uid and `Python.runs_as` for which `modules` were checked
         self._workflow_uid = 0  #: the job of the last replay or step
         self._checked: Python | None = None  #: the last work that `check_named` has accepted
         self._blob_dir = ""
@@ -106,19 +106,22 @@ class Functions:
 
     def check_code(self, batch: Batch) -> None:
         """Clear `is_reusable` if a batch needs a different version of a module than this process has imported."""
-        if not self.is_reusable or self.modules is None or self._group == (batch.job_uid, batch.spec.name):
+        work = batch.spec.work
+        assert type(work) is Python
+        key = batch.job_uid, work.runs_as
+        if not self.is_reusable or self.modules is None or self._checked_for == key:
             return
-        if self._group[0] != batch.job_uid:
+        if self._checked_for[0] != batch.job_uid:
             self.modules.expect_new_files()
         if batch.spec is self._spec and self.modules.are_private:
-            self._group = batch.job_uid, batch.spec.name
+            self._checked_for = key
             return
         try:
             sources = _code_of(batch)[1]
         except Exception:  # noqa: BLE001  the first task of a new process reports that the code is damaged
             self.is_reusable = False
             return
-        self._group, self._spec = (batch.job_uid, batch.spec.name), batch.spec
+        self._checked_for, self._spec = key, batch.spec
         self.is_reusable = self.modules.are_current(sources)
         self.modules.use(sources)
 
@@ -130,7 +133,7 @@ class Functions:
         has_copy = batch.spec.files is not None and bool(batch.spec.files.working_dir)
         self.modules = Modules(work.path, work.program, python_path, has_packages=has_packages, has_copy=has_copy)
         self.modules.use(_code_of(batch)[1])
-        self._group = batch.job_uid, batch.spec.name
+        self._checked_for = batch.job_uid, work.runs_as
         if batch.spec.setup:
             setup = self._find(batch.spec.setup)
             with importing():
@@ -153,7 +156,7 @@ class Functions:
         self._blob_dir = batch.blob_dir
         if self.modules is None:
             self._set_up(batch, work)
-        if work.durable:
+        if work.runs_as != "task":
             return self._durable(batch, work, _decode(batch.items[index - batch.start]), process)
         if self._calls is not None:
             self._calls.begin()
@@ -203,7 +206,7 @@ class Functions:
         sent = _code_of(batch)[0]
         # A replay must not see what earlier replays and steps have changed in the script. Steps that share a process
         # load their arguments only when they run, so the classes in the arguments of two jobs must be kept apart.
-        renews = batch.spec.name == MASTER_GROUP or (batch.is_shared and batch.job_uid != self._workflow_uid)
+        renews = work.runs_as == "workflow" or (batch.is_shared and batch.job_uid != self._workflow_uid)
         self._workflow_uid = batch.job_uid
         if self._calls is not None:
             self._calls.begin(renews=renews)

@@ -228,9 +228,7 @@ def warm_up() -> None:
     meter.resident_bytes()
 
 
-_EXAMPLE = _encode(
-    ((TaskSpec("main", Python("a:b")), "", {}, (), "", 0), [Tasks(1, 1, 1, "", 0, 1, 1, 0, (), {}, "")])
-)
+_EXAMPLE = _encode(((TaskSpec(Python("a:b")), "", {}, (), "", 0), [Tasks(1, 1, 1, "", 0, 1, 1, 0, (), {}, "")]))
 
 
 class Worker:
@@ -242,7 +240,7 @@ class Worker:
         self._has_files = False  #: whether `_sent` is ready for the calls of a shared worker
         self._meter = Meter()
         self._tasks = 0
-        self._logged: tuple[object, int] = None, 0  #: the last group that has raised, and the size of its exceptions
+        self._logged = 0, 0  #: the uid of the last job that has raised, and the size of its exceptions
         self._variables: dict[str, str] = {}  #: environment variables of the last template
         self._encoded_variables: dict[bytes, bytes] = {}  #: the same, as `os.environ` stores them
         self._kept_children: set[int] | None = None  #: processes that `setup` and the first imports have started
@@ -762,15 +760,15 @@ class Worker:
         return replace(end, exception=self._write_exception(batch, index, raised))
 
     def _write_exception(self, batch: Batch, index: int, raised: Raised) -> Result:
-        data, group = raised.encode(), (batch.job_uid, batch.spec.name)
-        logged_bytes = self._logged[1] if self._logged[0] == group else 0
+        data = raised.encode()
+        logged_bytes = self._logged[1] if self._logged[0] == batch.job_uid else 0
         may_log = logged_bytes < LOGGED_EXCEPTIONS_BYTES or batch.spec.has_durable_result  # a replay needs it
         if len(data) <= DURABLE_INLINE_BYTES_MAX and may_log:
-            self._logged = group, logged_bytes + len(data)
+            self._logged = batch.job_uid, logged_bytes + len(data)
             return data
         writer = self._result_writer.for_task(batch.spec, is_exception=True)
         try:
-            kept = writer.write(*group, index, batch.attempt, data, placement=batch.result_owner)
+            kept = writer.write(batch.job_uid, index, batch.attempt, data, placement=batch.result_owner)
         except (OSError, ResultTooLarge) as problem:
             self._streams.write_error(f"tiflow: only a description of this task's exception is kept: {problem}\n")
             return Raised(raised.description).encode()
@@ -785,7 +783,7 @@ class Worker:
         wait."""
         if len(value) <= RESULT_INLINE_BYTES_MAX:
             return value
-        task, is_durable = (batch.job_uid, batch.spec.name, index, batch.attempt), batch.spec.has_durable_result
+        task, is_durable = (batch.job_uid, index, batch.attempt), batch.spec.has_durable_result
         writer = self._result_writer.for_task(batch.spec)
         while True:
             try:

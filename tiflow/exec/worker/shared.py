@@ -242,7 +242,8 @@ class _WorkerCall:
         del self._loaded
         work = self._batch.spec.work
         assert isinstance(work, Python)
-        if work.durable:  # a step waits for the leader and for blobs, so only its coroutine runs in the event loop
+        # a step waits for the leader and for blobs, so only its coroutine runs in the event loop
+        if work.runs_as != "task":
             check_async(work.function, arguments[2])
             return await self._in_thread(entry, *arguments)
         function, args, kwargs, batch = arguments

@@ -32,7 +32,7 @@ from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
 from tiflow.security.principal import Caller
 from tiflow.spec.failures import cut
-from tiflow.spec.model import Command, group_name
+from tiflow.spec.model import Command
 from tiflow.spec.names import shown
 from tiflow.views.attempts import (
     ATTEMPTS_MAX,
@@ -72,7 +72,7 @@ class AttemptService:
             return page
         names = {task.executor for task in ended}
         names = names - {""} | self._candidates(job) if "" in names else names
-        measured, missing = await self._ask(job, names, await offload(lambda: _request(job, ended)))
+        measured, missing = await self._ask(job, names, await offload(lambda: _request(ended)))
         are_submitted = job.kind is Kind.SUBMISSIONS
         return await offload(lambda: views.with_measurements(page, measured, missing, are_submitted=are_submitted))
 
@@ -95,7 +95,7 @@ class AttemptService:
         names = {one.executor for one in known if one.ended_at_ms}
         if views.has_run(page[0]) and not any(one.attempt == 1 for one in known):
             names |= self._candidates(job)
-        measured, missing = await self._ask(job, names, _request(job, page))
+        measured, missing = await self._ask(job, names, _request(page))
         are_submitted = job.kind is Kind.SUBMISSIONS
         (task,) = await offload(lambda: views.with_measurements(page, measured, missing, are_submitted=are_submitted))
         attempts = await offload(lambda: views.of_task(known, measured))
@@ -236,12 +236,11 @@ def _checked(data: bytes) -> list[Attempt]:
     return found
 
 
-def _request(job: Call, tasks: Sequence[TaskInfo]) -> pb.AttemptsRequest:
-    ranges: list[pb.GroupRange] = []
+def _request(tasks: Sequence[TaskInfo]) -> pb.AttemptsRequest:
+    ranges: list[pb.TaskRange] = []
     for task in tasks:
-        group = group_name(job.kind is Kind.WORKFLOW, task.index)
-        if ranges and (ranges[-1].group, ranges[-1].stop) == (group, task.index):
+        if ranges and ranges[-1].stop == task.index:
             ranges[-1].stop += 1
         else:
-            ranges.append(pb.GroupRange(group=group, start=task.index, stop=task.index + 1))
+            ranges.append(pb.TaskRange(start=task.index, stop=task.index + 1))
     return pb.AttemptsRequest(tasks=ranges)

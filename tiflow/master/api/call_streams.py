@@ -27,7 +27,7 @@ from tiflow.rpc.status import class_name
 from tiflow.sched.state.calls import Call, Code, Kind
 from tiflow.security.principal import Caller
 from tiflow.spec import names
-from tiflow.spec.model import DEFAULT_PROJECT, MAIN_GROUP, TaskSpec
+from tiflow.spec.model import DEFAULT_PROJECT, TaskSpec
 from tiflow.views.records import JobInfo
 
 #: A larger call by name takes the path of ordinary requests, which may check it in a thread.
@@ -385,7 +385,7 @@ class SubmitStream(CallStream):
         """An executor that misses this message keeps the results until their job is deleted."""
         by_executor: dict[str, list[pb.FetchRequest]] = {}
         for index, attempt, executor in read.files:
-            result = pb.FetchRequest(job_uid=read.uid, group=MAIN_GROUP, index=index, attempt=attempt)
+            result = pb.FetchRequest(job_uid=read.uid, index=index, attempt=attempt)
             by_executor.setdefault(executor, []).append(result)
         for executor, results in by_executor.items():
             session = self._leader.sessions.get(executor)

@@ -47,5 +47,5 @@ class SentTemplates:
             self._numbers.clear()
             self._size_bytes = 0
         assignment.template = self._numbers[key] = len(self._numbers) + 1
-        assignment.group = encoded.data
+        assignment.spec = encoded.data
         self._size_bytes += len(encoded.data)

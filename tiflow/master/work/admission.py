@@ -40,8 +40,6 @@ from tiflow.spec.follow_ups import all_task_specs, changed, follow_ups
 from tiflow.spec.keys import derive_key, id_is_taken
 from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import (
-    MAIN_GROUP,
-    MASTER_GROUP,
     TOKEN_CHARS_MAX,
     WEBHOOK,
     Attachment,
@@ -222,7 +220,6 @@ def _template_of(task: TaskSpec, project: str, job_id: str = "") -> Template:
     check_files_are_sent(task)
     shared = replace(
         task,
-        name=MASTER_GROUP if options.is_workflow(task) else MAIN_GROUP,
         count=1,
         items=(),
         items_glob="",
@@ -251,7 +248,7 @@ def _template_of(task: TaskSpec, project: str, job_id: str = "") -> Template:
         options=options.task_options(shared, project, job_id),
         payload=_encode(options.with_retry_defaults(shared)),
         blobs=blobs_of(shared.attachments),
-        is_workflow=options.is_workflow(shared),
+        is_workflow=shared.is_workflow,
         is_notification=isinstance(shared.work, model.Python) and shared.work.function == WEBHOOK,
         project=project,
         process_key=process_key(shared, project),

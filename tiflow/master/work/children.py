@@ -70,7 +70,7 @@ def _with_inherited(call: model.CallDetails, sent: TaskSpec, declared: TaskSpec)
     """Turn the settings that a child has inherited from its parent into options of its caller."""
     paths = [name for name in _INHERITED if getattr(sent, name) != getattr(declared, name)]
     fields = {name: getattr(sent, name) for name in paths}
-    overrides = call.overrides or TaskSpec("overrides", Python("app:function"))
+    overrides = call.overrides or TaskSpec(Python("app:function"))
     for name in ("env", "secrets"):
         inherited = dict(sorted(getattr(sent, name).items() - getattr(declared, name).items()))
         paths += [f"{name}.{key}" for key in inherited]

@@ -14,7 +14,6 @@ from tiflow.spec.model import (
     DEFAULT_RETRY,
     DURABLE_RETRY,
     IMAGES_LABEL,
-    MASTER_GROUP,
     SECRET_FILE,
     JobSpec,
     PlacementPolicy,
@@ -50,18 +49,13 @@ _NAMES_OF_PATH = {
     "on_success": (),
 }
 _DEFAULTS = Options()
-_NO_SETTINGS = TaskSpec("overrides", Python("app:function"))
+_NO_SETTINGS = TaskSpec(Python("app:function"))
 _decode_call = msgpack.Decoder(model.CallDetails).decode
-
-
-def is_workflow(task: TaskSpec) -> bool:
-    """Whether a task runs the function of a workflow. Its steps are durable too, but have another name."""
-    return task.name == MASTER_GROUP and type(task.work) is Python and task.work.durable
 
 
 def with_retry_defaults(task: TaskSpec) -> TaskSpec:
     """Complete a retry policy, so that a later release with other defaults does not change a stored job."""
-    defaults = DURABLE_RETRY if is_workflow(task) else DEFAULT_RETRY
+    defaults = DURABLE_RETRY if task.is_workflow else DEFAULT_RETRY
     return replace(task, retry=task.retry.with_defaults(defaults))
 
 

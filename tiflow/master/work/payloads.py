@@ -27,7 +27,7 @@ from tiflow.spec.arguments import Arguments, decode_arguments
 from tiflow.spec.deployed.apps import AppFunction, AppVersion, with_code
 from tiflow.spec.deployed.calls import check_arguments, scheduled_arguments
 from tiflow.spec.follow_ups import DEPTH_MAX
-from tiflow.spec.model import MAIN_GROUP, MASTER_GROUP, TEXT_CHARS_MAX, JobSpec, Program, Python, TaskSpec
+from tiflow.spec.model import TEXT_CHARS_MAX, JobSpec, Program, Python, TaskSpec
 from tiflow.spec.names import bare
 
 _NOT_OF_TASKS = frozenset({*JOB_OPTIONS, "on_failure", "on_success"})
@@ -115,8 +115,8 @@ def _with_version(task: TaskSpec, version: str) -> TaskSpec:
 def _removed_function(call: Call) -> TaskSpec:
     name = bare(call.request.function)
     if call.kind is Kind.WORKFLOW:
-        return TaskSpec(MASTER_GROUP, Python(name, durable=True, deployed=name))
-    return TaskSpec(MAIN_GROUP, Python(name, deployed=name))
+        return TaskSpec(Python(name, runs_as="workflow", deployed=name))
+    return TaskSpec(Python(name, deployed=name))
 
 
 # ---- arguments

@@ -34,7 +34,7 @@ from tiflow.spec.data.items import check_items, check_texts
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.keys import derive_key
 from tiflow.spec.limits import check_keys
-from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, MASTER_GROUP, Attachment, Python, TaskSpec, Work
+from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, Attachment, Python, TaskSpec, Work
 from tiflow.spec.steps import (
     AWAIT,
     CALL,
@@ -159,8 +159,8 @@ def _has_matching_kinds(request: StepRequest) -> bool:
 
 def _admit_task_spec(task: TaskSpec, project: str) -> Admitted:
     work = task.work
-    is_step = not isinstance(work, Python) or (work.durable and not work.checks)
-    if not is_step or work.attached or task.name == MASTER_GROUP:
+    is_step = not isinstance(work, Python) or (work.runs_as == "step" and not work.checks)
+    if not is_step or work.attached:
         raise InvalidField("task_specs", "must consist of steps")
     if task.count != 1 or task.gang:
         raise InvalidField("task_specs", "must have one task for each step")

@@ -55,7 +55,6 @@ class ResultFile(Struct, frozen=True):
 
     executor: Annotated[str, Meta(max_length=128)]  #: uid of the executor
     job_uid: Annotated[int, Meta(ge=0, le=1 << 53)]
-    group: Name
     index: Annotated[int, Meta(ge=0, le=1 << 32)]
     attempt: Annotated[int, Meta(ge=0, le=1 << 32)]
 

@@ -156,7 +156,7 @@ def recorded(call: CallDetails, options: Mapping[str, Any], given: Mapping[str, 
     overrides = None
     if not CALL_KINDS.keys().isdisjoint(options):
         own = {name: value for name, value in given.items() if name not in _OF_THE_APP}
-        overrides = with_call_options(TaskSpec("overrides", Python("app:function")), own, None)
+        overrides = with_call_options(TaskSpec(Python("app:function")), own, None)
     return replace(call, explicit=tuple(sorted(paths)), overrides=overrides)
 
 

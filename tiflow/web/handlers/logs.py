@@ -15,7 +15,6 @@ from tiflow.errors import InvalidArgument, NotFound, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import alive_first, at_attempt, latest_attempt, log_holder, may_have_log, why_no_output
-from tiflow.spec.model import group_name
 from tiflow.views.records import TaskInfo
 from tiflow.web.errors import Gone
 from tiflow.web.handlers.downloads import TEXT, kept_alive, read_executor
@@ -46,7 +45,6 @@ async def get_logs(call: RouteRequest) -> Stream:
         raise NotFound(f"job {job.id} has no output: it has no tasks")
     request = pb.LogsRequest(
         job_uid=job.uid,
-        group=group_name(job.durable, query.task),
         index=query.task,
         attempt=query.attempt,
         follow=query.follow,

@@ -17,7 +17,7 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import STORE_READERS_MAX, alive_first
 from tiflow.spec.failures import COPIES_ARE_AWAY, executor_is_away, lost_for_good, with_rerun_remedy
-from tiflow.spec.model import KeptResult, Result, decode_results, group_name
+from tiflow.spec.model import KeptResult, Result, decode_results
 from tiflow.views.records import Ended, JobInfo, JobUpdate
 from tiflow.web.handlers.downloads import read_executor
 from tiflow.web.route import Parameters, RouteRequest, Stream
@@ -160,7 +160,7 @@ def as_json(data: bytes) -> tuple[str, Raw]:
 async def _kept(call: RouteRequest, job: JobInfo, row: Ended, index: int, kept: KeptResult) -> tuple[str, Raw]:
     if kept.size_bytes > VALUE_BYTES_MAX:
         return "large", _NULL
-    task = pb.FetchRequest(job_uid=job.uid, group=group_name(job.durable, index), index=index, attempt=row.attempt)
+    task = pb.FetchRequest(job_uid=job.uid, index=index, attempt=row.attempt)
     try:
         if kept.url:
             data = await _stored(call, row, task, kept)

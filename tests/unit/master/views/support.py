@@ -41,7 +41,8 @@ class Viewed(Cluster):
             listener(applied)
 
     def function(self, name: str = "f", *, is_workflow: bool = False, project: str = "default", **options) -> str:
-        task = TaskSpec("main", Python(f"module:{name}", durable=is_workflow), gang=options.get("gang", False))
+        work = Python(f"module:{name}", runs_as="workflow" if is_workflow else "task")
+        task = TaskSpec(work, gang=options.get("gang", False))
         template = Template(
             name, "", Options(**options), msgpack.encode(task), is_workflow=is_workflow, project=project
         )

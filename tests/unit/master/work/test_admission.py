@@ -30,7 +30,6 @@ from tiflow.spec.follow_ups import changed
 from tiflow.spec.job_file import parse_job
 from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import (
-    MASTER_GROUP,
     Attachment,
     Blob,
     Command,
@@ -43,7 +42,7 @@ from tiflow.spec.model import (
     TaskSpec,
 )
 
-TASK = TaskSpec("main", Command(("true",)))
+TASK = TaskSpec(Command(("true",)))
 ALARM = JobSpec("", TASK)
 CODE, VALUE = Blob("a" * 64, 1), Blob("b" * 64, 2)
 KEY = "0" * 32
@@ -92,7 +91,6 @@ SPECS = {
     "call": JobSpec(
         "job",
         TaskSpec(
-            "main",
             Python("m:f", code=CODE),
             items=items_encode([1]),
             attachments=(Attachment(CODE), Attachment(VALUE, "value", 0, 1)),
@@ -100,9 +98,7 @@ SPECS = {
         is_call=True,
         arguments="x=1",
     ),
-    "workflow": JobSpec(
-        "job", TaskSpec(MASTER_GROUP, Python("m:f", durable=True), items=items_encode([1])), open=True
-    ),
+    "workflow": JobSpec("job", TaskSpec(Python("m:f", runs_as="workflow"), items=items_encode([1])), open=True),
 }
 
 
@@ -199,7 +195,7 @@ def test_a_schedule_may_read_its_items_but_must_start_at_once():
 
 def test_a_task_spec_becomes_a_call_or_a_map_with_its_keys():
     limits = (LimitUse(LimitSpec("mail", 1, key="to"), ("ada", "bob")),)
-    task = TaskSpec("step-7", Python("m:f", durable=True), 2, items_encode([1, 2]), limits=limits)
+    task = TaskSpec(Python("m:f", runs_as="step"), 2, items_encode([1, 2]), limits=limits)
     admitted = admission.admit_task_spec(task, "default")
     assert (admitted.request.items, admitted.templates[0].is_workflow) == (2, False)
 
@@ -351,7 +347,7 @@ def test_a_copy_has_its_own_concurrency():
 def test_async_calls_of_a_script_share_a_process_unless_its_settings_differ(other: Any, shares: bool) -> None:
     cluster = Cluster()
     cluster.join(slots=2)
-    task = TaskSpec("main", Python("app:fetch", program=Program("0" * 32)), calls_per_worker=10)
+    task = TaskSpec(Python("app:fetch", program=Program("0" * 32)), calls_per_worker=10)
 
     first = start(cluster, JobSpec("first", task))
     second = start(cluster, JobSpec("second", replace(task, **other)))

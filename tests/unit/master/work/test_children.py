@@ -7,16 +7,14 @@ from tests.unit.master.work.test_named_calls import call, deploy, function
 from tests.unit.sched.support import Cluster
 from tiflow.master.work import payloads, step_requests
 from tiflow.spec.deployed.apps import AppFunction
-from tiflow.spec.model import MASTER_GROUP, JobSpec
+from tiflow.spec.model import JobSpec
 from tiflow.spec.steps import JOB, START, StepRequest, StepSpec
 
 
 def workflow(name: str) -> AppFunction:
     task = function(name)
     task_spec = task.job.task
-    task_spec = replace(
-        task_spec, name=MASTER_GROUP, work=replace(task_spec.work, function=f"m:{name}", durable=True)
-    )
+    task_spec = replace(task_spec, work=replace(task_spec.work, function=f"m:{name}", runs_as="workflow"))
     return replace(task, target=f"m:{name}", job=JobSpec("", task_spec, open=True))
 
 

@@ -33,7 +33,7 @@ from tiflow.spec.model import (
 )
 from tiflow.spec.rules import check_fields
 
-CODE = TaskSpec("code", Python("", (".",)))
+CODE = TaskSpec(Python("", (".",)))
 ADA = EncodedArguments(items_encode(["ada"]), 1, keys=(("ada",),), texts=(("", "'ada'"),))
 PER_CUSTOMER = LimitUse(LimitSpec("per-customer", 1, key="customer"))
 _numbers = count(1)
@@ -44,7 +44,7 @@ def send(customer="nobody", order=1):
 
 
 def function(name: str = "send", job: dict[str, Any] | None = None, **fields: Any) -> AppFunction:
-    task = TaskSpec("main", Python("m:send", deployed=f"shop/{name}"), items=items_encode([{}]), **fields)
+    task = TaskSpec(Python("m:send", deployed=f"shop/{name}"), items=items_encode([{}]), **fields)
     return AppFunction("m:send", JobSpec("", task, is_call=True, **(job or {})), parameters_of(send))
 
 
@@ -114,7 +114,7 @@ def test_options_of_the_scheduler_do_not_keep_calls_from_sharing_a_process():
 
 def test_none_resets_an_option_of_the_function():
     cluster = Cluster()
-    declared = {"priority": 70, "unique": "key", "on_failure": JobSpec("", TaskSpec("main", Command(("a",))))}
+    declared = {"priority": 70, "unique": "key", "on_failure": JobSpec("", TaskSpec(Command(("a",))))}
     deploy(cluster, send=function(timeout_ms=5, retry=RetryPolicy(4), resources={"cpu": 1}, job=declared))
     job = call(cluster, timeout=None, retries=None, cpu=None, priority=None, unique=None, on_failure=None)
 
@@ -211,7 +211,7 @@ def test_a_copy_of_a_call_follows_the_app_with_the_callers_options():
 
 def test_a_stored_template_of_a_script_can_be_called_by_its_name():
     cluster = Cluster()
-    admitted = admission.admit_task_spec(TaskSpec("main", Python("m:send"), 0, limits=(PER_CUSTOMER,)), "default")
+    admitted = admission.admit_task_spec(TaskSpec(Python("m:send"), 0, limits=(PER_CUSTOMER,)), "default")
     name, arguments = admitted.request.function, replace(ADA, positional=0, keywords=("customer",))
     with pytest.raises(NotFound):
         named_calls.admit_call(cluster.state, name, arguments, {}, "ada", "job")
@@ -268,7 +268,7 @@ def test_an_invalid_call_is_refused(arguments: EncodedArguments, options: dict[s
 def test_forged_overrides_in_the_description_of_a_call_are_refused(path: str, fields: dict[str, Any], message: str):
     cluster = Cluster()
     deploy(cluster, send=function(directory="/data"))
-    overrides = replace(TaskSpec("overrides", Python("m:f")), **fields)
+    overrides = replace(TaskSpec(Python("m:f")), **fields)
     spec = replace(function().job, id="job", call=model.CallDetails(explicit=(path,), overrides=overrides))
     with pytest.raises(InvalidArgument, match=message):
         run(cluster, admission.admit(spec, "ada"))
@@ -301,7 +301,7 @@ def test_a_deploy_updates_the_schedules_of_its_app():
 def test_the_follow_ups_of_a_function_are_functions_or_templates():
     cluster = Cluster()
     cluster.join()
-    command = JobSpec("", TaskSpec("main", Command(("alarm",))))
+    command = JobSpec("", TaskSpec(Command(("alarm",))))
     alert = function("alert", job={"on_success": command})
     deploy(cluster, send=function(job={"on_failure": alert.job}), alert=alert)
     cluster.advance(2 * cluster.state.bounds.unused_kept_ms)

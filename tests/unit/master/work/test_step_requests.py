@@ -19,7 +19,7 @@ from tiflow.sched.actions.jobs import Token
 from tiflow.sched.state.calls import Call, Phase
 from tiflow.sched.state.cluster import Project
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.model import MASTER_GROUP, Blob, Command, JobSpec, Python, TaskSpec
+from tiflow.spec.model import Blob, Command, JobSpec, Python, TaskSpec
 from tiflow.spec.steps import (
     AWAIT,
     CALL,
@@ -36,8 +36,8 @@ from tiflow.spec.steps import (
     StepSpec,
 )
 
-TASK = TaskSpec("main", Python("shop:charge", durable=True))
-COMMAND = TaskSpec("main", Command(("true",)))
+TASK = TaskSpec(Python("shop:charge", runs_as="step"))
+COMMAND = TaskSpec(Command(("true",)))
 WAIT = StepSpec(2, AWAIT, "true", needs=(1,))
 ITEMS = items_encode([{}])
 LARGE = Blob("0" * 64, 100_000)
@@ -46,7 +46,7 @@ LARGE = Blob("0" * 64, 100_000)
 def start(slots: int = 4) -> tuple[Cluster, Call]:
     cluster = Cluster()
     cluster.join(slots=slots)
-    task = TaskSpec(MASTER_GROUP, Python("shop:order", durable=True, code=b"code"), items=ITEMS)
+    task = TaskSpec(Python("shop:order", runs_as="workflow", code=b"code"), items=ITEMS)
     admitted = admission.admit(JobSpec("order", task, open=True), "ada")
     return cluster, cluster[cluster.run(admission.start, admitted, Token("client", 1, cluster.now_ms)).uid]
 

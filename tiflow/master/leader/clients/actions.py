@@ -70,7 +70,7 @@ def admit_template(task: TaskSpec, project: str) -> Admitted | Rejected:
 
 def _check_attached(task: TaskSpec) -> None:
     work = task.work
-    is_plain = not isinstance(work, Python) or not (work.deployed or work.durable)
+    is_plain = not isinstance(work, Python) or (not work.deployed and work.runs_as == "task")
     if not work.attached or not is_plain or task.count:
         raise InvalidArgument("work: must describe submitted calls, and have no tasks")
 
