@@ -27,7 +27,10 @@ def write_metrics(page: "MetricsPage", tls: Tls | None) -> None:
 async def warn(tls: Tls | None) -> None:
     """Log warnings until canceled."""
     while True:
-        if tls and tls.expires_soon():
-            at = f"{datetime.fromtimestamp(tls.valid_until_s(), UTC):%Y-%m-%d %H:%M} UTC"
-            log.warning("certificate_expires_soon", at=at, cert_path=tls.cert_path, ca_path=tls.ca_path)
+        try:
+            if tls and tls.expires_soon():
+                at = f"{datetime.fromtimestamp(tls.valid_until_s(), UTC):%Y-%m-%d %H:%M} UTC"
+                log.warning("certificate_expires_soon", at=at, cert_path=tls.cert_path, ca_path=tls.ca_path)
+        except Exception:  # a missing warning must not stop the process
+            log.exception("metrics_failed", throttle="metrics")
         await asyncio.sleep(CHECK_S)

@@ -6,6 +6,8 @@ import time
 from collections.abc import Iterator
 from itertools import islice
 
+import structlog
+
 from tiflow.daemon.eventloop import next_round
 from tiflow.exec.agent.devices import load_of
 from tiflow.exec.context import ExecutorContext
@@ -20,6 +22,8 @@ SAMPLE_S = 2.0
 IDLE_SAMPLE_S = 20.0  #: sampling interval while the executor runs nothing
 IDLE_CORES = 0.05
 CPU_SHARE_MAX = 0.01  #: fraction of a core; with much memory or many processes, sampling slows down to stay below it
+
+log = structlog.get_logger()
 
 
 class Sampler:
@@ -40,7 +44,11 @@ class Sampler:
     async def run(self) -> None:
         """Take samples until canceled."""
         while True:
-            cost_s = await self._sample()
+            cost_s = 0.0
+            try:
+                cost_s = await self._sample()
+            except Exception:  # a missing sample must not stop the executor and its tasks
+                log.exception("metrics_failed", throttle="metrics")
             until_s = time.monotonic() + min(cost_s / CPU_SHARE_MAX, SAMPLE_AGE_S_MAX / 2)
             idle_until_s = time.monotonic() + IDLE_SAMPLE_S
             ended = sum(self._agent.outbox.totals.values())

@@ -65,10 +65,10 @@ class Monitoring:
     async def _sample_queues(self) -> None:
         while True:
             await next_round(QUEUES_INTERVAL_S)
-            await self._context.job_index.catch_up()  # after a snapshot, so that no request has to wait for that
-            if self._leader() is None:
-                continue
             try:
+                await self._context.job_index.catch_up()  # after a snapshot, so that no request has to wait for that
+                if self._leader() is None:
+                    continue
                 queues = queued_calls(self._machine.state)
                 self.activity.note_queues(queues, self._context.proposer.wall_ms())
             except Exception:  # a bug in metrics must not stop the master
