@@ -428,7 +428,11 @@ class _Attempts:
             self._master.preferred = self._first = address
 
     def failed(self, address: str, failure: Any, *, write: bool = False) -> None:
-        """Process a failed attempt. Pause if another attempt makes sense; otherwise raise the final error."""
+        """Process a failed attempt. Pause if another attempt makes sense; otherwise raise the final error.
+
+        No variable may keep the error that is raised. It would form a reference cycle with its traceback, which keeps
+        the variables of all callers, and thus the leases of their values, alive until a garbage collection.
+        """
         error = from_rpc_error(failure, write=write)
         name = self._master.context
         if isinstance(error, Unauthenticated) and name:
@@ -437,7 +441,12 @@ class _Attempts:
                 "--token-stdin` stores another token"
             ) from None
         if not isinstance(error, Unavailable | OutcomeUnknown):
-            raise (error if is_ours(failure) else type(error)(f"{address}: {error}")) from None
+            if not is_ours(failure):
+                error = type(error)(f"{address}: {error}")
+            try:
+                raise error from None
+            finally:
+                del error
         self.may_have_succeeded |= isinstance(error, OutcomeUnknown)
         self._master.follow_move()
         if self._master.addresses != self._known:
@@ -452,9 +461,13 @@ class _Attempts:
                 self._hung_up = address
         if self._left_s() <= 0 or self._refused_long_enough() or self._all_are_distrusted():
             verdict = self._verdict(error)
+            self._answer = None
             if write or not (self._master.has_answered and self._master.goes_on(verdict)):
-                raise verdict from None
-            self._began, self._answer = time.monotonic(), None
+                try:
+                    raise verdict from None
+                finally:
+                    del verdict, error  # they may be the same object
+            self._began = time.monotonic()
             self._distrusted.clear()
         if self._answer and time.monotonic() - self._began >= SLOW_S:
             self._master.on_slow()

@@ -1,7 +1,9 @@
 """Connections of clients: dead ones are replaced, and idle ones are kept."""
 
+import gc
 import socket
 import threading
+import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -16,10 +18,11 @@ from hyperframe.frame import DataFrame, GoAwayFrame, HeadersFrame, PingFrame, Se
 
 from tests.support.cluster import SLOWDOWN
 from tests.support.masters import Methods
+from tiflow.errors import NoSpace, NotFound, TiflowError, Unavailable
 from tiflow.rpc import api, options
 from tiflow.rpc import to_masters as channel
 from tiflow.rpc.channel import Channel
-from tiflow.rpc.status import CallError, StatusCode
+from tiflow.rpc.status import ERROR_KEY, CallError, StatusCode
 from tiflow.views.records import JobInfo, JobUpdate
 
 PING_S = 0.2
@@ -28,6 +31,10 @@ PING_S = 0.2
 class Master:
     def list_executors(self, request, context):
         return ()
+
+    def get_job(self, request, context):
+        context.set_trailing_metadata(((ERROR_KEY, request.id),))
+        context.abort(grpc.StatusCode.UNKNOWN, "refused")
 
     def watch_job(self, request, context):
         yield JobUpdate(JobInfo())
@@ -118,6 +125,27 @@ def test_an_idle_connection_is_reused(firewall: Firewall):
         masters.call(api.ListExecutors())
 
         assert firewall.connections == 1
+
+
+@pytest.mark.parametrize("kind", [NotFound, NoSpace, Unavailable])
+def test_an_error_of_a_master_keeps_no_variable_of_the_caller_alive(
+    firewall: Firewall, monkeypatch: pytest.MonkeyPatch, kind: type[TiflowError]
+):
+    """Such a variable may be the lease of a value, which would then use up the quota until a garbage collection."""
+    monkeypatch.setattr(channel._Attempts, "_refused_long_enough", lambda self: True)  # give up after one attempt
+
+    def call(masters: channel.MasterChannel) -> weakref.ref[threading.Event]:
+        variable = threading.Event()
+        with suppress(kind):
+            masters.call(api.GetJob(kind.__name__))
+        return weakref.ref(variable)
+
+    gc.disable()
+    try:
+        with channel.MasterChannel([firewall.address]) as masters:
+            assert call(masters)() is None
+    finally:
+        gc.enable()
 
 
 @contextmanager
