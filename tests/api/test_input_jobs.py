@@ -1,12 +1,15 @@
 """Jobs among the arguments of calls, for which the masters hold the calls back."""
 
+import runpy
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import tiflow
 import tiflow.testing
+from tests.support.apps import write_app
 from tests.support.calls import steps_of
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tiflow.errors import NotFound
@@ -84,6 +87,26 @@ def test_a_workflow_reads_the_results_of_a_map_only_once(client: tiflow.Client):
     assert job.result(LONG_S) == ([bytes(1), bytes(100_000)], 3)
     assert [step.name for step in steps_of(job).steps] == ["tiflow.input", "open"]
     tiflow.testing.replay(wait, job)
+
+
+def test_a_recorded_run_is_replayed_without_the_jobs_among_its_arguments(client: tiflow.Client, tmp_path: Path):
+    code = """
+@tiflow.workflow
+def check(small, large):
+    assert (small, large) == (bytes(1), bytes(1 << 20))
+"""
+    root = write_app(tmp_path, code, app="replayed")
+    client.apps.deploy(root)
+    check = runpy.run_path(str(root / "tasks.py"), run_name="tasks")["check"]
+    inputs = zeros.start(1), zeros.start(1 << 20)
+    runs = flow.start(inputs), client.function("replayed/check").start(*inputs)
+    tiflow.gather(runs, LONG_S)
+
+    for job in inputs:
+        job.delete()
+
+    tiflow.testing.replay(tiflow.workflow(lambda values: check.__wrapped__(*values)), runs[0])
+    tiflow.testing.replay(check, runs[1])
 
 
 @pytest.mark.parametrize("size", [1, 100_000])

@@ -11,7 +11,16 @@ from msgspec import Meta, Struct
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.keys import derive_key
-from tiflow.spec.model import KEPT_TEXT_CHARS_MAX, TEXT_CHARS_MAX, Blob, JobSpec, Millis, ScheduledTime, TaskSpec
+from tiflow.spec.model import (
+    KEPT_TEXT_CHARS_MAX,
+    TEXT_CHARS_MAX,
+    Blob,
+    InputJob,
+    JobSpec,
+    Millis,
+    ScheduledTime,
+    TaskSpec,
+)
 from tiflow.spec.record import Record
 
 CALL: Final = "call"
@@ -313,6 +322,7 @@ class RunInput(Record, frozen=True):
     items: bytes  #: the block with the only item of the job
     blobs: tuple[Blob, ...]  #: the large values in that item
     scheduled: ScheduledTime | None = None
+    input_jobs: tuple[InputJob, ...] = ()  #: with the results that the masters send to the workflow's process
 
 
 class StepFilter(Record, frozen=True):

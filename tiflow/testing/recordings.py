@@ -11,9 +11,10 @@ from msgspec import Struct, convert, msgpack
 
 from tiflow.client.apps.settings import find_root
 from tiflow.client.job import Job
+from tiflow.python.calls import unpack
 from tiflow.python.encoding import ARGUMENTS, JSON, call_parts, json_text_of
 from tiflow.python.handlers import stack_has_handlers
-from tiflow.python.pickling import packing, script
+from tiflow.python.pickling import input_jobs, packing, script
 from tiflow.python.runner import Function, callable_of
 from tiflow.python.running import Attempt, Leaving
 from tiflow.python.signatures import from_json
@@ -91,7 +92,8 @@ def record(job: Job[Any]) -> bytes:
         steps += page.steps
     project = job.info().project
     store = client._new_upload(project).blobs
-    values = (*input.blobs, *(step.outcome.data for step in steps if step.outcome))
+    results = [input_job.result for input_job in input.input_jobs]
+    values = (*input.blobs, *results, *(step.outcome.data for step in steps if step.outcome))
     blobs = {one.sha256: bytes(store.read(project, one)) for one in values if isinstance(one, Blob)}
     return msgpack.encode(_Recording(names.bare(job.id), input, steps, blobs))
 
@@ -120,8 +122,10 @@ def replay(workflow: Function, run: Job[Any] | bytes) -> None:
         raise TypeError(f"replay needs a job or its recording, not an id; pass tiflow.connect().job({run!r})")
     recording = msgpack.decode(run, type=_Recording)
     function, store, key = callable_of(workflow), _RecordedStore(recording), recording.input.key
-    item = _arguments(function, msgpack.decode(recording.input.items)[0], store)
-    attempt = Attempt(TaskSpec(MASTER_GROUP, Python("", durable=True)), 1, 0, key, 0)
+    work = Python("", durable=True, input_jobs=recording.input.input_jobs)
+    with input_jobs.providing(work.input_jobs, store.read):
+        item = _arguments(function, msgpack.decode(recording.input.items)[0], store)
+    attempt = Attempt(TaskSpec(MASTER_GROUP, work), 1, 0, key, 0)
     steps = [step for step in recording.steps if not step.spec.is_cleanup and step.outcome != JOB_CANCELED]
     process = _LocalProcess()
 
@@ -164,7 +168,11 @@ def _arguments(function: Callable[..., Any], item: Any, store: MemoryStore) -> A
     elif pickled.startswith(packing.PACKED):
         package = packing.decode(pickled, store.read)
         buffers = [bytearray(store.read(blob)) for blob in package.buffers]
-        args, kwargs = script.Loader().load(packing.content(package, store.read), buffers, package.skipped)
+        packing.set_inputs([unpack(one, store.read) for one in package.inputs])
+        try:
+            args, kwargs = script.Loader().load(packing.content(package, store.read), buffers, package.skipped)
+        finally:
+            packing.set_inputs(())
     else:
         args, kwargs = pickle.loads(pickled)
     return Arguments(list(args), kwargs)

@@ -21,6 +21,7 @@ from tiflow.master.views.jobs import job_info
 from tiflow.master.views.retry_advice import judge_retry, retry_advice
 from tiflow.master.views.step_pages import capture, step_page
 from tiflow.master.work import admission, payloads, repairs, steps
+from tiflow.master.work.input_jobs import with_results
 from tiflow.master.work.repairs import Change, Plan
 from tiflow.rpc import api
 from tiflow.sched.actions import retries
@@ -32,7 +33,7 @@ from tiflow.sched.state.calls import Call, Code, Kind, Phase
 from tiflow.sched.state.state import State
 from tiflow.security.principal import SUBMITTER, Caller
 from tiflow.spec import names
-from tiflow.spec.model import TOKEN_CHARS_MAX
+from tiflow.spec.model import TOKEN_CHARS_MAX, Python
 from tiflow.spec.rules import Length
 from tiflow.spec.steps import JOB, RunInput, StepPage, Verdict
 from tiflow.views.records import JobInfo, Repair
@@ -59,7 +60,9 @@ class RepairService:
             arguments = payloads.arguments_of(state, job)
             blobs = tuple(attachment.blob for attachment in arguments.attachments)
             key = key_of(self._context.state, job)
-            run_input = RunInput(key, b"".join(arguments.items), blobs, job.request.scheduled)
+            work = with_results(state, job, payloads.spec_of(state, job).task, arguments.input_jobs).work
+            assert isinstance(work, Python)
+            run_input = RunInput(key, b"".join(arguments.items), blobs, job.request.scheduled, work.input_jobs)
 
         show_values = payloads.task_spec_of(state, job).show_values
         read = partial(step_page, capture(state, job), request.filter, request.start, request.limit)
