@@ -1,21 +1,30 @@
 """Connects the jobs among the arguments of a call with the scheduler's inputs, and their results with the worker."""
 
+from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeAlias
 
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tiflow.master.work.cache import Cache
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.outcomes import decode_result
+from tiflow.master.work.payloads import INPUT_JOB_BYTES
 from tiflow.sched.actions.inputs import Source, inputs_of
 from tiflow.sched.state.calls import Call, Code, Kind
 from tiflow.sched.state.parts import Input
 from tiflow.sched.state.state import State
-from tiflow.spec.model import ATTACHMENTS_MAX, Attachment, Blob, InputJob, Python, TaskSpec
+from tiflow.spec.model import ATTACHMENTS_MAX, TASKS_PER_JOB_MAX, Attachment, Blob, InputJob, Python, TaskSpec
 from tiflow.spec.names import bare
 
 SENT_BYTES_MAX = 1 << 20  #: of the results in one assignment; the worker reads any further results itself
 _NONE = msgpack.encode(None)
+
+#: The first item and the number of each job of a map, sorted. The jobs are grouped by their reach: the next power of
+#: two above the length of their range of items.
+_Starts: TypeAlias = dict[int, list[tuple[int, int]]]
+_starts = Cache[int, tuple[_Starts, Sequence[InputJob]]](64 << 20)  #: by the id of the jobs, which it keeps alive
 
 
 async def find_sources(
@@ -58,8 +67,10 @@ def with_results(state: State, call: Call, task: TaskSpec, jobs: Sequence[InputJ
     stop = first + call.count
     index = location_of(state, call).index
     sent, attachments, size_bytes = [], list(task.attachments), 0
-    for number, job in enumerate(jobs):
-        if not job.is_for(first, stop):  # most jobs of a large map belong to other items
+    numbers = _candidates(jobs, first, stop) if call.kind is Kind.ITEMS else range(len(jobs))
+    for number in numbers:
+        job = jobs[number]
+        if not job.is_for(first, stop):
             continue
         row = state.inputs.get((uid, 0, number))
         if row is None or row.source != job.uid:
@@ -74,6 +85,28 @@ def with_results(state: State, call: Call, task: TaskSpec, jobs: Sequence[InputJ
         sent.append(InputJob(job.uid, result=result))
     assert isinstance(task.work, Python)
     return replace(task, work=replace(task.work, input_jobs=tuple(sent)), attachments=tuple(attachments))
+
+
+def _candidates(jobs: Sequence[InputJob], first: int, stop: int) -> list[int]:
+    """Return the numbers of the jobs that the items [first, stop) may need. Most jobs belong to other items."""
+    known = _starts.get(id(jobs))
+    if known is None:
+        known = _starts.add(id(jobs), (_starts_by_reach(jobs), jobs), 2 * INPUT_JOB_BYTES * len(jobs))
+    numbers: list[int] = []
+    for reach, starts in known[0].items():
+        near = starts[bisect_left(starts, (first - reach,)) : bisect_left(starts, (stop,))]
+        numbers += (number for _, number in near)
+    return sorted(numbers)
+
+
+def _starts_by_reach(jobs: Sequence[InputJob]) -> _Starts:
+    groups: _Starts = {}
+    for number, job in enumerate(jobs):
+        start, length = job.start, job.stop - job.start
+        if not job.stop:
+            start, length = 0, TASKS_PER_JOB_MAX
+        groups.setdefault(1 << length.bit_length(), []).append((start, number))
+    return {reach: sorted(starts) for reach, starts in groups.items()}
 
 
 def _result_of(row: Input) -> bytes | Blob | None:

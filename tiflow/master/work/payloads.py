@@ -30,6 +30,7 @@ from tiflow.spec.follow_ups import DEPTH_MAX
 from tiflow.spec.model import MAIN_GROUP, MASTER_GROUP, TEXT_CHARS_MAX, JobSpec, Program, Python, TaskSpec
 from tiflow.spec.names import bare
 
+INPUT_JOB_BYTES = 200  #: about what the objects for one job among the arguments take in a cache
 _NOT_OF_TASKS = frozenset({*JOB_OPTIONS, "on_failure", "on_success"})
 _decode_task_spec = msgpack.Decoder(TaskSpec).decode
 _decode_function = msgpack.Decoder(AppFunction).decode
@@ -40,6 +41,7 @@ _versions = Cache[bytes, AppVersion]()
 _task_specs = Cache[Hashable, TaskSpec](64 << 20)
 _overridden_specs = Cache[Hashable, tuple[TaskSpec, TaskSpec]]()  #: with the task spec of the template
 _mismatches = Cache[Hashable, str]()
+_map_arguments = Cache[bytes, Arguments](64 << 20)
 
 
 def is_deployed(function: str) -> bool:
@@ -126,8 +128,16 @@ def arguments_of(state: State, call: Call) -> Arguments:
     """Return the arguments of a call. For some items of a map, return the arguments of the whole map."""
     if call.kind is Kind.ITEMS:
         call = state.calls[call.owner]
-    if call.request.arguments:
-        return decode_arguments(call.request.arguments)
+    data = call.request.arguments
+    if call.kind is Kind.MAP:
+        known = _map_arguments.get(data)
+        if known is not None:
+            return known
+    if data:
+        arguments = decode_arguments(data)
+        if call.kind is Kind.MAP and arguments.input_jobs:  # otherwise each lease would decode all these jobs
+            _map_arguments.add(data, arguments, 2 * len(data) + INPUT_JOB_BYTES * len(arguments.input_jobs))
+        return arguments
     template = template_of(state, call)
     if template is None or not template.version:
         return Arguments()
