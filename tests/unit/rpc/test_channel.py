@@ -133,6 +133,7 @@ def test_an_error_of_a_master_keeps_no_variable_of_the_caller_alive(
 ):
     """Such a variable may be the lease of a value, which would then use up the quota until a garbage collection."""
     monkeypatch.setattr(channel._Attempts, "_refused_long_enough", lambda self: True)  # give up after one attempt
+    monkeypatch.setattr(channel, "ATTEMPT_S_MAX", 600.0)
 
     def call(masters: channel.MasterChannel) -> weakref.ref[threading.Event]:
         variable = threading.Event()
@@ -142,7 +143,7 @@ def test_an_error_of_a_master_keeps_no_variable_of_the_caller_alive(
 
     gc.disable()
     try:
-        with channel.MasterChannel([firewall.address]) as masters:
+        with channel.MasterChannel([firewall.address], timeout_s=60.0) as masters:
             assert call(masters)() is None
     finally:
         gc.enable()

@@ -34,9 +34,8 @@ def test_a_lease_looks_only_at_the_jobs_near_its_items(monkeypatch: pytest.Monke
     for first in range(0, ITEMS, 2):
         call = replace(lease, position=first, count=2)
         task, arguments = payloads.task_spec_of(cluster.state, call), payloads.arguments_of(cluster.state, call)
-        sent.append(
-            [job.uid for job in with_results(cluster.state, call, task, arguments.input_jobs).work.input_jobs]
-        )
+        task = with_results(cluster.state, call, task, arguments.input_jobs)
+        sent.append([job.uid for job in task.work.input_jobs])
 
     assert sent == needed
     assert len(looked_at) <= 2 * sum(map(len, needed))
