@@ -23,11 +23,11 @@ from msgspec import msgpack
 from tests.unit.sched.support import WALL_MS, Cluster
 from tiflow.base.ids import new_id
 from tiflow.sched.actions import jobs, limits
-from tiflow.sched.leader import Action, Leader
+from tiflow.sched.leader import Action, SchedulerLeader
 from tiflow.sched.machine import Machine
-from tiflow.sched.state.calls import Call, Code, Phase, Request
-from tiflow.sched.state.cluster import Parameter, Template
-from tiflow.sched.state.options import Options
+from tiflow.sched.state.calls import Call, CallRequest, Code, Phase
+from tiflow.sched.state.cluster import KeyParameter, Template
+from tiflow.sched.state.options import CallOptions
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.model import DAY_MS
 
@@ -100,9 +100,9 @@ def cluster_with(calls: int, kind: str) -> TimedCluster:
     """Return a cluster without executors, in which the calls wait."""
     cluster = TimedCluster(checks=False)
     used = (LimitSpec("default:per-customer", 1, key="customer"),) if kind == "keyed" else ()
-    options = Options(retries=1, backoff_ms=DAY_MS // 2, limits=used)
+    options = CallOptions(retries=1, backoff_ms=DAY_MS // 2, limits=used)
     cluster.deploy(
-        "3f2a9c41d07b", Template(FUNCTION, "", options, parameters=(Parameter("customer", 0),)), app="shop"
+        "3f2a9c41d07b", Template(FUNCTION, "", options, parameters=(KeyParameter("customer", 0),)), app="shop"
     )
     for first in range(0, calls, STARTS_PER_ENTRY):
         cluster.now_ms += 1
@@ -115,7 +115,7 @@ def cluster_with(calls: int, kind: str) -> TimedCluster:
 
 def starting(cluster: Cluster, number: int, kind: str) -> Action:
     customer = f"customer-{number}"
-    request = Request(
+    request = CallRequest(
         FUNCTION,
         msgpack.encode([customer, number]),
         id=new_id("send_invoice", Random(number), WALL_MS + number * 1_000),
@@ -155,7 +155,7 @@ def memory_of(cluster: Cluster, snapshot: bytes) -> tuple[int, int]:
     machine = Machine()
     machine.restore(snapshot)
     follower_bytes, _ = tracemalloc.get_traced_memory()
-    leader = Leader(machine.state, cluster.conditions)
+    leader = SchedulerLeader(machine.state, cluster.conditions)
     while leader.planner.is_behind:
         leader.next_entry(cluster.clock, deque())
     leader_bytes, _ = tracemalloc.get_traced_memory()

@@ -21,7 +21,7 @@ from weakref import WeakKeyDictionary
 from joblib import ParallelBackendBase, register_parallel_backend
 from joblib.parallel import AutoBatchingMixin
 
-from tiflow.client.calls.executor import PER_CALL, Executor
+from tiflow.client.calls.executor import PER_CALL, ClusterExecutor
 from tiflow.client.client import Client
 from tiflow.client.connect import current_client
 from tiflow.client.submission import usable_slots
@@ -35,13 +35,13 @@ _COLLECT: Any = task(show_values=False)(copy.copy)
 
 
 @dataclass
-class _Run:
+class _ParallelRun:
     client: Client
     options: dict[str, Any]
-    pool: Executor | None = None  #: created at the first call
+    pool: ClusterExecutor | None = None  #: created at the first call
 
 
-class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
+class TiflowBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     """Runs the batches of each `joblib.Parallel` in an executor of the current cluster."""
 
     supports_retrieve_callback = True
@@ -54,7 +54,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         super().__init__(nesting_level=nesting_level, inner_max_num_threads=inner_max_num_threads)
         self._options = options
         #: one run per `Parallel` object; all `Parallel` objects in one `parallel_config` share this backend
-        self._runs: WeakKeyDictionary[Any, _Run] = WeakKeyDictionary()
+        self._runs: WeakKeyDictionary[Any, _ParallelRun] = WeakKeyDictionary()
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         """Negative numbers count back from the cluster's slots, but yield at least 2: with 1, joblib runs locally."""
@@ -67,7 +67,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     def configure(self, n_jobs: int = 1, parallel: Any = None, **_: Any) -> int:
         self.parallel, count = parallel, self.effective_n_jobs(n_jobs)
         options = {"max_workers": count, **self._options, "env": self._variables()}
-        self._runs[parallel] = _Run(current_client(), options)
+        self._runs[parallel] = _ParallelRun(current_client(), options)
         return count
 
     def _variables(self) -> dict[str, str]:
@@ -116,4 +116,4 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         self.reset_batch_stats()
 
 
-register_parallel_backend("tiflow", Backend)
+register_parallel_backend("tiflow", TiflowBackend)

@@ -30,7 +30,7 @@ from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tests.support.work import pooled
 from tests.support.work.pooled import notes, square
 from tiflow.client.calls.conversation import Conversation
-from tiflow.client.calls.executor import FETCH_AHEAD, Executor
+from tiflow.client.calls.executor import FETCH_AHEAD, ClusterExecutor
 from tiflow.client.calls.link import Link
 from tiflow.errors import InvalidArgument, TaskFailed
 from tiflow.python import calls
@@ -47,7 +47,7 @@ def client(cluster: Cluster) -> tiflow.Client:
 
 
 @pytest.fixture
-def pool(client: tiflow.Client) -> Iterator[Executor]:
+def pool(client: tiflow.Client) -> Iterator[ClusterExecutor]:
     with client.executor() as pool:
         yield pool
 
@@ -60,7 +60,7 @@ def gate(tmp_path: Path) -> Iterator[Callable[[], None]]:
 
 
 @pytest.fixture
-def hold(pool: Executor, tmp_path: Path, gate: object) -> Callable[[str], futures.Future[str]]:
+def hold(pool: ClusterExecutor, tmp_path: Path, gate: object) -> Callable[[str], futures.Future[str]]:
     """A function that submits a call, which runs until `gate` is called."""
     return lambda word: pool.submit(pooled.hold, str(tmp_path / "notes"), word, str(tmp_path / "gate"))
 
@@ -76,7 +76,7 @@ def fill(hold: Callable[[str], futures.Future[str]], tmp_path: Path) -> list[fut
 # Submitting.
 
 
-def test_calls_run_in_other_processes_with_the_arguments_at_the_time_of_submission(pool: Executor):
+def test_calls_run_in_other_processes_with_the_arguments_at_the_time_of_submission(pool: ClusterExecutor):
     argument = [1]
     future = pool.submit(pooled.capture, argument)
     argument.append(2)
@@ -85,7 +85,7 @@ def test_calls_run_in_other_processes_with_the_arguments_at_the_time_of_submissi
     assert pool.submit(pooled.pid).result(LONG_S) != pooled.pid()
 
 
-def test_functions_and_classes_that_cannot_be_imported_are_sent_with_the_call(pool: Executor):
+def test_functions_and_classes_that_cannot_be_imported_are_sent_with_the_call(pool: ClusterExecutor):
     factor = 7
 
     class Local(Exception):
@@ -117,7 +117,7 @@ def test_many_calls_are_one_job(client: tiflow.Client):
         assert info.total == info.succeeded == 2_501
 
 
-def test_results_and_arguments_may_be_large(pool: Executor):
+def test_results_and_arguments_may_be_large(pool: ClusterExecutor):
     sizes = [255, 256, 257, 100_000, 3_000_000]
 
     assert [len(value) for value in pool.map(pooled.blob, sizes)] == sizes
@@ -125,7 +125,7 @@ def test_results_and_arguments_may_be_large(pool: Executor):
     assert pool.submit(len, bytes(5_000_000)).result(LONG_S) == 5_000_000
 
 
-def test_an_argument_or_result_that_cannot_be_pickled_fails_only_its_own_call(pool: Executor):
+def test_an_argument_or_result_that_cannot_be_pickled_fails_only_its_own_call(pool: ClusterExecutor):
     with pytest.raises(TypeError, match=r"cannot pickle '_thread\.lock'"):
         pool.submit(square, threading.Lock()).result(LONG_S)
     with pytest.raises(TypeError, match=r"cannot pickle '_thread\.lock'"):
@@ -137,7 +137,7 @@ def test_an_argument_or_result_that_cannot_be_pickled_fails_only_its_own_call(po
 # Exceptions.
 
 
-def test_an_exception_of_a_call_is_raised_with_the_remote_traceback_as_its_cause(pool: Executor):
+def test_an_exception_of_a_call_is_raised_with_the_remote_traceback_as_its_cause(pool: ClusterExecutor):
     future = pool.submit(pooled.inverse, 0)
 
     with pytest.raises(ZeroDivisionError) as caught:
@@ -150,34 +150,34 @@ def test_an_exception_of_a_call_is_raised_with_the_remote_traceback_as_its_cause
     assert "calls.py" not in trace, "the frames of tiflow are removed"
 
 
-def test_an_exception_that_cannot_be_pickled_keeps_its_type(pool: Executor):
+def test_an_exception_that_cannot_be_pickled_keeps_its_type(pool: ClusterExecutor):
     with pytest.raises(pooled.Heavy, match="holds a lock") as caught:
         pool.submit(pooled.heavy).result(LONG_S)
     assert "pooled.py" in str(caught.value.__cause__)
 
 
-def test_an_exception_with_other_constructor_parameters_keeps_its_type(pool: Executor):
+def test_an_exception_with_other_constructor_parameters_keeps_its_type(pool: ClusterExecutor):
     with pytest.raises(pooled.Picky, match="one, other") as caught:
         pool.submit(pooled.picky).result(LONG_S)
     assert caught.value.other == "other"
 
 
-def test_a_call_that_exits_raises_system_exit(pool: Executor):
+def test_a_call_that_exits_raises_system_exit(pool: ClusterExecutor):
     with pytest.raises(SystemExit):
         pool.submit(sys.exit, 3).result(LONG_S)
 
 
-def test_strings_have_the_same_hash_on_all_executors(pool: Executor):
+def test_strings_have_the_same_hash_on_all_executors(pool: ClusterExecutor):
     """Otherwise work that is partitioned by hash(key) would be partitioned differently."""
     assert len(set(pool.map(hash, ["key"] * 20))) == 1
 
 
-def test_a_call_can_interrupt_itself(pool: Executor):
+def test_a_call_can_interrupt_itself(pool: ClusterExecutor):
     with pytest.raises(KeyboardInterrupt):
         pool.submit(signal.raise_signal, signal.SIGINT).result(LONG_S)
 
 
-def test_processes_that_a_call_forks_can_be_terminated(pool: Executor):
+def test_processes_that_a_call_forks_can_be_terminated(pool: ClusterExecutor):
     """Otherwise `multiprocessing.Pool` sometimes hangs."""
     assert pool.submit(pooled.end_at_once, 300).result(LONG_S / 2) == 300
 
@@ -228,7 +228,7 @@ def test_an_initializer_that_fails_breaks_the_pool(client: tiflow.Client):
 # Mapping.
 
 
-def test_map_keeps_the_order_and_accepts_several_iterables(pool: Executor):
+def test_map_keeps_the_order_and_accepts_several_iterables(pool: ClusterExecutor):
     assert list(pool.map(pow, range(10), range(10))) == list(map(pow, range(10), range(10)))
     assert list(pool.map(pow, [2, 3, 4], [1])) == [2], "it ends with the shortest iterable"
     assert list(pool.map(square, [])) == []
@@ -250,7 +250,7 @@ def test_large_results_of_a_map_are_fetched_shortly_before_they_are_read(cluster
     assert [len(result) for result in results] == list(range(1_001, 1_020)), "they can be fetched after the shutdown"
 
 
-def test_map_reads_its_iterables_at_once_and_yields_its_results_lazily(pool: Executor):
+def test_map_reads_its_iterables_at_once_and_yields_its_results_lazily(pool: ClusterExecutor):
     read = []
 
     def numbers() -> Iterator[int]:
@@ -266,7 +266,7 @@ def test_map_reads_its_iterables_at_once_and_yields_its_results_lazily(pool: Exe
 
 
 def test_map_cancels_its_remaining_calls_at_its_timeout(
-    client, pool: Executor, tmp_path: Path, gate: Callable[[], None]
+    client, pool: ClusterExecutor, tmp_path: Path, gate: Callable[[], None]
 ):
     file, opened = str(tmp_path / "notes"), str(tmp_path / "gate")
     results = pool.map(pooled.hold, [file] * 9, map(str, range(9)), [opened] * 9, timeout=0.5)
@@ -403,7 +403,7 @@ def test_a_shutdown_can_cancel_waiting_calls(pool, hold, gate, tmp_path: Path, w
     opener.join()
 
 
-def test_an_idle_pool_does_not_keep_the_last_result_alive(pool: Executor):
+def test_an_idle_pool_does_not_keep_the_last_result_alive(pool: ClusterExecutor):
     result = weakref.ref(pool.submit(partial, print).result(LONG_S))
 
     eventually(lambda: result() is None)
@@ -431,7 +431,7 @@ def test_waiting_for_a_future_can_time_out(pool, hold, tmp_path: Path):
     assert futures.wait([first], timeout=0.05).not_done == {first}
 
 
-async def test_pools_work_with_asyncio(pool: Executor):
+async def test_pools_work_with_asyncio(pool: ClusterExecutor):
     loop = asyncio.get_running_loop()
 
     async with asyncio.timeout(LONG_S):
@@ -443,7 +443,7 @@ async def test_pools_work_with_asyncio(pool: Executor):
     assert values == [i * i for i in range(50)]
 
 
-def test_callbacks_may_submit_calls(pool: Executor):
+def test_callbacks_may_submit_calls(pool: ClusterExecutor):
     results: list[futures.Future[int]] = []
     second = threading.Event()
 
@@ -482,7 +482,7 @@ def test_a_forked_child_cannot_use_the_pool(cluster):
     assert subprocess.check_output(argv, env=env, text=True, timeout=LONG_S) == "0 2 3\n"
 
 
-def test_many_threads_may_submit_calls(pool: Executor):
+def test_many_threads_may_submit_calls(pool: ClusterExecutor):
     def work(base: int) -> int:
         return sum(pool.submit(square, base + i).result(LONG_S) for i in range(20))
 
@@ -506,7 +506,7 @@ def interrupt_once(ready: Callable[[], object]) -> threading.Thread:
     return thread
 
 
-def test_an_interrupted_map_stops_its_calls_and_the_pool_still_works(pool: Executor, tmp_path: Path):
+def test_an_interrupted_map_stops_its_calls_and_the_pool_still_works(pool: ClusterExecutor, tmp_path: Path):
     file = tmp_path / "notes"
     results = pool.map(pooled.hold, [str(file)] * 9, map(str, range(9)), [str(tmp_path / "never")] * 9)
     thread = interrupt_once(lambda: len(notes(file)) == 2)
@@ -718,7 +718,7 @@ def test_functions_are_pickled_by_name_if_possible():
     assert pickle.loads(calls.dumps(lambda x: x + 1))(1) == 2
 
 
-def test_a_call_uses_the_state_at_the_time_of_its_submission(pool: Executor):
+def test_a_call_uses_the_state_at_the_time_of_its_submission(pool: ClusterExecutor):
     weights = [0]
     step = partial(pooled.first_plus, weights)
     learner = pooled.Learner()
@@ -731,13 +731,13 @@ def test_a_call_uses_the_state_at_the_time_of_its_submission(pool: Executor):
     assert [future.result(LONG_S) for future in learned] == [1, 2, 3, 4, 5]
 
 
-def test_equal_objects_do_not_share_the_changes_that_their_calls_make(pool: Executor):
+def test_equal_objects_do_not_share_the_changes_that_their_calls_make(pool: ClusterExecutor):
     assert [future.result(LONG_S) for future in [pool.submit(pooled.Learner().learn, 1) for _ in range(20)]] == [
         1
     ] * 20
 
 
-def test_items_are_pickled_when_their_generator_yields_them(client: tiflow.Client, pool: Executor):
+def test_items_are_pickled_when_their_generator_yields_them(client: tiflow.Client, pool: ClusterExecutor):
     def frames() -> Iterator[list[int]]:
         for frame[0] in range(3):
             yield frame
@@ -818,7 +818,9 @@ def test_a_thread_that_a_call_leaves_keeps_its_globals(cluster: Cluster, tmp_pat
     ("name", "value", "words"),
     [("dice", random.Random(), "same random numbers"), ("dispatch_table", copyreg.dispatch_table, "copyreg use")],
 )
-def test_a_global_whose_copy_misleads_gets_a_warning(pool: Executor, monkeypatch, name: str, value, words: str):
+def test_a_global_whose_copy_misleads_gets_a_warning(
+    pool: ClusterExecutor, monkeypatch, name: str, value, words: str
+):
     main = vars(sys.modules["__main__"])
     monkeypatch.setitem(main, name, value)
 
@@ -826,7 +828,7 @@ def test_a_global_whose_copy_misleads_gets_a_warning(pool: Executor, monkeypatch
         pool.submit(eval(f"lambda: bool({name})", main))
 
 
-def test_a_generator_anywhere_in_a_function_gets_a_warning(client: tiflow.Client, pool: Executor, monkeypatch):
+def test_a_generator_anywhere_in_a_function_gets_a_warning(client: tiflow.Client, pool: ClusterExecutor, monkeypatch):
     main, dice = vars(sys.modules["__main__"]), random.Random()
     monkeypatch.setitem(main, "DICE", {"a": [dice]})
 
@@ -873,7 +875,7 @@ def test_dask_sees_the_slots_of_the_cluster(client: tiflow.Client, monkeypatch):
         assert pool._max_workers == 2
 
 
-def test_the_files_through_which_dask_shuffles_are_refused(pool: Executor):
+def test_the_files_through_which_dask_shuffles_are_refused(pool: ClusterExecutor):
     def make():
         return type("File", (), {"__module__": "partd.file"})()
 
@@ -882,7 +884,7 @@ def test_the_files_through_which_dask_shuffles_are_refused(pool: Executor):
             future.result(LONG_S)
 
 
-def test_an_executor_refuses_a_workflow(pool: Executor):
+def test_an_executor_refuses_a_workflow(pool: ClusterExecutor):
     order = tiflow.workflow(lambda item: item)
 
     for function in (order, order.options(id="order"), partial(order)):

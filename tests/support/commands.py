@@ -8,7 +8,7 @@ from tests.support.cluster import Cluster, eventually
 from tiflow.cli.access.config import ContextInfo
 from tiflow.cli.admin.executor_status import ExecutorDetails
 from tiflow.cli.common.several import Deleted
-from tiflow.cli.job.records import JobDescription, LogRecord, ResultRecord, SentSignal, StartedJob
+from tiflow.cli.job.records import JobDescription, JobIdentity, LogRecord, ResultRecord, SentSignal
 from tiflow.client.files import TaskFile
 from tiflow.errors import TiflowError
 from tiflow.security.tokens import TokenInfo
@@ -45,9 +45,9 @@ LINES = (
     Line("job run --id inline -- echo -n hello", _Job),
     Line("job run bad.toml --id bad", _Job, code=1),
     Line("job run job.toml --dry-run --set retries=1", _Job),
-    Line("job run -d stuck.toml --id stuck", StartedJob),
-    Line("job run -d long.toml --id long", StartedJob),
-    Line("job run -d --from good --id copy", StartedJob),
+    Line("job run -d stuck.toml --id stuck", JobIdentity),
+    Line("job run -d long.toml --id long", JobIdentity),
+    Line("job run -d --from good --id copy", JobIdentity),
     Line("job wait good copy", list[_Job]),
     Line("job list --state succeeded,failed --sort took", list[_Job]),
     Line("job get bad", attempts.JobDetails),
@@ -67,7 +67,7 @@ LINES = (
     Line("deploy app", Deployment),
     Line("app list", list[AppInfo]),
     Line("app get shop", AppInfo),
-    Line("job run -d shop/ask answer --id asked", StartedJob),
+    Line("job run -d shop/ask answer --id asked", JobIdentity),
     Line("job upgrade asked", _Job),
     Line("job signal asked answer 42 --key first", SentSignal),
     Line("job get asked long", list[attempts.JobDetails]),
@@ -81,7 +81,7 @@ LINES = (
     Line("deploy job.toml --id nightly --cron @daily", _Schedule),
     Line("app rollback shop {version}", Deployment),
     Line("app delete shop --force", Deleted),
-    Line("job run -d --schedule nightly", StartedJob),
+    Line("job run -d --schedule nightly", JobIdentity),
     Line("backfill nightly --from 2025-01-01 --to 2025-01-02 --dry-run", _Schedule),
     Line("schedule list", list[_Schedule]),
     Line("schedule get nightly", _Schedule),

@@ -11,7 +11,7 @@ from tiflow.config.master import MasterConfig
 from tiflow.config.units import Duration
 from tiflow.errors import NoSpace
 from tiflow.master.leader.leader import Leader
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
 from tiflow.master.sessions.session import Session
 from tiflow.master.work import admission
@@ -30,7 +30,7 @@ WITHIN_S = 30.0
 class LoneRaft:
     """A single member that commits while `open` is set, unless `fail` is set, and records the entries."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: ReplicaMachine) -> None:
         self.machine = machine
         self.cluster_id = "c1"
         self.term = 1
@@ -79,7 +79,7 @@ class Stage:
     """A leader, and the executor u1, whose messages a test sends and receives."""
 
     def __init__(self) -> None:
-        self.machine = Machine()
+        self.machine = ReplicaMachine()
         self.raft = LoneRaft(self.machine)
         self.clocks = FixedClocks()
         self.proposer = Proposer(self.raft, self.machine, self.clocks)  # type: ignore[arg-type]

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 from tiflow.sched.actions import results
 from tiflow.sched.actions.lookup import find_job
 from tiflow.sched.machine import Applied, Machine
-from tiflow.sched.state.calls import Attempt, Code, Outcome
-from tiflow.sched.state.parts import CHUNK_ITEMS, Result
+from tiflow.sched.state.calls import Code, Outcome, PastAttempt
+from tiflow.sched.state.parts import CHUNK_ITEMS, ResultRange
 from tiflow.sched.state.state import State
 
 COPIES = 49_950  #: of each original
@@ -45,9 +45,9 @@ def _copy(state: State, job_id: str) -> None:
 
 def _add_results(state: State) -> None:
     job = find_job(state, "large")
-    attempt = Attempt(1, Code.SUCCEEDED, "gone", 1, job.submitted_at_ms, job.ended_at_ms)
+    attempt = PastAttempt(1, Code.SUCCEEDED, "gone", 1, job.submitted_at_ms, job.ended_at_ms)
     outcome = Outcome(values=(b"\xc4\x01\x07",))
     for position in range(ROWS):
-        result = Result(position, 1, outcome, (attempt,))
+        result = ResultRange(position, 1, outcome, (attempt,))
         results.mark(state, job, result, results.append(state, job, result))
     state.maps.put(replace(state.maps[job.uid], succeeded=ROWS, canceled=1, attempt=1, attempted=ROWS))

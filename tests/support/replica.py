@@ -5,12 +5,12 @@ from unittest.mock import Mock
 
 from tiflow.config.master import MasterConfig
 from tiflow.master.context import Context
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.replica import Replica
 from tiflow.raft.api import Member
 
 
-def lone_replica(machine: Machine, raft: Any = None, proposer: Any = None, config: Any = None) -> Replica:
+def lone_replica(machine: ReplicaMachine, raft: Any = None, proposer: Any = None, config: Any = None) -> Replica:
     """Return the replica of a single master, which trusts its clock and calls nobody."""
     config = config or MasterConfig(advertise_addr="m1:1")
     clocks = Mock(is_trusted=lambda: True, offsets_ms=dict)

@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+from collections import defaultdict
 from pathlib import Path
 
 import tiflow
@@ -38,3 +39,12 @@ def test_documentation_and_examples_import_nothing_private():
     ]
     assert imports
     assert [(file, module) for file, module in imports if module not in PUBLIC] == []
+
+
+def test_no_two_modules_define_a_class_with_the_same_name():
+    files_by_name = defaultdict(list)
+    for file in (ROOT / "tiflow").rglob("*.py"):
+        for name in re.findall(r"^class ([A-Z]\w*)", file.read_text(), re.MULTILINE):
+            files_by_name[name].append(file.relative_to(ROOT))
+    assert files_by_name
+    assert {name: files for name, files in files_by_name.items() if len(files) > 1} == {}

@@ -4,7 +4,7 @@ import time
 from typing import Protocol
 
 
-class Clock(Protocol):
+class TimeSource(Protocol):
     def now_ms(self) -> int:
         """Return the milliseconds since the Unix epoch."""
 

@@ -15,9 +15,9 @@ from typing import Any
 import click
 
 from tiflow import __version__
-from tiflow.cli.common.command import Command, LazyGroup
+from tiflow.cli.common.command import CliCommand, LazyGroup
 from tiflow.cli.common.no_pickles import refuse_pickles
-from tiflow.cli.common.options import Options
+from tiflow.cli.common.options import CommonOptions
 from tiflow.cli.common.output import BROKEN_PIPE, echo, print_error
 from tiflow.errors import TiflowError
 
@@ -84,7 +84,7 @@ def _print_completion(ctx: click.Context, option: click.Parameter, shell: str | 
     ctx.exit()
 
 
-class Root(LazyGroup, Command):
+class Root(LazyGroup, CliCommand):
     """The command `tiflow`. It accepts the common options for its commands."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -97,7 +97,7 @@ class Root(LazyGroup, Command):
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         self.format_commands(ctx, formatter)
-        Command.format_options(self, ctx, formatter)
+        CliCommand.format_options(self, ctx, formatter)
 
 
 @click.group(
@@ -140,7 +140,7 @@ def main(args: Sequence[str] | None = None) -> int:
     if sys.platform == "win32" and isinstance(sys.stdout, io.TextIOWrapper):
         # files and pipes would otherwise use a code page, which lacks most characters
         sys.stdout.reconfigure(encoding="utf-8")
-    options = Options(owns_process=args is None)
+    options = CommonOptions(owns_process=args is None)
     try:
         code: Any = cli.main(args=args, prog_name="tiflow", standalone_mode=False, obj=options)
         sys.stdout.flush()

@@ -13,7 +13,7 @@ from tiflow.client import starting, submission
 from tiflow.client.connection import Connection
 from tiflow.client.job import Job
 from tiflow.client.shipping import ship
-from tiflow.client.shipping.refs import Attachments, Packer
+from tiflow.client.shipping.refs import Attachments, CallPacker
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
 from tiflow.python.encoding import call_item, json_item, plain_arguments
@@ -88,9 +88,9 @@ class NamedFunction:
             submission.check_imported()
             return self._send(_of_one_call(plain, args, kwargs, digest))
         with self._upload() as upload:
-            attachments, packer = Attachments(), Packer(upload, takes_jobs=True)
+            attachments, packer = Attachments(), CallPacker(upload, takes_jobs=True)
             with pickler.only_importable():
-                pickled = submission.pickle_item(submission.Arguments(args, kwargs), None, None, packer)
+                pickled = submission.pickle_item(submission.ArgumentsItem(args, kwargs), None, None, packer)
             arguments = _of_one_call(call_item(0, attachments.encode(pickled, 0)), args, kwargs, digest)
             arguments = replace(arguments, attachments=attachments.result(), input_jobs=attachments.input_jobs())
             return self._send(arguments, upload)
@@ -112,7 +112,7 @@ class NamedFunction:
             for items, column in zip(iterables, columns, strict=True)
         ]
         with self._upload() as upload:
-            attachments, packer = Attachments(), Packer(upload, submission.ITEM_BYTES_MAX, takes_jobs=True)
+            attachments, packer = Attachments(), CallPacker(upload, submission.ITEM_BYTES_MAX, takes_jobs=True)
             with pickler.only_importable():
                 blocks, _ = submission.encode_items(starting.map_items(sources, kwargs), None, packer, attachments)
             count = items_count(blocks)

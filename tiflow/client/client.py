@@ -26,7 +26,7 @@ from tiflow.views.records import JobInfo
 if TYPE_CHECKING:
     from tiflow.client import starting
     from tiflow.client.by_name import NamedFunction
-    from tiflow.client.calls.executor import Executor
+    from tiflow.client.calls.executor import ClusterExecutor
     from tiflow.client.calls.runner import ClusterRunner
     from tiflow.client.shipping.refs import Ref
 else:  # most commands do not need it
@@ -117,7 +117,7 @@ class Client(Connection):
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
         **options: Any,
-    ) -> "Executor":
+    ) -> "ClusterExecutor":
         """Return a `concurrent.futures.Executor` that runs its calls on the cluster. It closes with this client.
 
         Example::
@@ -134,10 +134,10 @@ class Client(Connection):
         Raises:
             InvalidArgument: An option is invalid. Errors from the cluster are raised by the futures instead.
         """
-        from tiflow.client.calls.executor import Executor
+        from tiflow.client.calls.executor import ClusterExecutor
 
         refuse_in_workflow()
-        return Executor(self._calls, max_workers, initializer, initargs, **options)
+        return ClusterExecutor(self._calls, max_workers, initializer, initargs, **options)
 
     def job(self, id: str, *, uid: int | None = None) -> Job[Any]:
         """Return the job with this id in the current project. Use `PROJECT:ID` for a job in another project.

@@ -12,7 +12,7 @@ from tiflow.base.arguments import check_type
 from tiflow.base.values import parse_address
 from tiflow.client.client import Client
 from tiflow.client.connection import current_connection, oldest_connection
-from tiflow.client.contexts import Context, read_config
+from tiflow.client.contexts import ClientContext, read_config
 from tiflow.client.local_cluster import LocalCluster
 from tiflow.client.shipping.refs import Ref
 from tiflow.client.submission import check_imported
@@ -186,7 +186,7 @@ def _is_configured() -> bool:
 
 def _is_dev_running() -> bool:
     """Whether something listens at the addresses that clients use by default."""
-    for address in choose(Context(()))[1].master_addrs:
+    for address in choose(ClientContext(()))[1].master_addrs:
         with suppress(OSError), socket.create_connection(parse_address(address, "address"), CONNECT_S):
             return True
     return False

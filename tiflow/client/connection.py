@@ -24,7 +24,7 @@ from tiflow.base.clock import SystemClock
 from tiflow.base.systems import after_fork
 from tiflow.base.task_variables import MASTERS_FILE
 from tiflow.base.values import parse_addresses, parse_duration_ms
-from tiflow.client.contexts import Context
+from tiflow.client.contexts import ClientContext
 from tiflow.client.fetch import Fetcher
 from tiflow.client.job_waiter import JobWaiter
 from tiflow.client.outcomes import OutcomeReader
@@ -33,7 +33,7 @@ from tiflow.client.target import choose, is_in_task
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.python import running
 from tiflow.python.runner import serves_coroutine
-from tiflow.rpc.api import Task
+from tiflow.rpc.api import CallingTask
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import TIMEOUT_S, MasterChannel
@@ -42,7 +42,7 @@ from tiflow.security.tokens import find_saved_ca
 
 if TYPE_CHECKING:  # most commands do not need them
     from tiflow.client.local_cluster import LocalCluster
-    from tiflow.client.shipping.blobs import Blobs
+    from tiflow.client.shipping.blobs import ClientBlobs
     from tiflow.client.shipping.uploads import Upload
 
 T = TypeVar("T")
@@ -97,7 +97,7 @@ class Connection:
         addresses = parse_addresses(address or (), "address")
         if address is not None and not addresses:
             raise InvalidArgument("address is empty; specify at least one address, for example 127.0.0.1:10240")
-        name, chosen = choose(Context(addresses, ca_path, cert_path, key_path, token=token), context)
+        name, chosen = choose(ClientContext(addresses, ca_path, cert_path, key_path, token=token), context)
         #: the credentials that the caller has chosen; () if they are the configured ones
         self._identity = (token, cert_path, context) if token or cert_path or context else ()
         self._has_rival = False  #: whether this process had used other credentials before these became current
@@ -134,7 +134,7 @@ class Connection:
         self._has_same_python = False  #: whether executors with this version of Python were seen
         self._named: dict[str, Any] = {}  #: the arguments of `connect` that a nested `connect()` inherits
         self._local: LocalCluster | None = None  #: the cluster that stops with this connection
-        self._own_blobs: Blobs | None = None
+        self._own_blobs: ClientBlobs | None = None
         self._own_calls: Any = None
         self._lock = threading.RLock()
         self._task = own_task()
@@ -153,12 +153,12 @@ class Connection:
         raise NotImplementedError
 
     @property
-    def _blobs(self) -> "Blobs":
-        from tiflow.client.shipping.blobs import Blobs
+    def _blobs(self) -> "ClientBlobs":
+        from tiflow.client.shipping.blobs import ClientBlobs
 
         with self._lock:
             if self._own_blobs is None:
-                self._own_blobs = Blobs(self._masters, self._executors)
+                self._own_blobs = ClientBlobs(self._masters, self._executors)
             return self._own_blobs
 
     def _new_upload(self, project: str, *, dry_run: bool = False) -> "Upload":
@@ -181,7 +181,7 @@ class Connection:
                 self._close_at_exit()
             return self._own_calls
 
-    def _waiter(self) -> Task | None:
+    def _waiter(self) -> CallingTask | None:
         """Return the task on whose behalf a request is made, if there is one."""
         return own_task() if self._is_on_executor else None
 

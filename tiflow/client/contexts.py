@@ -22,7 +22,7 @@ NAME = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
 PATHS = ("ca_path", "cert_path", "key_path", "token_file")
 
 
-class Context(Struct, frozen=True, rename="kebab"):
+class ClientContext(Struct, frozen=True, rename="kebab"):
     """A cluster and its credentials. An empty string means that a field is not set."""
 
     master_addrs: tuple[str, ...] = ()
@@ -38,9 +38,9 @@ class Config(Struct, frozen=True, rename="kebab"):
     """The content of the file."""
 
     current_context: str = ""
-    contexts: dict[str, Context] = {}
+    contexts: dict[str, ClientContext] = {}
 
-    def get(self, name: str, key: str = "context") -> Context:
+    def get(self, name: str, key: str = "context") -> ClientContext:
         """Return a context. Raises InvalidArgument, whose message names `key` as the source of the name."""
         if name not in self.contexts:
             known = f"use one of {', '.join(sorted(self.contexts))}, or " if self.contexts else ""
@@ -104,7 +104,7 @@ def _lock(fd: int) -> None:
         fcntl.flock(fd, fcntl.LOCK_EX)
 
 
-def check_context(name: str, context: Context, prefix: str) -> Context:
+def check_context(name: str, context: ClientContext, prefix: str) -> ClientContext:
     """Return the context with normalized addresses and absolute paths.
 
     Raises InvalidArgument, with `prefix` in front of the key in its message.
@@ -148,7 +148,7 @@ def _checked(tree: dict[str, Any]) -> Config:
         return Config()
     contexts = {}
     for name, table in _tables(tree).items():
-        context = _convert(table, Context, f"contexts.{name}.")
+        context = _convert(table, ClientContext, f"contexts.{name}.")
         contexts[name] = check_context(name, context, f"{config_path()}: contexts.{name}.")
     return Config(_convert(tree | {"contexts": {}}, Config, "").current_context, contexts)
 

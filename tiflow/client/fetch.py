@@ -24,7 +24,7 @@ from tiflow.rpc.to_executors import DamagedResult, ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.failures import COPIES_ARE_AWAY, executor_is_away, lost_for_good, with_rerun_remedy
 from tiflow.spec.model import KeptResult, group_name
-from tiflow.views.records import Ended, ExecutorInfo
+from tiflow.views.records import EndedTasks, ExecutorInfo
 
 if TYPE_CHECKING:
     from tiflow.rpc import tiflow_pb2 as pb
@@ -38,10 +38,10 @@ COPIES_S_MAX = 10.0  #: how long to wait for restarting machines that hold the c
 DAMAGED_MAX = 3  #: after this many damaged transfers, the executor's copy counts as damaged, and the result as lost
 
 
-class Kept(NamedTuple):
+class StoredResult(NamedTuple):
     """A large result, which is on an executor or in a shared store."""
 
-    row: Ended
+    row: EndedTasks
     task: int  #: index of the task
     file: KeptResult  #: its URL was chosen by the task, so it is only compared and never opened
 
@@ -69,7 +69,7 @@ class Fetcher:
         uid: int,
         *,
         is_retry: bool = False,
-        rerun: Callable[[Kept], bool] | None = None,
+        rerun: Callable[[StoredResult], bool] | None = None,
     ) -> None:
         self._run_again = rerun
         self._masters = masters
@@ -86,7 +86,7 @@ class Fetcher:
         self._store: str | None = None  #: URL of the shared store according to the masters; None: not yet known
 
     def __call__(
-        self, kept: Kept, stop: threading.Event, others_from: Callable[[Kept], int] | None = None
+        self, kept: StoredResult, stop: threading.Event, others_from: Callable[[StoredResult], int] | None = None
     ) -> Fetched:
         """Fetch a result, with retries while the executor or the store does not answer.
 
@@ -107,7 +107,9 @@ class Fetcher:
         if kept.file.is_blob and not kept.file.url:
             return self._fetch_durable(kept, stop)
         pause_s, give_up_s = 0.1, time.monotonic() + FETCH_S_MAX
-        attempt: Callable[[Kept, str], bytes | str] = self._from_store if kept.file.url else self._from_executor
+        attempt: Callable[[StoredResult, str], bytes | str] = (
+            self._from_store if kept.file.url else self._from_executor
+        )
         address, damaged = kept.row.address, 0
         if kept.row.executor in self._gone:  # trying all routes takes seconds, and many results may be lost
             address = ""
@@ -143,7 +145,7 @@ class Fetcher:
             pause_s = min(2.0, pause_s * 2)
         return None
 
-    def _fetch_durable(self, kept: Kept, stop: threading.Event) -> Fetched:
+    def _fetch_durable(self, kept: StoredResult, stop: threading.Event) -> Fetched:
         """Ask the executor that ran the task first, because reading a copy goes through the leader."""
         with suppress(_Missing, DamagedResult):
             found = self._from_executor(kept, kept.row.address)
@@ -163,7 +165,7 @@ class Fetcher:
             raise Unavailable(f"the result of job {self._job_id} has arrived damaged; read it again")
         return bytes(data)
 
-    def _from_executor(self, kept: Kept, address: str) -> bytes | str:
+    def _from_executor(self, kept: StoredResult, address: str) -> bytes | str:
         """Return the value, or why this attempt failed."""
         if not address:
             return "its executor is gone"
@@ -182,11 +184,11 @@ class Fetcher:
         except TiflowError as error:
             return str(error)
 
-    def _request(self, kept: Kept) -> pb.FetchRequest:
+    def _request(self, kept: StoredResult) -> pb.FetchRequest:
         group = group_name(self.is_workflow, kept.task)
         return pb.FetchRequest(job_uid=self._uid, group=group, index=kept.task, attempt=kept.row.attempt)
 
-    def _url(self, kept: Kept) -> str:
+    def _url(self, kept: StoredResult) -> str:
         """Return the URL that a result must have in the shared store, or "" if there is no shared store."""
         if self._store is None:
             self._store = self._masters.call(api.GetResultStore())
@@ -194,7 +196,7 @@ class Fetcher:
         directory = shared_store.directory_of(self._store, kept.file.url)
         return self._store and shared_store.result_url(self._store, directory, *task)
 
-    def _from_store(self, kept: Kept, _address: str) -> bytes | str:
+    def _from_store(self, kept: StoredResult, _address: str) -> bytes | str:
         """Read the store, or let an executor read it: a directory that is not mounted here looks empty."""
         request = pb.StoredRequest(
             task=self._request(kept), url=kept.file.url, size_bytes=kept.file.size_bytes, sha256=kept.file.sha256
@@ -226,7 +228,7 @@ class Fetcher:
                 reason = str(error)
         return reason or self._read_store(kept)
 
-    def _read_store(self, kept: Kept) -> bytes | str:
+    def _read_store(self, kept: StoredResult) -> bytes | str:
         if MASK in kept.file.url:
             return "only executors have the credentials for the store"
         try:
@@ -248,11 +250,13 @@ class Fetcher:
             self._gone.discard(uid)
         return found
 
-    def _lost(self, kept: Kept) -> str | None:
+    def _lost(self, kept: StoredResult) -> str | None:
         place = "the shared store" if kept.file.url else "its executor"
         return self._rerun(kept, lost_for_good(place), missing=True)
 
-    def _rerun(self, kept: Kept, problem: str, *, missing: bool, others_from: int | None = None) -> str | None:
+    def _rerun(
+        self, kept: StoredResult, problem: str, *, missing: bool, others_from: int | None = None
+    ) -> str | None:
         """Ask the masters to run the task again. Return None if it will, and otherwise the error for the reader."""
         if kept.row.error:
             return problem

@@ -8,7 +8,7 @@ from pathlib import Path
 from tiflow.errors import InvalidArgument, Unavailable
 from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.spec.model import MAIN_GROUP
-from tiflow.views.records import Ended, ExecutorInfo, JobInfo
+from tiflow.views.records import EndedTasks, ExecutorInfo, JobInfo
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class FileList(tuple[TaskFile, ...]):
 
 
 def list_files(
-    channels: ExecutorChannels, job: JobInfo, executors: Iterable[ExecutorInfo], history: Iterable[Ended]
+    channels: ExecutorChannels, job: JobInfo, executors: Iterable[ExecutorInfo], history: Iterable[EndedTasks]
 ) -> FileList:
     """Ask all executors for the output files of a job. `history` contains the ends of its tasks."""
     files: list[TaskFile] = []

@@ -31,7 +31,7 @@ from tiflow.spec.failures import describe
 from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX, group_name
 from tiflow.spec.steps import StepFilter, StepState, check_signal_name, signal_token
 from tiflow.views.attempts import JobDetails, JobHistory, TaskStack
-from tiflow.views.records import Ended, JobEvent, JobInfo, TaskInfo
+from tiflow.views.records import EndedTasks, JobEvent, JobInfo, TaskInfo
 from tiflow.views.steps import JobSteps, job_steps
 
 if TYPE_CHECKING:
@@ -531,7 +531,7 @@ def watch(job: Job[Any]) -> Iterator[JobInfo]:
             yield update.job
 
 
-def task_ends(job: Job[Any]) -> Iterator[Ended]:
+def task_ends(job: Job[Any]) -> Iterator[EndedTasks]:
     """Yield the task completions recorded so far, oldest first. Commands that succeeded without a result are not
     recorded."""
     row = 0

@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from tiflow.base.threads import OwnThread
-from tiflow.client.threads import Threads, fail, resolve
+from tiflow.client.threads import OnDemandThreads, fail, resolve
 from tiflow.python import running
 from tiflow.python.future import JobFuture
 from tiflow.rpc import api
@@ -25,7 +25,7 @@ SHARED_WAIT_S = 0.9
 
 class _Wait(NamedTuple):
     read: Callable[[], Any]  #: returns the value of the future once the job has ended
-    task: api.Task | None  #: the waiting task, which frees its slot during the wait
+    task: api.CallingTask | None  #: the waiting task, which frees its slot during the wait
 
 
 class JobWaiter:
@@ -35,7 +35,7 @@ class JobWaiter:
         self._masters = masters
         self._lock = threading.Lock()
         self._waits: dict[int, dict[JobFuture, _Wait]] = {}  #: by uid; the jobs to ask about next come first
-        self._readers = Threads("tiflow-jobs", READ_THREADS)
+        self._readers = OnDemandThreads("tiflow-jobs", READ_THREADS)
         self._added_s = 0.0
         self._thread: threading.Thread | None = None
 

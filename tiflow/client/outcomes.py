@@ -12,10 +12,10 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.client.fetch import Fetcher, Kept
+from tiflow.client.fetch import Fetcher, StoredResult
 from tiflow.errors import RemoteError
 from tiflow.spec.model import KeptResult, decode_exception, decode_results
-from tiflow.views.records import Ended, JobUpdate
+from tiflow.views.records import EndedTasks, JobUpdate
 
 FETCH_THREADS = 8
 
@@ -28,7 +28,7 @@ class TaskOutcome(Struct, frozen=True, gc=False):
     error: str  #: why the task has failed; "" if it has succeeded
     #: the encoded value or exception, or its location; b"" if it is unknown; None if the task has failed without an
     #: exception, or if its value is lost
-    data: bytes | Kept | None
+    data: bytes | StoredResult | None
     exit_code: int = 0
 
     def load_exception(self) -> BaseException | None:
@@ -43,7 +43,7 @@ class TaskOutcome(Struct, frozen=True, gc=False):
         return RemoteError(self.error)
 
 
-def outcomes_in(row: Ended, *, pickles: bool = True) -> list[TaskOutcome]:
+def outcomes_in(row: EndedTasks, *, pickles: bool = True) -> list[TaskOutcome]:
     """Return the outcome of each task of a row. Without `pickles`, exceptions are only described."""
     count, error = row.stop - row.start, ""
     if row.outcome != "succeeded":
@@ -58,7 +58,7 @@ def outcomes_in(row: Ended, *, pickles: bool = True) -> list[TaskOutcome]:
     outcomes = []
     for index, data in enumerate(values, start=row.start):
         if isinstance(data, KeptResult):
-            data = Kept(row, index, data)
+            data = StoredResult(row, index, data)
         outcomes.append(TaskOutcome(index, row.attempt, error, data, row.exit_code))
     return outcomes
 
@@ -81,9 +81,11 @@ class OutcomeReader:
             self.next_row = row.row + 1
             yield from outcomes_in(row, pickles=self._pickles)
 
-    def fetch(self, outcome: TaskOutcome, others_from: Callable[[Kept], int] | None = None) -> TaskOutcome | None:
+    def fetch(
+        self, outcome: TaskOutcome, others_from: Callable[[StoredResult], int] | None = None
+    ) -> TaskOutcome | None:
         """Return an outcome with its large result, or None if it is lost and the task reruns. See `Fetcher`."""
-        assert isinstance(outcome.data, Kept)
+        assert isinstance(outcome.data, StoredResult)
         fetched = self._fetcher(outcome.data, self.stop, others_from)
         if fetched is None:
             return None

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 from tiflow.base.startup import Deferred
 from tiflow.base.threads import OwnThread
 from tiflow.client.connection import Connection
-from tiflow.client.fetch import Kept
+from tiflow.client.fetch import StoredResult
 from tiflow.client.job_list import LIST_MAX
 from tiflow.client.outcomes import FETCH_THREADS, TaskOutcome
-from tiflow.client.threads import WAIT_S_MAX, Threads, resolve
+from tiflow.client.threads import WAIT_S_MAX, OnDemandThreads, resolve
 from tiflow.errors import CallCanceled, NotFound, TaskFailed
 from tiflow.python.encoding import NoJson, decode_plain
 from tiflow.python.future import Future
@@ -99,8 +99,8 @@ class JobReader:
         self._done = bytearray()  #: one byte per task: 1 if its result was yielded
         self._states: dict[int, str] = {}  #: the states of some tasks that have no row
         self._arrived: OrderedDict[int, TaskOutcome] = OrderedDict()  #: not yielded yet; oldest first
-        self._threads = Threads("tiflow-fetch", FETCH_THREADS)
-        self._fetching: dict[int, tuple[Kept, Future[TaskOutcome | None]]] = {}
+        self._threads = OnDemandThreads("tiflow-fetch", FETCH_THREADS)
+        self._fetching: dict[int, tuple[StoredResult, Future[TaskOutcome | None]]] = {}
         #: results whose tasks are rerunning, each with the number of the watch during which it was lost
         self._lost: dict[int, tuple[TaskOutcome, int]] = {}
 
@@ -188,7 +188,7 @@ class JobReader:
         `following` lists the tasks whose results are needed next. Default: the next tasks.
         """
         outcome = self._arrived[index]
-        if isinstance(outcome.data, Kept):
+        if isinstance(outcome.data, StoredResult):
             self._fetch_ahead(index, following or range(index, index + FETCH_AHEAD))
             fetched = self._wait_for_fetch(index, outcome)
             if fetched is None:
@@ -201,7 +201,7 @@ class JobReader:
     def _fetch_ahead(self, needed: int, indexes: Iterable[int]) -> None:
         for index in islice(indexes, FETCH_AHEAD):
             outcome = self._arrived.get(index)
-            if outcome is None or not isinstance(outcome.data, Kept) or index in self._fetching:
+            if outcome is None or not isinstance(outcome.data, StoredResult) or index in self._fetching:
                 continue
             size_bytes = sum(kept.file.size_bytes for kept, _ in self._fetching.values())
             if index != needed and size_bytes + outcome.data.file.size_bytes > FETCH_AHEAD_BYTES:
@@ -210,9 +210,9 @@ class JobReader:
             self._fetching[index] = outcome.data, future
             self._threads.run(partial(resolve, [future], partial(self._reader.fetch, outcome, self._first_row)))
 
-    def _first_row(self, lost: Kept) -> int:
+    def _first_row(self, lost: StoredResult) -> int:
         """Return the first row with a result that was lost with the same executor and was not yielded yet."""
-        rows = [one.data.row for one in list(dict.values(self._arrived)) if isinstance(one.data, Kept)]
+        rows = [one.data.row for one in list(dict.values(self._arrived)) if isinstance(one.data, StoredResult)]
         return min((row.row for row in rows if row.executor == lost.row.executor), default=lost.row.row)
 
     def _wait_for_fetch(self, index: int, outcome: TaskOutcome) -> TaskOutcome | None:

@@ -64,7 +64,7 @@ def start_call(
 
     `of_caller` names the options that were set for this call, and not for the function.
     """
-    call = submission.Arguments(tuple(args), dict(kwargs))
+    call = submission.ArgumentsItem(tuple(args), dict(kwargs))
     return _start_python(client, function, [call], options, of_caller, call=call)
 
 
@@ -88,7 +88,7 @@ def map_items(iterables: Sequence[Iterable[Any]], kwargs: Mapping[str, Any]) -> 
             raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
     if len(iterables) == 1 and not kwargs:
         return iterables[0]
-    rows: Iterable[Any] = (submission.Arguments(args, dict(kwargs)) for args in zip(*iterables, strict=True))
+    rows: Iterable[Any] = (submission.ArgumentsItem(args, dict(kwargs)) for args in zip(*iterables, strict=True))
     if all(isinstance(items, Sized) for items in iterables):
         rows = list(rows)
     return rows
@@ -102,7 +102,7 @@ def _start_python(
     of_caller: Collection[str],
     path: Sequence[str] | None = None,
     *,
-    call: submission.Arguments | None = None,
+    call: submission.ArgumentsItem | None = None,
 ) -> Job[Any]:
     """`call` is the only item, unless the job is a map."""
     given = submission.checked_options(options, START)
@@ -164,7 +164,7 @@ class _PythonJob(Struct):
         surroundings = project, current_directory(), len(sys.modules), image
         return replace(self.work, input_jobs=()), repr(options), tuple(self.traveling), surroundings
 
-    def call(self, template: str, id: str, token: str, at_ms: int, waiter: api.Task | None) -> api.StartCall:
+    def call(self, template: str, id: str, token: str, at_ms: int, waiter: api.CallingTask | None) -> api.StartCall:
         arguments = api.EncodedArguments(
             self.items, 0, attachments=self.attachments, texts=(("", self.preview),), input_jobs=self.work.input_jobs
         )
@@ -196,7 +196,7 @@ def _send_by_template(
 def _noting_keys(items: Iterable[Any], reader: KeyReader, keys: list[tuple[str, ...]]) -> Iterator[Any]:
     """Yield the items, and append the keys of their calls to `keys`."""
     for item in items:
-        if type(item) is submission.Arguments:
+        if type(item) is submission.ArgumentsItem:
             keys.append(reader.keys(item.args, item.kwargs))
         else:
             keys.append(reader.keys((item,), {}))

@@ -15,7 +15,7 @@ from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
 from tiflow.client.shipping import program
-from tiflow.client.shipping.refs import Attachments, Packer
+from tiflow.client.shipping.refs import Attachments, CallPacker
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.python import calls, running, texts, versions
@@ -46,7 +46,7 @@ ITEM_BYTES_MAX = 1 << 20  #: a larger item is a blob of its own; smaller ones sh
 _SIMPLE = frozenset({int, float, str, bool, type(None)})
 
 
-class Arguments(NamedTuple):
+class ArgumentsItem(NamedTuple):
     """An item that holds all arguments of a call. Any other item is the only argument."""
 
     args: tuple[Any, ...]
@@ -115,13 +115,13 @@ def python_work(
     takes_jobs: bool = False,
 ) -> tuple[Python, tuple[bytes, ...], tuple[Attachment, ...]]:
     """Return the work that calls `function`, the encoded items, and the blobs of large values. This waits for any
-    futures among the items. For `takes_jobs`, see `Packer`.
+    futures among the items. For `takes_jobs`, see `CallPacker`.
 
     Raises InvalidArgument if the function or an item cannot be pickled, and the errors of `upload` and the futures.
     """
     if isinstance(items, str | bytes):
         raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
-    packer, attachments = Packer(upload, ITEM_BYTES_MAX, takes_jobs=takes_jobs), Attachments()
+    packer, attachments = CallPacker(upload, ITEM_BYTES_MAX, takes_jobs=takes_jobs), Attachments()
     name, pickled, own_path = _reference(function, packer, may_change=not isinstance(items, Sized))
     path = tuple(own_path if path is None else path)
     functions = (attachments.encode(pickled.pickled),) if pickled else ()
@@ -136,7 +136,7 @@ def python_work(
 
 
 def encode_items(
-    items: Iterable[Any], pickled: calls.PickledFunction | None, packer: Packer, attachments: Attachments
+    items: Iterable[Any], pickled: calls.PickledFunction | None, packer: CallPacker, attachments: Attachments
 ) -> tuple[tuple[bytes, ...], bool]:
     """Return the blocks of the items, and whether any of them is pickled. Their blobs are added to `attachments`."""
     is_complete, source = isinstance(items, Sequence), iter(items)
@@ -171,13 +171,13 @@ def encode_items(
     return tuple(blocks), by_value
 
 
-def _arguments_in(item: object) -> Arguments:
-    return item if type(item) is Arguments else Arguments((item,), {})
+def _arguments_in(item: object) -> ArgumentsItem:
+    return item if type(item) is ArgumentsItem else ArgumentsItem((item,), {})
 
 
 def _plain_item(item: object) -> bytes | None:
     """Encode the arguments of a call if they are plain."""
-    if type(item) is not Arguments:
+    if type(item) is not ArgumentsItem:
         return encode_plain(item)
     if len(item.args) == 1 and not item.kwargs:
         return encode_plain(item.args[0])
@@ -185,7 +185,7 @@ def _plain_item(item: object) -> bytes | None:
     return plain and msgpack.encode(plain)
 
 
-def pickle_item(item: object, index: int | None, function: calls.PickledFunction | None, packer: Packer) -> Any:
+def pickle_item(item: object, index: int | None, function: calls.PickledFunction | None, packer: CallPacker) -> Any:
     """Pickle the arguments of a call. `index` is None unless the call is part of a map. Raises InvalidArgument."""
     name = "the arguments" if index is None else f"items[{index}]"
     args, kwargs = _arguments_in(item)
@@ -201,7 +201,7 @@ def pickle_item(item: object, index: int | None, function: calls.PickledFunction
 
 
 def _reference(
-    function: str | Callable[..., Any], packer: Packer, *, may_change: bool
+    function: str | Callable[..., Any], packer: CallPacker, *, may_change: bool
 ) -> tuple[str, calls.PickledFunction | None, tuple[str, ...]]:
     """Return (name, pickle, import directories) of a function. There is no pickle if the function can be imported."""
     if isinstance(function, str):

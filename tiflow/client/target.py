@@ -20,7 +20,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from tiflow.base.values import DEFAULT_ADDRESS, parse_addresses
-from tiflow.client.contexts import Context, config_path, read_config
+from tiflow.client.contexts import ClientContext, config_path, read_config
 from tiflow.errors import InvalidArgument
 from tiflow.security.files import config_dir
 from tiflow.security.tokens import TOKEN_VARIABLES
@@ -31,7 +31,7 @@ CLUSTER_VARIABLES = ("TIFLOW_MASTER_ADDRS", "TIFLOW_CONTEXT")
 CREDENTIAL_VARIABLES = (*TOKEN_VARIABLES, *_PATH_VARIABLES.values())
 
 
-def choose(given: Context, name: str | None = None) -> tuple[str, Context]:
+def choose(given: ClientContext, name: str | None = None) -> tuple[str, ClientContext]:
     """Return the name of the context ("": none) and the settings for these arguments. Raises InvalidArgument."""
     name, context = _choose_cluster(given, name)
     project = os.environ.get("TIFLOW_PROJECT", "")
@@ -41,7 +41,7 @@ def choose(given: Context, name: str | None = None) -> tuple[str, Context]:
     return name, context
 
 
-def _has_own_access(name: str, context: Context) -> bool:
+def _has_own_access(name: str, context: ClientContext) -> bool:
     """Whether a client in a task uses another cluster or other credentials than its task."""
     own_addresses = parse_addresses(os.environ.get("TIFLOW_MASTER_ADDRS", ""), "TIFLOW_MASTER_ADDRS")
     if name or context.token or context.cert_path or os.environ.get("TIFLOW_TOKEN"):
@@ -49,7 +49,7 @@ def _has_own_access(name: str, context: Context) -> bool:
     return set(own_addresses).isdisjoint(context.master_addrs)
 
 
-def _choose_cluster(given: Context, name: str | None) -> tuple[str, Context]:
+def _choose_cluster(given: ClientContext, name: str | None) -> tuple[str, ClientContext]:
     addresses, keys = given.master_addrs, ("address", "context")
     is_argument = bool(addresses) or name is not None
     if not is_argument:

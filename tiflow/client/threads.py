@@ -14,7 +14,7 @@ from tiflow.base.threads import OwnThread
 WAIT_S_MAX = 0.5
 
 
-class Threads:
+class OnDemandThreads:
     """Runs functions in order, in daemon threads that exist only while there is work. Thread-safe.
 
     A `ThreadPoolExecutor` rejects work during `atexit`, which is when a program waits for its calls.

@@ -33,7 +33,7 @@ from tiflow.config.settings import (
     check_addresses,
     load_settings,
 )
-from tiflow.config.units import Between, Duration, Size
+from tiflow.config.units import Duration, SettingRange, Size
 from tiflow.errors import InvalidArgument
 from tiflow.spec import rules
 from tiflow.spec.model import DEVICE, DEVICE_VARIABLES
@@ -70,16 +70,16 @@ class WorkerConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     #: tasks after which a worker process is recycled; 0: unlimited
     tasks_max: Annotated[int, rules.Between(0, 1 << 40)] = 100_000
     #: growth of the resident memory after which a worker process is recycled
-    growth_max: Annotated[Size, Between("1MiB", "1024TiB")] = Size("512MiB")
+    growth_max: Annotated[Size, SettingRange("1MiB", "1024TiB")] = Size("512MiB")
 
 
 class RetentionConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """Limits for the disk. Within them, logs and results are kept as long as their job."""
 
     #: maximum size of all logs; the logs of the jobs with the oldest output are deleted first
-    logs_size: Annotated[Size, Between("1MiB", "1024TiB")] = Size("10GiB")
+    logs_size: Annotated[Size, SettingRange("1MiB", "1024TiB")] = Size("10GiB")
     #: free disk space below which an executor accepts no new tasks
-    disk_reserve: Annotated[Size, Between("0B", "1TiB")] = Size("64MiB")
+    disk_reserve: Annotated[Size, SettingRange("0B", "1TiB")] = Size("64MiB")
 
 
 class LimitsConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -91,7 +91,7 @@ class LimitsConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     #: maximum number of threads and processes per attempt; at most half of what the machine allows
     threads: Annotated[int, rules.Between(1, 1 << 30)] = 10_000
     #: maximum size of the files in the directory of an attempt; "": unlimited
-    disk: Annotated[Size | None, Between("1MiB", "1024TiB", off="")] = None
+    disk: Annotated[Size | None, SettingRange("1MiB", "1024TiB", off="")] = None
 
 
 class SandboxConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -138,7 +138,7 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     #: number of tasks that run concurrently; 0: the number of cores
     slots: Annotated[int, rules.Between(0, SLOTS_MAX)] = 0
     #: time that running tasks have to finish after SIGTERM; then they are handed back
-    drain_timeout: Annotated[Duration, Between("0s", "366d")] = Duration("10s")
+    drain_timeout: Annotated[Duration, SettingRange("0s", "366d")] = Duration("10s")
     labels: dict[str, str] = {}
     resources: dict[str, Any] = {}  #: total resources for running tasks: cpu, memory, and any others
     #: maximum size of stdout and of stderr per attempt; only the newest output is kept

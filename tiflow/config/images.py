@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from tiflow.base.toml import Where
 from tiflow.base.values import show
-from tiflow.config.units import Between, Duration, Size
+from tiflow.config.units import Duration, SettingRange, Size
 from tiflow.errors import InvalidArgument
 from tiflow.spec import rules
 from tiflow.spec.model import IMAGES_LABEL_CHARS_MAX
@@ -21,8 +21,8 @@ class ImagesConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     #: glob patterns of the full names of the images that tasks may use; (): this executor runs no containers
     allowed: tuple[str, ...] = ("*",)
     #: maximum size of all unpacked images; images that are in use are kept even above this limit
-    cache_size: Annotated[Size, Between("1MiB", "1024TiB")] = Size("50GiB")
-    pull_timeout: Annotated[Duration, Between("1s", "366d")] = Duration("30m")
+    cache_size: Annotated[Size, SettingRange("1MiB", "1024TiB")] = Size("50GiB")
+    pull_timeout: Annotated[Duration, SettingRange("1s", "366d")] = Duration("30m")
 
     def allows(self, name: str) -> bool:
         """Return whether tasks may use the image with this full name."""

@@ -27,7 +27,7 @@ from tiflow.config.settings import (
     check_addresses,
     load_settings,
 )
-from tiflow.config.units import Between, Duration, Size
+from tiflow.config.units import Duration, SettingRange, Size
 from tiflow.errors import InvalidArgument
 from tiflow.spec import rules
 
@@ -48,15 +48,15 @@ class RaftSettings(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     #: HOST:PORT or NAME=HOST:PORT of all masters, including this one; empty: a single master
     peers: tuple[str, ...] = ()
     port: int = 0  #: port for the log connections of the other masters; 0: any free port
-    heartbeat: Annotated[Duration, Between("10ms", "10s")] = Duration("100ms")
-    election_timeout_min: Annotated[Duration, Between("50ms", "1m")] = Duration("500ms")
-    election_timeout_max: Annotated[Duration, Between("50ms", "2m")] = Duration("1s")
-    leader_fallback: Annotated[Duration, Between("50ms", "2m")] = Duration("1s")
+    heartbeat: Annotated[Duration, SettingRange("10ms", "10s")] = Duration("100ms")
+    election_timeout_min: Annotated[Duration, SettingRange("50ms", "1m")] = Duration("500ms")
+    election_timeout_max: Annotated[Duration, SettingRange("50ms", "2m")] = Duration("1s")
+    leader_fallback: Annotated[Duration, SettingRange("50ms", "2m")] = Duration("1s")
     snapshot_entries: Annotated[int, rules.Between(100, 10_000_000)] = 50_000
     #: free disk space below which this master accepts no new work and transfers the leadership
     disk_reserve_bytes: Annotated[int, rules.Between(0, 1 << 40)] = 64 << 20
     #: time after which an upgrade of all masters is final
-    finalize_after: Annotated[Duration | None, Between("0s", "3650d", off="never")] = Duration("24h")
+    finalize_after: Annotated[Duration | None, SettingRange("0s", "3650d", off="never")] = Duration("24h")
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -72,9 +72,9 @@ class RaftSettings(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
 class MetadataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     url: str = ""  #: SQLAlchemy URL of a database that mirrors all jobs; "": none
     #: how long finished jobs stay in memory; after that, they are archived
-    retention: Annotated[Duration, Between("0s", "3650d")] = Duration("5m")
+    retention: Annotated[Duration, SettingRange("0s", "3650d")] = Duration("5m")
     #: memory that the records of all projects may use in each master; see `sched.actions.quotas`
-    memory_max: Annotated[Size, Between("1MiB", "1024TiB")] = Size("4GiB")
+    memory_max: Annotated[Size, SettingRange("1MiB", "1024TiB")] = Size("4GiB")
     #: what masters without data do if the database has unfinished jobs of another cluster
     on_lost_data: Annotated[str, rules.OneOf(("refuse", "restore"))] = "refuse"
 
@@ -83,28 +83,28 @@ class ArchiveConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_un
     """When archived jobs expire from the masters."""
 
     #: how long a successful job is kept after it ends, unless the job sets its own `keep`
-    keep: Annotated[Duration, Between("0s", "3650d")] = Duration("7d")
+    keep: Annotated[Duration, SettingRange("0s", "3650d")] = Duration("7d")
     #: the same for a job that has failed or was canceled
-    keep_failed: Annotated[Duration, Between("0s", "3650d")] = Duration("30d")
+    keep_failed: Annotated[Duration, SettingRange("0s", "3650d")] = Duration("30d")
     #: approximate size of all archived jobs; above it, succeeded jobs expire first
-    size_max: Annotated[Size, Between("1B", "1024TiB")] = Size("4GiB")
+    size_max: Annotated[Size, SettingRange("1B", "1024TiB")] = Size("4GiB")
 
 
 class DataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """The data that clients send with their jobs: large values, lists of items, files and code."""
 
     #: maximum size of the data of each project, not counting copies
-    quota: Annotated[Size, Between("1B", "1024TiB")] = Size("8GiB")
+    quota: Annotated[Size, SettingRange("1B", "1024TiB")] = Size("8GiB")
     #: time after which the data of a client that no longer responds is removed
-    lease: Annotated[Duration, Between("1s", "24h")] = Duration("30s")
+    lease: Annotated[Duration, SettingRange("1s", "24h")] = Duration("30s")
     #: how long after the end of an archived job its data is kept. The result of a workflow stays with the job, and so
     #: does the data of a failed or canceled job while there is room
-    keep: Annotated[Duration, Between("0s", "3650d")] = Duration("168h")
+    keep: Annotated[Duration, SettingRange("0s", "3650d")] = Duration("168h")
 
 
 class BackupConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     to: str = ""  #: a directory or an fsspec URL; "": no scheduled backups
-    every: Annotated[Duration, Between("1s", "3650d")] = Duration("1h")
+    every: Annotated[Duration, SettingRange("1s", "3650d")] = Duration("1h")
     keep: Annotated[int, rules.Between(1, 1_000_000)] = 48  #: number of backups; older ones are deleted
 
 
@@ -121,9 +121,9 @@ class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     advertise_addr: str = ""  #: address at which others reach this master; "": addr
     http_addr: str = "127.0.0.1:10250"  #: address of the HTTP server; "": no HTTP server
     data_dir: str = "./data/master"
-    keepalive_ttl: Annotated[Duration, Between("500ms", "1h")] = Duration("5s")
-    keepalive_interval: Annotated[Duration, Between("10ms", "10m")] = Duration("500ms")
-    keepalive_stretch_max: Annotated[Duration, Between("0s", "30s")] = Duration("6s")
+    keepalive_ttl: Annotated[Duration, SettingRange("500ms", "1h")] = Duration("5s")
+    keepalive_interval: Annotated[Duration, SettingRange("10ms", "10m")] = Duration("500ms")
+    keepalive_stretch_max: Annotated[Duration, SettingRange("0s", "30s")] = Duration("6s")
     restore_ignores_clock: bool = False  #: see `check_clock_for_restore`
     raft: RaftSettings = RaftSettings()
     http: HttpConfig = HttpConfig()

@@ -7,7 +7,7 @@ from msgspec import Struct
 
 from tiflow.base.toml import Where
 from tiflow.base.values import show
-from tiflow.config.units import Between, Duration, Size
+from tiflow.config.units import Duration, SettingRange, Size
 from tiflow.errors import InvalidArgument
 
 _INDEX_URL = r"file:///\S*|https?://([^\s/?#@]+@)?([\w.-]+|\[[0-9a-f:]+\])(:[0-9]{1,5})?(/[^\s@,]*)?"
@@ -19,8 +19,8 @@ class PackagesConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     index_url: str = ""  #: "": use the environment variables of uv or pip, or else PyPI
     wheels: str = ""  #: directory of wheels; without `index_url`, no index is used
     #: maximum size of all environments; environments that are in use are kept even above this limit
-    cache_size: Annotated[Size, Between("1MiB", "1024TiB")] = Size("20GiB")
-    build_timeout: Annotated[Duration, Between("1s", "366d")] = Duration("30m")
+    cache_size: Annotated[Size, SettingRange("1MiB", "1024TiB")] = Size("20GiB")
+    build_timeout: Annotated[Duration, SettingRange("1s", "366d")] = Duration("30m")
     prebuilt: dict[str, str] = {}  #: paths of environments, by name
 
 

@@ -8,7 +8,7 @@ from msgspec import Meta, Struct
 
 from tiflow.base.toml import Where
 from tiflow.base.values import is_loopback, parse_address
-from tiflow.config.units import Between, Duration
+from tiflow.config.units import Duration, SettingRange
 from tiflow.errors import InvalidArgument
 from tiflow.security.files import check_trusted
 from tiflow.security.principal import JOIN, METRICS, ROLES, check_role
@@ -53,7 +53,7 @@ class MasterSecurity(SecurityConfig, frozen=True, kw_only=True):
     #: default memory quota of each project except `default`, as a fraction of `metadata.memory-max`
     project_share: float = 0.125
     #: validity of the certificates of executors that have joined with a token
-    executor_cert_ttl: Annotated[Duration, Between("1s", "366d")] = Duration("24h")
+    executor_cert_ttl: Annotated[Duration, SettingRange("1s", "366d")] = Duration("24h")
 
     def private_files(self) -> list[tuple[str, str]]:
         tokens = [("security.tokens.file", token.file) for token in self.tokens]

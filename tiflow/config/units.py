@@ -20,7 +20,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.spec.rules import Rule
 
 
-class Between(NamedTuple):
+class SettingRange(NamedTuple):
     """The range of a setting, including both ends. Every `Duration` and `Size` in the settings needs a range."""
 
     minimum: str
@@ -31,7 +31,7 @@ class Between(NamedTuple):
 class Duration:
     """A length of time, such as "500ms" or "7d". Raises InvalidArgument, which names `key`."""
 
-    def __init__(self, text: str, key: str = "duration", between: Between | None = None) -> None:
+    def __init__(self, text: str, key: str = "duration", between: SettingRange | None = None) -> None:
         minimum_ms, maximum_ms = 0, 1 << 50
         if between is not None:
             minimum_ms, maximum_ms = Duration(between.minimum).ms, Duration(between.maximum).ms
@@ -51,7 +51,7 @@ class Duration:
 class Size:
     """An amount of data, such as "512MiB". Raises InvalidArgument, which names `key`."""
 
-    def __init__(self, text: str, key: str = "size", between: Between | None = None) -> None:
+    def __init__(self, text: str, key: str = "size", between: SettingRange | None = None) -> None:
         minimum, maximum = 0, 1 << 50
         if between is not None:
             minimum, maximum = Size(between.minimum).bytes, Size(between.maximum).bytes
@@ -80,7 +80,7 @@ def parse_units(tree: Mapping[str, Any], kind: type[Struct], where: Where, prefi
             continue
         if get_origin(field.type) is Annotated:
             value_type, rule = get_args(field.type)[:2]
-            if isinstance(rule, Between):
+            if isinstance(rule, SettingRange):
                 parsed[name] = _parse(tree[name], value_type, rule, where(prefix + name))
             elif isinstance(rule, Rule):
                 rule.check(where(prefix + name), tree[name])
@@ -89,7 +89,7 @@ def parse_units(tree: Mapping[str, Any], kind: type[Struct], where: Where, prefi
     return parsed
 
 
-def _parse(text: Any, value_type: Any, between: Between, key: str) -> Any:
+def _parse(text: Any, value_type: Any, between: SettingRange, key: str) -> Any:
     if between.off is None:
         return value_type(text, key, between)
     if text == between.off:

@@ -9,7 +9,7 @@ from tiflow.errors import InvalidArgument
 T = TypeVar("T")
 
 
-class Threads:
+class BoundedThreads:
     """Runs blocking calls in the event loop's thread pool, at most `at_once` at a time.
 
     The limit matters because a call that hangs keeps its thread even after its caller has given up. The pool is

@@ -7,7 +7,7 @@ from collections.abc import Callable
 TURNS_MAX = 8  #: per iteration; a turn is a read or write of gRPC, which takes about 0.1 ms
 
 
-class Turns:
+class LoopTurns:
     """Runs callbacks in order: immediately if there are few, and otherwise in later iterations of the loop."""
 
     def __init__(self, turns_max: int = TURNS_MAX) -> None:

@@ -7,11 +7,11 @@ processes whose code is in `worker/`.
 
 An assignment goes through these steps:
 
-1. `net/session.py` receives it from the leader, and calls `Runner.assign` in `run/runner.py`.
+1. `net/session.py` receives it from the leader, and calls `AgentRunner.assign` in `run/runner.py`.
 2. `prepare/` fetches its files and builds its environment, if it needs any.
 3. The state machine in `agent/` splits it into batches, and returns a `Run` action when a slot is free. Short
    calls of the same template follow in that action, even if they belong to other jobs.
-4. `Runner.perform` gives the batch to the driver for its kind of work, also in `run/`.
+4. `AgentRunner.perform` gives the batch to the driver for its kind of work, also in `run/`.
 5. The driver takes a box, and asks the guardian for a process (`boxes/`). The child enters its sandbox (`sandbox/`).
 6. When a task ends, the driver moves its results to the data directory (`data/`) and tells the state machine. The
    report is written to the journal (`reports/`), and the session sends it to the leader.

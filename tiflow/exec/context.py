@@ -12,7 +12,7 @@ from tiflow.exec.data.call_logs import CallLogs
 from tiflow.exec.data.recent_output import RecentOutput
 from tiflow.exec.linux.capacity import OomKills
 from tiflow.exec.linux.gpus import Gpus
-from tiflow.exec.reports.journal import Journal
+from tiflow.exec.reports.journal import ReportJournal
 from tiflow.exec.reports.progress import ProgressReader, UsageReport
 from tiflow.exec.worker.main import Settings
 from tiflow.rpc.to_peers import Channels, Masters
@@ -45,7 +45,7 @@ class ExecutorContext:
     agent: Agent
     guardian: GuardianClient
     boxes: Boxes
-    journal: Journal
+    journal: ReportJournal
     ended_attempts: AttemptStore
     channels: Channels
     masters: Masters

@@ -33,9 +33,9 @@ from tiflow.exec.linux.gpus import Gpus
 from tiflow.exec.linux.procs import now
 from tiflow.exec.net.gate import Gate
 from tiflow.exec.net.server import Server
-from tiflow.exec.net.session import Session
-from tiflow.exec.reports.journal import Journal
-from tiflow.exec.run.runner import Runner
+from tiflow.exec.net.session import LeaderSession
+from tiflow.exec.reports.journal import ReportJournal
+from tiflow.exec.run.runner import AgentRunner
 from tiflow.exec.run.sampler import Sampler
 from tiflow.exec.run.thread_disk_limits import LimitEnforcer
 from tiflow.exec.worker.main import Settings
@@ -85,11 +85,11 @@ class Startup:
 async def serve(startup: Startup) -> None:
     """Run an executor until SIGTERM or SIGINT. Raises TiflowError if it cannot run, or the leader rejects it."""
     async with Scope("executor") as tasks:
-        await Executor(startup, tasks).run()
+        await ExecutorProcess(startup, tasks).run()
     log.info("executor_stopped", name=startup.config.name)
 
 
-class Executor:
+class ExecutorProcess:
     def __init__(self, startup: Startup, tasks: Scope) -> None:
         config = startup.config
         # generated only now: tasks are forks of the guardian, and must not have the key in their memory
@@ -99,9 +99,9 @@ class Executor:
         self._startup = startup
         self._context = context
         self._gate = Gate(startup.uid, key, connections, is_insecure=config.security.insecure)
-        self._runner = Runner(context)
+        self._runner = AgentRunner(context)
         self._blobs = self._runner.preparer.blobs
-        self._session = Session(context, _identity(startup), self._runner, self._gate, SystemRandom())
+        self._session = LeaderSession(context, _identity(startup), self._runner, self._gate, SystemRandom())
         self._disk = DiskMonitor(
             context.data_dir,
             config.retention,
@@ -178,9 +178,11 @@ class Executor:
         address = self._context.config.http_addr
         if not address:
             return contextlib.nullcontext()
-        from tiflow.exec.net.monitoring import Monitoring  # only now, because the HTTP server needs memory
+        from tiflow.exec.net.monitoring import ExecutorMonitoring  # only now, because the HTTP server needs memory
 
-        return Monitoring(self._context, self._runner, self._session, self._disk).served(address, self._startup.tls)
+        return ExecutorMonitoring(self._context, self._runner, self._session, self._disk).served(
+            address, self._startup.tls
+        )
 
     def _start_maintenance(self) -> None:
         """Start the loops that run until the executor stops."""
@@ -288,7 +290,7 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
         gpus=startup.gpus,
         guardian=startup.guardian,
         boxes=Boxes(data_dir, key, startup.tls, sandbox.policy, sandbox.uids, config.env),
-        journal=Journal(f"{data_dir}/journal"),
+        journal=ReportJournal(f"{data_dir}/journal"),
         ended_attempts=AttemptStore(f"{data_dir}/attempts.db"),
         call_logs=CallLogs(min(KEPT_BYTES_MAX, config.retention.logs_size.bytes // 10)),
         channels=channels,

@@ -20,7 +20,7 @@ The sub-packages are layers. Each may import only those below it:
 
 A started call follows this path. `server.requests.RequestRouter` checks the request, and passes it to its handler in
 `api`. The handler gives an action to `replica.proposer.Proposer`, which runs the action and the planner of
-`tiflow.sched`, and commits the changed rows as one log entry. `replica.machine.Machine` stores the rows on every
-master. On the leader, `leader.dispatch.Dispatcher` finds the new lease among the changes, and sends it over the
+`tiflow.sched`, and commits the changed rows as one log entry. `replica.machine.ReplicaMachine` stores the rows on
+every master. On the leader, `leader.dispatch.Dispatcher` finds the new lease among the changes, and sends it over the
 executor's session. `tiflow.exec` describes the rest of the path.
 """

@@ -103,7 +103,7 @@ class Context:
             raise PermissionDenied(f"placement {fence} is not on {principal}")
         return call
 
-    def record_wait(self, task: api.Task | None, job_uid: int) -> None:
+    def record_wait(self, task: api.CallingTask | None, job_uid: int) -> None:
         """Record that a task waits for a job, if the request came from a task. See `Waits.record_wait`."""
         if task is not None and job_uid in self.state.calls:
             self.leader.waits.record_wait(task, job_uid)

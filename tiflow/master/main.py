@@ -32,14 +32,14 @@ from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.context import Context
 from tiflow.master.leadership import Leadership
 from tiflow.master.replica.clocks import Clocks
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.other_masters import OtherMasters
 from tiflow.master.replica.peers_change import check_same_peers
 from tiflow.master.replica.proposer import Proposer
 from tiflow.master.replica.replica import Replica
 from tiflow.master.replica.upgrade import UpgradeTimer
 from tiflow.master.server import credentials
-from tiflow.master.server.metrics import Monitoring
+from tiflow.master.server.metrics import MasterMonitoring
 from tiflow.master.server.requests import RequestRouter
 from tiflow.master.server.servers import Servers
 from tiflow.meta.archive_file import ArchiveFile
@@ -116,7 +116,7 @@ class _Master:
         channels = Channels(identity.credentials)
 
         # the replicated state, and the files that are replicated beside the log
-        machine = Machine(bounds_of(config))
+        machine = ReplicaMachine(bounds_of(config))
         raft_config = _raft_config(config, members)
         directory = Path(raft_config.data_dir)
         peers = Peers(others, channels, lambda: raft.cluster_id)
@@ -147,7 +147,7 @@ class _Master:
         machine.on_restored.append(self._follow_cluster_row)
         storage = StorageService(context, copy, restore=restore)
         context.stale_archive = storage.stale_archive
-        self._monitoring = Monitoring(context, storage)
+        self._monitoring = MasterMonitoring(context, storage)
         self._services = Services(
             context, storage, open_join, self._holder, self._monitoring.activity, self._upgrade_timer
         )

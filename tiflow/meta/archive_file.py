@@ -35,7 +35,7 @@ from tiflow.meta.job_records import (
     write_records,
     write_rows,
 )
-from tiflow.meta.queries import ARCHIVED_JOB, History
+from tiflow.meta.queries import ARCHIVED_JOB, MirrorReader
 from tiflow.meta.records import ArchivedJob, JobRecord
 from tiflow.meta.tables import JOB_CODE, JOBS, TERMINAL
 from tiflow.spec.data.blobs import Key, Use
@@ -100,7 +100,7 @@ _INDEXES = (
 )
 
 
-class Page(Struct, frozen=True):
+class ArchivePage(Struct, frozen=True):
     """The changes that advance an archive from position `after` to position `to`."""
 
     after: int
@@ -109,7 +109,7 @@ class Page(Struct, frozen=True):
     horizon: int = 0  #: `Extent.horizon` of the archive from which the page was read
     lost_at_ms: Millis = 0  #: `Extent.lost_at_ms` of that archive
 
-    def for_sending(self) -> "Page":
+    def for_sending(self) -> "ArchivePage":
         """Return the page with only one copy of each `SharedCode`."""
         changes, digests = [], set()
         for number, record in self.changes:
@@ -129,7 +129,7 @@ class Extent(Struct, frozen=True):
     size_bytes: int = 0  #: the approximate size of its jobs and their code
     lost_at_ms: Millis = 0  #: jobs that ended up to this time may be missing, because no master had them; 0: none
 
-    def can_take(self, page: Page) -> bool:
+    def can_take(self, page: ArchivePage) -> bool:
         """Whether the source of the page still lists all removals that this archive needs."""
         if 0 < self.position < self.horizon:  # this archive has begun to copy an archive with this horizon
             return page.horizon == self.horizon
@@ -152,7 +152,7 @@ class ArchiveFile:
         self._engine = sa.create_engine(sa.URL.create("sqlite", database=str(self.path)), hide_parameters=True)
         sa.event.listen(self._engine, "connect", _configure)
         self._has_tables = False
-        self.history = History(self._engine)
+        self.history = MirrorReader(self._engine)
 
     def extent(self) -> Extent:
         if not self.path.exists():
@@ -161,7 +161,7 @@ class ArchiveFile:
         with self._engine.connect() as connection:
             return _extent(connection)
 
-    def write(self, page: Page) -> Extent:
+    def write(self, page: ArchivePage) -> Extent:
         """Write a page that begins at the current position, atomically and durably. Return the new extent."""
         self._create_tables()
         records = [record for _, record in page.changes]
@@ -181,7 +181,7 @@ class ArchiveFile:
             write_rows(connection, EXTENT, [astuple(new)])
         return new
 
-    def read(self, after: int, until: int) -> Page:
+    def read(self, after: int, until: int) -> ArchivePage:
         """Return the first page of the changes between two positions, both of which this archive has reached."""
         query = sa.select(CHANGES).where(CHANGES.c.number > after, CHANGES.c.number <= until)
         with self._engine.connect() as connection:
@@ -190,7 +190,7 @@ class ArchiveFile:
             changes = tuple(_read_changes(connection, rows))
             extent = _extent(connection)
         is_last = len(changes) == len(rows) and len(rows) < PAGE_JOBS
-        return Page(after, until if is_last else changes[-1][0], changes, extent.horizon, extent.lost_at_ms)
+        return ArchivePage(after, until if is_last else changes[-1][0], changes, extent.horizon, extent.lost_at_ms)
 
     def deletions(self, after: int, limit: int) -> list[int]:
         """Return the uids of the jobs that were deleted by changes after a position, the newest first."""

@@ -18,10 +18,10 @@ from msgspec.structs import astuple, replace
 from tiflow.daemon.eventloop import Wakeup
 from tiflow.errors import Unavailable
 from tiflow.meta.job_records import chunks
-from tiflow.meta.records import Batch, JobRecord, Position
+from tiflow.meta.records import ChangeBatch, JobRecord, Position
 from tiflow.meta.schema import UnknownSchema
 from tiflow.meta.tables import is_outage, reason, shown
-from tiflow.meta.writer import ForeignWriter, Store
+from tiflow.meta.writer import ForeignWriter, MirrorWriter
 from tiflow.sched.state.cluster import History
 
 PAUSE_S: Final = 0.2  #: pause between two transactions, so that changes share a transaction
@@ -35,7 +35,7 @@ COMPARED_AT_ONCE: Final = 500
 log = structlog.get_logger()
 
 
-class Source(Protocol):
+class ChangeSource(Protocol):
     """The jobs of the masters, as the projector reads them. Methods raise Unavailable."""
 
     def position(self) -> Position:
@@ -47,7 +47,7 @@ class Source(Protocol):
     def origin(self) -> str:
         """Return `Cluster.origin`."""
 
-    async def batch(self, after: Position) -> Batch:
+    async def batch(self, after: Position) -> ChangeBatch:
         """Return the next changes. They are returned again until `note_written` is called."""
 
     def note_written(self) -> None:
@@ -78,14 +78,14 @@ class Projector:
         revert_note: The description of a revert that this leader has seen; "": none.
     """
 
-    def __init__(self, engine: sa.Engine, cluster_id: str, term: int, source: Source) -> None:
+    def __init__(self, engine: sa.Engine, cluster_id: str, term: int, source: ChangeSource) -> None:
         self.position = Position()
         self.contacted = False
         self.error = ""
         self.refused: dict[int, str] = {}
         self.revert_note = ""
         self._url = shown(engine.url)
-        self._store = Store(engine, cluster_id, term)
+        self._store = MirrorWriter(engine, cluster_id, term)
         self._source = source
         self._wakeup = Wakeup()
         self._logged_event = ""  #: the log event that has reported `error`
@@ -175,17 +175,17 @@ class Projector:
             self._is_compared, self._unchecked = False, None
         self.position = found
 
-    async def _write(self, batch: Batch) -> None:
+    async def _write(self, batch: ChangeBatch) -> None:
         position = await asyncio.to_thread(self._store.write, self.position, batch)
         if position is None:
             raise Unavailable("the database has been changed by another writer, or was reverted")
         self.position = position
 
-    def _batch_of(self, *records: JobRecord) -> Batch:
+    def _batch_of(self, *records: JobRecord) -> ChangeBatch:
         """Return a batch that leaves the database at its place in the changes of the archive."""
-        return Batch(self._source.position().revision, self.position.archived, records)
+        return ChangeBatch(self._source.position().revision, self.position.archived, records)
 
-    async def _try_to_write(self, batch: Batch) -> str:
+    async def _try_to_write(self, batch: ChangeBatch) -> str:
         """Write a batch. Return "" on success, or the reason if the database rejected the batch's contents."""
         try:
             await self._write(batch)
@@ -195,7 +195,7 @@ class Projector:
             return reason(error)
         return ""
 
-    async def _write_batch(self, batch: Batch) -> None:
+    async def _write_batch(self, batch: ChangeBatch) -> None:
         """Write a batch, without letting a job that the database rejects (usually for its size) block other jobs."""
         if await self._try_to_write(batch):
             for record in batch.records:

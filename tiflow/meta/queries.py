@@ -24,7 +24,7 @@ HAS_ENDED = JOBS.c.state.not_in(UNFINISHED)
 ARCHIVED_JOB = [JOBS.c[name] for name in ArchivedJob._fields]
 
 
-class History:
+class MirrorReader:
     """Reads the jobs in a database. Methods raise Unavailable if it does not answer or belongs to another cluster.
 
     Args:

@@ -85,7 +85,7 @@ class Position(Struct, frozen=True):
     writes: int = 0  #: the number of its transactions, which shows a revert even if the masters are idle
 
 
-class Batch(Struct, frozen=True):
+class ChangeBatch(Struct, frozen=True):
     """The changes that one transaction writes to the metadata database."""
 
     revision: int

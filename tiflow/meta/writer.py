@@ -9,7 +9,7 @@ from msgspec.structs import asdict
 
 from tiflow.meta import schema
 from tiflow.meta.job_records import write_records, write_rows
-from tiflow.meta.records import Batch, Position
+from tiflow.meta.records import ChangeBatch, Position
 from tiflow.meta.tables import JOBS, PROJECTION, RECEIPTS, UNFINISHED
 from tiflow.sched.state.cluster import History
 
@@ -18,7 +18,7 @@ class ForeignWriter(Exception):
     """The database belongs to another cluster or to a newer leader. Nothing is written to it."""
 
 
-class Store:
+class MirrorWriter:
     """Writes to the metadata database on behalf of the leader of one term.
 
     The row in `projection` is the guard. Each transaction first updates this row, on the condition that the row
@@ -85,7 +85,7 @@ class Store:
                 return row
         return read_projection(self._engine)
 
-    def write(self, expected: Position, batch: Batch) -> Position | None:
+    def write(self, expected: Position, batch: ChangeBatch) -> Position | None:
         """Write a batch, and return the new position. Return None, and change nothing, if the database is not at the
         expected position or has another writer."""
         position = Position(batch.revision, batch.archived, expected.writes + 1)

@@ -27,7 +27,7 @@ class Continuing(BaseException):
     """Ends the function of a workflow that continues as new. Its `args` are the new args and kwargs."""
 
 
-class Process(Protocol):
+class WorkflowHost(Protocol):
     """What a worker process does for the tasks of workflows."""
 
     is_leaving: bool  #: whether `leave` was called; then the function must not begin another step
@@ -64,7 +64,7 @@ class Process(Protocol):
         """
 
 
-class Attempt(NamedTuple):
+class WorkflowAttempt(NamedTuple):
     """An attempt of a task of a workflow."""
 
     spec: TaskSpec

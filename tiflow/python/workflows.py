@@ -27,7 +27,7 @@ _found: ContextVar[dict[int, None] | None] = ContextVar("found", default=None)  
 _inputs: ContextVar[Callable[[int], Any]] = ContextVar("inputs")  #: returns an input of the loaded pickle
 
 
-class Arguments(Struct, omit_defaults=True, forbid_unknown_fields=True):
+class WorkflowItem(Struct, omit_defaults=True, forbid_unknown_fields=True):
     """The item of a task of a workflow. Other languages can write the first two fields."""
 
     args: list[Any] = []
@@ -47,7 +47,7 @@ class Arguments(Struct, omit_defaults=True, forbid_unknown_fields=True):
         return (Attachment(self.pickled, "value", index, index + 1),) if isinstance(self.pickled, Blob) else ()
 
 
-class Input:
+class StepInput:
     """The base class of step futures. When passed as arguments, they are replaced by their values."""
 
     is_step = True  #: tells the pickler to use `__reduce__`, although this is a future
@@ -118,12 +118,12 @@ def job_arguments(
     kwargs: Mapping[str, Any],
     keep: Callable[[bytes], Data],
     resolve: Callable[[Any], Any] | None = None,
-) -> Arguments:
-    """Return the item of a job, readable if possible. `keep`: see `Store.keep`. Raises the errors of pickling."""
+) -> WorkflowItem:
+    """Return the item of a job, readable if possible. `keep`: see `WorkerStore.keep`. Raises pickling errors."""
     plain = encode_plain([list(args), dict(kwargs)])
     if plain is not None and len(plain) <= PLAIN_BYTES_MAX:
-        return Arguments(list(args), dict(kwargs))
-    return Arguments(pickled=keep(dump((args, kwargs), resolve)[0]))
+        return WorkflowItem(list(args), dict(kwargs))
+    return WorkflowItem(pickled=keep(dump((args, kwargs), resolve)[0]))
 
 
 def name_of(function: Callable[..., Any]) -> str:
@@ -132,7 +132,7 @@ def name_of(function: Callable[..., Any]) -> str:
     return re.sub(r"[^A-Za-z0-9_]", "", name).lstrip("_")[:NAME_CHARS_MAX] or "step"
 
 
-def with_items(task: TaskSpec, name: str, items: Sequence[Arguments]) -> TaskSpec:
+def with_items(task: TaskSpec, name: str, items: Sequence[WorkflowItem]) -> TaskSpec:
     blobs = tuple(one for index, item in enumerate(items) for one in item.attachments(index))
     return replace(task, name=name, count=len(items), items=items_encode(items), attachments=task.attachments + blobs)
 

@@ -22,5 +22,5 @@ docs/contributing/pysyncobj.md lists what we replace in pysyncobj.
 
 `node.RaftNode.propose` appends an entry. Once a majority has it, pysyncobj calls our override of `__applyLogEntries`
 in `consensus.core`, which passes the entry to `api.StateMachine.apply`. On a master, that state machine is
-`tiflow.master.replica.machine.Machine`.
+`tiflow.master.replica.machine.ReplicaMachine`.
 """

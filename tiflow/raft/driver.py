@@ -21,7 +21,7 @@ from tiflow.errors import FailedPrecondition
 from tiflow.raft.api import ExternalState, Security, StateMachine
 from tiflow.raft.config import RaftConfig
 from tiflow.raft.consensus.core import Core
-from tiflow.raft.consensus.library import Fatal, Limits, Peer, Timing, now_s
+from tiflow.raft.consensus.library import Fatal, Peer, RaftLimits, RaftTiming, now_s
 from tiflow.raft.network import copies
 from tiflow.raft.network.handlers import RaftHandlers
 from tiflow.raft.network.handshake import Greeting, other_peers
@@ -60,7 +60,7 @@ def _entries(config: RaftConfig) -> dict[str, str]:
     return {member.name: member.entry for member in config.members}
 
 
-class Driver:
+class RaftDriver:
     """A running member. The subclass RaftNode adds the public interface.
 
     After a disk error, a damaged log or an exception of the state machine, the member stops and sets the exception in
@@ -255,13 +255,13 @@ class Driver:
                 machine=self._machine,
                 transport=self._transport,
                 rng=self._rng,
-                timing=Timing(
+                timing=RaftTiming(
                     heartbeat_s=config.heartbeat_ms / 1000,
                     election_min_s=shortest / 1000,
                     election_max_s=longest / 1000,
                     leader_fallback_s=config.leader_fallback_ms / 1000,
                 ),
-                limits=Limits(snapshot_entries=config.snapshot_entries, snapshot_bytes=config.snapshot_bytes),
+                limits=RaftLimits(snapshot_entries=config.snapshot_entries, snapshot_bytes=config.snapshot_bytes),
                 wake=self._request_tick,
                 external=self._external,
             )

@@ -31,7 +31,7 @@ from tiflow.raft.api import ExternalState, Member, NodeStatus, PeerStatus, Secur
 from tiflow.raft.config import RaftConfig
 from tiflow.raft.consensus.core import ProposalFailure
 from tiflow.raft.consensus.library import CANDIDATE, LEADER, Peer, now_s
-from tiflow.raft.driver import Driver
+from tiflow.raft.driver import RaftDriver
 from tiflow.raft.storage.disk import DiskSpace
 from tiflow.raft.storage.journal import ENTRY_BYTES_MAX
 
@@ -62,7 +62,7 @@ class _Round(ReadStart):
     waiters: list[asyncio.Future[int]]
 
 
-class RaftNode(Driver):
+class RaftNode(RaftDriver):
     """A member of the cluster. Use it from a single event loop. An error that stops the node is set in `fatal`."""
 
     def __init__(

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from typing import Any, Never
 
-from tiflow.python.running import Process
+from tiflow.python.running import WorkflowHost
 from tiflow.replay.ledger import Ledger, difference
 from tiflow.spec.steps import END, FinishedStep, RecordedStep, StepReply, StepSpec, Verdict
 
@@ -14,7 +14,9 @@ class CheckLedger(Ledger):
 
     is_check = True
 
-    def __init__(self, process: Process, steps: Iterable[RecordedStep], report: Callable[[Verdict], object]) -> None:
+    def __init__(
+        self, process: WorkflowHost, steps: Iterable[RecordedStep], report: Callable[[Verdict], object]
+    ) -> None:
         super().__init__(process, is_first_attempt=True)
         self._report = report
         kept = [step for step in steps if step.spec.kind != END]

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from tiflow.python.commands import CommandLine
 from tiflow.python.pickling import singletons
 from tiflow.python.runner import Function, layers
-from tiflow.python.workflows import Input
+from tiflow.python.workflows import StepInput
 from tiflow.spec.steps import NAME_CHARS_MAX
 
 SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})
@@ -51,7 +51,7 @@ def bound_values(function: Any) -> list[Any]:
 
 def _constant_part(value: Any) -> object:
     kind = type(value)
-    if kind in SCALARS or kind.__module__ in _CONSTANT or isinstance(value, Enum | Input | range):
+    if kind in SCALARS or kind.__module__ in _CONSTANT or isinstance(value, Enum | StepInput | range):
         return value
     if isinstance(value, FunctionType | BuiltinFunctionType | Function | ModuleType | type):
         return value.__name__

@@ -12,7 +12,7 @@ from tiflow.errors import NotFound, OutcomeUnknown, ResourceExhausted, TiflowErr
 from tiflow.python import texts
 from tiflow.python.pickling import packing
 from tiflow.python.raised import Raised
-from tiflow.python.running import Attempt, Process
+from tiflow.python.running import WorkflowAttempt, WorkflowHost
 from tiflow.replay.ledger import ask
 from tiflow.spec.model import INLINE_BYTES_MAX, Blob
 from tiflow.spec.steps import ERROR_CHARS_MAX, Data, StepOutcome, StepRequest
@@ -25,11 +25,11 @@ T = TypeVar("T")
 STORE_S_MAX = 60.0  #: how long to wait for the holders of a blob to restart
 
 
-class Store:
+class WorkerStore:
     """The blobs of a worker process. A storage error fails the task, because the function must not see the error. If
     there is no room for a value, or a machine does not answer, the task waits, so that no step has to run again."""
 
-    def __init__(self, process: Process, attempt: Attempt) -> None:
+    def __init__(self, process: WorkflowHost, attempt: WorkflowAttempt) -> None:
         self._process, self._blob_dir, self._project = process, attempt.blob_dir, attempt.project
         #: Uploads keep their blobs until the leader has seen the steps. After this task, they would only use up quota
         self._uploads: list[object] = []

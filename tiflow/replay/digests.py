@@ -142,7 +142,7 @@ class Digest:
             return "dict", [*value, *value.values()]
         if kind is set or kind is frozenset:
             return "set", value
-        if isinstance(value, workflows.Input):
+        if isinstance(value, workflows.StepInput):
             return "step", [value.step_number()]
         name = value.name if kind is Changeable else class_name(kind)
         if kind is not Changeable and (name not in self._skipped or not _pickles_itself(kind)):

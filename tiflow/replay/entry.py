@@ -18,11 +18,11 @@ from tiflow.python import calls, handlers, running
 from tiflow.python.pickling import input_jobs
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import layers, workflow_runner
-from tiflow.python.running import Attempt, Continuing, CurrentAttempt, Process
+from tiflow.python.running import Continuing, CurrentAttempt, WorkflowAttempt, WorkflowHost
 from tiflow.python.scheduled import scheduled_at
-from tiflow.python.workflows import Arguments
+from tiflow.python.workflows import WorkflowItem
 from tiflow.replay.check import CheckLedger
-from tiflow.replay.data import Store
+from tiflow.replay.data import WorkerStore
 from tiflow.replay.ledger import Ledger, ask
 from tiflow.replay.perform import perform, run
 from tiflow.replay.replay import Replay
@@ -33,25 +33,25 @@ from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, CheckedRun, Python
 from tiflow.spec.steps import JOB_CANCELED, RecordedStep, StepOutcome, StepRequest, Verdict
 
 
-def run_task(process: Process, attempt: Attempt, function: Callable[..., Any], item: Any) -> bytes:
+def run_task(process: WorkflowHost, attempt: WorkflowAttempt, function: Callable[..., Any], item: Any) -> bytes:
     """Return the result of the task. Raises CannotRun or CallFailed if it has failed."""
     try:
-        arguments = convert(item, Arguments)
+        arguments = convert(item, WorkflowItem)
     except ValueError as error:
         raise CannotRun(f"the arguments of the job cannot be read: {error}") from None
     run_item = run_step if arguments.step else run_job
-    with closing(Store(process, attempt)) as store:
+    with closing(WorkerStore(process, attempt)) as store:
         if checked := attempt.spec.checks:
             return _run_check(checked, process, attempt, function, arguments, store)
         return run_item(process, attempt, function, arguments, store)
 
 
 def run_job(
-    process: Process,
-    attempt: Attempt,
+    process: WorkflowHost,
+    attempt: WorkflowAttempt,
     function: Callable[..., Any],
-    item: Arguments,
-    store: Store,
+    item: WorkflowItem,
+    store: WorkerStore,
     ledger: Ledger | None = None,
 ) -> bytes:
     """Replay the function of a workflow, and return its encoded result. Raises CallFailed and Leaving."""
@@ -95,7 +95,7 @@ def run_job(
 
 
 def _first_arguments(
-    function: Callable[..., Any], item: Arguments, attempt: Attempt, store: Store, replay: Replay
+    function: Callable[..., Any], item: WorkflowItem, attempt: WorkflowAttempt, store: WorkerStore, replay: Replay
 ) -> tuple[Any, Any]:
     """Return (args, kwargs) for the first round of a workflow."""
     args, kwargs = item.args, item.kwargs
@@ -109,11 +109,11 @@ def _first_arguments(
 
 
 def check_job(
-    process: Process,
-    attempt: Attempt,
+    process: WorkflowHost,
+    attempt: WorkflowAttempt,
     function: Callable[..., Any],
-    item: Arguments,
-    store: Store,
+    item: WorkflowItem,
+    store: WorkerStore,
     ledger: CheckLedger,
 ) -> Never:
     """Replay the function of a workflow as far as the recorded steps reach. Raises Leaving."""
@@ -126,11 +126,11 @@ def check_job(
 
 def _run_check(
     checked: CheckedRun,
-    process: Process,
-    attempt: Attempt,
+    process: WorkflowHost,
+    attempt: WorkflowAttempt,
     function: Callable[..., Any],
-    item: Arguments,
-    store: Store,
+    item: WorkflowItem,
+    store: WorkerStore,
 ) -> bytes:
     """The function sees the identity of the checked run, because it may have passed that to its steps."""
 
@@ -151,7 +151,7 @@ def _run_check(
         os.environ.update(own)
 
 
-def _run_round(process: Process, replay: Replay, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+def _run_round(process: WorkflowHost, replay: Replay, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
     try:
         value = run(process, function, args, kwargs)
     except Continuing as continuing:
@@ -192,7 +192,11 @@ def _takes_argument(function: Callable[..., Any]) -> bool:
 
 
 def run_step(
-    process: Process, attempt: Attempt, function: Callable[..., Any], item: Arguments, store: Store
+    process: WorkflowHost,
+    attempt: WorkflowAttempt,
+    function: Callable[..., Any],
+    item: WorkflowItem,
+    store: WorkerStore,
 ) -> bytes:
     """Run a step as an ordinary task. Only a large outcome takes another way, because every replay must be able to
     read it, whereas an executor may keep a large result or exception for itself."""

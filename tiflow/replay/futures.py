@@ -13,8 +13,8 @@ from tiflow.errors import Canceled, FailedPrecondition
 from tiflow.python.future import Future, HasFuture
 from tiflow.python.runner import wait_ms
 from tiflow.python.texts import Summarized
-from tiflow.python.workflows import Input
-from tiflow.replay.data import Store
+from tiflow.python.workflows import StepInput
+from tiflow.replay.data import WorkerStore
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.perform import value_of
 from tiflow.spec.model import Millis
@@ -36,7 +36,7 @@ from tiflow.spec.steps import (
 _REMEDY = "use its methods result, exception and done, or tiflow.wait, tiflow.gather and tiflow.as_completed"
 
 
-class StepFuture(Input, Summarized, Future[Any]):
+class StepFuture(StepInput, Summarized, Future[Any]):
     """What `submit` returns in a workflow. Its state comes from the recorded step, so it lacks the fields of the
     standard class, and code that needs those fields fails."""
 
@@ -124,7 +124,7 @@ class SignalFuture(StepFuture):
         return f"<signal {self.name}>"
 
 
-class StartedJob(Input, Summarized, HasFuture[Any]):
+class StartedJob(StepInput, Summarized, HasFuture[Any]):
     """What `start` returns in a workflow. `number` is the step that has started the job.
 
     The first use of its result begins a step of the kind AWAIT, which keeps the outcome for all replays. So a job
@@ -173,7 +173,7 @@ class Waiter:
     `flush` sends the calls that the function has submitted; see `Replay.flush`.
     """
 
-    def __init__(self, ledger: Ledger, store: Store, flush: Callable[..., None]) -> None:
+    def __init__(self, ledger: Ledger, store: WorkerStore, flush: Callable[..., None]) -> None:
         self._ledger, self._store, self._flush = ledger, store, flush
         self.seen: dict[int, int] = {}  #: by step: `Ledger.count` when the function first learned of its end
         self.given_up: dict[int, int] = {}  #: by step: `Ledger.count` when a wait for it last timed out

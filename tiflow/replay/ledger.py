@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from tiflow.base.decoders import decoder
 from tiflow.errors import Canceled
 from tiflow.python.runner import NO_EVENT_LOOP, ONLY_OWN_THREAD, running_loop
-from tiflow.python.running import Process
+from tiflow.python.running import WorkflowHost
 from tiflow.replay.callers import Callers
 from tiflow.spec.model import Millis
 from tiflow.spec.record import share_defaults
@@ -50,7 +50,7 @@ _encode = msgpack.Encoder().encode
 _decode_reply: Callable[[bytes], StepReply] = decoder(StepReply)
 
 
-def ask(process: Process, request: StepRequest) -> StepReply:
+def ask(process: WorkflowHost, request: StepRequest) -> StepReply:
     """Send a request to the leader. The process exits if the reply says so, or reports a permanent error."""
     share_defaults(request)
     data = _encode(request)
@@ -73,7 +73,7 @@ class Ledger:
 
     is_check = False  #: whether the replay only compares the function with the recorded steps
 
-    def __init__(self, process: Process, *, is_first_attempt: bool) -> None:
+    def __init__(self, process: WorkflowHost, *, is_first_attempt: bool) -> None:
         global _has_replayed
         # the first replay also pays for importing the modules
         self._began_s = time.process_time() if _has_replayed else 0.0

@@ -9,7 +9,7 @@ from tiflow.base.task_variables import task_variables
 from tiflow.errors import TaskFailed, TaskStopped
 from tiflow.python import calls, progress, running, workflows
 from tiflow.python.raised import CallFailed, Raised
-from tiflow.python.running import Attempt, CurrentAttempt, Process
+from tiflow.python.running import CurrentAttempt, WorkflowAttempt, WorkflowHost
 from tiflow.python.scheduled import scheduled_at
 from tiflow.replay import data
 from tiflow.replay.plain_calls import ChangeCheck
@@ -28,9 +28,9 @@ def perform(
     pickled: bytes,
     inputs: Sequence[RecordedStep],
     retry: RetryPolicy | None,
-    process: Process,
-    attempt: Attempt,
-    store: data.Store,
+    process: WorkflowHost,
+    attempt: WorkflowAttempt,
+    store: data.WorkerStore,
 ) -> StepOutcome:
     """Call a function with pickled arguments. If one of its `inputs` has failed, the step is skipped instead.
 
@@ -70,7 +70,7 @@ def perform(
     return store.success(encoded)
 
 
-def run(process: Process, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+def run(process: WorkflowHost, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
     """Call a workflow or a step. `sys.exit(0)` returns None, as in other tasks."""
     try:
         return running.run(function, *args, **kwargs)
@@ -80,7 +80,7 @@ def run(process: Process, function: Callable[..., Any], args: Any, kwargs: Any) 
         raise
 
 
-def value_of(step: RecordedStep, store: data.Store) -> Any:
+def value_of(step: RecordedStep, store: data.WorkerStore) -> Any:
     """Return the value of a step that has ended, or raise its exception."""
     assert step.outcome is not None
     if step.outcome.is_canceled:

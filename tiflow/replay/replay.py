@@ -17,11 +17,11 @@ from tiflow.python.calls import encode
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import Function, callable_of, options_for, workflow_threads
-from tiflow.python.running import Attempt, Continuing, Process
-from tiflow.python.workflows import Arguments
+from tiflow.python.running import Continuing, WorkflowAttempt, WorkflowHost
+from tiflow.python.workflows import WorkflowItem
 from tiflow.replay import specs
 from tiflow.replay.closures import bound_values
-from tiflow.replay.data import Store
+from tiflow.replay.data import WorkerStore
 from tiflow.replay.digests import Digest
 from tiflow.replay.futures import StartedJob, StepFuture, Waiter
 from tiflow.replay.ledger import Ledger
@@ -63,7 +63,9 @@ _LOCAL_OPTIONS = frozenset({"retries", "retry_on", "backoff", "backoff_max", "ou
 class Replay:
     """The `Runner` of a workflow. Its methods may leave the function instead of returning."""
 
-    def __init__(self, process: Process, attempt: Attempt, store: Store, ledger: Ledger | None = None) -> None:
+    def __init__(
+        self, process: WorkflowHost, attempt: WorkflowAttempt, store: WorkerStore, ledger: Ledger | None = None
+    ) -> None:
         self.ledger = ledger or Ledger(process, is_first_attempt=attempt.number == 1)
         self._process, self._attempt, self._store = process, attempt, store
         self._waiter = Waiter(self.ledger, store, self.flush)
@@ -326,7 +328,7 @@ class Replay:
     ) -> RemoteStep:
         kept = self._store.keep(pickled)
         earlier = losses - self.ledger.attempt_floor
-        item = Arguments(pickled=kept, step=spec.number, path=spec.path, inputs=len(spec.needs), earlier=earlier)
+        item = WorkflowItem(pickled=kept, step=spec.number, path=spec.path, inputs=len(spec.needs), earlier=earlier)
         blob = kept if isinstance(kept, Blob) else None
         return RemoteStep(spec, spec_number, items_encode([item])[0], blob, keys)
 

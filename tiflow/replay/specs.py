@@ -10,9 +10,9 @@ from tiflow.python import calls, commands
 from tiflow.python.encoding import call_item
 from tiflow.python.pickling import packing, pickler
 from tiflow.python.runner import Function, callable_of
-from tiflow.python.running import Attempt
+from tiflow.python.running import WorkflowAttempt
 from tiflow.python.specs import dependent_task_spec
-from tiflow.python.workflows import Arguments, dump, job_arguments, name_of, with_items, with_jobs
+from tiflow.python.workflows import WorkflowItem, dump, job_arguments, name_of, with_items, with_jobs
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.call_options import argument_keys, recorded
 from tiflow.spec.field_errors import InvalidField
@@ -22,7 +22,7 @@ from tiflow.spec.steps import Data
 from tiflow.spec.validate import check_starts_at_once
 
 
-def work_of(attempt: Attempt, function: Callable[..., Any]) -> Work:
+def work_of(attempt: WorkflowAttempt, function: Callable[..., Any]) -> Work:
     """Return what a step runs. Raises InvalidArgument, and the errors of pickling."""
     if not (isinstance(function, Function) and function.is_command):
         return _python_work(attempt, function)
@@ -34,7 +34,7 @@ def work_of(attempt: Attempt, function: Callable[..., Any]) -> Work:
     return line.work()
 
 
-def _python_work(attempt: Attempt, function: Callable[..., Any]) -> Python:
+def _python_work(attempt: WorkflowAttempt, function: Callable[..., Any]) -> Python:
     """Refer to a function by name if it is in the job's code, or else pickle it. Raises the errors of pickling."""
     module, name = getattr(function, "__module__", ""), getattr(function, "__qualname__", name_of(function))
     is_in_code = calls.has_name(function) or (module == "__main__" and attempt.definitions.get(name) is function)
@@ -52,7 +52,7 @@ def task_spec_of_steps(master: TaskSpec, work: Work, options: Mapping[str, Any])
     return replace(dependent_task_spec(master, work, options), name="main")
 
 
-def child(attempt: Attempt, workflow: Function, item: Arguments, id: str = "") -> JobSpec:
+def child(attempt: WorkflowAttempt, workflow: Function, item: WorkflowItem, id: str = "") -> JobSpec:
     """Return the job of a workflow; `id` is its default id. Raises InvalidArgument, and the errors of pickling."""
     function = callable_of(workflow)
     given = _job_options(attempt, workflow, id)
@@ -66,9 +66,9 @@ def child(attempt: Attempt, workflow: Function, item: Arguments, id: str = "") -
 
 
 def started(
-    attempt: Attempt, function: Function, args: Any, kwargs: Any, id: str, keep: Callable[[bytes], Data]
+    attempt: WorkflowAttempt, function: Function, args: Any, kwargs: Any, id: str, keep: Callable[[bytes], Data]
 ) -> JobSpec:
-    """Return a job that a workflow starts. `keep`: see `Store.keep`.
+    """Return a job that a workflow starts. `keep`: see `WorkerStore.keep`.
 
     Raises InvalidArgument, and the errors of pickling.
     """
@@ -79,7 +79,7 @@ def started(
         task = task_spec_of_steps(attempt.spec, work_of(attempt, function), given)
         items = items_encode([Raw(commands.encode_item(args))] if args else [])
         return job_spec(replace(task, items=items), given, is_call=True)
-    return _started_call(attempt, function, Arguments(pickled=keep(dump((args, kwargs))[0])), id)
+    return _started_call(attempt, function, WorkflowItem(pickled=keep(dump((args, kwargs))[0])), id)
 
 
 def with_call(spec: JobSpec, args: Any, kwargs: Any) -> JobSpec:
@@ -90,7 +90,7 @@ def with_call(spec: JobSpec, args: Any, kwargs: Any) -> JobSpec:
     return replace(spec, call=replace(spec.call, positional=len(args), keywords=tuple(kwargs), keys=keys))
 
 
-def _started_call(attempt: Attempt, task: Function, arguments: Arguments, id: str) -> JobSpec:
+def _started_call(attempt: WorkflowAttempt, task: Function, arguments: WorkflowItem, id: str) -> JobSpec:
     given = _job_options(attempt, task, id)
     work = _python_work(attempt._replace(definitions={}), callable_of(task))  # only steps get the script's globals
     call = _call_by_name(work, task, given)
@@ -118,8 +118,8 @@ def _call_by_name(work: Python, function: Function, given: Mapping[str, Any]) ->
     return recorded(CallDetails(), function.caller_options, own)
 
 
-def _job_options(attempt: Attempt, function: Function, id: str) -> dict[str, Any]:
-    given = with_jobs(function, lambda follow_up: child(attempt, follow_up, Arguments()))
+def _job_options(attempt: WorkflowAttempt, function: Function, id: str) -> dict[str, Any]:
+    given = with_jobs(function, lambda follow_up: child(attempt, follow_up, WorkflowItem()))
     if given.get("project", attempt.project) != attempt.project:
         reason = f"a child belongs to the project of its parent, {attempt.project}; remove it, or start it in a task"
         raise InvalidField("project", reason, given["project"])

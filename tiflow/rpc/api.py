@@ -24,13 +24,13 @@ from tiflow.security.rights import MASTERS_ONLY, Right
 from tiflow.security.tokens import DEFAULT_TTL_S, TokenInfo
 from tiflow.spec.data.blobs import (
     BLOBS_PER_REQUEST,
+    BlobLeaseStatus,
+    BlobPart,
     Blobs,
-    Kept,
     Key,
     Name,
     Offset,
     Orders,
-    Part,
     ResultFile,
     Route,
     Sources,
@@ -56,7 +56,7 @@ from tiflow.views.hosts import HostInfo
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.overview import ClusterOverview, Overview, Problem
 from tiflow.views.records import (
-    Ended,
+    EndedTasks,
     EventPage,
     ExecutorInfo,
     JobInfo,
@@ -108,7 +108,7 @@ class Request(Struct, Generic[Reply], frozen=True, omit_defaults=True, forbid_un
             raise TypeError(f"{cls.__name__}: must declare who may call it, for example `right = Right(ADMIN)`")
 
 
-class Task(Struct, frozen=True, forbid_unknown_fields=True):
+class CallingTask(Struct, frozen=True, forbid_unknown_fields=True):
     """The task in which a client runs. While the client waits for another job, its task does not occupy a slot."""
 
     cluster_id: Text
@@ -125,7 +125,7 @@ class SubmitJob(Request[JobInfo], frozen=True):
     spec: JobSpec
     token: Text  #: generated once per submission, so that the request can be repeated
     token_at_ms: AtMs
-    waiter: Task | None = None
+    waiter: CallingTask | None = None
 
 
 class CloneJob(Request[JobInfo], frozen=True):
@@ -174,7 +174,7 @@ class StartCall(Request[JobInfo], frozen=True):
     #: whether the id is random. If it is not, an existing job with this id and the same call counts as this job
     is_id_generated: bool = False
     target: Text = ""  #: module:qualname of the function, if the caller has its code
-    waiter: Task | None = None
+    waiter: CallingTask | None = None
 
 
 class SendSignal(Request[None], frozen=True):
@@ -221,7 +221,7 @@ class GetJob(Request[JobInfo], frozen=True):
     reads = True
     id: Text
     with_spec: bool = False
-    waiter: Task | None = None
+    waiter: CallingTask | None = None
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
@@ -299,7 +299,7 @@ class WatchJob(Request[JobUpdate], frozen=True):
     id: Text
     uid: Count = 0  #: uid of the submission; 0: the current job with this id
     from_row: Count = 0
-    waiter: Task | None = None
+    waiter: CallingTask | None = None
     only_results: bool = False  #: whether only new rows and the end of the job count as changes
 
 
@@ -313,7 +313,7 @@ class WaitJobs(Request[tuple[JobInfo, ...]], frozen=True):
     reads = True
     uids: Annotated[tuple[Count, ...], Meta(max_length=WAITED_JOBS_MAX)]
     wait_ms: Annotated[Millis, Meta(ge=0, le=WAIT_MS_MAX)] = 0
-    waiter: Task | None = None
+    waiter: CallingTask | None = None
 
 
 class GetGrid(Request[tuple[int, bytes]], frozen=True):
@@ -330,7 +330,7 @@ class ListTasks(Request[tuple[TaskInfo, ...]], frozen=True):
     id: Text
     start: Count = 0
     limit: Count = 100
-    waiter: Task | None = None
+    waiter: CallingTask | None = None
     states: Annotated[tuple[Text, ...], Meta(max_length=7)] = ()  #: only tasks in these states; (): all
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
@@ -468,7 +468,7 @@ class OpenCalls(Request[JobInfo], frozen=True):
     ttl_ms: Annotated[Millis, Meta(ge=1, le=CLIENT_TTL_MS_MAX)]
     token: Text
     token_at_ms: AtMs
-    waiter: Task | None = None
+    waiter: CallingTask | None = None
 
 
 class CallsPart(Struct, frozen=True, array_like=True):
@@ -514,7 +514,7 @@ class CallsOfJob(Struct, frozen=True, array_like=True):
     """The news of one job of submitted calls. A new stream repeats the news of all parts that were not released."""
 
     uid: int
-    rows: tuple[Ended, ...] = ()  #: the outcomes of calls, which may also be "canceled"
+    rows: tuple[EndedTasks, ...] = ()  #: the outcomes of calls, which may also be "canceled"
     ended: tuple[int, ...] = ()  #: the positions of the parts that the client can release
     started: tuple[tuple[int, int], ...] = ()  #: ranges [start, stop) of calls that have a lease
     executors: tuple[str, ...] = ()  #: the addresses of the executors of these calls
@@ -548,7 +548,7 @@ class SubmitCalls(Request[CallsNews], frozen=True):
     read: Annotated[tuple[ReadParts, ...], Meta(max_length=CHANGES_MAX)] = ()
     close: Annotated[tuple[Count, ...], Meta(max_length=CHANGES_MAX)] = ()  #: jobs that get no further calls
     abort: Annotated[tuple[Count, ...], Meta(max_length=CHANGES_MAX)] = ()  #: jobs to cancel
-    waiter: Task | None = None
+    waiter: CallingTask | None = None
 
 
 # ---- schedules
@@ -1032,7 +1032,7 @@ class RotateSecretKey(Request[tuple[str, bool]], frozen=True):
 # ---- blobs; see `tiflow.store`
 
 
-class KeepBlobs(Request[Kept], frozen=True):
+class KeepBlobs(Request[BlobLeaseStatus], frozen=True):
     """Keep blobs under a lease, and replicate them to two machines. Repeat the request until they are safe."""
 
     right = Right(SUBMITTER, repeats=True, project="project")
@@ -1044,7 +1044,7 @@ class KeepBlobs(Request[Kept], frozen=True):
     only_lease: bool = False  #: whether the client no longer has the data
 
 
-class KeepResult(Request[Kept], frozen=True):
+class KeepResult(Request[BlobLeaseStatus], frozen=True):
     """Keep the durable result of a placed task as a blob, and replicate it to two machines.
 
     Repeat the request until the blob is safe. Raises FailedPrecondition if the job no longer needs the result.
@@ -1146,10 +1146,10 @@ class WriteBlobs(HolderRequest[int], frozen=True):
 
     right = Right(SUBMITTER, repeats=True, project="project")
     ticket_right = Right(VIEWER, project="project")
-    parts: Annotated[tuple[Part, ...], Meta(max_length=BLOBS_PER_REQUEST)]
+    parts: Annotated[tuple[BlobPart, ...], Meta(max_length=BLOBS_PER_REQUEST)]
 
 
-class ReadBlobs(HolderRequest[tuple[Part, ...]], frozen=True):
+class ReadBlobs(HolderRequest[tuple[BlobPart, ...]], frozen=True):
     """Return the next PART_BYTES of the blobs, starting at `offset` in the first blob."""
 
     right = Right(SUBMITTER, also=(EXECUTOR,), is_audited=True, project="project")

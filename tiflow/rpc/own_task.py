@@ -3,17 +3,17 @@
 import os
 
 from tiflow.base.task_variables import task_variables
-from tiflow.rpc.api import Task
+from tiflow.rpc.api import CallingTask
 
 
-def own_task() -> Task | None:
+def own_task() -> CallingTask | None:
     """Return the current task, or None outside a task. The result varies, because a worker runs many tasks."""
     variables = task_variables()
     cluster_id = os.environ.get("TIFLOW_CLUSTER_ID")
     if not cluster_id:
         return None
     try:
-        return Task(
+        return CallingTask(
             cluster_id=cluster_id,
             job_uid=int(variables["TIFLOW_JOB_UID"]),
             index=int(variables["TIFLOW_INDEX"]),

@@ -49,7 +49,7 @@ BACKOFF_S_MIN, BACKOFF_S_MAX = 0.05, 0.5  #: the sum of the pauses in one round 
 LEADER_SEARCH_CALLS, LEADER_SEARCH_S = 4, 5.0
 
 
-class Stop(threading.Event):
+class StopEvent(threading.Event):
     """An event that lets another thread stop the retries of a request. Setting it also cancels a stream."""
 
     _call: Any = None
@@ -292,7 +292,7 @@ class MasterChannel:
         *,
         moves: bool = False,
         limit_s: float | None = STREAM_S_MAX,
-        stop: Stop | None = None,
+        stop: StopEvent | None = None,
     ) -> Generator[Reply, None, None]:
         """Yield the messages of a stream until a master ends it, or until `stop` is set.
 

@@ -46,7 +46,7 @@ class Proposal(Struct, frozen=True):
     bugs: list[Exception]
 
 
-class Leader:
+class SchedulerLeader:
     """Lives for one term, and is used in a loop: call `next_entry`, commit and apply the entry, and repeat.
 
     Each entry is made from the state after the previous entry, so the first call must wait until the master has

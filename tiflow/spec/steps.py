@@ -257,7 +257,7 @@ class RemoteStep(Record, frozen=True):
 
     spec: StepSpec
     task_spec: Annotated[int, Meta(ge=0)]  #: the position of its function and options in `StepRequest.task_specs`
-    item: bytes  #: a block with its only item: a `python.workflows.Arguments`, or the item of a command
+    item: bytes  #: a block with its only item: a `python.workflows.WorkflowItem`, or the item of a command
     blob: Blob | None = None  #: holds the arguments if they are large
     keys: dict[str, str] = {}  #: the keys of its limits, by the name of the parameter
     #: why a first attempt in the workflow's process has failed, which uses up a retry; "" if there was none
@@ -283,7 +283,7 @@ class StepRequest(Record, frozen=True):
     #: How long the process waits for a step, which is about the cost of a replay. After this time, the job is
     #: suspended and the process must exit.
     linger_ms: Annotated[int, Meta(ge=0, le=LINGER_MS_MAX)] = 0
-    #: whether the process has sent `finished` without waiting for the reply; see `running.Process.tell`
+    #: whether the process has sent `finished` without waiting for the reply; see `running.WorkflowHost.tell`
     is_told: bool = False
     #: Ends the task of a step or of a check at once. This is for outcomes that do not fit into an executor's report.
     report: StepOutcome | None = None

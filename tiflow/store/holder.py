@@ -19,7 +19,7 @@ from tiflow.errors import NoSpace, NotFound, TiflowError, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.routes import through_masters
 from tiflow.rpc.to_peers import Channels
-from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, PART_BYTES, Key, Orders, Part, ResultFile, Route
+from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, PART_BYTES, BlobPart, Key, Orders, ResultFile, Route
 from tiflow.spec.model import Blob
 from tiflow.store.local import DamagedBlob, Store
 
@@ -102,7 +102,7 @@ class Holder:
         await self._reported()
         return self.store.offset(Key(request.project, request.parts[-1].blob))
 
-    async def read_blobs(self, request: api.ReadBlobs) -> Sequence[Part]:
+    async def read_blobs(self, request: api.ReadBlobs) -> Sequence[BlobPart]:
         if not request.blobs:
             return ()
         await self.open()
@@ -150,7 +150,7 @@ class Holder:
                         await self._read(routes, api.ReadBlobs(source.holder, project, (blob,), recheck=True))
                 raise Unavailable(f"the data from {source.address} is damaged") from None
 
-    async def _read(self, routes: list[Route], request: api.ReadBlobs) -> Sequence[Part]:
+    async def _read(self, routes: list[Route], request: api.ReadBlobs) -> Sequence[BlobPart]:
         """Read through the first route that works. The routes that failed are removed from the list."""
         while True:
             try:
@@ -170,7 +170,7 @@ class Holder:
                     data = await asyncio.to_thread(os.pread, file.fileno(), PART_BYTES, offset)
                     if not data:
                         raise FileNotFoundError
-                    await self.store.write(key.project, [Part(key.blob, offset, data)])
+                    await self.store.write(key.project, [BlobPart(key.blob, offset, data)])
         except OSError:
             raise NotFound(f"{self.store.name} does not have this result") from None
 

@@ -16,7 +16,7 @@ from tiflow.base import terminal
 from tiflow.base.files import sync_directory
 from tiflow.daemon.eventloop import Wakeup
 from tiflow.errors import InvalidArgument, NoSpace, NotFound, Unavailable
-from tiflow.spec.data.blobs import PART_BYTES, Key, Part
+from tiflow.spec.data.blobs import PART_BYTES, BlobPart, Key
 from tiflow.spec.model import Blob
 from tiflow.store.files import BlobFiles, Damaged, Incoming, histories_in
 
@@ -186,7 +186,7 @@ class Store:
             del expected[key]
         return missing
 
-    async def write(self, project: str, parts: Sequence[Part]) -> None:
+    async def write(self, project: str, parts: Sequence[BlobPart]) -> None:
         """Append parts to expected blobs.
 
         Bytes that were already received, or that would leave a gap, are ignored (see `offset`). Raises NotFound for a
@@ -194,7 +194,7 @@ class Store:
         """
         await asyncio.shield(self._write(project, parts))
 
-    async def _write(self, project: str, parts: Sequence[Part]) -> None:
+    async def _write(self, project: str, parts: Sequence[BlobPart]) -> None:
         if not self.directory(project):
             raise NotFound(f"{self.name} does not expect this data")
         async with self._lock(project):
@@ -226,7 +226,7 @@ class Store:
             if any(part.offset == 0 for part in todo.values()):
                 self.on_change.set()  # the holder must begin to look for abandoned blobs
 
-    def _append(self, parts: dict[Key, Part], arrivals: dict[Key, _Arrival]) -> dict[Key, int]:
+    def _append(self, parts: dict[Key, BlobPart], arrivals: dict[Key, _Arrival]) -> dict[Key, int]:
         """Write the parts, and return the stamps of the blobs that are now complete."""
         if self._files.room_bytes() < 0:  # other programs may fill the disk, too
             raise OSError(errno.ENOSPC, "")
@@ -244,7 +244,7 @@ class Store:
             sync_directory(self.directory(next(iter(stamps)).project))
         return stamps
 
-    async def read(self, project: str, blobs: Sequence[Blob], offset: int) -> list[Part]:
+    async def read(self, project: str, blobs: Sequence[Blob], offset: int) -> list[BlobPart]:
         """See `api.ReadBlobs`. Raises NotFound if the first blob is missing. A later missing blob ends the reply."""
         wanted: list[tuple[Key, int, int]] = []
         left = PART_BYTES
@@ -260,7 +260,9 @@ class Store:
         with suppress(Damaged):  # the next check of the file removes it
             if wanted:
                 return await self._run(
-                    lambda: [Part(key.blob, start, self._files.read(key, start, size)) for key, start, size in wanted]
+                    lambda: [
+                        BlobPart(key.blob, start, self._files.read(key, start, size)) for key, start, size in wanted
+                    ]
                 )
         raise NotFound(f"{self.name} does not have this data")
 

@@ -13,14 +13,14 @@ from typing import Any, TypeVar
 
 from tiflow.base.task_variables import call_variables
 from tiflow.python import calls, running
-from tiflow.replay.data import Store
+from tiflow.replay.data import WorkerStore
 from tiflow.spec.model import INLINE_BYTES_MAX, Blob, TaskSpec
 from tiflow.spec.steps import Data
 
 T = TypeVar("T")
 
 
-class MemoryStore(Store):
+class MemoryStore(WorkerStore):
     """Keeps large values in this process."""
 
     def __init__(self) -> None:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from tiflow.client import connect, submission
 from tiflow.client.client import Client
-from tiflow.client.fetch import Kept
+from tiflow.client.fetch import StoredResult
 from tiflow.client.job import Job
 from tiflow.client.outcomes import OutcomeReader
 from tiflow.client.threads import resolve
@@ -159,7 +159,7 @@ class _Fetcher:
     def __init__(self, store: MemoryStore) -> None:
         self._store = store
 
-    def __call__(self, kept: Kept, *_: object) -> bytes:
+    def __call__(self, kept: StoredResult, *_: object) -> bytes:
         return self._store.read(kept.file.blob)
 
 
@@ -253,7 +253,7 @@ class _Runner:
         work = _work_of(function, spec)
         items: list[Any] = [None] * len(pickles)
         if function.is_workflow:
-            items = [workflows.Arguments(pickled=self._masters.executor.store.keep(pickles[0]))]
+            items = [workflows.WorkflowItem(pickled=self._masters.executor.store.keep(pickles[0]))]
         else:
             work.arguments = pickles
         digest = _digest_of(pickles, has_inputs=bool(input_uids)) if spec.id else 0
@@ -318,7 +318,7 @@ def _with_items(spec: JobSpec, items: Sequence[Any]) -> JobSpec:
 
 
 def _digest_of(pickles: Sequence[bytes], *, has_inputs: bool) -> int:
-    """Return `Request.digest`. Equal arguments can have different pickles."""
+    """Return `CallRequest.digest`. Equal arguments can have different pickles."""
     digests: Sequence[int | bytes] = pickles
     if not has_inputs:  # loading would wait for them
         digests = [exact_digest(pickle.loads(data)) or data for data in pickles]

@@ -19,18 +19,18 @@ from msgspec.structs import replace
 from tiflow.errors import Rejected, TaskFailed
 from tiflow.master.work import payloads, step_requests, steps
 from tiflow.master.work.locations import location_of
-from tiflow.master.work.step_requests import EXIT, Steps
+from tiflow.master.work.step_requests import EXIT, CheckedSteps
 from tiflow.python.commands import line_of, replacement_of
 from tiflow.python.encoding import call_parts
 from tiflow.python.handlers import stack_has_handlers
 from tiflow.python.raised import CallFailed, Raised
-from tiflow.python.running import Attempt, Leaving
-from tiflow.python.workflows import Arguments
+from tiflow.python.running import Leaving, WorkflowAttempt
+from tiflow.python.workflows import WorkflowItem
 from tiflow.replay.entry import run_job, run_step
 from tiflow.sched.actions import attempts
 from tiflow.sched.actions.attempts import Report
 from tiflow.sched.actions.lookup import key_of, leased_call
-from tiflow.sched.actions.workflows import Holder
+from tiflow.sched.actions.workflows import LeaseHolder
 from tiflow.sched.leader import Action
 from tiflow.sched.state.calls import Call, Code, Kind, Outcome
 from tiflow.sched.state.state import State
@@ -50,11 +50,11 @@ class EagerWork:
     function: Callable[..., Any]
     task_spec: TaskSpec  #: with all options, because a task can see them
     arguments: Sequence[bytes] = ()  #: unless it is a workflow or a step: for each task, the pickle of (args, kwargs)
-    functions: dict[Any, Callable[..., Any]] = field(default_factory=dict)  #: see `running.Attempt`
+    functions: dict[Any, Callable[..., Any]] = field(default_factory=dict)  #: see `running.WorkflowAttempt`
     waits: int = 0  #: how often the workflow was suspended
 
 
-class Executor:
+class EagerExecutor:
     def __init__(self, scheduler: Scheduler) -> None:
         self.scheduler = scheduler
         self.store = MemoryStore()
@@ -135,13 +135,13 @@ def command_function(task: Any, task_spec: TaskSpec) -> Callable[..., Any]:
 
 
 class _Process:
-    """The `running.Process` of one replay of a workflow, or of one attempt of a step."""
+    """The `running.WorkflowHost` of one replay of a workflow, or of one attempt of a step."""
 
     stopped = False
     unwinds = True
     is_leaving = False
 
-    def __init__(self, executor: Executor, work: EagerWork) -> None:
+    def __init__(self, executor: EagerExecutor, work: EagerWork) -> None:
         self.has_handlers = False  #: whether the paused function would run a `finally` block if it had to leave
         self._executor, self._scheduler, self._work = executor, executor.scheduler, work
         self._stack: Stack | None = None
@@ -151,7 +151,7 @@ class _Process:
         self._granted: deque[Call]
 
     def run(self, call: Call, granted: deque[Call]) -> Outcome | None:
-        """Begin or continue under the lease of this call. See `Executor._attempt` for the result."""
+        """Begin or continue under the lease of this call. See `EagerExecutor._attempt` for the result."""
         self._call, self._granted = call, granted
         if call.kind is not Kind.WORKFLOW:
             self._main(run_step)
@@ -176,9 +176,11 @@ class _Process:
         with self._scheduler.lock:
             state = self._scheduler.state
             job_key = key_of(state, location_of(state, call).job)
-            (item,) = msgpack.decode(payloads.arguments_of(state, call).items[0], type=list[Arguments])
+            (item,) = msgpack.decode(payloads.arguments_of(state, call).items[0], type=list[WorkflowItem])
         project = call.request.project
-        attempt = Attempt(work.task_spec, call.attempt, call.failures, job_key, 0, project, functions=work.functions)
+        attempt = WorkflowAttempt(
+            work.task_spec, call.attempt, call.failures, job_key, 0, project, functions=work.functions
+        )
         if self._stack is not None:
             attempt = attempt._replace(call=self._stack.call)
         try:
@@ -217,16 +219,16 @@ class _Process:
         self.has_handlers = stack_has_handlers()
         return self.has_handlers or self._work.waits.bit_count() != 1
 
-    def _reply(self, admitted: Steps) -> StepReply:
+    def _reply(self, admitted: CheckedSteps) -> StepReply:
         assert self._call.lease is not None
-        holder = Holder(self._call.uid, self._call.lease.fence)  # a process that was paused has a new lease
+        holder = LeaseHolder(self._call.uid, self._call.lease.fence)  # a process that was paused has a new lease
         with self._scheduler.lock:
             reply = step_requests.reply(self._scheduler.state, replace(admitted, holder=holder))
         if reply is not EXIT:
             self._cancel_order = reply.cancel_order
         return reply
 
-    def _take_steps(self, request: StepRequest) -> Steps:
+    def _take_steps(self, request: StepRequest) -> CheckedSteps:
         """Commit a request. Its calls are granted only when the function waits, so it can still cancel them."""
         child = request.child and plain_job(request.child)
         plain = replace(request, task_specs=tuple(map(plain_task_spec, request.task_specs)), child=child, linger_ms=0)
@@ -259,7 +261,7 @@ class _Process:
                 work.arguments = [self._executor.store.read(pickled)]
             self._executor.work[row.call] = work
 
-    # ---- the rest of `running.Process`
+    # ---- the rest of `running.WorkflowHost`
 
     def mark_step(self, number: int) -> None:
         """Do nothing: a crash would end the test, so there is no need to attribute it to a step."""

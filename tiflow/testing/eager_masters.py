@@ -18,13 +18,13 @@ from tiflow.master.work import admission, outcomes, payloads, steps
 from tiflow.python.encoding import ARGUMENTS, encode_plain
 from tiflow.rpc import api
 from tiflow.sched.actions import archive, jobs, workflows
-from tiflow.sched.actions.inputs import Source, inputs_of
+from tiflow.sched.actions.inputs import InputSource, inputs_of
 from tiflow.sched.actions.lookup import find_job
 from tiflow.sched.state.calls import Call, Code, Kind, Outcome, Phase
 from tiflow.sched.state.state import State
 from tiflow.spec.model import JobSpec, KeptResult
 from tiflow.spec.steps import AWAIT
-from tiflow.testing.eager_executor import EagerWork, Executor
+from tiflow.testing.eager_executor import EagerExecutor, EagerWork
 from tiflow.testing.eager_scheduler import Scheduler, plain_job
 from tiflow.views.records import JobInfo, JobPage, JobUpdate
 
@@ -40,7 +40,7 @@ class EagerMasters:
 
     def __init__(self, now: datetime | None = None) -> None:
         self.scheduler = Scheduler(_now_ms() if now is None else round(now.timestamp() * 1_000))
-        self.executor = Executor(self.scheduler)
+        self.executor = EagerExecutor(self.scheduler)
         self._state = self.scheduler.state
         self._began_now = now is None
         self._numbers = count(1)
@@ -54,7 +54,7 @@ class EagerMasters:
         spec = replace(plain_job(spec, work.function), id=spec.id or f"eager-{next(self._numbers)}")
         admitted = admission.admit(spec, "eager")
         admitted = replace(admitted, request=replace(admitted.request, digest=digest))
-        admitted = replace(admitted, sources=tuple(map(Source, input_uids)))
+        admitted = replace(admitted, sources=tuple(map(InputSource, input_uids)))
         if self._began_now and spec.start_at_ms <= _now_ms():  # the caller may have read the real clock
             self.scheduler.now_ms = max(self.scheduler.now_ms, spec.start_at_ms)
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from tiflow.sched.actions import executors
 from tiflow.sched.actions.admin.cluster import set_origin
-from tiflow.sched.leader import Action, Leader
+from tiflow.sched.leader import Action, SchedulerLeader
 from tiflow.sched.machine import Machine
 from tiflow.sched.plan.fit import Conditions
 from tiflow.sched.state.calls import Call
@@ -44,7 +44,7 @@ class Scheduler:
         self.lock = threading.RLock()
         self._machine = Machine(_BOUNDS)
         self.state = self._machine.state
-        self._leader = Leader(self.state, Conditions((EXECUTOR,)))
+        self._leader = SchedulerLeader(self.state, Conditions((EXECUTOR,)))
         self.commit(lambda state: set_origin(state, os.urandom(16).hex()), deque())
         self.commit(lambda state: executors.register(state, Executor(EXECUTOR, EXECUTOR, "", 1 << 30)), deque())
 

@@ -15,9 +15,9 @@ from tiflow.python.encoding import ARGUMENTS, JSON, call_parts, json_text_of
 from tiflow.python.handlers import stack_has_handlers
 from tiflow.python.pickling import packing, script
 from tiflow.python.runner import Function, callable_of
-from tiflow.python.running import Attempt, Leaving
+from tiflow.python.running import Leaving, WorkflowAttempt
 from tiflow.python.signatures import from_json
-from tiflow.python.workflows import Arguments
+from tiflow.python.workflows import WorkflowItem
 from tiflow.replay.check import CheckLedger
 from tiflow.replay.entry import check_job
 from tiflow.rpc import api
@@ -41,7 +41,7 @@ class _RecordedStore(MemoryStore):
 
 
 class _LocalProcess:
-    """The `running.Process` of a check."""
+    """The `running.WorkflowHost` of a check."""
 
     stopped = unwinds = is_leaving = False
     stack: Stack
@@ -121,7 +121,7 @@ def replay(workflow: Function, run: Job[Any] | bytes) -> None:
     recording = msgpack.decode(run, type=_Recording)
     function, store, key = callable_of(workflow), _RecordedStore(recording), recording.input.key
     item = _arguments(function, msgpack.decode(recording.input.items)[0], store)
-    attempt = Attempt(TaskSpec(MASTER_GROUP, Python("", durable=True)), 1, 0, key, 0)
+    attempt = WorkflowAttempt(TaskSpec(MASTER_GROUP, Python("", durable=True)), 1, 0, key, 0)
     steps = [step for step in recording.steps if not step.spec.is_cleanup and step.outcome != JOB_CANCELED]
     process = _LocalProcess()
 
@@ -152,10 +152,10 @@ def _project_of(function: Callable[..., Any]) -> Path:
     return find_root(file.parent) or Path.cwd()
 
 
-def _arguments(function: Callable[..., Any], item: Any, store: MemoryStore) -> Arguments:
+def _arguments(function: Callable[..., Any], item: Any, store: MemoryStore) -> WorkflowItem:
     """Decode the arguments of a run. A call by name stores them in one of the encodings that tasks use."""
     if not isinstance(item, msgpack.Ext):
-        return convert(item, Arguments)
+        return convert(item, WorkflowItem)
     pickled = call_parts(item.data)[2]
     if item.code == JSON:
         args, kwargs = from_json(function, store.read(json_text_of(item)))
@@ -167,4 +167,4 @@ def _arguments(function: Callable[..., Any], item: Any, store: MemoryStore) -> A
         args, kwargs = script.Loader().load(packing.content(package, store.read), buffers, package.skipped)
     else:
         args, kwargs = pickle.loads(pickled)
-    return Arguments(list(args), kwargs)
+    return WorkflowItem(list(args), kwargs)

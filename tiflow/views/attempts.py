@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from msgspec import Struct
 
 from tiflow.spec.model import Millis
-from tiflow.views.records import Ended, JobEvent, JobInfo, TaskInfo, TaskStep
+from tiflow.views.records import EndedTasks, JobEvent, JobInfo, TaskInfo, TaskStep
 from tiflow.views.steps import JobSteps
 from tiflow.views.usage import Usage
 
@@ -89,7 +89,7 @@ class JobHistory(Struct, frozen=True):
     attempts_omitted: int = 0
     missing: dict[str, str] = {}  #: why measurements are missing, by executor name
     #: the recorded completions of tasks with a result or an error, oldest first; only if requested
-    ends: tuple[Ended, ...] = ()
+    ends: tuple[EndedTasks, ...] = ()
 
     def __iter__(self) -> Iterator[JobEvent]:
         return iter(self.events)

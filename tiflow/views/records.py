@@ -147,7 +147,7 @@ class JobInfo(Struct, frozen=True):
     waiting: tuple[str, ...] = ()
     error: str = ""  #: why the job failed early. `Job.info` also reports the error of the first failed task here
     revision: int = 0  #: a number that changes whenever the job changes; a later number is not always higher
-    result_rows: int = 0  #: a number above the `Ended.row` of all task completions that have been recorded
+    result_rows: int = 0  #: a number above the `EndedTasks.row` of all task completions that have been recorded
     spec: JobSpec | None = None  #: description of the job without its items; None unless requested
     labels: dict[str, str] = {}  #: labels of the job
     data_bytes: int | None = None  #: size of the job's large values, items and files; only from `Job.info`
@@ -262,7 +262,7 @@ class DeletedJob(Struct, frozen=True):
     deleted: bool = True
 
 
-class Ended(Struct, frozen=True):
+class EndedTasks(Struct, frozen=True):
     """The end of tasks [start, stop) of a job, as recorded in the log."""
 
     start: int
@@ -286,7 +286,7 @@ class JobUpdate(Struct, frozen=True):
     """The changes of a watched job since the previous update."""
 
     job: JobInfo
-    rows: tuple[Ended, ...] = ()
+    rows: tuple[EndedTasks, ...] = ()
     placed: int = 0  #: no task from this index on has ever been placed; the steps of a workflow do not count
     next_row: int = 0  #: all rows with lower numbers have been sent
 

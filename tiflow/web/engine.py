@@ -62,7 +62,7 @@ class JobError(Struct, frozen=True):
     message: str
 
 
-class Job(JobInfo, frozen=True):
+class JobResponse(JobInfo, frozen=True):
     """A job. `config`, `selectors` and `spec` are filled in only with `include_config`. A job of type FakeJob uses
     the state names of the TiDB tiflow engine, such as Created, Running and Finished."""
 
@@ -74,7 +74,7 @@ class Job(JobInfo, frozen=True):
     selectors: tuple[EngineSelector, ...] = ()
 
 
-class Executor(ExecutorInfo, frozen=True):
+class ExecutorResponse(ExecutorInfo, frozen=True):
     """An executor. `id` is the same as `uid`."""
 
     connected: bool | None = True  # type: ignore[assignment]
@@ -84,14 +84,14 @@ class Executor(ExecutorInfo, frozen=True):
     id: str = ""
 
 
-class Master(MasterInfo, frozen=True):
+class MasterResponse(MasterInfo, frozen=True):
     """A master. If it does not answer, its `role` is "unreachable". `id` is the same as `address`."""
 
     id: str = ""
     is_leader: bool = False
 
 
-def job_view(info: JobInfo) -> Job:
+def job_view(info: JobInfo) -> JobResponse:
     more: dict[str, Any] = {"error": None}
     if info.error:
         code = "JOB_FAILED" if info.state == "failed" else "TASK_FAILED"
@@ -109,7 +109,7 @@ def job_view(info: JobInfo) -> Job:
             for one in info.spec.task.selectors
             if one.op in ("eq", "neq", "regex")
         )
-    return Job(**asdict(info) | more)
+    return JobResponse(**asdict(info) | more)
 
 
 def our_filter(wanted: JobFilter) -> JobFilter:
@@ -121,14 +121,14 @@ def our_filter(wanted: JobFilter) -> JobFilter:
     return replace(wanted, type=(), function=FAKE_FUNCTION)
 
 
-def executor_view(info: ExecutorInfo, without_leader: bool = False) -> Executor:
+def executor_view(info: ExecutorInfo, without_leader: bool = False) -> ExecutorResponse:
     if without_leader:
         info = stale.without_leader(info)
-    return Executor(**asdict(info), id=info.uid)
+    return ExecutorResponse(**asdict(info), id=info.uid)
 
 
-def master_view(info: MasterInfo) -> Master:
-    return Master(**asdict(info), id=info.address, is_leader=info.role == "leader")
+def master_view(info: MasterInfo) -> MasterResponse:
+    return MasterResponse(**asdict(info), id=info.address, is_leader=info.role == "leader")
 
 
 def spec_of(job: EngineJob) -> JobSpec:

@@ -21,7 +21,7 @@ _EXAMPLES = {
     "ScheduleSettings": {"cron": "30 1 * * *", "job": _JOB},
     "Bulk": {"action": "pause", "ids": ["example"]},
     "Start": {"args": ["ada", 7], "options": {"retries": 3}},
-    "Signal": {"name": "approved", "value": True},
+    "NewSignal": {"name": "approved", "value": True},
     "SecretValue": {"value": "example"},
     "TokenSettings": {"name": "nightly", "role": "submitter", "ttl_ms": 86_400_000},
 }

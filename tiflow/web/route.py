@@ -85,7 +85,7 @@ class Empty(Struct, frozen=True):
     pass
 
 
-class Stream(Struct, frozen=True):
+class StreamedResponse(Struct, frozen=True):
     """A streamed response. An error before the first part becomes a normal error response, and a later error breaks
     the connection. Parts must be less than `server.REQUEST_S` apart, and may be empty."""
 
@@ -174,7 +174,7 @@ class RestRoute(Struct, frozen=True):
     path: str  #: below PREFIX
     summary: str
     handler: Callable[[RouteRequest], Awaitable[Any]]
-    answer: Any  #: a struct, or the media types of a `Stream` as a tuple
+    answer: Any  #: a struct, or the media types of a `StreamedResponse` as a tuple
     query: type[Struct] = Parameters
     body: Any = None  #: a struct, or a tuple of alternative structs
     errors: tuple[int, ...] = ()  #: HTTP error statuses, in addition to the ones that every route can return
@@ -196,7 +196,7 @@ class RestRoute(Struct, frozen=True):
         try:
             async with asyncio.timeout(ANSWER_S_MAX):
                 answer = await self.handler(await self._call(master, request, is_leader))
-                if isinstance(answer, Stream):
+                if isinstance(answer, StreamedResponse):
                     return _StreamResponse(answer, await anext(answer.parts, b""))
             return Response(json.encode(answer), media_type="application/json")
         except TiflowError as error:
@@ -240,7 +240,7 @@ class RestRoute(Struct, frozen=True):
 
 
 class _StreamResponse(Response):
-    def __init__(self, stream: Stream, first: bytes) -> None:
+    def __init__(self, stream: StreamedResponse, first: bytes) -> None:
         self._parts, self._first = stream.parts, first
         self.status_code, self.media_type = stream.status, stream.media_type
         self.init_headers(stream.headers)

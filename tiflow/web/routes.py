@@ -31,9 +31,9 @@ from tiflow.web.route import Empty, Paging, Parameters, RestRoute, RouteRequest
 
 #: maps a method's reply type to the response type and the function that converts the reply
 _VIEWS: dict[Any, tuple[Any, Callable[[Any], Any]]] = {
-    JobInfo: (engine.Job, jobs.submitted),
-    ExecutorInfo: (engine.Executor, engine.executor_view),
-    MasterInfo: (engine.Master, engine.master_view),
+    JobInfo: (engine.JobResponse, jobs.submitted),
+    ExecutorInfo: (engine.ExecutorResponse, engine.executor_view),
+    MasterInfo: (engine.MasterResponse, engine.master_view),
     type(None): (Empty, lambda _: Empty()),
 }
 
@@ -86,12 +86,12 @@ def direct(
 ROUTES = (
     RestRoute("GET", "jobs", "List jobs, newest first", jobs.list_jobs, jobs.Jobs, jobs.JobList,
               ignored=engine.TENANT_FIELDS),
-    RestRoute("POST", "jobs", "Submit a job", jobs.submit_job, engine.Job, jobs.DryRun,
+    RestRoute("POST", "jobs", "Submit a job", jobs.submit_job, engine.JobResponse, jobs.DryRun,
               (JobFile, engine.EngineJob), errors=(404, 409, 429), takes_key=True, converts_body=True,
               ignored=engine.TENANT_FIELDS),
     RestRoute("POST", "jobs/bulk", "Cancel, pause, resume, retry, upgrade or delete up to 1,000 jobs",
               bulk.change_jobs, bulk.BulkResult, jobs.DryRun, bulk.Bulk, (409,)),
-    RestRoute("GET", "jobs/{id}", "Get a job, or wait for it", jobs.get_job, engine.Job, jobs.JobQuery,
+    RestRoute("GET", "jobs/{id}", "Get a job, or wait for it", jobs.get_job, engine.JobResponse, jobs.JobQuery,
               ignored=engine.TENANT_FIELDS),
     RestRoute("DELETE", "jobs/{id}", "Delete a job that has ended", jobs.delete_job, Empty, jobs.DeleteQuery,
               errors=(409, 429), ignored=engine.TENANT_FIELDS),
@@ -103,10 +103,10 @@ ROUTES = (
     direct("POST", "jobs/{id}/upgrade", "Move a waiting workflow to the current version", api.UpgradeJob, (409, 429)),
     direct("POST", "jobs/{id}/clone", "Submit a job again under another id", api.CloneJob, (409, 429)),
     RestRoute("POST", "jobs/{id}/signal", "Send a signal to a workflow", workflows.send_signal, Empty,
-              body=workflows.Signal, errors=(409, 429), takes_key=True),
-    RestRoute("GET", "jobs/{id}/steps", "List the steps of a workflow", workflows.list_steps, workflows.Steps,
+              body=workflows.NewSignal, errors=(409, 429), takes_key=True),
+    RestRoute("GET", "jobs/{id}/steps", "List the steps of a workflow", workflows.list_steps, workflows.StepList,
               workflows.StepQuery, errors=(409,)),
-    RestRoute("GET", "jobs/{id}/tasks", "List tasks", jobs.list_tasks, jobs.Tasks, jobs.TaskFilter),
+    RestRoute("GET", "jobs/{id}/tasks", "List tasks", jobs.list_tasks, jobs.TaskList, jobs.TaskFilter),
     RestRoute("GET", "jobs/{id}/tasks/{index}", "Get a task and its attempts", attempts.get_task,
               TaskAttempts),
     direct("GET", "jobs/{id}/errors", "Group failed tasks by their errors", api.GetErrors),
@@ -152,11 +152,11 @@ ROUTES = (
     direct("PUT", "projects/{name}", "Create or change a project", api.SetProject, (429,)),
     direct("DELETE", "projects/{name}", "Delete a project and everything in it", api.DeleteProject, (409,)),
 
-    RestRoute("GET", "executors", "List executors", cluster.list_executors, cluster.Executors,
+    RestRoute("GET", "executors", "List executors", cluster.list_executors, cluster.ExecutorList,
               cluster.ExecutorFilter),
     RestRoute("POST", "executors/register", "Not supported", cluster.register_executor, None, errors=(501,),
               converts_body=True),
-    RestRoute("GET", "executors/{name}", "Get an executor", cluster.get_executor, engine.Executor),
+    RestRoute("GET", "executors/{name}", "Get an executor", cluster.get_executor, engine.ExecutorResponse),
     RestRoute("GET", "executors/{name}/tasks", "List the tasks on an executor", attempts.list_placed,
               attempts.PlacedTasks, Paging),
     RestRoute("GET", "executors/{name}/log", "Read the end of an executor's log", downloads.executor_log,
@@ -166,10 +166,11 @@ ROUTES = (
     direct("POST", "executors/{name}/acknowledge", "Acknowledge a lost executor", api.AcknowledgeExecutor, (409,),
            key="problems"),
 
-    RestRoute("GET", "masters", "List masters, even without a leader", cluster.list_masters, cluster.Masters),
-    RestRoute("GET", "leader", "Get the leader", cluster.get_leader, cluster.Leader),
+    RestRoute("GET", "masters", "List masters, even without a leader", cluster.list_masters, cluster.MasterList),
+    RestRoute("GET", "leader", "Get the leader", cluster.get_leader, cluster.LeaderInfo),
     direct("POST", "leader/resign", "Make another master the leader", api.RaftTransfer, (409,)),
-    RestRoute("GET", "whoami", "Get the name, role and projects of the caller", cluster.get_caller, cluster.Caller),
+    RestRoute(
+"GET", "whoami", "Get the name, role and projects of the caller", cluster.get_caller, cluster.CallerInfo),
     RestRoute("GET", "raft", "Get the masters' health, even without a leader", cluster.get_raft, cluster.Raft),
     direct("POST", "raft/snapshot", "Compact the log of this master", api.RaftSnapshot, (409,), key="index"),
     RestRoute("GET", "overview", "Summarize the cluster and its problems", overview.get_overview, overview.Summary),

@@ -27,7 +27,7 @@ class Gone(BaseException):
 
 
 class Process:
-    """Implements `running.Process` for one attempt of a task."""
+    """Implements `running.WorkflowHost` for one attempt of a task."""
 
     current: ClassVar["Process"]
 
@@ -160,7 +160,9 @@ class Process:
         spec, assignment = self._spec, self.assignment
         module, name = spec.work.function.split(":")
         (item,) = msgpack.decode(assignment.items)
-        attempt = running.Attempt(spec, assignment.attempt, assignment.failures, assignment.job_key, self.fence)
+        attempt = running.WorkflowAttempt(
+            spec, assignment.attempt, assignment.failures, assignment.job_key, self.fence
+        )
         try:
             result = entry.run_task(self, attempt, getattr(import_module(module), name), item)
         except (CannotRun, CallFailed) as error:

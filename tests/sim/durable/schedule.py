@@ -27,12 +27,12 @@ from tiflow.spec.model import Blob
 def simulation(rng: Random, trace: Trace = None) -> Iterator[World]:
     blobs: dict[Blob, bytes] = {}
 
-    def upload(_store: data.Store, content: bytes) -> Blob:
+    def upload(_store: data.WorkerStore, content: bytes) -> Blob:
         blobs[blob := Blob(sha256(content).hexdigest(), len(content))] = content
         return blob
 
     with (
-        mock.patch.object(data.Store, "_upload", upload),
+        mock.patch.object(data.WorkerStore, "_upload", upload),
         mock.patch.object(data, "_download", lambda project, blob: blobs[blob]),
         mock.patch.object(step_requests, "PAGE_STEPS", rng.choice((2, 2_000))),
         mock.patch.object(history, "PAGE_STEPS", rng.choice((2, 2_000))),

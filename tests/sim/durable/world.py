@@ -26,8 +26,8 @@ from tiflow.master.leader.watchers import Watchers
 from tiflow.master.sessions.task_events import record_event
 from tiflow.master.work import admission, steps
 from tiflow.python import calls
-from tiflow.python.running import Attempt
-from tiflow.python.workflows import Arguments
+from tiflow.python.running import WorkflowAttempt
+from tiflow.python.workflows import WorkflowItem
 from tiflow.replay import specs
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions import executors, jobs, workflows
@@ -35,7 +35,7 @@ from tiflow.sched.actions.admin.cluster import set_origin
 from tiflow.sched.actions.lookup import call_with_fence
 from tiflow.sched.actions.recovery import unarchiving
 from tiflow.sched.actions.recovery.code import Rows
-from tiflow.sched.leader import Action, Leader
+from tiflow.sched.leader import Action, SchedulerLeader
 from tiflow.sched.machine import Applied, Machine
 from tiflow.sched.plan.fit import Conditions
 from tiflow.sched.state import state as sched_state
@@ -245,7 +245,7 @@ class World:
         self.end_term()
         self.loop, self._watchers = Loop(self.clock), Watchers()
         self.loop.enter()
-        self._leader = Leader(self.state, Conditions(EXECUTORS))
+        self._leader = SchedulerLeader(self.state, Conditions(EXECUTORS))
         term = SimpleNamespace(state=self.state, proposer=self, spawn_for=self._spawn)
         waits = SimpleNamespace(record_stall=lambda *_, **__: 1.0, end_stall=lambda *_: None)
         self.requests = StepRequests(term, self._watchers, self.archive, waits)  # type: ignore[arg-type]
@@ -326,8 +326,8 @@ class World:
     # ---- clients
 
     def submit(self, id: str, program: list[Any], limits: tuple[LimitUse, ...] = ()) -> None:
-        parent = Attempt(TaskSpec(MASTER_GROUP, Python("", durable=True)), 1, 0, "", 0)
-        spec = specs.child(parent, programs.interpret, Arguments([program]), id)
+        parent = WorkflowAttempt(TaskSpec(MASTER_GROUP, Python("", durable=True)), 1, 0, "", 0)
+        spec = specs.child(parent, programs.interpret, WorkflowItem([program]), id)
         spec = replace(spec, task=replace(spec.task, limits=limits))
         if self.deployed:
             work = replace(spec.task.work, deployed=self.deployed)

@@ -15,10 +15,10 @@ from tests.sim.raft.ledger import Ledger, WatchedJournal
 from tests.sim.raft.loop import Clock, Loop
 from tests.sim.raft.network import Network, SimTransport
 from tiflow.raft import api
-from tiflow.raft.consensus.library import LEADER, Limits, Peer
+from tiflow.raft.consensus.library import LEADER, Peer, RaftLimits
 from tiflow.raft.node import RaftConfig, RaftNode
 from tiflow.raft.storage.disk import DiskGuard
-from tiflow.raft.storage.journal import JournalFile, Op, Record
+from tiflow.raft.storage.journal import JournalFile, JournalRecord, Op
 from tiflow.raft.storage.snapshot import SnapshotStore
 
 SLICE_BYTES = 50
@@ -97,7 +97,7 @@ class SimWriter:
             more, position = self.queue.popleft()
             ops = ops + more
         self._guard.measure()
-        if self._guard.space.free_bytes < ROOM_BYTES and not all(isinstance(op, Record) for op in ops):
+        if self._guard.space.free_bytes < ROOM_BYTES and not all(isinstance(op, JournalRecord) for op in ops):
             self.queue.appendleft((ops, position))  # the real thread would block within the batch
             return
         try:
@@ -168,7 +168,7 @@ class Member:
 
     # --- start and end
 
-    def start(self, clock: Clock, limits: Limits, chunk_bytes: int, preallocate_bytes: int) -> None:
+    def start(self, clock: Clock, limits: RaftLimits, chunk_bytes: int, preallocate_bytes: int) -> None:
         """Start the node. Raises FailedPrecondition and OSError, like RaftNode.start."""
         members = tuple(api.Member(name, f"{name}:1") for name in self.names)
         config = RaftConfig(name=self.name, members=members, data_dir=self.name)
@@ -197,7 +197,7 @@ class Member:
         return RaftNode(config, self.machine, rng=self.rng)
 
     def _patches(
-        self, limits: Limits, chunk_bytes: int, preallocate_bytes: int, is_slow: Callable[[], bool]
+        self, limits: RaftLimits, chunk_bytes: int, preallocate_bytes: int, is_slow: Callable[[], bool]
     ) -> AbstractContextManager[Any]:
         """Return a context in which new RaftNodes use the simulated files, threads and transport."""
         return patch.multiple(

@@ -17,10 +17,10 @@ from msgspec import Struct
 
 from tiflow.raft.consensus.core import Core
 from tiflow.raft.consensus.election import Election
-from tiflow.raft.consensus.library import Limits
+from tiflow.raft.consensus.library import RaftLimits
 from tiflow.raft.consensus.persist_first import HeldTransport
 from tiflow.raft.consensus.replication import Replication
-from tiflow.raft.driver import Driver
+from tiflow.raft.driver import RaftDriver
 from tiflow.raft.node import RaftNode
 from tiflow.raft.storage.journal import JournalFile, Recovered
 from tiflow.raft.storage.snapshot import SnapshotStore, _SnapshotWriter
@@ -46,8 +46,8 @@ class Plant(Struct, frozen=True):
     changes: Mapping[str, Any] = {}
 
 
-_BATCHES: Final = Limits(snapshot_entries=10**9, append_bytes=6)
-_SNAPSHOTS: Final = {"limits": Limits(snapshot_entries=6, kept_entries=0, append_bytes=6)}
+_BATCHES: Final = RaftLimits(snapshot_entries=10**9, append_bytes=6)
+_SNAPSHOTS: Final = {"limits": RaftLimits(snapshot_entries=6, kept_entries=0, append_bytes=6)}
 _ONE_CHUNK: Final = _SNAPSHOTS | {"chunk_bytes": 1 << 18}
 PLANTS: Final[dict[str, Plant]] = {
     # persist before send
@@ -198,8 +198,8 @@ PLANTS: Final[dict[str, Plant]] = {
         seeds=(3, 12, 16),
     ),
     # members that were restored from an old disk image; scripted
-    "lost-entries-ignored": Plant((Edit(Driver, "_after_hello", "self._check_for_lost_entries()", "pass"),)),
-    "learner-not-saved": Plant((Edit(Driver, "_check_for_lost_entries", "self._adopt_identity(", "("),)),
+    "lost-entries-ignored": Plant((Edit(RaftDriver, "_after_hello", "self._check_for_lost_entries()", "pass"),)),
+    "learner-not-saved": Plant((Edit(RaftDriver, "_check_for_lost_entries", "self._adopt_identity(", "("),)),
     "votes-before-peers-connect": Plant((Edit(Election, "_awaits_peers", "bool(self._awaited)", "False"),)),
     # snapshots
     "older-snapshot": Plant(

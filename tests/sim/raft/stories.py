@@ -11,12 +11,12 @@ from tests.sim.raft.member import Member
 from tests.sim.raft.schedule import simulation
 from tests.sim.raft.weather import draw
 from tests.sim.raft.world import SETTLE_S, World
-from tiflow.raft.consensus.library import Limits
+from tiflow.raft.consensus.library import RaftLimits
 
 
 def _run_scenario(members: int, seed: int, script: Callable[[World], None]) -> None:
     rng = Random(seed)
-    weather = draw(rng).replace(members=members, limits=Limits(), drop=0.0, double=0.0, shuffle=0.0, late=0.0)
+    weather = draw(rng).replace(members=members, limits=RaftLimits(), drop=0.0, double=0.0, shuffle=0.0, late=0.0)
     with simulation() as clock:
         world = World(weather, rng, clock)
         world.run_until(world._settled, SETTLE_S, "agree")

@@ -8,7 +8,7 @@ import pytest
 from tests.sim.raft.schedule import simulation
 from tests.sim.raft.weather import draw
 from tests.sim.raft.world import World
-from tiflow.raft.consensus.library import Limits
+from tiflow.raft.consensus.library import RaftLimits
 from tiflow.raft.consensus.slowness import WINDOW_S
 
 STEP_S = 0.05
@@ -57,7 +57,7 @@ class SlowWorld(World):
 @contextmanager
 def slow_world(seed, pause_s, write_s):
     rng = Random(seed)
-    weather = draw(rng).replace(members=3, limits=Limits(), drop=0.0, double=0.0, shuffle=0.0, late=0.0)
+    weather = draw(rng).replace(members=3, limits=RaftLimits(), drop=0.0, double=0.0, shuffle=0.0, late=0.0)
     with simulation() as clock:
         world = SlowWorld(weather, rng, clock)
         world.pause_s, world.write_s = pause_s, write_s

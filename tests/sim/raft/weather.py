@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any, Final
 
-from tiflow.raft.consensus.library import Limits
+from tiflow.raft.consensus.library import RaftLimits
 
 #: range of the probability of a fault in one step, if the seed enables this kind
 RATES: Final[dict[str, tuple[float, float]]] = {
@@ -29,15 +29,15 @@ RATES: Final[dict[str, tuple[float, float]]] = {
     "broken": (0.001, 0.004),
     "slow": (0.002, 0.01),
 }
-_SMALL = Limits(snapshot_entries=6, kept_entries=0, append_bytes=6)
+_SMALL = RaftLimits(snapshot_entries=6, kept_entries=0, append_bytes=6)
 #: limits that are small enough to be reached in a short schedule, and the size of snapshot chunks
 LIMITS: Final = (
-    (Limits(snapshot_entries=10**9), 1 << 18),
-    (Limits(snapshot_entries=10**9, append_bytes=6), 1 << 18),
-    (Limits(snapshot_entries=6, kept_entries=2), 64),
+    (RaftLimits(snapshot_entries=10**9), 1 << 18),
+    (RaftLimits(snapshot_entries=10**9, append_bytes=6), 1 << 18),
+    (RaftLimits(snapshot_entries=6, kept_entries=2), 64),
     (_SMALL, 16),
     (_SMALL, 1 << 18),
-    (Limits(snapshot_entries=20, kept_entries=5, append_bytes=20), 64),
+    (RaftLimits(snapshot_entries=20, kept_entries=5, append_bytes=20), 64),
 )
 
 
@@ -46,7 +46,7 @@ class Weather:
     """The parameters of a schedule. `rates` contains the probability in one step of each enabled fault."""
 
     members: int
-    limits: Limits
+    limits: RaftLimits
     chunk_bytes: int
     pace_s: float  # average advance of the clock when it is moved
     clients: float  # probability of a client request in one step

@@ -1,7 +1,7 @@
 """The functions, limits and machines of the simulated cluster. The oracle reads options here, not in the state."""
 
 from tiflow.sched.state.cluster import Template
-from tiflow.sched.state.options import Options, overridden
+from tiflow.sched.state.options import CallOptions, overridden
 from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.model import Selector
 
@@ -35,7 +35,7 @@ LIMITS = {name: spec for project in PROJECTS for name, spec in _limits(project).
 def _template(name, project="default", *, limits=(), **options):
     specs = tuple(LIMITS[f"{project}:{limit}"] for limit in limits)
     defaults = {"retries": 1, "backoff_ms": 50, "backoff_max_ms": 500, "grace_ms": 2_000}
-    options = Options(limits=specs, **(defaults | options))
+    options = CallOptions(limits=specs, **(defaults | options))
     return Template(name, "", options, is_workflow=name.endswith("flow"), project=project)
 
 

@@ -18,13 +18,13 @@ from tests.unit.sched.support import own
 from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.sched.actions import archive, executors, jobs, limits, maps, retries, submissions, templates, workflows
 from tiflow.sched.actions.admin import projects
-from tiflow.sched.actions.inputs import Source
+from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import find_job
 from tiflow.sched.actions.recovery import unarchiving
 from tiflow.sched.actions.repairs import retrying, upgrading
 from tiflow.sched.actions.repairs.retrying import WorkflowRetry
 from tiflow.sched.actions.schedules import definitions
-from tiflow.sched.state.calls import Request
+from tiflow.sched.state.calls import CallRequest
 from tiflow.sched.state.cluster import Project, Release
 from tiflow.sched.state.options import UNLIMITED_RETRIES, FollowUp
 from tiflow.sched.state.schedules import Schedule
@@ -143,14 +143,14 @@ class Clients:
         for source in self.rng.sample(candidates, min(len(candidates), self.rng.choice((0, 0, 1, 2)))):
             if source.request.id and (not source.items or self.world.chance(0.2)):
                 expected.append((source, None))
-                sources.append(Source(source.uid, is_only_awaited=True))
+                sources.append(InputSource(source.uid, is_only_awaited=True))
             elif source.request.items:
                 index = self.rng.randrange(source.request.items)
                 expected.append((source, index))
-                sources.append(Source(source.uid, index))
+                sources.append(InputSource(source.uid, index))
             elif source.items:
                 expected.append((source, 0))
-                sources.append(Source(source.uid))
+                sources.append(InputSource(source.uid))
         name, function = f"w{next(self._numbers)}", catalog.function_in(project, function)
         if self.world.chance(0.5):  # the state does not remember such an id, so only receipts prevent duplicates
             digits = f"{next(self._numbers):012}"
@@ -373,7 +373,7 @@ class Clients:
         """Create or replace a schedule that runs every minute, and set the leader's clock so that its times come."""
         overlap = self.rng.choice(("skip", "allow", "replace"))
         timing = Timing("* * * * *", "UTC", overlap, self.rng.choice(("skip", "run-once")))
-        request = Request(catalog.function_in("default", "plain"), items=self.rng.choice((None, 3)))
+        request = CallRequest(catalog.function_in("default", "plain"), items=self.rng.choice((None, 3)))
         schedule = Schedule(overlap, timing, request, token=f"schedule-{next(self._numbers)}")
         put = partial(definitions.put_schedule, new=schedule, replaces=True)
         yield Message(partial(with_templates, request=request, action=put))

@@ -1,4 +1,4 @@
-"""Three real `Machine`s and a real `Leader` on a modelled log, and the part of a master that serves executors."""
+"""Three real `Machine`s and a `SchedulerLeader` on a modelled log, and how a master serves executors."""
 
 from collections import deque
 from collections.abc import Callable
@@ -14,10 +14,10 @@ from tests.unit.sched.support import WALL_MS
 from tiflow.sched import leader
 from tiflow.sched.actions import executors, inputs
 from tiflow.sched.actions.lookup import key_of
-from tiflow.sched.leader import Leader
+from tiflow.sched.leader import SchedulerLeader
 from tiflow.sched.machine import Machine
 from tiflow.sched.plan.fit import Conditions
-from tiflow.sched.state.calls import Call, Kind, Outcome, Request
+from tiflow.sched.state.calls import Call, CallRequest, Kind, Outcome
 from tiflow.sched.state.state import Clock
 
 LEASE_MS = 1_000  #: an executor without a session kills its processes after this time
@@ -38,7 +38,7 @@ class Dispatch(Struct, frozen=True):
     """What an executor is told about a lease, whenever the lease changes."""
 
     call: Call
-    request: Request  #: for items, the request of their map
+    request: CallRequest  #: for items, the request of their map
     key: str
     inputs: tuple[Outcome, ...]
     is_gang_ready: bool
@@ -236,7 +236,7 @@ class Masters:
         estimated_gap_ms = min(max(0, self._wall_ms() - last.wall_ms), 5_000)
         self._first_clock = Clock(last.now_ms + estimated_gap_ms, 0, last.measured_ms)
         self._elected_at_ms = self.world.now_ms
-        self.leader = Leader(self.state, self.conditions)
+        self.leader = SchedulerLeader(self.state, self.conditions)
         for uid in sorted(self.state.executors):
             self.expect(uid)
         self.wake()

@@ -11,8 +11,8 @@ from msgspec import Struct, field
 
 from tests.sim.sched import catalog
 from tiflow.sched.actions import attempts, limits, results
-from tiflow.sched.state.calls import CANCELLATIONS, Code, Kind, Request
-from tiflow.sched.state.options import UNLIMITED_RETRIES, Options
+from tiflow.sched.state.calls import CANCELLATIONS, CallRequest, Code, Kind
+from tiflow.sched.state.options import UNLIMITED_RETRIES, CallOptions
 from tiflow.spec import steps
 from tiflow.spec.model import DEVICE
 
@@ -49,7 +49,7 @@ class Work(Struct, eq=False):
     """What one request asks for."""
 
     name: str
-    request: Request
+    request: CallRequest
     customers: list[str]
     owner: "Work | None"
     sources: list  #: pairs of a work and an index; the index is None if the call gets no value from that source
@@ -83,7 +83,7 @@ class Grant(Struct):
     """A lease, with the options and the limits that applied when it was granted."""
 
     work: Work
-    options: Options
+    options: CallOptions
     allowances: dict[str, int]  #: by limit, the concurrency or the count of the rate
     gang: GangAttempt | None
 
@@ -122,7 +122,7 @@ class Oracle:
             count = fields.get("items", 1)
             customers = [catalog.CUSTOMERS[crc32(f"{name}/{index}".encode()) % 3] for index in range(count)]
             keys = limits.encode_keys({"customer": customers})
-            request = Request(function, name.encode(), name if is_job else "", project, limit_keys=keys, **fields)
+            request = CallRequest(function, name.encode(), name if is_job else "", project, limit_keys=keys, **fields)
             items = [Item() for _ in range(count)]
             self.works[name] = Work(name, request, customers, owner, list(sources), program, items)
         return self.works[name]
@@ -352,7 +352,7 @@ class Oracle:
             require(not work.items[0].is_done, work, f"has succeeded, but has ended with {outcome}")
 
     def _has_reason(self, work, call, code):
-        options = Options() if work.request.overrides is None else work.request.overrides.values
+        options = CallOptions() if work.request.overrides is None else work.request.overrides.values
         if code is Code.SUCCEEDED:
             return True
         if code in CANCELLATIONS or code is Code.CLIENT_GONE:

@@ -1,6 +1,6 @@
 """Random schedules of the scheduler, each reproducible by its seed.
 
-`masters` runs the real `Leader` and three real `Machine`s. `clients`, `executors` and `workflows` model everything
+`masters` runs the real leader and three real `Machine`s. `clients`, `executors` and `workflows` model everything
 that sends actions to them, while `faults` breaks things. `oracle` checks the promises of tiflow all the time. Then
 the faults end, and all work must end too, and leave nothing behind (`liveness`).
 """

@@ -9,8 +9,8 @@ from tests.sim.sched.masters import Message
 from tests.sim.sched.oracle import UNCLAIMED, Violation, step_name
 from tiflow.errors import NotFound, ResourceExhausted, Unavailable
 from tiflow.sched.actions import templates, workflows
-from tiflow.sched.actions.inputs import Source
-from tiflow.sched.actions.workflows import Holder, history
+from tiflow.sched.actions.inputs import InputSource
+from tiflow.sched.actions.workflows import LeaseHolder, history
 from tiflow.sched.state.calls import Code, Outcome
 from tiflow.spec import steps
 from tiflow.spec.steps import StepSpec
@@ -88,7 +88,7 @@ class Replay:
     def __init__(self, world, oracle, attempt):
         self.world, self.oracle = world, oracle
         self.work = attempt.grant.work
-        self.holder = Holder(attempt.uid, attempt.fence)
+        self.holder = LeaseHolder(attempt.uid, attempt.fence)
         self.is_cleanup = 0 < attempt.dispatch.call.cleanup_from <= attempt.fence
         self.steps = {}  #: by number, as of the newest reply
         self.order = 0  #: of the newest change among them
@@ -163,7 +163,7 @@ class Replay:
             cancel = partial(workflows.cancel_step, number=statement.needs[0], stops_running=spec.number % 2 == 0)
             yield from self._ask(partial(cancel, holder=holder, spec=spec))
         elif statement.verb == "join":
-            source = Source(self.steps[statement.needs[0]].call)
+            source = InputSource(self.steps[statement.needs[0]].call)
             self.oracle.joins[step_name(self.work, spec)] = self._work_of(statement.needs[0])
             join = partial(_await_job, find_archived=self.oracle.archive.get, source=source)
             yield from self._ask(partial(join, holder=holder, spec=spec))
@@ -182,7 +182,7 @@ class Replay:
             program=statement.child,
         )
         arguments = {"holder": self.holder, "spec": spec}
-        sources = [Source(self.holder.uid, number) for number in statement.needs]
+        sources = [InputSource(self.holder.uid, number) for number in statement.needs]
         if statement.verb == "start":
             action = partial(workflows.start_job, **arguments, request=work.request, sources=sources)
         elif statement.verb != "local":
@@ -258,7 +258,7 @@ def _unless_gone(state, job, action):
 def _await_job(state, find_archived, holder, spec, source):
     rows = find_archived(source.uid)
     if rows is not None:
-        source = Source(source.uid, outcome=rows["calls"][0].outcome)
+        source = InputSource(source.uid, outcome=rows["calls"][0].outcome)
     workflows.await_job(state, holder, spec, source)
 
 

@@ -16,7 +16,7 @@ from tests.sim.raft.loop import Loop
 from tiflow.errors import TiflowError, Unavailable
 from tiflow.master.archive.peers import ArchiveReply
 from tiflow.meta.archive_file import OWN_TABLES, ArchiveFile
-from tiflow.meta.queries import History
+from tiflow.meta.queries import MirrorReader
 from tiflow.meta.tables import METADATA
 from tiflow.meta.writer import ForeignWriter
 
@@ -100,7 +100,7 @@ class MemoryArchive(ArchiveFile):
         self.path = Path(os.devnull)
         self._name, self._disk = name, disk
         self._engine, self._has_tables = engine_of(name), True
-        self.history = History(self._engine)
+        self.history = MirrorReader(self._engine)
         self.set_aside()
 
     def set_aside(self):

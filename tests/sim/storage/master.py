@@ -8,7 +8,7 @@ from tests.sim.storage.environment import MemoryArchive, SimPeers, ThreadedLoop
 from tiflow.master.archive.archive import Archive, Retention
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror import Mirror
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
 from tiflow.meta.archive_file import Keep
 from tiflow.raft.node import RaftNode
@@ -16,7 +16,7 @@ from tiflow.raft.storage.snapshot import HEAD, MAGIC
 from tiflow.sched.entries import cluster_of
 
 
-class WatchedMachine(Machine):
+class WatchedMachine(ReplicaMachine):
     def __init__(self, name, world):
         super().__init__(world.bounds)
         self._name, self._model = name, world.model

@@ -10,7 +10,7 @@ from tests.sim.storage.world import FAULTS, StorageWorld
 from tiflow.daemon import pacing
 from tiflow.master.archive import copy as archive_copy
 from tiflow.meta import archive_file, projector, schema
-from tiflow.raft.consensus.library import Limits
+from tiflow.raft.consensus.library import RaftLimits
 from tiflow.sched import leader
 from tiflow.sched.actions.recovery import unarchiving
 
@@ -28,7 +28,7 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
     """Run a schedule, and return counts of what has happened. Raises Violation and exceptions of masters."""
     rng = Random(seed)
     weather = draw(rng).replace(
-        limits=Limits(snapshot_entries=rng.choice((4, 10, 30)), kept_entries=rng.choice((0, 3))),
+        limits=RaftLimits(snapshot_entries=rng.choice((4, 10, 30)), kept_entries=rng.choice((0, 3))),
         chunk_bytes=rng.choice((1 << 10, 1 << 18)),
         clients=rng.choice((0.15, 0.3)),
         pace_s=rng.choice((0.02, 0.1)),

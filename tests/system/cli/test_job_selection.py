@@ -21,12 +21,12 @@ PATCH = """
 from tiflow.errors import Unavailable
 from tiflow.master.api import job_list
 job_list.WALKED_MAX = job_list.SEARCHED_MAX = job_list.LIST_MAX = 2
-with_archived = job_list._Search.with_archived
+with_archived = job_list._JobSearch.with_archived
 async def unless_down(search, *args):
     if search._wanted.label == ("archive=down",):
         raise Unavailable("the database is down")
     return await with_archived(search, *args)
-job_list._Search.with_archived = unless_down
+job_list._JobSearch.with_archived = unless_down
 """
 RUN = "night-20261125T013000Z"
 

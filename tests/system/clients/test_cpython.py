@@ -18,7 +18,7 @@ import pytest
 
 import tiflow
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
-from tiflow.client.calls.executor import Executor
+from tiflow.client.calls.executor import ClusterExecutor
 
 DIRECTORY = REPOSITORY / ".tools" / "cpython"
 if not (DIRECTORY / "test_concurrent_futures.py").exists() and not os.environ.get("CI"):
@@ -69,7 +69,9 @@ SKIPPED = {
 class OnPool(cpython.ExecutorMixin):  # type: ignore[misc]
     client: tiflow.Client
 
-    def executor_type(self, max_workers: int | None = None, mp_context: None = None, **options: Any) -> Executor:
+    def executor_type(
+        self, max_workers: int | None = None, mp_context: None = None, **options: Any
+    ) -> ClusterExecutor:
         return self.client.executor(max_workers=max_workers, **options)
 
     def get_context(self) -> None:
@@ -105,7 +107,7 @@ def results() -> Iterator[dict[str, Future[unittest.TestResult]]]:
     ):
         OnPool.client = cluster.client()
         patch.setattr(
-            Executor,
+            ClusterExecutor,
             "_broken",
             property(lambda pool: isinstance(pool._queue.refusal, BrokenExecutor)),
             raising=False,

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.system.deploy.tools import ENGINE, REPOSITORY, run, tool
-from tiflow.client.contexts import Context, read_config
+from tiflow.client.contexts import ClientContext, read_config
 from tiflow.client.target import choose
 from tiflow.raft.storage.identity import Identity, save_identity
 
@@ -140,7 +140,7 @@ def test_clients_use_all_masters_until_the_cluster_is_stopped(docker: FakeDocker
     docker.run_engine("deploy", "3m1e.yaml")
     _, output = docker.run_engine("deploy", "3m1e.yaml")
 
-    name, context = choose(Context())
+    name, context = choose(ClientContext())
     assert context.master_addrs == ("127.0.0.1:10240", "127.0.0.1:11240", "127.0.0.1:12240")
     assert Path(context.token_file).read_text() == "tf_secret\n"
     assert Path(context.ca_path).read_text() == "CA\n"
@@ -149,7 +149,7 @@ def test_clients_use_all_masters_until_the_cluster_is_stopped(docker: FakeDocker
     _, output = docker.run_engine("stop", "3m1e.yaml")
 
     assert f"Removed the context {name}" in output
-    assert choose(Context()) == ("", Context(("127.0.0.1:10240",)))
+    assert choose(ClientContext()) == ("", ClientContext(("127.0.0.1:10240",)))
 
 
 def test_the_contexts_of_the_user_are_kept(docker: FakeDocker, contexts: Path, tmp_path: Path):

@@ -125,7 +125,7 @@ def test_a_report_of_the_death_of_another_incarnation_changes_nothing(cluster: C
         message = pb.Hello(uid=executor.uid, gone=True, **hello)
         key = LocalKey.load("executor", executor.name)
         text = reporter.encode_report([cluster.addresses[leader]], message, "", key)
-        return reporter.deliver(msgspec.json.decode(text, type=reporter.Report), time.monotonic() + 60)
+        return reporter.deliver(msgspec.json.decode(text, type=reporter.FinalReport), time.monotonic() + 60)
 
     for incarnation in (0, executor.incarnation - 1, executor.incarnation + 1):
         assert report(incarnation=incarnation, cluster_id=cluster_id) == "expired"

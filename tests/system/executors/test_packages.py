@@ -22,7 +22,7 @@ from tests.support.calls import start, start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.client.shipping import program
 from tiflow.exec.prepare.envs.cache import BUILDS_MAX
-from tiflow.exec.prepare.envs.index_proxy import Relay
+from tiflow.exec.prepare.envs.index_proxy import IndexProxy
 
 SITE = f"lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"
 
@@ -236,7 +236,7 @@ def test_a_build_on_a_full_disk_offers_the_tasks_to_other_executors(cluster: Clu
 
 def test_the_work_of_a_relay_ends_with_its_build():
     with socket.create_server(("127.0.0.1", 0)) as index:
-        relay = Relay(f"http://me:s3cret@127.0.0.1:{index.getsockname()[1]}/simple")
+        relay = IndexProxy(f"http://me:s3cret@127.0.0.1:{index.getsockname()[1]}/simple")
         url = urlsplit(relay.url)
         login = base64.b64encode(f"{url.username}:{url.password}".encode())
         with socket.create_connection((url.hostname, url.port)) as build:

@@ -10,8 +10,8 @@ import sqlalchemy as sa
 
 from tests.support.mysql import Server
 from tiflow.meta import projector
-from tiflow.meta.queries import History
-from tiflow.meta.records import Batch, JobRecord, JobRow, Position
+from tiflow.meta.queries import MirrorReader
+from tiflow.meta.records import ChangeBatch, JobRecord, JobRow, Position
 from tiflow.meta.tables import METADATA, open_engine
 from tiflow.sched.state import cluster
 
@@ -153,15 +153,15 @@ class State:
         """Apply an entry that changes no job."""
         self.revision += 1
 
-    def everything(self) -> Batch:
+    def everything(self) -> ChangeBatch:
         return self._batch(self.jobs, 0)
 
-    def _batch(self, uids: Iterable[int], archived: int) -> Batch:
+    def _batch(self, uids: Iterable[int], archived: int) -> ChangeBatch:
         records = [JobRecord(uid, self.jobs[uid], self.bodies[uid]) for uid in sorted(uids) if uid in self.jobs]
         records += [JobRecord(uid, is_deleted=True) for uid in self.deleted[archived:] if uid]
-        return Batch(self.revision, len(self.deleted), tuple(records))
+        return ChangeBatch(self.revision, len(self.deleted), tuple(records))
 
-    # ---- the methods of `projector.Source`
+    # ---- the methods of `projector.ChangeSource`
 
     def position(self) -> Position:
         return Position(self.revision, len(self.deleted))
@@ -172,7 +172,7 @@ class State:
     def histories(self) -> tuple[cluster.History, ...]:
         return self.restores
 
-    async def batch(self, after: Position) -> Batch:
+    async def batch(self, after: Position) -> ChangeBatch:
         self._sent, self.changed = self._sent | self.changed, set()
         self.sent.append(sorted(self._sent))
         return self._batch(self._sent, after.archived)
@@ -195,9 +195,9 @@ class State:
 
 
 @contextmanager
-def history_of(url: str, cluster_id: str = CLUSTER) -> Iterator[History]:
+def history_of(url: str, cluster_id: str = CLUSTER) -> Iterator[MirrorReader]:
     engine = open_engine(url)
     try:
-        yield History(engine, cluster_id)
+        yield MirrorReader(engine, cluster_id)
     finally:
         engine.dispose()

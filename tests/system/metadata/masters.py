@@ -16,12 +16,12 @@ from tiflow.daemon.tasks import Scope
 from tiflow.master.archive.archive import Archive, Retention
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror import Mirror
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.work import admission
 from tiflow.meta.archive_file import ArchiveFile, Keep
 from tiflow.meta.tables import open_engine
 from tiflow.sched.actions import jobs
-from tiflow.sched.leader import ARCHIVE_EVERY_MS, Action, Leader
+from tiflow.sched.leader import ARCHIVE_EVERY_MS, Action, SchedulerLeader
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import Bounds
 from tiflow.spec.model import Command, JobSpec, TaskSpec
@@ -37,10 +37,10 @@ class Master:
     def __init__(self, directory: Path, cluster_id: str = CLUSTER) -> None:
         directory.mkdir(exist_ok=True)
         self.cluster = cluster = Cluster(checks=False)
-        cluster.machine = self.machine = Machine(Bounds(ended_kept_ms=0))
+        cluster.machine = self.machine = ReplicaMachine(Bounds(ended_kept_ms=0))
         self.state = self.machine.state
         self._may_archive = False
-        cluster.leader = Leader(self.state, cluster.conditions, may_archive=lambda: self._may_archive)
+        cluster.leader = SchedulerLeader(self.state, cluster.conditions, may_archive=lambda: self._may_archive)
         self._cluster_id = cluster_id
         self._term = 0
         self._copy = ArchiveCopy(ArchiveFile(directory), self.machine, SimpleNamespace(addresses=[]))

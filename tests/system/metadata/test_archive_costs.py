@@ -9,7 +9,7 @@ from unittest.mock import patch
 from tests.system.metadata.masters import Master
 from tiflow.master.archive.copy import page_of
 from tiflow.meta.archive_file import ArchiveFile
-from tiflow.meta.queries import History
+from tiflow.meta.queries import MirrorReader
 
 CALLS_PER_JOB_MAX = 45
 
@@ -37,7 +37,7 @@ async def test_the_requests_of_a_reader_share_a_query_until_the_archive_changes(
     uid = master.ended("j").uid
     async with master.leading() as archive:
         master.archive_ended()
-        with counting(History, "find") as query:
+        with counting(MirrorReader, "find") as query:
             assert await archive.job("j") is await archive.job("j", uid)
         assert query.call_count == 1
         assert await archive.expire_once() == 1

@@ -7,7 +7,7 @@ import sqlalchemy as sa
 from msgspec.structs import replace
 
 from tiflow.meta import archive_file
-from tiflow.meta.archive_file import ArchiveFile, Extent, Keep, Page
+from tiflow.meta.archive_file import ArchiveFile, ArchivePage, Extent, Keep
 from tiflow.meta.records import JobRecord, JobRow, SharedCode
 from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Blob
@@ -32,7 +32,7 @@ def record(uid, state="succeeded", project="p", code=None):
 
 def append(archive, *records):
     after = archive.extent().position
-    return archive.write(Page(after, after + len(records), tuple(enumerate(records, after + 1))))
+    return archive.write(ArchivePage(after, after + len(records), tuple(enumerate(records, after + 1))))
 
 
 def test_old_jobs_expire_first_then_succeeded_jobs_then_the_others(tmp_path):
@@ -117,7 +117,7 @@ def test_code_is_stored_counted_and_sent_once_and_leaves_with_its_last_job(tmp_p
 
 def test_no_query_reads_all_jobs(tmp_path):
     with closing(ArchiveFile(tmp_path)) as archive:
-        archive.write(Page(0, 1))
+        archive.write(ArchivePage(0, 1))
         with closing(sqlite3.connect(archive.path)) as connection, connection:
             connection.execute(FILL)
             connection.execute("INSERT INTO project_sizes VALUES ('p', ?)", (JOBS,))
@@ -146,7 +146,7 @@ def test_a_copy_of_an_archive_knows_the_blobs_of_its_jobs_and_what_was_lost(tmp_
     shared, result, old = (Key("p", Blob(digit * 64, 1)) for digit in "123")
     (tmp_path / "copy").mkdir()
     with closing(ArchiveFile(tmp_path)) as archive, closing(ArchiveFile(tmp_path / "copy")) as copy:
-        archive.write(Page(0, 1, lost_at_ms=77))
+        archive.write(ArchivePage(0, 1, lost_at_ms=77))
         append(archive, replace(record(1), blobs=((old.blob, Use.RETRY),)))
         append(archive, *(replace(record(uid), blobs=((shared.blob, Use.SPARE),)) for uid in (2, 3, 4)))
         append(archive, replace(record(1), blobs=((result.blob, Use.RESULT),)), JobRecord(4, is_deleted=True))

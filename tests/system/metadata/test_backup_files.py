@@ -7,7 +7,7 @@ import pytest
 
 from tests.system.metadata.masters import Master
 from tiflow.master.archive import backup as backup_file
-from tiflow.master.archive.backup_blobs import Executors
+from tiflow.master.archive.backup_blobs import ExecutorAccess
 from tiflow.master.archive.copy import page_of
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.raft import backup
@@ -24,7 +24,9 @@ def back_up(master: Master, directory: Path, archived: int) -> Path:
     backup.restore(saved, [saved], directory / "old/raft", name="m:1", members=MEMBERS)
     with closing(ArchiveFile(directory / "old/raft")) as file:
         file.write(page_of(0, master.cluster.archive[:archived]))
-    backup_file.save(backup_file.parts_of_member(directory / "old", Executors(None, (), print)), directory / "backup")
+    backup_file.save(
+        backup_file.parts_of_member(directory / "old", ExecutorAccess(None, (), print)), directory / "backup"
+    )
     return directory / "backup"
 
 

@@ -7,7 +7,7 @@ import pytest
 from tests.system.metadata.conftest import State, history_of
 from tests.system.metadata.test_projector import store_of
 from tiflow.errors import Unavailable
-from tiflow.meta.records import Batch, JobRecord, ReceiptRow
+from tiflow.meta.records import ChangeBatch, JobRecord, ReceiptRow
 
 
 def write(url: str, state: State) -> None:
@@ -43,8 +43,8 @@ def test_a_missing_database_is_unavailable(tmp_path: Path) -> None:
 def test_each_client_has_one_receipt_until_the_masters_have_dropped_it(url: str) -> None:
     store = store_of(url)
     receipts = tuple(ReceiptRow(client, at_ms, client.encode()) for at_ms, client in enumerate("abc"))
-    position = store.write(store.claim(), Batch(1, 0, receipts=receipts))
-    assert store.write(position, Batch(2, 0, receipts=(ReceiptRow("b", 9, b"new"),), receipts_from_ms=1))
+    position = store.write(store.claim(), ChangeBatch(1, 0, receipts=receipts))
+    assert store.write(position, ChangeBatch(2, 0, receipts=(ReceiptRow("b", 9, b"new"),), receipts_from_ms=1))
 
     with history_of(url) as history:
         assert history.receipts(9) == [b"new", b"c"]

@@ -42,7 +42,7 @@ async def expire_all(master: Master, archive: Archive) -> None:
 
 
 async def listed(place) -> list[str]:
-    return [row.id for row in await place.read(queries.History.list_jobs)]
+    return [row.id for row in await place.read(queries.MirrorReader.list_jobs)]
 
 
 async def test_a_new_database_receives_the_archive_and_answers_for_expired_jobs(master: Master, url: str):
@@ -139,7 +139,7 @@ async def test_a_job_that_a_bug_keeps_from_being_shown_is_still_archived(master:
     async with master.leading() as archive:
         master.archive_ended()
 
-        (row,) = await archive.read(queries.History.list_jobs)
+        (row,) = await archive.read(queries.MirrorReader.list_jobs)
 
     assert (archived_info(row).id, row.state) == ("j", "canceled")
 

@@ -23,21 +23,21 @@ from tests.system.metadata.conftest import (
     revert,
 )
 from tiflow.errors import InvalidArgument
-from tiflow.meta.projector import Projector, Source
-from tiflow.meta.records import Batch, JobRecord, JobRow, Position
+from tiflow.meta.projector import ChangeSource, Projector
+from tiflow.meta.records import ChangeBatch, JobRecord, JobRow, Position
 from tiflow.meta.tables import JOBS, PROJECTION, open_engine
-from tiflow.meta.writer import ForeignWriter, Store
+from tiflow.meta.writer import ForeignWriter, MirrorWriter
 from tiflow.sched.state.cluster import History
 
 WITHIN_S = 30.0
 
 
-def projector_of(url: str, source: Source, cluster_id: str = CLUSTER, *, term: int = 1) -> Projector:
+def projector_of(url: str, source: ChangeSource, cluster_id: str = CLUSTER, *, term: int = 1) -> Projector:
     return Projector(open_engine(url), cluster_id, term, source)
 
 
-def store_of(url: str, cluster_id: str = CLUSTER, *, term: int = 1) -> Store:
-    return Store(open_engine(url), cluster_id, term)
+def store_of(url: str, cluster_id: str = CLUSTER, *, term: int = 1) -> MirrorWriter:
+    return MirrorWriter(open_engine(url), cluster_id, term)
 
 
 @asynccontextmanager
@@ -269,7 +269,7 @@ async def test_the_projector_continues_after_an_error_of_its_source(url: str) ->
     broken = True
 
     class Broken(State):
-        async def batch(self, after: Position) -> Batch:
+        async def batch(self, after: Position) -> ChangeBatch:
             if broken:
                 raise ZeroDivisionError("a bug")
             return await super().batch(after)

@@ -18,9 +18,9 @@ from tiflow.meta.tables import JOB_ARCHIVES, open_engine
 from tiflow.meta.takeover import adopt, find
 from tiflow.meta.writer import ForeignWriter
 from tiflow.sched.actions.admin.cluster import name_history
-from tiflow.sched.state.calls import Call, Kind, Request
+from tiflow.sched.state.calls import Call, CallRequest, Kind
 from tiflow.sched.state.cluster import Template
-from tiflow.sched.state.options import Options
+from tiflow.sched.state.options import CallOptions
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.model import Attachment, Blob
 
@@ -98,14 +98,14 @@ async def test_a_takeover_restores_jobs_and_names_those_that_cannot_continue(url
         (Kind.SUBMISSIONS, Template("f"), "its calls and their results are lost"),
         (Kind.WORKFLOW, Template("f"), "its steps are lost"),
         (Kind.CALL, Template("f", blobs=(BLOB,)), "its uploaded code or data is lost"),
-        (Kind.CALL, Template("f", options=Options(secrets=("default/db",))), "store default/db again"),
+        (Kind.CALL, Template("f", options=CallOptions(secrets=("default/db",))), "store default/db again"),
         (Kind.CALL, Template("shop/send", "v1", blobs=(BLOB,)), "its app is lost; deploy shop again"),
-        (Kind.CALL, Template("f", options=Options(limits=(LimitSpec("default:db"),))), "set db again"),
-        (Kind.CALL, Template("f", options=Options(limits=(LimitSpec("default:db", concurrency=1),))), ""),
+        (Kind.CALL, Template("f", options=CallOptions(limits=(LimitSpec("default:db"),))), "set db again"),
+        (Kind.CALL, Template("f", options=CallOptions(limits=(LimitSpec("default:db", concurrency=1),))), ""),
     ],
 )
 def test_a_job_needs_more_than_its_rows(kind: Kind, template: Template, reason: str):
-    job = Call(1, Request(template.name, id="j"), 0, kind=kind)
+    job = Call(1, CallRequest(template.name, id="j"), 0, kind=kind)
     found = why_it_cannot_continue({"calls": [job], "templates": [template]})
     assert reason in found
     assert found.count(" lost") == bool(reason)

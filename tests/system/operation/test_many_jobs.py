@@ -17,7 +17,7 @@ from tests.support.cluster import SLOWDOWN, eventually
 from tests.support.many_jobs import COPIES, ROWS
 from tests.system.security import probe
 from tiflow.rpc import api
-from tiflow.spec.data.blobs import Part
+from tiflow.spec.data.blobs import BlobPart
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import AppFunction, AppVersion
 from tiflow.spec.model import Blob, Command, JobSpec, Python, Selector, TaskSpec
@@ -204,7 +204,7 @@ def use_blobs(ask: Ask) -> None:
     blob = Blob(sha256(data).hexdigest(), len(data))
     keep = api.KeepBlobs(token()[0], "default", (blob,))
     holder = eventually(lambda: ask(keep).target).holder
-    ask(api.WriteBlobs(holder, "default", (Part(blob, 0, data),)))
+    ask(api.WriteBlobs(holder, "default", (BlobPart(blob, 0, data),)))
     eventually(lambda: ask(keep).is_safe)
     ask(api.FindBlobs("default", (blob,)))
     ask(api.IsHolderDown("default", "nobody"))

@@ -114,7 +114,7 @@ def test_an_archived_job_is_read_until_its_executor_is_gone(cluster, tmp_path):
 
     def is_archived() -> bool:
         (tmp_path / "backup").write_bytes(get(cluster, "cluster/backup"))
-        with closing(backup_file.Reader(tmp_path / "backup")) as backup:
+        with closing(backup_file.BackupReader(tmp_path / "backup")) as backup:
             return "values" not in backup.machine.state.index.jobs
 
     eventually(is_archived, every_s=0.3)

@@ -17,7 +17,7 @@ from tests.system.security.test_rights import Callers
 from tiflow.rpc import api
 from tiflow.rpc.executor_calls import holder_call
 from tiflow.security.tls import open_channel
-from tiflow.spec.data.blobs import Part, Route
+from tiflow.spec.data.blobs import BlobPart, Route
 from tiflow.spec.model import Blob
 
 
@@ -75,12 +75,12 @@ def test_a_holder_takes_only_expected_blobs_with_the_right_content(callers: Call
     blue, blob = callers.client(callers.token("submitter", "blue")), Blob(hashlib.sha256(b"right").hexdigest(), 5)
     route = blue._masters.call(api.KeepBlobs("poison", "blue", (blob,))).target
 
-    def write(project: str, *parts: Part) -> str:
+    def write(project: str, *parts: BlobPart) -> str:
         return at_executor(callers, route, api.WriteBlobs(route.holder, project, parts))
 
-    assert write("blue", Part(Blob(hashlib.sha256(b"x").hexdigest(), 1), 0, b"x")) == "NOT_FOUND"
-    assert write("blue/..", Part(blob, 0, b"right")) == "INVALID_ARGUMENT"
-    assert write("blue", Part(blob, 0, b"wrong")) == "INVALID_ARGUMENT"
+    assert write("blue", BlobPart(Blob(hashlib.sha256(b"x").hexdigest(), 1), 0, b"x")) == "NOT_FOUND"
+    assert write("blue/..", BlobPart(blob, 0, b"right")) == "INVALID_ARGUMENT"
+    assert write("blue", BlobPart(blob, 0, b"wrong")) == "INVALID_ARGUMENT"
     assert blob.sha256 not in {path.name for name in ("e1", "e2") for path in stores.files(callers.cluster, name)}
 
 

@@ -21,7 +21,7 @@ LARGE = os.urandom(1_500_000)
 #: a master that misses a few entries needs a snapshot
 SHORT_LOG = """
 import functools, tiflow.raft.driver as driver
-driver.Limits = functools.partial(driver.Limits, kept_entries=0)
+driver.RaftLimits = functools.partial(driver.RaftLimits, kept_entries=0)
 """
 #: each backup breaks after its first parts
 FAILING = """

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 from tiflow import __version__
 from tiflow.base.terminal import size
-from tiflow.cli.common.options import Options
+from tiflow.cli.common.options import CommonOptions
 from tiflow.cli.common.output import span
 from tiflow.cli.job import log_printer
 from tiflow.cli.main import COMMANDS, cli, main
@@ -231,7 +231,7 @@ def test_logs_as_json_keep_characters_that_span_chunks(timestamps: bool, capfd, 
     job = Mock()
     job.logs.return_value = [LogChunk(name, bytes([byte]), 1) for byte in text.encode() for name in ("out", "err")]
 
-    with click.Context(cli, obj=Options(format="json")):
+    with click.Context(cli, obj=CommonOptions(format="json")):
         log_printer.LogPrinter(job, timestamps=timestamps).print_task(0, 0, follow=False)
 
     records = map(json.loads, capfd.readouterr().out.splitlines())

@@ -193,7 +193,7 @@ def test_the_hints_of_dev_lead_away_from_a_context(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ):
     write_file(tmp_path / "m0/admin-token", b"tf_a_b")
-    cluster = dev.Cluster(tmp_path, dev._plan(tmp_path, 1, 1, 10_240), 1)
+    cluster = dev.DevCluster(tmp_path, dev._plan(tmp_path, 1, 1, 10_240), 1)
 
     dev._welcome(cluster)
     assert f"    export TIFLOW_MASTER_ADDRS={DEFAULT}\n" in capsys.readouterr().out

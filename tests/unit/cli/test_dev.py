@@ -12,7 +12,7 @@ from tiflow import Client
 from tiflow.base.values import parse_address
 from tiflow.cli.main import main
 from tiflow.cli.servers import dev
-from tiflow.cli.servers.dev import Cluster, _plan
+from tiflow.cli.servers.dev import DevCluster, _plan
 from tiflow.errors import FailedPrecondition
 from tiflow.security.files import write_file
 
@@ -75,7 +75,7 @@ def test_the_next_commands_need_no_address_if_the_first_master_has_the_default_p
     for base, masters in (10_240, 3), (10_240, 1), (20_000, 3):
         directory = tmp_path / f"{base}-{masters}"
         write_file(directory / "m0/admin-token", b"tf_a_b")
-        cluster = Cluster(directory, _plan(directory, masters, 1, base), 1)
+        cluster = DevCluster(directory, _plan(directory, masters, 1, base), 1)
         cluster.write_tokens()
         dev._welcome(cluster)
         used.append(len(Client()._masters.addresses))
@@ -135,7 +135,7 @@ def test_fresh_deletes_only_the_files_of_the_cluster(tmp_path: Path):
 
 
 def test_each_process_gets_the_addresses_of_the_masters(tmp_path: Path):
-    cluster = Cluster(tmp_path, _plan(tmp_path, 3, 1, 20_000), 4)
+    cluster = DevCluster(tmp_path, _plan(tmp_path, 3, 1, 20_000), 4)
 
     master, *others, executor = (" ".join(cluster._arguments(child)) for child in cluster.children)
 
@@ -144,7 +144,7 @@ def test_each_process_gets_the_addresses_of_the_masters(tmp_path: Path):
     assert f"--http-addr 127.0.0.1:20001 --finalize-after 0s --peers {addresses}" in master
     assert not any("--metadata-url" in one for one in (master, *others))
     assert f"--join {addresses} --slots 4" in executor
-    single = Cluster(tmp_path, _plan(tmp_path / "", 3, 1, 20_000)[:1], 1)
+    single = DevCluster(tmp_path, _plan(tmp_path / "", 3, 1, 20_000)[:1], 1)
     assert "--peers" not in single._arguments(single.children[0])
     single.master_config = "m.toml"
     assert single._arguments(single.children[0])[:3] == ["master", "--config", "m.toml"]
@@ -164,7 +164,7 @@ def test_a_directory_has_one_cluster_at_a_time(tmp_path: Path, capsys: pytest.Ca
 def test_another_cluster_on_the_same_ports_is_not_mistaken_for_this_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    cluster = Cluster(tmp_path, _plan(tmp_path, 1, 0, 20_000), 1)
+    cluster = DevCluster(tmp_path, _plan(tmp_path, 1, 0, 20_000), 1)
     ended: list[int] = []
     process = SimpleNamespace(pid=7, returncode=5, poll=lambda: ended[0] if ended else None)
     cluster.children[0].process = process

@@ -20,10 +20,10 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
 from tiflow.rpc.status import trailing_metadata
-from tiflow.spec.data.blobs import Kept
+from tiflow.spec.data.blobs import BlobLeaseStatus
 from tiflow.spec.model import JobSpec
 from tiflow.views.records import (
-    Ended,
+    EndedTasks,
     ExecutorInfo,
     JobInfo,
     JobPage,
@@ -84,7 +84,7 @@ class FakeMaster:
         self.jobs: dict[str, JobInfo] = {}
         self.specs: dict[str, JobSpec] = {}
         self.tokens: dict[str, str] = {}
-        self.rows: dict[str, list[Ended]] = {}
+        self.rows: dict[str, list[EndedTasks]] = {}
         self.tasks: dict[str, list[TaskInfo]] = {}
         self.executors: list[ExecutorInfo] = []
         self.errors: list[Any] = []  #: errors of the next calls; a callable gets the context
@@ -116,7 +116,7 @@ class FakeMaster:
         with self._changed:
             rows = self.rows[id]
             usual = {"row": len(rows), "attempt": 1, "outcome": "succeeded"}
-            rows.append(Ended(**{**usual, "start": start, "stop": stop, "results": results, **fields}))
+            rows.append(EndedTasks(**{**usual, "start": start, "stop": stop, "results": results, **fields}))
             self._changed.notify_all()
 
     def end(self, id: str, state: str = "succeeded", **counts: int) -> None:
@@ -207,8 +207,8 @@ class FakeMaster:
     def list_executors(self, request: api.ListExecutors, context: Any) -> list[ExecutorInfo]:
         return self.executors
 
-    def keep_blobs(self, request: api.KeepBlobs, context: Any) -> Kept:
-        return Kept(request.project, lease_ms=60_000, is_safe=True)
+    def keep_blobs(self, request: api.KeepBlobs, context: Any) -> BlobLeaseStatus:
+        return BlobLeaseStatus(request.project, lease_ms=60_000, is_safe=True)
 
     def renew_leases(self, request: api.RenewLeases, context: Any) -> tuple[str, ...]:
         return ()

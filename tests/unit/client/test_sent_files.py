@@ -21,7 +21,7 @@ from tiflow.exec.data import unpacking
 from tiflow.exec.prepare.task_files import TaskFiles
 from tiflow.spec.data import packs
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.data.packs import Entry
+from tiflow.spec.data.packs import PackEntry
 from tiflow.spec.model import Attachment, Blob, Command, Files, Python, TaskSpec, Work
 
 
@@ -80,7 +80,7 @@ def test_the_files_are_those_that_git_does_not_ignore(tmp_path: Path):
 
 
 def test_a_deep_name_is_refused_before_anything_is_made(tmp_path: Path):
-    (tmp_path / "pack").write_bytes(packs.encode_index([Entry(-1, "directory", "a/" * 20_000 + "a")]))
+    (tmp_path / "pack").write_bytes(packs.encode_index([PackEntry(-1, "directory", "a/" * 20_000 + "a")]))
 
     with pytest.raises(OSError, match="invalid entry"):
         packs.read_index(f"{tmp_path}/pack")
@@ -88,7 +88,7 @@ def test_a_deep_name_is_refused_before_anything_is_made(tmp_path: Path):
 
 @pytest.mark.parametrize(("free_mib", "written_mib"), [([13], 0), ([9999, 14, 10], 2)])
 def test_a_copy_leaves_the_reserve_free(tmp_path: Path, monkeypatch, free_mib: list[int], written_mib: int):
-    (tmp_path / "pack").write_bytes(bytes(4 << 20) + packs.encode_index([Entry(-1, "file", "a", 0, 4 << 20)]))
+    (tmp_path / "pack").write_bytes(bytes(4 << 20) + packs.encode_index([PackEntry(-1, "file", "a", 0, 4 << 20)]))
     (tmp_path / "task").mkdir()
     disks = (os.statvfs_result((0, 1 << 20, 0, 0, free, 0, 0, 0, 0, 0)) for free in free_mib)
     monkeypatch.setattr(os, "statvfs", lambda _: next(disks))
@@ -160,16 +160,16 @@ def test_errors_name_the_files_and_the_remedy(tmp_path: Path):
 @pytest.mark.parametrize(
     "entries",
     [
-        [Entry(-1, "file", "../escaped")],
-        [Entry(-1, "file", "/escaped")],
-        [Entry(-1, "link", "up", target=".."), Entry(-1, "file", "up/escaped")],
-        [Entry(-1, "link", "a", target="../escaped"), Entry(-1, "file", "a")],
-        [Entry(-1, "file", "a", 0, 1 << 50)],
-        [Entry(-1, "file", "a", "0")],
-        [Entry(-1, "file", "\ud800")],
+        [PackEntry(-1, "file", "../escaped")],
+        [PackEntry(-1, "file", "/escaped")],
+        [PackEntry(-1, "link", "up", target=".."), PackEntry(-1, "file", "up/escaped")],
+        [PackEntry(-1, "link", "a", target="../escaped"), PackEntry(-1, "file", "a")],
+        [PackEntry(-1, "file", "a", 0, 1 << 50)],
+        [PackEntry(-1, "file", "a", "0")],
+        [PackEntry(-1, "file", "\ud800")],
     ],
 )
-def test_a_hostile_pack_stays_in_its_directory(tmp_path: Path, entries: list[Entry]):
+def test_a_hostile_pack_stays_in_its_directory(tmp_path: Path, entries: list[PackEntry]):
     (tmp_path / "pack").write_bytes(packs.encode_index(entries))
     (tmp_path / "task").mkdir()
 

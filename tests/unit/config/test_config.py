@@ -14,7 +14,7 @@ from tiflow.cli.servers.master import master
 from tiflow.config.executor import ExecutorConfig, load_executor
 from tiflow.config.master import MasterConfig, load_master, metadata_warning
 from tiflow.config.settings import prepare_data_dir
-from tiflow.config.units import Between, Duration, Size
+from tiflow.config.units import Duration, SettingRange, Size
 from tiflow.errors import FailedPrecondition, InvalidArgument
 
 ROOT = Path(__file__).parents[3]
@@ -230,7 +230,7 @@ def test_every_duration_and_size_has_a_range_that_contains_its_default(config: S
             elif isinstance(default, Duration | Size):
                 assert get_origin(field.type) is Annotated, field.name
                 between = get_args(field.type)[1]
-                assert isinstance(between, Between), field.name
+                assert isinstance(between, SettingRange), field.name
                 assert type(default)(str(default), field.name, between) == default
 
 

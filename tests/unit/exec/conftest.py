@@ -28,7 +28,7 @@ from tiflow.daemon.tasks import Scope
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.boxes.pool import Boxes
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.reports.journal import Journal
+from tiflow.exec.reports.journal import ReportJournal
 from tiflow.exec.sandbox.policy import Policy
 from tiflow.exec.worker.main import Settings
 
@@ -374,7 +374,7 @@ def context_in(data_dir: Path, **parts: Any) -> ExecutorContext:
         "agent": Agent(1),
         "guardian": Mock(),
         "boxes": boxes_in(data_dir),
-        "journal": Journal(str(data_dir / "journal")),
+        "journal": ReportJournal(str(data_dir / "journal")),
         "ended_attempts": Mock(),
         "channels": Mock(),
         "masters": Mock(),

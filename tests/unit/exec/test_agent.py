@@ -12,7 +12,7 @@ from msgspec import Raw, msgpack
 
 from tiflow.exec.agent.actions import Assignment, Kill, KillAll, Replicate, Run, Skip, Stage, Terminate
 from tiflow.exec.agent.core import Agent
-from tiflow.exec.agent.outbox import Report
+from tiflow.exec.agent.outbox import PendingReport
 from tiflow.spec.model import NOT_STARTED, Command, KeptResult, Python, TaskSpec
 
 PYTHON = Python("m:f")
@@ -673,7 +673,7 @@ class World:
             for r in batch.reports:
                 self.check(r)
 
-    def check(self, r: Report):
+    def check(self, r: PendingReport):
         if r.kind == "started":
             return
         for index in range(r.start, r.stop):

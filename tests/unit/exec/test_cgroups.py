@@ -88,7 +88,7 @@ def test_an_executor_divides_its_own_cgroup_and_limits_each_attempt(kernel):
     }
     assert (path / "pids.max").read_text() == "500"
     (path / "memory.events").write_text("oom 3\noom_kill 2\noom_group_kill 1")
-    assert found.end("c1") == cgroups.Usage(7_000, 4_096, True, 256 * MIB)
+    assert found.end("c1") == cgroups.CgroupUsage(7_000, 4_096, True, 256 * MIB)
     assert not path.exists()
     assert found.end("c1") is None
     assert [entry.name for entry in Path(found.path).iterdir() if entry.is_dir()] == []

@@ -12,7 +12,7 @@ from msgspec import msgpack
 
 from tests.unit.exec.conftest import TASK_TIMEOUT_MS
 from tests.unit.exec.fake_leader import assignment, command, eventually, python
-from tiflow.exec.data.persist import Task
+from tiflow.exec.data.persist import AttemptKey
 from tiflow.exec.data.results import is_out_of_room
 from tiflow.exec.run.commands import StdoutResult
 from tiflow.spec.model import Command
@@ -56,7 +56,7 @@ def test_a_command_does_not_wait_for_room_if_a_part_of_its_stdout_is_lost(tmp_pa
     stdout.write(b"lost")
 
     with pytest.raises(OSError, match="No space") as raised:
-        stdout.store(Mock(), Task(1, "g", 0, 1), is_durable=True)
+        stdout.store(Mock(), AttemptKey(1, "g", 0, 1), is_durable=True)
 
     stdout.close()
     assert not is_out_of_room(raised.value)

@@ -12,7 +12,7 @@ from tests.unit.exec.fake_leader import assignment as message_of
 from tests.unit.exec.fake_leader import eventually
 from tests.unit.exec.test_agent import leased, reports
 from tests.unit.exec.test_templates import shorten
-from tiflow.exec.agent.actions import Assignment, Kill, Run, Skip, Template
+from tiflow.exec.agent.actions import Assignment, DecodedTemplate, Kill, Run, Skip
 from tiflow.master.sessions.templates import SentTemplates
 from tiflow.security.signed import task_token
 from tiflow.spec.model import Program, Python, TaskSpec
@@ -21,7 +21,7 @@ WORK = Python("m:f", program=Program("v1"))
 
 
 def calls(count, work=WORK, **options):
-    template = Template(TaskSpec("main", work, grace_ms=0, **options), "shop", is_ready=True)
+    template = DecodedTemplate(TaskSpec("main", work, grace_ms=0, **options), "shop", is_ready=True)
     return [
         Assignment(fence, "j", fence, template.spec, 0, 1, 1, tentative=True, template=template)
         for fence in range(1, count + 1)

@@ -53,7 +53,7 @@ async def test_a_helper_is_not_started_before_the_first_lease(tmp_path):
     """The first requests of a session may arrive before its lease, and the guardian would refuse the helper."""
     agent_end, guardian_end = socket.socketpair()
     client = GuardianClient(None, agent_end)  # type: ignore[arg-type]
-    requests = protocol.Reader[protocol.Request](guardian_end)
+    requests = protocol.FrameReader[protocol.Request](guardian_end)
     received: list[type] = []
 
     def has_received_helper() -> bool:
@@ -100,7 +100,7 @@ def test_paths_and_variables_in_a_message_need_not_be_utf8():
     with agent_end, guardian_end:
         agent_end.sendall(protocol.frame(sent))
 
-        assert list(protocol.Reader(guardian_end).read()) == [(sent, [])]
+        assert list(protocol.FrameReader(guardian_end).read()) == [(sent, [])]
 
 
 def test_the_reaper_is_forked_before_any_library_is_loaded():
@@ -128,7 +128,7 @@ def test_a_process_that_cannot_be_started_is_reported_and_no_file_is_left_open(s
         guard._handle(STARTS[op], [os.open(os.devnull, os.O_RDWR) for _ in range(4)])
 
         guard._flush()
-        answers = [answer for answer, _ in protocol.Reader(agent_end).read()]
+        answers = [answer for answer, _ in protocol.FrameReader(agent_end).read()]
         why = "no process could be started: Resource temporarily unavailable"
         assert answers == [protocol.Alive(), protocol.StartFailed("c1", why, final=False)]
         assert len(os.listdir("/proc/self/fd")) == files
@@ -158,7 +158,7 @@ def run(**order: object) -> tuple[str, bool]:
         try:
             fds = [os.open(os.devnull, os.O_RDWR) for _ in range(2)]
             program.become(command(**order), fds, os.sysconf("SC_OPEN_MAX"), lambda: None, bounded=False)
-        except program.CannotStart as error:
+        except program.CannotExecute as error:
             os.write(write_end, json.dumps([str(error), error.final]).encode())
         finally:
             os._exit(0)
@@ -216,11 +216,11 @@ def test_the_end_of_a_command_is_kept_until_the_agent_has_read_it(sandbox, order
         guard._handle(command(argv=["sh", "-c", "trap '' TERM; exit 3"], task=(7, 5)), fds)
         (pid,) = guard._pids.values()
         if order == "signal":
-            guard._handle(protocol.SendSignal("c1", 15), [])
+            guard._handle(protocol.SignalChild("c1", 15), [])
         os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
         guard._reap()
         if order == "read":
-            guard._handle(protocol.Release("c1"), [])
+            guard._handle(protocol.ReleaseChild("c1"), [])
         if order == "kill_all":
             guard._handle(protocol.KillChildren(), [])
 

@@ -3,9 +3,9 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiflow.exec.agent.outbox import Outbox, Report
+from tiflow.exec.agent.outbox import Outbox, PendingReport
 from tiflow.exec.reports import journal
-from tiflow.exec.reports.journal import Journal
+from tiflow.exec.reports.journal import ReportJournal
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import KeptResult
 
@@ -30,7 +30,7 @@ def unacknowledged(outbox):
 )
 def test_reports_that_are_not_acknowledged_can_be_read_at_any_time(tmp_path_factory, steps, compact_bytes):
     path = str(tmp_path_factory.mktemp("journal") / "journal")
-    outbox, kept, at = Outbox(), Journal(path), {1: 0, 2: 0}
+    outbox, kept, at = Outbox(), ReportJournal(path), {1: 0, 2: 0}
     kept.begin(HELLO)
     kept.compact_bytes = compact_bytes
 
@@ -63,7 +63,7 @@ def test_reports_that_are_not_acknowledged_can_be_read_at_any_time(tmp_path_fact
 
 def test_a_torn_or_damaged_tail_is_ignored(tmp_path):
     path = tmp_path / "journal"
-    outbox, kept = Outbox(), Journal(str(path))
+    outbox, kept = Outbox(), ReportJournal(str(path))
     kept.begin(HELLO)
     sizes = [path.stat().st_size]
     for index in range(3):
@@ -84,7 +84,7 @@ def test_a_torn_or_damaged_tail_is_ignored(tmp_path):
 
 def test_records_of_another_version_that_cannot_be_read_are_ignored(tmp_path):
     path = tmp_path / "journal"
-    outbox, kept = Outbox(), Journal(str(path))
+    outbox, kept = Outbox(), ReportJournal(str(path))
     kept.begin(HELLO)
     outbox.succeeded(1, 0, [b"x"], 5)
     kept.keep(outbox)
@@ -92,7 +92,9 @@ def test_records_of_another_version_that_cannot_be_read_are_ignored(tmp_path):
 
     path.write_bytes(good + journal._record(b"\x93\xff\xff\xff"))
     assert ends(journal.read(str(path))[1]) == {(1, 0)}
-    other = journal._encode([Report(1, 1 << 40, 5, "failed"), Report(1, 1, 2, "failed"), Report(-1, 1, 2, "failed")])
+    other = journal._encode(
+        [PendingReport(1, 1 << 40, 5, "failed"), PendingReport(1, 1, 2, "failed"), PendingReport(-1, 1, 2, "failed")]
+    )
     path.write_bytes(good + journal._record(other) + journal._record(other.replace(b"failed", b"\xff" * 6)))
     assert ends(journal.read(str(path))[1]) == {(1, 0), (1, 1)}
     path.write_bytes(journal._record(b"\xff\xff\xff") + good)
@@ -101,7 +103,7 @@ def test_records_of_another_version_that_cannot_be_read_are_ignored(tmp_path):
 
 def test_acknowledged_reports_do_not_make_the_journal_grow(tmp_path):
     path = tmp_path / "journal"
-    outbox, kept = Outbox(), Journal(str(path))
+    outbox, kept = Outbox(), ReportJournal(str(path))
     kept.begin(HELLO)
 
     for index in range(3_000):
@@ -118,7 +120,7 @@ def test_acknowledged_reports_do_not_make_the_journal_grow(tmp_path):
 
 def test_a_failed_write_raises_nothing_and_is_retried(tmp_path):
     path = tmp_path / "gone" / "journal"
-    outbox, kept = Outbox(), Journal(str(path))
+    outbox, kept = Outbox(), ReportJournal(str(path))
     kept.begin(HELLO)
     outbox.succeeded(1, 0, [b"x"], 5)
     kept.keep(outbox)
@@ -133,7 +135,7 @@ def test_a_failed_write_raises_nothing_and_is_retried(tmp_path):
 def test_many_reports_are_split_into_records_that_can_be_read(tmp_path, monkeypatch):
     monkeypatch.setattr(journal, "RECORD_BYTES_MAX", 100_000)
     path = tmp_path / "journal"
-    outbox, kept = Outbox(), Journal(str(path))
+    outbox, kept = Outbox(), ReportJournal(str(path))
     kept.begin(HELLO)
     for placement in range(100):
         outbox.succeeded(placement, 0, [b"x" * 256] * 60, 5)

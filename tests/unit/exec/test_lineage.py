@@ -79,7 +79,7 @@ def test_an_attempt_that_a_restored_cluster_repeats_has_only_its_own_files(tmp_p
     for name in ("old", "new"):
         (work / name).touch()
         outputs.collect(str(work), ["*"], layout.new_files(box, 0, 1))
-        persist.store_files(box, persist.Task(7, "main", 0, 1))
+        persist.store_files(box, persist.AttemptKey(7, "main", 0, 1))
 
     assert os.listdir(tmp_path / "files/7/main/0.1") == ["new"]
 

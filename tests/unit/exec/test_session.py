@@ -15,7 +15,7 @@ from tests.unit.exec.fake_leader import FakeLeader, python
 from tiflow.config.executor import ExecutorConfig
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.net.gate import Gate
-from tiflow.exec.net.session import Session
+from tiflow.exec.net.session import LeaderSession
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.server import Connections
@@ -37,10 +37,10 @@ def idle_runner() -> Any:
     )
 
 
-def session_with(leader: FakeLeader, runner: Any, data_dir: Path, **parts: Any) -> Session:
+def session_with(leader: FakeLeader, runner: Any, data_dir: Path, **parts: Any) -> LeaderSession:
     context = context_in(data_dir, config=ExecutorConfig(join=(leader.address,)), **parts)
     identity = pb.Hello(uid="u1", name="e1", address="127.0.0.1:1", slots=1)
-    return Session(context, identity, runner, GATE, Random(1))
+    return LeaderSession(context, identity, runner, GATE, Random(1))
 
 
 async def test_the_former_masters_of_a_moved_cluster_are_not_tried_again(lead: Any, tmp_path: Path) -> None:

@@ -17,18 +17,20 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.guardian.protocol import Exited
 from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.envs.build import Build
-from tiflow.exec.run.runner import Runner
+from tiflow.exec.run.runner import AgentRunner
 from tiflow.spec.model import Command, Packages, TaskSpec
 
 BUG = KeyError("a bug")
 
 
-def start(tmp_path: Path, tasks: Scope, spec: TaskSpec, *, is_ready: bool = True) -> tuple[Runner, ExecutorContext]:
+def start(
+    tmp_path: Path, tasks: Scope, spec: TaskSpec, *, is_ready: bool = True
+) -> tuple[AgentRunner, ExecutorContext]:
     """Assign one task to a runner whose guardian starts no processes."""
     agent = Agent(1)
     guardian = Mock(kill_all=AsyncMock(), run_helper=AsyncMock(side_effect=BUG))
     context = context_in(tmp_path, agent=agent, guardian=guardian, journal=Mock(), tasks=tasks)
-    runner = Runner(context)
+    runner = AgentRunner(context)
     runner.perform(agent.grant(now() + 600, now()))
     runner.assign([Assignment(1, "j", 1, spec, 0, 1, 1, is_ready=is_ready)])
     return runner, context

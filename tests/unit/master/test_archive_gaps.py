@@ -7,7 +7,7 @@ import pytest
 from tests.support.replica import context_of, lone_replica
 from tiflow.errors import Unavailable
 from tiflow.master.api.jobs import JobService
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.rpc import api
 from tiflow.security.principal import Caller, Principal
 
@@ -16,7 +16,7 @@ from tiflow.security.principal import Caller, Principal
 def service() -> JobService:
     """A leader that stops leading during each barrier."""
     raft = Mock(barrier=AsyncMock(side_effect=lambda _: context.set_leader(None)))
-    context = context_of(lone_replica(Machine(), raft))
+    context = context_of(lone_replica(ReplicaMachine(), raft))
     context.set_leader(Mock(), Mock(with_id=AsyncMock(side_effect=Unavailable("not complete yet"))))
     return JobService(context)
 

@@ -11,7 +11,7 @@ from tests.unit.master.scheduled import MINUTE_MS, put_schedule
 from tiflow.master.leader.items import PROJECT_RUNS_MAX, RUNS_MAX, ItemReader
 from tiflow.master.leader.schedules import ItemSupplier
 from tiflow.master.leader.term import Term
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
 from tiflow.master.views.schedules import firing_note
 from tiflow.master.work import payloads
@@ -28,7 +28,7 @@ class Stage:
     """A leader, and an executor whose files all have the same lines."""
 
     def __init__(self, *lines: str) -> None:
-        self.machine = Machine()
+        self.machine = ReplicaMachine()
         self.reply = pb.ReadItemsReply(items=items_encode(lines))
         self.active: Counter[str] = Counter()
         self.peak = self.peak_of_project = 0

@@ -14,7 +14,7 @@ from tiflow.errors import Internal, TiflowError
 from tiflow.exec.agent.actions import Action, Run
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.reports import convert as executors
-from tiflow.exec.run.commands import CannotStart, expand_command
+from tiflow.exec.run.commands import InvalidCommand, expand_command
 from tiflow.master.leader.assignments import assignment_of
 from tiflow.master.sessions.task_events import record_event
 from tiflow.master.views import jobs
@@ -64,7 +64,7 @@ def test_a_job_is_refused_or_can_run(sent: Any):
 def start(actions: list[Action]) -> None:
     for run in actions:
         if isinstance(run, Run) and isinstance(run.assignment.spec.work, Command):
-            with suppress(CannotStart):
+            with suppress(InvalidCommand):
                 expand_command(run, {})
 
 

@@ -24,7 +24,7 @@ from tiflow.master.monitoring.work import WorkMetrics
 from tiflow.master.views.job_index import JobIndex
 from tiflow.sched.actions import archive, jobs, workflows
 from tiflow.sched.actions.schedules.definitions import put_schedule
-from tiflow.sched.state.calls import Code, Request
+from tiflow.sched.state.calls import CallRequest, Code
 from tiflow.sched.state.cluster import Project, Template
 from tiflow.sched.state.schedules import Schedule
 from tiflow.spec.deployed.apps import Timing
@@ -127,7 +127,7 @@ def test_calls_and_steps_count_for_the_function_of_their_app():
     cluster.report(cluster.start("app/f"), run_us=2_000)
     uid = cluster.start("app/flow")
     cluster.begin_step(cluster[uid], 1)
-    cluster.run(workflows.suspend, workflows.Holder(uid, cluster[uid].lease.fence), 1)
+    cluster.run(workflows.suspend, workflows.LeaseHolder(uid, cluster[uid].lease.fence), 1)
     cluster.advance(8)
     cluster.report(cluster.running()[0], Code.RAISED, run_us=8_000)
     cluster.report(uid)
@@ -140,7 +140,7 @@ def test_calls_and_steps_count_for_the_function_of_their_app():
 
 def test_runs_of_schedules_count_by_result():
     cluster = Counted()
-    cluster.run(put_schedule, Schedule("s", Timing("* * * * *"), Request(cluster.function()), "token"))
+    cluster.run(put_schedule, Schedule("s", Timing("* * * * *"), CallRequest(cluster.function()), "token"))
     cluster.advance(120_000)
 
     for result in ("started", "skipped"):
@@ -208,7 +208,7 @@ def test_a_plain_call_costs_each_master_few_python_calls():
             cluster.now_ms += 1
             cluster.report(cluster.start(), values=(value(1),))
 
-    del calls["Machine.apply"]
+    del calls["ReplicaMachine.apply"]
     assert calls.total() / 256 < 9, calls.most_common()
     assert [event.change for event in events._since(0)[-3:]] == ["submitted", "started", "succeeded"]
 

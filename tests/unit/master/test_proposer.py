@@ -9,13 +9,13 @@ import pytest
 from tests.support.leader import FixedClocks, LoneRaft
 from tiflow.errors import NoSpace, NotFound, NotLeader, OutcomeUnknown, ResourceExhausted, Unavailable
 from tiflow.master.replica import proposer as module
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import WALL_STEP_MAX_MS, LogTime, Proposer
 from tiflow.raft.api import Member
 from tiflow.raft.storage.disk import DiskSpace
 from tiflow.sched.actions import executors, jobs, templates
 from tiflow.sched.plan.fit import Conditions
-from tiflow.sched.state.calls import Phase, Request
+from tiflow.sched.state.calls import CallRequest, Phase
 from tiflow.sched.state.cluster import Executor, Template
 from tiflow.sched.state.state import Clock
 
@@ -24,7 +24,7 @@ LOW = DiskSpace(state="low", free_bytes=50, reserve_bytes=100)
 
 class World:
     def __init__(self) -> None:
-        self.machine, self.clocks = Machine(), FixedClocks()
+        self.machine, self.clocks = ReplicaMachine(), FixedClocks()
         self.raft = LoneRaft(self.machine)
         self.proposer = Proposer(self.raft, self.machine, self.clocks)  # type: ignore[arg-type]
 
@@ -34,7 +34,7 @@ class World:
     async def start(self, job_id: str, delay_ms: int = 0) -> None:
         await self.proposer.propose(templates.put_template, Template("f"))
         token = jobs.Token(job_id, 1, self.proposer.now_ms())
-        await self.proposer.propose(jobs.start, Request("f", id=job_id, delay_ms=delay_ms), token)
+        await self.proposer.propose(jobs.start, CallRequest("f", id=job_id, delay_ms=delay_ms), token)
 
     async def cancel(self, job_id: str) -> None:
         await self.proposer.propose(jobs.cancel, job_id)

@@ -13,9 +13,9 @@ from tiflow.errors import InvalidArgument
 from tiflow.master.api.access.open_join import OpenJoinService
 from tiflow.master.api.handlers import Services
 from tiflow.master.api.storage import StorageService
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.server.requests import RequestRouter
-from tiflow.rpc.api import METHODS, REQUEST_BYTES_MAX, GetJob, Request, SubmitJob, Task, decode_request
+from tiflow.rpc.api import METHODS, REQUEST_BYTES_MAX, CallingTask, GetJob, Request, SubmitJob, decode_request
 from tiflow.sched.actions.admin.projects import set_project
 from tiflow.sched.state.cluster import Project
 from tiflow.security.principal import Caller, Principal
@@ -84,7 +84,7 @@ def test_exactly_these_methods_write():
 
 @pytest.fixture(scope="module")
 def handlers() -> dict[type[Request[Any]], Any]:
-    context = context_of(lone_replica(Machine()))
+    context = context_of(lone_replica(ReplicaMachine()))
     storage, open_join = object.__new__(StorageService), object.__new__(OpenJoinService)
     return Services(context, storage, open_join, Mock(), Mock(), Mock()).handlers()
 
@@ -140,10 +140,10 @@ async def test_only_a_submitter_of_its_project_can_mark_a_task_as_waiting(
 ):
     cluster = Cluster()
     cluster.run(set_project, Project("other"))
-    waiter = Task("c1", cluster.start(cluster.function()), 0, 1)
+    waiter = CallingTask("c1", cluster.start(cluster.function()), 0, 1)
     cluster.start(cluster.function("other:f", project="other"), id="other:awaited", project="other")
 
-    async def get_job(request: GetJob, caller: Caller) -> Task | None:
+    async def get_job(request: GetJob, caller: Caller) -> CallingTask | None:
         return request.waiter
 
     api = Mock(_context=cluster, _handlers={GetJob: get_job})

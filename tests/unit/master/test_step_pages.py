@@ -6,14 +6,14 @@ import pytest
 from msgspec.structs import replace
 
 from tiflow.master.views.step_pages import Captured, step_page
-from tiflow.sched.state.calls import Call, Outcome, Phase, Request
+from tiflow.sched.state.calls import Call, CallRequest, Outcome, Phase
 from tiflow.sched.state.parts import Step
 from tiflow.spec.steps import CALL, SLEEP, TIMEOUT, StepFilter, StepSpec
 
 
 def shown(name: str, next_step_ms: int | None, end_ms: int, failure: str = "") -> dict[str, int]:
     """Count the steps of a job whose first step is a timer that runs from 1,000 to 5,000 ms."""
-    job = Call(1, Request("run"), 0, phase=Phase.FAILED if failure else Phase.SUCCEEDED, ended_at_ms=end_ms)
+    job = Call(1, CallRequest("run"), 0, phase=Phase.FAILED if failure else Phase.SUCCEEDED, ended_at_ms=end_ms)
     rows = [Step(1, 1, StepSpec(1, SLEEP, name, wait_ms=4_000), 1, 1_000, Outcome(), 5_000)]
     if next_step_ms:
         rows.append(replace(rows[0], number=2, spec=StepSpec(2, CALL, "load"), order=2, began_at_ms=next_step_ms))

@@ -14,8 +14,8 @@ from tiflow.client.calls import conversation
 from tiflow.client.calls.conversation import Conversation, Received
 from tiflow.client.calls.future import CallFuture
 from tiflow.client.calls.inputs import PendingCall
-from tiflow.client.calls.job import CallsJob, Lane
-from tiflow.client.calls.templates import Template
+from tiflow.client.calls.job import CallsJob, SubmitLane
+from tiflow.client.calls.templates import ClientTemplate
 from tiflow.client.outcomes import TaskOutcome
 from tiflow.errors import CallCanceled, NotFound, ResourceExhausted, Unavailable
 from tiflow.master.leader.clients import actions, feed
@@ -38,8 +38,8 @@ TTL_S = 30.0
 ADA = Principal(USER, "ada", SUBMITTER)
 
 
-def template(**fields: Any) -> Template:
-    return Template("f", TaskSpec("any", Python("", attached=True), **fields), None, True)
+def template(**fields: Any) -> ClientTemplate:
+    return ClientTemplate("f", TaskSpec("any", Python("", attached=True), **fields), None, True)
 
 
 PLAIN = template()
@@ -132,7 +132,7 @@ class Client:
 
     def open(self, job_id: str, **options: Any) -> CallsJob:
         call = PendingCall(b"function", b"", None, PLAIN, ())
-        job = CallsJob(self.conversation, Lane(JobSpec(""), "f"), job_id, call)
+        job = CallsJob(self.conversation, SubmitLane(JobSpec(""), "f"), job_id, call)
         spec = JobSpec(job_id, self.conversation.parts.template_of(call).task_spec, **options)
         request = api.OpenCalls(spec, self.conversation.client, int(TTL_S * 1_000), "token", 1)
         token = admission.token_of(request.token, self.masters.now_ms, job_id)
@@ -144,7 +144,7 @@ class Client:
         self.stream = Stream(self.masters, principal)
         self.receive(self.stream.take(api.encode(self.conversation.hello())), is_hello=True)
 
-    def submit(self, argument: bytes, of: Template = PLAIN, function: bytes = b"function") -> CallFuture:
+    def submit(self, argument: bytes, of: ClientTemplate = PLAIN, function: bytes = b"function") -> CallFuture:
         future = CallFuture(None, self.job.lane, "f")
         self.job.add(PendingCall(function, argument, future, of, ()))
         return future

@@ -7,12 +7,12 @@ from contextlib import closing
 
 import pytest
 
-from tiflow.daemon.threads import Threads
+from tiflow.daemon.threads import BoundedThreads
 from tiflow.errors import InvalidArgument
 
 
 async def test_callers_that_give_up_do_not_exceed_the_limit_of_threads():
-    threads, go, began = Threads(2), threading.Event(), []
+    threads, go, began = BoundedThreads(2), threading.Event(), []
 
     def hang() -> None:
         began.append(threading.current_thread())
@@ -40,4 +40,4 @@ async def test_a_number_that_is_too_large_for_the_database_is_refused():
         closing(sqlite3.connect(":memory:", check_same_thread=False)) as database,
         pytest.raises(InvalidArgument, match="a number in the request is too large"),
     ):
-        await Threads(1).run(lambda: database.execute("select ?", [1 << 63]))
+        await BoundedThreads(1).run(lambda: database.execute("select ?", [1 << 63]))

@@ -12,9 +12,9 @@ from tiflow.master.leader import waits
 from tiflow.master.leader.gpu_deadlocks import INDIRECT_DEADLOCK_S
 from tiflow.master.leader.refusals import AVOIDED_S, Refusals
 from tiflow.master.leader.waits import Waits
-from tiflow.rpc.api import Task
+from tiflow.rpc.api import CallingTask
 from tiflow.sched.actions import attempts, submissions
-from tiflow.sched.state.calls import Phase, Request
+from tiflow.sched.state.calls import CallRequest, Phase
 from tiflow.spec.limits import LimitSpec
 
 GPU = (("gpu", 1_000),)
@@ -35,7 +35,7 @@ class World(Cluster):
         self.waits = Waits(self.term, lambda: self.now_s)
 
     def wait(self, waiter: int, awaited: int, index: int = 0, *, cluster_id: str = "here", attempt: int = 1) -> None:
-        self.waits.record_wait(Task(cluster_id, waiter, index, attempt), awaited)
+        self.waits.record_wait(CallingTask(cluster_id, waiter, index, attempt), awaited)
 
     def log_changes(self, after_s: float = waits.BLOCK_DELAY_S) -> list[int]:
         """Commit the changes that the leader would log, and return the blocked items of each."""
@@ -52,7 +52,7 @@ def test_a_task_is_blocked_while_it_waits_for_calls_that_have_not_ended():
     world.wait(parent, calls)
     assert world.log_changes() == [], "there are no calls yet"
 
-    call = world.run(submissions.submit, calls, 0, Request("f"))
+    call = world.run(submissions.submit, calls, 0, CallRequest("f"))
     assert world.log_changes(0.01) == [], "they may end at once"
     assert world.log_changes() == [1]
     assert world.log_changes() == []

@@ -17,9 +17,9 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from tiflow.raft.consensus.core import Core
-from tiflow.raft.consensus.library import LEADER, Limits, Peer, Timing
+from tiflow.raft.consensus.library import LEADER, Peer, RaftLimits, RaftTiming
 from tiflow.raft.consensus.persist_first import HeldTransport
-from tiflow.raft.storage.journal import Journal, JournalFile, Record
+from tiflow.raft.storage.journal import Journal, JournalFile, JournalRecord
 from tiflow.raft.storage.snapshot import SnapshotStore
 from tiflow.raft.wire import raft_pb2 as pb
 
@@ -400,8 +400,8 @@ class OurGroup(Group):
                 machine=self.machine(),
                 transport=OurTransport(journal, name, self),
                 rng=random.Random(name),
-                timing=Timing(),
-                limits=Limits(
+                timing=RaftTiming(),
+                limits=RaftLimits(
                     snapshot_entries=NEVER, kept_entries=0, append_bytes=self.options.get("append_bytes", 1 << 20)
                 ),
                 wake=lambda: None,
@@ -505,7 +505,7 @@ class OurGroup(Group):
 
     def lose_tail(self, name, last):
         file = JournalFile(self.directory / name, fsync=False)
-        file.write([Record(2, 0, (last + 1).to_bytes(8, "little"))])
+        file.write([JournalRecord(2, 0, (last + 1).to_bytes(8, "little"))])
         file.close()
 
 

@@ -6,13 +6,13 @@ import pytest
 
 from tests.unit.raft import conftest
 from tests.unit.raft.conftest import until
-from tiflow.raft.consensus.library import Limits
+from tiflow.raft.consensus.library import RaftLimits
 
 TRIGGER_BYTES, ENTRY_BYTES, ENTRIES = 2 << 20, 8 << 10, 6_000
 RECORD_BYTES = 64  #: upper limit of the overhead per record
 
 #: while a snapshot is written, there are two segments, each with the kept and the new entries
-LIMIT_BYTES = 2 * (TRIGGER_BYTES + Limits().kept_bytes + 2 * 64 * ENTRY_BYTES) + ENTRIES * RECORD_BYTES
+LIMIT_BYTES = 2 * (TRIGGER_BYTES + RaftLimits().kept_bytes + 2 * 64 * ENTRY_BYTES) + ENTRIES * RECORD_BYTES
 
 
 class Counter:

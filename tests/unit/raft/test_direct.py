@@ -9,7 +9,7 @@ from msgspec import structs
 from tests.unit.raft.conftest import until
 from tiflow.errors import FailedPrecondition
 from tiflow.raft.network import direct, transport
-from tiflow.raft.network.direct import TICKET_BYTES, Connection, Listener, connect
+from tiflow.raft.network.direct import TICKET_BYTES, DirectConnection, Listener, connect
 from tiflow.raft.wire import raft_pb2 as pb
 
 HELLO = pb.Batch(hello=pb.Hello(name="m1"))
@@ -24,7 +24,7 @@ async def listener():
     await asyncio.gather(task, return_exceptions=True)
 
 
-async def answer(ticket: bytes, connection: Connection) -> None:
+async def answer(ticket: bytes, connection: DirectConnection) -> None:
     """Echo batches if the ticket is valid."""
     if ticket == b"k" * TICKET_BYTES:
         await connection.run(connection.send)

@@ -11,7 +11,7 @@ from tests.unit.raft.conftest import SHORT_TIMEOUTS, until
 from tests.unit.raft.test_journal import indices, recovered
 from tiflow.errors import NoSpace, Unavailable
 from tiflow.raft.storage.disk import DiskGuard, DiskSpace
-from tiflow.raft.storage.journal import JournalFile, Record, Rotate, entry_record
+from tiflow.raft.storage.journal import JournalFile, JournalRecord, Rotate, entry_record
 from tiflow.raft.storage.writer import JournalWriter
 
 MIB = 1 << 20
@@ -112,14 +112,14 @@ async def test_a_writer_that_waits_for_room_can_be_stopped(tmp_path, volume, wri
 def test_without_room_for_a_new_segment_the_current_one_is_continued(tmp_path, monkeypatch):
     file = JournalFile(tmp_path, fsync=False)
     entry = (b"\x00a", 1, 1)
-    file.write([Record(3, 7, b"me"), entry_record(entry)])
+    file.write([JournalRecord(3, 7, b"me"), entry_record(entry)])
 
     def full(path, content, *, fsync):
         path.with_suffix(".tmp").write_bytes(content[:5])
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     monkeypatch.setattr("tiflow.raft.storage.journal.write_atomically", full)
-    file.write([Rotate((Record(3, 7, b"me"),), [entry]), entry_record((b"\x00b", 2, 1))])
+    file.write([Rotate((JournalRecord(3, 7, b"me"),), [entry]), entry_record((b"\x00b", 2, 1))])
     file.close()
 
     assert [path.name for path in tmp_path.iterdir()] == ["journal-0000000000000001.log"]

@@ -18,7 +18,7 @@ from tiflow.raft.storage.journal import (
     Journal,
     JournalDamaged,
     JournalFile,
-    Record,
+    JournalRecord,
     _decode_header,
     _encode,
     entry_record,
@@ -132,7 +132,7 @@ def test_a_truncated_entry_is_not_durable_after_its_batch_is_written(directory):
 def test_a_large_torn_write_is_detected_quickly(monkeypatch):
     """Although a later record could begin at each of its bytes."""
     payload = INDEX.pack(1) + Random(1).randbytes(ENTRY_BYTES_MAX)
-    data = MAGIC + _encode(Record(ENTRY, 1, payload), 0)[:-1]
+    data = MAGIC + _encode(JournalRecord(ENTRY, 1, payload), 0)[:-1]
     decode_header = Mock(wraps=_decode_header)
     monkeypatch.setattr("tiflow.raft.storage.journal._decode_header", decode_header)
 

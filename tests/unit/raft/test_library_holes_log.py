@@ -12,7 +12,7 @@ import pytest
 from pysyncobj import SyncObjConf
 
 from tests.unit.raft.groups import History, PlainMachine
-from tiflow.raft.consensus.library import Fatal, Limits
+from tiflow.raft.consensus.library import Fatal, RaftLimits
 from tiflow.raft.wire import raft_pb2 as pb
 from tiflow.raft.wire.codec import BadMessage, decode
 
@@ -515,4 +515,4 @@ def test_a_commit_index_beyond_the_log_does_not_commit_new_entries(group):
 def test_unknown_settings_are_refused():
     assert not hasattr(SyncObjConf(flushJournal=True), "flushJournal")  # the plain library ignores it
     with pytest.raises(TypeError, match="flush_journal"):
-        Limits(flush_journal=True)
+        RaftLimits(flush_journal=True)

@@ -7,7 +7,7 @@ from typing import Any
 from tiflow.sched.plan.fit import capacity_of
 from tiflow.sched.state import sizes
 from tiflow.sched.state.calls import ENDED, Call, Kind, Phase, Role
-from tiflow.sched.state.index import OWNER_KINDS, Index, Usage
+from tiflow.sched.state.index import OWNER_KINDS, Index, ProjectUsage
 from tiflow.sched.state.parts import WHOLE, Step, Work
 from tiflow.sched.state.state import State
 from tiflow.spec.model import DEVICE
@@ -43,7 +43,7 @@ def index_of(index: Index) -> dict[str, Any]:
     values = vars(index).copy()
     del values["grown_bytes"]
     values["chores"] = set(index.chores)
-    values["usage"] = {name: usage for name, usage in index.usage.items() if usage != Usage()}
+    values["usage"] = {name: usage for name, usage in index.usage.items() if usage != ProjectUsage()}
     values["items"] = {(lane, keys): queue.items for lane in index.lanes for keys, queue in index.lanes[lane].items()}
     return values
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from tests.unit.sched.support import Cluster, own
 from tiflow.sched.actions import limits
-from tiflow.sched.plan.explain import Explanation, explain
+from tiflow.sched.plan.explain import WaitAnalysis, explain
 from tiflow.sched.plan.fit import Reason
 from tiflow.sched.state.calls import Call, Code, Phase
 from tiflow.sched.state.cluster import Project
@@ -70,7 +70,7 @@ class Site(Cluster):
             self.report(finished[-1], **fields)
         return finished
 
-    def why(self, uid: int) -> Explanation:
+    def why(self, uid: int) -> WaitAnalysis:
         return explain(self.state, self.conditions, self[uid])
 
     def reasons(self, uid: int) -> set[Reason]:

@@ -8,11 +8,11 @@ from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
 from tiflow.sched.actions import jobs, retries, workflows
-from tiflow.sched.actions.inputs import Source
+from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.repairs import retrying
 from tiflow.sched.actions.repairs.retrying import WorkflowRetry
-from tiflow.sched.actions.workflows import Holder, history
-from tiflow.sched.state.calls import Call, Code, Outcome, Request
+from tiflow.sched.actions.workflows import LeaseHolder, history
+from tiflow.sched.state.calls import Call, CallRequest, Code, Outcome
 from tiflow.sched.state.parts import Step
 from tiflow.spec.steps import CALL, CANCEL, END, JOB, SIGNAL, SLEEP, StepSpec
 
@@ -44,8 +44,8 @@ class Run:
         return self.cluster[self.uid]
 
     @property
-    def holder(self) -> Holder:
-        return Holder(self.uid, self.job.lease.fence)
+    def holder(self) -> LeaseHolder:
+        return LeaseHolder(self.uid, self.job.lease.fence)
 
     @property
     def steps(self) -> dict[int, Step]:
@@ -68,14 +68,14 @@ class Run:
 
     def call(self, number: int, function: str = "f", needs: tuple[int, ...] = (), **keywords: Any) -> int:
         """Begin a step in another process, and return the uid of its call."""
-        sources = [Source(self.uid, needed) for needed in needs]
+        sources = [InputSource(self.uid, needed) for needed in needs]
         spec = StepSpec(number, CALL, str(number), needs=needs)
-        self.ask(workflows.begin_call, spec, Request(function), sources, **keywords)
+        self.ask(workflows.begin_call, spec, CallRequest(function), sources, **keywords)
         return self.steps[number].call
 
     def child(self, number: int, function: str = "w", needs: tuple[int, ...] = (), **fields: Any) -> "Run":
-        sources = [Source(self.uid, needed) for needed in needs]
-        request = Request(function, id=f"{self.job.request.id}.{number}", **fields)
+        sources = [InputSource(self.uid, needed) for needed in needs]
+        request = CallRequest(function, id=f"{self.job.request.id}.{number}", **fields)
         self.ask(workflows.begin_call, StepSpec(number, JOB, str(number), needs=needs), request, sources)
         return Run(self.cluster, self.steps[number].call)
 

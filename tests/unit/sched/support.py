@@ -11,13 +11,13 @@ from msgspec.structs import replace
 from tests.unit.sched import invariants
 from tiflow.sched.actions import attempts, executors, jobs, templates
 from tiflow.sched.actions.attempts import Report
-from tiflow.sched.actions.inputs import Source
-from tiflow.sched.leader import Action, Leader
+from tiflow.sched.actions.inputs import InputSource
+from tiflow.sched.leader import Action, SchedulerLeader
 from tiflow.sched.machine import ArchiveUpdate, Machine
 from tiflow.sched.plan.fit import Conditions
-from tiflow.sched.state.calls import Call, Code, Outcome, Request
+from tiflow.sched.state.calls import Call, CallRequest, Code, Outcome
 from tiflow.sched.state.cluster import Bounds, Executor, Release, Template
-from tiflow.sched.state.options import Options, Overrides
+from tiflow.sched.state.options import CallOptions, Overrides
 from tiflow.sched.state.state import Clock, State
 from tiflow.sched.transaction import Reply
 
@@ -26,7 +26,7 @@ WALL_MS = 1_800_000_000_000
 
 def own(**options: Any) -> Overrides:
     """Return the options of a caller."""
-    return Overrides(tuple(sorted(options)), Options(**options))
+    return Overrides(tuple(sorted(options)), CallOptions(**options))
 
 
 class Cluster:
@@ -37,7 +37,7 @@ class Cluster:
         self.follower = Machine()
         self.connected: set[str] = set()
         self.conditions = Conditions(self.connected)
-        self.leader = Leader(self.state, self.conditions)
+        self.leader = SchedulerLeader(self.state, self.conditions)
         self.now_ms = 1
         self.entries: list[bytes] = []
         self.archive: list[ArchiveUpdate] = []
@@ -110,13 +110,13 @@ class Cluster:
     def elect(self) -> None:
         """Continue with a new leader, which has started from a snapshot."""
         self.machine.restore(b"".join(self.machine.snapshot()))
-        self.leader = Leader(self.state, self.conditions)
+        self.leader = SchedulerLeader(self.state, self.conditions)
         self.settle()
 
     # ---- clients
 
     def function(self, name: str = "f", *, is_workflow: bool = False, project: str = "default", **options) -> str:
-        template = Template(name, "", Options(**options), is_workflow=is_workflow, project=project)
+        template = Template(name, "", CallOptions(**options), is_workflow=is_workflow, project=project)
         self.run(templates.put_template, template)
         return name
 
@@ -125,13 +125,13 @@ class Cluster:
         release = Release(app, version, token=f"deploy-{next(self._numbers)}")
         self.run(templates.deploy, release, functions, known.deploy if known else 0)
 
-    def starting(self, function: str = "f", *sources: Source, **fields: Any) -> Action:
+    def starting(self, function: str = "f", *sources: InputSource, **fields: Any) -> Action:
         """Return the action that starts a job. `fields` are those of its request."""
         number = next(self._numbers)
-        request = Request(function, **{"id": f"job-{number}", **fields})
+        request = CallRequest(function, **{"id": f"job-{number}", **fields})
         return partial(jobs.start, request=request, token=jobs.Token("client", number, self.now_ms), sources=sources)
 
-    def start(self, function: str = "f", *sources: Source, **fields: Any) -> int:
+    def start(self, function: str = "f", *sources: InputSource, **fields: Any) -> int:
         """Start a job, and return its uid."""
         return self.run(self.starting(function, *sources, **fields)).uid
 

@@ -24,7 +24,7 @@ from tiflow.sched.state import cluster as cluster_rows
 from tiflow.sched.state.access import AccessToken, JoinedExecutor, Secret
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.cluster import Project, Release, Template
-from tiflow.sched.state.options import FollowUp, Options
+from tiflow.sched.state.options import CallOptions, FollowUp
 from tiflow.spec.deployed.apps import Timing
 from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.record import Record, Since
@@ -40,7 +40,9 @@ def test_a_deleted_project_leaves_nothing_to_a_new_project_with_its_name() -> No
     cluster = Cluster(slice_rows=2)
     cluster.join()
     cluster.run(projects.set_project, Project("team"))
-    options = Options(limits=(LimitSpec("team:api", rate=Rate(5, HOUR_MS)),), on_failure=FollowUp("team:app/alert"))
+    options = CallOptions(
+        limits=(LimitSpec("team:api", rate=Rate(5, HOUR_MS)),), on_failure=FollowUp("team:app/alert")
+    )
     functions = [Template("team:app/f", options=options, timing=Timing("@daily")), Template("team:app/alert")]
     cluster.run(templates.deploy, Release("team:app", "v1", project="team"), functions, 0)
     cluster.run(secrets.put_secret, Secret("team/password", "key", b"sealed"))

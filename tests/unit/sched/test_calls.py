@@ -5,10 +5,10 @@ import pytest
 from tests.unit.sched.support import Cluster, own
 from tiflow.errors import AlreadyExists
 from tiflow.sched.actions import jobs
-from tiflow.sched.actions.inputs import Source
+from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.state.calls import Code, Outcome, Phase
 from tiflow.sched.state.cluster import Template
-from tiflow.sched.state.options import Options
+from tiflow.sched.state.options import CallOptions
 from tiflow.spec.limits import LimitSpec
 
 
@@ -58,7 +58,7 @@ def test_a_call_waits_for_its_input_and_keeps_the_result() -> None:
     cluster.join(slots=2)
     cluster.function()
     first = cluster.start()
-    second = cluster.start("f", Source(first))
+    second = cluster.start("f", InputSource(first))
     assert cluster[second].phase is Phase.AWAITING_INPUTS
 
     cluster.report(first, values=(b"pdf",))
@@ -94,7 +94,7 @@ def test_a_deploy_moves_no_waiting_call() -> None:
     cluster.deploy("v1", Template("app/f"))
     uids = [cluster.start("app/f", overrides=own(priority=60)) for _ in range(3)]
     limit = LimitSpec("default:one", concurrency=1)
-    cluster.deploy("v2", Template("app/f", options=Options(limits=(limit,))))
+    cluster.deploy("v2", Template("app/f", options=CallOptions(limits=(limit,))))
     assert b"calls" not in cluster.entries[-1]
 
     cluster.join(slots=3)

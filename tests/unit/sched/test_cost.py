@@ -13,7 +13,7 @@ import tiflow
 from tests.unit.sched.support import Cluster, own
 from tiflow.sched.actions import submissions
 from tiflow.sched.leader import Action
-from tiflow.sched.state.calls import Request
+from tiflow.sched.state.calls import CallRequest
 from tiflow.sched.transaction import Reply
 from tiflow.spec.limits import LimitSpec
 
@@ -73,7 +73,7 @@ def test_a_submitted_call_stays_within_its_budget() -> None:
 
     for position in range(3):
         calls = Counter[str]()
-        submit = partial(submissions.submit, uid=job, position=position, request=Request("f"))
+        submit = partial(submissions.submit, uid=job, position=position, request=CallRequest("f"))
         uid = commit_counted(cluster, submit, calls).value
         commit_counted(cluster, cluster.reporting(cluster[uid], values=(b"1",), run_us=50), calls)
 

@@ -7,9 +7,9 @@ import pytest
 from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import own
 from tiflow.sched.actions import workflows
-from tiflow.sched.actions.inputs import Source
+from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.workflows import deadlocks
-from tiflow.sched.state.calls import Code, Outcome, Phase, Request
+from tiflow.sched.state.calls import CallRequest, Code, Outcome, Phase
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.steps import ANY, CALL, JOB, StepSpec
 
@@ -18,8 +18,8 @@ def _limited(name: str, concurrency: int = 1):
     return own(limits=(LimitSpec(f"default:{name}", concurrency),))
 
 
-def _step(run: Run, number: int, limit, *sources: Source) -> None:
-    run.ask(workflows.begin_call, StepSpec(number, CALL, str(number)), Request("f", overrides=limit), sources)
+def _step(run: Run, number: int, limit, *sources: InputSource) -> None:
+    run.ask(workflows.begin_call, StepSpec(number, CALL, str(number)), CallRequest("f", overrides=limit), sources)
 
 
 def _directly(run: Run, limit) -> None:
@@ -39,7 +39,7 @@ def _through_a_child(run: Run, limit) -> None:
 
 
 def _through_a_job(run: Run, limit) -> None:
-    run.ask(workflows.await_job, StepSpec(1, JOB), Source(run.cluster.start(overrides=limit)))
+    run.ask(workflows.await_job, StepSpec(1, JOB), InputSource(run.cluster.start(overrides=limit)))
     run.suspend(1)
 
 

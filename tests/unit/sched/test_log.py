@@ -14,8 +14,8 @@ from tiflow.errors import Internal, ResourceExhausted
 from tiflow.raft.storage.journal import ENTRY_BYTES_MAX
 from tiflow.sched import entries
 from tiflow.sched.actions import duties, jobs, settling
-from tiflow.sched.actions.inputs import Source
-from tiflow.sched.leader import BUG_PAUSE_MS, Leader
+from tiflow.sched.actions.inputs import InputSource
+from tiflow.sched.leader import BUG_PAUSE_MS, SchedulerLeader
 from tiflow.sched.machine import Machine
 from tiflow.sched.plan.planner import Planner
 from tiflow.sched.state.calls import Call, Phase
@@ -84,7 +84,7 @@ def test_a_bug_in_an_action_fails_only_its_own_request(damage: Callable[[Call], 
 def test_a_duty_with_a_bug_holds_up_no_other_and_is_tried_again(duty: str, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = unchecked()
     sources = [cluster.start(id=name, delay_ms=10) for name in ("poisoned", "sound")]
-    dependents = [cluster.start("f", Source(source)) for source in sources]
+    dependents = [cluster.start("f", InputSource(source)) for source in sources]
     with_bug = partial(failing_for, is_affected=lambda state, uid: is_poisoned(state.calls[uid]))
     if duty == "timer":
         monkeypatch.setitem(duties.TIMER_HANDLERS, Timer.DELAY, with_bug(duties.TIMER_HANDLERS[Timer.DELAY]))
@@ -140,7 +140,7 @@ def test_a_master_whose_index_has_a_bug_still_stores_every_row(monkeypatch: pyte
 def test_an_entry_has_no_effect_before_its_commit_nor_after_another_entry() -> None:
     cluster = unchecked()
     before = invariants.rows_of(cluster.state)
-    deposed = Leader(cluster.state, cluster.conditions)
+    deposed = SchedulerLeader(cluster.state, cluster.conditions)
     stale = deposed.next_entry(cluster.clock, deque([cluster.starting(id="stale")])).entry
     assert invariants.rows_of(cluster.state) == before
     cluster.start(id="committed")
@@ -154,7 +154,7 @@ def test_an_entry_has_no_effect_before_its_commit_nor_after_another_entry() -> N
 
 def test_the_leader_decodes_its_own_rows_once_and_never_mistakes_other_rows_for_them() -> None:
     cluster = unchecked()
-    leader = Leader(cluster.state, cluster.conditions)
+    leader = SchedulerLeader(cluster.state, cluster.conditions)
     committed = leader.next_entry(cluster.clock, deque([cluster.starting(id="committed")])).entry
     leader.next_entry(cluster.clock, deque([cluster.starting(id="dropped")]))
     cluster.machine.apply(committed)
@@ -226,7 +226,7 @@ def test_grants_can_be_paused_while_requests_continue() -> None:
 
 def test_no_timer_of_the_wall_clock_fires_while_that_clock_is_not_trusted() -> None:
     cluster, is_trusted = Cluster(), False
-    cluster.leader = Leader(cluster.state, cluster.conditions, lambda: is_trusted)
+    cluster.leader = SchedulerLeader(cluster.state, cluster.conditions, lambda: is_trusted)
     cluster.function()
     uid = cluster.start(delay_ms=1_000)
     cluster.advance(2_000)

@@ -11,7 +11,7 @@ from tests.unit.sched import invariants
 from tests.unit.sched.planning import Site, cpu, keys, limit
 from tests.unit.sched.support import own
 from tiflow.sched.actions import executors, jobs, limits
-from tiflow.sched.leader import Leader
+from tiflow.sched.leader import SchedulerLeader
 from tiflow.sched.plan import blockers, placing, planner, warmth
 from tiflow.sched.plan.fit import Reason
 from tiflow.sched.state.calls import Code, Phase
@@ -244,7 +244,7 @@ def test_a_call_says_why_each_executor_cannot_run_it_and_starts_when_one_can(sit
 
 def test_a_call_prefers_the_executor_that_has_its_data(site: Site) -> None:
     site.conditions = replace(site.conditions, local_bytes=lambda call: {"near": 50 << 20})
-    site.leader = Leader(site.state, site.conditions)
+    site.leader = SchedulerLeader(site.state, site.conditions)
     site.join("far", 4)
     site.join("near", 1)
 

@@ -9,15 +9,15 @@ from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import Cluster, own
 from tiflow.errors import AlreadyExists, FailedPrecondition, Unavailable
 from tiflow.sched.actions import archive, jobs, retries, workflows
-from tiflow.sched.actions.inputs import Source
+from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import key_of
 from tiflow.sched.actions.recovery import takeover, unarchiving
 from tiflow.sched.entries import cluster_of
-from tiflow.sched.leader import ARCHIVE_PAUSE_MS, Leader
+from tiflow.sched.leader import ARCHIVE_PAUSE_MS, SchedulerLeader
 from tiflow.sched.machine import rows_of_job
 from tiflow.sched.state.calls import Code, Outcome, Phase
 from tiflow.sched.state.cluster import Template
-from tiflow.sched.state.options import FollowUp, Options
+from tiflow.sched.state.options import CallOptions, FollowUp
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.steps import CALL, StepSpec
 
@@ -62,7 +62,7 @@ def test_an_archived_map_is_retried_although_its_template_its_follow_up_and_its_
 def test_an_archived_workflow_and_its_child_continue_with_a_version_that_was_deleted() -> None:
     cluster = Cluster(versions_kept=0, **SOON)
     cluster.join(slots=3)
-    cluster.deploy("v1", Template("app/w", is_workflow=True), Template("app/f", options=Options(limits=(LIMIT,))))
+    cluster.deploy("v1", Template("app/w", is_workflow=True), Template("app/f", options=CallOptions(limits=(LIMIT,))))
     run = Run.start(cluster, "app/w")
     child = run.child(1, "app/w")
     child.local(1)
@@ -144,7 +144,7 @@ def test_a_job_does_not_return_while_its_old_rows_are_being_deleted_or_after_its
 def test_an_archived_call_that_was_waiting_gets_the_result_that_its_input_has_produced_since() -> None:
     cluster = cluster_with_workflow(ended_kept_ms=1_000)
     source = cluster.start()
-    uid = cluster.start("f", Source(source), id="mail")
+    uid = cluster.start("f", InputSource(source), id="mail")
     cluster.run(jobs.cancel, "mail")
     cluster.advance(3_000)
     cluster.report(source, values=(b"pdf",))
@@ -174,7 +174,7 @@ def test_the_state_counts_the_jobs_in_the_archive() -> None:
 def test_jobs_stay_in_the_state_while_the_disk_of_the_leader_is_behind() -> None:
     cluster = cluster_with_workflow(ended_kept_ms=0)
     has_room = False
-    cluster.leader = Leader(cluster.state, cluster.conditions, may_archive=lambda: has_room)
+    cluster.leader = SchedulerLeader(cluster.state, cluster.conditions, may_archive=lambda: has_room)
     cluster.report(cluster.start())
     cluster.advance(5_000)
     assert not cluster.archive
@@ -218,7 +218,7 @@ def test_restored_jobs_start_from_their_beginning_with_their_keys_unless_they_ne
     running = lost.start(overrides=own(limits=(LIMIT,)))
     phases = {
         running: Phase.RUNNING,
-        lost.start("f", Source(running)): Phase.AWAITING_INPUTS,
+        lost.start("f", InputSource(running)): Phase.AWAITING_INPUTS,
         lost.start(items=3): Phase.OPEN,
         lost.start(delay_ms=60_000): Phase.DELAYED,
         lost.start("w"): Phase.PAUSED,

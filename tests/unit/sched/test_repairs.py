@@ -9,10 +9,10 @@ from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import Cluster
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, ResourceExhausted
 from tiflow.sched.actions import archive, jobs, retries, workflows
-from tiflow.sched.actions.inputs import Source
+from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.repairs import retrying, selection, upgrading
 from tiflow.sched.actions.repairs.retrying import WorkflowRetry
-from tiflow.sched.state.calls import Code, Outcome, Phase, Request
+from tiflow.sched.state.calls import CallRequest, Code, Outcome, Phase
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.parts import Rewind
 from tiflow.spec.steps import CALL, CANCELED, CONTINUE, END, START, TIMEOUT, Renewal, StepSpec
@@ -182,7 +182,7 @@ def test_a_retry_that_cannot_work_is_refused_with_its_reason() -> None:
     run = Run.start(cluster)
     run.local(1)
     child = run.child(2)
-    run.ask(workflows.start_job, StepSpec(3, START), Request("f", id="mail"))
+    run.ask(workflows.start_job, StepSpec(3, START), CallRequest("f", id="mail"))
     retry = partial(cluster.run, retries.retry, uid=0, token="t")
 
     with pytest.raises(FailedPrecondition, match="has not ended"):
@@ -331,7 +331,7 @@ def test_an_upgrade_replaces_the_calls_that_wait_and_keeps_all_other_steps() -> 
     run.listen(3)
     run.call(4, "app/f", needs=(3,))
     run.call(5, "app/f", needs=(4,))
-    run.ask(workflows.start_job, StepSpec(6, START), Request("app/f", id="mail"), [Source(run.uid, 4)])
+    run.ask(workflows.start_job, StepSpec(6, START), CallRequest("app/f", id="mail"), [InputSource(run.uid, 4)])
     with pytest.raises(FailedPrecondition, match="is running"):
         list(upgrading.plan(cluster.state, run.job))
     run.suspend(5)
@@ -351,7 +351,7 @@ def test_no_call_of_the_old_version_starts_while_an_upgrade_deletes_many() -> No
     cluster.join()
     _deploy(cluster, "v1")
     run = Run.start(cluster, "app/w")
-    begin = partial(workflows.begin_call, holder=run.holder, request=Request("app/f"))
+    begin = partial(workflows.begin_call, holder=run.holder, request=CallRequest("app/f"))
     cluster.commit(*(partial(begin, spec=StepSpec(number + 1, CALL, ordinal=number)) for number in range(300)))
     cluster.connected.clear()
     run.suspend(1)

@@ -16,7 +16,7 @@ from tiflow.sched.actions.admin import projects
 from tiflow.sched.actions.schedules import backfills, definitions, firing, history
 from tiflow.sched.actions.schedules.runs import Items
 from tiflow.sched.leader import BUG_PAUSE_MS
-from tiflow.sched.state.calls import Call, Code, Phase, Request, Role
+from tiflow.sched.state.calls import Call, CallRequest, Code, Phase, Role
 from tiflow.sched.state.cluster import Project, Template
 from tiflow.sched.state.options import FollowUp
 from tiflow.sched.state.schedules import BackfillStop, Schedule
@@ -47,7 +47,7 @@ class Scheduled(Cluster):
         return self.state.schedules["s"]
 
     def put(self, cron: str = "* * * * *", overlap: str = "skip", missed: str = "skip", **fields: Any) -> None:
-        fields = {"request": Request("f"), "token": f"put-{next(self._numbers)}", **fields}
+        fields = {"request": CallRequest("f"), "token": f"put-{next(self._numbers)}", **fields}
         self.run(
             definitions.put_schedule, Schedule("s", Timing(cron, "UTC", overlap, missed), **fields), replaces=True
         )
@@ -122,7 +122,7 @@ def test_overlap_decides_between_regular_runs(
 
 @pytest.mark.parametrize("overlap", ["skip", "replace"])
 def test_all_other_runs_wait_for_their_turn_and_are_never_skipped_or_canceled(overlap: str) -> None:
-    cluster = Scheduled(overlap, request=Request("f", overrides=own(expires_ms=1_000)))
+    cluster = Scheduled(overlap, request=CallRequest("f", overrides=own(expires_ms=1_000)))
     cluster.trigger()
     cluster.backfill("07:00", "07:01")
     cluster.advance(2 * MINUTE_MS)
@@ -368,7 +368,7 @@ def test_a_schedule_lists_its_newest_runs_until_they_are_deleted(monkeypatch: py
 
 
 def test_a_schedule_keeps_its_templates() -> None:
-    cluster = Scheduled(cron="@yearly", request=Request("f", overrides=own(on_failure=FollowUp("alert"))))
+    cluster = Scheduled(cron="@yearly", request=CallRequest("f", overrides=own(on_failure=FollowUp("alert"))))
     cluster.advance(2 * HOUR_MS)
     assert set(cluster.state.index.current) == {"f", "alert"}
 
@@ -383,7 +383,7 @@ def test_a_schedule_keeps_its_templates() -> None:
         ({"name": "s"}, AlreadyExists),
         ({"timing": Timing("0 0 30 2 *")}, InvalidArgument),
         ({"timing": Timing("@daily", "Mars/Olympus")}, InvalidArgument),
-        ({"request": Request("unknown")}, NotFound),
+        ({"request": CallRequest("unknown")}, NotFound),
     ],
 )
 def test_a_bad_schedule_is_refused(changes: dict[str, Any], error: type[Exception]) -> None:
@@ -406,7 +406,7 @@ def test_deploys_create_change_and_delete_the_schedules_of_an_app() -> None:
     cluster.deploy("v1")
     assert cluster.state.schedules["app.f"].is_paused, "a rollback does not resume the schedule"
 
-    cluster.run(definitions.put_schedule, Schedule("app.g", Timing("@daily"), Request("app/f")))
+    cluster.run(definitions.put_schedule, Schedule("app.g", Timing("@daily"), CallRequest("app/f")))
     with pytest.raises(AlreadyExists):
         cluster.deploy("v4", Template("app/g", timing=Timing("@daily")))
     assert cluster.state.apps["app"].versions[0] == "v1"

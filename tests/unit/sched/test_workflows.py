@@ -8,10 +8,10 @@ from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import own
 from tiflow.errors import FailedPrecondition, ResourceExhausted
 from tiflow.sched.actions import executors, jobs, workflows
-from tiflow.sched.actions.inputs import Source
+from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.quotas import QuotaExceeded
 from tiflow.sched.actions.workflows import history, signals
-from tiflow.sched.state.calls import Code, Outcome, Phase, Request
+from tiflow.sched.state.calls import CallRequest, Code, Outcome, Phase
 from tiflow.spec.model import GRACE_MS
 from tiflow.spec.steps import ANY, CALL, CONTINUE, END, JOB, START, StepSpec
 
@@ -103,15 +103,15 @@ def test_a_parent_takes_the_value_that_its_child_has_recorded() -> None:
 def test_a_started_job_can_be_awaited_and_outlives_the_workflow() -> None:
     cluster = cluster_with_workflow()
     run = Run.start(cluster)
-    run.ask(workflows.start_job, StepSpec(1, START), Request("f", id="mail"))
-    run.ask(workflows.start_job, StepSpec(2, START, ordinal=1), Request("f", id="print"))
+    run.ask(workflows.start_job, StepSpec(1, START), CallRequest("f", id="mail"))
+    run.ask(workflows.start_job, StepSpec(2, START, ordinal=1), CallRequest("f", id="print"))
     mail, printing = run.steps[1].call, run.steps[2].call
-    run.ask(workflows.await_job, StepSpec(3, JOB), Source(mail))
+    run.ask(workflows.await_job, StepSpec(3, JOB), InputSource(mail))
     run.suspend(3)
 
     cluster.report(mail, values=(b"sent",))
-    run.ask(workflows.await_job, StepSpec(4, JOB), Source(mail))
-    run.ask(workflows.await_job, StepSpec(5, JOB), Source(printing))
+    run.ask(workflows.await_job, StepSpec(4, JOB), InputSource(mail))
+    run.ask(workflows.await_job, StepSpec(5, JOB), InputSource(printing))
     cluster.report(run.uid)
 
     assert [run.steps[number].outcome.values for number in (3, 4)] == [(b"sent",), (b"sent",)]
@@ -175,7 +175,7 @@ def test_a_future_is_canceled_at_once_unless_its_call_is_running() -> None:
     run.call(3, needs=(2,))
     run.sleep(4, 60_000)
     child = run.child(5)
-    run.ask(workflows.await_job, StepSpec(6, JOB), Source(cluster.start()))
+    run.ask(workflows.await_job, StepSpec(6, JOB), InputSource(cluster.start()))
 
     for number, canceled in enumerate((1, 2, 4, 5, 6), 7):
         run.cancel_step(number, canceled, stops_running=False)
@@ -266,7 +266,7 @@ def _cleaning_up() -> tuple[Run, Run]:
     run.call(1)
     child = run.child(2)
     run.cancel()
-    run.ask(workflows.begin_call, StepSpec(3, CALL), Request("f"))  # the old process does not know of the cancel
+    run.ask(workflows.begin_call, StepSpec(3, CALL), CallRequest("f"))  # the old process does not know of the cancel
     run.stop_calls()
     return run, child
 
@@ -316,7 +316,7 @@ def test_a_new_round_has_one_step_and_the_signals_that_were_not_received(monkeyp
         run.signal(value)
         run.listen(number)
     run.listen(6)
-    waiting = cluster.start("f", Source(run.uid, 6))
+    waiting = cluster.start("f", InputSource(run.uid, 6))
     spec = StepSpec(7, CONTINUE, unclaimed=(5, 6))
 
     cluster.commit(
@@ -343,7 +343,7 @@ def test_a_workflow_that_is_too_large_fails_without_starting_more_work(bounds: d
     run.local(2)
     assert run.read() is not None
 
-    run.ask(workflows.begin_call, StepSpec(3, JOB), Request("w", id="child"))
+    run.ask(workflows.begin_call, StepSpec(3, JOB), CallRequest("w", id="child"))
     run.stop_calls()
 
     assert run.job.outcome.code is Code.TOO_MANY_STEPS

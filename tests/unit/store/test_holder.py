@@ -18,15 +18,15 @@ from tests.unit.sched.support import Cluster
 from tiflow.config.master import MasterConfig
 from tiflow.errors import FailedPrecondition, NoSpace, ResourceExhausted, Unavailable
 from tiflow.master.api.blobs import BlobService
-from tiflow.master.blobs.catalog import Catalog, Entry
-from tiflow.master.blobs.copies import Place, Places
+from tiflow.master.blobs.catalog import Catalog, CatalogEntry
+from tiflow.master.blobs.copies import CopyTarget, Places
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.rpc import api
 from tiflow.sched.machine import Machine
-from tiflow.sched.state.calls import Call, Kind, Request
+from tiflow.sched.state.calls import Call, CallRequest, Kind
 from tiflow.sched.state.cluster import History
 from tiflow.sched.state.state import State
-from tiflow.spec.data.blobs import Key, Orders, Part, Use
+from tiflow.spec.data.blobs import BlobPart, Key, Orders, Use
 from tiflow.spec.model import Blob
 from tiflow.store.files import BlobFiles, Incoming, histories_in
 from tiflow.store.holder import Holder
@@ -74,7 +74,7 @@ class World:
     async def put(self, data: bytes, project: str = "p") -> Key:
         key = Key(project, key_of(data).blob)
         await self.holder.expect_blobs(api.ExpectBlobs("m:1", project, (key.blob,)))
-        await self.holder.write_blobs(api.WriteBlobs("m:1", project, (Part(key.blob, 0, data),)))
+        await self.holder.write_blobs(api.WriteBlobs("m:1", project, (BlobPart(key.blob, 0, data),)))
         await self.holder._report()
         return key
 
@@ -314,7 +314,7 @@ async def test_a_full_disk_keeps_a_result_that_a_sweep_has_seen_without_holders(
 
 
 async def test_a_retry_is_refused_if_the_value_of_a_step_is_gone(tmp_path: Path):
-    world, job = World(tmp_path), Call(1, Request("f", id="order", project="p"), 0)
+    world, job = World(tmp_path), Call(1, CallRequest("f", id="order", project="p"), 0)
     world.replicator._began_s = -math.inf
     state, kept = world.replica.state, await world.put(b"kept")
 
@@ -331,7 +331,7 @@ async def test_a_write_with_a_wrong_size_leaves_the_real_blob_alone(tmp_path: Pa
     forged = Blob(real.blob.sha256, 1)
     await world.holder.expect("p", [forged])
     with pytest.raises(DamagedBlob):
-        await world.holder.store.write("p", [Part(forged, 0, b"d")])
+        await world.holder.store.write("p", [BlobPart(forged, 0, b"d")])
 
     assert await world.holder.store.missing([real]) == []
 
@@ -360,10 +360,12 @@ def test_parts_may_overlap_and_come_in_any_order(tmp_path_factory: pytest.TempPa
         store.join(["a"])
         await store.open()
         await store.expect("p", [key.blob])
-        await asyncio.gather(*(store.write("p", [Part(key.blob, at, data[at : at + size])]) for at, size in parts))
+        await asyncio.gather(
+            *(store.write("p", [BlobPart(key.blob, at, data[at : at + size])]) for at, size in parts)
+        )
         if key not in store.blobs:
             assert not files.stamp(key)
-            await store.write("p", [Part(key.blob, store.offset(key), data[store.offset(key) :])])
+            await store.write("p", [BlobPart(key.blob, store.offset(key), data[store.offset(key) :])])
         assert files.read(key, 0, 30) == data
         assert files.open(["a"]) == {key}
 
@@ -372,8 +374,8 @@ def test_parts_may_overlap_and_come_in_any_order(tmp_path_factory: pytest.TempPa
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.booleans()), min_size=1, max_size=6), st.booleans())
 def test_few_copies_make_a_blob_survive_the_loss_of_any_machine(holders: list[tuple[str, bool]], is_scheduled: bool):
-    found = {str(at): Place(str(at), *holder, at) for at, holder in enumerate([("a", True), *holders])}
-    places, entry = Places(found, set(found)), Entry(0, is_scheduled=is_scheduled)
+    found = {str(at): CopyTarget(str(at), *holder, at) for at, holder in enumerate([("a", True), *holders])}
+    places, entry = Places(found, set(found)), CatalogEntry(0, is_scheduled=is_scheduled)
     while not places.is_safe(entry):
         entry.holders.add(places.candidates(entry)[0].holder)
 

@@ -12,14 +12,14 @@ from msgspec.structs import replace
 from tests.support.replica import lone_replica
 from tests.unit.sched.support import Cluster
 from tiflow.errors import Unavailable
-from tiflow.exec.prepare.blobs import Blobs
+from tiflow.exec.prepare.blobs import ExecutorBlobs
 from tiflow.master.api.blobs import BlobService
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.replica.replica import Replica
 from tiflow.raft.api import Member, PeerStatus
 from tiflow.rpc import api
 from tiflow.rpc.to_executors import ExecutorChannels
-from tiflow.spec.data.blobs import Key, Part, Route, Sources
+from tiflow.spec.data.blobs import BlobPart, Key, Route, Sources
 from tiflow.spec.model import Blob
 
 KEY = Key("p", Blob("a" * 64, 4))
@@ -121,7 +121,7 @@ async def test_the_leader_stops_reading_a_result_from_a_holder_that_is_down():
 async def test_an_executor_fetches_from_the_next_source_once_the_first_is_down(tmp_path: Path):
     sources = Sources((Route("hung", "a:1"), Route("well", "b:1")), ((0, 1),), False)
     call = AsyncMock(side_effect=[sources, False, Unavailable("no leader"), True, False])
-    blobs = Blobs(Mock(data_dir=str(tmp_path), masters=Mock(call=call)))
+    blobs = ExecutorBlobs(Mock(data_dir=str(tmp_path), masters=Mock(call=call)))
 
     async def fetch(keys: list[Key], source: Route) -> None:
         if source.holder == "hung":
@@ -153,7 +153,7 @@ def test_a_client_waits_for_a_holder_until_the_leader_says_that_it_is_down(is_do
     masters = Mock(call=ask_leader, addresses=("m1:1", "m2:1"))
     masters.channel().unary_unary().future.return_value = reply
     channels, route = ExecutorChannels(masters), Route("m2:1", "m2:1")
-    request = api.WriteBlobs("m2:1", "p", (Part(KEY.blob, 0, b"data"),))
+    request = api.WriteBlobs("m2:1", "p", (BlobPart(KEY.blob, 0, b"data"),))
 
     if is_down:
         with pytest.raises(Unavailable, match="m2:1 does not answer"):

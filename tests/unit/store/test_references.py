@@ -6,14 +6,14 @@ from tests.unit.sched.runs import Run
 from tests.unit.sched.support import Cluster, own
 from tiflow.master.archive.backup_check import needs_of
 from tiflow.master.blobs.references import BlobRows
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.sched.actions import archive, templates, workflows
-from tiflow.sched.actions.inputs import Source
+from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.schedules.definitions import put_schedule
-from tiflow.sched.leader import Leader
-from tiflow.sched.state.calls import Code, Outcome, Request
+from tiflow.sched.leader import SchedulerLeader
+from tiflow.sched.state.calls import CallRequest, Code, Outcome
 from tiflow.sched.state.cluster import Release, Template
-from tiflow.sched.state.options import FollowUp, Options, Overrides
+from tiflow.sched.state.options import CallOptions, FollowUp, Overrides
 from tiflow.sched.state.schedules import Schedule
 from tiflow.spec.data.blobs import Use
 from tiflow.spec.deployed.apps import Timing
@@ -29,8 +29,8 @@ def blobs(number: int) -> tuple[Blob]:
 class World(Cluster):
     def __init__(self) -> None:
         super().__init__(checks=False)
-        self.machine = Machine()
-        self.leader = Leader(self.state, self.conditions)
+        self.machine = ReplicaMachine()
+        self.leader = SchedulerLeader(self.state, self.conditions)
         self.rows = BlobRows(self.machine)
         self.machine.listeners.append(self.rows.follow)
         self.function()
@@ -47,7 +47,9 @@ async def test_the_blobs_of_a_job_and_of_its_code_follow_its_life_cycle():
     world = World()
     world.join()
     world.run(templates.put_template, Template("alert", blobs=blobs(1)))
-    world.run(templates.put_template, Template("g", options=Options(on_success=FollowUp("alert")), blobs=blobs(2)))
+    world.run(
+        templates.put_template, Template("g", options=CallOptions(on_success=FollowUp("alert")), blobs=blobs(2))
+    )
     assert await world.uses() == {}
 
     uid = world.start("g", id="j", blobs=blobs(3), overrides=Overrides(blobs=blobs(4)))
@@ -72,7 +74,7 @@ async def test_pages_inputs_and_steps_have_blobs():
     world.function("w", is_workflow=True)
     source = world.start(id="source")
     world.report(source, blobs=blobs(1))
-    world.start("f", Source(source), delay_ms=60_000)
+    world.start("f", InputSource(source), delay_ms=60_000)
     world.run(archive.delete_job, "source")
     world.start(items=1)
     world.drain_work(blobs=blobs(2))
@@ -86,7 +88,7 @@ async def test_apps_and_schedules_keep_their_blobs_on_masters():
     world = World()
     app = world.run(templates.deploy, Release("app", "v1", blobs=blobs(1)), [Template("app/f", blobs=blobs(2))], 0)
     world.run(templates.put_template, Template("g", blobs=blobs(3)))
-    world.run(put_schedule, Schedule("s", Timing("0 0 29 2 *"), Request("g", blobs=blobs(4))))
+    world.run(put_schedule, Schedule("s", Timing("0 0 29 2 *"), CallRequest("g", blobs=blobs(4))))
     assert await world.uses() == dict.fromkeys((1, 2, 3, 4), Use.ACTIVE)
     assert len((await world.rows.find()).scheduled) == 4
 

@@ -15,7 +15,7 @@ from tiflow.cli.common.options import complete_context
 from tiflow.cli.common.output import echo, note, print_data, print_table
 from tiflow.cli.common.paths import hide_from_tasks
 from tiflow.cli.common.several import delete_each
-from tiflow.client.contexts import PATHS, Config, Context, check_context, edit_config, read_config
+from tiflow.client.contexts import PATHS, ClientContext, Config, check_context, edit_config, read_config
 from tiflow.client.target import choose
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.security.tokens import CHARS_MAX, checked, parse, read_token
@@ -96,7 +96,7 @@ def set_context(name: str, token_stdin: bool, use: bool | None, **options: str |
             elif key in table:
                 del table[key]
         if is_new:  # so that errors name the option, and not a key that is not in the file yet
-            check_context(name, msgspec.convert(table.unwrap(), Context), "--")
+            check_context(name, msgspec.convert(table.unwrap(), ClientContext), "--")
         if use:
             document["current-context"] = name
         elif use is False and document.get("current-context") == name:
@@ -213,7 +213,7 @@ def _row(one: ContextInfo) -> list[str]:
 def _warn_if_overridden(current: str) -> None:
     """Warn if commands in this terminal would not use the current context."""
     try:
-        name, settings = choose(Context())
+        name, settings = choose(ClientContext())
     except InvalidArgument as error:
         echo(f"warning: {error}", err=True)
         return

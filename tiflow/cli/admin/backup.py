@@ -89,9 +89,9 @@ def backup(file: str, data_dir: Path | None, executor_dir: tuple[Path, ...], ver
 def _offline_parts(data_dir: Path, executor_dirs: Iterable[Path]) -> Iterable[bytes]:
     from tiflow.exec.data.layout import public_dir
     from tiflow.master.archive import backup as backup_file
-    from tiflow.master.archive.backup_blobs import Executors
+    from tiflow.master.archive.backup_blobs import ExecutorAccess
 
-    executors = Executors(
+    executors = ExecutorAccess(
         _credentials(data_dir, given().ca_path, given().cert_path, given().key_path),
         [Path(public_dir(str(directory)), "blobs") for directory in executor_dirs],
         warn=lambda text: echo(f"warning: {text}", err=True),
@@ -127,7 +127,7 @@ def save(parts: Iterable[bytes], file: Path) -> None:
 
     with _disk_errors(file):
         backup_file.save(parts, file)
-    with closing(backup_file.Reader(file)) as made:
+    with closing(backup_file.BackupReader(file)) as made:
         found = {"file": str(file), "size": file.stat().st_size} | facts(made.backup, made.machine.state)
         findings = backup_file.inspect(made)
     if findings.lacks:

@@ -5,7 +5,7 @@ import click
 from tiflow.cli.admin.backup import backup, restore
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
-from tiflow.cli.common.options import Duration
+from tiflow.cli.common.options import DurationType
 from tiflow.cli.common.output import print_data, print_fields, print_outcome
 from tiflow.rpc.api import HOLD_MS_MAX, HOLD_MS_MIN
 from tiflow.views.alerts import describe_hold
@@ -58,7 +58,7 @@ cluster.add_command(restore)
 
 
 @cluster.command()
-@click.argument("duration", type=Duration(HOLD_MS_MIN, HOLD_MS_MAX))
+@click.argument("duration", type=DurationType(HOLD_MS_MIN, HOLD_MS_MAX))
 @click.option("--new-masters", metavar="HOST:PORT,...", multiple=True, help="Addresses of the future masters.")
 def hold(duration: float, new_masters: tuple[str, ...]) -> int:
     """Keep tasks running while all masters are stopped.

@@ -13,7 +13,7 @@ from tiflow.cli.admin.executor_status import describe, label_option, parse_label
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import EXECUTOR
-from tiflow.cli.common.options import Duration, dry_run_option
+from tiflow.cli.common.options import DurationType, dry_run_option
 from tiflow.cli.common.output import echo, note
 from tiflow.cli.common.several import for_each
 from tiflow.errors import NotFound, TiflowError
@@ -21,7 +21,7 @@ from tiflow.views.executors import by_name, find, matches
 
 if TYPE_CHECKING:
     from tiflow.client.client import Client
-    from tiflow.views.records import Ended, ExecutorInfo, JobInfo
+    from tiflow.views.records import EndedTasks, ExecutorInfo, JobInfo
 
 POLL_S = 0.2
 SEARCH_S_MAX, SEARCH_JOBS_MAX = 3.0, 1_000  #: limits of the search for results on drained executors
@@ -30,7 +30,9 @@ SEARCH_S_MAX, SEARCH_JOBS_MAX = 3.0, 1_000  #: limits of the search for results 
 @command()
 @click.argument("names", nargs=-1, type=EXECUTOR, metavar="[NAME]...")
 @label_option
-@click.option("--deadline", "deadline_s", type=Duration(), help="Move tasks that are still running after this time.")
+@click.option(
+    "--deadline", "deadline_s", type=DurationType(), help="Move tasks that are still running after this time."
+)
 @click.option("--undo", is_flag=True, help="End the drain, so that the executors accept tasks again.")
 @click.option("--wait", is_flag=True, help="Wait until the tasks have ended and the data is copied.")
 @dry_run_option
@@ -166,7 +168,7 @@ def _warn_about_results(client: "Client", names: dict[str, str]) -> None:
         echo("only the newest jobs were checked for results that exist only on a drained executor", err=True)
 
 
-def _rows(client: "Client", jobs: "Iterable[JobInfo]") -> "Iterator[tuple[str, Ended]]":
+def _rows(client: "Client", jobs: "Iterable[JobInfo]") -> "Iterator[tuple[str, EndedTasks]]":
     from tiflow.client.job import task_ends
 
     for job in jobs:

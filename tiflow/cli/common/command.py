@@ -49,7 +49,7 @@ _RANGE = re.compile(r"  \[(?:\d+<=x<=\d+|x>=\d+)\]$")
 PROJECT_HINT = "use PROJECT:ID for a job or schedule of another project, or set TIFLOW_PROJECT"
 
 
-class Command(click.Command):
+class CliCommand(click.Command):
     """A command with the common options.
 
     `reads` marks a read-only command, which accepts --watch. `stale` adds --stale. `follows` marks a command that
@@ -126,7 +126,7 @@ class Command(click.Command):
 class Group(click.Group):
     """A `click.Group` whose subcommands accept the shared options for the output and the connection."""
 
-    command_class = Command
+    command_class = CliCommand
 
     def resolve_command(self, ctx: click.Context, args: list[str]) -> Any:
         name = args[0]
@@ -195,13 +195,13 @@ class LazyGroup(Group):
         return found + click.Command.shell_complete(self, ctx, incomplete)
 
 
-def command(name: str | None = None, **settings: Any) -> Callable[[Callable[..., Any]], Command]:
+def command(name: str | None = None, **settings: Any) -> Callable[[Callable[..., Any]], CliCommand]:
     """Like `click.command`, but add the options for the output and the connection.
 
     Pass `reads=True` for a command that changes nothing; it then also accepts `--watch`. Pass `local=True` for a
     command that needs no cluster.
     """
-    return click.command(name, Command, **settings)
+    return click.command(name, CliCommand, **settings)
 
 
 def only_on_linux() -> None:

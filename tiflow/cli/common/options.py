@@ -11,7 +11,7 @@ FORMATS = ("table", "wide", "json", "jsonl", "yaml", "name")
 
 
 @dataclass
-class Options:
+class CommonOptions:
     """The values of the common options on the current command line. An omitted option is empty."""
 
     format: str = "table"  #: one of FORMATS
@@ -30,20 +30,20 @@ class Options:
     owns_process: bool = False  #: whether this process is the `tiflow` command, and not a program that calls `main`
 
 
-def given() -> Options:
+def given() -> CommonOptions:
     """Return the options of the current command, or the defaults outside of a command."""
     context = click.get_current_context(silent=True)
-    return Options() if context is None else context.ensure_object(Options)
+    return CommonOptions() if context is None else context.ensure_object(CommonOptions)
 
 
 def _option(field: str, *names: str, means: str = "", **settings: Any) -> click.Option:
-    """Return an option that stores its value in a field of `Options`. A flag stores `means`, if that is given."""
+    """Return an option that sets a field of `CommonOptions`. A flag stores `means`, if that is given."""
 
     def store(context: click.Context, option: click.Parameter, value: object) -> None:
         if value == "":  # a script with an unset variable must not reach the default cluster
             raise click.BadParameter("is empty")
         if isinstance(value, str) or value is True:
-            setattr(context.ensure_object(Options), field, means or value)
+            setattr(context.ensure_object(CommonOptions), field, means or value)
 
     return click.Option(names, expose_value=False, callback=store, **settings)
 
@@ -58,7 +58,7 @@ def complete_context(context: click.Context, option: click.Parameter, start: str
         return []
 
 
-class Duration(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.5
+class DurationType(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.5
     """A time such as 90, 30s or 2h, which is converted to seconds."""
 
     name = "DURATION"
@@ -124,5 +124,8 @@ CONNECTION = (
 
 dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would happen, and change nothing.")
 timeout_option = click.option(
-    "--timeout", "timeout_s", type=Duration(), help="Maximum time to wait, such as 90s or 10m. Default: unlimited."
+    "--timeout",
+    "timeout_s",
+    type=DurationType(),
+    help="Maximum time to wait, such as 90s or 10m. Default: unlimited.",
 )

@@ -8,7 +8,7 @@ import click
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import JOB
-from tiflow.cli.common.options import Duration
+from tiflow.cli.common.options import DurationType
 from tiflow.cli.common.output import (
     echo,
     is_live,
@@ -36,8 +36,8 @@ DRAWN_MAX = 100
 @click.option(
     "--chart", is_flag=True, help="Draw a timeline of the attempts. Prints a table if stdout is not a terminal."
 )
-@click.option("--from", "from_s", type=Duration(), help="Begin the chart this long after the job was submitted.")
-@click.option("--to", "to_s", type=Duration(1), help="End the chart this long after the job was submitted.")
+@click.option("--from", "from_s", type=DurationType(), help="Begin the chart this long after the job was submitted.")
+@click.option("--to", "to_s", type=DurationType(1), help="End the chart this long after the job was submitted.")
 def history(job_id: str, task: int | None, chart: bool, from_s: float | None, to_s: float | None) -> None:
     """Show the events of a job, and the attempts of its tasks.
 

@@ -9,7 +9,7 @@ import click
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect, outlast_outages
 from tiflow.cli.common.names import JOB
-from tiflow.cli.common.options import Duration
+from tiflow.cli.common.options import DurationType
 from tiflow.cli.common.output import echo, end_with_reader, note, print_data
 from tiflow.cli.common.tasks import TASK
 from tiflow.cli.job.task_list import each_placed_task, each_task
@@ -37,7 +37,7 @@ _NUMBER = click.IntRange(0, 1_000_000_000)
 )
 @click.option("--tail", type=_NUMBER, metavar="N", help="Only the last N lines of each stream.")
 @click.option(
-    "--since", "since_s", type=Duration(1, 366 * 86_400_000), help="Only recent output, for example the last 10m."
+    "--since", "since_s", type=DurationType(1, 366 * 86_400_000), help="Only recent output, for example the last 10m."
 )
 @click.option("--timestamps", is_flag=True, help="Begin each line with the time when it was written.")
 @click.option("--stdout", "only_stdout", is_flag=True, help="Only stdout.")

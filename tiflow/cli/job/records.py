@@ -5,7 +5,7 @@ from typing import Any
 from msgspec import Struct
 
 
-class StartedJob(Struct, frozen=True):
+class JobIdentity(Struct, frozen=True):
     id: str
     uid: int
 

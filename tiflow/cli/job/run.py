@@ -9,13 +9,13 @@ from typing import Any
 import click
 
 from tiflow.cli.common import job_file
-from tiflow.cli.common.command import Command
+from tiflow.cli.common.command import CliCommand
 from tiflow.cli.common.connection import connect, outlast_outages
 from tiflow.cli.common.names import JOB, SCHEDULE
 from tiflow.cli.common.options import dry_run_option, given
 from tiflow.cli.common.output import echo, json_line, note, plural, print_data, print_outcome, shows_data
 from tiflow.cli.job.details import print_errors
-from tiflow.cli.job.records import StartedJob
+from tiflow.cli.job.records import JobIdentity
 from tiflow.cli.job.results import explaining, open_results, output_option, show_results, write_results
 from tiflow.cli.job.task_list import PAGE
 from tiflow.cli.job.text import verdict
@@ -29,7 +29,7 @@ from tiflow.views.records import JobInfo
 SHOWN_RESULTS = 10
 
 
-class _RunCommand(Command):
+class _RunCommand(CliCommand):
     """Passes the words after `--` separately, because click would mix them with the other arguments."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -127,7 +127,7 @@ def run(
         else:
             job = _start_function(qualified(words[0], project), [*words[1:], *after_dashes], job_id, sets)
         if detach:
-            print_outcome(StartedJob(job.id, job.uid), job.id)
+            print_outcome(JobIdentity(job.id, job.uid), job.id)
             return 0
         prints_logs = is_command and output != "-" and not shows_data()
         info = _wait(job, prints_logs)
@@ -258,7 +258,7 @@ def _wait(job: Job[Any], prints_logs: bool) -> JobInfo:
 
 def _show_results(job: Job[Any], info: JobDetails) -> bool:
     """Print the first results. Return False if a workflow has no result that can be printed."""
-    from tiflow.spec.model import Command as CommandWork
+    from tiflow.spec.model import Command
 
     if info.spec is None:
         return True
@@ -269,7 +269,7 @@ def _show_results(job: Job[Any], info: JobDetails) -> bool:
         elif info.state == "succeeded":
             echo(result.error, err=True)
         return result.ok
-    if isinstance(info.spec.task.work, CommandWork) and not info.spec.task.work.result:
+    if isinstance(info.spec.task.work, Command) and not info.spec.task.work.result:
         if info.succeeded and not info.failed:
             note(f"to see the output: tiflow job logs {info.id} --all")
         return True

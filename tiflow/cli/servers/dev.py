@@ -137,7 +137,7 @@ def dev(
             _delete_cluster(directory)
         stop = _StopSignals()
         children = _plan(directory, masters, executors, port_base)
-        cluster = Cluster(directory, children, slots, master_config, sandbox or "basic")
+        cluster = DevCluster(directory, children, slots, master_config, sandbox or "basic")
         if sandbox in ("user", "strict"):
             _let_tasks_pass(directory, children, stack)
         reserved = _reserve_ports(cluster.children, stack)
@@ -188,7 +188,7 @@ class Child:
 
 
 @dataclass
-class Cluster:
+class DevCluster:
     """The child processes and their files."""
 
     directory: Path
@@ -556,7 +556,7 @@ def _pid(child: Child) -> int:
     return child.process.pid if child.process is not None else 0
 
 
-def _welcome(cluster: Cluster, temporary: bool = False) -> None:
+def _welcome(cluster: DevCluster, temporary: bool = False) -> None:
     print_table(
         ("NAME", "GRPC", "HTTP", "PID"),
         [(child.name, child.addr, child.http or "-", _pid(child)) for child in cluster.children],

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from tiflow.client.apps.files import explaining_errors
 from tiflow.client.apps.settings import AppSettings
 from tiflow.client.shipping import ship
-from tiflow.client.shipping.packing import Packer, SentFile
+from tiflow.client.shipping.packing import AttachmentPacker, SentFile
 from tiflow.client.shipping.uploads import Upload
 from tiflow.spec.deployed.apps import VERSION_ID_CHARS, AppVersion
 from tiflow.spec.model import Files, Python, TaskSpec
@@ -24,7 +24,7 @@ def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload
     """Add the files of an app to an upload. Return its version, still without functions. Raises TiflowError."""
     options = {key: value for key, value in settings.options.items() if key != "inputs"}
     options["env"] = dict(sorted({**options.get("env", {}), "TIFLOW_APP": settings.name}.items()))
-    packer = Packer(upload)
+    packer = AttachmentPacker(upload)
     with explaining_errors():
         packer.add_shared(sources, f"app {settings.name}")
     names = {source.name for source in sources}

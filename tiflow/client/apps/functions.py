@@ -19,7 +19,7 @@ from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
 from tiflow.python.discovery import FOLLOW_UP_RULE, Found
 from tiflow.python.encoding import ARGUMENTS
-from tiflow.python.workflows import Arguments
+from tiflow.python.workflows import WorkflowItem
 from tiflow.spec.data import packs
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import AppFunction, Timing
@@ -78,7 +78,7 @@ def _job(settings: AppSettings, found: Mapping[str, Found], name: str, upload: U
     work = Python(deployed, durable=function.is_workflow, deployed=deployed)  # `concurrency` is named after it
     if function.is_workflow:
         given.setdefault("grace", GRACE)
-        task = TaskSpec(MASTER_GROUP, work, items=items_encode([Arguments()]))
+        task = TaskSpec(MASTER_GROUP, work, items=items_encode([WorkflowItem()]))
     else:
         task = TaskSpec("main", work, items=items_encode([msgpack.Ext(ARGUMENTS, msgpack.encode([[], {}]))]))
     task = with_call_options(task, given, _directory_for(given, settings))

@@ -6,9 +6,9 @@ from typing import Any
 
 from tiflow.client.calls.future import CallFuture
 from tiflow.client.calls.inputs import PendingCall
-from tiflow.client.calls.job import Lane
-from tiflow.client.calls.queue import Queue
-from tiflow.client.calls.templates import Template
+from tiflow.client.calls.job import SubmitLane
+from tiflow.client.calls.queue import SubmitQueue
+from tiflow.client.calls.templates import ClientTemplate
 from tiflow.client.shipping.refs import Packed
 from tiflow.client.shipping.uploads import Upload
 from tiflow.python import commands
@@ -37,13 +37,13 @@ class _WaitingItem(Packed):
 def calls_of(
     task: Function,
     arguments: Iterable[Arguments],
-    queue: Queue,
-    lane: Lane,
-    template: Template,
+    queue: SubmitQueue,
+    lane: SubmitLane,
+    template: ClientTemplate,
     keys: KeyReader,
     upload: Upload,
 ) -> list[PendingCall]:
-    """Return calls for `Queue.add`. Raises TypeError and InvalidArgument if any of the arguments is not an item."""
+    """Return calls for `SubmitQueue.add`. Raises TypeError and InvalidArgument if an argument is not an item."""
     calls = []
     for args, kwargs in arguments:
         commands.check_call(task, args, kwargs)

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from tiflow.base.paths import absolute
 from tiflow.client.calls.future import CallFuture
-from tiflow.client.calls.queue import CLIENT_TTL_S, Queue
+from tiflow.client.calls.queue import CLIENT_TTL_S, SubmitQueue
 from tiflow.client.calls.runner import ClusterRunner
 from tiflow.client.display import notebook
 from tiflow.client.submission import check_imported, usable_slots
@@ -33,7 +33,7 @@ PER_CALL = ("retries", "timeout", "isolated", "limit")  #: options that cannot a
 T = TypeVar("T")
 
 
-class Executor(standard.Executor):
+class ClusterExecutor(standard.Executor):
     """Runs calls on the cluster, as a `ProcessPoolExecutor` runs them on one machine. Thread-safe.
 
     Calls behave as they do with `Task.submit`. A task keeps its own options, which override the executor's options.
@@ -188,11 +188,11 @@ class Executor(standard.Executor):
         notebook.show_calls("executor", queue.tally, queue.is_silent, is_closed)
 
 
-def _close(queue: Queue) -> None:
+def _close(queue: SubmitQueue) -> None:
     queue.close(RuntimeError("cannot schedule new futures after shutdown"))
 
 
-def _check_initializer(queue: Queue, future: standard.Future[Any]) -> None:
+def _check_initializer(queue: SubmitQueue, future: standard.Future[Any]) -> None:
     """An initializer that fails breaks its executor, as in the standard library."""
     if future.cancelled() or isinstance(queue.refusal, InitializerFailed):
         return

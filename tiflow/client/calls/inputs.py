@@ -13,9 +13,9 @@ from typing import Any
 
 from msgspec import Struct
 
-from tiflow.client.calls.templates import Template
-from tiflow.client.shipping.refs import Packed, Packer
-from tiflow.client.threads import Threads
+from tiflow.client.calls.templates import ClientTemplate
+from tiflow.client.shipping.refs import CallPacker, Packed
+from tiflow.client.threads import OnDemandThreads
 from tiflow.errors import CallCanceled
 from tiflow.spec.model import Blob
 
@@ -28,7 +28,7 @@ class PendingCall(Struct, gc=False):
     function: Any  #: bytes, once the call is ready; before that it may be Packed
     arguments: Any  #: bytes or Packed, like `function`
     future: Any  #: its `CallFuture`
-    template: Template
+    template: ClientTemplate
     keys: tuple[str, ...]  #: one key for each of the call's keyed limits
     text: str = ""  #: the arguments, formatted for display
     blobs: Sequence[Blob] = ()
@@ -46,10 +46,10 @@ class Inputs:
     order, unless they wait for futures."""
 
     def __init__(self) -> None:
-        self.packers: dict[tuple[str, bool], Packer] = {}  #: by project and `takes_jobs`
+        self.packers: dict[tuple[str, bool], CallPacker] = {}  #: by project and `takes_jobs`
         self._lock = threading.RLock()
         self._due: deque[PendingCall] = deque()
-        self._thread = Threads("tiflow-inputs", 1)
+        self._thread = OnDemandThreads("tiflow-inputs", 1)
 
     def add(self, call: PendingCall) -> None:
         left = call.waits_for()

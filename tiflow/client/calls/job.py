@@ -15,7 +15,7 @@ from tiflow.base import bitsets
 from tiflow.client.calls.future import CallFuture
 from tiflow.client.calls.inputs import PendingCall
 from tiflow.client.calls.parts import Part, Parts
-from tiflow.client.fetch import Kept
+from tiflow.client.fetch import StoredResult
 from tiflow.client.outcomes import TaskOutcome, outcomes_in
 from tiflow.errors import CallCanceled, FailedPrecondition
 from tiflow.rpc import api
@@ -28,7 +28,7 @@ Arrival: TypeAlias = tuple[CallFuture, TaskOutcome | None]  #: None if the call 
 
 
 @dataclass(eq=False)
-class Lane:
+class SubmitLane:
     """The calls of a queue that have the same job options. They go to one job at a time."""
 
     spec: JobSpec
@@ -74,7 +74,7 @@ class CallsJob:
         last_error: Set once the job has ended; the error of its remaining calls.
     """
 
-    def __init__(self, sender: Sender, lane: Lane, id: str, first_call: PendingCall) -> None:
+    def __init__(self, sender: Sender, lane: SubmitLane, id: str, first_call: PendingCall) -> None:
         self.lane, self.id, self.uid = lane, id, 0
         self.first_call: PendingCall | None = first_call
         self.created = Event()  #: set when the job has its id and its uid, or has ended without them
@@ -288,7 +288,7 @@ class CallsJob:
             self._has_outcome |= row.outcome != "canceled"
             for outcome in outcomes_in(row):
                 file = None
-                if type(outcome.data) is Kept and not outcome.error:
+                if type(outcome.data) is StoredResult and not outcome.error:
                     file = outcome.index, outcome.attempt, row.executor
                 future = sent.get(outcome.index)
                 if future is None and file is not None:

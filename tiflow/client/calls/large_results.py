@@ -12,10 +12,10 @@ from msgspec.structs import replace
 from tiflow.client.calls.future import CallFuture
 from tiflow.client.calls.job import CallsJob
 from tiflow.client.connection import Connection
-from tiflow.client.fetch import Fetcher, Kept
+from tiflow.client.fetch import Fetcher, StoredResult
 from tiflow.client.outcomes import FETCH_THREADS, OutcomeReader, TaskOutcome
 from tiflow.client.shipping.refs import Ref, of_outcome
-from tiflow.client.threads import Threads
+from tiflow.client.threads import OnDemandThreads
 from tiflow.spec.data.blobs import ResultFile
 from tiflow.spec.model import MAIN_GROUP
 
@@ -27,7 +27,7 @@ class LargeResults:
     """The fetches of one link.
 
     Args:
-        queue: The `Queue` of the link.
+        queue: The `SubmitQueue` of the link.
         receivers: See `Link.receivers`. A thread is listed there while it holds room that other fetches need.
         on_fetched: Receives the job after each fetch.
     """
@@ -42,7 +42,7 @@ class LargeResults:
     ) -> None:
         self._client, self._queue, self._lock = client, queue, lock
         self._receivers, self._on_fetched = receivers, on_fetched
-        self._threads = Threads("tiflow-fetch", FETCH_THREADS)
+        self._threads = OnDemandThreads("tiflow-fetch", FETCH_THREADS)
         self._readers: dict[CallsJob, OutcomeReader] = {}
         self._fetches = Counter[CallsJob]()
         self._fetching_bytes = 0
@@ -74,7 +74,7 @@ class LargeResults:
         if reader is not None:
             reader.stop.set()
 
-    def _run_again(self, job: CallsJob, kept: Kept) -> bool:
+    def _run_again(self, job: CallsJob, kept: StoredResult) -> bool:
         with self._lock:
             if kept.task in job.sent and job.last_error is None:
                 job.run_again(job.sent[kept.task], kept.row.attempt)
@@ -82,7 +82,7 @@ class LargeResults:
 
     def _fetch(self, reader: OutcomeReader, outcome: TaskOutcome, future: CallFuture) -> None:
         kept, job = outcome.data, future.job
-        assert isinstance(kept, Kept)
+        assert isinstance(kept, StoredResult)
         with self._room_for(kept.file.size_bytes):
             try:
                 fetched: Any = self._of_input(outcome, job) or self._leave(kept, future) or reader.fetch(outcome)
@@ -115,11 +115,11 @@ class LargeResults:
     def _of_input(self, outcome: TaskOutcome, job: CallsJob) -> TaskOutcome | None:
         """Fetch the large exception of a job among the arguments. Unlike a call's own outcome, it is a blob."""
         kept = outcome.data
-        if not (isinstance(kept, Kept) and kept.file.is_blob):
+        if not (isinstance(kept, StoredResult) and kept.file.is_blob):
             return None
         return replace(outcome, data=bytes(self._client._blobs.read(job.lane.spec.project, kept.file.blob)))
 
-    def _leave(self, kept: Kept, future: CallFuture) -> Ref[Any] | None:
+    def _leave(self, kept: StoredResult, future: CallFuture) -> Ref[Any] | None:
         """Turn a result that other calls wait for into a blob, so that it goes from executor to executor."""
         row, index, file = kept
         if not future.is_input or row.error or file.url or file.size_bytes <= LEFT_BYTES_MIN:

@@ -35,9 +35,9 @@ from tiflow.client.calls.job import CallsJob
 from tiflow.client.calls.large_results import LargeResults
 from tiflow.client.calls.output import ShownOutput
 from tiflow.client.connection import Connection
-from tiflow.client.fetch import Kept
+from tiflow.client.fetch import StoredResult
 from tiflow.client.submission import usable_slots
-from tiflow.client.threads import Threads
+from tiflow.client.threads import OnDemandThreads
 from tiflow.errors import CallCanceled, OutcomeUnknown, ResourceExhausted, TiflowError, Unauthenticated, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.duplex import Duplex
@@ -64,7 +64,7 @@ _decode = msgpack.Decoder(api.CallsNews).decode
 class Link:
     """Serves the jobs of a queue until that queue is closed and has no calls or jobs left, or until `stop`.
 
-    `queue` is the `Queue`, and `ttl_s` is the duration of the client's lease.
+    `queue` is the `SubmitQueue`, and `ttl_s` is the duration of the client's lease.
     """
 
     def __init__(self, client: Connection, queue: Any, lock: Any, ttl_s: float) -> None:
@@ -80,7 +80,7 @@ class Link:
         self._news = threading.Condition(lock)  #: notified for the threads that wait for a cancellation
         self._cancellers = 0
         self._received: standard_queue.SimpleQueue[Callable[[], None] | None] = standard_queue.SimpleQueue()
-        self._explainer = Threads("tiflow-calls", 1)
+        self._explainer = OnDemandThreads("tiflow-calls", 1)
         self._waker, self._woken = socket.socketpair()
         self._is_woken = False
 
@@ -242,7 +242,7 @@ class Link:
         for futures, error in received.refusals:
             self._queue.finish_all(futures, error)
         for future, outcome in received.arrivals:
-            if outcome is not None and type(outcome.data) is Kept:
+            if outcome is not None and type(outcome.data) is StoredResult:
                 with self._lock:
                     self._queue.release(future)
                     self.large_results.fetch(outcome, future)

@@ -19,7 +19,7 @@ from tiflow.client.display.progress_bar import hidden
 from tiflow.errors import TiflowError, escape
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.to_executors import ExecutorChannels
-from tiflow.rpc.to_masters import Stop
+from tiflow.rpc.to_masters import StopEvent
 from tiflow.spec.packages import BUILDING
 
 EXECUTORS_MAX = 64  #: maximum number of executors whose output is printed; other output is only in the logs
@@ -39,7 +39,7 @@ class ShownOutput:
         self._executors = executors
         self._job_uid = 0  #: the most recently active job; executors check the permission to read that job
         self._lock = threading.Lock()
-        self._readers: dict[str, tuple[threading.Thread, Stop]] = {}  #: by address of the executor
+        self._readers: dict[str, tuple[threading.Thread, StopEvent]] = {}  #: by address of the executor
         #: by the uid of the job: the positions at which the function changes, with the name of the function
         self._names: OrderedDict[int, list[tuple[int, str]]] = OrderedDict()
         self._closed = False
@@ -61,7 +61,7 @@ class ShownOutput:
         for address in filter(None, addresses):
             self._job_uid = job_uid
             if self.is_shown and address not in self._readers and len(self._readers) < EXECUTORS_MAX:
-                stop = Stop()
+                stop = StopEvent()
                 thread = OwnThread(target=self._read, args=(address, stop), name="tiflow-output", daemon=True)
                 thread.start()
                 self._readers[address] = thread, stop
@@ -94,7 +94,7 @@ class ShownOutput:
             for key, line in self._partial.items():
                 self._print(key, line)
 
-    def _read(self, address: str, stop: Stop) -> None:
+    def _read(self, address: str, stop: StopEvent) -> None:
         request, pause_s = pb.OutputRequest(reader=self.reader, follow=True), RETRY_S_MIN
         while not stop.is_set():
             self._show_all(address, request, None, stop)
@@ -102,9 +102,9 @@ class ShownOutput:
             pause_s = min(RETRY_S_MAX, 2 * pause_s)
         if not self._closed:
             request.follow = False
-            self._show_all(address, request, LAST_S_MAX, Stop())
+            self._show_all(address, request, LAST_S_MAX, StopEvent())
 
-    def _show_all(self, address: str, request: pb.OutputRequest, timeout_s: float | None, stop: Stop) -> None:
+    def _show_all(self, address: str, request: pb.OutputRequest, timeout_s: float | None, stop: StopEvent) -> None:
         request.job_uid = self._job_uid
         # the executor is gone, or `stop` has canceled the call; ValueError: the client was closed
         with suppress(TiflowError, ValueError):

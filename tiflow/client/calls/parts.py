@@ -12,7 +12,7 @@ from msgspec import Raw, Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.client.calls.inputs import PendingCall
-from tiflow.client.calls.templates import Template
+from tiflow.client.calls.templates import ClientTemplate
 from tiflow.client.shipping.refs import Attachments
 from tiflow.python.encoding import call_item
 from tiflow.rpc import api
@@ -119,7 +119,7 @@ class Parts:
 
     def __init__(self, reader: str) -> None:
         self._reader = reader
-        self._templates: dict[Template, SentTemplate] = {}
+        self._templates: dict[ClientTemplate, SentTemplate] = {}
 
     def template_of(self, call: PendingCall) -> SentTemplate:
         if call.template not in self._templates:

@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 
 from msgspec import msgpack
 
-from tiflow.client.calls.queue import Queue
+from tiflow.client.calls.queue import SubmitQueue
 from tiflow.client.shipping import program
-from tiflow.client.shipping.refs import Packer
+from tiflow.client.shipping.refs import CallPacker
 from tiflow.python import calls, running, texts
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.runner import find_by_name, name_of
@@ -41,11 +41,11 @@ class Prepared:
 
     def __init__(
         self,
-        queue: Queue,
+        queue: SubmitQueue,
         named: Callable[..., Any],
         function: Callable[..., Any],
         options: SplitOptions,
-        packer: Packer,
+        packer: CallPacker,
     ) -> None:
         self.queue, self.function, self.packer = queue, function, packer
         self.name = name_of(named)
@@ -88,7 +88,7 @@ class Reusable:
         imports = current_directory(), len(sys.modules), running.is_importing, *sys.path
         return id(find_by_name(task)), program.current(self._path), imports, sys.argv[:2]
 
-    def is_current(self, task: Any, queue: Queue) -> bool:
+    def is_current(self, task: Any, queue: SubmitQueue) -> bool:
         """Whether preparing the task again would make no difference."""
         prepared = self.prepared
         if prepared.queue is not queue or prepared.lane.is_retired or task.explicit_options != self._given:

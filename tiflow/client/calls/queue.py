@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from tiflow.client.calls.future import CallFuture, Unread
 from tiflow.client.calls.inputs import PendingCall
-from tiflow.client.calls.job import Arrival, CallsJob, Lane
+from tiflow.client.calls.job import Arrival, CallsJob, SubmitLane
 from tiflow.client.calls.link import Link
 from tiflow.client.calls.templates import Templates
 from tiflow.client.connection import Connection
@@ -29,7 +29,7 @@ LABEL_CHARS_MAX = 60
 ABORT_S_MAX = 2.0  #: canceling gives up if no job ends for this long
 
 
-class Queue:
+class SubmitQueue:
     """The calls of `submit` and `map` through a connection, or the calls of an executor. Thread-safe.
 
     The queue passes each call to the job of its lane, and starts a new job when that job has ended.
@@ -48,12 +48,12 @@ class Queue:
         self.link: Link | None = None
         self._client, self._lock, self._ttl_s = client, lock, client_ttl_s
         self._emptied = threading.Condition(lock)
-        self._lanes: OrderedDict[str, Lane] = OrderedDict()  #: by job options; least recently used first
+        self._lanes: OrderedDict[str, SubmitLane] = OrderedDict()  #: by job options; least recently used first
         self._id_counts: Counter[str] = Counter()  #: number of jobs for each id that the user has chosen
         self._running: set[CallFuture] = set()  #: the calls that count toward `max_workers`
         self._held: deque[PendingCall] = deque()  #: the calls that wait for a running call to end
 
-    def lane_for(self, name: str, options: dict[str, Any]) -> Lane:
+    def lane_for(self, name: str, options: dict[str, Any]) -> SubmitLane:
         """Return the lane for job options. Raises InvalidArgument."""
         key = repr(sorted(options.items()))
         with self._lock:
@@ -63,13 +63,13 @@ class Queue:
             labels = {"function": name[:LABEL_CHARS_MAX], **options.get("labels", {})}
             spec = job_spec(NO_TASK, options | {"labels": labels}, open=True)
             check_job(replace(spec, id=spec.id or "generated"))
-            lane = self._lanes[key] = Lane(spec, name, key=key)
+            lane = self._lanes[key] = SubmitLane(spec, name, key=key)
             if len(self._lanes) > LANES_MAX:
                 self._lanes.popitem(last=False)[1].is_retired = True
                 self._wake()
             return lane
 
-    def add(self, lane: Lane, calls: Sequence[PendingCall]) -> list[PendingCall]:
+    def add(self, lane: SubmitLane, calls: Sequence[PendingCall]) -> list[PendingCall]:
         """Take over calls, and return those that must pass through `Inputs`. The caller holds the lock, and calls
         `Link.send_calls` after it has released the lock."""
         if not lane.is_retired:
@@ -111,7 +111,7 @@ class Queue:
         lane.job.add(call)
         self.newest = lane.job
 
-    def _new_job(self, lane: Lane, first_call: PendingCall) -> CallsJob:
+    def _new_job(self, lane: SubmitLane, first_call: PendingCall) -> CallsJob:
         id = lane.spec.id
         self._id_counts[id] += 1
         if id and self._id_counts[id] > 1:

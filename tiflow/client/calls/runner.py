@@ -12,12 +12,12 @@ from tiflow.client import by_name, starting
 from tiflow.client.calls import commands
 from tiflow.client.calls.future import CallFuture, Unread
 from tiflow.client.calls.inputs import Inputs, PendingCall
-from tiflow.client.calls.job import Lane
+from tiflow.client.calls.job import SubmitLane
 from tiflow.client.calls.prepared import Prepared, Reusable, SplitOptions
-from tiflow.client.calls.queue import CLIENT_TTL_S, LABEL_CHARS_MAX, Queue
+from tiflow.client.calls.queue import CLIENT_TTL_S, LABEL_CHARS_MAX, SubmitQueue
 from tiflow.client.connection import Connection
 from tiflow.client.display import notebook
-from tiflow.client.shipping.refs import Packed, Packer
+from tiflow.client.shipping.refs import CallPacker, Packed
 from tiflow.client.shipping.uploads import Upload
 from tiflow.client.submission import check_imported, check_traveling, checked_options
 from tiflow.client.workflows import submission as workflow_submission
@@ -42,15 +42,15 @@ class ClusterRunner:
         self.client = client
         self.lock = threading.RLock()  #: reentrant, because the garbage collector closes executors
         self.unread = Unread()
-        self._queues: list[Queue] = []  #: kept until they have ended and their results have been fetched
+        self._queues: list[SubmitQueue] = []  #: kept until they have ended and their results have been fetched
         self.queue = self.new_queue(CLIENT_TTL_S)  #: the queue for `submit` and `map`
         self._inputs = Inputs()
         self._deployed = by_name.DeployedFunctions(client)
         self._refusal = ""
         self._is_closing = False
 
-    def new_queue(self, client_ttl_s: float) -> Queue:
-        queue = Queue(self.client, self.lock, self.unread, client_ttl_s)
+    def new_queue(self, client_ttl_s: float) -> SubmitQueue:
+        queue = SubmitQueue(self.client, self.lock, self.unread, client_ttl_s)
         with self.lock:
             self._queues = [*(one for one in self._queues if one.left or not one.has_ended()), queue]
         return queue
@@ -109,7 +109,7 @@ class ClusterRunner:
         return options
 
     def prepare(
-        self, queue: Queue, named: Callable[..., Any], function: Callable[..., Any], options: SplitOptions
+        self, queue: SubmitQueue, named: Callable[..., Any], function: Callable[..., Any], options: SplitOptions
     ) -> Prepared:
         """See `Prepared`."""
         check_imported()
@@ -120,7 +120,7 @@ class ClusterRunner:
             packer = self._inputs.packers.get(key)
             if packer is None:
                 upload = Upload(self.client._blobs, options.project, is_deferred=True)
-                packer = self._inputs.packers[key] = Packer(upload, takes_jobs=queue.max_workers is None)
+                packer = self._inputs.packers[key] = CallPacker(upload, takes_jobs=queue.max_workers is None)
         return Prepared(queue, named, function, options, packer)
 
     def send(self, prepared: Prepared, arguments: Iterable[Arguments], *, is_wanted: bool = True) -> list[CallFuture]:
@@ -128,7 +128,7 @@ class ClusterRunner:
 
         Args:
             arguments: If iterating over them raises an exception, no call is made.
-            is_wanted: Whether large results are fetched at once, and not only after `Queue.prefetch`.
+            is_wanted: Whether large results are fetched at once, and not only after `SubmitQueue.prefetch`.
         """
         if self.client._is_of_tasks:
             self.client._end_with_task()
@@ -169,7 +169,7 @@ class ClusterRunner:
                 tally.add(futures)
         return futures
 
-    def _enqueue(self, queue: Queue, lane: Lane, calls: list[PendingCall], *, is_lone: bool) -> None:
+    def _enqueue(self, queue: SubmitQueue, lane: SubmitLane, calls: list[PendingCall], *, is_lone: bool) -> None:
         with self.lock:
             self._check_open(queue)
             staged = queue.add(lane, calls)
@@ -178,7 +178,7 @@ class ClusterRunner:
         for call in staged:
             self._inputs.add(call)
 
-    def _check_open(self, queue: Queue) -> None:
+    def _check_open(self, queue: SubmitQueue) -> None:
         if queue.refusal is not None:
             raise type(queue.refusal)(*queue.refusal.args)
         if self._refusal:

@@ -10,8 +10,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from tiflow.client.shipping import program
-from tiflow.client.shipping.blobs import Blobs
-from tiflow.client.shipping.refs import Attachments, Packer
+from tiflow.client.shipping.blobs import ClientBlobs
+from tiflow.client.shipping.refs import Attachments, CallPacker
 from tiflow.client.shipping.ship import ship, with_modules
 from tiflow.client.shipping.uploads import Upload
 from tiflow.client.submission import warn_about
@@ -30,7 +30,7 @@ _SHIPPED = ("working_dir", "inputs", "packages", "image")  #: options that send 
 
 
 @dataclass(eq=False)
-class Template:
+class ClientTemplate:
     """Calls with the same template can share a part of a message."""
 
     name: str  #: name of the function
@@ -53,13 +53,13 @@ class Template:
 class Templates:
     """The recently used templates of a connection or an executor. Threads may make the same template twice."""
 
-    blobs: Blobs
+    blobs: ClientBlobs
     path: tuple[str, ...] | None = None  #: import path of the workers; None: the path of this process
     initializer: Any = None  #: the executor's initializer for worker processes, with its arguments
-    _shipped: dict[object, Template] = field(default_factory=dict)  #: these have only the options in `_SHIPPED`
-    _complete: dict[object, Template] = field(default_factory=dict)
+    _shipped: dict[object, ClientTemplate] = field(default_factory=dict)  #: these have only the options in `_SHIPPED`
+    _complete: dict[object, ClientTemplate] = field(default_factory=dict)
 
-    def get(self, name: str, project: str, options: Mapping[str, Any]) -> Template:
+    def get(self, name: str, project: str, options: Mapping[str, Any]) -> ClientTemplate:
         """Return the template for checked options. Raises InvalidArgument, and the errors of pickling."""
         owner = running.app_task_spec()
         if owner is not None and project == os.environ.get("TIFLOW_PROJECT"):
@@ -86,7 +86,7 @@ class Templates:
             task = replace(task, selectors=task.selectors + base.selectors)
         return _remember(self._complete, key, _checked(name, task, shipped.upload, options))
 
-    def of_command(self, line: CommandLine, project: str, options: Mapping[str, Any]) -> Template:
+    def of_command(self, line: CommandLine, project: str, options: Mapping[str, Any]) -> ClientTemplate:
         """Like `get`, for a command."""
         directory = current_directory()
         patterns = [*options.get("inputs", ()), glob.escape(os.path.expanduser(line.stdin_file))]
@@ -108,7 +108,7 @@ class Templates:
         self._shipped.clear()
         self._complete.clear()
 
-    def _of_app(self, owner: TaskSpec, name: str, project: str, options: Mapping[str, Any]) -> Template:
+    def _of_app(self, owner: TaskSpec, name: str, project: str, options: Mapping[str, Any]) -> ClientTemplate:
         """The calls that a task of an app submits run in the task's version, like the steps of a workflow."""
         main = pickler.dump_main()
         key = name, main, repr(options)
@@ -125,27 +125,27 @@ class Templates:
 
     def _ship(
         self, path: tuple[str, ...], current: Program, project: str, files: Mapping[str, Any], modules: bytes
-    ) -> Template:
+    ) -> ClientTemplate:
         upload = Upload(self.blobs, project, is_deferred=True)
         work, attachments = self._work(path, current, upload)
         task = build_task_spec("any", work, files, directory=current_directory(), attachments=attachments)
         task = ship(with_modules(task, modules, upload), upload)
-        return Template("", task, upload if task.attachments else None, False)
+        return ClientTemplate("", task, upload if task.attachments else None, False)
 
     def _work(self, path: tuple[str, ...], current: Program, upload: Upload) -> tuple[Python, tuple[Attachment, ...]]:
         work = Python("", path, attached=True, program=current, cloudpickle=calls.CLOUDPICKLE, python=versions.PYTHON)
         attachments = Attachments()
         if self.initializer is not None:  # as in a process pool, other calls must not see the initializer's effects
-            pickled = calls.dump_item(self.initializer, Packer(upload), "the initializer")
+            pickled = calls.dump_item(self.initializer, CallPacker(upload), "the initializer")
             work = replace(work, program=replace(current, id=""), initializer=attachments.encode(pickled))
         return work, attachments.result()
 
 
-def _checked(name: str, task: TaskSpec, upload: Upload | None, options: Mapping[str, Any]) -> Template:
+def _checked(name: str, task: TaskSpec, upload: Upload | None, options: Mapping[str, Any]) -> ClientTemplate:
     any_call = Python("a:b", attached=True) if isinstance(task.work, Python) else task.work
     any_keys = [("",) * len(task.limits)]
     check_task_spec(with_keys(replace(task, work=any_call, items=items_encode([None])), any_keys))
-    return Template(name, task, upload, options.get("output") != "log")
+    return ClientTemplate(name, task, upload, options.get("output") != "log")
 
 
 def _versions_of(patterns: Any) -> list[tuple[str, int, int]]:
@@ -159,7 +159,7 @@ def _versions_of(patterns: Any) -> list[tuple[str, int, int]]:
     return found
 
 
-def _remember(cache: dict[object, Template], key: object, template: Template) -> Template:
+def _remember(cache: dict[object, ClientTemplate], key: object, template: ClientTemplate) -> ClientTemplate:
     cache[key] = template
     for oldest in list(cache)[:-CACHED_MAX]:
         with suppress(KeyError):

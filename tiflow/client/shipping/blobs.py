@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from tiflow.base import terminal
 from tiflow.client.display.progress_bar import ProgressBar
-from tiflow.client.shipping.leases import Lease, Leases
+from tiflow.client.shipping.leases import HeldLease, LeaseRenewer
 from tiflow.errors import (
     FailedPrecondition,
     InvalidArgument,
@@ -26,7 +26,7 @@ from tiflow.errors import (
 from tiflow.rpc import api
 from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
-from tiflow.spec.data.blobs import PART_BYTES, Kept, Part, ResultFile, Route
+from tiflow.spec.data.blobs import PART_BYTES, BlobLeaseStatus, BlobPart, ResultFile, Route
 from tiflow.spec.model import DEFAULT_PROJECT, Blob
 
 #: returns `size` bytes of a blob from an offset on: read(offset, size)
@@ -39,11 +39,11 @@ WRITE_FAILURES_MAX = 2  #: failures per holder, after which another holder is tr
 _WHY_GONE = "its machines are down, or this process has not reached the masters for longer than their data.lease"
 
 
-class Blobs:
+class ClientBlobs:
     """The blobs of one client. Thread-safe."""
 
     def __init__(self, masters: MasterChannel, executors: ExecutorChannels) -> None:
-        self.leases = Leases(masters)
+        self.leases = LeaseRenewer(masters)
         self.addresses = frozenset(masters.addresses)
         #: the blob and the upload of each stored code, by project and code, least recently used first; see
         #: `program.stored`
@@ -62,7 +62,7 @@ class Blobs:
             self._default_project = self._masters.call(api.GetCaller()).default_project or project
         return self._default_project if project == DEFAULT_PROJECT else project
 
-    def store(self, project: str, blobs: Mapping[Blob, Read], name: str) -> Lease:
+    def store(self, project: str, blobs: Mapping[Blob, Read], name: str) -> HeldLease:
         """Store blobs, and return once they are on two machines. Only blobs that the cluster lacks are sent.
 
         Args:
@@ -73,7 +73,7 @@ class Blobs:
             ResourceExhausted: The quota of the project is reached, or disks are full.
             TiflowError: As for other requests.
         """
-        lease, size_bytes = Lease(), sum(blob.size_bytes for blob in blobs)
+        lease, size_bytes = HeldLease(), sum(blob.size_bytes for blob in blobs)
         try:
             with ExitStack() as stack:
                 is_shown = size_bytes > PART_BYTES and _has_terminal()
@@ -87,7 +87,7 @@ class Blobs:
         return lease
 
     def _store(
-        self, lease: Lease, request: api.KeepBlobs, blobs: Mapping[Blob, Read], bar: ProgressBar, name: str
+        self, lease: HeldLease, request: api.KeepBlobs, blobs: Mapping[Blob, Read], bar: ProgressBar, name: str
     ) -> None:
         failures: Counter[str] = Counter()
         failure, lacks_space = "", False  # not the error, whose traceback would keep this frame and the lease alive
@@ -115,7 +115,7 @@ class Blobs:
                     raise Unavailable(f"it cannot be stored on two machines: {failure or kept.problem}")
                 time.sleep(RETRY_S)
 
-    def confirm(self, lease: Lease) -> str:
+    def confirm(self, lease: HeldLease) -> str:
         """Return why the blobs of a lease are gone, or "" if they still exist. Raises TiflowError."""
         request = self.leases.request_of(lease)
         if request is None:
@@ -131,9 +131,9 @@ class Blobs:
             time.sleep(RETRY_S)
         return ""
 
-    def adopt(self, project: str, blob: Blob, result: ResultFile) -> Lease | None:
+    def adopt(self, project: str, blob: Blob, result: ResultFile) -> HeldLease | None:
         """Turn a result into a blob without passing it through this process. Return None if that fails."""
-        lease = Lease()
+        lease = HeldLease()
         request = api.KeepBlobs(lease.id, project, (blob,), result=result)
         try:
             while True:
@@ -146,7 +146,7 @@ class Blobs:
             return None
         return lease
 
-    def _keep(self, lease: Lease, request: api.KeepBlobs) -> Kept:
+    def _keep(self, lease: HeldLease, request: api.KeepBlobs) -> BlobLeaseStatus:
         try:
             kept = self._masters.call(request)
         except ResourceExhausted:
@@ -164,7 +164,7 @@ class Blobs:
             while todo and left:
                 blob = todo.pop()
                 data = blobs[blob](offset, min(left, blob.size_bytes - offset))
-                parts.append(Part(blob, offset, data))
+                parts.append(BlobPart(blob, offset, data))
                 left, offset, done_bytes = left - len(data), 0, done_bytes + len(data)
             try:
                 offset = self._executors.ask_holder(route, api.WriteBlobs(route.holder, project, tuple(parts)))

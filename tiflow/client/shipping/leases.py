@@ -21,7 +21,7 @@ END_S_MAX = 1.0  #: time limit for the request that ends leases; if it fails, th
 COLLECT_S = 0.1
 
 
-class Lease:
+class HeldLease:
     """A lease lasts as long as this object exists, and at most until its client is closed."""
 
     def __init__(self) -> None:
@@ -30,7 +30,7 @@ class Lease:
         self.was_interrupted = False  #: whether a leader did not know the lease, and so may have removed its blobs
 
 
-class Leases:
+class LeaseRenewer:
     """Renews leases in a thread that runs only while there are leases. Thread-safe."""
 
     def __init__(self, masters: MasterChannel) -> None:
@@ -40,13 +40,13 @@ class Leases:
 
     def _reset(self) -> None:
         self._lock = threading.Lock()
-        self._held: dict[str, tuple[api.KeepBlobs, weakref.ref[Lease]]] = {}
+        self._held: dict[str, tuple[api.KeepBlobs, weakref.ref[HeldLease]]] = {}
         self._dropped: queue.SimpleQueue[str] = queue.SimpleQueue()  #: filled by the garbage collector, in any thread
         self._interval_s = 1.0
         self._renewed_at_s = 0.0  #: by the wall clock, which also runs while the machine sleeps
         self._is_running = False
 
-    def hold(self, lease: Lease, request: api.KeepBlobs, lease_ms: int) -> None:
+    def hold(self, lease: HeldLease, request: api.KeepBlobs, lease_ms: int) -> None:
         """Renew a lease that the leader has granted for `request`."""
         request = replace(request, avoid=(), result=None, only_lease=True)
         with self._lock:
@@ -59,10 +59,10 @@ class Leases:
         # not under the lock: if the lock was created before gevent's patches, it would block all greenlets
         OwnThread(target=self._run, name="tiflow-leases", daemon=True).start()
 
-    def may_have_expired(self, lease: Lease) -> bool:
+    def may_have_expired(self, lease: HeldLease) -> bool:
         return lease.was_interrupted or time.time() - self._renewed_at_s > self._interval_s * RENEWALS / 2
 
-    def request_of(self, lease: Lease) -> api.KeepBlobs | None:
+    def request_of(self, lease: HeldLease) -> api.KeepBlobs | None:
         """Return the request that renews a lease, or None if the lease has ended."""
         held = self._held.get(lease.id)
         if held is None:
@@ -106,7 +106,7 @@ class Leases:
             for id in self._masters.call(api.RenewLeases(renew=ids[start : start + BLOBS_PER_REQUEST])):
                 try:
                     if held := self._held.get(id):
-                        (held[1]() or Lease()).was_interrupted = True
+                        (held[1]() or HeldLease()).was_interrupted = True
                         self._masters.call(held[0])
                 except Unavailable:
                     raise

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
 from tiflow.spec.data import packs
-from tiflow.spec.data.packs import COPIED_BYTES_MAX, Entry
+from tiflow.spec.data.packs import COPIED_BYTES_MAX, PackEntry
 from tiflow.spec.model import ATTACHMENTS_MAX, Attachment, Blob
 
 #: The inputs of adjacent tasks share a pack until it has this size or this many entries. An executor fetches whole
@@ -45,14 +45,14 @@ def file_source(name: str, path: str, status: os.stat_result) -> SentFile:
     return SentFile(packs.PROGRAM if is_program else packs.FILE, name, path, status.st_size)
 
 
-class Packer:
+class AttachmentPacker:
     """Collects the attachments of a task spec. Methods raise OSError and TiflowError."""
 
     def __init__(self, upload: Upload) -> None:
         self.attachments: list[Attachment] = []
         self._upload = upload
         self._data = bytearray()
-        self._entries: list[Entry] = []
+        self._entries: list[PackEntry] = []
         self._large: dict[SentFile, Blob] = {}
 
     def add_shared(self, sources: Sequence[SentFile], label: str) -> None:
@@ -84,15 +84,15 @@ class Packer:
                     f"{label}: {source.name:.80}… must be at most {packs.DEPTH_MAX} directories deep; send an archive"
                 )
             if source.kind == packs.LINK:
-                entry = Entry(task, source.kind, source.name, target=source.path)
+                entry = PackEntry(task, source.kind, source.name, target=source.path)
             elif at in large:
                 blob = self._add_large(source)
                 self._attach(blob, "file", task, task)
                 kind = packs.LARGE if source.kind == packs.FILE else source.kind
-                entry = Entry(task, kind, source.name, 0, blob.size_bytes, blob.sha256)
+                entry = PackEntry(task, kind, source.name, 0, blob.size_bytes, blob.sha256)
             else:
                 data = source.read()
-                entry = Entry(task, source.kind, source.name, len(self._data), len(data))
+                entry = PackEntry(task, source.kind, source.name, len(self._data), len(data))
                 self._data += data
             self._entries.append(entry)
             if len(self._data) >= COPIED_BYTES_MAX:

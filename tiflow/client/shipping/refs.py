@@ -229,7 +229,7 @@ def _is_same_place(one: Upload, other: Upload) -> bool:
     return is_same_cluster and one.blobs.resolve(one.project) == other.blobs.resolve(other.project)
 
 
-class Packer:
+class CallPacker:
     """See `calls.Packer`. `upload` may be replaced between two calls.
 
     With `takes_jobs`, the caller passes `Packed.job_uids` to the masters. Otherwise a job counts as a future.

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from tiflow.base.paths import is_of_executors, with_slashes
 from tiflow.client.shipping import inputs, working_dir
-from tiflow.client.shipping.packing import Packer, SentFile
+from tiflow.client.shipping.packing import AttachmentPacker, SentFile
 from tiflow.client.shipping.sent_paths import with_paths_of_executors
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
@@ -35,7 +35,7 @@ def ship_files(task: TaskSpec, upload: Upload) -> TaskSpec:
     if files is None or files.is_sent:
         return task
     check_files(with_paths_of_executors(task))
-    places, packer = _Places(files), Packer(upload)
+    places, packer = _Places(files), AttachmentPacker(upload)
     try:
         shared = inputs.shared_inputs(files, places.start)
         code = []

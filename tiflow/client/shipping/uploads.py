@@ -12,8 +12,8 @@ from functools import partial
 from itertools import accumulate
 from typing import Any, BinaryIO, Self
 
-from tiflow.client.shipping.blobs import Blobs, Read
-from tiflow.client.shipping.leases import Lease
+from tiflow.client.shipping.blobs import ClientBlobs, Read
+from tiflow.client.shipping.leases import HeldLease
 from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.spec.data.blobs import BLOBS_PER_REQUEST
 from tiflow.spec.model import Blob
@@ -24,15 +24,15 @@ PENDING_BYTES_MAX = 16 << 20
 
 class Upload:
     """Blobs of one project. The cluster keeps them as long as this object exists, or until the end of its `with`
-    block. Thread-safe. Methods raise the errors of `Blobs.store`.
+    block. Thread-safe. Methods raise the errors of `ClientBlobs.store`.
 
     With `dry_run`, nothing is sent. With `is_deferred`, only `flush` uses the network. Until then, large blobs wait
     in a temporary file, and adding them also raises OSError.
     """
 
-    def __init__(self, blobs: Blobs, project: str, *, dry_run: bool = False, is_deferred: bool = False) -> None:
+    def __init__(self, blobs: ClientBlobs, project: str, *, dry_run: bool = False, is_deferred: bool = False) -> None:
         self.blobs, self.project = blobs, project
-        self.leases: list[Lease] = []
+        self.leases: list[HeldLease] = []
         self.used: list[object] = []  #: handles that must live as long as this upload
         self.error: TiflowError | None = None  #: why some blobs were not sent; `flush` raises it again
         self.dry_run, self.is_deferred = dry_run, is_deferred

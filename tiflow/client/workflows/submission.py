@@ -20,7 +20,7 @@ from tiflow.python.pickling import classes, manifest
 from tiflow.python.pickling.reducers import without_script_directory
 from tiflow.python.runner import Function, callable_of
 from tiflow.python.specs import build_task_spec, current_directory
-from tiflow.python.workflows import Arguments, job_arguments
+from tiflow.python.workflows import WorkflowItem, job_arguments
 from tiflow.spec.failures import describe
 from tiflow.spec.job_file import in_project, job_spec
 from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, InputJob, JobSpec
@@ -39,7 +39,7 @@ def submit(client: Connection, job: Function, args: tuple[Any, ...], kwargs: Map
 
 def arguments_of(
     args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Upload
-) -> tuple[Arguments, tuple[InputJob, ...]]:
+) -> tuple[WorkflowItem, tuple[InputJob, ...]]:
     """Return the item of a workflow, and the jobs for which the masters must wait.
 
     Raises InvalidArgument, the errors of `upload`, and the exceptions of the futures among the arguments.
@@ -96,11 +96,11 @@ def _value_of(source: Any) -> Any:
 
 
 def spec_of(
-    client: Connection, job: Function, item: Arguments, upload: Upload, input_jobs: tuple[InputJob, ...] = ()
+    client: Connection, job: Function, item: WorkflowItem, upload: Upload, input_jobs: tuple[InputJob, ...] = ()
 ) -> JobSpec:
     """Return a job for `shipping.shipped`. Raises InvalidArgument, and the errors of `upload`."""
     submission.check_imported()
-    given = workflows.with_jobs(job, lambda follow_up: spec_of(client, follow_up, Arguments(), upload))
+    given = workflows.with_jobs(job, lambda follow_up: spec_of(client, follow_up, WorkflowItem(), upload))
     with without_script_directory():
         work, _, attachments = submission.python_work(callable_of(job), (), None, upload)
     has_files = bool(given.get("working_dir", running.working_dir))

@@ -27,7 +27,7 @@ class Container(Struct, frozen=True):
     mounts: tuple[Mount, ...] = ()
 
 
-class Template(Struct, eq=False):
+class DecodedTemplate(Struct, eq=False):
     """The code and the options that assignments have in common. It is decoded once per session."""
 
     spec: TaskSpec
@@ -69,7 +69,7 @@ class Assignment(Struct, frozen=True):
     container: Container | None = None  #: set by the preparation if `spec` has an image
     seat: int = 0  #: unless this is 0, the tasks of all assignments with this seat run one after another
     devices: tuple[int, ...] = ()  #: the leader's numbers for the GPUs of the tasks; see `devices`
-    template: Template | None = None
+    template: DecodedTemplate | None = None
     is_whole_job: bool = False  #: whether no other task of its job follows, except for another attempt
 
     def mask(self) -> Mask:
@@ -209,6 +209,6 @@ def is_only_here(result: Result | None) -> TypeGuard[KeptResult]:
 
 
 Action: TypeAlias = Run | Skip | Terminate | Cancel | Kill | KillAll | Replicate
-#: The type of `Runner.perform`, which performs actions in order. Code that sends an event to the agent passes the
-#: returned actions to this function.
+#: The type of `AgentRunner.perform`, which performs actions in order. Code that sends an event to the agent passes
+#: the returned actions to this function.
 Perform: TypeAlias = Callable[[Iterable[Action]], None]

@@ -63,7 +63,7 @@ from tiflow.exec.agent.actions import (
 from tiflow.exec.agent.batch_size import Key, Paces
 from tiflow.exec.agent.devices import DeviceHolder, Share, Warm, choose
 from tiflow.exec.agent.outbox import Outbox, Used
-from tiflow.exec.agent.shared import LOAD_S_MAX, STARTED_AFTER_S, Death, SentCall, SharedProcess, Verdict
+from tiflow.exec.agent.shared import LOAD_S_MAX, STARTED_AFTER_S, Death, ForcedOutcome, SentCall, SharedProcess
 from tiflow.spec.failures import cut
 from tiflow.spec.gangs import GANG_BROKEN
 from tiflow.spec.model import (
@@ -627,7 +627,7 @@ class Agent:
         return actions + self._fill(now)
 
     def _end_call(
-        self, process: SharedProcess, call: SentCall, end: CallEnd, verdict: Verdict | None
+        self, process: SharedProcess, call: SentCall, end: CallEnd, verdict: ForcedOutcome | None
     ) -> list[Action]:
         batch = self._take_call(call)
         if batch is None:

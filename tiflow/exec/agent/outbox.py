@@ -27,7 +27,7 @@ class Used(TypedDict, total=False):
     memory_bytes: int
 
 
-class Report(Struct, array_like=True):
+class PendingReport(Struct, array_like=True):
     """An event of tasks [start, stop) of a placement; see `TaskEvent` in tiflow.proto."""
 
     placement: int
@@ -48,17 +48,17 @@ class Report(Struct, array_like=True):
 
 class ReportBatch(Struct, frozen=True):
     seq: int
-    reports: tuple[Report, ...]
+    reports: tuple[PendingReport, ...]
 
 
 class Outbox:
     def __init__(self) -> None:
         self.in_flight: dict[int, ReportBatch] = {}  #: sent batches by sequence number, ascending
-        self.pending: dict[int, Report] = {}  #: reports that are in no batch yet, by number, ascending
+        self.pending: dict[int, PendingReport] = {}  #: reports that are in no batch yet, by number, ascending
         self._number = 0  #: number of the newest report
         self._open: dict[tuple[int, int], int] = {}  #: (placement, stop) → pending report that can be extended
         self._started: dict[tuple[int, int], int] = {}  #: (placement, index) → its pending `started` report
-        self.unjournaled: dict[int, Report] = {}  #: ended tasks that are not in the journal yet
+        self.unjournaled: dict[int, PendingReport] = {}  #: ended tasks that are not in the journal yet
         self._seq = 0
         self.totals = dict.fromkeys(("succeeded", "failed", "canceled", "released"), 0)  #: ended tasks, for metrics
 
@@ -74,13 +74,13 @@ class Outbox:
         return bool(self.pending) and len(self.in_flight) < BATCHES_IN_FLIGHT_MAX
 
     def placements(self) -> dict[int, None]:
-        reports: list[Report] = []
+        reports: list[PendingReport] = []
         for batch in self.in_flight.values():
             reports += batch.reports
         return dict.fromkeys(map(_placement_of, (*reports, *self.pending.values())))
 
     def started(self, placement: int, start: int, stop: int) -> None:
-        self._append(Report(placement, start, stop, "started"))
+        self._append(PendingReport(placement, start, stop, "started"))
         if stop == start + 1:
             self._started[placement, start] = self._number
 
@@ -96,7 +96,7 @@ class Outbox:
     ) -> None:
         """Report that tasks [start, start + len(results)) succeeded, with these results."""
         size = sum(map(_size, results))
-        report = Report(placement, start, start + len(results), "succeeded", list(results), run_us=run_us)
+        report = PendingReport(placement, start, start + len(results), "succeeded", list(results), run_us=run_us)
         report.cpu_us, report.memory_bytes = cpu_us, memory_bytes
         report.bytes += size
         self._end(report)
@@ -118,7 +118,9 @@ class Outbox:
         memory_bytes: int = 0,
     ) -> None:
         """Report that tasks [start, stop) ended without a result."""
-        report = Report(placement, start, stop, kind, None, error, exit_code, final, run_us, cpu_us, memory_bytes)
+        report = PendingReport(
+            placement, start, stop, kind, None, error, exit_code, final, run_us, cpu_us, memory_bytes
+        )
         report.exception = exception
         report.bytes += 4 * len(error) + _size(exception or b"")
         report.step = step
@@ -128,7 +130,7 @@ class Outbox:
         """Return the next batch, with the oldest reports. Call this only if `sendable` is true."""
         assert self.sendable
         self._seq += 1
-        taken: list[Report] = []
+        taken: list[PendingReport] = []
         size = 0
         while self.pending and len(taken) < BATCH_REPORTS_MAX:
             number = next(iter(self.pending))
@@ -144,12 +146,12 @@ class Outbox:
         batch = self.in_flight[self._seq] = ReportBatch(self._seq, tuple(taken))
         return batch
 
-    def take_unjournaled(self) -> list[Report]:
+    def take_unjournaled(self) -> list[PendingReport]:
         """Return the ended tasks that were added since the last call, for the journal."""
         reports, self.unjournaled = list(self.unjournaled.values()), {}
         return reports
 
-    def unacknowledged(self) -> list[Report]:
+    def unacknowledged(self) -> list[PendingReport]:
         """Return all ended tasks that are not known to be committed."""
         sent = (report for batch in self.in_flight.values() for report in batch.reports)
         return [report for report in (*sent, *self.pending.values()) if report.kind != "started"]
@@ -174,7 +176,7 @@ class Outbox:
         self._started.clear()
         self.unjournaled.clear()
 
-    def _end(self, report: Report) -> None:
+    def _end(self, report: PendingReport) -> None:
         self.totals[report.kind] = self.totals.get(report.kind, 0) + report.stop - report.start
         if self._started:
             for index in range(report.start, report.stop):
@@ -200,7 +202,7 @@ class Outbox:
             self.unjournaled[number] = report
         self._open[report.placement, report.stop] = number
 
-    def _append(self, report: Report) -> None:
+    def _append(self, report: PendingReport) -> None:
         self._number += 1
         self.pending[self._number] = report
 
@@ -209,7 +211,7 @@ def _size(result: Result) -> int:
     return 3 + len(result) if isinstance(result, bytes) else len(str(result))
 
 
-def _may_merge(last: Report, report: Report) -> bool:
+def _may_merge(last: PendingReport, report: PendingReport) -> bool:
     return (last.kind, last.results is None, last.error, last.exit_code, last.final, last.exception) == (
         report.kind,
         report.results is None,

@@ -59,7 +59,7 @@ class SentCall(Struct):
         return max(self.assignment.spec.grace_ms / 1_000, GRACE_S_MIN)
 
 
-class Verdict(NamedTuple):
+class ForcedOutcome(NamedTuple):
     """How to report a call whose own result or exception does not apply."""
 
     kind: str
@@ -162,7 +162,7 @@ class SharedProcess:
             if not call.reason and now < call.sent_at + LOAD_S_MAX:
                 call.since, call.timeout_at = now, _timeout_at(call.assignment, now)
 
-    def verdict_of(self, call: SentCall, end: CallEnd) -> Verdict | None:
+    def verdict_of(self, call: SentCall, end: CallEnd) -> ForcedOutcome | None:
         """Decide how to report a call that has ended. Return None if its own result or exception applies.
 
         As in a batch, an outcome counts only if the agent knew of it before it decided to stop the call."""
@@ -171,23 +171,23 @@ class SharedProcess:
         if call.reason:
             return _stopped(call)
         if end.stopped:
-            return Verdict("released")
+            return ForcedOutcome("released")
         return None
 
-    def verdict_after(self, death: Death, call: SentCall) -> Verdict | None:
+    def verdict_after(self, death: Death, call: SentCall) -> ForcedOutcome | None:
         """Decide how to report a call whose process has died. Return None if its `failure` applies."""
         if call.failure is not None:
             return None
         if call.reason:
             return _stopped(call)
         if self._calls_total == 1 and death.has_begun:
-            return Verdict("failed", death.error)
+            return ForcedOutcome("failed", death.error)
         if not self._is_killed:
             return _run_alone(f"it shared its process with other calls, and the {death.error}")
         repeats = call.assignment.attempt - 1 - call.assignment.failures
         if repeats >= REPEATS_MAX:
             return _run_alone("its process was killed to stop another call")
-        return Verdict("released", "its process was killed to stop another call")
+        return ForcedOutcome("released", "its process was killed to stop another call")
 
     def _kill(self) -> list[Action]:
         if self._is_killed:
@@ -196,14 +196,14 @@ class SharedProcess:
         return [Kill(self.slot)]
 
 
-def _stopped(call: SentCall) -> Verdict:
+def _stopped(call: SentCall) -> ForcedOutcome:
     if call.reason != "timeout":
-        return Verdict(call.reason)
-    return Verdict("failed", f"timed out after {call.assignment.spec.timeout_ms / 1_000:g} s", TIMED_OUT)
+        return ForcedOutcome(call.reason)
+    return ForcedOutcome("failed", f"timed out after {call.assignment.spec.timeout_ms / 1_000:g} s", TIMED_OUT)
 
 
-def _run_alone(reason: str) -> Verdict:
-    return Verdict("released", cut(f"runs again alone: {reason}"), RUN_ALONE)
+def _run_alone(reason: str) -> ForcedOutcome:
+    return ForcedOutcome("released", cut(f"runs again alone: {reason}"), RUN_ALONE)
 
 
 def _timeout_at(assignment: Assignment, now: float) -> float:

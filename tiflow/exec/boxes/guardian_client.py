@@ -36,7 +36,7 @@ class GuardianClient:
         #: the reaper: the leader of the guardian's process group, which outlives the guardian
         self._process = process
         self._sock = sock
-        self._reader = protocol.Reader[protocol.Response](sock)
+        self._reader = protocol.FrameReader[protocol.Response](sock)
         self._kill_requests: list[asyncio.Future[None]] = []
         self._pids: asyncio.Future[dict[str, int]] | None = None
         self._helpers: dict[str, asyncio.Future[protocol.ChildEnded]] = {}  #: the ends of helper processes, by token
@@ -170,14 +170,14 @@ class GuardianClient:
 
     def signal(self, token: str, signum: int) -> None:
         """Signal a child's process group, if it still exists."""
-        self._send(protocol.SendSignal(token, int(signum)))
+        self._send(protocol.SignalChild(token, int(signum)))
 
     def release_child(self, token: str) -> None:
         """Release a child whose results were all read. It is killed if it is still alive.
 
         The guardian must keep the results until they are in the journal. The caller writes the journal before the
         next iteration of the event loop, so the message is sent then."""
-        asyncio.get_running_loop().call_soon(self._send, protocol.Release(token))
+        asyncio.get_running_loop().call_soon(self._send, protocol.ReleaseChild(token))
 
     async def pids(self) -> dict[str, int]:
         """Return the pids of all children, by token."""

@@ -25,19 +25,19 @@ from tiflow.spec.model import KeptResult, Result
 ENTRIES_MAX = 3 * outputs.FILES_MAX  #: files and directories of one attempt
 
 
-class Task(NamedTuple):
+class AttemptKey(NamedTuple):
     job_uid: int
     group: str
     number: int  #: the task's index
     attempt: int
 
 
-def task_of(run: Run, index: int) -> Task:
-    return Task(run.assignment.job_uid, run.assignment.group, index, run.assignment.attempt)
+def task_of(run: Run, index: int) -> AttemptKey:
+    return AttemptKey(run.assignment.job_uid, run.assignment.group, index, run.assignment.attempt)
 
 
 def store_result(
-    box: str, task: Task, result: Result | None, *, is_exception: bool = False, placement: int = 0
+    box: str, task: AttemptKey, result: Result | None, *, is_exception: bool = False, placement: int = 0
 ) -> None:
     """See `layout.new_result` for `placement`."""
     if not isinstance(result, KeptResult):
@@ -53,7 +53,7 @@ def store_result(
         raise OSError(f"the executor cannot keep the result of this task: {error.strerror}") from error
 
 
-def store_files(box: str, task: Task) -> None:
+def store_files(box: str, task: AttemptKey) -> None:
     """Move a task's output files and sync their directories: a loss could not be detected after a power cut."""
     target = layout.files_path(layout.data_dir_of(box), *task)
     try:
@@ -64,7 +64,7 @@ def store_files(box: str, task: Task) -> None:
         raise OSError(f"the executor cannot store the files of this task: {error.strerror}") from None
 
 
-def store_ends(box: str, first: Task, ends: list[End], *, has_outputs: bool, placement: int = 0) -> list[End]:
+def store_ends(box: str, first: AttemptKey, ends: list[End], *, has_outputs: bool, placement: int = 0) -> list[End]:
     """Store the results and files of a worker process's consecutive tasks, and return their Ends.
 
     A task whose result or files cannot be stored is returned as failed."""

@@ -17,9 +17,9 @@ from typing import TypeAlias
 
 from tiflow.base.files import memory_file
 from tiflow.spec.data import packs
-from tiflow.spec.data.packs import Entry
+from tiflow.spec.data.packs import PackEntry
 
-Packed: TypeAlias = tuple[str, Entry]  #: the path of a pack, and one of its entries
+Packed: TypeAlias = tuple[str, PackEntry]  #: the path of a pack, and one of its entries
 
 _SECOND_NS = 1_000_000_000
 _CHUNK_BYTES = 1 << 20
@@ -185,7 +185,7 @@ def _mark(name: str) -> int:
     return zlib.crc32(os.fsencode(name)) % _SECOND_NS
 
 
-def _create(path: str, entry: Entry, pack: str, pack_fd: int, room: _Room) -> None:
+def _create(path: str, entry: PackEntry, pack: str, pack_fd: int, room: _Room) -> None:
     if entry.kind == packs.LINK:
         os.symlink(entry.target, path)
     elif _is_linked(pack, entry):
@@ -202,11 +202,11 @@ def _create(path: str, entry: Entry, pack: str, pack_fd: int, room: _Room) -> No
             os.close(fd)
 
 
-def _blob(pack: str, entry: Entry) -> str:
+def _blob(pack: str, entry: PackEntry) -> str:
     return f"{os.path.dirname(pack)}/{entry.target}"
 
 
-def _is_linked(pack: str, entry: Entry) -> bool:
+def _is_linked(pack: str, entry: PackEntry) -> bool:
     return entry.kind == packs.LARGE and _is_protected(_blob(pack, entry))
 
 
@@ -221,7 +221,7 @@ def _is_protected(blob: str) -> bool:
     return False
 
 
-def _copy(source: int, entry: Entry, target: int, room: _Room | None = None) -> None:
+def _copy(source: int, entry: PackEntry, target: int, room: _Room | None = None) -> None:
     at, end = entry.offset, entry.offset + entry.size_bytes
     while at < end:
         data = os.pread(source, min(end - at, _CHUNK_BYTES), at)
@@ -232,7 +232,7 @@ def _copy(source: int, entry: Entry, target: int, room: _Room | None = None) -> 
         at += os.write(target, data)
 
 
-def _open_stdin(pack: str, entry: Entry) -> int:
+def _open_stdin(pack: str, entry: PackEntry) -> int:
     if entry.target:
         return os.open(_blob(pack, entry), os.O_RDONLY)
     fd = memory_file("tiflow-stdin")

@@ -20,7 +20,7 @@ from tiflow.exec.linux import procs
 TRANSIENT = (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE)
 
 
-class CannotStart(Exception):
+class CannotExecute(Exception):
     """The program cannot be executed. The message is the reason, and `final` means that a retry would not help."""
 
     def __init__(self, reason: str, *, final: bool = True) -> None:
@@ -56,7 +56,7 @@ def become(
         try:
             enter_box()
         except OSError as error:
-            raise CannotStart(f"the sandbox cannot be set up: {error.strerror}", final=False) from None
+            raise CannotExecute(f"the sandbox cannot be set up: {error.strerror}", final=False) from None
         if command.unpack is not None:
             _unpack(command.unpack)
         if cwd:
@@ -67,14 +67,14 @@ def become(
         execute(command.argv, env)
     except FileNotFoundError:
         place = "on this executor" if command.container is None else "in the image"
-        raise CannotStart(f"program {program!r} not found {place}") from None
+        raise CannotExecute(f"program {program!r} not found {place}") from None
     except PermissionError as error:
-        raise CannotStart(f"program {program!r} may not be executed: {error.strerror}") from None
+        raise CannotExecute(f"program {program!r} may not be executed: {error.strerror}") from None
     except OSError as error:
         reason = f"program {program!r} could not be started: {error.strerror}"
-        raise CannotStart(reason, final=error.errno not in TRANSIENT) from None
+        raise CannotExecute(reason, final=error.errno not in TRANSIENT) from None
     except ValueError as error:
-        raise CannotStart(f"program {program!r} could not be started: {error}") from None
+        raise CannotExecute(f"program {program!r} could not be started: {error}") from None
 
 
 def _unpack(files: Unpack) -> None:
@@ -83,7 +83,7 @@ def _unpack(files: Unpack) -> None:
             files.paths, files.index, files.directory, files.reserve_bytes, files.has_outputs
         )
     except OSError as error:
-        raise CannotStart(f"the files of this task cannot be unpacked: {error}", final=False) from None
+        raise CannotExecute(f"the files of this task cannot be unpacked: {error}", final=False) from None
 
 
 def _enter(cwd: str, directory: str) -> None:
@@ -95,7 +95,7 @@ def _enter(cwd: str, directory: str) -> None:
     try:
         os.chdir(cwd)
     except OSError as error:
-        raise CannotStart(f"the working directory {cwd!r} cannot be entered: {error.strerror}") from None
+        raise CannotExecute(f"the working directory {cwd!r} cannot be entered: {error.strerror}") from None
 
 
 def execute(argv: list[str], env: dict[str, str]) -> Never:
@@ -114,7 +114,7 @@ def execute(argv: list[str], env: dict[str, str]) -> Never:
         except (FileNotFoundError, NotADirectoryError):
             line = _interpreter_line(path)
             if line:
-                refused = CannotStart(f"program {program!r} begins with {line!r}, but that program is missing")
+                refused = CannotExecute(f"program {program!r} begins with {line!r}, but that program is missing")
         except PermissionError as error:
             refused = error  # another directory may hold an executable with this name
         except OSError as error:

@@ -23,26 +23,26 @@ from tiflow.exec.worker.main import Settings
 from tiflow.spec.model import Ulimits
 
 
-class Message(Struct, frozen=True, tag=True):
+class GuardianMessage(Struct, frozen=True, tag=True):
     """A `token` in a message is the name that the agent has given to a child."""
 
 
 # ---- requests of the agent
 
 
-class RenewLease(Message, frozen=True):
+class RenewLease(GuardianMessage, frozen=True):
     """Let children run until this time (CLOCK_BOOTTIME). The guardian replies with `Alive`."""
 
     until_ns: int
 
 
-class SetUpWorkers(Message, frozen=True):
+class SetUpWorkers(GuardianMessage, frozen=True):
     """Set the settings of all worker processes. Must be sent before the first `StartWorker`."""
 
     settings: Settings
 
 
-class StartWorker(Message, frozen=True):
+class StartWorker(GuardianMessage, frozen=True):
     """Fork a worker process. Descriptors: its socket, the memory shared with the agent, stdout and stderr."""
 
     token: str
@@ -62,7 +62,7 @@ class Unpack(Struct, frozen=True):
     has_outputs: bool
 
 
-class StartCommand(Message, frozen=True):
+class StartCommand(GuardianMessage, frozen=True):
     """Execute a program. Descriptors: stdout, stderr, and optionally stdin and a file with secrets."""
 
     token: str
@@ -85,7 +85,7 @@ class StartCommand(Message, frozen=True):
     has_stdin: bool = False
 
 
-class CollectOutputs(Message, frozen=True):
+class CollectOutputs(GuardianMessage, frozen=True):
     """Move the output files of a task to `target`. See `outputs.collect`."""
 
     directory: str
@@ -94,14 +94,14 @@ class CollectOutputs(Message, frozen=True):
     start: str | None
 
 
-class ReadItems(Message, frozen=True):
+class ReadItems(GuardianMessage, frozen=True):
     """Read the items of a scheduled job from the paths that match `pattern`, or from `file`."""
 
     pattern: str
     file: str
 
 
-class CheckEnvironment(Message, frozen=True):
+class CheckEnvironment(GuardianMessage, frozen=True):
     """Check that tasks can use a prebuilt environment."""
 
     directory: str
@@ -111,7 +111,7 @@ class CheckEnvironment(Message, frozen=True):
 HelperCall: TypeAlias = CollectOutputs | ReadItems | CheckEnvironment
 
 
-class StartHelper(Message, frozen=True):
+class StartHelper(GuardianMessage, frozen=True):
     """Fork a process that runs `helpers.run`. Descriptors: the file for its reply, stdout and stderr."""
 
     token: str
@@ -119,28 +119,28 @@ class StartHelper(Message, frozen=True):
     call: HelperCall
 
 
-class SendSignal(Message, frozen=True):
+class SignalChild(GuardianMessage, frozen=True):
     """Signal the process group of a child, if the child still exists."""
 
     token: str
     signum: int
 
 
-class Release(Message, frozen=True):
+class ReleaseChild(GuardianMessage, frozen=True):
     """Forget a child whose results are all in the journal, and kill it if it is still alive."""
 
     token: str
 
 
-class KillChildren(Message, frozen=True):
+class KillChildren(GuardianMessage, frozen=True):
     """Kill all children. The guardian replies with `AllKilled`."""
 
 
-class ListPids(Message, frozen=True):
+class ListPids(GuardianMessage, frozen=True):
     """Ask for `Pids`."""
 
 
-class SetFinalReport(Message, frozen=True):
+class SetFinalReport(GuardianMessage, frozen=True):
     """Set the report to send to the leader if the agent dies. An empty string means that there is none."""
 
     report: str
@@ -148,27 +148,27 @@ class SetFinalReport(Message, frozen=True):
 
 Start: TypeAlias = StartWorker | StartCommand | StartHelper
 Request: TypeAlias = (
-    RenewLease | SetUpWorkers | Start | SendSignal | Release | KillChildren | ListPids | SetFinalReport
+    RenewLease | SetUpWorkers | Start | SignalChild | ReleaseChild | KillChildren | ListPids | SetFinalReport
 )
 
 # ---- replies and events of the guardian
 
 
-class Alive(Message, frozen=True):
+class Alive(GuardianMessage, frozen=True):
     """The reply to `RenewLease`."""
 
 
-class AllKilled(Message, frozen=True):
+class AllKilled(GuardianMessage, frozen=True):
     """The reply to `KillChildren`: all children are gone, or hang in the kernel."""
 
 
-class Pids(Message, frozen=True):
+class Pids(GuardianMessage, frozen=True):
     """The reply to `ListPids`."""
 
     by_token: dict[str, int]
 
 
-class Exited(Message, frozen=True):
+class Exited(GuardianMessage, frozen=True):
     """A child and all its descendants are gone."""
 
     token: str
@@ -196,7 +196,7 @@ class Exited(Message, frozen=True):
         return text
 
 
-class StartFailed(Message, frozen=True):
+class StartFailed(GuardianMessage, frozen=True):
     """A child could not be started."""
 
     token: str
@@ -204,14 +204,14 @@ class StartFailed(Message, frozen=True):
     final: bool = False  #: whether a retry would not help
 
 
-class Stuck(Message, frozen=True):
+class Stuck(GuardianMessage, frozen=True):
     """A child was killed, but some of its processes are hanging in the kernel."""
 
     token: str
     processes: list[str]
 
 
-class LeaseExpired(Message, frozen=True):
+class LeaseExpired(GuardianMessage, frozen=True):
     """The guardian kills its children, because it has received SIGTERM or the lease has expired. It starts no
     children without a lease."""
 
@@ -239,9 +239,9 @@ def _signal_name(signum: int) -> str:
 
 # ---- encoding
 
-M = TypeVar("M", bound=Message)
+M = TypeVar("M", bound=GuardianMessage)
 
-_CLASSES = {kind.__name__: kind for kind in Message.__subclasses__()}  #: by tag
+_CLASSES = {kind.__name__: kind for kind in GuardianMessage.__subclasses__()}  #: by tag
 _HEADER = struct.Struct("!IB")  #: the size of the message, and the number of its descriptors
 _FD = struct.Struct("i")
 _ANCILLARY_BYTES = socket.CMSG_SPACE(64 * _FD.size)  #: for at most 64 descriptors per read; a message has up to four
@@ -249,7 +249,7 @@ _READ_BYTES = 1 << 16
 _FLAGS = socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC
 
 
-def encode(message: Message) -> bytes:
+def encode(message: GuardianMessage) -> bytes:
     return marshal.dumps(to_builtins(message))
 
 
@@ -258,12 +258,12 @@ def decode(data: bytes | bytearray) -> Any:
     return convert(fields, _CLASSES[fields["type"]])  # given a union, `convert` would analyze it for each message
 
 
-def frame(message: Message, fd_count: int = 0) -> bytes:
+def frame(message: GuardianMessage, fd_count: int = 0) -> bytes:
     body = encode(message)
     return _HEADER.pack(len(body), fd_count) + body
 
 
-class Reader(Generic[M]):
+class FrameReader(Generic[M]):
     """Reads frames from a socket. `M` is the union of the messages that may arrive."""
 
     def __init__(self, sock: socket.socket) -> None:

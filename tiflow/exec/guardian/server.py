@@ -55,7 +55,7 @@ class Guardian:
         self._agent = agent
         self._cgroups = cgroups
         self._usual_files, _ = procs.raise_open_files()  # it keeps one file open per worker process
-        self._reader = protocol.Reader[protocol.Request](agent)
+        self._reader = protocol.FrameReader[protocol.Request](agent)
         self._unsent = bytearray()
         self._settings: worker.Settings | None = None  #: shared by all worker processes
         self._final_report = ""  #: report to send when the agent has died; "": none
@@ -159,7 +159,7 @@ class Guardian:
                 else:
                     self._send(protocol.LeaseExpired())
                     self._send(protocol.StartFailed(request.token, "the lease expired"))
-            case protocol.SendSignal(token, signum):
+            case protocol.SignalChild(token, signum):
                 if token in self._pids:
                     self._started.pop(token, None)  # only the agent knows why it was signaled
                     self._signal(self._pids[token], signum)
@@ -170,7 +170,7 @@ class Guardian:
                 self._ended.clear()
                 for token in list(self._memories):
                     self._drop_memory(token)
-            case protocol.Release(token):
+            case protocol.ReleaseChild(token):
                 self._drop_memory(token)
                 self._ended.pop(token, None)
                 if token in self._pids:  # a worker process that is no longer needed
@@ -307,7 +307,7 @@ class Guardian:
         try:
             enter_box = partial(self._sandbox.enter, command.box, command.container)
             program.become(command, fds, self._usual_files, enter_box, bounded=bounded)
-        except program.CannotStart as error:
+        except program.CannotExecute as error:
             # all children share the pipe, so each failure is one short line, which `_failure_of` reads
             line = json.dumps([command.token, str(error)[:_ERROR_MAX], error.final], ensure_ascii=False) + "\n"
             os.write(self._failures_w, line.encode(errors="backslashreplace"))
@@ -359,7 +359,7 @@ class Guardian:
             procs.limit(memory_bytes=limits.memory_bytes, open_files=limits.open_files, nice=limits.nice)
             try:
                 program.execute(argv, request.container.env)
-            except (OSError, program.CannotStart) as error:
+            except (OSError, program.CannotExecute) as error:
                 stderr.write_or_drop(image_entry.UNUSABLE % f"python3 cannot be started: {error}" + "\n")
                 if isinstance(error, OSError) and error.errno in program.TRANSIENT:
                     os._exit(1)

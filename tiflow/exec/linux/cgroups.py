@@ -26,7 +26,7 @@ class Unusable(Exception):
     """Cgroups cannot be used for attempts. The message gives the reason and a remedy."""
 
 
-class Usage(NamedTuple):
+class CgroupUsage(NamedTuple):
     """Resources that one child and all its descendants used."""
 
     cpu_us: int  #: 0: unknown
@@ -172,7 +172,7 @@ class Cgroups:
                 fds.append(os.open(f"{self.path}/{token}/{name}", os.O_WRONLY))
         return tuple(fds)
 
-    def end(self, token: str) -> Usage | None:
+    def end(self, token: str) -> CgroupUsage | None:
         """Kill the processes left in an exited child's cgroup, and remove it. Return None if there is no cgroup."""
         path = f"{self.path}/{token}"
         if not os.path.isdir(path):
@@ -261,10 +261,10 @@ def _remove(path: str) -> bool:
     return True
 
 
-def _usage(path: str) -> Usage:
+def _usage(path: str) -> CgroupUsage:
     limit = procs.text(f"{path}/memory.max")
     peak = procs.text(f"{path}/memory.peak")  # since Linux 5.19
-    return Usage(
+    return CgroupUsage(
         procs.counter(f"{path}/cpu.stat", "usage_usec"),
         int(peak) if peak.isdigit() else 0,
         procs.counter(f"{path}/memory.events", "oom_kill") > 0,

@@ -16,5 +16,5 @@ and other executors fetch blobs.
     joining      obtains and renews the executor's certificate with a join token
     monitoring   the optional HTTP server for health checks and metrics
 
-To follow an assignment, start at `Session._handle`.
+To follow an assignment, start at `LeaderSession._handle`.
 """

@@ -15,8 +15,8 @@ from tiflow.daemon.tasks import Scope
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data.disk import DiskMonitor
 from tiflow.exec.linux.procs import now
-from tiflow.exec.net.session import Session
-from tiflow.exec.run.runner import Runner
+from tiflow.exec.net.session import LeaderSession
+from tiflow.exec.run.runner import AgentRunner
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.security import expiry
 from tiflow.security.tls import Tls
@@ -26,8 +26,10 @@ from tiflow.web.server import WebServer, listen
 CONNECTIONS_MAX: Final = 16  #: most open files are reserved for tasks
 
 
-class Monitoring:
-    def __init__(self, context: ExecutorContext, runner: Runner, session: Session, disk: DiskMonitor) -> None:
+class ExecutorMonitoring:
+    def __init__(
+        self, context: ExecutorContext, runner: AgentRunner, session: LeaderSession, disk: DiskMonitor
+    ) -> None:
         self._holder = runner.preparer.blobs.holder
         self._runner = runner
         self._agent = context.agent

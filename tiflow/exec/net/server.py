@@ -20,7 +20,7 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, logs, outputs
 from tiflow.exec.guardian import protocol
 from tiflow.exec.run.driver import RunningTasks
-from tiflow.exec.run.runner import Runner
+from tiflow.exec.run.runner import AgentRunner
 from tiflow.exec.run.worker_process import WorkerProcess
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.host import host_info
@@ -43,7 +43,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
 
     `tls` is reported to the rotation of certificates."""
 
-    def __init__(self, context: ExecutorContext, runner: Runner, tls: Tls | None) -> None:
+    def __init__(self, context: ExecutorContext, runner: AgentRunner, tls: Tls | None) -> None:
         self._tls = tls
         self._boxes = context.boxes
         self._uid = context.uid

@@ -27,11 +27,11 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
 from tiflow.exec.net.gate import Gate
 from tiflow.exec.net.pace import BACKOFF, Pace
-from tiflow.exec.net.stream import Stream, connect
+from tiflow.exec.net.stream import SessionStream, connect
 from tiflow.exec.net.templates import ReceivedTemplates
 from tiflow.exec.reports import convert, journal, reporter
 from tiflow.exec.run.job_data import JobData
-from tiflow.exec.run.runner import Runner
+from tiflow.exec.run.runner import AgentRunner
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.leader_search import LeaderSearch
 from tiflow.rpc.status import CallError, is_ours
@@ -82,10 +82,12 @@ class _Unreachable(_Disconnect):
     """The master does not answer."""
 
 
-class Session:
+class LeaderSession:
     """Keeps one stream with the leader until `close`. `run` returns after that, or raises a permanent error."""
 
-    def __init__(self, context: ExecutorContext, identity: pb.Hello, runner: Runner, gate: Gate, rng: Random) -> None:
+    def __init__(
+        self, context: ExecutorContext, identity: pb.Hello, runner: AgentRunner, gate: Gate, rng: Random
+    ) -> None:
         self._context = context
         self._gate = gate
         self._secret_files = context.config.secrets.files
@@ -118,7 +120,7 @@ class Session:
         self._seq = 0  #: number of the last heartbeat
         self._sent: dict[int, float] = {}  #: heartbeat → time when it was sent
         self._wake = Wakeup()
-        self._stream: Stream | None = None  #: set while reports may be sent
+        self._stream: SessionStream | None = None  #: set while reports may be sent
         self._reports_due_at = math.inf  #: when `_send` must send the reports that are being collected
         self._collect_until = 0.0  #: until then, reports wait for the end of a backlog of short jobs
         self._flushed_at = 0.0
@@ -216,7 +218,7 @@ class Session:
         return self._explained[address][1] or f"{code}: {details}"
 
     async def _send_old_journal(
-        self, address: str, stream: Stream, hello: pb.Hello, batches: list[pb.Events]
+        self, address: str, stream: SessionStream, hello: pb.Hello, batches: list[pb.Events]
     ) -> None:
         """Send the journal of a previous incarnation. Registering a new one would end the unreported tasks."""
         hello.unreachable[:] = self._hello().unreachable
@@ -236,7 +238,7 @@ class Session:
                         raise _Redirect(address)  # connect again, to register the new incarnation
         raise _Disconnect("no reply to the journal")
 
-    async def _run_stream(self, address: str, stream: Stream) -> None:
+    async def _run_stream(self, address: str, stream: SessionStream) -> None:
         hello, batches = self._old_journal
         if hello is not None and batches:
             await self._send_old_journal(address, stream, hello, batches)
@@ -285,7 +287,7 @@ class Session:
         hello.gone = True
         return hello
 
-    async def _read_welcome(self, stream: Stream) -> pb.Welcome:
+    async def _read_welcome(self, stream: SessionStream) -> pb.Welcome:
         answer = await stream.read()
         if answer is None:
             raise _Disconnect("no welcome")
@@ -349,7 +351,7 @@ class Session:
             if self._reports_due_at < due_at:
                 self._wake.set()
 
-    async def _send(self, stream: Stream) -> None:
+    async def _send(self, stream: SessionStream) -> None:
         """Send the unacknowledged reports of the previous stream, and then all messages that depend on the time."""
         for batch in self._agent.outbox.in_flight.values():
             self._send_events(stream, batch)
@@ -401,7 +403,7 @@ class Session:
                 raise _Disconnect("the lease is lost")
             await self._wake.wait(max(0.0, wake_at - now()))
 
-    def _send_reports(self, stream: Stream) -> None:
+    def _send_reports(self, stream: SessionStream) -> None:
         """Send the pending reports, or set the time until which they are collected."""
         outbox = self._agent.outbox
         self._reports_due_at = math.inf
@@ -413,7 +415,7 @@ class Session:
             self._flushed_at = now()
             self._send_events(stream, outbox.take())
 
-    def _send_events(self, stream: Stream, batch: ReportBatch) -> None:
+    def _send_events(self, stream: SessionStream, batch: ReportBatch) -> None:
         """Send reports. Progress and the last step of a workflow go first, because the leader ignores them later."""
         if self._runner.workers.step_calls.has_told:
             self._send_step_calls(stream)
@@ -421,13 +423,13 @@ class Session:
             self._send_progress(stream)
         stream.send(pb.ExecutorMessage(events=convert.events(batch)))
 
-    def _send_step_calls(self, stream: Stream) -> None:
+    def _send_step_calls(self, stream: SessionStream) -> None:
         """Progress goes first, because a request may suspend its workflow, and the leader ignores it after that."""
         self._send_progress(stream)
         for calls in self._runner.workers.step_calls.take_messages():
             stream.send(pb.ExecutorMessage(step_calls=calls))
 
-    def _send_progress(self, stream: Stream) -> None:
+    def _send_progress(self, stream: SessionStream) -> None:
         for progress in self._context.progress.take_messages():
             stream.send(pb.ExecutorMessage(progress=progress))
 
@@ -452,7 +454,7 @@ class Session:
             return self._flushed_at + FLUSH_S
         return 0.0
 
-    def _send_heartbeat(self, stream: Stream) -> None:
+    def _send_heartbeat(self, stream: SessionStream) -> None:
         self._seq += 1
         self._sent[self._seq] = now()  # before sending: the lease must expire here before it expires at the leader
         beat = pb.Heartbeat(seq=self._seq, unhealthy=self._agent.unhealthy, stuck=self._runner.stuck)
@@ -484,7 +486,7 @@ class Session:
 
     # ---- messages from the leader
 
-    async def _receive(self, stream: Stream) -> None:
+    async def _receive(self, stream: SessionStream) -> None:
         await stream.deliver(self._on_message)
         if not self._closing:
             raise _Disconnect("the leader closed the stream")

@@ -27,7 +27,7 @@ from tiflow.security.tls import Credentials, Tls
 PATH = "/tiflow.internal.Sessions/Session"
 
 
-class Stream(asyncio.Protocol):
+class SessionStream(asyncio.Protocol):
     """`send` never waits and never fails; a broken stream shows in `read` and `deliver`, which raise CallError.
 
     Messages that the leader does not accept yet are queued. They are few, because it must answer reports and
@@ -155,14 +155,14 @@ class Stream(asyncio.Protocol):
 
 
 @asynccontextmanager
-async def connect(address: str, credentials: Credentials, timeout_s: float) -> AsyncIterator[Stream]:
+async def connect(address: str, credentials: Credentials, timeout_s: float) -> AsyncIterator[SessionStream]:
     """Connect to a master, without beginning the call.
 
     Raises:
         CallError: The connection has failed.
         TimeoutError: The master has not answered in time.
     """
-    stream = Stream()
+    stream = SessionStream()
     try:
         async with asyncio.timeout(timeout_s):
             await _attach(stream, address, credentials)
@@ -172,7 +172,7 @@ async def connect(address: str, credentials: Credentials, timeout_s: float) -> A
         stream.close()
 
 
-async def _attach(stream: Stream, address: str, credentials: Credentials) -> None:
+async def _attach(stream: SessionStream, address: str, credentials: Credentials) -> None:
     loop = asyncio.get_running_loop()
     try:
         context, name = None, None

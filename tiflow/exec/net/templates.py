@@ -1,16 +1,18 @@
 """The templates that the leader has sent in one session. `tiflow.master.sessions.templates` is the other end."""
 
 from tiflow.errors import InvalidArgument
-from tiflow.exec.agent.actions import Template
+from tiflow.exec.agent.actions import DecodedTemplate
 from tiflow.exec.reports import convert
 from tiflow.rpc import tiflow_pb2 as pb
 
 
 class ReceivedTemplates:
     def __init__(self) -> None:
-        self._templates: dict[int, Template | str] = {}  #: by number; a text says why a template cannot be used
+        self._templates: dict[
+            int, DecodedTemplate | str
+        ] = {}  #: by number; a text says why a template cannot be used
 
-    def find(self, message: pb.Assignment) -> Template:
+    def find(self, message: pb.Assignment) -> DecodedTemplate:
         """Return the template that an assignment brings or names. Raises InvalidArgument."""
         number = message.template
         if not number:
@@ -23,6 +25,6 @@ class ReceivedTemplates:
             except InvalidArgument as error:
                 self._templates[number] = str(error)
         found = self._templates.get(number)
-        if not isinstance(found, Template):
+        if not isinstance(found, DecodedTemplate):
             raise InvalidArgument(found or f"template = {number}: the leader has not sent it in this session")
         return found

@@ -36,7 +36,7 @@ INLINE_CHECKS_MAX = 8  #: files that are checked in the event loop, because a th
 ITEMS_BYTES_MAX = 64 << 20  #: total size of the items of one assignment's commands
 
 
-class Blobs:
+class ExecutorBlobs:
     """The executor's part of the cluster's blob store. `holder.run` must be active."""
 
     def __init__(self, context: ExecutorContext) -> None:

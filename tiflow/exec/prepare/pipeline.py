@@ -12,10 +12,10 @@ import structlog
 from msgspec.structs import replace
 
 from tiflow.errors import NoSpace, TiflowError
-from tiflow.exec.agent.actions import Assignment, Perform, Template
+from tiflow.exec.agent.actions import Assignment, DecodedTemplate, Perform
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
-from tiflow.exec.prepare.blobs import Blobs
+from tiflow.exec.prepare.blobs import ExecutorBlobs
 from tiflow.exec.prepare.envs.cache import Environments
 from tiflow.exec.prepare.gangs import Gangs
 from tiflow.exec.prepare.images.cache import Images
@@ -50,7 +50,7 @@ class Preparer:
     ) -> None:
         self._context = context
         self._perform = perform
-        self.blobs = Blobs(context)
+        self.blobs = ExecutorBlobs(context)
         self._task_files = TaskFiles(context, in_use)
         self._environments = Environments(context, in_use)
         self._images = Images(context, in_use)
@@ -67,7 +67,7 @@ class Preparer:
 
     def reuse(self, assignments: Iterable[Assignment]) -> list[Assignment]:
         """Return the assignments with the preparations of their templates, or unchanged if they need their own."""
-        checked: set[Template] = set()
+        checked: set[DecodedTemplate] = set()
         reused = []
         for assignment in assignments:
             template = assignment.template

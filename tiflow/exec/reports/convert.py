@@ -6,8 +6,8 @@ import msgspec
 from msgspec import Raw, msgpack
 
 from tiflow.errors import InvalidArgument
-from tiflow.exec.agent.actions import Assignment, Template
-from tiflow.exec.agent.outbox import Report, ReportBatch
+from tiflow.exec.agent.actions import Assignment, DecodedTemplate
+from tiflow.exec.agent.outbox import PendingReport, ReportBatch
 from tiflow.exec.reports.secret_files import read_files
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import Command, TaskSpec
@@ -18,7 +18,7 @@ _decode_task_spec = msgpack.Decoder(TaskSpec).decode
 _decode_items = msgpack.Decoder(tuple[Raw, ...]).decode
 
 
-def template(message: pb.Assignment) -> Template:
+def template(message: pb.Assignment) -> DecodedTemplate:
     """Decode the template that an assignment brings.
 
     Raises InvalidArgument, for example if a newer master uses unknown fields."""
@@ -29,10 +29,12 @@ def template(message: pb.Assignment) -> Template:
     except (ValueError, RecursionError) as error:
         raise InvalidArgument(str(error)) from None
     check_id("group", spec.name)  # it becomes part of a path
-    return Template(spec, message.project, is_ready=not _needs_preparation(spec))
+    return DecodedTemplate(spec, message.project, is_ready=not _needs_preparation(spec))
 
 
-def assignment(message: pb.Assignment, secret_files: Sequence[str] = (), known: Template | None = None) -> Assignment:
+def assignment(
+    message: pb.Assignment, secret_files: Sequence[str] = (), known: DecodedTemplate | None = None
+) -> Assignment:
     """Decode an assignment, and read the secret files that it needs if `secret_files` allows them.
 
     `known` is its template, if that is decoded already. Raises InvalidArgument."""
@@ -76,7 +78,7 @@ def events(batch: ReportBatch) -> pb.Events:
     return pb.Events(seq=batch.seq, events=map(event, batch.reports))
 
 
-def event(report: Report) -> pb.TaskEvent:
+def event(report: PendingReport) -> pb.TaskEvent:
     """Convert a report. Raises ValueError if a number is out of range."""
     return pb.TaskEvent(
         placement=report.placement,

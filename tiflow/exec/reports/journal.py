@@ -20,7 +20,7 @@ import structlog
 from google.protobuf.message import DecodeError
 from msgspec import msgpack
 
-from tiflow.exec.agent.outbox import BATCH_BYTES_MAX, BATCH_REPORTS_MAX, Outbox, Report
+from tiflow.exec.agent.outbox import BATCH_BYTES_MAX, BATCH_REPORTS_MAX, Outbox, PendingReport
 from tiflow.exec.reports import convert
 from tiflow.rpc import tiflow_pb2 as pb
 
@@ -28,13 +28,13 @@ COMPACT_BYTES = 1 << 20  #: a journal is rewritten once it reaches this size and
 RECORD_BYTES_MAX = 16 << 20
 
 _encode = msgpack.Encoder().encode
-_decode = msgpack.Decoder(list[Report]).decode
+_decode = msgpack.Decoder(list[PendingReport]).decode
 _HEAD = struct.Struct("<II")  #: length and CRC-32 of the body
 
 log = structlog.get_logger()
 
 
-class Journal:
+class ReportJournal:
     """The journal of one agent. After a write error, which is logged once, tasks may run again after a crash."""
 
     def __init__(self, path: str) -> None:
@@ -75,7 +75,7 @@ class Journal:
             with contextlib.suppress(OSError):
                 os.unlink(self.path)
 
-    def _rewrite(self, reports: Sequence[Report]) -> None:
+    def _rewrite(self, reports: Sequence[PendingReport]) -> None:
         draft = f"{self.path}.tmp"
         data = b"".join((_record(self._hello), *_records(reports)))
         try:
@@ -108,7 +108,7 @@ def read(path: str) -> tuple[pb.Hello | None, list[pb.Events]]:
     except FileNotFoundError:
         return None, []
     bodies = _bodies(data)
-    reports: list[Report] = []
+    reports: list[PendingReport] = []
     try:
         hello = pb.Hello.FromString(next(bodies))
     except (StopIteration, DecodeError):
@@ -126,7 +126,7 @@ def _write(fd: int, data: bytes) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-def _records(reports: Sequence[Report]) -> list[bytes]:
+def _records(reports: Sequence[PendingReport]) -> list[bytes]:
     parts = [reports] if reports else []
     records: list[bytes] = []
     while parts:
@@ -154,7 +154,7 @@ def _bodies(data: bytes) -> Iterator[bytes]:
         at += _HEAD.size + length
 
 
-def batches(reports: Iterable[Report], seq: int = 1) -> list[pb.Events]:
+def batches(reports: Iterable[PendingReport], seq: int = 1) -> list[pb.Events]:
     """Split reports into messages that the leader accepts, numbered from `seq`. Invalid reports are left out: a task
     may have overwritten the shared memory that they come from."""
     found: list[pb.Events] = []

@@ -31,7 +31,7 @@ BACKOFF = Backoff(first_s=0.05, max_s=0.05)
 LIFETIME_S_MAX = 30  #: releases the data directory even if gRPC or a traceback is blocked on stderr
 
 
-class Report(Struct, frozen=True):
+class FinalReport(Struct, frozen=True):
     """The final report, which the agent gives to its guardian in advance."""
 
     masters: tuple[str, ...]  #: addresses; the last known leader comes first
@@ -41,11 +41,11 @@ class Report(Struct, frozen=True):
 
 
 def encode_report(masters: Sequence[str], hello: pb.Hello, journal: str, credentials: Credentials) -> str:
-    """Return a `Report` as JSON, which the guardian passes on. `journal`: path of the journal; "": none."""
-    return json.encode(Report(tuple(masters), hello.SerializeToString(), journal, credentials)).decode()
+    """Return a `FinalReport` as JSON, which the guardian passes on. `journal`: path of the journal; "": none."""
+    return json.encode(FinalReport(tuple(masters), hello.SerializeToString(), journal, credentials)).decode()
 
 
-def deliver(report: Report, until_s: float, found: Sequence[outbox.Report] = ()) -> str:
+def deliver(report: FinalReport, until_s: float, found: Sequence[outbox.PendingReport] = ()) -> str:
     """Send the report to the masters in turn, until the leader accepts it, at most until `until_s` (time.monotonic).
 
     `found`: ended tasks that may not be in the journal. Return "expired", "refused: …" or "no leader reached"."""
@@ -95,7 +95,7 @@ def main() -> None:
     found = [report for fd in sys.argv[2:3] for report in salvage.commands(int(fd))]
     for fd, box in (argument.split(":", 1) for argument in sys.argv[3:]):
         found += salvage.reports(int(fd), box)
-    outcome = deliver(json.decode(sys.argv[1], type=Report), time.monotonic() + REPORT_S_MAX, found)
+    outcome = deliver(json.decode(sys.argv[1], type=FinalReport), time.monotonic() + REPORT_S_MAX, found)
     stderr.write_or_drop(
         f"tiflow executor: its agent died; its tasks were killed; reported to the leader: {escape(outcome)}\n"
     )

@@ -10,7 +10,7 @@ import msgspec
 from msgspec import Struct
 
 from tiflow.exec.agent.actions import Run, is_only_here
-from tiflow.exec.agent.outbox import Report
+from tiflow.exec.agent.outbox import PendingReport
 from tiflow.exec.data import layout, persist
 from tiflow.exec.data.results import End
 from tiflow.exec.guardian.protocol import EndedCommand
@@ -18,7 +18,7 @@ from tiflow.exec.worker import main
 from tiflow.spec.model import ERROR_CHARS_MAX
 
 
-def commands(fd: int) -> list[Report]:
+def commands(fd: int) -> list[PendingReport]:
     """Return the reports of ended commands, from the file of `guardian.server.salvage_file`."""
     found = []
     for command in msgspec.json.decode(os.pread(fd, os.fstat(fd).st_size, 0), type=list[EndedCommand]):
@@ -26,7 +26,7 @@ def commands(fd: int) -> list[Report]:
         kind, error = "succeeded", ""
         if exited.exit_code:
             kind, error = "failed", exited.describe()[:ERROR_CHARS_MAX]
-        report = Report(
+        report = PendingReport(
             command.placement, command.index, command.index + 1, kind, error=error, exit_code=exited.exit_code
         )
         report.run_us, report.cpu_us, report.memory_bytes = command.run_us, exited.cpu_us, exited.memory_bytes
@@ -42,7 +42,7 @@ class _Tasks(Struct, array_like=True):
     attempt: int
 
 
-class _Batch(Struct, array_like=True):
+class _SalvagedBatch(Struct, array_like=True):
     parts: list[_Tasks]  #: of the batch itself and of its followers
     group: str
     has_outputs: bool
@@ -52,14 +52,14 @@ class _Batch(Struct, array_like=True):
 def record(run: Run) -> bytes:
     """Encode the agent's copy of what a worker process runs. A task can write anything into the shared memory."""
     spec = run.assignment.spec
-    batch = _Batch([], spec.name, bool(spec.outputs), spec.has_durable_result)
+    batch = _SalvagedBatch([], spec.name, bool(spec.outputs), spec.has_durable_result)
     for part in (run, *run.followers):
         task = part.assignment
         batch.parts.append(_Tasks(task.placement, part.start, part.stop, task.job_uid, task.attempt))
     return msgspec.json.encode(batch) + b"\n"
 
 
-def reports(memory_fd: int, box: str) -> list[Report]:
+def reports(memory_fd: int, box: str) -> list[PendingReport]:
     """Return the reports of a worker process's last batch, one per task, because some may have been sent already."""
     with mmap.mmap(memory_fd, main.SHARED_BYTES, prot=mmap.PROT_READ) as memory:
         words = memoryview(memory)[: main.ENDS_AT].cast("Q")
@@ -67,7 +67,7 @@ def reports(memory_fd: int, box: str) -> list[Report]:
         words.release()
         try:
             with open(layout.batch_path(box), "rb") as file:
-                batch = msgspec.json.decode(file.readline(), type=_Batch)
+                batch = msgspec.json.decode(file.readline(), type=_SalvagedBatch)
             count = sum(part.stop - part.start for part in batch.parts)
             ends = main.ends(memory, 0, filled, count, is_durable=batch.has_durable_result)
         except (OSError, ValueError, main.DamagedMemory):
@@ -83,18 +83,18 @@ def reports(memory_fd: int, box: str) -> list[Report]:
     return found
 
 
-def _reports_of(box: str, batch: _Batch, part: _Tasks, ends: list[End]) -> list[Report]:
-    first = persist.Task(part.job_uid, batch.group, part.start, part.attempt)
+def _reports_of(box: str, batch: _SalvagedBatch, part: _Tasks, ends: list[End]) -> list[PendingReport]:
+    first = persist.AttemptKey(part.job_uid, batch.group, part.start, part.attempt)
     found = []
     for at, end in enumerate(persist.store_ends(box, first, ends, has_outputs=batch.has_outputs), start=part.start):
         if batch.has_durable_result and is_only_here(end.result or end.exception):
             continue  # the task does not count as ended until its outcome is on two machines
         if end.result is not None:
-            report = Report(part.placement, at, at + 1, "succeeded", [end.result])
+            report = PendingReport(part.placement, at, at + 1, "succeeded", [end.result])
         elif end.stopped:
             continue  # only the agent knew the reason
         else:
-            report = Report(
+            report = PendingReport(
                 part.placement, at, at + 1, "failed", error=end.error, exit_code=end.exit_code, final=end.final
             )
             report.exception = end.exception

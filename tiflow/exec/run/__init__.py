@@ -1,6 +1,6 @@
 """Runs tasks. This code runs in the agent process, between the state machine and the guardian.
 
-`Runner` performs the actions of the state machine. It gives each batch to the `Driver` for its kind of work, and
+`AgentRunner` performs the actions of the state machine. It gives each batch to the `Driver` for its kind of work, and
 routes the guardian's events to the driver that owns the child. Drivers tell the state machine how tasks have ended.
 
     runner              performs actions, routes events, and keeps the timer

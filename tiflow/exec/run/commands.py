@@ -76,7 +76,7 @@ class StdoutResult:
         except UnicodeDecodeError:
             self._decoder = None
 
-    def store(self, result_writer: ResultWriter, task: persist.Task, *, is_durable: bool) -> Result:
+    def store(self, result_writer: ResultWriter, task: persist.AttemptKey, *, is_durable: bool) -> Result:
         """Store the result. Raises ResultTooLarge, or OSError if the disk is full."""
         if self._size > self._bytes_max:
             raise ResultTooLarge(
@@ -248,7 +248,7 @@ class CommandDriver(Driver[CommandProcess]):
         variables = assignment.base_env(self._context.settings.env) | self._variables(run)
         try:
             work, own_env = expand_command(run, variables)
-        except CannotStart as error:
+        except InvalidCommand as error:
             return self._agent.command_ended(run.slot, run.number, 127, str(error), True, 0, now())
         command = CommandProcess(self._context, f"c{next(self._numbers)}", run, has_result=bool(spec.work.result))
         if work.stdin:
@@ -420,7 +420,7 @@ def _explain(command: CommandProcess, outcome: CommandOutcome) -> None:
         outcome.error = cut(command.box.explain(outcome.error, directory))
 
 
-class CannotStart(Exception):
+class InvalidCommand(Exception):
     """The task does not describe a valid command; a retry would not help."""
 
 
@@ -432,11 +432,11 @@ def expand_command(run: Run, variables: dict[str, str]) -> tuple[Command, dict[s
     try:
         text = item_text(run.items[0]) if run.items else str(run.start)
     except ValueError as error:
-        raise CannotStart(f"its item {error}") from None
+        raise InvalidCommand(f"its item {error}") from None
     try:
         return placeholders.fill_command(spec.work, spec.env, variables, text, run.start, spec.scheduled)
     except ValueError as error:
-        raise CannotStart(str(error)) from None
+        raise InvalidCommand(str(error)) from None
 
 
 def _file_with(text: str) -> int:

@@ -46,7 +46,7 @@ STUCK_NAMED_MAX = 3  #: processes to show in `executor list`; the log has all
 log = structlog.get_logger()
 
 
-class Runner:
+class AgentRunner:
     """Performs the I/O for one agent. `on_change` is called when there may be new reports to send."""
 
     def __init__(self, context: ExecutorContext) -> None:

@@ -12,7 +12,7 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.gpus import Card, Measured, measure
 from tiflow.exec.linux.usage import Reading, read_trees
 from tiflow.exec.run.driver import RunningTasks
-from tiflow.exec.run.runner import Runner
+from tiflow.exec.run.runner import AgentRunner
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.views.usage import ATTEMPTS_MAX, SAMPLE_AGE_S_MAX
 
@@ -28,7 +28,7 @@ class Sampler:
     CPU usage is the difference between two readings, so only attempts that were running at both readings are
     measured. Shorter attempts count only toward the usage of the whole executor."""
 
-    def __init__(self, context: ExecutorContext, runner: Runner) -> None:
+    def __init__(self, context: ExecutorContext, runner: AgentRunner) -> None:
         self._guardian = context.guardian
         self._agent = context.agent
         self._gpus = context.gpus

@@ -75,7 +75,7 @@ class SharedDriver(Driver[WorkerProcess]):
     def cancel(self, slot: int, call: int, reason: str) -> None:
         """Cancel the coroutine of a call."""
         if slot in self._channels:
-            self._channels[slot].send(protocol.Stop(call, stop_reason_for_task(reason)))
+            self._channels[slot].send(protocol.StopCall(call, stop_reason_for_task(reason)))
 
     def signal(self, slot: int, signum: int) -> None:
         if slot in self.busy:
@@ -274,7 +274,7 @@ class _Channel:
             call.run.assignment.placement,
             call.index,
             ask.request,
-            lambda reply: self.send(protocol.Reply(ask.call, reply)),
+            lambda reply: self.send(protocol.LeaderReply(ask.call, reply)),
         )
 
     def _end_of(self, call: _RunningCall, ended: protocol.Ended | protocol.Failed) -> CallEnd:

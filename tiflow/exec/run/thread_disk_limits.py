@@ -11,13 +11,13 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import disk
 from tiflow.exec.linux import capacity, procs
 from tiflow.exec.run.driver import Process
-from tiflow.exec.run.runner import Runner
+from tiflow.exec.run.runner import AgentRunner
 
 CHECK_S = 0.5
 
 
 class LimitEnforcer:
-    def __init__(self, context: ExecutorContext, runner: Runner) -> None:
+    def __init__(self, context: ExecutorContext, runner: AgentRunner) -> None:
         config = context.config
         self._data_dir = context.data_dir
         self._guardian = context.guardian

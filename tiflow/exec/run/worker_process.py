@@ -53,9 +53,9 @@ def template_of(assignment: Assignment, variables: dict[str, str]) -> functions.
     return assignment.spec, assignment.project, variables | assignment.secrets, *files
 
 
-def tasks_of(run: Run, variables: dict[str, str], token: str = "") -> functions.Tasks:
+def tasks_of(run: Run, variables: dict[str, str], token: str = "") -> functions.BatchTasks:
     assignment = run.assignment
-    return functions.Tasks(
+    return functions.BatchTasks(
         run.number,
         assignment.placement,
         assignment.job_uid,
@@ -399,7 +399,7 @@ class WorkerProcess:
             return persist.store_ends(self.box.path, persist.task_of(run, first), ends, has_outputs=False)
         return ends
 
-    def _persist(self, first: persist.Task, ends: list[End], *, blocks: bool) -> list[End]:
+    def _persist(self, first: persist.AttemptKey, ends: list[End], *, blocks: bool) -> list[End]:
         """Store the output files of tasks in a thread. Return the Ends of the tasks for which that is complete."""
         if ends:
             self._persisting.append(
@@ -412,7 +412,7 @@ class WorkerProcess:
         return kept
 
     def pass_on_told(self) -> None:
-        """Queue the request that a workflow has left in the shared memory; see `running.Process.tell`."""
+        """Queue the request that a workflow has left in the shared memory; see `running.WorkflowHost.tell`."""
         told, run = self._words[worker.TOLD], self.run
         if told in (0, self._told) or run is None or not getattr(run.assignment.spec.work, "durable", False):
             return

@@ -18,7 +18,7 @@ from tiflow.python import code, hints, texts
 from tiflow.python.encoding import ARGUMENTS, CALL, JSON, SCALARS, encode_plain, json_text_of
 from tiflow.python.pickling import packing
 from tiflow.python.runner import check_named, is_async, undecorated
-from tiflow.python.running import Attempt, Process, importing, run
+from tiflow.python.running import WorkflowAttempt, WorkflowHost, importing, run
 from tiflow.spec.data.packs import Pack
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
 from tiflow.spec.model import MASTER_GROUP, Blob, Python, TaskSpec
@@ -36,11 +36,11 @@ PAUSED = (
 _decode = msgpack.Decoder().decode
 
 
-#: the fields that `Batch` adds to `Tasks`, up to `reserve_bytes`
+#: the fields that `Batch` adds to `BatchTasks`, up to `reserve_bytes`
 Template: TypeAlias = tuple[TaskSpec, str, dict[str, str], tuple[Pack, ...], str, int]
 
 
-class Tasks(Struct, array_like=True, frozen=True):
+class BatchTasks(Struct, array_like=True, frozen=True):
     """The part of a batch that is not its template: tasks [start, stop) of a placement. See `Assignment`."""
 
     number: int
@@ -60,7 +60,7 @@ class Tasks(Struct, array_like=True, frozen=True):
         return Batch(*fields)
 
 
-class Batch(Tasks, frozen=True):
+class Batch(BatchTasks, frozen=True):
     """Tasks with their template, for a worker process."""
 
     spec: TaskSpec  #: `spec.work` is a Python
@@ -146,7 +146,7 @@ class Functions:
             sys.stderr.write(PAUSED)
         self._examined.add(name)
 
-    def find(self, batch: Batch, index: int, process: Process) -> tuple[Callable[..., bytes], tuple[Any, ...]]:
+    def find(self, batch: Batch, index: int, process: WorkflowHost) -> tuple[Callable[..., bytes], tuple[Any, ...]]:
         """Return the function of a task, which returns an encoded result, and its arguments. Raises CannotRun."""
         work = batch.spec.work
         assert type(work) is Python  # isinstance takes longer than a short task
@@ -198,7 +198,9 @@ class Functions:
         assert arguments is not None
         return arguments
 
-    def _durable(self, batch: Batch, work: Python, item: Any, process: Process) -> tuple[Callable[..., bytes], Any]:
+    def _durable(
+        self, batch: Batch, work: Python, item: Any, process: WorkflowHost
+    ) -> tuple[Callable[..., bytes], Any]:
         """Return the client's replay function and its arguments. It is called like a user's function."""
         sent = _code_of(batch)[0]
         # A replay must not see what earlier replays and steps have changed in the script. Steps that share a process
@@ -223,7 +225,7 @@ class Functions:
             args, kwargs = self._of_call_by_name(work, function, item)
             item = {"args": list(args), "kwargs": kwargs}
         mask = batch.mask if batch.spec.secrets else None
-        attempt = Attempt(
+        attempt = WorkflowAttempt(
             batch.spec,
             batch.attempt,
             batch.failures,

@@ -30,7 +30,7 @@ from tiflow.exec.data.results import NO_ROOM_PAUSE_S, DurableEnd, End, ResultToo
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker import env_entry, functions, task_paths, unfinished
-from tiflow.exec.worker.functions import Batch, Functions, Tasks, Template
+from tiflow.exec.worker.functions import Batch, BatchTasks, Functions, Template
 from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits
 from tiflow.exec.worker.sent_directory import SentDirectory
 from tiflow.exec.worker.streams import Streams
@@ -96,7 +96,9 @@ TOLD = 20  #: set by the worker after the data: a serial number << 32 | the size
 STAGE = 21  #: set by the worker: LOADING before STARTED_NS, and RUNNING after it; see `Stage`
 WORDS = 22
 ENDS_AT = WORDS * 8
-TOLD_AT = SHARED_BYTES // 2  #: see `running.Process.tell`; a workflow has only one End, which cannot reach this far
+TOLD_AT = (
+    SHARED_BYTES // 2
+)  #: see `running.WorkflowHost.tell`; a workflow has only one End, which cannot reach this far
 
 LENGTH = struct.Struct("<I")
 SHARE = b"+"  #: sent instead of the first batch: the process runs async calls concurrently, see `shared`
@@ -130,7 +132,7 @@ _decode_durable_ends = msgpack.Decoder(list[DurableEnd]).decode
 _encode = msgpack.Encoder().encode
 #: A message has the template, unless it is the same as before, and the tasks of a batch and of its followers. A
 #: decoder is slow to create, so each worker process inherits this one.
-_decode_message = msgpack.Decoder(tuple[Template | None, list[Tasks]]).decode
+_decode_message = msgpack.Decoder(tuple[Template | None, list[BatchTasks]]).decode
 
 
 _UNLIMITED = Ulimits()
@@ -229,7 +231,7 @@ def warm_up() -> None:
 
 
 _EXAMPLE = _encode(
-    ((TaskSpec("main", Python("a:b")), "", {}, (), "", 0), [Tasks(1, 1, 1, "", 0, 1, 1, 0, (), {}, "")])
+    ((TaskSpec("main", Python("a:b")), "", {}, (), "", 0), [BatchTasks(1, 1, 1, "", 0, 1, 1, 0, (), {}, "")])
 )
 
 
@@ -253,7 +255,7 @@ class Worker:
         self._older_children: set[int] = set()  #: the same for processes, whose start times are not exact
         self._leaving: threading.Timer | None = None  #: ends the process if the function does not unwind
         self._left = End(None, 0)  #: the End of a task that is leaving
-        self.is_leaving = False  #: see `running.Process`
+        self.is_leaving = False  #: see `running.WorkflowHost`
         self._told = 0  #: calls of `tell` by this process
         self._leaves = 0  #: calls of `leave` by the current task
         self._rss_before = 0  #: resident memory after the first batch, in bytes
@@ -266,7 +268,7 @@ class Worker:
         self._streams = Streams(self.words)
         self._files = unfinished.OpenFiles()
         self._is_interrupted = False  #: whether SIGTERM has interrupted the task, which happens only once
-        self.unwinds = True  #: see `running.Process`
+        self.unwinds = True  #: see `running.WorkflowHost`
         self._pid = os.getpid()
         self._template: Template | None = None  #: of the last message
         self._number = 0  #: number of the first batch of that message
@@ -329,7 +331,7 @@ class Worker:
         return data or b""
 
     def ask(self, request: bytes) -> bytes:
-        """See `running.Process`."""
+        """See `running.WorkflowHost`."""
         if self.fd < 0:
             raise RuntimeError("a child process of a workflow cannot take steps")
         if self.is_leaving or self.stopped:  # the leader must not record what a stopped task has made of its stop
@@ -345,7 +347,7 @@ class Worker:
         os._exit(0)
 
     def tell(self, request: bytes) -> None:
-        """See `running.Process`."""
+        """See `running.WorkflowHost`."""
         self.words[TOLD] = 0
         if request:
             self._streams.flush()  # the process may not get any further
@@ -354,7 +356,7 @@ class Worker:
             self.words[TOLD] = self._told << 32 | len(request)
 
     def mark_step(self, number: int) -> None:
-        """See `running.Process`."""
+        """See `running.WorkflowHost`."""
         self.words[STEP] = number
         if not number and threading.current_thread() is threading.main_thread():
             self._restore_handler()
@@ -365,7 +367,7 @@ class Worker:
             procs.set_handler(signal.SIGTERM, self._handler)
 
     def end_leftovers(self) -> None:
-        """See `running.Process`."""
+        """See `running.WorkflowHost`."""
         if self._has_leftovers(is_strict=True):
             self._streams.flush()
             self._exit_within(0, SystemExit(1), join_threads=False)
@@ -390,15 +392,15 @@ class Worker:
         exit_process(error, join_threads=join_threads)
 
     def is_success(self, error: SystemExit) -> bool:
-        """See `running.Process`."""
+        """See `running.WorkflowHost`."""
         return not (self.stopped or exit_code(error) or isinstance(error, TaskStopped))
 
     def retire(self) -> None:
-        """See `running.Process`."""
+        """See `running.WorkflowHost`."""
         self.functions.is_reusable = False
 
     def leave(self, error: str = "") -> Never:
-        """See `running.Process`."""
+        """See `running.WorkflowHost`."""
         self._stoppable = False
         if not self.is_leaving:
             if error:
@@ -432,7 +434,7 @@ class Worker:
         finally:
             os._exit(0)
 
-    def run(self, template: Template | None, parts: list[Tasks]) -> None:
+    def run(self, template: Template | None, parts: list[BatchTasks]) -> None:
         """Run a batch and its followers, until the agent skips the rest, or until the rest should run elsewhere."""
         is_new = template is not None
         template = self._template = template or self._template
@@ -689,7 +691,7 @@ class Worker:
         return End(None, run_us, stopped=True, trace=trace) if self.words[STOP] else end
 
     def load(
-        self, batch: Batch, index: int, process: running.Process
+        self, batch: Batch, index: int, process: running.WorkflowHost
     ) -> tuple[Callable[..., bytes], tuple[Any, ...]]:
         """Provide the files of a task, and return as `Functions.find` does."""
         if self._sent is not None and not self._has_files:

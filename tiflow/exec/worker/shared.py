@@ -104,7 +104,7 @@ class SharedWorker:
             self._begin(message)
         elif (call := self.calls.get(message.call)) is None:
             return
-        elif isinstance(message, protocol.Stop):
+        elif isinstance(message, protocol.StopCall):
             call.stop(message.reason)
         else:
             call.replies.put(message.data)
@@ -146,7 +146,7 @@ class SharedWorker:
 
 
 class _WorkerCall:
-    """One call. For the code that it runs, it is a `running.SharedCall` and, if it is a step, a `running.Process`."""
+    """One call. Its code sees it as a `running.SharedCall` and, if it is a step, as a `running.WorkflowHost`."""
 
     def __init__(self, shared: SharedWorker, begin: protocol.Begin, index: int) -> None:
         batch = begin.batch
@@ -322,7 +322,7 @@ class _WorkerCall:
         return value
 
     def ask(self, request: bytes) -> bytes:
-        """See `running.Process`."""
+        """See `running.WorkflowHost`."""
         if not self.stopped:
             self._shared.send(protocol.Ask(self.id, request))
             reply = self.replies.get()
@@ -331,24 +331,24 @@ class _WorkerCall:
         raise TaskStopped
 
     def tell(self, request: bytes) -> None:
-        """See `running.Process`. Only the function of a workflow records steps."""
+        """See `running.WorkflowHost`. Only the function of a workflow records steps."""
 
     def mark_step(self, number: int) -> None:
-        """See `running.Process`. Only the function of a workflow runs other steps in its process."""
+        """See `running.WorkflowHost`. Only the function of a workflow runs other steps in its process."""
 
     def end_leftovers(self) -> None:
-        """See `running.Process`. Only the function of a workflow runs other steps in its process."""
+        """See `running.WorkflowHost`. Only the function of a workflow runs other steps in its process."""
 
     def is_success(self, error: SystemExit) -> bool:
-        """See `running.Process`."""
+        """See `running.WorkflowHost`."""
         return not (self.stopped or exit_code(error) or isinstance(error, TaskStopped))
 
     def retire(self) -> None:
-        """See `running.Process`."""
+        """See `running.WorkflowHost`."""
         self._worker.retire()
 
     def leave(self, error: str = "") -> Never:
-        """See `running.Process`."""
+        """See `running.WorkflowHost`."""
         is_failed = bool(error)
         error = cut(self._batch.mask(error))
         self._left = End(None, self._run_us(), error, final=is_failed, stopped=not is_failed, leaves=not is_failed)

@@ -18,11 +18,11 @@ OUTPUT_BYTES_MAX = 1 << 16  #: maximum size of one `Output`
 _encode = msgpack.Encoder().encode
 
 
-class Message(Struct, array_like=True, tag=True):
+class WorkerMessage(Struct, array_like=True, tag=True):
     pass
 
 
-class Begin(Message):
+class Begin(WorkerMessage):
     """Begin all calls of a batch."""
 
     batch: Batch
@@ -30,54 +30,54 @@ class Begin(Message):
     sent_ns: int  #: CLOCK_BOOTTIME; the time limits count from here
 
 
-class Stop(Message):
+class StopCall(WorkerMessage):
     call: int
     reason: str  #: one of `STOP_REASONS`
 
 
-class Reply(Message):
+class LeaderReply(WorkerMessage):
     """The answer of the leader to an `Ask`."""
 
     call: int
     data: bytes
 
 
-class Ended(Message):
+class Ended(WorkerMessage):
     call: int
     end: DurableEnd
 
 
-class Failed(Message):
+class Failed(WorkerMessage):
     """The call's function has failed, but its threads still work. `Ended` follows when they have finished."""
 
     call: int
     end: DurableEnd
 
 
-class Refused(Message):
+class Refused(WorkerMessage):
     """The call has not begun, and needs a new process."""
 
     call: int
 
 
-class Output(Message):
+class Output(WorkerMessage):
     call: int
     is_error: bool  #: whether it is for stderr
     data: bytes
 
 
-class Ask(Message):
+class Ask(WorkerMessage):
     """A request of a step to the leader."""
 
     call: int
     request: bytes
 
 
-ToWorker: TypeAlias = Begin | Stop | Reply
+ToWorker: TypeAlias = Begin | StopCall | LeaderReply
 ToAgent: TypeAlias = Ended | Failed | Refused | Output | Ask
 
 
-def frame(message: Message) -> bytes:
+def frame(message: WorkerMessage) -> bytes:
     body = _encode(message)
     return LENGTH.pack(len(body)) + body
 

@@ -28,7 +28,7 @@ from tiflow.sched.actions.calls import stop_by_owner
 from tiflow.sched.state.calls import Call, Code, Kind, Outcome
 from tiflow.sched.state.state import State
 from tiflow.security.principal import EXECUTOR, SUBMITTER, Caller
-from tiflow.spec.data.blobs import Kept, Key, Orders, Part, Route, Sources
+from tiflow.spec.data.blobs import BlobLeaseStatus, BlobPart, Key, Orders, Route, Sources
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.store.holder import READ_S_MAX, Holder
 
@@ -59,11 +59,11 @@ class BlobService:
 
     # ---- on the leader
 
-    async def keep_blobs(self, request: api.KeepBlobs, caller: Caller) -> Kept:
+    async def keep_blobs(self, request: api.KeepBlobs, caller: Caller) -> BlobLeaseStatus:
         replicator, project = self._replicator, request.project
         keys = [Key(project, blob) for blob in request.blobs]
         is_new = await self._lease(replicator, request, keys)
-        kept, until_s = partial(Kept, project, self._config.lease.ms), monotonic() + WAIT_S_MAX
+        kept, until_s = partial(BlobLeaseStatus, project, self._config.lease.ms), monotonic() + WAIT_S_MAX
         if is_new and not request.only_lease and request.result is not None and len(keys) == 1:
             self._adopt(replicator, keys[0], request)
         while not request.only_lease and request.lease in replicator.catalog.leases:
@@ -132,7 +132,7 @@ class BlobService:
             return ""
         return holder
 
-    async def keep_result(self, request: api.KeepResult, caller: Caller) -> Kept:
+    async def keep_result(self, request: api.KeepResult, caller: Caller) -> BlobLeaseStatus:
         replicator, call = self._replicator, self._context.own_call(request.placement, caller)
         if call is None or _is_stopping(self._context.state, call):
             raise FailedPrecondition("the attempt has ended, or its job is being stopped")
@@ -140,7 +140,7 @@ class BlobService:
         lease = f"fence {request.placement}"  # the space keeps clients from using this lease id
         await self._lease(replicator, api.KeepBlobs(lease, key.project, (key.blob,)), [key])
         replicator.catalog.leases[lease].fence = request.placement
-        kept, until_s = Kept(key.project, 0), monotonic() + WAIT_S_MAX
+        kept, until_s = BlobLeaseStatus(key.project, 0), monotonic() + WAIT_S_MAX
         while lease in replicator.catalog.leases and monotonic() < until_s:
             places, entry = replicator.places(), replicator.catalog.entries[key]
             if places.is_safe(entry):
@@ -250,7 +250,7 @@ class BlobService:
             return await self._holder.write_blobs(request)
         return await self._relay(request)
 
-    async def read_blobs(self, request: api.ReadBlobs, caller: Caller) -> Sequence[Part]:
+    async def read_blobs(self, request: api.ReadBlobs, caller: Caller) -> Sequence[BlobPart]:
         if request.holder == self._holder.id:
             return await self._holder.read_blobs(request)
         return await self._relay(request)
@@ -279,7 +279,7 @@ def _is_stopping(state: State, call: Call) -> bool:
 
 
 def _outcome_in_row(state: State, job: Call, row: int) -> Outcome | None:
-    """Return the outcome that has this `Ended.row`."""
+    """Return the outcome that has this `EndedTasks.row`."""
     if job.kind in (Kind.CALL, Kind.WORKFLOW):
         return job.outcome if row == job.attempt else None
     result = result_at(state, job.uid, row)

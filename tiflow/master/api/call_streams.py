@@ -316,7 +316,7 @@ class SubmitStream(CallStream):
             self._clients.follow(submitter, self._feed, uid)
         self._audit(submitter, uids, caller)
 
-    def _record_wait(self, waiter: api.Task | None) -> Call | None:
+    def _record_wait(self, waiter: api.CallingTask | None) -> Call | None:
         """Let a task give up its slot while its calls run. Return the call of that task."""
         if waiter is None or self._submitter is None:
             return None

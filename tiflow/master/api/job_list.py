@@ -16,7 +16,7 @@ from tiflow.master.context import Context
 from tiflow.master.views.jobs import archived_info, job_function, job_info, job_state, job_type, with_arguments
 from tiflow.master.views.tasks import LIST_MAX
 from tiflow.master.work import payloads
-from tiflow.meta.queries import History
+from tiflow.meta.queries import MirrorReader
 from tiflow.meta.records import JobRow
 from tiflow.rpc import api
 from tiflow.sched.actions.lookup import options_of
@@ -42,7 +42,7 @@ async def list_jobs(
         wanted = replace(wanted, project=tuple(name for name in wanted.project or projects if name in projects))
         if not wanted.project:
             return JobPage((), counts=job_counts(context, projects))
-    search = _Search(context, wanted, min(request.limit or 100, LIST_MAX))
+    search = _JobSearch(context, wanted, min(request.limit or 100, LIST_MAX))
     page = await search.in_state(request.before_uid)
     if archive is not None and search.ended_states:
         mirror, missing = archive.mirror_of_expired, "archived"
@@ -69,7 +69,7 @@ def job_counts(context: Context, projects: tuple[str, ...] = ()) -> dict[str, in
     return {name: count for name, count in sorted(counts.items()) if count and name not in left_out}
 
 
-class _Search:
+class _JobSearch:
     def __init__(self, context: Context, wanted: JobFilter, limit: int) -> None:
         self._context, self._wanted, self._limit = context, wanted, limit
         self._matches, self._states = wanted.matcher(), set(wanted.state or STATES)
@@ -85,11 +85,11 @@ class _Search:
         if not wanted.has_only_states or 1 < len(self.ended_states) < len(ENDED):
             size = QUERY_ROWS_MAX
             last = await archive.read(
-                partial(History.nth_uid, count=SEARCHED_MAX, state=indexed, before_uid=before_uid)
+                partial(MirrorReader.nth_uid, count=SEARCHED_MAX, state=indexed, before_uid=before_uid)
             )
             if last > page.next:
                 page = JobPage(tuple(job for job in page.jobs if job.uid >= last), last)
-        query = partial(History.list_jobs, limit=size, state=indexed, like=wanted)
+        query = partial(MirrorReader.list_jobs, limit=size, state=indexed, like=wanted)
         while rows := await archive.read(partial(query, before_uid=before_uid, after_uid=max(0, page.next - 1))):
             known = {job.uid for job in page.jobs}  # a job may move in either direction between the reads
             found = filter(None, (self._archived(row) for row in rows if row.uid not in known))

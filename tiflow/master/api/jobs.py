@@ -36,11 +36,11 @@ from tiflow.master.work.steps import signal_value
 from tiflow.rpc import api
 from tiflow.sched.actions import archive as archiving
 from tiflow.sched.actions import jobs, retries, workflows
-from tiflow.sched.actions.inputs import Source, failed_inputs
+from tiflow.sched.actions.inputs import InputSource, failed_inputs
 from tiflow.sched.actions.jobs import Token
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.cluster import Receipt
-from tiflow.sched.state.options import Options, overridden
+from tiflow.sched.state.options import CallOptions, overridden
 from tiflow.sched.state.state import State
 from tiflow.security.principal import Caller
 from tiflow.spec import names
@@ -98,7 +98,7 @@ class JobService:
     def token_of(self, request: api.SubmitJob | api.CloneJob | api.StartCall, job_id: str) -> Token:
         return admission.token_of(request.token, self._proposer.log_time_ms(request.token_at_ms), job_id)
 
-    async def start(self, admitted: Admitted, token: Token, waiter: api.Task | None = None) -> Receipt:
+    async def start(self, admitted: Admitted, token: Token, waiter: api.CallingTask | None = None) -> Receipt:
         """Start a job. `waiter` is the task whose client starts it. See `admission.start` for the errors."""
         if waiter is not None:
             admitted = self._with_priority_of(waiter, admitted)
@@ -109,12 +109,12 @@ class JobService:
             admitted = replace(admitted, sources=sources)
         return await self._proposer.propose(admission.start, admitted, token, archived=archived)
 
-    def _with_priority_of(self, waiter: api.Task, admitted: Admitted) -> Admitted:
+    def _with_priority_of(self, waiter: api.CallingTask, admitted: Admitted) -> Admitted:
         """Give a job at least the priority of the task that starts it. Otherwise further tasks of that task's job
         would start first, and wait as well."""
         starter, request = self._context.leader.waits.caller_of(waiter), admitted.request
         template = self._context.state.index.current.get(request.function)
-        options = Options() if template is None else template.options
+        options = CallOptions() if template is None else template.options
         if request.overrides is not None:
             options = overridden(options, request.overrides)
         if starter is None or starter.priority <= options.priority:
@@ -352,7 +352,7 @@ class JobService:
         )
         return job_info(*await self._context.find(self._context.state, job_id, job.uid))
 
-    async def find_failed_sources(self, state: State, job: Call) -> tuple[Source, ...]:
+    async def find_failed_sources(self, state: State, job: Call) -> tuple[InputSource, ...]:
         """Return the jobs whose failure has kept a job from running, with their present outcomes."""
         uids = [row.source for row in failed_inputs(state, job.uid)]
         return await find_sources(self._context.state, self._context.archived, job.request.project, uids)

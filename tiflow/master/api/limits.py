@@ -6,7 +6,7 @@ from tiflow.master.context import Context
 from tiflow.master.views.limits import LimitViews
 from tiflow.rpc import api
 from tiflow.sched.actions import limits
-from tiflow.sched.state.cluster import Limit
+from tiflow.sched.state.cluster import LimitRow
 from tiflow.security.principal import Caller
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.limit_option import parse_rate
@@ -52,7 +52,7 @@ class LimitService:
         (info,) = await self._describe([limit], caller)
         return info
 
-    async def _describe(self, found: list[Limit], caller: Caller) -> list[LimitInfo]:
+    async def _describe(self, found: list[LimitRow], caller: Caller) -> list[LimitInfo]:
         infos = await LimitViews(self._context.state, self._context.proposer.clock()).of(found)
         return [shown_limit(info, caller.principal) for info in infos]
 

@@ -8,7 +8,7 @@ from tiflow.rpc.api import RerunLost
 from tiflow.sched.actions import retries
 from tiflow.sched.actions.lookup import find_job
 from tiflow.sched.state.calls import Call, Code, Kind
-from tiflow.sched.state.parts import Result
+from tiflow.sched.state.parts import ResultRange
 from tiflow.sched.state.state import State
 from tiflow.spec import names
 from tiflow.spec.model import KeptResult
@@ -73,7 +73,7 @@ def _check_can_run(state: State, job: Call) -> None:
         )
 
 
-def _find_result(state: State, job: Call, request: RerunLost) -> Result:
+def _find_result(state: State, job: Call, request: RerunLost) -> ResultRange:
     result = None
     if job.kind is Kind.MAP:
         result = results.result_at(state, job.uid, request.row)

@@ -21,7 +21,7 @@ from tiflow.master.views.jobs import job_info
 from tiflow.master.views.retry_advice import judge_retry, retry_advice
 from tiflow.master.views.step_pages import capture, step_page
 from tiflow.master.work import admission, payloads, repairs, steps
-from tiflow.master.work.repairs import Change, Plan
+from tiflow.master.work.repairs import Plan, WorkflowRepair
 from tiflow.rpc import api
 from tiflow.sched.actions import retries
 from tiflow.sched.actions.jobs import Token
@@ -235,7 +235,7 @@ class RepairService:
                 await self._jobs.delete_job(api.DeleteJob(check.request.id, check.uid), caller)
         return verdicts[::-1]
 
-    async def _start_check(self, change: Change, caller: Caller) -> Call:
+    async def _start_check(self, change: WorkflowRepair, caller: Caller) -> Call:
         """Return the job that checks a change, and start it unless an earlier request has."""
         context, job = self._context, change.move.job
         state, _ = await context.find(context.state, job.request.id, job.uid)

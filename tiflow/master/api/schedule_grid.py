@@ -22,7 +22,7 @@ from tiflow.master.archive.archive import Archive
 from tiflow.master.views.jobs import first_error, job_info
 from tiflow.master.views.schedules import firing_note
 from tiflow.master.views.step_pages import Captured, all_steps, as_at_end, capture
-from tiflow.meta.queries import History
+from tiflow.meta.queries import MirrorReader
 from tiflow.sched.actions.schedules.history import state_at
 from tiflow.sched.machine import Machine
 from tiflow.sched.state.calls import Call, Kind
@@ -103,7 +103,9 @@ class Grids:
                 found[uid] = _Run(job.request.id, uid, 0)
         if archive is not None and archive.has_jobs:
             # the ids within a second are not in the order of their times
-            query = partial(History.runs, schedule=name, before_id=run_id(name, before_ms // 1_000 * 1_000 + 1_000))
+            query = partial(
+                MirrorReader.runs, schedule=name, before_id=run_id(name, before_ms // 1_000 * 1_000 + 1_000)
+            )
             for id, uid, change in await archive.read(query):
                 found.setdefault(uid, _Run(id, uid, change))
         runs = defaultdict(list)

@@ -15,10 +15,10 @@ from tiflow.master.archive import rows
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror import Mirror
 from tiflow.master.replica.ending import ends_work
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
 from tiflow.meta.archive_file import ArchiveFile, Keep
-from tiflow.meta.queries import History
+from tiflow.meta.queries import MirrorReader
 from tiflow.meta.records import ArchivedJob
 from tiflow.sched.actions.archive import remove_archived
 from tiflow.sched.actions.recovery import unarchiving
@@ -96,7 +96,12 @@ class Archive:
     """Methods belong to the event loop's thread; SQL runs in other threads. A follower can only read."""
 
     def __init__(
-        self, machine: Machine, proposer: Proposer, copy: ArchiveCopy, mirror: Mirror | None, retention: Retention
+        self,
+        machine: ReplicaMachine,
+        proposer: Proposer,
+        copy: ArchiveCopy,
+        mirror: Mirror | None,
+        retention: Retention,
     ) -> None:
         self.mirror = mirror
         self._machine = machine
@@ -140,7 +145,7 @@ class Archive:
         cluster = self._machine.state.cluster_row
         return self.mirror if cluster.expired_total or cluster.restored_from else None
 
-    async def read(self, work: Callable[[History], T]) -> T:
+    async def read(self, work: Callable[[MirrorReader], T]) -> T:
         """Run a query on the archive of the masters. Raises Unavailable."""
         return await self._copy.read(lambda file: work(file.history))
 
@@ -180,7 +185,7 @@ class Archive:
             return self._cache(known.job, known.state, position)
         cached = self._cached.copy()  # for the thread
 
-        def read(history: History) -> tuple[ArchivedJob, State] | None:
+        def read(history: MirrorReader) -> tuple[ArchivedJob, State] | None:
             job = history.find(job_id, uid)
             if job is None:
                 return None
@@ -212,7 +217,7 @@ class Archive:
         cluster = state.cluster_row
         gone = [uid for uid in uids if uid < state.next_uid and uid not in state.calls]
         if gone and self.has_jobs:
-            archived = await self.read(partial(History.changes, uids=gone))
+            archived = await self.read(partial(MirrorReader.changes, uids=gone))
             gone = [uid for uid in gone if uid not in archived]
 
         # A backup may still have the jobs that the archive has lost, or that a restore has left out.
@@ -227,7 +232,7 @@ class Archive:
         rebuilt_at = cluster.histories[1].after if cluster.restored_from else 0
         of_lost_cluster = [uid for uid in gone if uid <= rebuilt_at]
         if of_lost_cluster and self.mirror is not None:
-            known = await self.mirror.read(partial(History.changes, uids=of_lost_cluster))
+            known = await self.mirror.read(partial(MirrorReader.changes, uids=of_lost_cluster))
             gone = [uid for uid in gone if uid not in known]
         return gone
 
@@ -250,7 +255,7 @@ class Archive:
             if uid in state.calls or (not uid and job_id in state.index.jobs):
                 break
             with self._removing() as removal:
-                query, next_uid = partial(History.find, id=job_id, uid=uid), state.next_uid
+                query, next_uid = partial(MirrorReader.find, id=job_id, uid=uid), state.next_uid
                 job = archived = await self.read(query) if self.has_jobs else None
                 if job is None and self.mirror_of_expired is not None:
                     job = await self.mirror_of_expired.read(query)
@@ -273,7 +278,7 @@ class Archive:
         while True:
             with self._removing() as removal:
                 jobs = await place.read(
-                    partial(History.of_project, project=project, after=last, limit=REMOVED_AT_ONCE)
+                    partial(MirrorReader.of_project, project=project, after=last, limit=REMOVED_AT_ONCE)
                 )
                 if not jobs:
                     return
@@ -388,12 +393,12 @@ def _is_large(cached: _Cached) -> bool:
     return cached.state.index.memory_bytes >= LARGE_BYTES
 
 
-def _read_rows(history: History, uid: int) -> Rows | None:
+def _read_rows(history: MirrorReader, uid: int) -> Rows | None:
     (record,) = history.records([uid])
     return None if record.job is None else rows.unpack(record)
 
 
-def _read_expired(history: History, job_id: str, uid: int) -> State | None:
+def _read_expired(history: MirrorReader, job_id: str, uid: int) -> State | None:
     job = history.find(job_id, uid)
     if job is None:
         return None
@@ -405,7 +410,7 @@ def _read_expired(history: History, job_id: str, uid: int) -> State | None:
     return state
 
 
-def _read_batches(history: History, uid: int) -> list[unarchiving.ReturnedRows]:
+def _read_batches(history: MirrorReader, uid: int) -> list[unarchiving.ReturnedRows]:
     job_rows = _read_rows(history, uid)
     if job_rows is None:
         raise Unavailable("the job has just left the archive; try again")

@@ -5,7 +5,7 @@ A backup that contains only the state uses the format of `raft.backup`. Any othe
     state                       the state, in the format of `raft.backup`
     authority                   the certificate of the CA, if the masters have created their own; never its key
     blobs/PROJECT/SHA256/SIZE   a blob; it counts as missing if it is truncated, because its holders failed midway
-    archive/POSITION            msgpack of a `Page`
+    archive/POSITION            msgpack of a `ArchivePage`
 
 The leader first streams the parts of `raft.backup`, and then the other members of the ZIP file. Each part of a member
 consists of PART, the member's name, a newline and the data.
@@ -34,8 +34,8 @@ from tiflow.master.archive import backup_blobs, backup_check, rows
 from tiflow.master.archive.backup_check import Available, BackupProblem
 from tiflow.master.archive.copy import page_of
 from tiflow.master.auth.secret_keys import SecretKeys
-from tiflow.master.replica.machine import Machine
-from tiflow.meta.archive_file import ArchiveFile, Page
+from tiflow.master.replica.machine import ReplicaMachine
+from tiflow.meta.archive_file import ArchiveFile, ArchivePage
 from tiflow.meta.job_records import PAGE_JOBS
 from tiflow.meta.records import JobRecord
 from tiflow.meta.tables import reason
@@ -60,7 +60,7 @@ def chunks(data: bytes) -> Iterator[bytes]:
     return (data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES))
 
 
-def page_parts(page: Page) -> Iterator[bytes]:
+def page_parts(page: ArchivePage) -> Iterator[bytes]:
     data = msgpack.encode(page.for_sending())
     return (b"%barchive/%020d\n%b" % (PART, page.to, chunk) for chunk in chunks(data))
 
@@ -112,10 +112,10 @@ def _write(parts: Iterable[bytes], file: IO[bytes]) -> Backup:
     return made
 
 
-def parts_of_member(data_dir: Path, executors: backup_blobs.Executors) -> Iterator[bytes]:
+def parts_of_member(data_dir: Path, executors: backup_blobs.ExecutorAccess) -> Iterator[bytes]:
     """Yield the backup of a stopped master, without damaged data; see `inspect`. Raises FailedPrecondition."""
     directory = data_dir / "raft"
-    machine, updates = Machine(), list[ArchiveUpdate]()
+    machine, updates = ReplicaMachine(), list[ArchiveUpdate]()
     # do not write to the master's archive: the last entries may never be committed
     machine.listeners.append(lambda applied: updates.extend(applied.archive))
     made = backup.read_member(directory, machine)
@@ -132,9 +132,9 @@ def parts_of_member(data_dir: Path, executors: backup_blobs.Executors) -> Iterat
             yield from page_parts(page)
 
 
-def _pages_of_member(file: ArchiveFile, state: State, updates: list[ArchiveUpdate]) -> Iterator[Page]:
+def _pages_of_member(file: ArchiveFile, state: State, updates: list[ArchiveUpdate]) -> Iterator[ArchivePage]:
     """Yield the readable pages of a stopped master's archive, and then the `updates` that are only in its log."""
-    page = Page(0, 0)
+    page = ArchivePage(0, 0)
     with suppress(SQLAlchemyError):
         for page in _pages(file, min(file.extent().position, state.cluster_row.archive_changes)):
             yield page
@@ -145,14 +145,14 @@ def _pages_of_member(file: ArchiveFile, state: State, updates: list[ArchiveUpdat
         yield page
 
 
-def _pages(file: ArchiveFile, until: int) -> Iterator[Page]:
-    page = Page(0, 0)
+def _pages(file: ArchiveFile, until: int) -> Iterator[ArchivePage]:
+    page = ArchivePage(0, 0)
     while page.to < until:
         page = file.read(page.to, until)
         yield page
 
 
-class Reader:
+class BackupReader:
     """An open backup. Methods raise InvalidArgument if it is damaged."""
 
     def __init__(self, path: Path) -> None:
@@ -167,10 +167,10 @@ class Reader:
             self.blobs = _blobs_in(self._zip) if self._zip else set()
 
     @cached_property
-    def machine(self) -> Machine:
+    def machine(self) -> ReplicaMachine:
         """The state to restore."""
         with self._reading():
-            machine = Machine()
+            machine = ReplicaMachine()
             machine.restore(self.backup.state)
         return machine
 
@@ -179,12 +179,12 @@ class Reader:
         """How many changes of the archive the backup lacks."""
         return max(0, self.machine.state.cluster_row.archive_changes - self.position)
 
-    def pages(self) -> Iterator[Page]:
+    def pages(self) -> Iterator[ArchivePage]:
         position = 0
         for name in self._page_names:
             assert self._zip is not None
             with self._reading():
-                page = msgpack.decode(self._zip.read(name), type=Page)
+                page = msgpack.decode(self._zip.read(name), type=ArchivePage)
             if page.after != position:
                 raise InvalidArgument(f"{self.path}: a part of its archive is missing; back up again")
             position = page.to
@@ -252,7 +252,7 @@ class WouldLose(FailedPrecondition):
     findings: BackupFindings
 
 
-def inspect(newest: Reader, others: Sequence[Reader] = (), keys: Sequence[Path] = ()) -> BackupFindings:
+def inspect(newest: BackupReader, others: Sequence[BackupReader] = (), keys: Sequence[Path] = ()) -> BackupFindings:
     """Check the state in `newest` against the data in all the backups. `keys` are directories that hold keys, laid
     out like a master's data directory. Without `keys`, anything that needs a key is reported, but not as a loss."""
     state, readers = newest.machine.state, (newest, *others)
@@ -297,7 +297,7 @@ def restore(
     """
     data_dir = directory.parent
     with ExitStack() as stack:
-        readers = [stack.enter_context(closing(Reader(path))) for path in (*paths, *data_from)]
+        readers = [stack.enter_context(closing(BackupReader(path))) for path in (*paths, *data_from)]
         backups = [reader.backup for reader in readers[: len(paths)]]
         chosen = backup.newest(backups, allow_loss=True)
         same = (one for one in readers[: len(paths)] if one.backup.state == chosen.state)
@@ -353,7 +353,7 @@ def _key_files(keys: Path, data_dir: Path) -> dict[Path, bytes]:
     return files
 
 
-def _write_archive(newest: Reader, directory: Path) -> None:
+def _write_archive(newest: BackupReader, directory: Path) -> None:
     with closing(ArchiveFile(directory)) as archive:
         try:
             for page in newest.pages():
@@ -362,7 +362,7 @@ def _write_archive(newest: Reader, directory: Path) -> None:
             raise FailedPrecondition(f"{archive.path}: {reason(error)}") from None
 
 
-def _write_blobs(readers: Sequence[Reader], data_dir: Path) -> None:
+def _write_blobs(readers: Sequence[BackupReader], data_dir: Path) -> None:
     files = BlobFiles(str(data_dir / "blobs"), 0)
     sources = {key: reader for reader in reversed(readers) for key in reader.blobs}
     for key, reader in sources.items():
@@ -388,7 +388,7 @@ def verify(path: Path, scratch: Path, keys: Path | None = None) -> tuple[Restore
     """Restore a backup into an empty directory, read it back, and compare both. Blobs are only checked against their
     hashes, so they need no room. Return the restored cluster and the number of its archived jobs. Raises TiflowError
     if the backup is damaged, and OSError."""
-    with closing(Reader(path)) as reader:
+    with closing(BackupReader(path)) as reader:
         findings = inspect(reader, keys=[keys] if keys else [])
         for key in reader.blobs:
             deque(reader.blob(key), maxlen=0)
@@ -399,7 +399,7 @@ def verify(path: Path, scratch: Path, keys: Path | None = None) -> tuple[Restore
     return Restored(identity, made, state, findings), archived
 
 
-def _compare(reader: Reader, scratch: Path) -> int:
+def _compare(reader: BackupReader, scratch: Path) -> int:
     """Compare a restored directory with its backup. Return the number of archived jobs."""
     jobs = set()
 
@@ -407,7 +407,7 @@ def _compare(reader: Reader, scratch: Path) -> int:
         if not holds:
             raise FailedPrecondition(f"{reader.path}: {what} is missing or different after a restore; back up again")
 
-    check(backup.read_member(scratch, Machine()).state == b"".join(reader.machine.snapshot()), "the state")
+    check(backup.read_member(scratch, ReplicaMachine()).state == b"".join(reader.machine.snapshot()), "the state")
     with closing(ArchiveFile(scratch)) as file:
         expected: dict[int, int] = {}  # checksums of the bodies, by uid
         for record in (record for page in reader.pages() for _, record in page.changes):

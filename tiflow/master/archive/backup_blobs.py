@@ -49,7 +49,7 @@ class Download:
         return data
 
 
-class Executors(Struct, frozen=True):
+class ExecutorAccess(Struct, frozen=True):
     """How the backup of a stopped master reaches the blobs of executors."""
 
     credentials: Credentials  #: the master's credentials, for calling running executors
@@ -58,7 +58,7 @@ class Executors(Struct, frozen=True):
 
 
 def from_stopped_master(
-    data_dir: Path, state: State, results: set[Key], cluster_id: str, executors: Executors
+    data_dir: Path, state: State, results: set[Key], cluster_id: str, executors: ExecutorAccess
 ) -> Iterator[tuple[Key, bytes]]:
     """Yield the parts of all intact blobs of a master, and of the needed blobs that only executors have. `results`
     are the durable results of ended jobs, which are needed too. Raises OSError."""
@@ -77,7 +77,9 @@ def from_stopped_master(
         yield from _from_running_executors(sorted(missing), state, executors)
 
 
-def _from_running_executors(keys: Iterable[Key], state: State, executors: Executors) -> Iterator[tuple[Key, bytes]]:
+def _from_running_executors(
+    keys: Iterable[Key], state: State, executors: ExecutorAccess
+) -> Iterator[tuple[Key, bytes]]:
     known = sorted(state.executors.values(), key=lambda one: not one.is_alive)
     routes = {Route(one.uid, one.address): one for one in known}
     channels = Channels(executors.credentials)

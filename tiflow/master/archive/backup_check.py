@@ -8,7 +8,7 @@ from tiflow.base import terminal
 from tiflow.master.views.results import present_ranges, results_from
 from tiflow.master.work import blobs, payloads
 from tiflow.master.work.outcomes import decode_result
-from tiflow.meta.archive_file import Page
+from tiflow.meta.archive_file import ArchivePage
 from tiflow.raft.backup import Backup
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.machine import rows_of_job
@@ -119,7 +119,7 @@ def problems(state: State, available: Available) -> Iterator[BackupProblem]:
         yield BackupProblem("secret", "", name, reason, remedy, is_loss=key_ids is not None)
 
 
-def ended_results(state: State, archive: Iterable[Page]) -> list[tuple[str, list[Key]]]:
+def ended_results(state: State, archive: Iterable[ArchivePage]) -> list[tuple[str, list[Key]]]:
     """Return the id of each ended job that has durable results in blobs, with these blobs."""
     by_uid: dict[int, tuple[str, list[Key]]] = {}
 

@@ -10,12 +10,12 @@ from typing import TypeVar
 import structlog
 from sqlalchemy.exc import SQLAlchemyError
 
-from tiflow.daemon.threads import Threads
+from tiflow.daemon.threads import BoundedThreads
 from tiflow.errors import Unavailable
 from tiflow.master.archive.peers import ArchiveReply, Peers
 from tiflow.master.archive.rows import RecordPacker
-from tiflow.master.replica.machine import Machine
-from tiflow.meta.archive_file import ArchiveFile, Extent, Page, is_damage
+from tiflow.master.replica.machine import ReplicaMachine
+from tiflow.meta.archive_file import ArchiveFile, ArchivePage, Extent, is_damage
 from tiflow.meta.job_records import PAGE_BYTES, PAGE_JOBS
 from tiflow.meta.tables import reason
 from tiflow.raft.api import ExternalState
@@ -40,7 +40,7 @@ log = structlog.get_logger()
 class ArchiveCopy(ExternalState):
     """Methods belong to the event loop's thread. `run` must be active."""
 
-    def __init__(self, file: ArchiveFile, machine: Machine, peers: Peers) -> None:
+    def __init__(self, file: ArchiveFile, machine: ReplicaMachine, peers: Peers) -> None:
         self.error = ""  #: why the copy is not advancing
         self.note = ""  #: what was lost
         self._file = file
@@ -53,7 +53,7 @@ class ArchiveCopy(ExternalState):
         self._generation = 0  #: number of files that were set aside
         self._work, self._advanced = asyncio.Event(), asyncio.Event()
         self._hurry = asyncio.Event()  #: ends the wait of COLLECT_S
-        self._reading = Threads(2)
+        self._reading = BoundedThreads(2)
         machine.cluster_listeners.append(self._follow)
 
     @property
@@ -98,7 +98,7 @@ class ArchiveCopy(ExternalState):
         try:
             return cluster_of(snapshot).archive_changes
         except UnreadableEntry:
-            return 0  # `Machine.restore` reports it
+            return 0  # `ReplicaMachine.restore` reports it
 
     def require(self, number: int) -> bool:
         if number > self._required:
@@ -144,7 +144,7 @@ class ArchiveCopy(ExternalState):
             raise Unavailable(f"the archive is not open: {self.error or 'this master is starting'}")
         until = self.position
         if until <= after:
-            return ArchiveReply(Page(until, until), self._gap_end() > until)
+            return ArchiveReply(ArchivePage(until, until), self._gap_end() > until)
         return ArchiveReply(await self.read(lambda file: file.read(after, until).for_sending(), until), lacks=False)
 
     async def run(self) -> None:
@@ -213,7 +213,7 @@ class ArchiveCopy(ExternalState):
         after = self.position
         return await asyncio.to_thread(lambda: self._file.write(page_of(after, updates)))
 
-    async def _fetch(self, end: int) -> Page:
+    async def _fetch(self, end: int) -> ArchivePage:
         position, problems = self.position, []
         for address in self.peers.addresses:
             try:
@@ -230,10 +230,10 @@ class ArchiveCopy(ExternalState):
         # without this, the log could never be compacted again
         self.note = f"up to {end - position} archived jobs are lost: no master has them; a backup may have them"
         log.error("archive_lost", file=str(self._file.path), reason=self.note)
-        return Page(position, end, horizon=self._extent.horizon, lost_at_ms=self._machine.state.clock.wall_ms)
+        return ArchivePage(position, end, horizon=self._extent.horizon, lost_at_ms=self._machine.state.clock.wall_ms)
 
 
-def page_of(after: int, updates: Iterable[ArchiveUpdate]) -> Page:
+def page_of(after: int, updates: Iterable[ArchiveUpdate]) -> ArchivePage:
     """Return a page with the first of these changes, which end at a gap in their numbers."""
     packer, changes, size_bytes = RecordPacker(), [], 0
     for number, update in enumerate(updates, after + 1):
@@ -242,4 +242,4 @@ def page_of(after: int, updates: Iterable[ArchiveUpdate]) -> Page:
         record = packer.for_archive(update)
         changes.append((number, record))
         size_bytes += len(record.body)
-    return Page(after, after + len(changes), tuple(changes))
+    return ArchivePage(after, after + len(changes), tuple(changes))

@@ -5,13 +5,13 @@ from typing import Any, TypeVar
 
 import sqlalchemy as sa
 
-from tiflow.daemon.threads import Threads
+from tiflow.daemon.threads import BoundedThreads
 from tiflow.errors import Unavailable
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror_source import MirrorSource
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.meta.projector import Projector
-from tiflow.meta.queries import History
+from tiflow.meta.queries import MirrorReader
 from tiflow.meta.records import ArchivedJob
 from tiflow.meta.tables import shown
 from tiflow.sched.machine import Applied
@@ -25,7 +25,9 @@ T = TypeVar("T")
 class Mirror:
     """The metadata database during one term. On a follower, `term` is 0, and only `read` is used."""
 
-    def __init__(self, engine: sa.Engine, cluster_id: str, term: int, machine: Machine, copy: ArchiveCopy) -> None:
+    def __init__(
+        self, engine: sa.Engine, cluster_id: str, term: int, machine: ReplicaMachine, copy: ArchiveCopy
+    ) -> None:
         self._source = MirrorSource(machine, copy)
         self.projector = Projector(engine, cluster_id, term, self._source)
         self._engine = engine
@@ -34,7 +36,7 @@ class Mirror:
         self._machine = machine
         self._copy = copy
         self._url = shown(engine.url)
-        self._reading = Threads(READ_THREADS_MAX)
+        self._reading = BoundedThreads(READ_THREADS_MAX)
 
     async def run(self) -> None:
         """Write to the database until canceled."""
@@ -48,14 +50,14 @@ class Mirror:
         self._source.follow(applied)
         self.projector.wake()
 
-    async def read(self, work: Callable[[History], T]) -> T:
+    async def read(self, work: Callable[[MirrorReader], T]) -> T:
         """Run a query in a thread. Raises Unavailable."""
         if self.projector.error:
             raise Unavailable(f"the metadata database is not responding: {self.projector.error}")
         written, hidden = self.projector.position.archived, []
         if self._term and written < self._source.position().archived:  # the database learns of deletions later
             hidden = await self._copy.read(lambda file: file.deletions(written, HIDDEN_MAX))
-        return await self._reading.run(lambda: work(History(self._engine, self._cluster_id, hidden)))
+        return await self._reading.run(lambda: work(MirrorReader(self._engine, self._cluster_id, hidden)))
 
     async def confirm(self, jobs: list[ArchivedJob]) -> list[ArchivedJob]:
         """Return the archived jobs of which the database has this version, and queue the other jobs for writing.

@@ -22,10 +22,10 @@ from msgspec import msgpack
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.archive import rows
 from tiflow.master.archive.copy import ArchiveCopy
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.meta.job_records import chunks
-from tiflow.meta.records import Batch, JobRecord, JobRow, Position, ReceiptRow
+from tiflow.meta.records import ChangeBatch, JobRecord, JobRow, Position, ReceiptRow
 from tiflow.sched.actions.recovery.code import Rows
 from tiflow.sched.actions.results import PAGE_BYTES
 from tiflow.sched.machine import Applied
@@ -40,9 +40,9 @@ PROGRESS_REQUEST_BYTES_MAX = 64 << 10
 
 
 class MirrorSource:
-    """The `projector.Source` of one term. `follow` must receive each log entry."""
+    """The `projector.ChangeSource` of one term. `follow` must receive each log entry."""
 
-    def __init__(self, machine: Machine, copy: ArchiveCopy) -> None:
+    def __init__(self, machine: ReplicaMachine, copy: ArchiveCopy) -> None:
         self._machine = machine
         self._copy = copy
         # A job or a receipt is forgotten when it leaves the state, so these do not grow during an outage.
@@ -73,7 +73,7 @@ class MirrorSource:
             else:
                 self._clients[client] = None
 
-    # ---- the methods of `projector.Source`
+    # ---- the methods of `projector.ChangeSource`
 
     def position(self) -> Position:
         state = self._machine.state
@@ -85,7 +85,7 @@ class MirrorSource:
     def origin(self) -> str:
         return self._machine.state.cluster_row.origin
 
-    async def batch(self, after: Position) -> Batch:
+    async def batch(self, after: Position) -> ChangeBatch:
         self._jobs |= dict.fromkeys(self._sent_jobs)
         self._clients |= dict.fromkeys(self._sent_clients)
         self._sent_jobs, self._sent_clients = [], []
@@ -108,7 +108,9 @@ class MirrorSource:
         packed: tuple[JobRecord, ...] = ()
         if records or jobs:
             packed = await asyncio.to_thread(_records_of, records, jobs)
-        return Batch(revision, archived, packed, tuple(map(_row_of, receipts)), receipts_from_ms, is_cut, next_uid)
+        return ChangeBatch(
+            revision, archived, packed, tuple(map(_row_of, receipts)), receipts_from_ms, is_cut, next_uid
+        )
 
     def note_written(self) -> None:
         self._sent_jobs, self._sent_clients = [], []

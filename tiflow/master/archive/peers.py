@@ -7,7 +7,7 @@ import grpc
 from msgspec import Struct, msgpack
 
 from tiflow.errors import Unavailable
-from tiflow.meta.archive_file import Page
+from tiflow.meta.archive_file import ArchivePage
 from tiflow.rpc import api
 from tiflow.rpc.metadata import FORWARDED
 from tiflow.rpc.status import reason
@@ -18,7 +18,7 @@ _AS_MASTER = ((FORWARDED, "master"),)
 
 
 class ArchiveReply(Struct, frozen=True):
-    page: Page
+    page: ArchivePage
     lacks: bool  #: whether the responding master also needs the next change, and cannot get it from its log
 
 

@@ -24,7 +24,7 @@ from tiflow.sched.actions.results import decode_result
 from tiflow.sched.machine import ArchiveUpdate
 from tiflow.sched.state.calls import Call, Outcome, Phase
 from tiflow.sched.state.cluster import Bounds, Release, Template
-from tiflow.sched.state.parts import Chunk, Input, Map, Page, Signal, Step, Workflow
+from tiflow.sched.state.parts import Chunk, Input, Map, Page, Signal, Step, WorkflowRow
 from tiflow.sched.state.state import State
 from tiflow.spec.model import NOTIFICATION
 from tiflow.views.records import JobInfo, TaskCounts
@@ -46,7 +46,7 @@ class _Body(TypedDict, total=False):
     chunks: list[Chunk]
     pages: list[Page]
     inputs: list[Input]
-    workflows: list[Workflow]
+    workflows: list[WorkflowRow]
     steps: list[Step]
     signals: list[Signal]
     templates: list[Template]

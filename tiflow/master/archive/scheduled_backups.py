@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 
 import structlog
 
-from tiflow.base.clock import Clock
+from tiflow.base.clock import TimeSource
 from tiflow.base.files import sync_directory
 from tiflow.config.master import MasterConfig
 from tiflow.errors import NoSpace, redact
@@ -94,7 +94,7 @@ class ScheduledBackups:
         config: MasterConfig,
         cluster_id: Callable[[], str],
         parts: Callable[[Callable[[str], None]], AsyncIterator[bytes]],
-        clock: Clock,
+        clock: TimeSource,
     ) -> None:
         self.last_at_ms = 0  #: time of the newest backup; 0: none is known
         self.error = ""  #: why the last attempt failed, or a note that its backup is incomplete

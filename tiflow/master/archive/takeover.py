@@ -19,11 +19,11 @@ from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition, Rejected, Unavailable
 from tiflow.master.archive import rows
 from tiflow.master.replica.clocks import check_clock_for_restore
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
 from tiflow.master.work import blobs, payloads
 from tiflow.meta.job_records import PAGE_JOBS, chunks
-from tiflow.meta.queries import History
+from tiflow.meta.queries import MirrorReader
 from tiflow.meta.records import JobRecord
 from tiflow.meta.schema import UnknownSchema
 from tiflow.meta.tables import reason
@@ -52,7 +52,7 @@ class Takeover:
         config: MasterConfig,
         engine: sa.Engine,
         cluster_id: str,
-        machine: Machine,
+        machine: ReplicaMachine,
         proposer: Proposer,
     ) -> None:
         self._config = config
@@ -115,7 +115,7 @@ class Takeover:
             )
         check_clock_for_restore(self._config, self._proposer.wall_ms(), lost.next_fence // FENCES_PER_MS)
         await self._proposer.propose(takeover.begin, lost.cluster_id, lost.origin, lost.next_fence)
-        history = History(self._engine, lost.cluster_id)
+        history = MirrorReader(self._engine, lost.cluster_id)
         for part in chunks(await asyncio.to_thread(history.receipts, state.bounds.receipts_max)):
             await self._proposer.propose(takeover.restore_receipts, list(map(_decode_receipt, part)))
 

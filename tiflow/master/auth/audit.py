@@ -13,7 +13,7 @@ from itertools import islice
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.base.clock import Clock
+from tiflow.base.clock import TimeSource
 from tiflow.daemon.log import offer_records
 from tiflow.errors import escape
 from tiflow.sched.machine import Machine
@@ -50,7 +50,7 @@ class QueuedLine(Struct, frozen=True, gc=False):
 class AuditLog:
     """Each record has the time of `clock`, and the revision of the state of `machine`."""
 
-    def __init__(self, name: str, clock: Clock, machine: Machine) -> None:
+    def __init__(self, name: str, clock: TimeSource, machine: Machine) -> None:
         self._own = Principal(MASTER, name)
         self._clock = clock
         self._machine = machine

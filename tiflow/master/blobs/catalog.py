@@ -21,7 +21,7 @@ from tiflow.spec.model import Blob
 LEASED_MAX = 200_000  #: blobs in all leases of a project, which need memory here
 
 
-class Entry(Struct, gc=False):
+class CatalogEntry(Struct, gc=False):
     touched_s: float  #: when it was last leased, released or used
     holders: set[str] = field(default_factory=set)
     leases: int = 0
@@ -67,14 +67,14 @@ class BlobLease(Struct):
 
 class Catalog:
     def __init__(self) -> None:
-        self.entries: dict[Key, Entry] = {}
+        self.entries: dict[Key, CatalogEntry] = {}
         self.inventories: dict[str, Inventory] = {}  #: by holder
         self.leases: dict[str, BlobLease] = {}
         self.needed_bytes: Counter[str] = Counter()  #: by project
         self._leased: Counter[str] = Counter()  #: by project
 
-    def entry(self, key: Key, now_s: float) -> Entry:
-        return self.entries.get(key) or self.entries.setdefault(key, Entry(now_s))
+    def entry(self, key: Key, now_s: float) -> CatalogEntry:
+        return self.entries.get(key) or self.entries.setdefault(key, CatalogEntry(now_s))
 
     # ---- leases
 
@@ -132,14 +132,14 @@ class Catalog:
 
     # ---- what is needed
 
-    def set_use(self, key: Key, entry: Entry, use: Use) -> None:
+    def set_use(self, key: Key, entry: CatalogEntry, use: Use) -> None:
         if entry.is_needed:
             self.needed_bytes[key.project] -= key.blob.size_bytes
         entry.use = use
         if entry.is_needed:
             self.needed_bytes[key.project] += key.blob.size_bytes
 
-    def discard(self, key: Key, entry: Entry) -> None:
+    def discard(self, key: Key, entry: CatalogEntry) -> None:
         """Let all holders remove a blob."""
         self.set_use(key, entry, Use.NONE)
         for holder in entry.holders:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 from msgspec import Struct
 
 from tiflow.daemon.pacing import in_slices
-from tiflow.master.blobs.catalog import Catalog, Entry
+from tiflow.master.blobs.catalog import Catalog, CatalogEntry
 from tiflow.sched.state.state import State
 from tiflow.spec.data.blobs import Key
 
@@ -66,7 +66,7 @@ class Census:
     ) -> None:
         """`unsafe`: needed blobs of the catalog that lack copies. `used`: the blobs of jobs and schedules, which may
         not be in the catalog. `spare`: the number of blobs of ended jobs. Call `name_jobs` next."""
-        entries, absent = self._catalog.entries, Entry(now_s)
+        entries, absent = self._catalog.entries, CatalogEntry(now_s)
         since_s: dict[Key, float] = {}
         counts, overdue = Counter(dict.fromkeys(RISKS, 0)), dict[tuple[str, str], set[Key]]()
         async for key in in_slices({*unsafe, *used.difference(entries)}):

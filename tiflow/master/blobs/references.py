@@ -17,15 +17,15 @@ from msgspec.structs import replace
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import Unavailable
 from tiflow.master.archive.archive import Archive
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.replica import Replica
 from tiflow.master.work import blobs
 from tiflow.master.work.blobs import PART_TABLES
 from tiflow.sched.actions.quotas import data_quota
 from tiflow.sched.machine import Applied
-from tiflow.sched.state.calls import ENDED, Call, Kind, Phase, Request
+from tiflow.sched.state.calls import ENDED, Call, CallRequest, Kind, Phase
 from tiflow.sched.state.cluster import Release, Template
-from tiflow.sched.state.options import Options
+from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.state import State
 from tiflow.sched.state.table import Change
 from tiflow.spec.data.blobs import Key, Use
@@ -64,7 +64,7 @@ class BlobRows:
     `follow` must receive each log entry of the term.
     """
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: ReplicaMachine) -> None:
         self._machine = machine
         self._keys: dict[str, dict[Any, None]] = {table: {} for table in _TABLES}
         self._searches: list[References] = []
@@ -118,7 +118,7 @@ class BlobRows:
         return replace(found, uses=found.uses.copy())  # the caller adds the blobs of the archive
 
     async def _search(self) -> References:
-        search = _Search(self._machine.state)
+        search = _ReferenceScan(self._machine.state)
         self._searches.append(search.found)
         try:
             for table, keys in self._keys.items():
@@ -151,18 +151,18 @@ def _blobs_of(table: str, row: Any) -> tuple[Blob, ...]:
     return tuple(row.blobs)
 
 
-def _follow_ups(options: Options) -> list[str]:
+def _follow_ups(options: CallOptions) -> list[str]:
     return [follow_up.function for follow_up in (options.on_failure, options.on_success) if follow_up is not None]
 
 
-def _functions_of(request: Request) -> list[str]:
+def _functions_of(request: CallRequest) -> list[str]:
     """Return the names of the templates that a request needs, apart from the follow-ups of these templates."""
     if request.overrides is None:
         return [request.function]
     return [request.function, *_follow_ups(request.overrides.values)]
 
 
-class _Search:
+class _ReferenceScan:
     """One pass over the listed rows. The state changes between two rows.
 
     The template of a script stays for a while after its last call, but its blobs must not: they count for the quota,

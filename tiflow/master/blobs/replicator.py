@@ -20,9 +20,9 @@ from tiflow.daemon.pacing import in_slices
 from tiflow.daemon.tasks import Scope, first
 from tiflow.errors import FailedPrecondition, NoSpace, NotFound, TiflowError, Unavailable
 from tiflow.master.archive.archive import Archive
-from tiflow.master.blobs.catalog import Catalog, Entry
+from tiflow.master.blobs.catalog import Catalog, CatalogEntry
 from tiflow.master.blobs.census import Census
-from tiflow.master.blobs.copies import Place, Places
+from tiflow.master.blobs.copies import CopyTarget, Places
 from tiflow.master.blobs.references import BlobRows, References, find_references
 from tiflow.master.replica.replica import Replica
 from tiflow.master.sessions.session import Session
@@ -135,15 +135,15 @@ class BlobReplicator:
             if session.machine and not (
                 session.draining or session.name in state.drains or (inventory and inventory.is_leaving)
             ):
-                places[uid] = Place(uid, session.machine, False, inventory.size_bytes if inventory else 0)
+                places[uid] = CopyTarget(uid, session.machine, False, inventory.size_bytes if inventory else 0)
         for address in masters:
             inventory, host = inventories.get(address), address_host(address)
             if inventory:
-                places[address] = Place(address, inventory.machine, True, inventory.size_bytes)
+                places[address] = CopyTarget(address, inventory.machine, True, inventory.size_bytes)
             elif address == self.masters[0] or is_loopback(host):
-                places[address] = Place(address, self._machine, True, 0)
+                places[address] = CopyTarget(address, self._machine, True, 0)
             else:
-                places[address] = Place(address, host, True, 0)  # a guess, until the master reports its machine
+                places[address] = CopyTarget(address, host, True, 0)  # a guess, until the master reports its machine
         return Places(places, live)
 
     def is_down(self, holder: str) -> bool:
@@ -234,7 +234,7 @@ class BlobReplicator:
         self._changed.set()
         self._changed = asyncio.Event()
 
-    def choose(self, places: Places, entry: Entry, size_bytes: int, avoid: Collection[str] = ()) -> str:
+    def choose(self, places: Places, entry: CatalogEntry, size_bytes: int, avoid: Collection[str] = ()) -> str:
         """Return the holder for the next copy. If all candidates have failed recently, raise their errors."""
         errors: list[TiflowError] = []
         for place in places.candidates(entry):

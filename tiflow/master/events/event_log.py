@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Iterator
 from itertools import takewhile
 
 from tiflow.daemon.pacing import next_turn
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.views import history
 from tiflow.master.views.jobs import ENDED_STATES, full_error
 from tiflow.master.views.schedules import firing_note, is_blocked
@@ -31,7 +31,7 @@ POLL_S = 0.1  #: polling adds nothing to the time of `apply`
 class EventLog:
     """Follows a state machine. All masters apply the same log, so a client can continue at any of them."""
 
-    def __init__(self, machine: Machine, raft: RaftNode) -> None:
+    def __init__(self, machine: ReplicaMachine, raft: RaftNode) -> None:
         self._machine = machine
         self._raft = raft
         self._events: deque[ClusterEvent] = deque()

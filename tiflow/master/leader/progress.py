@@ -12,7 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.master.leader.watchers import Watchers
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.sessions.session import Session
 from tiflow.master.work.locations import location_of
 from tiflow.python.progress import AMOUNT_MAX, MESSAGE_BYTES_MAX, WITHDRAWN
@@ -33,7 +33,7 @@ class _Report(Struct, frozen=True, gc=False):
 
 
 class ProgressTracker:
-    def __init__(self, machine: Machine, watchers: Watchers) -> None:
+    def __init__(self, machine: ReplicaMachine, watchers: Watchers) -> None:
         self._machine = machine
         self._watchers = watchers
         self._reports: dict[int, dict[int, _Report]] = {}  #: by job uid and index; the newest last

@@ -27,7 +27,7 @@ from tiflow.master.leader.waits import Waits
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.sessions.session import Session
 from tiflow.master.work import payloads, repairs, step_requests
-from tiflow.master.work.step_requests import EXIT, Steps
+from tiflow.master.work.step_requests import EXIT, CheckedSteps
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions.lookup import call_with_fence
 from tiflow.sched.actions.quotas import QuotaExceeded
@@ -159,7 +159,7 @@ class StepRequests:
             return EXIT  # between two steps, nothing is interrupted
         return step_requests.reply(term.state, admitted)
 
-    async def _linger(self, admitted: Steps) -> None:
+    async def _linger(self, admitted: CheckedSteps) -> None:
         """Wait briefly for a step to end, and otherwise suspend the workflow."""
 
         def is_over() -> bool:
@@ -170,7 +170,7 @@ class StepRequests:
         if not is_over():
             await self._proposer.propose_internal(step_requests.suspend_if_waiting, admitted)
 
-    async def _begin_child(self, admitted: Steps, job_id: str) -> None:
+    async def _begin_child(self, admitted: CheckedSteps, job_id: str) -> None:
         """Commit a step that starts a job. If an earlier attempt of the step has started that job, and the job is in
         the archive, it returns to the state in the same action, so that the step adopts it."""
         state, holder, spec = self._term.state, admitted.holder, admitted.request.begin
@@ -195,7 +195,7 @@ class StepRequests:
         except FailedPrecondition as error:  # it has just expired, so the next try begins it again
             raise Unavailable(str(error)) from None
 
-    async def _begin_await(self, admitted: Steps) -> None:
+    async def _begin_await(self, admitted: CheckedSteps) -> None:
         """Commit a step that waits for a job, which may be in the archive."""
         state = self._term.state
         start = step_requests.start_of_awaited(state, admitted)

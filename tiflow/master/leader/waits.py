@@ -23,7 +23,7 @@ from tiflow.errors import NoSpace, ResourceExhausted
 from tiflow.master.leader.gpu_deadlocks import GpuDeadlocks, queued_calls
 from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
 from tiflow.master.work.locations import location_of, running_call
-from tiflow.rpc.api import Task
+from tiflow.rpc.api import CallingTask
 from tiflow.sched.actions import attempts, limits
 from tiflow.sched.actions.lookup import call_with_fence, options_of
 from tiflow.sched.state.calls import Call, Kind
@@ -73,7 +73,7 @@ class Waits:
         self._clock = clock
         self._gpus = GpuDeadlocks()
         self._began_s = clock()
-        self._waits: dict[tuple[Task, int], _Wait] = {}  #: by the task and the uid of the awaited job
+        self._waits: dict[tuple[CallingTask, int], _Wait] = {}  #: by the task and the uid of the awaited job
         self._stalls: dict[tuple[int, int], _Stall] = {}  #: by fence and index
         self._added = asyncio.Event()
         self._blocked: set[int] = set()  #: the fences of all leases that may have blocked items
@@ -115,7 +115,7 @@ class Waits:
 
     # ---- tasks that wait for jobs
 
-    def caller_of(self, task: Task) -> Call | None:
+    def caller_of(self, task: CallingTask) -> Call | None:
         """Return the call in which a client runs; None if that attempt has ended, or runs in another cluster."""
         if task.cluster_id != self._term.raft.cluster_id:
             return None
@@ -124,7 +124,7 @@ class Waits:
             return None
         return call
 
-    def record_wait(self, task: Task, job_uid: int) -> None:
+    def record_wait(self, task: CallingTask, job_uid: int) -> None:
         """Record that a client in `task` follows a job.
 
         Raises:

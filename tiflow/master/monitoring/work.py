@@ -14,7 +14,7 @@ from tiflow.daemon.histogram import DURATION_S, Histogram
 from tiflow.daemon.metrics import MetricsPage
 from tiflow.master.monitoring.activity import PERIOD_MS, Activity
 from tiflow.master.monitoring.projects import ProjectMetrics
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.views.functions import function_of, function_of_step
 from tiflow.master.views.history import outcome_name
 from tiflow.master.views.jobs import ENDED_STATES
@@ -24,7 +24,7 @@ from tiflow.master.work.outcomes import TASK_FAILURES
 from tiflow.sched.actions import results
 from tiflow.sched.actions.jobs import end_of_delay
 from tiflow.sched.machine import Applied
-from tiflow.sched.state.calls import Attempt, Call, Code, Event, Kind, Outcome, Phase
+from tiflow.sched.state.calls import Call, Code, Event, Kind, Outcome, PastAttempt, Phase
 from tiflow.sched.state.cluster import Ending
 from tiflow.sched.state.parts import Step
 from tiflow.sched.state.state import State
@@ -76,7 +76,7 @@ class _Tally:
 class WorkMetrics:
     """Follows a state machine."""
 
-    def __init__(self, machine: Machine, role: MasterRole) -> None:
+    def __init__(self, machine: ReplicaMachine, role: MasterRole) -> None:
         self._machine = machine
         self._role = role
         self._tally = _Tally(0, is_leader=False)
@@ -109,7 +109,7 @@ class WorkMetrics:
         if is_full or tally.period != wall_ms // PERIOD_MS or tally.is_leader != is_leader or "apps" in changes:
             tally = self._begin_tally(wall_ms, is_leader)
 
-        ended: list[tuple[str, Attempt, int]] = []  #: with the function and the number of tasks
+        ended: list[tuple[str, PastAttempt, int]] = []  #: with the function and the number of tasks
         for _, old, call in changes.get("calls", ()):
             if call is None:
                 continue
@@ -205,7 +205,7 @@ class WorkMetrics:
         calls.succeeded += max(0, succeeded)
         calls.failed += max(0, failed)
 
-    def _count_steps(self, state: State, changes: list[Change]) -> list[tuple[str, Attempt, int]]:
+    def _count_steps(self, state: State, changes: list[Change]) -> list[tuple[str, PastAttempt, int]]:
         """Count the steps that have ended, and return their last attempts. The rows of their calls are gone."""
         wall_ms, tally, ended = state.clock.wall_ms, self._tally, []
         for _, old, step in changes:
@@ -330,7 +330,7 @@ def _task_outcome(outcome: Outcome) -> str:
     return "failed" if outcome.code in TASK_FAILURES else "canceled"
 
 
-def _attempts_in_pages(state: State, changes: list[Change]) -> list[tuple[str, Attempt, int]]:
+def _attempts_in_pages(state: State, changes: list[Change]) -> list[tuple[str, PastAttempt, int]]:
     """Return the attempts with which items have ended in this entry. The rows of these items are gone."""
     ended = []
     for (uid, _), old, page in changes:

@@ -15,7 +15,7 @@ import grpc
 import structlog
 from msgspec import Struct
 
-from tiflow.base.clock import Clock, proven_offset_ms
+from tiflow.base.clock import TimeSource, proven_offset_ms
 from tiflow.base.values import OFFSET_MS_MAX
 from tiflow.config.master import MasterConfig
 from tiflow.daemon.eventloop import until_round_s
@@ -74,10 +74,10 @@ def check_clock_for_restore(config: MasterConfig, now_ms: int, restored_ms: int)
 
 
 class Clocks:
-    """The clocks of all masters. As a `Clock`, it returns this master's time, or the majority's time if the two
+    """The clocks of all masters. As a `TimeSource`, it returns this master's time, or the majority's time if the two
     differ. `others` lists the addresses of the other masters."""
 
-    def __init__(self, own: Clock, raft: RaftNode, others: Sequence[str], channels: Channels) -> None:
+    def __init__(self, own: TimeSource, raft: RaftNode, others: Sequence[str], channels: Channels) -> None:
         self.own = own
         self._raft = raft
         self._others = others

@@ -14,7 +14,7 @@ Listener: TypeAlias = Callable[[Applied], None]
 log = structlog.get_logger()
 
 
-class Machine(machine.Machine):
+class ReplicaMachine(machine.Machine):
     """The machine of the scheduler, with callbacks.
 
     Attributes:

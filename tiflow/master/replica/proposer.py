@@ -24,7 +24,7 @@ from tiflow.daemon.tasks import Scope
 from tiflow.errors import NotLeader, OutcomeUnknown, ResourceExhausted, TiflowError, Unavailable
 from tiflow.master.replica.clocks import Clocks
 from tiflow.master.replica.ending import is_ending
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.raft.node import RaftNode
 from tiflow.sched import leader
 from tiflow.sched.leader import Action
@@ -90,7 +90,7 @@ class Proposer:
         may_archive: Returns whether ended jobs may move to the archive now.
     """
 
-    def __init__(self, raft: RaftNode, machine: Machine, clocks: Clocks) -> None:
+    def __init__(self, raft: RaftNode, machine: ReplicaMachine, clocks: Clocks) -> None:
         self.entry_seconds = Histogram()
         self.may_archive: Callable[[], bool] = lambda: True
         self._raft = raft
@@ -110,7 +110,7 @@ class Proposer:
         self._grants_from_ms: Millis = 0
         # The planner remembers the transactions that it has seen. So `_scheduler` is replaced unless the state is the
         # result of exactly these transactions, which `_expected` identifies.
-        self._scheduler = leader.Leader(machine.state, Conditions(()))
+        self._scheduler = leader.SchedulerLeader(machine.state, Conditions(()))
         self._expected: tuple[State, int] | None = None  #: with the revision
 
     # ---- time
@@ -250,7 +250,7 @@ class Proposer:
     def _renew_scheduler(self) -> None:
         state = self._machine.state
         conditions = self._conditions or Conditions(())
-        self._scheduler = leader.Leader(state, conditions, self._trusts_wall_clock, self._may_archive)
+        self._scheduler = leader.SchedulerLeader(state, conditions, self._trusts_wall_clock, self._may_archive)
         self._expected = state, state.revision
 
     def _may_archive(self) -> bool:

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from tiflow.config.master import MasterConfig
 from tiflow.master.replica.clocks import Clocks
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
 from tiflow.raft.api import Member
 from tiflow.raft.node import RaftNode
@@ -20,7 +20,7 @@ class Replica:
     name: str  #: this master's name in Raft: its name in `peers`, or `config.name` if there are no peers
     members: tuple[Member, ...]  #: all masters, including this one
     raft: RaftNode
-    machine: Machine
+    machine: ReplicaMachine
     proposer: Proposer
     clocks: Clocks
     channels: Channels

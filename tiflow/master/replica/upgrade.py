@@ -14,10 +14,10 @@ from typing import NoReturn
 import msgspec
 import structlog
 
-from tiflow.base.clock import Clock
+from tiflow.base.clock import TimeSource
 from tiflow.config.units import Duration
 from tiflow.errors import NoSpace, NotLeader, TiflowError
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
 from tiflow.raft.node import RaftNode
 from tiflow.sched.actions.admin.cluster import raise_format, set_origin
@@ -38,7 +38,9 @@ class UpgradeTimer:
     """Tracks how long this master has been running this release. Create the timer before the journal in `directory`
     is opened, and call `update` afterwards. If `finalize_after` is None, finalizing is always manual."""
 
-    def __init__(self, directory: Path, machine: Machine, clock: Clock, finalize_after: Duration | None) -> None:
+    def __init__(
+        self, directory: Path, machine: ReplicaMachine, clock: TimeSource, finalize_after: Duration | None
+    ) -> None:
         self._path = directory / TIMER_FILE
         self._machine = machine
         self._clock = clock
@@ -80,7 +82,7 @@ class Upgrade:
     def __init__(
         self,
         raft: RaftNode,
-        machine: Machine,
+        machine: ReplicaMachine,
         proposer: Proposer,
         timer: UpgradeTimer,
         ask_masters: Callable[[], Awaitable[Sequence[MasterInfo]]],

@@ -10,7 +10,7 @@ import grpc
 from tiflow import __version__
 from tiflow.daemon.connections import GRPC_AGE_S, HANDSHAKE_S
 from tiflow.daemon.tasks import Scope
-from tiflow.daemon.turns import Turns
+from tiflow.daemon.turns import LoopTurns
 from tiflow.errors import FailedPrecondition, NotLeader, Rejected, TiflowError
 from tiflow.master.api.authorization import check_hello
 from tiflow.master.auth.gate import GrpcGate
@@ -18,7 +18,7 @@ from tiflow.master.context import Context
 from tiflow.master.leader.executors.registration import LeaseNotEnded
 from tiflow.master.server.duplex import DuplexServer
 from tiflow.master.server.requests import RequestRouter
-from tiflow.master.server.session_relay import Relay
+from tiflow.master.server.session_relay import SessionRelay
 from tiflow.raft.network.streams import STREAM_ERRORS
 from tiflow.rpc import options, status
 from tiflow.rpc import tiflow_pb2 as pb
@@ -121,11 +121,11 @@ class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
     """Serves the sessions of executors. Only the leader has sessions. A follower redirects executors to the leader,
     or relays their sessions if they cannot reach it."""
 
-    def __init__(self, master: Context, relay: Relay, gate: GrpcGate, counts: ServerCounts) -> None:
+    def __init__(self, master: Context, relay: SessionRelay, gate: GrpcGate, counts: ServerCounts) -> None:
         self._counts = counts
         self._master = master
         self._relay = relay
-        self._turns = Turns(OPENED_AT_ONCE)
+        self._turns = LoopTurns(OPENED_AT_ONCE)
         self._gate = gate
 
     async def Session(self, messages: AsyncIterator[pb.ExecutorMessage], context: Any) -> None:

@@ -34,7 +34,7 @@ READY_LAG_MAX: Final = 1_000  #: maximum number of committed entries that a read
 log = structlog.get_logger()
 
 
-class Monitoring:
+class MasterMonitoring:
     def __init__(self, context: Context, storage: StorageService) -> None:
         self._context = context
         self._tls = context.identity.tls

@@ -19,7 +19,7 @@ from msgspec import Raw, json
 from tiflow.daemon.connections import GRPC_AGE_S, HANDSHAKE_S
 from tiflow.errors import Internal, InvalidArgument, NotFound, PermissionDenied, Throttled, TiflowError, Unavailable
 from tiflow.master.auth.gate import GrpcGate
-from tiflow.master.server.metrics import Monitoring
+from tiflow.master.server.metrics import MasterMonitoring
 from tiflow.master.server.requests import RequestRouter
 from tiflow.rpc import api, status
 from tiflow.rpc.server import read_request
@@ -43,7 +43,7 @@ log = structlog.get_logger()
 class PublicServer(grpc.GenericRpcHandler):  # type: ignore[misc]
     """All methods are served as streams, because gRPC would buffer a unary request before its caller is known."""
 
-    def __init__(self, requests: RequestRouter, gate: GrpcGate, monitoring: Monitoring) -> None:
+    def __init__(self, requests: RequestRouter, gate: GrpcGate, monitoring: MasterMonitoring) -> None:
         self._requests = requests
         self._gate = gate
         self._monitoring = monitoring
@@ -190,7 +190,7 @@ async def _start_job(call: RouteRequest, request: v1.StartJobRequest) -> AsyncGe
             args = _json_value(given.args_json or "[]", "args_json")
             kwargs = _json_value(given.kwargs_json or "{}", "kwargs_json")
             options = json_object(given.options_json.encode(), "options_json")
-            job = await functions.start_call(call, given.function, functions.Arguments(args, kwargs), options)
+            job = await functions.start_call(call, given.function, functions.RawArguments(args, kwargs), options)
         case "job_json":
             job = await jobs.start_tree(call, json_object(request.job_json.encode(), "job_json"), "job_json")
         case _:

@@ -16,10 +16,10 @@ from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.auth.web_gate import WebGate
 from tiflow.master.context import Context
 from tiflow.master.server.grpc_server import SERVER_OPTIONS, ClientServer, SessionServer
-from tiflow.master.server.metrics import Monitoring
+from tiflow.master.server.metrics import MasterMonitoring
 from tiflow.master.server.public import PublicServer
 from tiflow.master.server.requests import RequestRouter
-from tiflow.master.server.session_relay import Relay
+from tiflow.master.server.session_relay import SessionRelay
 from tiflow.master.sessions.message_limits import session_handler
 from tiflow.rpc.server import GuardedServer
 from tiflow.security.tls import add_port
@@ -37,7 +37,9 @@ STOP_GRACE_S = 0.5
 class Servers:
     """All calls to a master pass `gate`, and the requests of clients then go to `requests`."""
 
-    def __init__(self, context: Context, gate: GrpcGate, requests: RequestRouter, monitoring: Monitoring) -> None:
+    def __init__(
+        self, context: Context, gate: GrpcGate, requests: RequestRouter, monitoring: MasterMonitoring
+    ) -> None:
         self._context = context
         self._config = context.config
         self._tls = context.identity.tls
@@ -56,7 +58,7 @@ class Servers:
         server.add_generic_rpc_handlers((PublicServer(self._requests, gate, self._monitoring),))
         guarded = GuardedServer(server, gate.admit)
         context.raft.add_to_server(guarded)
-        relay = Relay(self._config.name, context.raft, context.channels)
+        relay = SessionRelay(self._config.name, context.raft, context.channels)
         sessions = SessionServer(context, relay, gate, counts)
         guarded.add_generic_rpc_handlers((session_handler(sessions.Session),))
         return server

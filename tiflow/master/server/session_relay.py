@@ -19,7 +19,7 @@ from tiflow.security.principal import Caller
 WATCH_S = 0.05  #: how often a relay checks that the leader is still the same
 
 
-class Relay:
+class SessionRelay:
     """Relays sessions on the master `name`."""
 
     def __init__(self, name: str, raft: RaftNode, channels: Channels) -> None:

@@ -7,7 +7,7 @@ from itertools import islice
 import structlog
 
 from tiflow.base.values import OFFSET_MS_MAX
-from tiflow.daemon.turns import Turns
+from tiflow.daemon.turns import LoopTurns
 from tiflow.master.sessions.templates import SentTemplates
 from tiflow.master.sessions.usage import Sample
 from tiflow.rpc import tiflow_pb2 as pb
@@ -30,10 +30,10 @@ class Session:
     begins with the complete state (`Hello`)."""
 
     def __init__(
-        self, executor_uid: str, incarnation: int, term: int, name: str = "", turns: Turns | None = None
+        self, executor_uid: str, incarnation: int, term: int, name: str = "", turns: LoopTurns | None = None
     ) -> None:
         """`turns`: shared by all sessions, so that they do not all write in the same iteration of the loop."""
-        self._turns = turns or Turns()
+        self._turns = turns or LoopTurns()
         self.name = name
         self.executor_uid = executor_uid
         self.incarnation = incarnation

@@ -18,10 +18,10 @@ from tiflow.master.work import payloads
 from tiflow.master.work.outcomes import TASK_FAILURES
 from tiflow.sched.actions import results
 from tiflow.sched.state.calls import Call, Code, Kind
-from tiflow.sched.state.parts import CHUNK_ITEMS, Result, Step
+from tiflow.sched.state.parts import CHUNK_ITEMS, ResultRange, Step
 from tiflow.sched.state.state import State
 from tiflow.views.attempts import ErrorGroup, JobErrors
-from tiflow.views.records import Ended
+from tiflow.views.records import EndedTasks
 
 PAGES_MAX = 5_000  #: pages of results that are searched for failures
 ROWS_MAX = 50_000  #: grouping this many rows takes about a second
@@ -34,7 +34,7 @@ _VARIES = re.compile(r"[\d/]|\.[a-z]+$")  #: numbers, paths and names of files
 class Similar:
     """Failures with the same pattern."""
 
-    def __init__(self, first: Ended, words: list[str]) -> None:
+    def __init__(self, first: EndedTasks, words: list[str]) -> None:
         self.first = first
         self.words = words
         self.executors: Counter[str] = Counter()
@@ -46,7 +46,7 @@ async def job_errors(state: State, job: Call) -> JobErrors:
     job = task_states.present_job(state, job)
     values, is_gang = TaskValues(state, job), payloads.task_spec_of(state, job).gang
     total = task_counts(state, job).failed
-    failed: list[Ended] = []
+    failed: list[EndedTasks] = []
     async for rows in in_slices(failed_rows(state, job, PAGES_MAX)):
         failed += rows
         if len(failed) >= ROWS_MAX:
@@ -67,7 +67,7 @@ async def job_errors(state: State, job: Call) -> JobErrors:
     return JobErrors(errors, max(0, total - sum(one.count for one in errors)))
 
 
-def failed_rows(state: State, job: Call, pages_max: int) -> Iterator[list[Ended]]:
+def failed_rows(state: State, job: Call, pages_max: int) -> Iterator[list[EndedTasks]]:
     """Yield the rows of the tasks that have finally failed, a few at a time. The state may change in between."""
     if job.uid in state.maps:
         for number in _pages_with_failures(state, job)[:pages_max]:
@@ -88,11 +88,11 @@ def failed_rows(state: State, job: Call, pages_max: int) -> Iterator[list[Ended]
         yield [] if step is None else _failure_of_step(state, job, step)
 
 
-def _failure_of_step(state: State, job: Call, step: Step) -> list[Ended]:
+def _failure_of_step(state: State, job: Call, step: Step) -> list[EndedTasks]:
     outcome = step.outcome
     if outcome is None or outcome.code not in TASK_FAILURES or not step.attempts or not task_states.is_task(step):
         return []
-    return ended_of(state, job, Result(step.number, 1, outcome, step.attempts), 0)
+    return ended_of(state, job, ResultRange(step.number, 1, outcome, step.attempts), 0)
 
 
 def _pages_with_failures(state: State, job: Call) -> list[int]:
@@ -109,7 +109,7 @@ def _pages_with_failures(state: State, job: Call) -> list[int]:
     return sorted(numbers)
 
 
-def grouped(rows: Iterable[Ended], names: dict[str, str]) -> tuple[ErrorGroup, ...]:
+def grouped(rows: Iterable[EndedTasks], names: dict[str, str]) -> tuple[ErrorGroup, ...]:
     """See `similar_rows`."""
     return tuple(
         ErrorGroup(
@@ -123,7 +123,7 @@ def grouped(rows: Iterable[Ended], names: dict[str, str]) -> tuple[ErrorGroup, .
     )
 
 
-def similar_rows(rows: Iterable[Ended], names: dict[str, str]) -> list[Similar]:
+def similar_rows(rows: Iterable[EndedTasks], names: dict[str, str]) -> list[Similar]:
     """Return the most frequent patterns of errors. `names` maps the uids of executors to their names."""
     found: dict[str, Similar] = {}
     for position, row in enumerate(rows):

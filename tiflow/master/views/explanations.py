@@ -25,7 +25,7 @@ from tiflow.sched.plan.fit import Conditions, Demand, Obstacle, Reason
 from tiflow.sched.state.calls import Call, Code, Kind, Phase
 from tiflow.sched.state.cluster import Executor
 from tiflow.sched.state.loads import Load
-from tiflow.sched.state.options import Options
+from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.parts import Step
 from tiflow.sched.state.queues import lane_of
 from tiflow.sched.state.state import Clock, State
@@ -245,7 +245,7 @@ def _explain_step(state: State, job: Call, subject: _Subject) -> Explanation:
 
 
 def _explain_queued(
-    state: State, call: Call, found: explain.Explanation, subject: _Subject, clock: Clock
+    state: State, call: Call, found: explain.WaitAnalysis, subject: _Subject, clock: Clock
 ) -> Explanation:
     alive = [state.executors[uid] for uid in state.index.executors.values()]
     filters = _filters(state, call, found, alive)
@@ -334,7 +334,7 @@ def _held_by_limit(state: State, obstacle: Obstacle, clock: Clock) -> _Held:
 
 
 def _with_reservation(
-    state: State, explanation: Explanation, found: explain.Explanation, clock: Clock
+    state: State, explanation: Explanation, found: explain.WaitAnalysis, clock: Clock
 ) -> Explanation:
     """Add the executors that are reserved for the call."""
     reservation = found.reservation
@@ -355,7 +355,7 @@ def _with_reservation(
 # ---- the conditions that an executor must meet
 
 
-def _filters(state: State, call: Call, found: explain.Explanation, alive: list[Executor]) -> tuple[Filter, ...]:
+def _filters(state: State, call: Call, found: explain.WaitAnalysis, alive: list[Executor]) -> tuple[Filter, ...]:
     """Return the conditions in the order of the planner's checks. An executor counts only against the first condition
     that it does not meet, except that labels and capacities are compared for all executors."""
     options, stopped = options_of(state, call), Counter[tuple[Reason, object]]()
@@ -379,7 +379,7 @@ def _filters(state: State, call: Call, found: explain.Explanation, alive: list[E
 
 
 def _conditions(
-    state: State, call: Call, options: Options, found: explain.Explanation
+    state: State, call: Call, options: CallOptions, found: explain.WaitAnalysis
 ) -> Iterator[tuple[str, str, Reason, Any]]:
     """Yield the name of each condition and what it requires, with the obstacle of an executor that lacks it."""
     obstacles = {obstacle.reason: obstacle for obstacle in found.executors}
@@ -410,7 +410,7 @@ def _conditions(
 
 
 def _gang_filters(
-    state: State, call: Call, options: Options, found: explain.Explanation, alive: list[Executor], leaves: int
+    state: State, call: Call, options: CallOptions, found: explain.WaitAnalysis, alive: list[Executor], leaves: int
 ) -> list[Filter]:
     template = template_of(state, call)
     assert template is not None

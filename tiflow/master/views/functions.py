@@ -28,7 +28,7 @@ from tiflow.spec.deployed.signatures import Hint
 from tiflow.spec.model import Millis, Python
 from tiflow.spec.steps import CALL
 from tiflow.views.apps import FunctionError, ParameterInfo
-from tiflow.views.records import Ended, JobInfo
+from tiflow.views.records import EndedTasks, JobInfo
 
 LANES_MAX = 1_000  #: lanes that are searched for the steps and the futures of functions
 PAGES_MAX = 100  #: pages of a map's results that are searched for failed calls
@@ -88,7 +88,7 @@ def queued_calls(state: State) -> Counter[str]:
 
 
 class FailedCall(NamedTuple):
-    row: Ended
+    row: EndedTasks
     is_repeated: bool  #: whether a retry of its job runs it again
 
 
@@ -135,8 +135,8 @@ def _failed_steps(state: State, job: Call, name: str, repeated: set[int]) -> Ite
             yield FailedCall(_failure(code_text(outcome)), step.number in repeated)
 
 
-def _failure(error: str) -> Ended:
-    return Ended(0, 1, 1, "failed", error=error)
+def _failure(error: str) -> EndedTasks:
+    return EndedTasks(0, 1, 1, "failed", error=error)
 
 
 class Retried(NamedTuple):
@@ -169,7 +169,7 @@ def function_errors(jobs: list[tuple[JobFailures, Retried | None]]) -> tuple[Fun
     failures = [(failed.job, call, retried) for failed, retried in jobs for call in failed.calls]
     errors = []
     for similar in similar_rows((call.row for _, call, _ in failures), {}):
-        firsts: dict[str, tuple[JobInfo, Ended]] = {}
+        firsts: dict[str, tuple[JobInfo, EndedTasks]] = {}
         retries: dict[str, Retried] = {}
         for job, call, retried in map(failures.__getitem__, similar.positions):
             firsts.setdefault(job.id, (job, call.row))

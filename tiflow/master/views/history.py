@@ -240,7 +240,7 @@ def _add_ended(
     log: AttemptLog,
     start: int,
     count: int,
-    attempts: tuple[calls.Attempt, ...],
+    attempts: tuple[calls.PastAttempt, ...],
     *,
     is_unfinished: bool = False,
 ) -> None:

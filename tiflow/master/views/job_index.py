@@ -9,7 +9,7 @@ from typing import NamedTuple
 from msgspec import Struct, msgpack
 
 from tiflow.daemon.pacing import next_turn
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.views.failed_jobs import FailedJobs
 from tiflow.master.views.jobs import job_state, job_type
 from tiflow.master.work import payloads
@@ -50,7 +50,7 @@ class JobIndex:
     changed, so a caller that may wait should await `catch_up` first.
     """
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: ReplicaMachine) -> None:
         self._machine = machine
         self.failed = FailedJobs()
         self._reset()

@@ -24,7 +24,7 @@ from tiflow.sched.actions.jobs import end_of_delay
 from tiflow.sched.actions.limits import is_key_hidden, keys_of
 from tiflow.sched.plan.fit import Demand, demand_of
 from tiflow.sched.state.calls import Call, Phase
-from tiflow.sched.state.cluster import Limit
+from tiflow.sched.state.cluster import LimitRow
 from tiflow.sched.state.index import Bucket
 from tiflow.sched.state.queues import Lane
 from tiflow.sched.state.state import Clock, State
@@ -48,7 +48,7 @@ class _Use(Struct):
     callers: dict[str, LimitCaller] = {}
     not_yet_queued: int = 0
     active_keys: set[str] = set()  #: those with holders or with recent starts
-    hides_keys: bool = False  #: see `Limit.hides_keys`, which does not know the queued calls
+    hides_keys: bool = False  #: see `LimitRow.hides_keys`, which does not know the queued calls
 
     def add_caller(self, new: LimitCaller) -> None:
         old = self.callers.get(new.name)
@@ -67,7 +67,7 @@ class LimitViews:
         self._uses: defaultdict[str, _Use] = defaultdict(_Use)  #: by the id of the limit
         self._reads_left = READS_MAX
 
-    async def of(self, limits: Collection[Limit]) -> list[LimitInfo]:
+    async def of(self, limits: Collection[LimitRow]) -> list[LimitInfo]:
         if not limits:
             return []
         async for _ in in_slices(self._read({limit.id for limit in limits})):
@@ -143,7 +143,7 @@ class LimitViews:
 
     # ---- records
 
-    def _info(self, limit: Limit, use: _Use) -> LimitInfo:
+    def _info(self, limit: LimitRow, use: _Use) -> LimitInfo:
         index = self._state.index
         active = use.active_keys | {""}
         starts = {key: self._starts(limit, key) for key in active}
@@ -181,7 +181,7 @@ class LimitViews:
             is_overridden=limit.set_concurrency is not None or limit.set_rate is not None,
         )
 
-    def _starts(self, limit: Limit, key: str) -> int:
+    def _starts(self, limit: LimitRow, key: str) -> int:
         """Return the number of attempts that count against the rate of a key."""
         if limit.rate is None:
             return 0
@@ -190,7 +190,7 @@ class LimitViews:
         expired = bisect_left(times_ms, self._clock.measured_ms - limit.rate.window_ms)
         return len(times_ms) - expired + index.unbegun.get((limit.id, key), 0)
 
-    def _key(self, limit: Limit, use: _Use, key: str) -> LimitKey:
+    def _key(self, limit: LimitRow, use: _Use, key: str) -> LimitKey:
         queued, running, starts = use.queued[key], self._state.index.held[limit.id, key], self._starts(limit, key)
         if not queued:
             held_by = ""

@@ -14,10 +14,10 @@ from tiflow.base import bitsets
 from tiflow.master.work.outcomes import TASK_FAILURES, decode_result, error_text, exception_of, results_of
 from tiflow.sched.actions import results
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome
-from tiflow.sched.state.parts import CHUNK_ITEMS, Result
+from tiflow.sched.state.parts import CHUNK_ITEMS, ResultRange
 from tiflow.sched.state.state import State
 from tiflow.spec.model import KeptResult
-from tiflow.views.records import Ended
+from tiflow.views.records import EndedTasks
 
 ROWS_PER_PAGE = 1_000  #: more than the results that fit into a page
 ROWS_PER_UPDATE = 500
@@ -39,16 +39,16 @@ def next_row(state: State, job: Call) -> int:
     return page.number * ROWS_PER_PAGE + len(page.results)
 
 
-def rows_from(state: State, job: Call, row: int) -> tuple[tuple[Ended, ...], int]:
+def rows_from(state: State, job: Call, row: int) -> tuple[tuple[EndedTasks, ...], int]:
     """Return the rows for one update, beginning with the number `row`, and the number at which to continue."""
     stop_row = next_row(state, job)
     if row >= stop_row:
         return (), row
     if job.uid not in state.maps:
         assert job.outcome is not None
-        return (_ended(state, job, Result(0, 1, job.outcome, job.attempts), job.attempt, 0, 1),), stop_row
+        return (_ended(state, job, ResultRange(0, 1, job.outcome, job.attempts), job.attempt, 0, 1),), stop_row
 
-    rows: list[Ended] = []
+    rows: list[EndedTasks] = []
     size_bytes = 0
     for count, (number, result) in enumerate(results_from(state, job.uid, row)):
         if count == ROWS_PER_UPDATE or len(rows) >= ROWS_PER_UPDATE or size_bytes >= UPDATE_BYTES:
@@ -59,7 +59,7 @@ def rows_from(state: State, job: Call, row: int) -> tuple[tuple[Ended, ...], int
     return tuple(rows), stop_row
 
 
-def results_from(state: State, uid: int, row: int) -> Iterator[tuple[int, Result]]:
+def results_from(state: State, uid: int, row: int) -> Iterator[tuple[int, ResultRange]]:
     """Yield the results of a map with their numbers, beginning with `row`. The state may change in between."""
     number, offset = divmod(max(0, row), ROWS_PER_PAGE)
     # Submissions keep only their newest pages, so the index is asked for the next page that exists.
@@ -72,7 +72,7 @@ def results_from(state: State, uid: int, row: int) -> Iterator[tuple[int, Result
         number, offset = page.number + 1, 0
 
 
-def result_at(state: State, uid: int, row: int) -> Result | None:
+def result_at(state: State, uid: int, row: int) -> ResultRange | None:
     """Return the result of a map that has this number; None if there is no such result."""
     number, offset = divmod(row, ROWS_PER_PAGE)
     page = state.pages.get((uid, number))
@@ -81,7 +81,7 @@ def result_at(state: State, uid: int, row: int) -> Result | None:
     return results.decode_result(page.results[offset])
 
 
-def outcome_at(state: State, job: Call, index: int) -> Result | None:
+def outcome_at(state: State, job: Call, index: int) -> ResultRange | None:
     """Return the present result of a call, or of one item of a map; None if it has neither succeeded nor failed."""
     if job.kind is Kind.MAP:
         (marks,) = results.marks(state, job.uid, index, index + 1)
@@ -90,7 +90,7 @@ def outcome_at(state: State, job: Call, index: int) -> Result | None:
         return None
     if job.kind is Kind.SUBMISSIONS or job.outcome is None or not has_task_ended(job.outcome):
         return None
-    return Result(0, 1, job.outcome, job.attempts)
+    return ResultRange(0, 1, job.outcome, job.attempts)
 
 
 def has_task_ended(outcome: Outcome) -> bool:
@@ -132,7 +132,7 @@ def _is_only_on_executor(value: bytes) -> bool:
 # ---- which results still count
 
 
-def present_ranges(state: State, job: Call, result: Result, row: int) -> list[tuple[int, int]]:
+def present_ranges(state: State, job: Call, result: ResultRange, row: int) -> list[tuple[int, int]]:
     """Return the items [start, stop) of a result that have not been retried or computed again since."""
     start, stop = result.position, result.position + result.count
     if job.kind is not Kind.MAP:
@@ -181,7 +181,7 @@ def _items_with_later_results(state: State, uid: int, first: int, row: int, star
 # ---- rows as clients see them
 
 
-def ended_of(state: State, job: Call, result: Result, row: int) -> list[Ended]:
+def ended_of(state: State, job: Call, result: ResultRange, row: int) -> list[EndedTasks]:
     """Return the views of one result. A failure is divided where a retry has replaced some of its items, and around
     the member of a gang that has caused it."""
     outcome = result.outcome
@@ -202,7 +202,7 @@ def ended_of(state: State, job: Call, result: Result, row: int) -> list[Ended]:
     return [_ended(state, job, result, row, start, stop) for start, stop in ranges if start < stop]
 
 
-def task_error(state: State, job: Call, result: Result, index: int) -> str:
+def task_error(state: State, job: Call, result: ResultRange, index: int) -> str:
     """Return the error of one task of a result; "" if it has succeeded."""
     outcome = result.outcome
     if job.kind is Kind.CALL or outcome is job.outcome:
@@ -215,7 +215,7 @@ def task_error(state: State, job: Call, result: Result, index: int) -> str:
     return f"rank {outcome.rank} of its gang failed: {text}"
 
 
-def _ended(state: State, job: Call, result: Result, row: int, start: int, stop: int) -> Ended:
+def _ended(state: State, job: Call, result: ResultRange, row: int, start: int, stop: int) -> EndedTasks:
     outcome = result.outcome
     name, error, values, exception = "succeeded", "", b"", b""
     if outcome.code is Code.SUCCEEDED:
@@ -223,7 +223,7 @@ def _ended(state: State, job: Call, result: Result, row: int, start: int, stop: 
     else:
         name, error, exception = "failed", task_error(state, job, result, start), exception_of(outcome)
     if not result.attempts:
-        ended = Ended(start, stop, 0, name, "", job.ended_at_ms, error, 0.0, 0, row, "", values, exception)
+        ended = EndedTasks(start, stop, 0, name, "", job.ended_at_ms, error, 0.0, 0, row, "", values, exception)
         return replace(ended, exit_code=outcome.exit_code)  # that of a failed input
 
     attempt = result.attempts[-1]
@@ -232,7 +232,7 @@ def _ended(state: State, job: Call, result: Result, row: int, start: int, stop: 
     address = ""
     if executor is not None and executor.is_alive:
         address = executor.address
-    return Ended(
+    return EndedTasks(
         start=start,
         stop=stop,
         attempt=attempt.number,

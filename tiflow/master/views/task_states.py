@@ -18,8 +18,8 @@ from tiflow.master.views.results import items_in_chunk, unqueued_items
 from tiflow.master.work.outcomes import TASK_FAILURES
 from tiflow.sched.actions import results
 from tiflow.sched.actions.lookup import newest_step, rows_of_items
-from tiflow.sched.state.calls import Attempt, Call, Code, Kind, Outcome, Phase
-from tiflow.sched.state.parts import CHUNK_ITEMS, Page, Result, Step
+from tiflow.sched.state.calls import Call, Code, Kind, Outcome, PastAttempt, Phase
+from tiflow.sched.state.parts import CHUNK_ITEMS, Page, ResultRange, Step
 from tiflow.sched.state.state import State
 
 #: No chunk lists the results of canceled items. They usually come last, so this many of the last pages are searched.
@@ -49,8 +49,10 @@ class KnownTask(Struct, frozen=True):
     index: int
     cell: Cell
     call: Call | None = None  #: its row, if it has not ended
-    result: Result | None = None  #: how it has ended; None if it has not, or if that is no longer known
-    attempts: tuple[Attempt, ...] = ()  #: the newest attempts that have ended, also from before a retry of the job
+    result: ResultRange | None = None  #: how it has ended; None if it has not, or if that is no longer known
+    attempts: tuple[
+        PastAttempt, ...
+    ] = ()  #: the newest attempts that have ended, also from before a retry of the job
 
 
 def chunk_count(state: State, job: Call) -> int:
@@ -226,7 +228,7 @@ def _task_of_call(index: int, cell: Cell, call: Call) -> KnownTask:
     outcome = call.stop if call.phase is Phase.CLOSING else call.outcome
     if outcome is None:
         return KnownTask(index, cell, call, None, call.attempts)
-    return KnownTask(index, cell, None, Result(index, 1, outcome, call.attempts), call.attempts)
+    return KnownTask(index, cell, None, ResultRange(index, 1, outcome, call.attempts), call.attempts)
 
 
 def _add_details(state: State, owner: Call, indexes: Sequence[int], offset: int, tasks: dict[int, KnownTask]) -> None:
@@ -253,12 +255,12 @@ def _add_details(state: State, owner: Call, indexes: Sequence[int], offset: int,
             if row.outcome is None:
                 tasks[index] = _with_attempts(tasks[index], row, None, row.attempts)
             else:
-                result = Result(offset + row.position, row.count, row.outcome, row.attempts)
+                result = ResultRange(offset + row.position, row.count, row.outcome, row.attempts)
                 tasks[index] = _with_attempts(tasks[index], None, result, row.attempts)
 
 
 def _with_attempts(
-    task: KnownTask, call: Call | None, result: Result | None, attempts: tuple[Attempt, ...]
+    task: KnownTask, call: Call | None, result: ResultRange | None, attempts: tuple[PastAttempt, ...]
 ) -> KnownTask:
     new = tuple(attempt for attempt in attempts if attempt not in task.attempts)
     return KnownTask(task.index, task.cell, call, result, task.attempts + new)
@@ -309,5 +311,5 @@ def _task_of_step(state: State, step: Step) -> KnownTask:
             return KnownTask(step.number, Cell.CANCELED)
         return _task_of_call(step.number, _cell_of_call(call), call)
     cell = Cell.SKIPPED if step.outcome.code is Code.INPUT_FAILED else _cell_of_outcome(step.outcome)
-    result = Result(step.number, 1, step.outcome, step.attempts)
+    result = ResultRange(step.number, 1, step.outcome, step.attempts)
     return KnownTask(step.number, cell, None, result, step.attempts)

@@ -13,7 +13,7 @@ from tiflow.master.work.outcomes import decode_result
 from tiflow.python import texts
 from tiflow.sched.actions import results
 from tiflow.sched.state.calls import Call, Code, Kind
-from tiflow.sched.state.parts import Page, Result
+from tiflow.sched.state.parts import Page, ResultRange
 from tiflow.sched.state.state import State
 from tiflow.spec.arguments import Arguments
 from tiflow.spec.data.items import item_text, items_slice
@@ -101,7 +101,7 @@ class TaskValues:
                 return masked_text(item_text(item)[: texts.SEARCHED_CHARS])[:TEXT_CHARS_MAX]
         return ""
 
-    def result(self, index: int, result: Result) -> str:
+    def result(self, index: int, result: ResultRange) -> str:
         """Return `TaskInfo.result`."""
         if result.outcome.code is not Code.SUCCEEDED or not result.outcome.values or self._state.is_expired:
             return ""

@@ -23,14 +23,14 @@ from tiflow.master.work import options, payloads
 from tiflow.master.work.cache import Cache
 from tiflow.sched.actions import jobs, limits
 from tiflow.sched.actions.admin.secrets import find_secret
-from tiflow.sched.actions.inputs import Source
+from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.jobs import Token
 from tiflow.sched.actions.lookup import find_template
 from tiflow.sched.actions.quotas import Level, check_quota
 from tiflow.sched.actions.templates import put_template
-from tiflow.sched.state.calls import Call, Phase, Request
+from tiflow.sched.state.calls import Call, CallRequest, Phase
 from tiflow.sched.state.cluster import Receipt, Template
-from tiflow.sched.state.options import FollowUp, Options
+from tiflow.sched.state.options import CallOptions, FollowUp
 from tiflow.sched.state.state import State
 from tiflow.spec import model, names, validate
 from tiflow.spec.arguments import Arguments, encode_arguments
@@ -66,11 +66,11 @@ class Admitted(Struct, frozen=True):
     """A checked description of a job or a call."""
 
     templates: tuple[Template, ...]  #: those of the call and its follow-ups; deployed functions are not listed
-    request: Request
+    request: CallRequest
     secrets: tuple[str, ...] = ()  #: the stored secrets that must exist
     #: whether the caller's options must still be checked together with those of the function
     needs_function: bool = False
-    sources: tuple[Source, ...] = ()  #: the jobs among its arguments; see `input_jobs.find_sources`
+    sources: tuple[InputSource, ...] = ()  #: the jobs among its arguments; see `input_jobs.find_sources`
 
 
 def admit(spec: JobSpec, by: str) -> Admitted:
@@ -104,7 +104,7 @@ def admit_task_spec(task: TaskSpec, project: str) -> Admitted:
     if task.items_from:
         raise InvalidField("items", "must be read by the client", task.items_from)
     template = _template_of(task, project)
-    request = Request(template.name, project=project, items=None if task.count == 1 else task.count)
+    request = CallRequest(template.name, project=project, items=None if task.count == 1 else task.count)
     return Admitted((template,), with_tasks(request, _arguments_of(task), _keys_of(task)), template.options.secrets)
 
 
@@ -120,7 +120,7 @@ def admit_copy(job: Call, spec: JobSpec, job_id: str, by: str) -> Admitted:
     return replace(admitted, request=replace(admitted.request, scheduled=request.scheduled))
 
 
-def _admit_copy_by_name(request: Request, spec: JobSpec, by: str) -> Admitted:
+def _admit_copy_by_name(request: CallRequest, spec: JobSpec, by: str) -> Admitted:
     """The request of a call by name has only what its caller has sent, and so suits any version."""
     validate.check_job_fields(spec)
     explicit = () if request.overrides is None else request.overrides.names
@@ -149,7 +149,7 @@ def _admit_job(spec: JobSpec, by: str) -> Admitted:
     _check_limits_agree(spec)
     task = spec.task
     project, arguments = spec.project, _arguments_of(task, spec.parameters)
-    request = Request(
+    request = CallRequest(
         "",
         id=spec.id,
         project=project,
@@ -174,7 +174,7 @@ def _admit_job(spec: JobSpec, by: str) -> Admitted:
     return Admitted(tuple(templates), request, secrets, own is not None, sources_of(arguments.input_jobs))
 
 
-def _admit_by_name(spec: JobSpec, request: Request, arguments: Arguments) -> Admitted:
+def _admit_by_name(spec: JobSpec, request: CallRequest, arguments: Arguments) -> Admitted:
     """Admit a job that calls a deployed function. Only the count and the items of its task spec apply."""
     task, call = spec.task, spec.call or model.CallDetails()
     values = options.job_options(spec)
@@ -337,14 +337,14 @@ def _follow_up_of(spec: JobSpec, job_id: str, templates: list[Template]) -> Foll
     items = _items_of(spec)
     if items == 1 and getattr(task.work, "function", "") == WEBHOOK:
         items = None  # its only item is the URL
-    request = with_tasks(Request(""), _arguments_of(task, spec.parameters), _keys_of(task))
+    request = with_tasks(CallRequest(""), _arguments_of(task, spec.parameters), _keys_of(task))
     return FollowUp(templates[-1].name, request.arguments, request.limit_keys, items, spec.delay_ms, spec.start_at_ms)
 
 
 # ---- tasks
 
 
-def with_tasks(request: Request, arguments: Arguments, keys: Mapping[int | str, Sequence[str]]) -> Request:
+def with_tasks(request: CallRequest, arguments: Arguments, keys: Mapping[int | str, Sequence[str]]) -> CallRequest:
     """Return a request with checked arguments. See `limits.encode_keys` for `keys`."""
     request = replace(request, arguments=encode_arguments(arguments), limit_keys=b"", blobs=())
     if keys:
@@ -375,11 +375,11 @@ def _arguments_of(task: TaskSpec, parameters: tuple[str, ...] = ()) -> Arguments
     return Arguments(task.items, attachments, parameters=parameters, input_jobs=input_jobs)
 
 
-def sources_of(input_jobs: Sequence[InputJob]) -> tuple[Source, ...]:
+def sources_of(input_jobs: Sequence[InputJob]) -> tuple[InputSource, ...]:
     """Check the jobs among the arguments of a call, and return them as the sources of its inputs."""
     for job in input_jobs:
         check_fields(job, "input_jobs.")
-    return tuple(Source(job.uid) for job in input_jobs)
+    return tuple(InputSource(job.uid) for job in input_jobs)
 
 
 def _keys_of(task: TaskSpec) -> dict[int | str, tuple[str, ...]]:
@@ -442,7 +442,7 @@ def store(state: State, admitted: Admitted, level: Level = Level.NEW, version: s
         validate.check_task_spec(validate.with_any_keys(replace(task, attachments=())))
 
 
-def _check_room_for_follow_ups(state: State, project: str, values: Options) -> None:
+def _check_room_for_follow_ups(state: State, project: str, values: CallOptions) -> None:
     """The quota of tasks does not apply when a follow-up starts, so its items must fit now."""
     for follow_up in (values.on_failure, values.on_success):
         if follow_up is not None and follow_up.items:
@@ -450,7 +450,7 @@ def _check_room_for_follow_ups(state: State, project: str, values: Options) -> N
 
 
 def start(
-    state: State, admitted: Admitted, token: Token, sources: Sequence[Source] = (), archived: Call | None = None
+    state: State, admitted: Admitted, token: Token, sources: Sequence[InputSource] = (), archived: Call | None = None
 ) -> Receipt:
     """An action that starts a job. See `store` and `jobs.start` for the errors.
 
@@ -476,7 +476,7 @@ def start(
     return jobs.start(state, request, token, sources or admitted.sources)
 
 
-def _earlier_job(state: State, request: Request, token: Token, holder: Call | None) -> Call | None:
+def _earlier_job(state: State, request: CallRequest, token: Token, holder: Call | None) -> Call | None:
     """Return the job that answers a request whose id is taken, or None if the scheduler must decide.
 
     Args:

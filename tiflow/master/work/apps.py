@@ -117,9 +117,9 @@ def _template_of(app: str, version: AppVersion, name: str, follow_ups: list[Temp
     parameters = []
     for position, parameter in enumerate(function.parameters):
         if parameter.kind <= POSITIONAL_OR_KEYWORD:
-            parameters.append(cluster.Parameter(parameter.name, position, parameter.default_key))
+            parameters.append(cluster.KeyParameter(parameter.name, position, parameter.default_key))
         elif parameter.kind == KEYWORD_ONLY:
-            parameters.append(cluster.Parameter(parameter.name, None, parameter.default_key))
+            parameters.append(cluster.KeyParameter(parameter.name, None, parameter.default_key))
     return Template(
         key,
         version.id,

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from tiflow.sched.actions.recovery.code import Rows, code_of
-from tiflow.sched.state.calls import Call, Kind, Phase, Request
+from tiflow.sched.state.calls import Call, CallRequest, Kind, Phase
 from tiflow.sched.state.state import State
 from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Blob
@@ -14,7 +14,7 @@ CODE_TABLES = ("templates", "releases")
 PART_TABLES = ("pages", "inputs", "steps", "chores")
 
 
-def of_request(request: Request) -> tuple[Blob, ...]:
+def of_request(request: CallRequest) -> tuple[Blob, ...]:
     if request.overrides is None:
         return request.blobs
     return request.blobs + request.overrides.blobs

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.outcomes import decode_result
-from tiflow.sched.actions.inputs import Source, inputs_of
+from tiflow.sched.actions.inputs import InputSource, inputs_of
 from tiflow.sched.state.calls import Call, Code, Kind
 from tiflow.sched.state.parts import Input
 from tiflow.sched.state.state import State
@@ -20,7 +20,7 @@ _NONE = msgpack.encode(None)
 
 async def find_sources(
     state: State, archived: Callable[[str, int], Awaitable[State | None]], project: str, uids: Sequence[int]
-) -> tuple[Source, ...]:
+) -> tuple[InputSource, ...]:
     """Return the sources for a new call. A job that has ended brings its outcome, because it may be in the archive
     by the time that the call is created. The scheduler refuses a job that was not found. Raises Unavailable."""
     jobs: dict[int, Call] = {}
@@ -33,11 +33,11 @@ async def find_sources(
     return tuple(_source_of(uid, state.calls.get(uid, jobs[uid]) if uid in jobs else None) for uid in uids)
 
 
-def _source_of(uid: int, job: Call | None) -> Source:
+def _source_of(uid: int, job: Call | None) -> InputSource:
     if job is None or not job.request.id:
-        return Source(uid)
+        return InputSource(uid)
     has_items = job.kind in (Kind.MAP, Kind.SUBMISSIONS)
-    return Source(uid, outcome=job.outcome, has_items=has_items, job_id=bare(job.request.id))
+    return InputSource(uid, outcome=job.outcome, has_items=has_items, job_id=bare(job.request.id))
 
 
 def responsible_input(state: State, call: Call) -> Input | None:

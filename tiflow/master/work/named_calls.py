@@ -20,7 +20,7 @@ from tiflow.master.work.apps import find_app
 from tiflow.master.work.cache import Cache
 from tiflow.python import texts
 from tiflow.rpc.api import EncodedArguments
-from tiflow.sched.state.calls import Request
+from tiflow.sched.state.calls import CallRequest
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.state import State
 from tiflow.spec import model, names, validate
@@ -152,7 +152,7 @@ def _check_id(job_id: str, project: str) -> None:
     raise InvalidField("id", f"must be in the project of the function, {project}", job_id)
 
 
-def _digest_of(request: Request) -> int:
+def _digest_of(request: CallRequest) -> int:
     return int.from_bytes(blake2b(request.arguments, digest_size=7).digest()) + 1
 
 
@@ -183,7 +183,7 @@ def _check_options(state: State, template: Template, given: Mapping[str, Any]) -
     given_fields = {JOB_FIELDS.get(name) for name in given}
     values = options.job_options(spec, [name for name, field in options.JOB_OPTIONS.items() if field in given_fields])
     values |= admission.own_follow_up_options(spec, call.explicit, template.name, templates)
-    request = Request(
+    request = CallRequest(
         template.name,
         project=project,
         overrides=options.with_values(overrides, values),
@@ -206,7 +206,7 @@ def _check_combination(spec: JobSpec, call: model.CallDetails, task: TaskSpec) -
     validate.check_job(replace(spec, id="any", task=task, call=None, **declared))
 
 
-def _with_varying(request: Request, varying: Mapping[str, Any]) -> Request:
+def _with_varying(request: CallRequest, varying: Mapping[str, Any]) -> CallRequest:
     """Apply the options in `_VARYING`. None resets an option of the function."""
     given = check_options(varying, START)
     spec = JobSpec("any", labels=given.get("labels", {}), unique=given.get("unique", ""))
@@ -227,7 +227,7 @@ def _with_varying(request: Request, varying: Mapping[str, Any]) -> Request:
 
 def _with_arguments(
     checked: _Checked, template: Template, arguments: EncodedArguments, parameters: tuple[str, ...]
-) -> Request:
+) -> CallRequest:
     items, count = arguments.items, arguments.map_count
     is_plain = (
         count is None and len(items) == 1 and not arguments.attachments and type(checked.task_spec.work) is Python

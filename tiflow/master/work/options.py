@@ -6,7 +6,7 @@ from typing import Any
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.sched.state.options import Options, Overrides, overridden
+from tiflow.sched.state.options import CallOptions, Overrides, overridden
 from tiflow.spec import model
 from tiflow.spec.limits import JOB_PREFIX, LimitSpec, LimitUse, limit_id
 from tiflow.spec.model import (
@@ -24,7 +24,7 @@ from tiflow.spec.model import (
 )
 from tiflow.spec.names import bare
 
-#: the fields of `Options` that come from a job and not from its task spec, each with its field in `JobSpec`
+#: the fields of `CallOptions` that come from a job and not from its task spec, each with its field in `JobSpec`
 JOB_OPTIONS = {
     "priority": "priority",
     "labels": "labels",
@@ -33,7 +33,7 @@ JOB_OPTIONS = {
     "max_failures": "max_failures",
     "keep_ms": "keep_ms",
 }
-#: the fields of `Options` that stand for a path in `CallDetails.explicit`; only executors act on any other path
+#: the fields of `CallOptions` that stand for a path in `CallDetails.explicit`; only executors act on any other path
 _NAMES_OF_PATH = {
     "timeout_ms": ("timeout_ms",),
     "grace_ms": ("grace_ms",),
@@ -49,7 +49,7 @@ _NAMES_OF_PATH = {
     "on_failure": (),
     "on_success": (),
 }
-_DEFAULTS = Options()
+_DEFAULTS = CallOptions()
 _NO_SETTINGS = TaskSpec("overrides", Python("app:function"))
 _decode_call = msgpack.Decoder(model.CallDetails).decode
 
@@ -77,7 +77,7 @@ def stored_secrets(sources: Iterable[str]) -> tuple[str, ...]:
 # ---- from a description to rows
 
 
-def task_options(task: TaskSpec, project: str, job_id: str = "") -> Options:
+def task_options(task: TaskSpec, project: str, job_id: str = "") -> CallOptions:
     """Return the options of a checked task spec. A limit without a name is named after `job_id`."""
     retry, placement = with_retry_defaults(task).retry, task.placement
     assert retry.attempts is not None
@@ -87,7 +87,7 @@ def task_options(task: TaskSpec, project: str, job_id: str = "") -> Options:
     if isinstance(task.work, Python):
         own_names += [task.work.function, task.work.deployed]
     limits = {use.limit.name: _with_id(use.limit, project, job_id) for use in task.limits}
-    return Options(
+    return CallOptions(
         resources=tuple(sorted(task.resources.items())),
         selectors=task.selectors,
         strategy="binpack" if placement.strategy == "binpack" else "spread",
@@ -124,7 +124,7 @@ def _belongs_to_code(selector: Selector, task: TaskSpec) -> bool:
 
 
 def job_options(spec: JobSpec, names: Iterable[str] = JOB_OPTIONS) -> dict[str, Any]:
-    """Return these fields of `Options` for a job."""
+    """Return these fields of `CallOptions` for a job."""
     values = {name: getattr(spec, JOB_OPTIONS[name]) for name in names}
     if "labels" in values:
         values["labels"] = tuple(spec.labels.items())
@@ -136,7 +136,7 @@ def without_defaults(values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def with_values(overrides: Overrides | None, values: Mapping[str, Any]) -> Overrides | None:
-    """Return overrides that also set these fields of `Options`."""
+    """Return overrides that also set these fields of `CallOptions`."""
     if not values:
         return overrides
     overrides = overrides or Overrides()
@@ -179,7 +179,7 @@ def overrides_of(call: model.CallDetails, project: str) -> Overrides | None:
 # ---- from rows to a description
 
 
-def with_overrides(task: TaskSpec, options: Options, overrides: Overrides) -> TaskSpec:
+def with_overrides(task: TaskSpec, options: CallOptions, overrides: Overrides) -> TaskSpec:
     """Return the task spec of a template with a caller's options. `options` are those of the template."""
     options = overridden(options, overrides)
     backoff_s, backoff_max_s = options.backoff_ms / 1_000, max(options.backoff_ms, options.backoff_max_ms) / 1_000
@@ -226,7 +226,7 @@ def _with_part(whole: Any, source: Any, part: str) -> Any:
     return dict(sorted(merged.items()))
 
 
-def with_job_options(spec: JobSpec, options: Options) -> JobSpec:
+def with_job_options(spec: JobSpec, options: CallOptions) -> JobSpec:
     """The inverse of `job_options`."""
     fields = {field: getattr(options, name) for name, field in JOB_OPTIONS.items()}
     fields["labels"] = dict(options.labels)

@@ -10,8 +10,8 @@ from typing import TypeAlias
 from msgspec import Raw, msgpack
 
 from tiflow.sched.actions.lookup import options_of
-from tiflow.sched.state.calls import CANCELLATIONS, Attempt, Call, Cause, Code, Kind, Outcome
-from tiflow.sched.state.cluster import Ending, Limit
+from tiflow.sched.state.calls import CANCELLATIONS, Call, Cause, Code, Kind, Outcome, PastAttempt
+from tiflow.sched.state.cluster import Ending, LimitRow
 from tiflow.sched.state.state import State
 from tiflow.spec.model import ERROR_CHARS_MAX, Blob, KeptResult, Result, decode_exception, decode_results
 from tiflow.spec.names import bare
@@ -125,7 +125,7 @@ def exception_of(outcome: Outcome) -> bytes:
 # ---- sentences
 
 
-def error_text(state: State, call: Call, outcome: Outcome, attempts: Sequence[Attempt] | None = None) -> str:
+def error_text(state: State, call: Call, outcome: Outcome, attempts: Sequence[PastAttempt] | None = None) -> str:
     """Return why a call has not succeeded; "" if it has.
 
     Args:
@@ -150,7 +150,7 @@ def error_text(state: State, call: Call, outcome: Outcome, attempts: Sequence[At
     return _text_with_options(state, call, outcome) or code_text(outcome)
 
 
-def code_text(outcome: Outcome | Attempt) -> str:
+def code_text(outcome: Outcome | PastAttempt) -> str:
     """Return what can be said about an outcome, or about the end of an attempt, without looking at its call."""
     code = outcome.code
     if code is Code.SUCCEEDED:
@@ -166,7 +166,7 @@ def code_text(outcome: Outcome | Attempt) -> str:
     return _SENTENCES[code]
 
 
-def attempt_text(attempt: Attempt) -> str:
+def attempt_text(attempt: PastAttempt) -> str:
     """Return why an attempt has not succeeded; "" if there is nothing to add to its code."""
     if attempt.code is Code.LOST:
         return ENDINGS[Ending(attempt.exit_code)]
@@ -183,7 +183,7 @@ def cause_text(cause: Cause) -> str:
     return code_text(cause.outcome)[:ERROR_CHARS_MAX]
 
 
-def limit_text(limit: Limit) -> str:
+def limit_text(limit: LimitRow) -> str:
     """Name a limit, as in "limit api (per customer)"."""
     if limit.declared.key:
         return f"limit {bare(limit.id)} (per {limit.declared.key})"
@@ -237,7 +237,7 @@ def _losses_text(state: State, executors: Sequence[str]) -> str:
     return text
 
 
-def _deadlock_text(limit: Limit | None, outcome: Outcome | Attempt) -> str:
+def _deadlock_text(limit: LimitRow | None, outcome: Outcome | PastAttempt) -> str:
     needed = f"limit {bare(outcome.message)}" if limit is None else limit_text(limit)
     return (
         f"deadlock: it waits for {needed}, which another job holds, and that job cannot end before this one; use "

@@ -18,7 +18,7 @@ from tiflow.master.work.options import JOB_OPTIONS, with_job_options, with_overr
 from tiflow.master.work.outcomes import cause_text
 from tiflow.sched.actions.limits import decode_keys
 from tiflow.sched.actions.lookup import options_of, template_of
-from tiflow.sched.state.calls import Call, Cause, Code, Kind, Request
+from tiflow.sched.state.calls import Call, CallRequest, Cause, Code, Kind
 from tiflow.sched.state.cluster import Release, Template
 from tiflow.sched.state.options import FollowUp
 from tiflow.sched.state.state import State
@@ -217,12 +217,12 @@ def spec_of(state: State, job: Call, depth: int = 0) -> JobSpec:
     return with_job_options(spec, options)
 
 
-def spec_of_request(state: State, request: Request, depth: int = 0) -> JobSpec:
+def spec_of_request(state: State, request: CallRequest, depth: int = 0) -> JobSpec:
     """Return the description of the job that a request would start now."""
     return spec_of(state, call_of_request(state, request), depth)
 
 
-def call_of_request(state: State, request: Request) -> Call:
+def call_of_request(state: State, request: CallRequest) -> Call:
     """Return a row that stands for the job that a request would start now."""
     template = state.index.current.get(request.function)
     kind = Kind.CALL
@@ -236,10 +236,10 @@ def call_of_request(state: State, request: Request) -> Call:
 def _spec_of_follow_up(state: State, follow_up: FollowUp | None, project: str, depth: int) -> JobSpec | None:
     if follow_up is None or depth > DEPTH_MAX:
         return None
-    return spec_of_request(state, Request(**asdict(follow_up), project=project), depth)
+    return spec_of_request(state, CallRequest(**asdict(follow_up), project=project), depth)
 
 
-def _with_tasks(task: TaskSpec, request: Request, arguments: Arguments) -> TaskSpec:
+def _with_tasks(task: TaskSpec, request: CallRequest, arguments: Arguments) -> TaskSpec:
     keys = decode_keys(request.limit_keys)
     if arguments.input_jobs and isinstance(task.work, Python):
         task = replace(task, work=replace(task.work, input_jobs=arguments.input_jobs))

@@ -31,7 +31,7 @@ from tiflow.views.schedule_grid import ROWS_MAX, row_of
 CHECK_MS_MAX = 600_000  #: a check may have to wait for a slot, and to install packages
 
 
-class Change(Struct, frozen=True):
+class WorkflowRepair(Struct, frozen=True):
     """How one workflow of a run continues."""
 
     move: Move
@@ -40,7 +40,7 @@ class Change(Struct, frozen=True):
     preview: Preview | None = None  #: only in a retry
 
 
-Plan: TypeAlias = list[Change]  #: the run comes first, and each child after its parent
+Plan: TypeAlias = list[WorkflowRepair]  #: the run comes first, and each child after its parent
 
 
 def preview_of(state: State, job: Call, rewind: Rewind) -> Preview:
@@ -131,17 +131,17 @@ def plan_upgrade(state: State, job: Call) -> Plan:
     return [_change_of(state, move) for move in upgrading.plan(state, job)]
 
 
-def _change_of(state: State, move: Move) -> Change:
+def _change_of(state: State, move: Move) -> WorkflowRepair:
     job = replace(move.job, version=move.version)
     is_new_code = move.version != move.job.version
     if is_new_code:
         refusal = payloads.refusal_of(state, job, payloads.arguments_of(state, job))
         if refusal:
             raise FailedPrecondition(f"job {job.request.id} cannot use the current version: {refusal}")
-    return Change(move, payloads.task_spec_of(state, job), is_new_code)
+    return WorkflowRepair(move, payloads.task_spec_of(state, job), is_new_code)
 
 
-def _change_of_child(state: State, move: Move, parent: Change) -> Change:
+def _change_of_child(state: State, move: Move, parent: WorkflowRepair) -> WorkflowRepair:
     """A child that its app does not list has no version. It gets the code of its parent when the parent adopts it."""
     change = _change_of(state, move)
     own, inherited = _work_of(change.task_spec), _work_of(parent.task_spec)
@@ -161,10 +161,10 @@ def _change_of_child(state: State, move: Move, parent: Change) -> Change:
         attachments=parent.task_spec.attachments,
         packages=parent.task_spec.packages,
     )
-    return Change(move, task, is_new_code=True)
+    return WorkflowRepair(move, task, is_new_code=True)
 
 
-def _with_preview(state: State, change: Change) -> Change:
+def _with_preview(state: State, change: WorkflowRepair) -> WorkflowRepair:
     return replace(change, preview=preview_of(state, change.move.job, change.move.rewind))
 
 
@@ -229,7 +229,7 @@ def needs_check(state: State, plan: Plan) -> bool:
     return bool(plan) and all(map(_repeats_no_step, plan))
 
 
-def _repeats_no_step(change: Change) -> bool:
+def _repeats_no_step(change: WorkflowRepair) -> bool:
     """Whether a function has raised an exception or diverged in a replay, and a retry would keep all the outcomes
     that made it do so."""
     outcome = change.move.job.outcome
@@ -240,7 +240,7 @@ def _repeats_no_step(change: Change) -> bool:
     return kinds == [END] or (not kinds and has_failed_itself)
 
 
-def check_spec(state: State, change: Change, key: str) -> JobSpec:
+def check_spec(state: State, change: WorkflowRepair, key: str) -> JobSpec:
     """Return the job that checks a change. Its id is derived from what it compares, so a repeated request finds the
     same job, even after a change of leader. It has no name in the app, so that a deploy does not change its code.
 

@@ -3,7 +3,7 @@
 A request passes through three functions:
 
 1. `admit` checks it, and turns its calls and its child into templates and requests.
-2. `take_steps` is the action that changes the rows. It is needed only if `Steps.has_changes`.
+2. `take_steps` is the action that changes the rows. It is needed only if `CheckedSteps.has_changes`.
 3. `reply` reads the answer once that action is committed. In between, the caller may let a process that waits for a
    step linger, and then commits `suspend_if_waiting`.
 """
@@ -20,10 +20,10 @@ from tiflow.master.work import admission, children, outcomes, payloads, steps
 from tiflow.master.work.admission import Admitted
 from tiflow.sched.actions import attempts, workflows
 from tiflow.sched.actions.attempts import Report
-from tiflow.sched.actions.inputs import Source
+from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import key_of, leased_call
 from tiflow.sched.actions.quotas import Level, QuotaExceeded, check_quota
-from tiflow.sched.actions.workflows import Holder, history
+from tiflow.sched.actions.workflows import LeaseHolder, history
 from tiflow.sched.state import calls, parts, sizes
 from tiflow.sched.state.calls import Call, Code, Kind
 from tiflow.sched.state.state import State
@@ -71,14 +71,14 @@ _FINISHED_KINDS = frozenset({CALL, JOB, START, CANCELED, CONTINUE, END})
 _decode = msgpack.Decoder(StepRequest).decode
 
 
-class Steps(Struct, frozen=True):
+class CheckedSteps(Struct, frozen=True):
     """A request that has passed the checks."""
 
-    holder: Holder
+    holder: LeaseHolder
     request: StepRequest
     calls: tuple[Admitted, ...] = ()  #: one for each of `request.calls`
     child: Admitted | None = None
-    archived: Source | None = None  #: for an AWAIT whose job has left the state; see `source_in_archive`
+    archived: InputSource | None = None  #: for an AWAIT whose job has left the state; see `source_in_archive`
 
     @property
     def has_changes(self) -> bool:
@@ -103,14 +103,14 @@ def rejection(error: TiflowError) -> StepReply:
 # ---- checks
 
 
-def admit(state: State, call: Call, request: StepRequest) -> Steps:
+def admit(state: State, call: Call, request: StepRequest) -> CheckedSteps:
     """Check the request of a call that has a lease. This reads only single, frozen rows, so a thread can do it.
 
     Raises:
         Rejected: The request is invalid.
     """
     assert call.lease is not None
-    holder = Holder(call.uid, call.lease.fence)
+    holder = LeaseHolder(call.uid, call.lease.fence)
     takes_steps = bool(request.finished or request.calls or request.begin or request.awaits)
     is_function = call.kind is Kind.WORKFLOW and payloads.task_spec_of(state, call).checks is None
     if call.kind is not Kind.WORKFLOW and not steps.is_step(state, call):
@@ -135,7 +135,7 @@ def admit(state: State, call: Call, request: StepRequest) -> Steps:
     except Rejected as error:
         assert spec is not None
         raise _naming(spec, error) from None
-    return Steps(holder, request, tuple(admitted_calls), child)
+    return CheckedSteps(holder, request, tuple(admitted_calls), child)
 
 
 def _fits_into_job(outcome: StepOutcome) -> bool:
@@ -192,14 +192,14 @@ def _naming(spec: StepSpec, error: Rejected) -> Rejected:
     return InvalidArgument(f"step {spec.number}, {spec.describe()}: {error}")
 
 
-def key_of_child(state: State, admitted: Steps) -> str:
+def key_of_child(state: State, admitted: CheckedSteps) -> str:
     """Return the key of the job that a request starts. An archived job with this key must first return to the state,
     so that the step can adopt it."""
     assert admitted.request.begin is not None
     return derive_key(key_of(state, state.calls[admitted.holder.uid]), admitted.request.begin.path)
 
 
-def start_of_awaited(state: State, admitted: Steps) -> parts.Step:
+def start_of_awaited(state: State, admitted: CheckedSteps) -> parts.Step:
     """Return the step that has started the job for which a request waits. A workflow can wait for no other job.
 
     Raises:
@@ -212,20 +212,20 @@ def start_of_awaited(state: State, admitted: Steps) -> parts.Step:
     return start
 
 
-def source_in_archive(archived: State | None, start: parts.Step) -> Source:
+def source_in_archive(archived: State | None, start: parts.Step) -> InputSource:
     """Return an awaited job with its outcome, given what the archive has for its uid."""
     job = None
     if archived is not None and not archived.is_expired:
         job = archived.calls.get(start.call)
     if job is None or job.outcome is None or job.request.id != start.job_id:
-        return Source(start.call, outcome=_IS_GONE)
-    return Source(job.uid, outcome=_IS_MAP if job.kind is Kind.MAP else job.outcome)
+        return InputSource(start.call, outcome=_IS_GONE)
+    return InputSource(job.uid, outcome=_IS_MAP if job.kind is Kind.MAP else job.outcome)
 
 
 # ---- actions
 
 
-def take_steps(state: State, admitted: Steps) -> None:
+def take_steps(state: State, admitted: CheckedSteps) -> None:
     """Record and begin the steps of a request. A workflow whose new steps do not fit into a quota is suspended.
 
     Raises:
@@ -256,7 +256,7 @@ def take_steps(state: State, admitted: Steps) -> None:
         suspend_if_waiting(state, admitted)
 
 
-def _report(state: State, holder: Holder, reported: StepOutcome) -> None:
+def _report(state: State, holder: LeaseHolder, reported: StepOutcome) -> None:
     call = leased_call(state, holder.uid, holder.fence)
     if call is None or call.lease is None:
         return
@@ -267,7 +267,7 @@ def _report(state: State, holder: Holder, reported: StepOutcome) -> None:
 
 
 def _try_to_begin(
-    state: State, admitted: Steps, spec: StepSpec, remote: RemoteStep | None, work: Admitted | None
+    state: State, admitted: CheckedSteps, spec: StepSpec, remote: RemoteStep | None, work: Admitted | None
 ) -> bool:
     """Begin one step, and return whether the process may continue. The earlier steps of the request stay if this one
     meets a quota, so that a workflow can submit more calls than its project lets wait at a time."""
@@ -294,7 +294,7 @@ def _try_to_begin(
     return True
 
 
-def _begin_without_work(state: State, admitted: Steps, spec: StepSpec) -> None:
+def _begin_without_work(state: State, admitted: CheckedSteps, spec: StepSpec) -> None:
     holder = admitted.holder
     if spec.kind == AWAIT:
         start = start_of_awaited(state, admitted)
@@ -305,16 +305,16 @@ def _begin_without_work(state: State, admitted: Steps, spec: StepSpec) -> None:
         workflows.begin_wait(state, holder, spec)
 
 
-def _source_of(state: State, start: parts.Step, archived: Source | None) -> Source:
+def _source_of(state: State, start: parts.Step, archived: InputSource | None) -> InputSource:
     job = state.calls.get(start.call)
     if job is not None and job.request.id == start.job_id:
-        return Source(job.uid, outcome=_IS_MAP if job.kind is Kind.MAP else None)
+        return InputSource(job.uid, outcome=_IS_MAP if job.kind is Kind.MAP else None)
     if archived is None:
         raise Unavailable(f"job {start.job_id} has only just moved to the archive; try again")
     return archived
 
 
-def _begin_work(state: State, holder: Holder, spec: StepSpec, remote: RemoteStep | None, work: Admitted) -> None:
+def _begin_work(state: State, holder: LeaseHolder, spec: StepSpec, remote: RemoteStep | None, work: Admitted) -> None:
     failure, run_us = None, 0
     if remote is not None and remote.failure:
         failure, run_us = calls.Outcome(Code.RAISED, message=remote.failure), remote.run_us
@@ -329,16 +329,16 @@ def _begin_work(state: State, holder: Holder, spec: StepSpec, remote: RemoteStep
     workflows.begin_call(state, holder, spec, work.request, sources, failure, run_us)
 
 
-def _sources_of(state: State, uid: int, spec: StepSpec) -> list[Source]:
+def _sources_of(state: State, uid: int, spec: StepSpec) -> list[InputSource]:
     """Return the steps that hold a call back or skip it. The call reads all values from the steps themselves, so a
     step that has succeeded need not be copied, and neither must anything after the first failure."""
     sources = []
     for number in spec.needs:
         row = state.steps.get((uid, number))
         if row is None or row.outcome is None:
-            sources.append(Source(uid, number))
+            sources.append(InputSource(uid, number))
         elif row.outcome.code is not Code.SUCCEEDED:
-            sources.append(Source(uid, number))
+            sources.append(InputSource(uid, number))
             break
     return sources
 
@@ -351,7 +351,7 @@ def may_linger(state: State, request: StepRequest) -> bool:
     return request.linger_ms > 0 and bool(state.index.free or not state.index.lanes)
 
 
-def is_waiting(state: State, admitted: Steps) -> bool:
+def is_waiting(state: State, admitted: CheckedSteps) -> bool:
     """Whether a process still has its lease, and waits for a step that has not ended."""
     holder, request = admitted.holder, admitted.request
     call = leased_call(state, holder.uid, holder.fence)
@@ -360,7 +360,7 @@ def is_waiting(state: State, admitted: Steps) -> bool:
     return not history.is_wait_over(state, holder.uid, request.awaits, request.after)
 
 
-def suspend_if_waiting(state: State, admitted: Steps) -> None:
+def suspend_if_waiting(state: State, admitted: CheckedSteps) -> None:
     if is_waiting(state, admitted):
         workflows.suspend(state, admitted.holder, admitted.request.awaits, admitted.request.after)
 
@@ -368,7 +368,7 @@ def suspend_if_waiting(state: State, admitted: Steps) -> None:
 # ---- replies
 
 
-def reply(state: State, admitted: Steps) -> StepReply:
+def reply(state: State, admitted: CheckedSteps) -> StepReply:
     """Return the answer to a request whose actions are committed. A check is answered by `repairs.compared_steps`."""
     holder, request = admitted.holder, admitted.request
     call = leased_call(state, holder.uid, holder.fence)

@@ -17,7 +17,7 @@ from pysyncobj import SyncObjConf
 from pysyncobj.transport import Transport
 
 from tiflow.raft.api import ExternalState, StateMachine
-from tiflow.raft.consensus.library import FOLLOWER, LEADER, Fatal, Limits, Peer, Timing, now_s
+from tiflow.raft.consensus.library import FOLLOWER, LEADER, Fatal, Peer, RaftLimits, RaftTiming, now_s
 from tiflow.raft.consensus.replication import Replication
 from tiflow.raft.storage.disk import is_no_space, is_shortage
 from tiflow.raft.storage.journal import ENTRY_BYTES_MAX, Journal
@@ -63,8 +63,8 @@ class Core(Replication):
         machine: StateMachine,
         transport: Transport,
         rng: Random,
-        timing: Timing,
-        limits: Limits,
+        timing: RaftTiming,
+        limits: RaftLimits,
         wake: Callable[[], None],
         external: ExternalState | None = None,
     ) -> None:

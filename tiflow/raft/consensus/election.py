@@ -7,7 +7,7 @@ import structlog
 from pysyncobj import SyncObj
 from pysyncobj.transport import Transport
 
-from tiflow.raft.consensus.library import CANDIDATE, DISK_STALL_S, FOLLOWER, LEADER, Peer, Timing, now_s
+from tiflow.raft.consensus.library import CANDIDATE, DISK_STALL_S, FOLLOWER, LEADER, Peer, RaftTiming, now_s
 from tiflow.raft.storage.journal import Journal
 from tiflow.raft.storage.snapshot import SnapshotStore
 from tiflow.raft.wire.codec import Message
@@ -33,7 +33,7 @@ class Election(SyncObj):  # type: ignore[misc]
     _snapshots: SnapshotStore
     _raft_transport: Transport
     _rng: Random
-    _timing: Timing
+    _timing: RaftTiming
     peers: dict[str, Peer]
     may_vote: bool
 

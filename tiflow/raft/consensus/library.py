@@ -36,14 +36,14 @@ class Fatal(Exception):
     """An error after which the node must stop, because it can no longer guarantee consistency."""
 
 
-class Timing(Struct, frozen=True, kw_only=True):
+class RaftTiming(Struct, frozen=True, kw_only=True):
     heartbeat_s: float = 0.1
     election_min_s: float = 0.5
     election_max_s: float = 1.0
     leader_fallback_s: float = 1.0
 
 
-class Limits(Struct, frozen=True, kw_only=True):
+class RaftLimits(Struct, frozen=True, kw_only=True):
     snapshot_entries: int = 50_000
     snapshot_bytes: int = 16 << 20
     kept_entries: int = 1000  #: entries kept before a snapshot, for followers that lag a little

@@ -10,7 +10,7 @@ Source: the "thrifty" variant in Moraru et al., "There is more consensus in egal
 from typing import Final
 
 from tiflow.raft.consensus.election import Election
-from tiflow.raft.consensus.library import LEADER, Fatal, Limits, Peer, now_s
+from tiflow.raft.consensus.library import LEADER, Fatal, Peer, RaftLimits, now_s
 from tiflow.raft.storage.disk import is_shortage
 from tiflow.raft.storage.journal import Entry
 from tiflow.raft.wire.codec import BadMessage, Message
@@ -25,7 +25,7 @@ SNAPSHOT_WINDOW_BYTES: Final = 2 << 20  # maximum amount of snapshot data that i
 class Replication(Election):
     """Replaces the messages that the library sends, and corrects received messages before the library sees them."""
 
-    _limits: Limits
+    _limits: RaftLimits
     _commit_known: int
 
     def _init_replication(self) -> None:

@@ -30,7 +30,7 @@ WAITING_MAX: Final = 64  #: maximum number of connections that have not sent a t
 _LENGTH_BYTES: Final = 4
 
 
-class Connection(asyncio.Protocol):
+class DirectConnection(asyncio.Protocol):
     """A direct connection to a peer, which implements `streams.Stream`.
 
     It uses no tasks: the event loop passes received batches to a callback, and `send` writes to the socket.
@@ -117,7 +117,7 @@ class Connection(asyncio.Protocol):
             self._on_batch(batch)
 
 
-async def connect(address: str, port: int, ticket: bytes, security: Security | None) -> Connection:
+async def connect(address: str, port: int, ticket: bytes, security: Security | None) -> DirectConnection:
     """Connect to `port` on the host of `address`, and send the ticket. Raises OSError, which includes ssl.SSLError
     and TimeoutError."""
     host = address_host(address)
@@ -127,7 +127,7 @@ async def connect(address: str, port: int, ticket: bytes, security: Security | N
         name = security.master_host()
     loop = asyncio.get_running_loop()
     async with asyncio.timeout(TIMEOUT_S):
-        _, connection = await loop.create_connection(Connection, host, port, ssl=context, server_hostname=name)
+        _, connection = await loop.create_connection(DirectConnection, host, port, ssl=context, server_hostname=name)
     connection.write(ticket)
     return connection
 
@@ -139,7 +139,7 @@ class Listener:
     """
 
     def __init__(
-        self, address: str, security: Security | None, admit: Callable[[bytes, Connection], Awaitable[None]]
+        self, address: str, security: Security | None, admit: Callable[[bytes, DirectConnection], Awaitable[None]]
     ) -> None:
         """Listen on `address` (host:port); port 0 selects a free port. Raises FailedPrecondition."""
         host, port = address_host(address), address_port(address)
@@ -169,8 +169,8 @@ class Listener:
 
     async def _serve(self, accepted: socket.socket, host: str) -> None:
         loop = asyncio.get_running_loop()
-        protocol = Connection()
-        connection: Connection | None = None
+        protocol = DirectConnection()
+        connection: DirectConnection | None = None
         try:
             with self._waiting.count(host, lambda: disconnect(accepted)):
                 # load the certificate for each connection, because it may have been renewed

@@ -25,7 +25,7 @@ from tiflow.raft.consensus.library import Peer
 from tiflow.raft.consensus.persist_first import HeldTransport
 from tiflow.raft.network import copies
 from tiflow.raft.network.channel import open_channel
-from tiflow.raft.network.direct import TICKET_BYTES, Connection, Listener, connect
+from tiflow.raft.network.direct import TICKET_BYTES, DirectConnection, Listener, connect
 from tiflow.raft.network.handshake import Greeting, refusal
 from tiflow.raft.network.streams import GrpcStream, Stream
 from tiflow.raft.storage.journal import Journal
@@ -212,7 +212,7 @@ class PeerTransport(HeldTransport):
         link.introduced = (ticket, hello)
         return pb.Introduction(hello=self._hello(hello.name, hello.session), port=self._listener.port, ticket=ticket)
 
-    async def _serve_direct(self, ticket: bytes, connection: Connection) -> None:
+    async def _serve_direct(self, ticket: bytes, connection: DirectConnection) -> None:
         for link in self._links.values():
             if link.introduced is not None and secrets.compare_digest(link.introduced[0], ticket):
                 hello, link.introduced = link.introduced[1], None
@@ -319,7 +319,7 @@ class PeerTransport(HeldTransport):
         finally:
             connection.close()
 
-    async def _connect_directly(self, link: _Link, introduction: pb.Introduction) -> Connection | None:
+    async def _connect_directly(self, link: _Link, introduction: pb.Introduction) -> DirectConnection | None:
         """Open a direct connection, or return None if the peer's port cannot be reached."""
         address = link.member.address
         try:

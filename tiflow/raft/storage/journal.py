@@ -74,7 +74,7 @@ class JournalDamaged(FailedPrecondition):
         self.offset = offset
 
 
-class Record(Struct, frozen=True):
+class JournalRecord(Struct, frozen=True):
     kind: int
     term: int
     payload: bytes
@@ -83,7 +83,7 @@ class Record(Struct, frozen=True):
 class Rotate(NamedTuple):
     """An operation that starts a new segment with the records `state` and a copy of `entries`."""
 
-    state: tuple[Record, ...]
+    state: tuple[JournalRecord, ...]
     entries: list[Entry]
 
 
@@ -93,7 +93,7 @@ class DropOlder(NamedTuple):
     keep: int
 
 
-Op = Record | Rotate | DropOlder
+Op = JournalRecord | Rotate | DropOlder
 
 
 class Recovered(Struct):
@@ -104,7 +104,7 @@ class Recovered(Struct):
     vote: str | None = None
     commit: int = 1
 
-    def replay(self, record: Record) -> None:
+    def replay(self, record: JournalRecord) -> None:
         """Apply the next record. Raises ValueError if it is inconsistent with the previous records."""
         if record.kind == ENTRY:
             (index,) = INDEX.unpack_from(record.payload)
@@ -160,7 +160,7 @@ class JournalFile:
         """Perform all of `ops` durably. After an OSError, `write` must not be called again."""
         buffer: list[bytes] = []
         for op in ops:
-            if isinstance(op, Record):
+            if isinstance(op, JournalRecord):
                 buffer.append(_encode(op, self._synced))
                 continue
             self._append(buffer)
@@ -301,14 +301,14 @@ def _raise(error: OSError) -> None:
     raise error
 
 
-def entry_record(entry: Entry) -> Record:
+def entry_record(entry: Entry) -> JournalRecord:
     command, index, term = entry
-    return Record(ENTRY, term, INDEX.pack(index) + command)
+    return JournalRecord(ENTRY, term, INDEX.pack(index) + command)
 
 
 def initial_records(term: int, index: int, last_term: int) -> list[Op]:
     """Return the records of an empty log in `term`, after a snapshot that ends at `index` with `last_term`."""
-    return [Record(STATE, term, b""), Record(BASE, last_term, INDEX.pack(index))]
+    return [JournalRecord(STATE, term, b""), JournalRecord(BASE, last_term, INDEX.pack(index))]
 
 
 def write_atomically(path: Path, content: bytes, *, fsync: bool) -> None:
@@ -329,7 +329,7 @@ def write_atomically(path: Path, content: bytes, *, fsync: bool) -> None:
         sync_directory(path.parent)
 
 
-def _encode(record: Record, synced: int) -> bytes:
+def _encode(record: JournalRecord, synced: int) -> bytes:
     payload = record.payload
     header = _HEADER.pack(len(payload), zlib.crc32(payload), record.kind, record.term, synced)
     return header + _CRC.pack(zlib.crc32(header)) + payload
@@ -344,7 +344,7 @@ def _decode_header(data: bytes, offset: int) -> tuple[int, int, int, int, int] |
     return _HEADER.unpack(header)
 
 
-def decode_record(data: bytes, offset: int) -> tuple[Record, int, int] | None:
+def decode_record(data: bytes, offset: int) -> tuple[JournalRecord, int, int] | None:
     """Return the record at `offset`, its `synced` offset, and the offset after it; None if the record is invalid."""
     header = _decode_header(data, offset)
     if header is None:
@@ -354,7 +354,7 @@ def decode_record(data: bytes, offset: int) -> tuple[Record, int, int] | None:
     payload = data[begin : begin + length]
     if length > _PAYLOAD_BYTES_MAX or len(payload) != length or zlib.crc32(payload) != crc:
         return None
-    return Record(kind, term, payload), synced, begin + length
+    return JournalRecord(kind, term, payload), synced, begin + length
 
 
 def data_end(data: bytes, offset: int) -> int:
@@ -463,8 +463,8 @@ class Journal:
         The new segment and a snapshot of the earlier entries together make the older segments redundant.
         """
         state = (
-            Record(STATE, self.term, (self.vote or "").encode()),
-            Record(COMMIT, 0, INDEX.pack(self._commit)),
+            JournalRecord(STATE, self.term, (self.vote or "").encode()),
+            JournalRecord(COMMIT, 0, INDEX.pack(self._commit)),
         )
         kept = self._entries[max(0, keep_from - self.first_index) :]
         self._append(Rotate(state, kept))
@@ -485,7 +485,7 @@ class Journal:
         if self.term_of(index) != term:
             self._entries = [(NO_OP, index, term)]
             self.log_bytes = 1
-            self._append(Record(BASE, term, INDEX.pack(index)))
+            self._append(JournalRecord(BASE, term, INDEX.pack(index)))
             # the pending batches no longer contain entries of this log
             self._in_flight = deque((position, index, since) for position, _, since in self._in_flight)
             self.durable_index = index
@@ -504,7 +504,7 @@ class Journal:
         if place >= len(self._entries):
             return
         cut = self._entries[place][1]
-        self._append(Record(TRUNCATE, 0, INDEX.pack(cut)))
+        self._append(JournalRecord(TRUNCATE, 0, INDEX.pack(cut)))
         self.log_bytes -= sum(len(entry[0]) for entry in self._entries[place:])
         del self._entries[place:]
         self.durable_index = min(self.durable_index, cut - 1)
@@ -522,7 +522,7 @@ class Journal:
 
     def setCurrentTerm(self, term: int, vote: str | None) -> None:
         self.term, self.vote = term, vote
-        self._append(Record(STATE, term, (vote or "").encode()))
+        self._append(JournalRecord(STATE, term, (vote or "").encode()))
 
     def getCurrentTerm(self) -> int:
         return self.term
@@ -541,7 +541,7 @@ class Journal:
         # only a hint, which lets a restarted member apply its log before it has found a leader
         if self._commit != self._commit_written:
             self._commit_written = self._commit
-            self._append(Record(COMMIT, 0, INDEX.pack(self._commit)))
+            self._append(JournalRecord(COMMIT, 0, INDEX.pack(self._commit)))
 
     def _destroy(self) -> None:
         self.flush()

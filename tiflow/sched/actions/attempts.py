@@ -10,9 +10,9 @@ from tiflow.sched.actions import calls, faults, limits
 from tiflow.sched.actions.lookup import leased_call, options_of
 from tiflow.sched.actions.quotas import is_short_of_memory
 from tiflow.sched.state import sizes
-from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Attempt, Call, Code, Kind, Lease, Outcome, Phase
+from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, Code, Kind, Lease, Outcome, PastAttempt, Phase
 from tiflow.sched.state.cluster import RunTime
-from tiflow.sched.state.options import UNLIMITED_RETRIES, Options
+from tiflow.sched.state.options import UNLIMITED_RETRIES, CallOptions
 from tiflow.sched.state.parts import Chore, Work
 from tiflow.sched.state.state import State
 from tiflow.spec.model import ERROR_CHARS_MAX, Millis
@@ -186,8 +186,8 @@ def _end_attempt(state: State, call: Call, lease: Lease, report: Report, outcome
         retry_or_close(state, call, outcome)
 
 
-def _attempt_of(state: State, call: Call, lease: Lease, report: Report, outcome: Outcome) -> Attempt:
-    return Attempt(
+def _attempt_of(state: State, call: Call, lease: Lease, report: Report, outcome: Outcome) -> PastAttempt:
+    return PastAttempt(
         call.attempt,
         outcome.code,
         lease.seat.executor,
@@ -210,7 +210,7 @@ def _as_if_never_granted(call: Call, lease: Lease) -> Call:
     return replace(call, lease=None, attempt=call.attempt - 1, holds=holds)
 
 
-def without_lease(state: State, call: Call, attempt: Attempt | None) -> Call:
+def without_lease(state: State, call: Call, attempt: PastAttempt | None) -> Call:
     """Return a call whose lease has ended, with the attempt in its history. The caller must store the call."""
     lease = call.lease
     assert lease is not None
@@ -235,7 +235,7 @@ def _tell_gang(state: State, member: Call, outcome: Outcome) -> None:
 
 
 def retry_or_close(state: State, call: Call, outcome: Outcome) -> None:
-    """Decide what follows an attempt. Its executor is that of the call's newest `Attempt`."""
+    """Decide what follows an attempt. Its executor is that of the call's newest `PastAttempt`."""
     code = outcome.code
     if code is Code.SUCCEEDED:
         calls.close(state, call, outcome)
@@ -261,7 +261,7 @@ def retry_or_close(state: State, call: Call, outcome: Outcome) -> None:
         _wait_again(state, replace(call, is_alone=call.is_alone or code is Code.RUN_ALONE), 0)
 
 
-def _retry_lost(state: State, call: Call, outcome: Outcome, options: Options) -> None:
+def _retry_lost(state: State, call: Call, outcome: Outcome, options: CallOptions) -> None:
     lost_on = (*call.lost_on, call.attempts[-1].executor)
     if len(lost_on) < LOSSES_MAX and len(set(lost_on)) < LOST_EXECUTORS_MAX:
         _retry_elsewhere(state, call, 0)
@@ -292,7 +292,7 @@ def _wait_again(state: State, call: Call, wait_ms: Millis) -> None:
     calls.wait(state, call)
 
 
-def backoff_ms(call: Call, options: Options, failures: int) -> Millis:
+def backoff_ms(call: Call, options: CallOptions, failures: int) -> Millis:
     """Return how long a call waits after this many failures.
 
     The time doubles with each failure. Up to 10 % are added, to spread the retries of calls that have failed

@@ -17,7 +17,7 @@ from tiflow.sched.actions.lookup import options_of, template_of
 from tiflow.sched.actions.quotas import has_much_code
 from tiflow.sched.state.calls import CANCELLATIONS, ENDED, Call, Code, Event, Kind, Note, Outcome, Phase
 from tiflow.sched.state.index import OWNER_KINDS
-from tiflow.sched.state.parts import WHOLE, Chore, Result, Work
+from tiflow.sched.state.parts import WHOLE, Chore, ResultRange, Work
 from tiflow.sched.state.state import State
 
 NOTES_KEPT = 20
@@ -169,7 +169,7 @@ def end(state: State, call: Call, outcome: Outcome) -> Call:
 
     has_dependents = call.uid in state.index.dependent_counts
     if call.owner and phase is Phase.SUCCEEDED and not has_dependents and _is_open_submission(state, call):
-        result = Result(call.position, 1, outcome, call.attempts)  # counting it is all that settling would do
+        result = ResultRange(call.position, 1, outcome, call.attempts)  # counting it is all that settling would do
         state.maps.put(results.counted(state, state.maps[call.owner], result))
     elif call.owner or has_follow_up or request.schedule or has_dependents:
         state.chores.put(Chore(call.uid, Work.SETTLE))

@@ -6,7 +6,7 @@ from tiflow.errors import Rejected
 from tiflow.sched.actions import calls, jobs
 from tiflow.sched.actions.lookup import key_of, options_of
 from tiflow.sched.actions.quotas import Level
-from tiflow.sched.state.calls import Call, Cause, Event, Outcome, Phase, Request
+from tiflow.sched.state.calls import Call, CallRequest, Cause, Event, Outcome, Phase
 from tiflow.sched.state.options import FollowUp
 from tiflow.sched.state.state import State
 from tiflow.spec.follow_ups import DEPTH_MAX
@@ -47,9 +47,9 @@ def follow(state: State, job: Call) -> None:
         state.calls.put(calls.with_note(state, job, Event.FOLLOWED_UP, text=started.request.id))
 
 
-def request_of(follow_up: FollowUp, followed: Request, key: str, cause: Cause) -> Request:
+def request_of(follow_up: FollowUp, followed: CallRequest, key: str, cause: Cause) -> CallRequest:
     """Return the request of a follow-up, without its id."""
-    return Request(
+    return CallRequest(
         **asdict(follow_up),
         project=followed.project,
         by=followed.by,
@@ -59,7 +59,7 @@ def request_of(follow_up: FollowUp, followed: Request, key: str, cause: Cause) -
     )
 
 
-def start(state: State, request: Request, id_prefix: str) -> Call | None:
+def start(state: State, request: CallRequest, id_prefix: str) -> Call | None:
     """Start a follow-up, and return it; None if that is impossible.
 
     The quotas of jobs and tasks do not apply, because the follow-up may be reporting that a quota is used up.

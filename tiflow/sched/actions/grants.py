@@ -7,14 +7,14 @@ from tiflow.sched.actions.lookup import find_project
 from tiflow.sched.actions.quotas import Level, memory_quota
 from tiflow.sched.state.calls import Call, Code, Kind, Lease, Outcome, Phase, Seat
 from tiflow.sched.state.cluster import Template
-from tiflow.sched.state.options import Options
+from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.state import State
 from tiflow.spec.gangs import GANG_TASKS_MAX
 
 POSTPONE_MS = 1_000  #: how long the new items of a map wait while their project has no memory for further rows
 
 
-def move_if_misplaced(state: State, call: Call, template: Template | None, options: Options) -> bool:
+def move_if_misplaced(state: State, call: Call, template: Template | None, options: CallOptions) -> bool:
     """Take a call out of its queue if it no longer belongs there. Return whether the call was moved.
 
     A deploy, or the cancellation of an owner, may concern a million queued calls. Such an action therefore leaves
@@ -76,13 +76,13 @@ def _update_map(state: State, uid: int) -> None:
         calls.reconsider(state, owner)
 
 
-def _can_be_gang(state: State, call: Call, options: Options) -> bool:
+def _can_be_gang(state: State, call: Call, options: CallOptions) -> bool:
     if call.kind is not Kind.ITEMS:
         return True  # a single call runs as usual
     return call.count == state.maps[call.owner].count <= GANG_TASKS_MAX and not options.limits
 
 
-def _has_mixed_keys(call: Call, options: Options) -> bool:
+def _has_mixed_keys(call: Call, options: CallOptions) -> bool:
     """Whether a queued row has items with different keys. The planner moves them to their queues one at a time."""
     return call.count > 1 and not call.keys and any(limit.key for limit in options.limits)
 
@@ -92,7 +92,7 @@ def _without_first(state: State, call: Call, count: int) -> Call:
     return replace(call, uid=state.new_uid(), position=call.position + count, count=call.count - count)
 
 
-def grant(state: State, call: Call, count: int, seat: Seat, template: Template, options: Options) -> Call | None:
+def grant(state: State, call: Call, count: int, seat: Seat, template: Template, options: CallOptions) -> Call | None:
     """Give a lease to the first `count` items of a queued call. Return the row of any other items."""
     wall_ms = state.clock.wall_ms
     rest = None

@@ -16,7 +16,7 @@ from tiflow.sched.state.state import State
 COPIED_BYTES_MAX = 4 << 20  #: of the outcomes that a new call copies at once, which must fit into a log entry
 
 
-class Source(Struct, frozen=True):
+class InputSource(Struct, frozen=True):
     """What a new call waits for."""
 
     uid: int
@@ -35,7 +35,7 @@ class SourceNotFound(NotFound):
         self.uid = uid
 
 
-def link(state: State, uid: int, project: str, sources: Sequence[Source], step: int = 0) -> int:
+def link(state: State, uid: int, project: str, sources: Sequence[InputSource], step: int = 0) -> int:
     """Store the inputs of a new call, or of a step of a workflow. Return how many of them have not ended.
 
     Raises:
@@ -78,7 +78,7 @@ def with_outcome(row: Input, outcome: Outcome | None) -> Input:
     return replace(row, outcome=outcome)
 
 
-def update_failures(state: State, uid: int, sources: Sequence[Source]) -> None:
+def update_failures(state: State, uid: int, sources: Sequence[InputSource]) -> None:
     """Give the unsuccessful inputs of a call the newest outcomes of those sources that are in the archive."""
     outcomes = {source.uid: source.outcome for source in sources if source.uid not in state.calls}
     for row in failed_inputs(state, uid):
@@ -101,7 +101,7 @@ def relink_failures(state: State, call: Call) -> int:
         has_succeeded = row.outcome is not None and row.outcome.code is Code.SUCCEEDED
         outcome = row.outcome
         if not (has_succeeded or row.is_only_awaited) and row.source in state.calls:
-            outcome = _outcome_of(state, row.project, Source(row.source, row.position))
+            outcome = _outcome_of(state, row.project, InputSource(row.source, row.position))
         elif outcome is None and row.source not in state.calls:
             outcome = Outcome(Code.CANCELED)
         if outcome is not row.outcome:
@@ -154,7 +154,7 @@ def awaited_positions(state: State, uid: int, start: int, stop: int, most: int =
     return positions
 
 
-def _outcome_of(state: State, project: str, source: Source) -> Outcome | None:
+def _outcome_of(state: State, project: str, source: InputSource) -> Outcome | None:
     call = state.calls.get(source.uid)
     if call is None or call.request.project != project:
         raise SourceNotFound(source.uid)

@@ -7,14 +7,14 @@ from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
 from tiflow.sched.actions import calls, inputs, limits
-from tiflow.sched.actions.inputs import Source
+from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import find_job, find_template, options_of
 from tiflow.sched.actions.quotas import Level, check_quota
 from tiflow.sched.state import sizes
-from tiflow.sched.state.calls import ENDED, Call, Code, Event, Kind, Outcome, Phase, Request
+from tiflow.sched.state.calls import ENDED, Call, CallRequest, Code, Event, Kind, Outcome, Phase
 from tiflow.sched.state.cluster import Receipt, TakenId, Template
-from tiflow.sched.state.options import DEFAULT_PRIORITY, Options, Overrides, overridden
-from tiflow.sched.state.parts import Map, Workflow
+from tiflow.sched.state.options import DEFAULT_PRIORITY, CallOptions, Overrides, overridden
+from tiflow.sched.state.parts import Map, WorkflowRow
 from tiflow.sched.state.state import State
 from tiflow.spec.gangs import GANG_TASKS_MAX
 from tiflow.spec.keys import derive_key, holder_is_stopping, id_is_taken, key_was_reused
@@ -38,7 +38,7 @@ class Token(Struct, frozen=True):
     is_idempotency_key: bool = False
 
 
-def start(state: State, request: Request, token: Token, sources: Sequence[Source] = ()) -> Receipt:
+def start(state: State, request: CallRequest, token: Token, sources: Sequence[InputSource] = ()) -> Receipt:
     """Start a job that belongs to the cluster, or join the unfinished job that has the same `unique` key.
 
     Raises:
@@ -69,7 +69,7 @@ def start(state: State, request: Request, token: Token, sources: Sequence[Source
     return state.receipts.put(Receipt(token.client, token.number, job.uid, job.request.id, is_new, check_at_ms))
 
 
-def check_not_forgotten(state: State, request: Request, token: Token, receipt: Receipt | None) -> None:
+def check_not_forgotten(state: State, request: CallRequest, token: Token, receipt: Receipt | None) -> None:
     """Refuse a request that may have been answered before, if its receipt no longer exists."""
     if receipt is not None and token.is_idempotency_key:
         raise key_was_reused(receipt.job_id)
@@ -87,7 +87,7 @@ def check_not_forgotten(state: State, request: Request, token: Token, receipt: R
         )
 
 
-def _take_id(state: State, request: Request, joined: Call) -> None:
+def _take_id(state: State, request: CallRequest, joined: Call) -> None:
     """Remember the id of a call that has joined a job, so that a user can safely start it again after a timeout."""
     if request.id not in state.index.jobs and request.id not in state.taken_ids:
         check_quota(state, request.project, Level.NEW, sizes.ROW_BYTES)
@@ -103,7 +103,7 @@ def _drop_oldest_receipt(state: State) -> None:
         state.cluster.put(replace(state.cluster_row, receipts_from_ms=written_before_ms))
 
 
-def find_same_job(state: State, request: Request) -> Call | None:
+def find_same_job(state: State, request: CallRequest) -> Call | None:
     """Return the job that does the work of a request: the job with its `unique` key, or with its id and arguments.
 
     Raises:
@@ -125,8 +125,8 @@ def find_same_job(state: State, request: Request) -> Call | None:
 
 def create(
     state: State,
-    request: Request,
-    sources: Sequence[Source] = (),
+    request: CallRequest,
+    sources: Sequence[InputSource] = (),
     level: Level = Level.NEW,
     owner: Call | None = None,
     position: int = 0,
@@ -183,7 +183,7 @@ def create(
     return store_owner(state, call)
 
 
-def _kind_of(request: Request, template: Template, options: Options) -> Kind:
+def _kind_of(request: CallRequest, template: Template, options: CallOptions) -> Kind:
     if request.client:
         return Kind.SUBMISSIONS
     if request.items is not None and template.is_workflow:
@@ -208,7 +208,7 @@ def _owned_by(call: Call, owner: Call, position: int, template: Template) -> Cal
     return call
 
 
-def _check_keys(state: State, call: Call, template: Template, options: Options, owner: Call | None) -> None:
+def _check_keys(state: State, call: Call, template: Template, options: CallOptions, owner: Call | None) -> None:
     if call.kind is Kind.SUBMISSIONS or not call.count:
         return
     keys = limits.keys_of(state, call, template, options)
@@ -222,7 +222,7 @@ def _check_keys(state: State, call: Call, template: Template, options: Options, 
         limits.check_not_held(state, owner, limits.buckets_of(options, keys))
 
 
-def _check_gang(call: Call, options: Options) -> None:
+def _check_gang(call: Call, options: CallOptions) -> None:
     if call.count > GANG_TASKS_MAX:
         raise InvalidArgument(f"gang: can have at most {GANG_TASKS_MAX} tasks, and this map has {call.count} items")
     if options.limits:
@@ -236,14 +236,14 @@ def end_of_delay(job: Call) -> Millis:
     return job.request.start_at_ms
 
 
-def _with_times(state: State, call: Call, options: Options) -> Call:
+def _with_times(state: State, call: Call, options: CallOptions) -> Call:
     start_at_ms = end_of_delay(call)
     if start_at_ms > state.clock.wall_ms:
         return replace(call, start_at_ms=start_at_ms)
     return with_deadlines(call, options, state.clock.now_ms)
 
 
-def with_deadlines(call: Call, options: Options, from_ms: Millis) -> Call:
+def with_deadlines(call: Call, options: CallOptions, from_ms: Millis) -> Call:
     """Return a call whose `deadline` and `expires` count from this log time."""
     if options.deadline_ms:
         call = replace(call, deadline_at_ms=max(1, from_ms + options.deadline_ms))
@@ -262,7 +262,7 @@ def with_inputs(state: State, call: Call, missing: int) -> Call:
 def store_owner(state: State, call: Call) -> Call:
     """Store a new workflow, map or client's submissions with the rows that it needs, and return it."""
     if call.kind is Kind.WORKFLOW:
-        state.workflows.put(Workflow(call.uid))
+        state.workflows.put(WorkflowRow(call.uid))
         return calls.wait(state, call)
     count = call.request.items or 0
     state.maps.put(Map(call.uid, count))
@@ -282,7 +282,7 @@ def new_items(state: State, owner: Call, start: int, stop: int) -> Call:
     request, overrides = owner.request, owner.request.overrides
     if overrides is not None:
         overrides = Overrides(overrides.names, replace(overrides.values, labels=(), on_failure=None, on_success=None))
-    shared = Request(request.function, project=request.project, overrides=overrides)
+    shared = CallRequest(request.function, project=request.project, overrides=overrides)
     return Call(
         state.new_uid(),
         shared,

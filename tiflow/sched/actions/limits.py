@@ -20,9 +20,9 @@ from tiflow.base.masking import is_secret_name
 from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
 from tiflow.sched.actions.lookup import find_project
 from tiflow.sched.state.calls import Call, Kind
-from tiflow.sched.state.cluster import Limit, Starts, Template
+from tiflow.sched.state.cluster import LimitRow, Starts, Template
 from tiflow.sched.state.index import Bucket
-from tiflow.sched.state.options import Options
+from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.state import State
 from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.names import bare
@@ -78,7 +78,7 @@ def set_limit(
     rate: Rate | None = None,
     is_paused: bool | None = None,
     reset: bool = False,
-) -> Limit:
+) -> LimitRow:
     """Override, pause or resume a limit, and return it. None leaves a value as it is. Running attempts continue.
 
     Args:
@@ -116,17 +116,17 @@ def delete_if_unused(state: State, limit_id: str) -> None:
         state.limits.delete(limit_id)
 
 
-def _new_limit(state: State, project: str, spec: LimitSpec) -> Limit:
+def _new_limit(state: State, project: str, spec: LimitSpec) -> LimitRow:
     find_project(state, project)
     most = state.bounds.limits_max
     if state.index.usage[project].limits >= most:
         raise ResourceExhausted(
             f"project {project} can have at most {most} limits; use one limit with a key instead of many names"
         )
-    return Limit(spec.name, spec, project=project, check_at_ms=state.clock.now_ms + state.bounds.unused_kept_ms)
+    return LimitRow(spec.name, spec, project=project, check_at_ms=state.clock.now_ms + state.bounds.unused_kept_ms)
 
 
-def _check_compatible(state: State, limit: Limit, spec: LimitSpec, app: str) -> None:
+def _check_compatible(state: State, limit: LimitRow, spec: LimitSpec, app: str) -> None:
     declared, name = limit.declared, bare(limit.id)
     other_apps = [other for other in limit.apps if other != app]
     has_same_values = (declared.concurrency, declared.rate) == (spec.concurrency, spec.rate)
@@ -188,7 +188,7 @@ def _column_of(keys: Sequence[str]) -> _Column:
 
 
 def encode_keys(keys: Mapping[int | str, Sequence[str]]) -> bytes:
-    """Return `Request.limit_keys`.
+    """Return `CallRequest.limit_keys`.
 
     The caller of a deployed function cannot know which arguments a later version will use as keys, so it sends a key
     for every argument that can be one.
@@ -206,7 +206,7 @@ def decode_keys(data: bytes) -> dict[int | str, tuple[str, ...]]:
     return {argument: tuple(map(column.key, range(column.count))) for argument, column in _decode_columns(data)}
 
 
-def keys_of(state: State, call: Call, template: Template, options: Options) -> tuple[str, ...] | None:
+def keys_of(state: State, call: Call, template: Template, options: CallOptions) -> tuple[str, ...] | None:
     """Return `Call.keys`; None if the arguments lack a key.
 
     The result has one key for each of `options.limits`. It is empty if the call needs no keys, or if the call has
@@ -249,20 +249,20 @@ def _find_column(columns: dict[int | str, _Column], template: Template, name: st
     return None
 
 
-def buckets_of(options: Options, keys: tuple[str, ...]) -> tuple[Bucket, ...]:
+def buckets_of(options: CallOptions, keys: tuple[str, ...]) -> tuple[Bucket, ...]:
     """Return the buckets that a call with these keys acquires."""
     if not keys:
         keys = ("",) * len(options.limits)
     return tuple(zip(map(_limit_id, options.limits), keys, strict=True))
 
 
-def is_key_hidden(options: Options, spec: LimitSpec) -> bool:
+def is_key_hidden(options: CallOptions, spec: LimitSpec) -> bool:
     """Whether a call with these options takes its key for one of its limits from an argument that is masked."""
     return bool(spec.key) and (not options.show_values or is_secret_name(spec.key))
 
 
-def note_hidden_keys(state: State, options: Options) -> None:
-    """Set `Limit.hides_keys` for a call that acquires its limits."""
+def note_hidden_keys(state: State, options: CallOptions) -> None:
+    """Set `LimitRow.hides_keys` for a call that acquires its limits."""
     for spec in options.limits:
         limit = state.limits[spec.name]
         if not limit.hides_keys and is_key_hidden(options, spec):

@@ -1,15 +1,15 @@
 """Finds rows, and the template and the options that apply to a call. Nothing here writes."""
 
 from tiflow.errors import NotFound
-from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, Kind, Request
+from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, CallRequest, Kind
 from tiflow.sched.state.cluster import Project, Template
-from tiflow.sched.state.options import Options, overridden
+from tiflow.sched.state.options import CallOptions, overridden
 from tiflow.sched.state.parts import Step
 from tiflow.sched.state.state import State
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import DEFAULT_PROJECT
 
-_NO_OPTIONS = Options()
+_NO_OPTIONS = CallOptions()
 _DEFAULT_PROJECT = Project(DEFAULT_PROJECT)
 
 
@@ -37,7 +37,7 @@ def check_not_deleted(state: State, project: str) -> None:
         raise NotFound(f"project {project} not found, because it was deleted")
 
 
-def find_template(state: State, request: Request, version: str = "") -> Template:
+def find_template(state: State, request: CallRequest, version: str = "") -> Template:
     """Return the template that a new call names. Raises NotFound."""
     template = state.templates.get((request.function, version)) or state.index.current.get(request.function)
     if template is None or template.project != request.project:
@@ -100,7 +100,7 @@ def template_of(state: State, call: Call) -> Template | None:
     return template
 
 
-def options_of(state: State, call: Call) -> Options:
+def options_of(state: State, call: Call) -> CallOptions:
     """Return the options of the call's template, overridden by those of its caller."""
     template = template_of(state, call)
     options = _NO_OPTIONS if template is None else template.options

@@ -9,7 +9,7 @@ from tiflow.errors import Unavailable
 from tiflow.sched.actions import calls, inputs, jobs, results
 from tiflow.sched.actions.lookup import options_of, rows_of_items
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome, Phase
-from tiflow.sched.state.parts import CHUNK_ITEMS, Chore, Map, Result, Work
+from tiflow.sched.state.parts import CHUNK_ITEMS, Chore, Map, ResultRange, Work
 from tiflow.sched.state.state import State
 from tiflow.spec.arguments import decode_arguments
 from tiflow.spec.data.items import items_slice
@@ -25,7 +25,7 @@ def count_ended(state: State, owner: Call, call: Call) -> None:
     if call.kind is Kind.MAP:
         return  # its items were counted one by one
     if call.kind is not Kind.ITEMS:
-        _count_submitted(state, call, Result(0, 1, outcome, call.attempts))
+        _count_submitted(state, call, ResultRange(0, 1, outcome, call.attempts))
         return
 
     start, stop = call.position, _end_of_slice(state, call, outcome)
@@ -34,7 +34,7 @@ def count_ended(state: State, owner: Call, call: Call) -> None:
         state.chores.put(Chore(call.uid, Work.SETTLE))
     else:
         state.calls.delete(call.uid)
-    result = Result(start, stop - start, outcome, call.attempts)
+    result = ResultRange(start, stop - start, outcome, call.attempts)
     page = results.append(state, owner, result)
     if outcome.code not in CANCELLATIONS:
         results.mark(state, owner, result, page)
@@ -64,7 +64,7 @@ def _end_of_slice(state: State, call: Call, outcome: Outcome) -> int:
     return stop
 
 
-def _count_submitted(state: State, submitted: Call, own: Result) -> None:
+def _count_submitted(state: State, submitted: Call, own: ResultRange) -> None:
     """Count a result of a submitted call or map for its job. Only failures are kept there, because the client reads
     the rest from their own rows."""
     owner = state.calls[submitted.owner]
@@ -77,8 +77,8 @@ def _count_submitted(state: State, submitted: Call, own: Result) -> None:
     state.maps.put(results.counted(state, state.maps[owner.uid], result))
 
 
-def _failed_items(submitted: Call, own: Result) -> bytes:
-    """Return `Result.items`, so that users can still see the arguments once the client has released the call."""
+def _failed_items(submitted: Call, own: ResultRange) -> bytes:
+    """Return `ResultRange.items`, so that users can still see the arguments once the client has released the call."""
     with suppress(ValueError, IndexError):  # the scheduler has not checked the arguments
         blocks = decode_arguments(submitted.request.arguments).items
         items = items_slice(blocks, own.position, own.position + own.count)

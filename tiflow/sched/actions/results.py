@@ -8,13 +8,13 @@ from msgspec.structs import replace
 
 from tiflow.base import bitsets
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Outcome
-from tiflow.sched.state.parts import CHUNK_ITEMS, Chunk, Map, Page, Result
+from tiflow.sched.state.parts import CHUNK_ITEMS, Chunk, Map, Page, ResultRange
 from tiflow.sched.state.state import State
 
 #: A page takes no more results beyond this size, because the log contains the whole page whenever the page grows.
 PAGE_BYTES = 2_000
 _encode = msgpack.Encoder().encode
-decode_result = msgpack.Decoder(Result).decode
+decode_result = msgpack.Decoder(ResultRange).decode
 
 
 class Marks(NamedTuple):
@@ -26,7 +26,7 @@ class Marks(NamedTuple):
     failed: int
 
 
-def append(state: State, owner: Call, result: Result) -> int:
+def append(state: State, owner: Call, result: ResultRange) -> int:
     """Add a result to the list of a map. Return the number of its page."""
     progress = state.maps[owner.uid]
     start, stop = result.position, result.position + result.count
@@ -39,7 +39,7 @@ def append(state: State, owner: Call, result: Result) -> int:
     return page.number
 
 
-def mark(state: State, owner: Call, result: Result, page: int) -> None:
+def mark(state: State, owner: Call, result: ResultRange, page: int) -> None:
     """Mark the items of a result as succeeded or failed. An item without a mark has not ended, or was canceled."""
     for chunk, items in _chunks(state, owner.uid, result.position, result.position + result.count):
         chunk = replace(chunk, project=owner.request.project)
@@ -82,7 +82,7 @@ def _without_bits(data: bytes, items: int) -> bytes:
     return bitsets.to_bytes(bitsets.from_bytes(data) & ~items)
 
 
-def counted(state: State, progress: Map, result: Result) -> Map:
+def counted(state: State, progress: Map, result: ResultRange) -> Map:
     """Return the progress of a map with the items of one more result."""
     outcome, count = result.outcome, result.count
     for attempt in result.attempts:
@@ -101,7 +101,7 @@ def counted(state: State, progress: Map, result: Result) -> Map:
     return replace(progress, first_error=progress.first_error or outcome.message)
 
 
-def outcome_of_item(result: Result, position: int) -> Outcome:
+def outcome_of_item(result: ResultRange, position: int) -> Outcome:
     """Return the outcome of one of the items in a result."""
     outcome = result.outcome
     if outcome.code is not Code.SUCCEEDED or not outcome.values:
@@ -109,7 +109,7 @@ def outcome_of_item(result: Result, position: int) -> Outcome:
     return replace(outcome, values=(outcome.values[position - result.position],))
 
 
-def newest_result(state: State, uid: int, position: int) -> Result:
+def newest_result(state: State, uid: int, position: int) -> ResultRange:
     """Return the result of an item that is marked as succeeded or failed."""
     for number in reversed(state.chunks[uid, position // CHUNK_ITEMS].pages):
         page = state.pages[uid, number]

@@ -29,7 +29,7 @@ def retry(
     ranges: Ranges = (),
     by: str = "",
     how: WorkflowRetry = PLAIN_RETRY,
-    sources: Sequence[inputs.Source] = (),
+    sources: Sequence[inputs.InputSource] = (),
 ) -> Call:
     """Run a failed or canceled job again, and return it. Items and steps that have succeeded keep their results.
 

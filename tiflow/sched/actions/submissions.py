@@ -13,12 +13,12 @@ from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from tiflow.sched.actions import calls, jobs
-from tiflow.sched.actions.inputs import Source
-from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome, Request
+from tiflow.sched.actions.inputs import InputSource
+from tiflow.sched.state.calls import CANCELLATIONS, Call, CallRequest, Code, Kind, Outcome
 from tiflow.sched.state.state import State
 
 
-def submit(state: State, uid: int, position: int, request: Request, sources: Sequence[Source] = ()) -> int:
+def submit(state: State, uid: int, position: int, request: CallRequest, sources: Sequence[InputSource] = ()) -> int:
     """Add a call or a map to a client's submissions. Return its uid, or 0 for a late repeat that needs no answer.
 
     Raises:

@@ -15,7 +15,7 @@ from tiflow.sched.state.queues import lane_of
 from tiflow.sched.state.state import State
 
 
-class Explanation(Struct, frozen=True):
+class WaitAnalysis(Struct, frozen=True):
     """If there is no obstacle and `room` is at least `seats`, the call only waits for its turn."""
 
     obstacle: Obstacle | None  #: what holds the call back on every executor
@@ -26,7 +26,7 @@ class Explanation(Struct, frozen=True):
     reservation: Reservation | None  #: the room that is held back for the head of the call's lane
 
 
-def explain(state: State, conditions: Conditions, call: Call) -> Explanation | None:
+def explain(state: State, conditions: Conditions, call: Call) -> WaitAnalysis | None:
     """Return why a call waits; None if its phase says why, or if the planner is about to end it."""
     template, options = template_of(state, call), options_of(state, call)
     if call.phase is not Phase.QUEUED or template is None:
@@ -48,4 +48,4 @@ def explain(state: State, conditions: Conditions, call: Call) -> Explanation | N
     obstacle = obstacle or fit.reserved_limit_obstacle(state, conditions, demand)
     obstacle = obstacle or fit.project_obstacle(state, conditions, demand)
     reservation = conditions.reservations.by_lane.get(lane)
-    return Explanation(obstacle, executors, total_room, demand.seats, is_first, reservation)
+    return WaitAnalysis(obstacle, executors, total_room, demand.seats, is_first, reservation)

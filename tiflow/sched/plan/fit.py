@@ -21,7 +21,7 @@ from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.cluster import Executor, Template
 from tiflow.sched.state.index import Bucket
 from tiflow.sched.state.loads import SUSPECT_LOSSES, Load
-from tiflow.sched.state.options import Options
+from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.queues import Lane
 from tiflow.sched.state.state import State
 from tiflow.spec.model import Millis
@@ -101,7 +101,7 @@ class Demand(Struct, frozen=True):
     lane: Lane
     call: Call
     template: Template
-    options: Options
+    options: CallOptions
 
     @property
     def seats(self) -> int:
@@ -244,7 +244,7 @@ def project_obstacle(state: State, conditions: Conditions, demand: Demand) -> Ob
     return None
 
 
-def mismatch(state: State, conditions: Conditions, executor: Executor, options: Options) -> Obstacle | None:
+def mismatch(state: State, conditions: Conditions, executor: Executor, options: CallOptions) -> Obstacle | None:
     """Return why an executor could not run a call even if it were idle."""
     if executor.uid not in conditions.connected:
         return Obstacle(Reason.OFFLINE)
@@ -255,7 +255,7 @@ def mismatch(state: State, conditions: Conditions, executor: Executor, options: 
     return unsuitable(executor.labels, executor.capacity, options)
 
 
-def unsuitable(labels: Mapping[str, str], capacity: Mapping[str, int], options: Options) -> Obstacle | None:
+def unsuitable(labels: Mapping[str, str], capacity: Mapping[str, int], options: CallOptions) -> Obstacle | None:
     """Return why a machine cannot run a call. The machine need not exist yet, so autoscaling can ask too."""
     for selector in options.selectors:
         if not selects(selector, labels.get(selector.key)):

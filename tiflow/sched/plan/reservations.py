@@ -9,7 +9,7 @@ from tiflow.sched.plan.shares import slots_per_weight
 from tiflow.sched.state.calls import Seat
 from tiflow.sched.state.index import Bucket
 from tiflow.sched.state.loads import Load
-from tiflow.sched.state.options import Options
+from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.queues import Lane
 from tiflow.sched.state.state import State
 from tiflow.spec.model import Millis
@@ -25,7 +25,7 @@ class Reservation(Struct, frozen=True):
 
     lane: Lane
     uid: int  #: the call
-    options: Options
+    options: CallOptions
     seats: dict[str, list[Seat]]  #: by the uid of the executor; they exist in no lease, and have negative ids
     buckets: tuple[Bucket, ...]  #: a place in each of these is held back too, or small calls would always take it
     free_by_ms: Millis | None  #: wall clock at which timeouts will have freed the seats; None if they do not
@@ -42,7 +42,7 @@ class Reservation(Struct, frozen=True):
     def seat_count(self) -> int:
         return sum(map(len, self.seats.values()))
 
-    def lends_to(self, options: Options, wall_ms: Millis) -> bool:
+    def lends_to(self, options: CallOptions, wall_ms: Millis) -> bool:
         """Whether a call may use the room, because it cannot delay the reserving call (Lifka's backfilling, 1995)."""
         if options.preemptible and self.lends_to_preemptible:
             return True

@@ -61,7 +61,7 @@ def reserve(state: State, conditions: Conditions, blocked: Blocked) -> bool:
     if reason is Reason.SLOTS or (reason is Reason.PROJECT_SLOTS and _can_fill_quota(state, demand)):
         reservations.waiting_since_ms.setdefault(demand.lane, state.clock.now_ms)
         if old is not None or reservations.has_place_for(demand.lane):
-            new = _Search(state, conditions, blocked, old).reserve()
+            new = _VacancySearch(state, conditions, blocked, old).reserve()
     reservations.release(demand.lane)
     if new is None:
         return old is not None
@@ -112,7 +112,7 @@ def _can_fill_quota(state: State, demand: Demand) -> bool:
     return 1 < demand.seats <= state.projects[demand.lane.project].slots_max
 
 
-class _Search:
+class _VacancySearch:
     """One search for the vacancies of a lane's head. `old` is the reservation that the lane has so far."""
 
     def __init__(self, state: State, conditions: Conditions, blocked: Blocked, old: Reservation | None) -> None:

@@ -24,7 +24,7 @@ from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import Executor
 from tiflow.sched.state.index import Bucket, Timer
 from tiflow.sched.state.loads import Load
-from tiflow.sched.state.options import Options, Resources
+from tiflow.sched.state.options import CallOptions, Resources
 from tiflow.sched.state.queues import Lane, lane_of
 from tiflow.sched.state.state import State
 from tiflow.spec.model import DEVICE, GROUP_LABEL, ExecutorGroup, Millis, is_automatic
@@ -122,7 +122,7 @@ class _Backlog:
             apart = slots / weight / options.max_per_executor
             self.executors_apart[group.name] = max(self.executors_apart[group.name], apart)
 
-    def _take_limits(self, options: Options, keys: tuple[str, ...], calls: float, weight: float) -> float:
+    def _take_limits(self, options: CallOptions, keys: tuple[str, ...], calls: float, weight: float) -> float:
         """Return how many of these calls their limits allow. The bucket of a key stands for `weight` buckets."""
         if len(keys) != len(options.limits):  # a deploy has changed the limits
             keys = ()
@@ -134,7 +134,7 @@ class _Backlog:
         return calls
 
 
-def _best_group(groups: Sequence[ExecutorGroup], options: Options) -> ExecutorGroup | None:
+def _best_group(groups: Sequence[ExecutorGroup], options: CallOptions) -> ExecutorGroup | None:
     """Return the group that should grow for a call; None if no group suits the call.
 
     Only a running executor can tell its automatic labels, so a group that is known to match is preferred. Next comes

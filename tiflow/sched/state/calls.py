@@ -124,7 +124,7 @@ class Cause(Record, frozen=True):
     depth: int = 1  #: the position of the follow-up in a chain of follow-ups
 
 
-class Request(Record, frozen=True):
+class CallRequest(Record, frozen=True):
     """What the caller has asked for. It never changes, so it enters the log only once."""
 
     function: str  #: the name of a template
@@ -192,7 +192,7 @@ class Lease(Record, frozen=True):
     is_stalled: bool = False  #: whether blocked items wait for room for their values, which suspends their timeout
 
 
-class Attempt(Record, frozen=True):
+class PastAttempt(Record, frozen=True):
     """An attempt that has ended. Times are wall clock."""
 
     number: int
@@ -251,7 +251,7 @@ class Call(Record, frozen=True):
     """
 
     uid: int
-    request: Request
+    request: CallRequest
     submitted_at_ms: Millis  #: wall clock
     request_bytes: int = 0
     kind: Kind = Kind.CALL
@@ -281,7 +281,7 @@ class Call(Record, frozen=True):
     failures: int = 0  #: the attempts that have used up a retry
     lost_on: tuple[str, ...] = ()  #: the executor of each attempt that failed through the executor's fault
     is_alone: bool = False  #: whether the call must not share a seat, because it may have brought down a process
-    attempts: tuple[Attempt, ...] = ()  #: the newest few
+    attempts: tuple[PastAttempt, ...] = ()  #: the newest few
 
     #: The next two fields apply to the runs of a schedule. Both are reset when the end of the run is settled, so a
     #: retry joins the queue again as a manual run.

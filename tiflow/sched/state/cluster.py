@@ -8,7 +8,7 @@ from typing import Literal, TypeAlias
 
 from msgspec import Struct
 
-from tiflow.sched.state.options import Options
+from tiflow.sched.state.options import CallOptions
 from tiflow.spec.deployed.apps import Timing
 from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.model import DEFAULT_PROJECT, Blob, Millis
@@ -62,7 +62,7 @@ class Cluster(Record, frozen=True):
     histories: tuple[History, ...] = ()  #: oldest first; empty if the cluster was never restored
 
 
-class Parameter(Record, frozen=True):
+class KeyParameter(Record, frozen=True):
     """A parameter of a function, whose argument may be the key of a limit."""
 
     name: str
@@ -77,10 +77,10 @@ class Template(Record, frozen=True):
     #: project (`spec.names`).
     name: str
     version: str = ""  #: "" unless the template belongs to an app
-    options: Options = Options()
+    options: CallOptions = CallOptions()
     payload: bytes = b""  #: the code and the options that only executors act on
     blobs: tuple[Blob, ...] = ()
-    parameters: tuple[Parameter, ...] = ()
+    parameters: tuple[KeyParameter, ...] = ()
     is_workflow: bool = False
     is_notification: bool = False  #: whether it delivers an event to a URL if it runs as a follow-up
     timing: Timing | None = None  #: the schedule that a deployed function declares
@@ -121,7 +121,7 @@ class RunTime(Record, frozen=True):
     run_us: int
 
 
-class Limit(Record, frozen=True):
+class LimitRow(Record, frozen=True):
     """A cap on concurrency and rate. `actions.limits` explains where its values come from."""
 
     id: str  #: `PROJECT:NAME`

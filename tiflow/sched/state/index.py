@@ -21,7 +21,7 @@ from tiflow.sched.state.cluster import (
     Drain,
     Executor,
     Faults,
-    Limit,
+    LimitRow,
     Receipt,
     Release,
     Starts,
@@ -30,7 +30,7 @@ from tiflow.sched.state.cluster import (
     Unarchiving,
 )
 from tiflow.sched.state.loads import SUSPECT_LOSSES, Load, SeatUse, add_to
-from tiflow.sched.state.options import Options
+from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.parts import Chore, Chunk, Input, Page, Signal, Step, Work
 from tiflow.sched.state.queues import Lane, Queue, lane_of
 from tiflow.sched.state.schedules import Backfill, DeletedSchedule, Schedule
@@ -76,7 +76,7 @@ class Timer(IntEnum):
 Alarm: TypeAlias = tuple[Millis, Timer, Any]  #: a time, what is due then, and the key of the row
 
 
-class Usage(Struct):
+class ProjectUsage(Struct):
     """What a project uses."""
 
     jobs: int = 0  #: jobs that have not ended, without follow-ups
@@ -102,7 +102,7 @@ class Index:
         self.clients: SortedSet[tuple[str, int]] = SortedSet()  #: client and uid of the submissions that are open
         self.ended: SortedSet[tuple[Millis, int]] = SortedSet()  #: `archive_at_ms` and uid of the ended jobs
         self.counts = Counter[tuple[str, Phase]]()  #: calls and items by function and phase
-        self.usage: defaultdict[str, Usage] = defaultdict(Usage)  #: by project
+        self.usage: defaultdict[str, ProjectUsage] = defaultdict(ProjectUsage)  #: by project
         self.memory_bytes = 0  #: of all projects
         self.grown_bytes = 0  #: only increases; the leader estimates the size of a log entry from it
 
@@ -335,7 +335,7 @@ class Index:
         if size_bytes > 0:
             self.grown_bytes += size_bytes
 
-    def count_references(self, options: Options, sign: int) -> None:
+    def count_references(self, options: CallOptions, sign: int) -> None:
         """Count the limits and the templates that options refer to, so that they are not deleted."""
         for limit in options.limits:
             add_to(self.limit_uses, limit.name, sign)
@@ -406,7 +406,7 @@ class Index:
     def count_app(self, app: App, sign: int) -> None:
         self.usage[app.project].apps += sign
 
-    def count_limit(self, limit: Limit, sign: int) -> None:
+    def count_limit(self, limit: LimitRow, sign: int) -> None:
         self.usage[limit.project].limits += sign
         self.charge(limit.project, sign * sizes.ROW_BYTES)
         self._count_timer(limit.check_at_ms, Timer.LIMIT, limit.id, sign)

@@ -15,7 +15,7 @@ UNLIMITED_RETRIES = -1
 
 
 class FollowUp(Record, frozen=True):
-    """The job that `on_failure` or `on_success` starts. The fields are those of `Request`."""
+    """The job that `on_failure` or `on_success` starts. The fields are those of `CallRequest`."""
 
     function: str  #: the name of a template, which also lists the blobs of `arguments`
     arguments: bytes = b""
@@ -25,7 +25,7 @@ class FollowUp(Record, frozen=True):
     start_at_ms: Millis = 0
 
 
-class Options(Record, frozen=True):
+class CallOptions(Record, frozen=True):
     """How calls run. docs/reference/options.md describes each option; a time of 0 means that there is no limit."""
 
     priority: int = DEFAULT_PRIORITY
@@ -64,7 +64,7 @@ class Overrides(Record, frozen=True):
     """The options that a caller has set. They apply to every version of the function."""
 
     names: tuple[str, ...] = ()  #: the fields of `values` that were set, sorted
-    values: Options = Options()
+    values: CallOptions = CallOptions()
     #: The options that only executors act on, such as `env`. Calls share a process only if this field is equal.
     payload: bytes = b""
     blobs: tuple[Blob, ...] = ()  #: the data that `payload` refers to
@@ -88,7 +88,7 @@ PLACEMENT_OPTIONS = frozenset(
 )
 
 
-def overridden(options: Options, overrides: Overrides) -> Options:
+def overridden(options: CallOptions, overrides: Overrides) -> CallOptions:
     """Return the options of a template with the caller's options. Resources and secrets are merged by name."""
     values = overrides.values
     changes: dict[str, Any] = {name: getattr(values, name) for name in overrides.names}

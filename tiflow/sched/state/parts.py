@@ -6,7 +6,7 @@ its project, so that its size can be charged without looking at the call.
 
 from enum import IntEnum
 
-from tiflow.sched.state.calls import Attempt, Outcome
+from tiflow.sched.state.calls import Outcome, PastAttempt
 from tiflow.spec.model import DEFAULT_PROJECT, Blob, Millis
 from tiflow.spec.record import Record
 from tiflow.spec.steps import Renewal, StepSpec
@@ -67,13 +67,13 @@ class Chunk(Record, frozen=True):
     project: str = DEFAULT_PROJECT
 
 
-class Result(Record, frozen=True, array_like=True):
+class ResultRange(Record, frozen=True, array_like=True):
     """The outcome of consecutive items. After a retry, a later result replaces an earlier one."""
 
     position: int
     count: int
     outcome: Outcome
-    attempts: tuple[Attempt, ...]
+    attempts: tuple[PastAttempt, ...]
     items: bytes = b""  #: of a submitted call that has failed, as a msgpack array; b"" if they are too large
 
 
@@ -82,7 +82,7 @@ class Page(Record, frozen=True):
 
     uid: int
     number: int
-    results: tuple[bytes, ...]  #: each is an encoded `Result`, which takes far less memory than the record
+    results: tuple[bytes, ...]  #: each is an encoded `ResultRange`, which takes far less memory than the record
     blobs: tuple[Blob, ...] = ()
     start: int = 0  #: the items of all results are within [start, stop)
     stop: int = 0
@@ -115,7 +115,7 @@ class Rewind(Record, frozen=True):
     is_upgrade: bool = False  #: whether only the calls that still wait are repeated
 
 
-class Workflow(Record, frozen=True):
+class WorkflowRow(Record, frozen=True):
     """What a workflow has in addition to its call and its steps."""
 
     uid: int
@@ -164,7 +164,7 @@ class Step(Record, frozen=True):
     #: The highest number that a step had when this step ended. Only steps with higher numbers can be reactions of the
     #: function to the outcome. 0 if the step was recorded together with its outcome.
     newest_at_end: int = 0
-    attempts: tuple[Attempt, ...] = ()
+    attempts: tuple[PastAttempt, ...] = ()
     project: str = DEFAULT_PROJECT
 
 

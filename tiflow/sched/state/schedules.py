@@ -3,7 +3,7 @@
 from enum import IntEnum
 from typing import Literal, TypeAlias
 
-from tiflow.sched.state.calls import Outcome, Phase, Request
+from tiflow.sched.state.calls import CallRequest, Outcome, Phase
 from tiflow.sched.state.cluster import Receipt
 from tiflow.spec.deployed.apps import Timing
 from tiflow.spec.model import DEFAULT_PROJECT, Millis
@@ -42,7 +42,7 @@ class Schedule(Record, frozen=True):
 
     name: str  #: includes the project (`spec.names`)
     timing: Timing
-    request: Request  #: of each run, apart from its id, its key and its time
+    request: CallRequest  #: of each run, apart from its id, its key and its time
     token: str = ""  #: identifies the request that has created or replaced the schedule
     app: str = ""  #: the app that declares the schedule; only a deploy of that app can change or delete it
     #: If one of these is set, each run is a map, whose items the leader reads when the run is due.

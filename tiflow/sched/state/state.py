@@ -17,7 +17,7 @@ from tiflow.sched.state.cluster import (
     Executor,
     Faults,
     History,
-    Limit,
+    LimitRow,
     Project,
     Receipt,
     Release,
@@ -29,7 +29,7 @@ from tiflow.sched.state.cluster import (
     Unarchiving,
 )
 from tiflow.sched.state.index import ChoreKey, Index
-from tiflow.sched.state.parts import Chore, Chunk, Input, Map, Page, Signal, Step, Workflow
+from tiflow.sched.state.parts import Chore, Chunk, Input, Map, Page, Signal, Step, WorkflowRow
 from tiflow.sched.state.schedules import Backfill, DeletedSchedule, Schedule
 from tiflow.sched.state.table import Change, Row, Table, Write
 from tiflow.spec.keys import first_fence
@@ -78,7 +78,7 @@ class State:
         self.chunks: Table[tuple[int, int], Chunk] = self._table("chunks", Chunk, "uid", "number")
         self.pages: Table[tuple[int, int], Page] = self._table("pages", Page, "uid", "number")
         self.inputs: Table[tuple[int, int, int], Input] = self._table("inputs", Input, "uid", "step", "number")
-        self.workflows: Table[int, Workflow] = self._table("workflows", Workflow, "uid")
+        self.workflows: Table[int, WorkflowRow] = self._table("workflows", WorkflowRow, "uid")
         self.steps: Table[tuple[int, int], Step] = self._table("steps", Step, "uid", "number")
         self.signals: Table[tuple[int, str], Signal] = self._table("signals", Signal, "uid", "token")
         self.chores: Table[ChoreKey, Chore] = self._table("chores", Chore, "uid", "work", "position", "executor")
@@ -87,7 +87,7 @@ class State:
         self.releases: Table[tuple[str, str], Release] = self._table("releases", Release, "app", "version")
         self.apps: Table[str, App] = self._table("apps", App, "name")
         self.run_times: Table[str, RunTime] = self._table("run_times", RunTime, "function")
-        self.limits: Table[str, Limit] = self._table("limits", Limit, "id")
+        self.limits: Table[str, LimitRow] = self._table("limits", LimitRow, "id")
         self.starts: Table[tuple[str, str, int], Starts] = self._table("starts", Starts, "limit", "key", "at_ms")
         self.projects: Table[str, Project] = self._table("projects", Project, "name")
         self.executors: Table[str, Executor] = self._table("executors", Executor, "uid")

@@ -32,7 +32,7 @@ class Use(IntEnum):
     ACTIVE = 4  #: an unfinished job, a schedule or a version of an app needs the blob
 
 
-class Part(NamedTuple):
+class BlobPart(NamedTuple):
     blob: Blob
     offset: Offset
     data: Annotated[bytes, Meta(max_length=PART_BYTES)]
@@ -60,7 +60,7 @@ class ResultFile(Struct, frozen=True):
     attempt: Annotated[int, Meta(ge=0, le=1 << 32)]
 
 
-class Kept(Struct, frozen=True):
+class BlobLeaseStatus(Struct, frozen=True):
     """The state of the blobs of a lease."""
 
     project: str

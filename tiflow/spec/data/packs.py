@@ -14,7 +14,7 @@ import struct
 from collections.abc import Sequence
 from typing import NamedTuple
 
-ALL = -1  #: `Entry.task` of the files that every task receives
+ALL = -1  #: `PackEntry.task` of the files that every task receives
 FILE, PROGRAM, DIRECTORY, LINK, STDIN = "file", "program", "directory", "link", "stdin"
 LARGE = "large"  #: a file that is linked into the task's directory instead of being copied
 KINDS = FILE, PROGRAM, DIRECTORY, LINK, STDIN, LARGE
@@ -27,7 +27,7 @@ _SIZE = struct.Struct(">Q")
 _INDEX_BYTES_MAX = 64 << 20
 
 
-class Entry(NamedTuple):
+class PackEntry(NamedTuple):
     task: int
     kind: str
     name: str  #: relative to the directory of the task; "" for stdin
@@ -55,20 +55,20 @@ def choose_large(sizes: Sequence[int]) -> set[int]:
     return large
 
 
-def encode_index(entries: Sequence[Entry]) -> bytes:
+def encode_index(entries: Sequence[PackEntry]) -> bytes:
     """Return the index that ends a pack."""
     index = json.dumps(entries, separators=(",", ":")).encode()
     return index + _SIZE.pack(len(index))
 
 
-def read_index(path: str) -> list[Entry]:
+def read_index(path: str) -> list[PackEntry]:
     """Return the entries of a pack. Raises OSError if the pack is unreadable or invalid."""
     with open(path, "rb") as file:
         end = file.seek(-_SIZE.size, io.SEEK_END)
         (size,) = _SIZE.unpack(file.read(_SIZE.size))
         file.seek(end - min(size, end, _INDEX_BYTES_MAX))
         try:
-            entries = [Entry(*one) for one in json.loads(file.read(end - file.tell()))]
+            entries = [PackEntry(*one) for one in json.loads(file.read(end - file.tell()))]
         except (TypeError, ValueError, RecursionError):
             raise OSError("the list of files is damaged") from None
     for entry in entries:
@@ -90,7 +90,7 @@ def _is_file_name(text: str) -> bool:
     return True
 
 
-def _is_valid(entry: Entry) -> bool:
+def _is_valid(entry: PackEntry) -> bool:
     return (
         tuple(map(type, entry)) == (int, str, str, int, int, str)
         and entry.kind in KINDS

@@ -11,7 +11,7 @@ from tiflow.spec.parse import parse_labels
 from tiflow.views.executors import by_name, find, matches
 from tiflow.views.health import diagnose
 from tiflow.views.records import ProjectInfo
-from tiflow.web.engine import Executor, Master, executor_view, master_view
+from tiflow.web.engine import ExecutorResponse, MasterResponse, executor_view, master_view
 from tiflow.web.errors import Unimplemented
 from tiflow.web.route import Paging, RouteRequest
 
@@ -22,17 +22,17 @@ class ExecutorFilter(Paging, frozen=True):
     q: Annotated[str, Meta(description="a part of the name")] = ""
 
 
-class Executors(Struct, frozen=True):
-    executors: list[Executor]
+class ExecutorList(Struct, frozen=True):
+    executors: list[ExecutorResponse]
     next_page_token: str
     total: int
 
 
-class Masters(Struct, frozen=True):
-    masters: list[Master]
+class MasterList(Struct, frozen=True):
+    masters: list[MasterResponse]
 
 
-class Leader(Struct, frozen=True):
+class LeaderInfo(Struct, frozen=True):
     advertise_addr: str
     name: str
     term: int
@@ -43,10 +43,10 @@ class Raft(Struct, frozen=True):
 
     healthy: bool
     trouble: str
-    masters: list[Master]
+    masters: list[MasterResponse]
 
 
-class Caller(Struct, frozen=True):
+class CallerInfo(Struct, frozen=True):
     """The identity of the caller. `kind` is user, task, executor or master, or unverified in an insecure cluster. The
     role is limited to `projects`, unless that list is empty. `proof` is token, certificate, task, or empty."""
 
@@ -58,10 +58,10 @@ class Caller(Struct, frozen=True):
     expires_at_ms: int | None
 
 
-async def get_caller(call: RouteRequest) -> Caller:
+async def get_caller(call: RouteRequest) -> CallerInfo:
     who = call.by.principal
     role = ADMIN if who.has_role(ADMIN) else who.role
-    return Caller(who.name, who.kind, role, who.projects, who.proof, who.expires_at_ms or None)
+    return CallerInfo(who.name, who.kind, role, who.projects, who.proof, who.expires_at_ms or None)
 
 
 async def get_raft(call: RouteRequest) -> Raft:
@@ -70,7 +70,7 @@ async def get_raft(call: RouteRequest) -> Raft:
     return Raft(not trouble, trouble, masters)
 
 
-async def list_executors(call: RouteRequest) -> Executors:
+async def list_executors(call: RouteRequest) -> ExecutorList:
     query, after = call.query, call.position(tuple[str, str], ("", ""))
     labels = parse_labels(query.label, "label")
     found = {
@@ -80,12 +80,12 @@ async def list_executors(call: RouteRequest) -> Executors:
     }
     keys = sorted(key for key in found if key > after)
     token = call.page_token(keys[query.size - 1]) if len(keys) > query.size else ""
-    return Executors(
+    return ExecutorList(
         [executor_view(found[key], call.without_leader) for key in keys[: query.size]], token, len(found)
     )
 
 
-async def get_executor(call: RouteRequest) -> Executor:
+async def get_executor(call: RouteRequest) -> ExecutorResponse:
     executors = await call.ask(api.ListExecutors())
     return executor_view(find(by_name(executors), call.path["name"], "GET /api/v1/executors"), call.without_leader)
 
@@ -101,13 +101,13 @@ async def get_project(call: RouteRequest) -> ProjectInfo:
     raise NotFound(f"project {call.path['name'][:128]} not found; GET /api/v1/projects lists the projects")
 
 
-async def list_masters(call: RouteRequest) -> Masters:
-    return Masters([master_view(one) for one in await call.ask(api.RaftStatus(all=True))])
+async def list_masters(call: RouteRequest) -> MasterList:
+    return MasterList([master_view(one) for one in await call.ask(api.RaftStatus(all=True))])
 
 
-async def get_leader(call: RouteRequest) -> Leader:
+async def get_leader(call: RouteRequest) -> LeaderInfo:
     leaders = [one for one in await call.ask(api.RaftStatus(all=True)) if one.role == "leader"]
     if not leaders:
         raise Unavailable("there is no leader; GET /api/v1/masters shows which masters answer")
     leader = max(leaders, key=lambda one: one.term)
-    return Leader(leader.address, leader.name, leader.term)
+    return LeaderInfo(leader.address, leader.name, leader.term)

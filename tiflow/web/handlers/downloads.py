@@ -11,7 +11,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import decode_reply
 from tiflow.web.errors import Gone
 from tiflow.web.handlers.cluster import get_executor
-from tiflow.web.route import RouteRequest, Stream
+from tiflow.web.route import RouteRequest, StreamedResponse
 
 TEXT, ZIP = "text/plain", "application/zip"
 FIRST_PART_S = 3.0  #: outlasts a failing connection attempt, so that its error sets the status
@@ -52,14 +52,14 @@ async def kept_alive(parts: AsyncGenerator[bytes, None], filler: bytes) -> Async
         await parts.aclose()
 
 
-async def executor_log(call: RouteRequest) -> Stream:
+async def executor_log(call: RouteRequest) -> StreamedResponse:
     executor = await get_executor(call)
     if executor.state == "gone":
         raise Gone(f"executor {executor.name} is gone; read the log on its machine, {executor.address}")
     chunks = read_executor(call, executor.uid, "OwnLog", pb.OwnLogRequest())
-    return Stream((chunk.data async for chunk in chunks), TEXT)
+    return StreamedResponse((chunk.data async for chunk in chunks), TEXT)
 
 
-async def backup(call: RouteRequest) -> Stream:
+async def backup(call: RouteRequest) -> StreamedResponse:
     parts = call.master.stream(api.BackupCluster(as_file=True), call.by)
-    return Stream(parts, ZIP, {"content-disposition": 'attachment; filename="tiflow.backup"'})
+    return StreamedResponse(parts, ZIP, {"content-disposition": 'attachment; filename="tiflow.backup"'})

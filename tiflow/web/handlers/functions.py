@@ -12,7 +12,7 @@ from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.rpc import api
 from tiflow.spec import names
 from tiflow.views.records import JobInfo
-from tiflow.web.engine import Job, job_view
+from tiflow.web.engine import JobResponse, job_view
 from tiflow.web.handlers import jobs
 from tiflow.web.handlers.results import single_result
 from tiflow.web.route import Parameters, RouteRequest, json_object
@@ -30,14 +30,14 @@ class Start(Parameters, frozen=True):
     options: dict[str, Any] = {}
 
 
-class Arguments(Struct, frozen=True):
+class RawArguments(Struct, frozen=True):
     """The arguments exactly as the caller wrote them, so that no number is rounded."""
 
     args: Raw = Raw(b"[]")
     kwargs: Raw = Raw(b"{}")
 
 
-class JobWithResult(Job, frozen=True):
+class JobWithResult(JobResponse, frozen=True):
     """A job with its result. `result` is valid only if `state` is succeeded and `result_error` is empty."""
 
     result: Any = None  #: the value itself, instead of its text
@@ -46,7 +46,7 @@ class JobWithResult(Job, frozen=True):
 
 async def start_function(call: RouteRequest) -> JobWithResult:
     wait_ms, function = _wait_ms(call), f"{call.path['app']}/{call.path['function']}"
-    job = await start_call(call, function, json.decode(call.raw_body or b"{}", type=Arguments), call.body.options)
+    job = await start_call(call, function, json.decode(call.raw_body or b"{}", type=RawArguments), call.body.options)
     # The job exists now. An error would make the caller start it again, so the answer is the last known state.
     with suppress(TiflowError, TimeoutError):
         async with asyncio.timeout(wait_ms / 1_000 + READ_S_MAX):
@@ -57,7 +57,7 @@ async def start_function(call: RouteRequest) -> JobWithResult:
     return JobWithResult(**asdict(job_view(job)) | {"result": None}, result_error=unread)
 
 
-async def start_call(call: RouteRequest, function: str, arguments: Arguments, options: dict[str, Any]) -> JobInfo:
+async def start_call(call: RouteRequest, function: str, arguments: RawArguments, options: dict[str, Any]) -> JobInfo:
     """Start APP/FUNCTION. Raises TiflowError."""
     options = {name.replace("-", "_"): value for name, value in options.items()}
     id, project = _take_name(options, "id"), _take_name(options, "project")

@@ -30,7 +30,7 @@ from tiflow.spec.names import id_prefix, name_of_job
 from tiflow.spec.validate import check_job
 from tiflow.views.job_filter import STATES, JobFilter, parse_states
 from tiflow.views.records import JobEvent, JobInfo, JobPage, ScheduleInfo, TaskInfo
-from tiflow.web.engine import OUR_STATES, EngineJob, Job, job_view, our_filter, spec_of
+from tiflow.web.engine import OUR_STATES, EngineJob, JobResponse, job_view, our_filter, spec_of
 from tiflow.web.route import PAGE_SIZE_MAX, Empty, Paging, Parameters, RouteRequest, convert
 
 WAIT_MS_MAX = 30_000
@@ -91,14 +91,14 @@ class Jobs(Struct, frozen=True):
     """A page of jobs, newest first. `counts` gives the number of all jobs in each state. `total` is null with filters
     other than `state`, and for callers that are limited to projects."""
 
-    jobs: list[Job]
+    jobs: list[JobResponse]
     next_page_token: str
     total: int | None
     counts: dict[str, int]
     warning: str
 
 
-class Tasks(Struct, frozen=True):
+class TaskList(Struct, frozen=True):
     tasks: list[TaskInfo]
     next_page_token: str
 
@@ -155,7 +155,7 @@ async def delete_job(call: RouteRequest) -> Empty:
     return Empty()
 
 
-async def submit_job(call: RouteRequest) -> Job:
+async def submit_job(call: RouteRequest) -> JobResponse:
     return job_view(await start_tree(call, call.body, "body", dry_run=call.query.dry_run))
 
 
@@ -231,7 +231,7 @@ async def _submit(call: RouteRequest, id: str, request: api.Request[JobInfo], el
         raise error from None
 
 
-def submitted(job: JobInfo) -> Job:
+def submitted(job: JobInfo) -> JobResponse:
     return job_view(_existing(job))
 
 
@@ -275,7 +275,7 @@ async def _spec(call: RouteRequest, tree: dict[str, Any], name: str) -> JobSpec:
     return await call.master.compute(parse, call.by)
 
 
-async def get_job(call: RouteRequest) -> Job:
+async def get_job(call: RouteRequest) -> JobResponse:
     id, query = call.path["id"], call.query
     await wait_for_end(call, id, 0, parse_duration_ms(query.wait, "wait", 0, WAIT_MS_MAX))
     info = await call.ask(api.GetJob(id, query.include_config))
@@ -301,7 +301,7 @@ async def wait_for_end(call: RouteRequest, id: str, uid: int, wait_ms: int) -> N
                     await asyncio.sleep(ELECTION_POLL_S)
 
 
-async def list_tasks(call: RouteRequest) -> Tasks:
+async def list_tasks(call: RouteRequest) -> TaskList:
     """Return a page of tasks. Task 0 of a workflow is its function, and its other tasks are steps."""
     id, query = call.path["id"], call.query
     (start,) = call.position(tuple[api.Count], (query.start,))
@@ -310,10 +310,10 @@ async def list_tasks(call: RouteRequest) -> Tasks:
     read = await call.ask(api.ListTasks(id, start, limit, states=tuple(set(query.state))))
     found = [one for one in read if query.executor in ("", one.executor)]
     if len(found) > query.size:
-        return Tasks(found[: query.size], call.page_token((found[query.size].index,)))
+        return TaskList(found[: query.size], call.page_token((found[query.size].index,)))
     if len(read) == limit and (job.durable or read[-1].index + 1 < job.total):
-        return Tasks(found, call.page_token((read[-1].index + 1,)))
-    return Tasks(found, "")
+        return TaskList(found, call.page_token((read[-1].index + 1,)))
+    return TaskList(found, "")
 
 
 async def list_events(call: RouteRequest) -> Events:

@@ -19,7 +19,7 @@ from tiflow.spec.model import group_name
 from tiflow.views.records import TaskInfo
 from tiflow.web.errors import Gone
 from tiflow.web.handlers.downloads import TEXT, kept_alive, read_executor
-from tiflow.web.route import Parameters, RouteRequest, Stream
+from tiflow.web.route import Parameters, RouteRequest, StreamedResponse
 
 EVENTS = "text/event-stream"
 POLL_S = 0.5
@@ -40,7 +40,7 @@ class _NoOutput(NotFound):
     pass
 
 
-async def get_logs(call: RouteRequest) -> Stream:
+async def get_logs(call: RouteRequest) -> StreamedResponse:
     query, job = call.query, await call.ask(api.GetJob(call.path["id"]))
     if not job.total:
         raise NotFound(f"job {job.id} has no output: it has no tasks")
@@ -56,9 +56,9 @@ async def get_logs(call: RouteRequest) -> Stream:
     )
     headers = {"cache-control": "no-store", "x-accel-buffering": "no"}
     if EVENTS in call.headers.get("accept", ""):
-        return Stream(kept_alive(_events(call, request), b":\n\n"), EVENTS, headers)
+        return StreamedResponse(kept_alive(_events(call, request), b":\n\n"), EVENTS, headers)
     parts = _text(call, request)
-    return Stream(kept_alive(parts, b"") if query.follow else parts, TEXT, headers)
+    return StreamedResponse(kept_alive(parts, b"") if query.follow else parts, TEXT, headers)
 
 
 async def _chunks(call: RouteRequest, request: pb.LogsRequest) -> AsyncGenerator[pb.LogChunk, None]:

@@ -12,8 +12,8 @@ from tiflow.rpc import api
 from tiflow.views.alerts import master_alerts, storage_alerts
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.overview import Alert, Overview
-from tiflow.web.engine import Job, job_view
-from tiflow.web.handlers.cluster import Caller, Raft, get_caller, get_raft
+from tiflow.web.engine import JobResponse, job_view
+from tiflow.web.handlers.cluster import CallerInfo, Raft, get_caller, get_raft
 from tiflow.web.handlers.jobs import find_jobs
 from tiflow.web.route import Parameters, RouteRequest
 
@@ -25,8 +25,8 @@ class Summary(Overview, frozen=True, kw_only=True):
     """Whether the cluster is healthy, whether work is going through, and what needs attention."""
 
     raft: Raft
-    caller: Caller
-    newest_jobs: list[Job]
+    caller: CallerInfo
+    newest_jobs: list[JobResponse]
     alerts: list[Alert]  #: the alerts of `tiflow status` about the masters and their storage
 
 

@@ -18,9 +18,9 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import STORE_READERS_MAX, alive_first
 from tiflow.spec.failures import COPIES_ARE_AWAY, executor_is_away, lost_for_good, with_rerun_remedy
 from tiflow.spec.model import KeptResult, Result, decode_results, group_name
-from tiflow.views.records import Ended, JobInfo, JobUpdate
+from tiflow.views.records import EndedTasks, JobInfo, JobUpdate
 from tiflow.web.handlers.downloads import read_executor
-from tiflow.web.route import Parameters, RouteRequest, Stream
+from tiflow.web.route import Parameters, RouteRequest, StreamedResponse
 
 LINES = "application/jsonl"
 VALUE_BYTES_MAX = 1 << 20  #: converting a value holds the GIL
@@ -51,8 +51,8 @@ class Line(Struct, frozen=True):
     value: Raw
 
 
-async def get_results(call: RouteRequest) -> Stream:
-    return Stream(_parts(call), LINES, {"x-accel-buffering": "no"})
+async def get_results(call: RouteRequest) -> StreamedResponse:
+    return StreamedResponse(_parts(call), LINES, {"x-accel-buffering": "no"})
 
 
 async def _parts(call: RouteRequest) -> AsyncGenerator[bytes, None]:
@@ -112,7 +112,7 @@ async def single_result(call: RouteRequest, job: JobInfo) -> tuple[Raw | None, s
     return None, _why_unreadable(kind, value, row, job.id) or f"{_NO_JSON[kind]}; use the Python client"
 
 
-async def _last_row(call: RouteRequest, job: JobInfo) -> Ended | None:
+async def _last_row(call: RouteRequest, job: JobInfo) -> EndedTasks | None:
     """Return the newest success of a job with one call."""
     for from_row in (max(0, job.result_rows - 1), 0):
         found = None
@@ -128,7 +128,7 @@ async def _last_row(call: RouteRequest, job: JobInfo) -> Ended | None:
     return None
 
 
-def _why_unreadable(type: str, result: Result, row: Ended, job_id: str) -> str:
+def _why_unreadable(type: str, result: Result, row: EndedTasks, job_id: str) -> str:
     if type == "away" and isinstance(result, KeptResult) and result.is_blob:
         return COPIES_ARE_AWAY
     if type == "away":
@@ -157,7 +157,7 @@ def as_json(data: bytes) -> tuple[str, Raw]:
     return "invalid", _NULL
 
 
-async def _kept(call: RouteRequest, job: JobInfo, row: Ended, index: int, kept: KeptResult) -> tuple[str, Raw]:
+async def _kept(call: RouteRequest, job: JobInfo, row: EndedTasks, index: int, kept: KeptResult) -> tuple[str, Raw]:
     if kept.size_bytes > VALUE_BYTES_MAX:
         return "large", _NULL
     task = pb.FetchRequest(job_uid=job.uid, group=group_name(job.durable, index), index=index, attempt=row.attempt)
@@ -177,7 +177,7 @@ async def _kept(call: RouteRequest, job: JobInfo, row: Ended, index: int, kept: 
     return await call.master.compute(partial(as_json, data), call.by)
 
 
-async def _copy(call: RouteRequest, job: JobInfo, row: Ended, kept: KeptResult) -> bytes:
+async def _copy(call: RouteRequest, job: JobInfo, row: EndedTasks, kept: KeptResult) -> bytes:
     """Return a durable result, or b"" if no running machine has a copy."""
     data = b""
     while len(data) < kept.size_bytes:
@@ -188,7 +188,7 @@ async def _copy(call: RouteRequest, job: JobInfo, row: Ended, kept: KeptResult) 
     return data
 
 
-async def _stored(call: RouteRequest, row: Ended, task: pb.FetchRequest, kept: KeptResult) -> bytes:
+async def _stored(call: RouteRequest, row: EndedTasks, task: pb.FetchRequest, kept: KeptResult) -> bytes:
     request = pb.StoredRequest(task=task, url=kept.url, size_bytes=kept.size_bytes, sha256=kept.sha256)
     with suppress(Unavailable, FailedPrecondition):
         return await _fetch(call, row.executor, "FetchStored", request, kept)

@@ -13,7 +13,7 @@ from tiflow.views.steps import StepInfo, job_steps
 from tiflow.web.route import Empty, Paging, Parameters, RouteRequest
 
 
-class Signal(Parameters, frozen=True):
+class NewSignal(Parameters, frozen=True):
     name: Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
     value: Any = None
 
@@ -31,7 +31,7 @@ class StepQuery(Paging, frozen=True):
     ] = 0
 
 
-class Steps(Struct, frozen=True):
+class StepList(Struct, frozen=True):
     """A page of steps. `signals` counts, by name, the signals that the job has not received yet. `counts` counts all
     steps by state, regardless of the `state` filter. With `fold`, `links` maps each entry to the numbers of the
     entries whose futures it receives as arguments."""
@@ -59,10 +59,10 @@ def _encode(key: str, value: Any) -> bytes:
     return data
 
 
-async def list_steps(call: RouteRequest) -> Steps:
+async def list_steps(call: RouteRequest) -> StepList:
     first = call.position(api.Count, call.query.start)
     wanted = StepFilter(call.query.state, call.query.series, call.query.q, call.query.fold, call.query.row)
     page = await call.ask(api.ListSteps(call.path["id"], start=first, limit=call.query.size, filter=wanted))
     shown = await call.master.compute(lambda: job_steps(page), call.by)
     next_token = call.page_token(page.next) if page.next else ""
-    return Steps(shown.steps, next_token, page.total, page.signals, page.counts, page.links)
+    return StepList(shown.steps, next_token, page.total, page.signals, page.counts, page.links)

@@ -5,15 +5,15 @@ from typing import Any
 from msgspec import msgpack
 
 from tests.unit.sched.support import Cluster
-from tiflow.master.replica.machine import Machine
+from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.views.explanations import explain_job
 from tiflow.master.views.jobs import job_info
 from tiflow.master.views.tasks import task_infos
 from tiflow.sched.actions import templates, workflows
-from tiflow.sched.leader import Leader
-from tiflow.sched.state.calls import Call, Request
+from tiflow.sched.leader import SchedulerLeader
+from tiflow.sched.state.calls import Call, CallRequest
 from tiflow.sched.state.cluster import Template
-from tiflow.sched.state.options import Options
+from tiflow.sched.state.options import CallOptions
 from tiflow.spec.model import Python, TaskSpec
 from tiflow.spec.steps import StepSpec
 from tiflow.views.records import Explanation, JobInfo, TaskInfo
@@ -25,12 +25,12 @@ def value(number: int) -> bytes:
 
 
 class Viewed(Cluster):
-    machine: Machine
+    machine: ReplicaMachine
 
     def __init__(self, **bounds: Any) -> None:
         super().__init__(**bounds)
-        self.machine = Machine(self.state.bounds)
-        self.leader = Leader(self.state, self.conditions)
+        self.machine = ReplicaMachine(self.state.bounds)
+        self.leader = SchedulerLeader(self.state, self.conditions)
 
     def _apply(self, entry: bytes) -> None:
         """The machine only logs the exception of a listener, so the listeners are called here."""
@@ -43,14 +43,16 @@ class Viewed(Cluster):
     def function(self, name: str = "f", *, is_workflow: bool = False, project: str = "default", **options) -> str:
         task = TaskSpec("main", Python(f"module:{name}", durable=is_workflow), gang=options.get("gang", False))
         template = Template(
-            name, "", Options(**options), msgpack.encode(task), is_workflow=is_workflow, project=project
+            name, "", CallOptions(**options), msgpack.encode(task), is_workflow=is_workflow, project=project
         )
         self.run(templates.put_template, template)
         return name
 
     def begin_step(self, workflow: Call, number: int, function: str = "f") -> None:
-        holder = workflows.Holder(workflow.uid, workflow.lease.fence)
-        self.run(workflows.begin_call, holder, StepSpec(number, "call", function, line="a.py:1"), Request(function))
+        holder = workflows.LeaseHolder(workflow.uid, workflow.lease.fence)
+        self.run(
+            workflows.begin_call, holder, StepSpec(number, "call", function, line="a.py:1"), CallRequest(function)
+        )
 
     def info(self, uid: int) -> JobInfo:
         return job_info(self.state, self[uid])

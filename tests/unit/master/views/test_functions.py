@@ -31,9 +31,9 @@ def test_failed_calls_are_grouped_across_jobs_and_steps():
     cluster.report(call, Code.RAISED, message="no order 1")
     flow = cluster.start("app/flow", id="flow")
     cluster.begin_step(cluster[flow], 1)
-    cluster.run(workflows.suspend, workflows.Holder(flow, cluster[flow].lease.fence), 1)
+    cluster.run(workflows.suspend, workflows.LeaseHolder(flow, cluster[flow].lease.fence), 1)
     cluster.report(cluster.running()[0], Code.RAISED, message="no order 2")
-    holder = workflows.Holder(flow, cluster[flow].lease.fence)
+    holder = workflows.LeaseHolder(flow, cluster[flow].lease.fence)
     cluster.run(workflows.record_step, holder, StepSpec(2, "end"), cluster.state.steps[flow, 1].outcome)
     cluster.report(flow, Code.RAISED, is_final=True)
 

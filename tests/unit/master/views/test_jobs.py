@@ -12,7 +12,7 @@ from tiflow.master.views.values import with_outcome
 from tiflow.master.work import outcomes
 from tiflow.sched.actions import jobs, retries, workflows
 from tiflow.sched.actions.executors import expire
-from tiflow.sched.state.calls import CANCELLATIONS, Code, Outcome, Request
+from tiflow.sched.state.calls import CANCELLATIONS, CallRequest, Code, Outcome
 from tiflow.sched.state.options import FollowUp
 from tiflow.spec.model import KeptResult, decode_results
 from tiflow.spec.steps import StepSpec
@@ -199,7 +199,7 @@ async def test_the_steps_of_a_workflow_are_its_tasks(cluster: Viewed):
     cluster.begin_step(cluster[uid], 1)
     cluster.begin_step(cluster[uid], 2)
     assert [one.summary for one in cluster.reasons(uid)] == ["f: 2 of 2 tasks wait: 1 of 1 have no free slot"]
-    cluster.run(workflows.suspend, workflows.Holder(uid, cluster[uid].lease.fence), 2)
+    cluster.run(workflows.suspend, workflows.LeaseHolder(uid, cluster[uid].lease.fence), 2)
     cluster.report(cluster.running()[0], Code.RAISED, message="KeyError")
 
     assert [one.summary for one in cluster.reasons(uid)] == ["waits for step 2: call f, at a.py:1"]
@@ -219,8 +219,8 @@ def test_an_attempt_in_the_process_of_a_workflow_names_the_log_that_has_its_outp
     uid = cluster.start(cluster.function("flow", is_workflow=True, retries=1))
     cluster.report(uid, Code.CRASHED)
     cluster.advance(5_000)
-    holder, spec = workflows.Holder(uid, cluster[uid].lease.fence), StepSpec(1, "call", "flaky")
-    request = Request(cluster.function("flaky", retries=1))
+    holder, spec = workflows.LeaseHolder(uid, cluster[uid].lease.fence), StepSpec(1, "call", "flaky")
+    request = CallRequest(cluster.function("flaky", retries=1))
     cluster.run(workflows.begin_call, holder, spec, request, failure=Outcome(Code.RAISED))
 
     first = history.attempt_log(cluster.state, cluster[uid], 1).attempts[0]
@@ -232,7 +232,7 @@ def test_a_workflow_warns_once_of_each_class_that_a_replay_cannot_compare(cluste
     uid = cluster.start(cluster.function("flow", is_workflow=True))
     for number in (1, 2):
         spec = StepSpec(number, "call", "fill", line="a.py:1", uncompared=("Basket",))
-        cluster.run(workflows.record_step, workflows.Holder(uid, cluster[uid].lease.fence), spec, Outcome())
+        cluster.run(workflows.record_step, workflows.LeaseHolder(uid, cluster[uid].lease.fence), spec, Outcome())
 
     (warning,) = [event for event in history.job_events(cluster.state, cluster[uid]) if event.kind == "warning"]
     assert warning.message == f"step 1, fill at a.py:1: {cluster.info(uid).warnings[0]}"

@@ -12,7 +12,7 @@ from tiflow.master.views import history
 from tiflow.master.views.task_states import STATE_NAMES
 from tiflow.master.views.tasks import get_grid
 from tiflow.sched.actions import jobs, maps, retries, submissions
-from tiflow.sched.state.calls import Code, Request
+from tiflow.sched.state.calls import CallRequest, Code
 from tiflow.sched.state.parts import CHUNK_ITEMS
 
 
@@ -76,7 +76,7 @@ async def test_submitted_calls_and_maps_are_the_tasks_of_one_job():
     cluster.join()
     uid = cluster.start(cluster.function(), client="client")
     for position, items in ((0, None), (1, None), (2, 3)):
-        cluster.run(submissions.submit, uid, position, Request("f", items=items))
+        cluster.run(submissions.submit, uid, position, CallRequest("f", items=items))
     while cluster.running()[0].position != 1 or cluster.info(uid).failed + cluster.info(uid).succeeded < 3:
         call = cluster.running()[0]
         is_second_call = call.owner == uid and call.position == 1

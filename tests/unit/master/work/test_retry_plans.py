@@ -15,7 +15,7 @@ from tiflow.master.work import repairs
 from tiflow.sched.actions import archive, workflows
 from tiflow.sched.actions.lookup import key_of
 from tiflow.sched.actions.repairs.retrying import WorkflowRetry
-from tiflow.sched.state.calls import Code, Request
+from tiflow.sched.state.calls import CallRequest, Code
 from tiflow.spec.model import Attachment, Blob
 from tiflow.spec.steps import START, StepSpec
 
@@ -55,7 +55,7 @@ def test_a_step_that_has_canceled_a_child_is_repeated_only_together_with_the_chi
 
 def test_a_step_is_not_repeated_while_the_job_that_it_has_started_is_unfinished(run: Run):
     job_id = StepSpec(1, START, "mail").child_id(key_of(run.cluster.state, run.job))
-    run.ask(workflows.start_job, StepSpec(1, START, "mail"), Request("shop/mail", id=job_id))
+    run.ask(workflows.start_job, StepSpec(1, START, "mail"), CallRequest("shop/mail", id=job_id))
     run.fail()
 
     with pytest.raises(FailedPrecondition, match=f"job {job_id} has not ended"):

@@ -5,7 +5,7 @@ import pytest
 from tests.unit.sched.support import Cluster, own
 from tiflow.errors import ResourceExhausted
 from tiflow.sched.actions import archive, inputs, jobs, maps, results, retries
-from tiflow.sched.actions.inputs import Source, SourceNotFound
+from tiflow.sched.actions.inputs import InputSource, SourceNotFound
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.cluster import Project
 
@@ -32,9 +32,9 @@ def test_an_unsuccessful_input_ends_a_chain_of_calls_but_not_a_call_that_only_wa
         cluster.run(jobs.cancel, cluster.id_of(source))
     if has_ended:
         cluster.report(source, code, values=(b"exception",))
-    second = cluster.start("f", Source(source))
-    third = cluster.start("f", Source(second), items=2)
-    after = cluster.start("f", Source(source, is_only_awaited=True))
+    second = cluster.start("f", InputSource(source))
+    third = cluster.start("f", InputSource(second), items=2)
+    after = cluster.start("f", InputSource(source, is_only_awaited=True))
     if not has_ended:
         cluster.report(source, code, values=(b"exception",))
 
@@ -45,7 +45,7 @@ def test_an_unsuccessful_input_ends_a_chain_of_calls_but_not_a_call_that_only_wa
 def test_the_first_failed_argument_counts_and_a_retry_waits_for_the_retried_sources() -> None:
     cluster = cluster_with(slots=3)
     sources = [cluster.start() for _ in range(3)]
-    uid = cluster.start("f", *map(Source, sources))
+    uid = cluster.start("f", *map(InputSource, sources))
     cluster.report(sources[2], Code.RAISED, message="later argument")
     cluster.report(sources[1], Code.CRASHED, message="earlier argument")
     cluster.report(sources[0], values=(b"kept",))
@@ -78,7 +78,7 @@ def test_an_item_of_a_map_can_be_an_input_in_each_of_its_states(has_ended: bool)
     expected |= dict.fromkeys(range(280, 285), Phase.CANCELED)
     if has_ended:
         end_some_items()
-    replies = cluster.commit(*(cluster.starting("later", Source(source, position)) for position in expected))
+    replies = cluster.commit(*(cluster.starting("later", InputSource(source, position)) for position in expected))
     uids = {position: reply.value.uid for position, reply in zip(expected, replies, strict=True)}
     if not has_ended:
         end_some_items()
@@ -95,7 +95,7 @@ def test_finding_the_result_of_an_item_does_not_read_the_whole_map(monkeypatch: 
     decoded, decode = [], results.decode_result
     monkeypatch.setattr(results, "decode_result", lambda data: decoded.append(data) or decode(data))
 
-    cluster.start("f", Source(source, 0))
+    cluster.start("f", InputSource(source, 0))
 
     assert 0 < len(decoded) < 10
 
@@ -103,7 +103,7 @@ def test_finding_the_result_of_an_item_does_not_read_the_whole_map(monkeypatch: 
 def test_a_large_result_reaches_many_calls_in_slices_and_within_the_quota() -> None:
     cluster = cluster_with(slots=5, checks=False, memory_bytes_max=4 << 20)
     source = cluster.start()
-    cluster.commit(*(cluster.starting("f", Source(source), overrides=own(keep_ms=0)) for _ in range(80)))
+    cluster.commit(*(cluster.starting("f", InputSource(source), overrides=own(keep_ms=0)) for _ in range(80)))
     cluster.report(source, values=(bytes(64 << 10),))
     cluster.elect()
     ran = 0
@@ -123,11 +123,11 @@ def test_a_source_must_be_in_the_project_and_within_the_bounds() -> None:
     cluster.function("other:f", project="other")
     source = cluster.start()
     with pytest.raises(SourceNotFound):
-        cluster.start("other:f", Source(source), project="other")
-    cluster.start("f", Source(source))
+        cluster.start("other:f", InputSource(source), project="other")
+    cluster.start("f", InputSource(source))
     with pytest.raises(ResourceExhausted, match="can wait for one job"):
-        cluster.start("f", Source(source))
+        cluster.start("f", InputSource(source))
 
     cluster.report(source, values=(bytes(64 << 10),))
     with pytest.raises(ResourceExhausted, match="pass their values"):
-        cluster.start("f", *[Source(source)] * 100)
+        cluster.start("f", *[InputSource(source)] * 100)

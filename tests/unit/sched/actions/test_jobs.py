@@ -7,9 +7,9 @@ import pytest
 from tests.unit.sched.support import Cluster, own
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
 from tiflow.sched.actions import jobs, retries
-from tiflow.sched.actions.inputs import Source
+from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import key_of
-from tiflow.sched.state.calls import Code, Phase, Request
+from tiflow.sched.state.calls import CallRequest, Code, Phase
 from tiflow.sched.state.options import FollowUp
 
 PHASES = [Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.QUEUED, Phase.BACKING_OFF, Phase.RUNNING]
@@ -24,7 +24,7 @@ def job_in(phase: Phase, items: int | None, **options) -> tuple[Cluster, int]:
     if phase is Phase.DELAYED:
         return cluster, start(delay_ms=1_000)
     if phase is Phase.AWAITING_INPUTS:
-        return cluster, start("f", Source(cluster.start(id="blocker")))
+        return cluster, start("f", InputSource(cluster.start(id="blocker")))
     if phase is Phase.QUEUED:
         cluster.start(id="blocker")
     uid = start()
@@ -158,13 +158,13 @@ def test_a_taken_id_returns_its_job_only_for_the_same_call_that_will_be_done() -
 def test_a_repeat_whose_receipt_is_gone_is_refused_instead_of_running_twice() -> None:
     cluster = Cluster(receipts_max=1)
     cluster.function()
-    old = partial(jobs.start, request=Request("f", id="old"), token=jobs.Token("a", 1, cluster.now_ms))
+    old = partial(jobs.start, request=CallRequest("f", id="old"), token=jobs.Token("a", 1, cluster.now_ms))
     cluster.run(old)
-    cluster.run(jobs.start, Request("f", id="newer"), jobs.Token("a", 2, cluster.now_ms))
+    cluster.run(jobs.start, CallRequest("f", id="newer"), jobs.Token("a", 2, cluster.now_ms))
     with pytest.raises(FailedPrecondition, match="outdated"):
         cluster.run(old)
 
-    cluster.run(jobs.start, Request("f", id="other"), jobs.Token("b", 1, cluster.now_ms))
+    cluster.run(jobs.start, CallRequest("f", id="other"), jobs.Token("b", 1, cluster.now_ms))
     with pytest.raises(FailedPrecondition, match="cannot tell"):
         cluster.run(old)
 

@@ -7,8 +7,8 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
 from tiflow.sched.actions import archive, jobs, limits
 from tiflow.sched.actions.quotas import QuotaExceeded
 from tiflow.sched.state.calls import Code, Phase
-from tiflow.sched.state.cluster import Parameter, Project, Template
-from tiflow.sched.state.options import FollowUp, Options
+from tiflow.sched.state.cluster import KeyParameter, Project, Template
+from tiflow.sched.state.options import CallOptions, FollowUp
 from tiflow.spec.limits import LimitSpec, Rate
 
 ID = "default:api"
@@ -52,8 +52,8 @@ def test_a_rate_counts_from_the_reported_start_and_from_an_attempt_that_may_have
 def test_each_item_of_a_map_has_its_own_key_and_a_busy_key_holds_up_no_other() -> None:
     cluster = Cluster()
     cluster.join(slots=9)
-    options = Options(limits=(LimitSpec(ID, 1, key="user"),))
-    cluster.deploy("v1", Template("app/f", options=options, parameters=(Parameter("user", 1),)))
+    options = CallOptions(limits=(LimitSpec(ID, 1, key="user"),))
+    cluster.deploy("v1", Template("app/f", options=options, parameters=(KeyParameter("user", 1),)))
     users = ["ann", "ann", "zoë", "", "ann", "zoë", "bob"]
     cluster.start("app/f", items=7, limit_keys=limits.encode_keys({0: ["same"], 1: users}))
     assert sorted(call.position for call in cluster.running()) == [0, 2, 3, 6]
@@ -68,8 +68,8 @@ def test_a_new_limit_takes_its_keys_from_the_arguments_of_waiting_calls() -> Non
     cluster.deploy("v1", Template("app/f"))
     for keys in ({"user": ["ann"]}, {0: ["ann"]}, {}, {0: ["guest"]}):
         cluster.start("app/f", limit_keys=limits.encode_keys(keys))
-    options = Options(limits=(LimitSpec(ID, 1, key="user"),))
-    cluster.deploy("v2", Template("app/f", options=options, parameters=(Parameter("user", 0, "guest"),)))
+    options = CallOptions(limits=(LimitSpec(ID, 1, key="user"),))
+    cluster.deploy("v2", Template("app/f", options=options, parameters=(KeyParameter("user", 0, "guest"),)))
     cluster.join(slots=9)
 
     assert sorted(call.holds[0][1] for call in cluster.running()) == ["ann", "guest"]
@@ -87,11 +87,11 @@ def test_set_overrides_apps_which_override_the_newest_script() -> None:
     cluster.function("old", limits=(LimitSpec(ID, 1),))
     cluster.function("new", limits=(LimitSpec(ID, 2),))
     assert concurrency() == 2
-    cluster.deploy("v1", Template("app/f", options=Options(limits=(LimitSpec(ID, 3),))))
+    cluster.deploy("v1", Template("app/f", options=CallOptions(limits=(LimitSpec(ID, 3),))))
     cluster.start("new", overrides=own(limits=(LimitSpec(ID, 4),)))
     assert concurrency() == 3
     with pytest.raises(FailedPrecondition, match="other values"):
-        cluster.deploy("v1", Template("two/f", options=Options(limits=(LimitSpec(ID, 5),))), app="two")
+        cluster.deploy("v1", Template("two/f", options=CallOptions(limits=(LimitSpec(ID, 5),))), app="two")
     with pytest.raises(FailedPrecondition, match="has no keys"):
         cluster.function("keyed", limits=(LimitSpec(ID, 3, key="user"),))
     with pytest.raises(NotFound):

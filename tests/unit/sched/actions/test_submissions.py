@@ -8,8 +8,8 @@ from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.sched import leader
 from tiflow.sched.actions import jobs, maps, results, retries, submissions
-from tiflow.sched.actions.inputs import Source
-from tiflow.sched.state.calls import Code, Phase, Request
+from tiflow.sched.actions.inputs import InputSource
+from tiflow.sched.state.calls import CallRequest, Code, Phase
 from tiflow.spec.arguments import Arguments, encode_arguments
 from tiflow.spec.data.items import items_encode
 
@@ -21,8 +21,8 @@ class Client:
         self.cluster.function()
         self.job = self.cluster.start(client="laptop")
 
-    def submit(self, position: int, *sources: Source, items: int | None = None) -> int:
-        return self.cluster.run(submissions.submit, self.job, position, Request("f", items=items), sources)
+    def submit(self, position: int, *sources: InputSource, items: int | None = None) -> int:
+        return self.cluster.run(submissions.submit, self.job, position, CallRequest("f", items=items), sources)
 
 
 def test_a_repeated_submission_never_runs_twice_and_released_calls_leave_no_rows() -> None:
@@ -46,7 +46,7 @@ def test_the_calls_of_a_client_that_is_gone_are_stopped() -> None:
     client = Client()
     cluster = client.cluster
     first = client.submit(0)
-    client.submit(1, Source(first))
+    client.submit(1, InputSource(first))
     client.submit(2, items=1_000_000)
     other = cluster.start(client="another laptop")
 
@@ -152,7 +152,7 @@ def test_the_job_keeps_the_item_of_a_call_that_has_failed() -> None:
     client = Client()
     cluster = client.cluster
     arguments = encode_arguments(Arguments(items_encode(["good", "bad"])))
-    cluster.run(submissions.submit, client.job, 5, Request("f", items=2, arguments=arguments))
+    cluster.run(submissions.submit, client.job, 5, CallRequest("f", items=2, arguments=arguments))
 
     cluster.report(cluster.running()[0])
     cluster.report(cluster.running()[0], Code.RAISED)

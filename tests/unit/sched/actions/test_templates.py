@@ -7,11 +7,11 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
 from tiflow.sched.actions import retries, templates
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.cluster import Release, Template
-from tiflow.sched.state.options import Options
+from tiflow.sched.state.options import CallOptions
 from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.model import DAY_MS
 
-F = Template("app/f", options=Options(retries=1, backoff_ms=0))
+F = Template("app/f", options=CallOptions(retries=1, backoff_ms=0))
 
 
 def test_only_an_attempt_that_has_begun_keeps_its_version() -> None:
@@ -70,7 +70,7 @@ def test_a_script_cannot_take_the_place_of_a_deployed_function() -> None:
 
 def test_nothing_is_left_after_the_last_call_and_nothing_is_deleted_before() -> None:
     cluster = Cluster(unused_kept_ms=DAY_MS)
-    options = Options(limits=(LimitSpec("default:api", 1, Rate(5, 1_000)),))
+    options = CallOptions(limits=(LimitSpec("default:api", 1, Rate(5, 1_000)),))
     cluster.deploy("v1", Template("app/f", options=options))
     cluster.function(limits=options.limits)
     cluster.start(items=2)

@@ -21,7 +21,7 @@ from tiflow.exec.boxes.pool import Box
 from tiflow.exec.linux import task_user
 from tiflow.exec.prepare.envs import backend
 from tiflow.exec.prepare.envs.index import Opened, PackageIndex
-from tiflow.exec.prepare.envs.index_proxy import Relay
+from tiflow.exec.prepare.envs.index_proxy import IndexProxy
 from tiflow.python.versions import LABEL
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Packages
@@ -61,7 +61,7 @@ class Build:
         self._variables |= box.variables | {"UV_CACHE_DIR": f"{box.path}/cache", "UV_PYTHON_DOWNLOADS": "never"}
         self._variables["UV_NO_WRAP"] = "1"  # `_reason` chooses whole lines
         self._name = ""
-        self._relays: Mapping[str, Relay] = {}
+        self._relays: Mapping[str, IndexProxy] = {}
 
     async def run(self, packages: Packages, blob: str) -> None:
         """Build `self.directory`. `blob`: path of the files of `packages`. Raises CannotRun, NoSpace, OSError."""

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 from tiflow.config.packages import PackagesConfig
-from tiflow.exec.prepare.envs.index_proxy import Relay
+from tiflow.exec.prepare.envs.index_proxy import IndexProxy
 
 _PASSED = re.compile(r"UV_.*|SSL_C.*|(?i:(https?|all|no)_proxy)")
 #: variables that would put files elsewhere, or choose another Python
@@ -32,7 +32,7 @@ class Opened(NamedTuple):
     """The indexes of one build. An index that needs a login is replaced by a relay."""
 
     variables: dict[str, str]  #: environment variables for uv
-    relays: dict[str, Relay]  #: by the URL of their index, without the login
+    relays: dict[str, IndexProxy]  #: by the URL of their index, without the login
 
 
 class PackageIndex:
@@ -54,13 +54,13 @@ class PackageIndex:
     @contextmanager
     def opened(self, own_default: str) -> Iterator[Opened]:
         """Open the indexes. `own_default` is the job's replacement for PyPI, if any. Raises OSError."""
-        by_url: dict[str, Relay] = {}
+        by_url: dict[str, IndexProxy] = {}
 
         def relayed(url: re.Match[str]) -> str:
             login = url["login"] or self._login_of(url["name"] or "")
             if not login:
                 return url[0]
-            relay = Relay(f"{url['scheme']}{login}{url['host']}{url['path']}")
+            relay = IndexProxy(f"{url['scheme']}{login}{url['host']}{url['path']}")
             relays.callback(relay.close)
             by_url[f"{url['scheme']}{url['host']}{url['path']}".rstrip("/")] = relay
             return relay.url

@@ -35,7 +35,7 @@ _STACK_BYTES = 512 << 10
 _HREF = re.compile(r"""href=["']([^"']*)["']""")
 
 
-class Relay:
+class IndexProxy:
     """Serves the pages below `index_url`, and the files that they link to, at `url` on the loopback interface, until
     `close`. Raises OSError."""
 

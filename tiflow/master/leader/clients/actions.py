@@ -13,7 +13,7 @@ from tiflow.master.work.admission import Admitted
 from tiflow.rpc import api
 from tiflow.rpc.status import class_name
 from tiflow.sched.actions import calls, jobs, limits, maps, results, retries, submissions
-from tiflow.sched.actions.inputs import Source
+from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.calls import Call, Kind, Phase
 from tiflow.sched.state.state import State
@@ -42,7 +42,7 @@ class Findings(Struct, frozen=True):
     """What the leader finds out about a part beforehand, because an action can neither wait nor take long."""
 
     template: Admitted | Rejected | None = None  #: if the part has a task spec, the result of `admit_template`
-    sources: tuple[Source, ...] = ()  #: if the part has jobs among its arguments, the result of `find_sources`
+    sources: tuple[InputSource, ...] = ()  #: if the part has jobs among its arguments, the result of `find_sources`
 
 
 NO_FINDINGS = Findings()

@@ -13,10 +13,10 @@ from tiflow.master.work.outcomes import error_text
 from tiflow.rpc.api import CallsOfJob
 from tiflow.sched.actions import calls, inputs
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome
-from tiflow.sched.state.parts import Result
+from tiflow.sched.state.parts import ResultRange
 from tiflow.sched.state.state import State
 from tiflow.spec.model import RESULT_INLINE_BYTES_MAX
-from tiflow.views.records import Ended
+from tiflow.views.records import EndedTasks
 
 #: A message takes no further outcomes once it has this size. Each part and each row counts as ROW_BYTES more, which
 #: also bounds the time for which a message occupies the event loop.
@@ -76,7 +76,7 @@ class FollowedJob:
         self._changed: dict[int, None] = {}  #: the uids of parts
         self._started: list[tuple[int, int]] = []
         self._executors: dict[str, None] = {}  #: the uids of the executors of `_started`
-        self._early: list[Ended] = []  #: successes that are not committed yet
+        self._early: list[EndedTasks] = []  #: successes that are not committed yet
         #: The uids of the parts whose success was sent early. Their end is no news, unless the client has tried to
         #: release them before they had ended.
         self.delivered: set[int] = set()
@@ -110,7 +110,7 @@ class FollowedJob:
             _decode_one_small_result(results)
         except ValueError:
             return False
-        self._early.append(Ended(call.position, call.position + 1, call.attempt, "succeeded", results=results))
+        self._early.append(EndedTasks(call.position, call.position + 1, call.attempt, "succeeded", results=results))
         self.delivered.add(call.uid)
         self.feed.due[self.uid] = self
         self.feed.wake(True)
@@ -162,11 +162,11 @@ class FollowedJob:
                 if state.calls[items_uid].lease is not None:
                     self.note_grant(state.calls[items_uid], part.position)
 
-    def _new_results(self, state: State, part: Call, room_bytes: int) -> Iterator[Result]:
+    def _new_results(self, state: State, part: Call, room_bytes: int) -> Iterator[ResultRange]:
         """Yield the results of a part that were not sent, with their positions in the job."""
         if part.kind is not Kind.MAP:
             if part.outcome is not None:
-                yield Result(part.position, 1, part.outcome, part.attempts)
+                yield ResultRange(part.position, 1, part.outcome, part.attempts)
             return
         for number, result in results_from(state, part.uid, self.next_rows.get(part.uid, 0)):
             if self.news_bytes >= room_bytes + ROW_BYTES:
@@ -175,7 +175,7 @@ class FollowedJob:
             self.next_rows[part.uid] = number + 1
             yield replace(result, position=part.position + result.position)
 
-    def _rows_of(self, state: State, part: Call, result: Result) -> list[Ended]:
+    def _rows_of(self, state: State, part: Call, result: ResultRange) -> list[EndedTasks]:
         outcome = result.outcome
         if outcome.code in CANCELLATIONS and not result.attempts:
             outcome = _because_of_input(state, part) or outcome
@@ -185,7 +185,7 @@ class FollowedJob:
             return []  # the job is being stopped, and its last news says why
         name = "canceled" if outcome.code is Code.CANCELED else "succeeded"
         rows = ended_of(state, part, result, 0)
-        return rows or [Ended(result.position, result.position + result.count, 0, name)]
+        return rows or [EndedTasks(result.position, result.position + result.count, 0, name)]
 
 
 def _because_of_input(state: State, part: Call) -> Outcome | None:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from tiflow.sched.actions import limits
 from tiflow.sched.actions.lookup import options_of, template_of
 from tiflow.sched.state.calls import Call
-from tiflow.sched.state.cluster import Limit, Release, Template
+from tiflow.sched.state.cluster import LimitRow, Release, Template
 from tiflow.sched.state.state import State
 from tiflow.spec.limits import LimitSpec
 
@@ -77,6 +77,6 @@ def _restore_limits(state: State, project: str, specs: Iterable[LimitSpec], chec
         if spec.name in state.limits:
             continue
         if spec.is_reference:  # its values are unknown, so its calls wait until a user sets them and resumes it
-            state.limits.put(Limit(spec.name, spec, is_paused=True, project=project, check_at_ms=check_at_ms))
+            state.limits.put(LimitRow(spec.name, spec, is_paused=True, project=project, check_at_ms=check_at_ms))
         else:
             limits.define(state, project, [spec])

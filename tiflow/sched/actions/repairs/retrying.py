@@ -10,7 +10,7 @@ from tiflow.sched.actions import calls, jobs
 from tiflow.sched.actions.lookup import find_template, key_of
 from tiflow.sched.actions.repairs import selection
 from tiflow.sched.state.calls import Call, Event, Kind, Phase
-from tiflow.sched.state.parts import Chore, Rewind, Step, Work, Workflow
+from tiflow.sched.state.parts import Chore, Rewind, Step, Work, WorkflowRow
 from tiflow.sched.state.state import State
 from tiflow.spec.keys import derive_key
 from tiflow.spec.names import bare
@@ -165,7 +165,7 @@ def version_of_child(state: State, child: Call, parent_version: str) -> str:
     return find_template(state, child.request, parent_version).version
 
 
-def pending_rewind(child: Workflow) -> Rewind:
+def pending_rewind(child: WorkflowRow) -> Rewind:
     """Return how a child that has ended continues when its parent adopts it."""
     return child.rewind or Rewind()
 

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from tiflow.errors import ResourceExhausted
 from tiflow.sched.actions.lookup import newest_step
 from tiflow.sched.state.calls import Code
-from tiflow.sched.state.parts import Rewind, Step, Workflow
+from tiflow.sched.state.parts import Rewind, Step, WorkflowRow
 from tiflow.sched.state.state import State
 from tiflow.spec.steps import AWAIT, CALL, CANCELED, END, JOB, SLEEP, Renewal
 
@@ -128,7 +128,7 @@ class Preview(Struct, frozen=True):
     continued: list[Step]
 
 
-def preview(progress: Workflow, steps: Sequence[Step], rewind: Rewind) -> Preview:
+def preview(progress: WorkflowRow, steps: Sequence[Step], rewind: Rewind) -> Preview:
     """Return what `workflows.rewinding` will do with all steps of a workflow, which must be sorted by number.
 
     This takes time in proportion to the number of steps. It reads only frozen rows, from the state or the archive, so

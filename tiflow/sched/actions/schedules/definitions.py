@@ -11,7 +11,7 @@ from tiflow.sched.actions.lookup import find_template
 from tiflow.sched.actions.quotas import Level, check_quota
 from tiflow.sched.actions.schedules import history, runs
 from tiflow.sched.state import sizes
-from tiflow.sched.state.calls import Request
+from tiflow.sched.state.calls import CallRequest
 from tiflow.sched.state.schedules import BackfillStop, DeletedSchedule, Schedule
 from tiflow.sched.state.state import State
 from tiflow.spec import cron
@@ -124,7 +124,7 @@ def follow_app(state: State, app: str, old_functions: Iterable[str]) -> None:
                 f"schedule {bare(name)} exists and does not belong to the app; delete it with `tiflow schedule "
                 f"delete {bare(name)}`, or rename the function"
             )
-        request = Request(function, project=release.project, by=release.by)
+        request = CallRequest(function, project=release.project, by=release.by)
         _store(state, Schedule(name, timing, request, app=app), Level.DONE)  # a full project can still deploy
 
 

@@ -7,9 +7,9 @@ from tiflow.sched.actions import follow_ups, jobs
 from tiflow.sched.actions.schedules import backfills, history, runs
 from tiflow.sched.actions.schedules.definitions import find_schedule, planned
 from tiflow.sched.actions.schedules.runs import Items
-from tiflow.sched.state.calls import Call, Cause, Code, Outcome, Request, Role
+from tiflow.sched.state.calls import Call, CallRequest, Cause, Code, Outcome, Role
 from tiflow.sched.state.cluster import Receipt
-from tiflow.sched.state.options import Options, overridden
+from tiflow.sched.state.options import CallOptions, overridden
 from tiflow.sched.state.parts import Chore, Work
 from tiflow.sched.state.schedules import Firing, Schedule
 from tiflow.sched.state.state import State
@@ -90,7 +90,7 @@ def _overlapping_runs(state: State, schedule: Schedule) -> list[Call]:
     return [run for run in regular if run.outcome is None]
 
 
-def _start(state: State, schedule: Schedule, request: Request, items: Items | None) -> Outcome | None:
+def _start(state: State, schedule: Schedule, request: CallRequest, items: Items | None) -> Outcome | None:
     """Create a regular run, and cancel the runs that it replaces. Return the refusal if there is no new run."""
     overlapping = _overlapping_runs(state, schedule)
     created = runs.create(state, request, _role_of_new_run(state, schedule), items)
@@ -146,7 +146,7 @@ def _failure_to_report(firing: Firing, previous: Firing) -> Outcome | None:
     return None
 
 
-def _report(state: State, schedule: Schedule, run: Request, failure: Outcome) -> None:
+def _report(state: State, schedule: Schedule, run: CallRequest, failure: Outcome) -> None:
     """Start `on_failure` for a run that could not start. Only one such job runs at a time, because no quota limits
     these jobs."""
     follow_up = _options_of(state, run).on_failure
@@ -160,9 +160,9 @@ def _report(state: State, schedule: Schedule, run: Request, failure: Outcome) ->
         state.schedules.put(replace(schedule, follow_up=started.request.id))
 
 
-def _options_of(state: State, request: Request) -> Options:
+def _options_of(state: State, request: CallRequest) -> CallOptions:
     template = state.index.current.get(request.function)
-    options = Options() if template is None else template.options
+    options = CallOptions() if template is None else template.options
     if request.overrides is None:
         return options
     return overridden(options, request.overrides)

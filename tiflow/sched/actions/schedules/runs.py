@@ -12,7 +12,7 @@ from tiflow.sched.actions import calls, jobs
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.actions.quotas import QuotaExceeded
 from tiflow.sched.actions.schedules import history
-from tiflow.sched.state.calls import Call, Code, Outcome, Phase, Request, Role
+from tiflow.sched.state.calls import Call, CallRequest, Code, Outcome, Phase, Role
 from tiflow.sched.state.parts import Chore, Work
 from tiflow.sched.state.schedules import BackfillStop, RunState, Schedule
 from tiflow.sched.state.sorted_set import SortedSet
@@ -22,7 +22,7 @@ from tiflow.spec.model import ERROR_CHARS_MAX, Blob, Millis, ScheduledTime
 
 
 class Items(Struct, frozen=True):
-    """What the leader has read from the file or the glob of a schedule. The fields are those of `Request`."""
+    """What the leader has read from the file or the glob of a schedule. The fields are those of `CallRequest`."""
 
     count: int = 0
     arguments: bytes = b""
@@ -51,7 +51,7 @@ def scheduled_time(state: State, schedule: Schedule, at_ms: Millis, number: int 
     return ScheduledTime(cron.iso_local(at_ms, timezone), timezone, job_id, at_ms, time_after(schedule, at_ms))
 
 
-def request_of(schedule: Schedule, time: ScheduledTime, items: Items | None) -> Request:
+def request_of(schedule: Schedule, time: ScheduledTime, items: Items | None) -> CallRequest:
     request = replace(schedule.request, id=time.run_id, schedule=schedule.name, scheduled=time)
     if items is None:
         return request
@@ -59,7 +59,7 @@ def request_of(schedule: Schedule, time: ScheduledTime, items: Items | None) -> 
     return replace(request, items=items.count, arguments=items.arguments, limit_keys=items.limit_keys, blobs=blobs)
 
 
-def create(state: State, request: Request, role: Role, items: Items | None) -> Call | Outcome:
+def create(state: State, request: CallRequest, role: Role, items: Items | None) -> Call | Outcome:
     """Create the run for a scheduled time. Return the run, or the reason why the cluster has refused it."""
     if items is not None and items.error:
         return Outcome(Code.ITEMS_UNREADABLE, message=items.error[:ERROR_CHARS_MAX])

@@ -16,7 +16,7 @@ report of its end.
 """
 
 from tiflow.sched.actions.workflows.process import (
-    Holder,
+    LeaseHolder,
     await_job,
     begin_call,
     begin_wait,
@@ -32,7 +32,7 @@ from tiflow.sched.actions.workflows.signals import send_signal
 from tiflow.sched.actions.workflows.steps import end_awaiting_step, end_owned, end_sleep
 
 __all__ = [
-    "Holder",
+    "LeaseHolder",
     "await_job",
     "begin_call",
     "begin_wait",

@@ -12,15 +12,15 @@ from msgspec.structs import replace
 
 from tiflow.errors import Unavailable
 from tiflow.sched.actions import calls, inputs, jobs, limits, retries
-from tiflow.sched.actions.inputs import Source
+from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import find_template
 from tiflow.sched.actions.repairs import retrying, selection
-from tiflow.sched.state.calls import Call, Event, Kind, Phase, Request
+from tiflow.sched.state.calls import Call, CallRequest, Event, Kind, Phase
 from tiflow.sched.state.state import State
 from tiflow.spec.keys import id_is_taken
 
 
-def find_earlier(state: State, request: Request) -> Call | None:
+def find_earlier(state: State, request: CallRequest) -> Call | None:
     """Return the job that has both the id and the key of a step's request, if there is one."""
     job = state.calls.get(state.index.jobs.get(request.id, 0))
     if job is None or job.request.key != request.key:
@@ -28,7 +28,9 @@ def find_earlier(state: State, request: Request) -> Call | None:
     return job
 
 
-def adopt(state: State, parent: Call, number: int, child: Call, request: Request, sources: Sequence[Source]) -> Call:
+def adopt(
+    state: State, parent: Call, number: int, child: Call, request: CallRequest, sources: Sequence[InputSource]
+) -> Call:
     """Make a job the child of the step with this number, and return it. A child that has failed continues.
 
     Raises:
@@ -54,7 +56,7 @@ def adopt(state: State, parent: Call, number: int, child: Call, request: Request
     return calls.wait(state, child)
 
 
-def _has_same_arguments(old: Request, new: Request) -> bool:
+def _has_same_arguments(old: CallRequest, new: CallRequest) -> bool:
     if old.digest and new.digest:
         return old.digest == new.digest
     return old.arguments == new.arguments
@@ -69,7 +71,7 @@ def _may_continue(state: State, child: Call) -> bool:
     return selection.cleanup_step(selection.last_steps(state, child.uid)) is None
 
 
-def _with_request(state: State, parent: Call, child: Call, request: Request) -> Call:
+def _with_request(state: State, parent: Call, child: Call, request: CallRequest) -> Call:
     """Return a child with the code and the options that its parent uses now."""
     template = find_template(state, request, parent.version)
     if template.is_workflow != (child.kind is Kind.WORKFLOW):
@@ -80,7 +82,7 @@ def _with_request(state: State, parent: Call, child: Call, request: Request) -> 
     return replace(child, request=request, request_bytes=len(msgpack.encode(request)))
 
 
-def _with_sources(state: State, child: Call, sources: Sequence[Source]) -> Call:
+def _with_sources(state: State, child: Call, sources: Sequence[InputSource]) -> Call:
     for row in inputs.inputs_of(state, child.uid):
         state.inputs.delete((row.uid, row.step, row.number))
     return jobs.with_inputs(state, child, inputs.link(state, child.uid, child.request.project, sources))

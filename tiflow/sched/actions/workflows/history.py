@@ -16,12 +16,12 @@ class Update(Struct, frozen=True):
 
     steps: list[Step]  #: by `Step.order`
     has_more: bool
-    cancel_order: int  #: see `Workflow`
-    renewals: tuple[Renewal, ...]  #: see `Workflow`; only in the first page
+    cancel_order: int  #: see `WorkflowRow`
+    renewals: tuple[Renewal, ...]  #: see `WorkflowRow`; only in the first page
     losses: int  #: how often the function was lost with its executor since its newest step began
     crashed_step: int  #: a step that has killed an earlier process, and is not recorded yet; otherwise 0
     crash: Outcome | None  #: how that process has died
-    attempt_floor: int  #: see `Workflow`
+    attempt_floor: int  #: see `WorkflowRow`
 
 
 def read(state: State, uid: int, fence: int, after: int) -> Update | None:

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.sched.actions import attempts, calls, inputs, jobs
-from tiflow.sched.actions.inputs import Source
+from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import key_of, leased_call
 from tiflow.sched.actions.quotas import Level
 from tiflow.sched.actions.workflows import children, history, signals
 from tiflow.sched.actions.workflows.steps import add_step, end_owned, end_step, new_step
-from tiflow.sched.state.calls import CANCELLATIONS, Attempt, Call, Code, Kind, Outcome, Phase, Request
+from tiflow.sched.state.calls import CANCELLATIONS, Call, CallRequest, Code, Kind, Outcome, PastAttempt, Phase
 from tiflow.sched.state.parts import Chore, Step, Work
 from tiflow.sched.state.state import State
 from tiflow.spec.keys import derive_key
@@ -24,7 +24,7 @@ from tiflow.spec.model import Millis
 from tiflow.spec.steps import END, SIGNAL, StepSpec
 
 
-class Holder(Struct, frozen=True):
+class LeaseHolder(Struct, frozen=True):
     """The process that runs a workflow function."""
 
     uid: int
@@ -32,7 +32,7 @@ class Holder(Struct, frozen=True):
 
 
 def record_step(
-    state: State, holder: Holder, spec: StepSpec, outcome: Outcome, run_us: int = 0, cause: int = 0
+    state: State, holder: LeaseHolder, spec: StepSpec, outcome: Outcome, run_us: int = 0, cause: int = 0
 ) -> None:
     """Record a step that has run in the workflow's process. It is recorded even if the workflow is being stopped.
 
@@ -58,10 +58,10 @@ def record_step(
 
 def begin_call(
     state: State,
-    holder: Holder,
+    holder: LeaseHolder,
     spec: StepSpec,
-    request: Request,
-    sources: Sequence[Source] = (),
+    request: CallRequest,
+    sources: Sequence[InputSource] = (),
     failure: Outcome | None = None,
     run_us: int = 0,
 ) -> None:
@@ -104,7 +104,9 @@ def begin_call(
         attempts.retry_or_close(state, replace(call, attempt=floor + 1, attempts=(attempt,)), failure)
 
 
-def start_job(state: State, holder: Holder, spec: StepSpec, request: Request, sources: Sequence[Source] = ()) -> None:
+def start_job(
+    state: State, holder: LeaseHolder, spec: StepSpec, request: CallRequest, sources: Sequence[InputSource] = ()
+) -> None:
     """Start a job that belongs to the cluster, and record the step in the same action. See also `begin_call`."""
     workflow = _admit_step(state, holder, spec)
     if workflow is None:
@@ -119,7 +121,7 @@ def start_job(state: State, holder: Holder, spec: StepSpec, request: Request, so
     add_step(state, step, Level.ADDED)
 
 
-def await_job(state: State, holder: Holder, spec: StepSpec, source: Source, job_id: str = "") -> None:
+def await_job(state: State, holder: LeaseHolder, spec: StepSpec, source: InputSource, job_id: str = "") -> None:
     """Begin a step that ends with the outcome of a job which the workflow does not own. See also `inputs.link`."""
     workflow = _admit_step(state, holder, spec)
     if workflow is None:
@@ -131,7 +133,7 @@ def await_job(state: State, holder: Holder, spec: StepSpec, source: Source, job_
         end_step(state, step, outcome)
 
 
-def begin_wait(state: State, holder: Holder, spec: StepSpec) -> None:
+def begin_wait(state: State, holder: LeaseHolder, spec: StepSpec) -> None:
     """Begin a step that sleeps for `spec.wait_ms`, or waits for the signal `spec.name`."""
     workflow = _admit_step(state, holder, spec)
     if workflow is None:
@@ -143,7 +145,7 @@ def begin_wait(state: State, holder: Holder, spec: StepSpec) -> None:
         end_step(state, step, Outcome())
 
 
-def cancel_step(state: State, holder: Holder, spec: StepSpec, number: int, *, stops_running: bool) -> None:
+def cancel_step(state: State, holder: LeaseHolder, spec: StepSpec, number: int, *, stops_running: bool) -> None:
     """Cancel the step with this number, and record that as the step `spec`.
 
     A call that is running keeps its step open until the call has ended. The step of a child ends at once, although
@@ -174,7 +176,7 @@ def _cancel_open_step(state: State, step: Step, canceled_by: int, stops_running:
 
 
 def suspend(
-    state: State, holder: Holder, awaits: int, after: int = 0, retry_after_ms: Millis = 0, reason: str = ""
+    state: State, holder: LeaseHolder, awaits: int, after: int = 0, retry_after_ms: Millis = 0, reason: str = ""
 ) -> None:
     """End the lease of a workflow function until a step has ended. The workflow then needs no process and no slot.
 
@@ -201,7 +203,7 @@ def suspend(
         state.calls.put(replace(workflow, phase=Phase.SUSPENDED))
 
 
-def continue_as_new(state: State, holder: Holder, spec: StepSpec, arguments: Outcome) -> None:
+def continue_as_new(state: State, holder: LeaseHolder, spec: StepSpec, arguments: Outcome) -> None:
     """End a round of a workflow, and its lease. The steps are replaced with one step that holds the new arguments."""
     workflow = _workflow_of(state, holder)
     if workflow is None or (holder.uid, spec.number) in state.steps:
@@ -212,14 +214,14 @@ def continue_as_new(state: State, holder: Holder, spec: StepSpec, arguments: Out
     suspend(state, holder, 0)
 
 
-def _workflow_of(state: State, holder: Holder) -> Call | None:
+def _workflow_of(state: State, holder: LeaseHolder) -> Call | None:
     workflow = leased_call(state, holder.uid, holder.fence)
     if workflow is not None and workflow.kind is not Kind.WORKFLOW:
         raise InvalidArgument("only a workflow can have steps")
     return workflow
 
 
-def _admit_step(state: State, holder: Holder, spec: StepSpec) -> Call | None:
+def _admit_step(state: State, holder: LeaseHolder, spec: StepSpec) -> Call | None:
     """Return the workflow if its process may begin this step. A workflow that has no room for the step fails."""
     workflow = _workflow_of(state, holder)
     if workflow is None or history.is_outdated(state, workflow) or (holder.uid, spec.number) in state.steps:
@@ -235,16 +237,16 @@ def _is_full(state: State, uid: int) -> bool:
     return progress.steps >= bounds.steps_max or progress.size_bytes >= bounds.workflow_bytes_max
 
 
-def _request_of_step(state: State, workflow: Call, spec: StepSpec, request: Request) -> Request:
+def _request_of_step(state: State, workflow: Call, spec: StepSpec, request: CallRequest) -> CallRequest:
     parent = workflow.request
     key = derive_key(key_of(state, workflow), spec.path)
     return replace(request, key=key, project=parent.project, by=parent.by, scheduled=parent.scheduled, schedule="")
 
 
-def _local_attempt(state: State, workflow: Call, number: int, outcome: Outcome, run_us: int) -> Attempt:
+def _local_attempt(state: State, workflow: Call, number: int, outcome: Outcome, run_us: int) -> PastAttempt:
     assert workflow.lease is not None
     seat, wall_ms = workflow.lease.seat, state.clock.wall_ms
-    return Attempt(
+    return PastAttempt(
         number,
         outcome.code,
         seat.executor,

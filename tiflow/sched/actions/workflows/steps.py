@@ -1,4 +1,4 @@
-"""Adds, ends and deletes the rows of steps, and keeps the counts in `Workflow` in line with them."""
+"""Adds, ends and deletes the rows of steps, and keeps the counts in `WorkflowRow` in line with them."""
 
 from msgspec.structs import replace
 
@@ -131,7 +131,7 @@ def end_owned(state: State, workflow: Call, call: Call) -> None:
 
 
 def note_attempts(state: State, call: Call) -> None:
-    """Update `Workflow.highest_attempt` for the call of a step that will have no further attempt."""
+    """Update `WorkflowRow.highest_attempt` for the call of a step that will have no further attempt."""
     progress = state.workflows[call.owner]
     if call.attempt > progress.highest_attempt:
         state.workflows.put(replace(progress, highest_attempt=call.attempt))
