@@ -44,6 +44,8 @@ def test_documentation_and_examples_import_nothing_private():
 def test_no_two_modules_define_a_class_with_the_same_name():
     files_by_name = defaultdict(list)
     for file in (ROOT / "tiflow").rglob("*.py"):
+        if "_pb2" in file.name:  # protoc names these classes after the services
+            continue
         for name in re.findall(r"^class ([A-Z]\w*)", file.read_text(), re.MULTILINE):
             files_by_name[name].append(file.relative_to(ROOT))
     assert files_by_name
