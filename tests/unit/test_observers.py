@@ -28,7 +28,7 @@ async def test_a_master_goes_on_if_it_cannot_index_a_job(monkeypatch: pytest.Mon
     context.machine.on_restored = []
     context.job_index.catch_up = AsyncMock(side_effect=TWO_BUGS_AND_THE_END)
 
-    await check_goes_on(metrics.Monitoring(context, Mock())._sample_queues())
+    await check_goes_on(metrics.MasterMonitoring(context, Mock())._sample_queues())
 
 
 async def test_a_process_goes_on_if_it_cannot_check_its_certificate(monkeypatch: pytest.MonkeyPatch):

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from tests.unit.master.views.support import Viewed, value
 from tiflow.master.work import payloads
 from tiflow.master.work.input_jobs import with_results
-from tiflow.sched.actions.inputs import Source
+from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.state.calls import Code, Outcome
 from tiflow.spec.arguments import Arguments, encode_arguments
 from tiflow.spec.model import InputJob
@@ -19,7 +19,7 @@ ITEMS = 100
 def test_a_lease_looks_only_at_the_jobs_near_its_items(monkeypatch: pytest.MonkeyPatch):
     ranges = [(0, 0), (90, 91), (3, 70), *((start, start + 2) for start in range(ITEMS - 1))]
     jobs = tuple(InputJob(1_000 + number, *items) for number, items in enumerate(ranges))
-    sources = [Source(job.uid, outcome=Outcome(Code.SUCCEEDED, values=(value(1),))) for job in jobs]
+    sources = [InputSource(job.uid, outcome=Outcome(Code.SUCCEEDED, values=(value(1),))) for job in jobs]
     cluster = Viewed()
     cluster.join()
     cluster.start(cluster.function(), *sources, items=ITEMS, arguments=encode_arguments(Arguments(input_jobs=jobs)))
