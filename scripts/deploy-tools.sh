@@ -35,8 +35,10 @@ EXTRACT
 programs() {
     [ "$(cat "$tools/venv/.done" 2>/dev/null)" = "${packages[*]}" ] && return 0
     rm -rf "$tools/venv"
-    "$python" -m venv "$tools/venv"
-    "$tools/venv/bin/python" -m pip --disable-pip-version-check --quiet install "${packages[@]}"
+    "$python" -m venv --without-pip "$tools/venv"
+    # uv is much faster than pip. Fall back to pip, which supports more package sources.
+    .venv/bin/uv pip install --quiet --python "$tools/venv/bin/python" "${packages[@]}" ||
+        "$python" -m pip --python "$tools/venv/bin/python" --disable-pip-version-check --quiet install "${packages[@]}"
     echo "${packages[*]}" >"$tools/venv/.done"
 }
 

@@ -1,6 +1,7 @@
 """Fixtures shared by several layers of tests."""
 
 import atexit
+import gc
 import os
 import shutil
 import signal
@@ -46,6 +47,19 @@ def pytest_configure() -> None:
     for number in (signal.SIGHUP, signal.SIGQUIT):
         if signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, signal.SIG_DFL)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector away from modules and tests, which live until the end. It would take almost half of
+    the time of loading them, and would scan them again in each full collection."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_runtest_logfinish() -> None:

@@ -53,6 +53,9 @@ LOG_LINES = 30  #: number of lines per log that are shown on failure
 ASK_S = 0.5  #: time limit for an answer; a paused master never answers
 STOP_S = 20.0  #: time limit for a process to end after SIGTERM; covers the default `drain-timeout` and `grace`
 RUN = "import sys; from tiflow.cli.main import main; sys.exit(main(sys.argv[1:]))"
+#: A patch normally runs after the imports, like `monkeypatch`. One that contains this line runs before them, which
+#: costs a second of CPU time. It is for constants that other modules import by name, and for another release.
+EARLY = "# before the imports\n"
 TOKEN = "TIFLOW_TEST_CLUSTER"  #: environment variable that identifies the processes of a cluster
 
 T = TypeVar("T")
@@ -116,7 +119,7 @@ class Process:
     ) -> None:
         """`forks`: start the process as `forked.Forked`, which is faster."""
         self.name = name
-        self.patch = ""  #: Python code that runs before tiflow, from the next start on
+        self.patch = ""  #: Python code that runs before `main`, from the next start on
         self._prefix = prefix
         self._forks = forks
         self.argv = argv
@@ -144,10 +147,11 @@ class Process:
 
     def _imports(self) -> str | None:
         """Return the code that may run before the fork; None: start a new interpreter."""
+        is_early = EARLY in self.patch
         if self.argv[0] == "master":
             # with its name, each gets its own hash seed, on which the replicated state must not depend
-            return f"{imports.LIBRARIES}# {self.name}" if self.patch else imports.MASTER
-        return imports.EXECUTOR if IN_TEST and not self.patch else None
+            return f"{imports.LIBRARIES}# {self.name}" if is_early else imports.MASTER
+        return imports.EXECUTOR if IN_TEST and not is_early else None
 
     @property
     def running(self) -> bool:
@@ -226,7 +230,8 @@ class Cluster:
         self._token = uuid4().hex
         self.user_token = ""  #: with which commands and `Http.of` call; "": that of the administrator
         self._env = self._environment(env or {})
-        self._forks = not env  # modules that are already loaded would ignore the variables
+        # modules that are already loaded would ignore the variables, but those of Podman are for another program
+        self._forks = all(name.startswith("CONTAINERS_") for name in env or {})
         self._slots = slots
         # tasks inherit TOKEN, by which processes that are left behind are found
         self._executor_config = {"pass-env": ["*"], **(executor_config or {})}
@@ -339,7 +344,7 @@ class Cluster:
         self._processes[name].signal(signal.SIGCONT)
 
     def patch(self, name: str, code: str) -> None:
-        """Set Python code that runs before tiflow from the next start on, for example to simulate another version."""
+        """Set Python code that runs before `main` from the next start on; see `EARLY`."""
         self._processes[name].patch = code
 
     def restart(self, name: str) -> None:

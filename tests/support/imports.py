@@ -8,7 +8,7 @@ from tiflow.daemon.eventloop import GRPC_EXPERIMENTS
 _QUIET = "import os; os.environ.setdefault('GRPC_VERBOSITY', 'NONE')"
 _POLLING = f"import os; os.environ.setdefault('GRPC_EXPERIMENTS', {GRPC_EXPERIMENTS!r})"
 
-#: for processes with a patch or of another release, which must import tiflow themselves
+#: for masters with an early patch, which must import tiflow themselves
 LIBRARIES = f"""{_QUIET}; {_POLLING}
 import alembic.config, alembic.script, click, cloudpickle, cronsim, cryptography.x509
 import google.protobuf.internal.builder
@@ -17,7 +17,11 @@ import sqlite3, starlette.applications, structlog, tomllib, uvicorn.protocols.ht
 """
 MASTER = f"""{_QUIET}; {_POLLING}
 import tiflow.daemon.log, tiflow.cli.main, tiflow.cli.servers.master, tiflow.master.main, cryptography.x509, pymysql
-QUICK_EXIT = True  # to free all modules takes as long as the start; masters with a patch still do it
+import tiflow.exec.boxes.confinement, uvicorn.lifespan.on
+from tiflow.sched.state import state
+from tiflow.web import router
+state.State(None), router.api_routes(None, None)  # this caches their decoders and regular expressions
+QUICK_EXIT = True  # to free all modules takes as long as the start; masters with an early patch still do it
 """
 #: an executor without its command line
 AGENT = f"""{_POLLING}
@@ -26,7 +30,7 @@ assert "grpc" not in sys.modules
 import importlib.metadata, tiflow.exec.executor
 """
 EXECUTOR = f"""{_QUIET}; {AGENT}
-import tiflow.cli.main, tiflow.cli.servers.executor
+import ctypes.util, pynvml, tiflow.base.grpc_channel, tiflow.cli.main, tiflow.cli.servers.executor
 """
 CLIENT = f"""{_QUIET}
 import grpc._channel, tiflow.client.submission, tiflow.rpc.tiflow_pb2_grpc

@@ -7,6 +7,7 @@ file or test that is named on the command line always runs.
 A run that includes tier 3 is stricter in two ways: Hypothesis draws new examples, and a skipped test fails.
 """
 
+import re
 from collections.abc import Generator
 from pathlib import Path
 
@@ -45,10 +46,14 @@ def is_system_test(path: Path) -> bool:
     return path.is_relative_to(SYSTEM)
 
 
+def default_tier(path: Path) -> int:
+    return 2 if is_system_test(path) else 1
+
+
 def tier_of(item: pytest.Item) -> int:
     marker = item.get_closest_marker("tier")
     if marker is None:
-        return 2 if is_system_test(item.path) else 1
+        return default_tier(item.path)
     (tier,) = marker.args
     if tier not in TIERS:
         raise pytest.UsageError(f"{item.nodeid}: the tier must be 1, 2 or 3, not {tier!r}")
@@ -56,14 +61,15 @@ def tier_of(item: pytest.Item) -> int:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Do not import system tests that cannot be selected. Some need programs that tier 1 does not install."""
-    if 2 in config.option.tiers or not is_system_test(collection_path):
+    """Do not import files whose tests cannot be selected. That takes time, and some system tests need programs that
+    tier 1 does not install."""
+    tiers = config.option.tiers
+    if not collection_path.match("test_*.py") or default_tier(collection_path) in tiers:
         return None
-    if 3 in config.option.tiers:
+    marks = re.findall(r"mark\.tier\((.*)", collection_path.read_text())
+    if any(str(tier) in mark for mark in marks for tier in tiers):
         return None
-    if collection_path.match("test_*.py") and "mark.tier(1" not in collection_path.read_text():
-        return True
-    return None
+    return True
 
 
 def pytest_collection_modifyitems(session: pytest.Session, config: pytest.Config, items: list[pytest.Item]) -> None:

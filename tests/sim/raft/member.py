@@ -210,7 +210,7 @@ class Member:
             ThreadPoolExecutor=SimExecutor,
             PeerTransport=type("_Transport", (SimTransport,), {"network": self.network}),
             SnapshotStore=functools.partial(SnapshotStore, chunk_bytes=chunk_bytes),
-            Limits=lambda **_: limits,
+            RaftLimits=lambda **_: limits,
         )
 
     def die(self, *, power: bool) -> None:

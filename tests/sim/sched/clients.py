@@ -355,9 +355,11 @@ class Clients:
 
         def on_commit(_):
             nonlocal is_repeat
-            if not is_repeat:
+            # A deleted app leaves nothing by which a repeat of its first deploy could be recognized.
+            if not is_repeat or self.oracle.is_app_deleted:
                 self.world.note("deploys", version)
                 self.oracle.version, is_repeat = version, True
+                self.oracle.is_app_deleted = False
 
         deploy = partial(templates.deploy, release=release, templates=catalog.VERSIONS[version], replaces=replaces)
         yield Message(deploy, on_commit)
@@ -365,7 +367,8 @@ class Clients:
     def delete_app(self):
         app = self.masters.state.apps.get(catalog.APP)
         if app is not None:
-            yield Message(partial(templates.delete_app, name=app.name, replaces=app.deploy, force=True))
+            delete = partial(templates.delete_app, name=app.name, replaces=app.deploy, force=True)
+            yield Message(delete, lambda _: setattr(self.oracle, "is_app_deleted", True))
         yield self.rng.randint(0, 500)
         yield from self.deploy()
 

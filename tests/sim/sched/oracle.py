@@ -103,6 +103,7 @@ class Oracle:
         self.blocked_seats = set()  #: the ids of the seats that have ever given up their slot
         # What operators have set.
         self.version = ""
+        self.is_app_deleted = False
         self.allowances = {}
         self.paused_limits = set()
         self.drained = set()

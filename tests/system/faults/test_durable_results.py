@@ -11,7 +11,7 @@ import pytest
 
 import tiflow
 from tests.support.calls import start_command, start_map, steps_of
-from tests.support.cluster import SLOWDOWN, Cluster, eventually, leader_overview
+from tests.support.cluster import EARLY, SLOWDOWN, Cluster, eventually, leader_overview
 from tests.support.volumes import MIB, PowerCut, small_disks
 from tests.support.work import single
 from tiflow.errors import NotFound
@@ -213,7 +213,7 @@ holder.Holder.expect = expect_or_fail
 
 def test_a_step_waits_for_its_second_machine(new_cluster: NewCluster, tmp_path: Path):
     broken, runs = tmp_path / "broken", tmp_path / "runs"
-    patches = {"m1": BROKEN_MACHINE.format(path=str(broken))}
+    patches = {"m1": EARLY + BROKEN_MACHINE.format(path=str(broken))}
     cluster = new_cluster(masters=1, executors=1, slots=1, patches=patches)
     with tiflow.connect(cluster.master_addrs):
         job = cluster.client().job(single.impatient.start(str(runs), str(broken)).id)

@@ -6,12 +6,12 @@ import signal
 from collections.abc import Callable
 
 from tests.support.calls import start_command
-from tests.support.cluster import Cluster, eventually
+from tests.support.cluster import EARLY, Cluster, eventually
 
 NewCluster = Callable[..., Cluster]
 
 #: stderr becomes a full pipe. Its read end is stdin, so that it stays open in all children. SIGUSR1 causes a warning
-BLOCKED_STDERR = """
+BLOCKED_STDERR = f"""{EARLY}
 import fcntl, os, signal, warnings
 read_end, write_end = os.pipe()
 os.write(write_end, bytes(fcntl.fcntl(write_end, fcntl.F_GETPIPE_SZ)))

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from tests.support.calls import start_command, start_map
-from tests.support.cluster import Cluster, eventually
+from tests.support.cluster import EARLY, Cluster, eventually
 from tiflow.master.archive import backup
 from tiflow.sched.state.cluster import FORMAT
 
-NEWER = f"from tiflow.sched.state import cluster; cluster.FORMAT = {FORMAT + 1}"
+NEWER = f"{EARLY}from tiflow.sched.state import cluster; cluster.FORMAT = {FORMAT + 1}"
 #: Makes uids independent of the clock, so that they repeat after a restore, as they can if a clock is set back.
 REPEATING_UIDS = "from tiflow.spec import keys; keys.FIRST_FENCE_MAX = 0"
 KEPT = list(range(30))

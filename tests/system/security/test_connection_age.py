@@ -7,10 +7,10 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from tests.support.calls import start_command
-from tests.support.cluster import Cluster, eventually
+from tests.support.cluster import EARLY, Cluster, eventually
 
 #: the master has room for 30 gRPC connections, and renews them after a second
-PATCH = """
+PATCH = f"""{EARLY}
 from tiflow.daemon import connections
 connections.FILES_MAX = connections.FILES_RESERVED + 40
 connections.GRPC_AGE_S = 1.0

@@ -23,7 +23,7 @@ from msgspec import msgpack
 
 from tests.support import calls, imports
 from tests.support.calls import start_command
-from tests.support.cluster import SLOWDOWN, Cluster
+from tests.support.cluster import EARLY, SLOWDOWN, Cluster
 from tests.support.forked import Forked
 from tests.support.ports import free_port
 from tests.system.security import in_a_box, machine
@@ -354,7 +354,7 @@ async def test_an_executor_that_requires_more_than_it_gets_does_not_start(start:
 
 def test_a_task_at_level_strict_can_use_its_cluster(top: Path):
     code = "import tiflow; print(tiflow.task('builtins:abs').start(-3).result())"
-    patches = {"e1": "from tests.system.security import machine; machine.enter('root')"}
+    patches = {"e1": f"{EARLY}from tests.system.security import machine; machine.enter('root')"}
     config = {"sandbox": {"level": "strict"}, "env": {"PYTHONPATH": str(Path(__file__).parents[3])}}
     with Cluster(1, 1, 2, top, executor_config=config, tls=True, patches=patches) as cluster:
         job = start_command(cluster.client(), [sys.executable, "-c", code], result="stdout", retries=0)

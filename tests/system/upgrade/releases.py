@@ -12,7 +12,7 @@ from threading import Event
 
 import tiflow
 from tests.support.calls import start_command
-from tests.support.cluster import REPOSITORY, Cluster, eventually
+from tests.support.cluster import EARLY, REPOSITORY, Cluster, eventually
 
 
 def lead(cluster: Cluster, name: str) -> None:
@@ -29,7 +29,7 @@ def lead(cluster: Cluster, name: str) -> None:
 
 def patch(tree: Path) -> str:
     """Return code for `Cluster.patch` that makes a process run the tiflow in a directory, and cache its bytecode."""
-    return f"import sys; sys.path.insert(0, {str(tree)!r}); sys.dont_write_bytecode = False"
+    return f"{EARLY}import sys; sys.path.insert(0, {str(tree)!r}); sys.dont_write_bytecode = False"
 
 
 def cli(tree: Path, *args: str, cwd: Path | None = None) -> subprocess.CompletedProcess[str]:

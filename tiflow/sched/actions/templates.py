@@ -62,6 +62,8 @@ def _retire(state: State, template: Template) -> None:
 def deploy(state: State, release: Release, templates: Sequence[Template], replaces: int) -> App:
     """Make a version of an app current, and return the app. A repeat with the same `release.token` does nothing.
 
+    If the app was deleted in between, a repeat of its first deploy creates it again.
+
     Args:
         release: A new version, or a stored version for a rollback.
         templates: Its functions. They are ignored if the version is stored.

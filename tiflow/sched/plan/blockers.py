@@ -11,7 +11,7 @@ from itertools import count
 
 from tiflow.sched.plan import fit, seats
 from tiflow.sched.plan.fit import Conditions, Demand, Obstacle, Reason
-from tiflow.sched.plan.turns import Blocker, Group, Path, Turns
+from tiflow.sched.plan.turns import Blocker, BlockerGroup, Path, Turns
 from tiflow.sched.state.index import Bucket
 from tiflow.sched.state.state import State
 from tiflow.spec.model import Millis
@@ -73,7 +73,7 @@ class Waker:
 
     def __init__(self, turns: Turns) -> None:
         self.alarms: list[tuple[Millis, int, Blocker]] = []
-        self.pending: dict[Group, int] = {}
+        self.pending: dict[BlockerGroup, int] = {}
         self._turns = turns
         self._alarm_times: dict[Blocker, Millis] = {}  #: the earliest alarm of each blocker
         self._alarm_numbers = count()  #: they break ties, because blockers have no order
@@ -85,7 +85,7 @@ class Waker:
             self._alarm_times[blocker] = until_ms
             heappush(self.alarms, (until_ms, next(self._alarm_numbers), blocker))
 
-    def wake_groups(self, *groups: Group) -> None:
+    def wake_groups(self, *groups: BlockerGroup) -> None:
         """Let the next calls of `catch_up` wake all blockers that these groups have now."""
         for group in groups:
             if group in self._turns.closed:
@@ -106,7 +106,7 @@ class Waker:
         while self.pending and wakes_left > 0:
             wakes_left -= self._wake_oldest(next(iter(self.pending)), wakes_left)
 
-    def _wake_oldest(self, group: Group, most: int) -> int:
+    def _wake_oldest(self, group: BlockerGroup, most: int) -> int:
         """Wake up to `most` pending blockers of a group, and return their number."""
         blockers = self._turns.closed.get(group, ())
         pending = min(self.pending.pop(group, 0), len(blockers))

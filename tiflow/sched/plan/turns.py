@@ -16,8 +16,8 @@ from collections.abc import Collection, Hashable, Iterator
 from typing import Any, TypeAlias
 
 Path: TypeAlias = tuple[Any, ...]  #: the names of the nodes from the root down
-Group: TypeAlias = Hashable  #: names the blockers that one event may lift, such as all buckets of a limit
-Blocker: TypeAlias = tuple[Group, Hashable]
+BlockerGroup: TypeAlias = Hashable  #: names the blockers that one event may lift, such as all buckets of a limit
+Blocker: TypeAlias = tuple[BlockerGroup, Hashable]
 _READY: Blocker = ("ready", None)  #: the line of the children that are not known to be blocked; it is always open
 _WOKEN: Blocker = ("woken", None)  #: the line of the exhausted nodes in which a line has opened; it is always open
 _EXHAUSTED: Blocker = ("exhausted", None)  #: the line of the nodes that have no open line; it is never open
@@ -48,7 +48,7 @@ class Turns:
         """The nodes of the top `fixed_levels` levels are never set aside, so `choices` can list them."""
         self._fixed_levels = fixed_levels
         self._nodes: dict[Path, _Node] = {(): _Node(None, ())}  #: without the leaves
-        self.closed: dict[Group, OrderedDict[Blocker, dict[_Node, None]]] = {}
+        self.closed: dict[BlockerGroup, OrderedDict[Blocker, dict[_Node, None]]] = {}
 
     def add(self, path: Path) -> None:
         """Add a queue, unless it is in the tree."""
@@ -109,7 +109,7 @@ class Turns:
         for path in paths:
             yield self._nodes[path].line_of
 
-    def closed_heads(self, group: Group) -> Iterator[Path]:
+    def closed_heads(self, group: BlockerGroup) -> Iterator[Path]:
         """Yield the path of the first queue in each closed line of a group. The tree must not change meanwhile."""
         for blocker, nodes in self.closed.get(group, {}).items():
             for node in nodes:
