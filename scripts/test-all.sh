@@ -8,9 +8,9 @@ cd "$(dirname "$0")/.."
 export CI=true
 python=.venv/bin/python
 pytest=(-m pytest "--tiers=1,2,3")
-release_parts=(long chaos mysql k8s docker release)
-# These parts only compute, so they run beside the others, in the time that those spend waiting.
-background_parts=(seeds)
+release_parts=(long chaos mysql k8s docker)
+# These parts mostly compute, so they run beside the others, in the time that those spend waiting.
+background_parts=(seeds release)
 
 part_long() { # the tests that are marked as tier 3: most pages of the docs and the dashboard, and long scenarios
     scripts/test-setup.sh 3
@@ -19,7 +19,7 @@ part_long() { # the tests that are marked as tier 3: most pages of the docs and 
 }
 
 part_seeds() { # new seeds for the simulations
-    make --no-print-directory sim
+    nice -n 19 make --no-print-directory sim N=1000
 }
 
 part_pysyncobj() { # the defects of the unmodified pysyncobj; run it when its version changes
@@ -117,13 +117,13 @@ trap 'rm -rf "$scratch"' EXIT
 # The parts docker and k8s need the same images, so they share the directory of their private Docker engine.
 export TIFLOW_TEST_DOCKER=${TIFLOW_TEST_DOCKER:-$scratch/docker}
 
-run_parts() { # NICENESS NAME...
+run_parts() { # NAME...
     local name began result
-    for name in "${@:2}"; do
+    for name in "$@"; do
         echo "---- $name"
         began=$SECONDS
         # Use a new process, because bash ignores `set -e` in a function that is called as a condition.
-        if nice -n "$1" scripts/test-all.sh "$name"; then
+        if scripts/test-all.sh "$name"; then
             result="passed  $name ($((SECONDS - began)) s)"
         else
             result="FAILED  $name; to repeat it: make test-all ONLY=$name"
@@ -132,8 +132,12 @@ run_parts() { # NICENESS NAME...
     done
 }
 
+# Both sides need these programs, and would get in each other's way if they installed them at the same time.
+scripts/test-setup.sh 3
+scripts/deploy-tools.sh
+
 # The pipe carries nothing. It starts both sides at once, and unlike with `&`, Ctrl-C ends both.
-run_parts 19 "${background_parts[@]}" >"$scratch/background" 2>&1 | run_parts 0 "${release_parts[@]}"
+run_parts "${background_parts[@]}" >"$scratch/background" 2>&1 | run_parts "${release_parts[@]}"
 cat "$scratch/background"
 echo "---- results after $((SECONDS / 60)) minutes"
 cat "$scratch/results"
