@@ -1,4 +1,4 @@
-"""Functions that tests call on pools. Executors import this module by name."""
+"""Functions that tests call through `Client.executor()`. Executors import this module by name."""
 
 import os
 import signal
