@@ -281,9 +281,7 @@ def _refuse_keys(table: Mapping[str, Any], keys: Sequence[str], at: str, reason:
 def _check_absolute(file: TasksFile, table: Mapping[str, Any], at: str) -> None:
     """Raise InvalidArgument if a job needs files of the client's machine."""
     reason = "needs a client that sends the files; use `tiflow job run`"
-    _refuse_keys(table, ("working-dir", "stdin-file"), at, reason)
-    if any(isinstance(entry, str) for entry in table.get("inputs") or ()):
-        raise InvalidArgument(f"{at}inputs: {reason}")
+    _refuse_keys(table, ("working-dir", "stdin-file", "inputs"), at, reason)
     names = [("cwd", file.cwd or None), ("items-glob", file.items_glob), ("items-file", file.items_file)]
     names += [("path", entry) for entry in file.path or ()] + [("argv", one) for one in file.argv[:1] if "/" in one]
     for key, name in names:

@@ -280,7 +280,7 @@ def test_the_examples_are_good(name: str):
         ("argv = ['a']\nid = 'a b'", 'id = "a b": must be 1 to 128 letters'),
         ("argv = ['a']\nagrv = 3", "unknown key agrv = 3; did you mean argv?"),
         ("argv = ['a']\nname = 'x'", 'unknown key name = "x"'),
-        ("argv = ['a']\ninputs = [{group = 'b'}]", "must be a string in quotes"),
+        ("argv = ['a']\ninputs = [{path = 'b'}]", "must be a string in quotes"),
         ("argv", "is not TOML"),
     ],
 )

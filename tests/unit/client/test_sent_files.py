@@ -108,6 +108,23 @@ async def test_an_executor_without_room_for_a_copy_leaves_the_tasks_to_others(tm
         TaskFiles(context_in(tmp_path), list).prepare(Assignment(1, "job", 1, spec, 0, 1, 1))
 
 
+async def test_a_step_counts_on_the_copy_of_another_step_but_not_on_that_of_its_workflow(tmp_path: Path):
+    (tmp_path / "public").mkdir()
+    pack, files = Attachment(Blob("0" * 64, 1 << 60), "pack"), Files("/", "/app", is_sent=True)
+
+    def assignment(runs_as: str) -> Assignment:
+        spec = TaskSpec(Python("a:b", runs_as=runs_as), files=files, attachments=(pack,))
+        return Assignment(1, "job", 1, spec, 0, 1, 1, packs=(packs.Pack("pack", 0, 0),))
+
+    in_use = [assignment("workflow")]
+    task_files = TaskFiles(context_in(tmp_path), lambda: in_use)
+    with pytest.raises(NoSpace):
+        task_files.prepare(assignment("step"))
+
+    in_use.append(assignment("step"))
+    assert task_files.prepare(assignment("step")).packs
+
+
 def test_the_blob_depends_on_content_and_executable_bits_only(tmp_path: Path):
     write(tmp_path / "one", {"a": "1", "d/b": "2"})
     write(tmp_path / "two", {"d/b": "2", "a": "1"})

@@ -40,7 +40,7 @@ class TaskFiles:
 
         `unpacking` knows the exact size and checks it again, but by then the attempt has begun."""
         copies_now = isinstance(assignment.spec.work, Command) and self._agent.busy_slots < self._agent.slots
-        if not copies_now and any(one.packs and one.job_uid == assignment.job_uid for one in self._in_use()):
+        if not copies_now and any(_can_reuse_copy(assignment, one) for one in self._in_use()):
             return  # the tasks may reuse an existing copy, or the space that it frees
         needed = _common_bytes(assignment)
         if not needed or assignment.start_in_copy is None:
@@ -52,6 +52,13 @@ class TaskFiles:
     def _free_bytes(self) -> int:
         disk = os.statvfs(self._public_dir)
         return disk.f_bavail * disk.f_frsize - 2 * self._reserve_bytes
+
+
+def _can_reuse_copy(assignment: Assignment, other: Assignment) -> bool:
+    """A workflow keeps its own copy while its steps run, so a step needs another one."""
+    if not other.packs or other.job_uid != assignment.job_uid:
+        return False
+    return other.spec.is_workflow == assignment.spec.is_workflow
 
 
 def _common_bytes(assignment: Assignment) -> int:
