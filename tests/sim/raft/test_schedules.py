@@ -40,7 +40,7 @@ def _findings(pool, tasks):
     "seeds",
     [
         pytest.param([*range(20), *REGRESSIONS], id="first seeds"),
-        pytest.param(range(20, 120), id="more seeds", marks=pytest.mark.tier(2)),
+        pytest.param(range(20, 120), id="more seeds", marks=pytest.mark.tier(3)),
     ],
 )
 def test_no_schedule_violates_an_invariant(pool, seeds):

@@ -12,7 +12,7 @@ from tests.support.cluster import Cluster
 from tests.support.rest import Http
 from tests.system.dashboard.browser import Person
 
-pytestmark = pytest.mark.tier(2)
+pytestmark = pytest.mark.tier(3)
 
 ORDER = '''
 import datetime, os, typing
@@ -50,7 +50,6 @@ def checkout(order: int):
 """
 
 
-@pytest.mark.tier(3)
 def test_a_function_is_started_from_its_form(person: Person, http: Http, cluster: Cluster, tmp_path: Path):
     client, big = cluster.client(), 2**63 + 1
     client.apps.deploy(write_app(tmp_path, ORDER, app="shop"))
@@ -113,7 +112,6 @@ def test_the_form_passes_an_empty_text_and_seconds(person: Person, cluster: Clus
     assert list(cluster.client().job(person.page.locator("h1").inner_text()).result()) == ["", 90]
 
 
-@pytest.mark.tier(3)
 def test_a_rollback_and_a_bulk_retry_repair_failed_calls(person: Person, visit, http: Http, cluster, tmp_path: Path):
     client = cluster.client()
     good = client.apps.deploy(write_app(tmp_path, CHARGE.format(is_broken=False), app="pay")).version

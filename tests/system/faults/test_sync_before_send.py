@@ -192,6 +192,7 @@ def test_no_vote_or_acknowledgement_is_sent_before_it_is_on_disk(new_cluster: Ne
     assert sum(checker.promises for checker in masters) >= 20
 
 
+@pytest.mark.tier(3)
 def test_masters_that_send_before_they_persist_are_detected(new_cluster: NewCluster, tmp_path: Path):
     patches = tmp_path / "patches"
     patches.mkdir()

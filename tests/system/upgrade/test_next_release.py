@@ -103,6 +103,7 @@ def test_new_fields_of_the_state_are_set_only_when_all_masters_support_them(next
         older.restore(snapshot(2))
 
 
+@pytest.mark.tier(3)
 def test_a_rolling_upgrade_and_downgrade_under_load(new_cluster: Callable[..., Cluster], next_release: Path):
     cluster = new_cluster(masters=3, executors=2)
 
