@@ -120,6 +120,27 @@ def test_idle_jobs_of_earlier_functions_make_room_in_a_quota(cluster: Cluster):
 
 @pytest.mark.tier(2)
 @pytest.mark.usefixtures("admin")
+@pytest.mark.parametrize("quota", [{"jobs": 2}, {"tasks": 2}, {"memory_max": "1MiB"}], ids=str)
+def test_a_full_project_can_deploy_a_fix(cluster: Cluster, tmp_path: Path, quota: dict[str, Any]):
+    (tmp_path / "pyproject.toml").write_text('[tool.tiflow]\napp = "shop"\nmodules = ["work"]\n')
+    code = "import tiflow\n@tiflow.task\ndef version(padding): return {}\n"
+    (tmp_path / "work.py").write_text(code.format(1))
+    with cluster.client() as client:
+        client.projects.set("team", **quota)
+        broken = client.apps.deploy(tmp_path, project="team")
+        later = client.function("shop/version").options(project="team", delay=3_600)
+        for size in (30_000, 3_000, 0):  # the last calls fill the gaps
+            with pytest.raises(ResourceExhausted):
+                list(map(later.start, ["x" * size] * 1_000))
+        (tmp_path / "work.py").write_text(code.format(2))
+
+        fixed = client.apps.deploy(tmp_path, project="team")
+
+    assert fixed.version != broken.version
+
+
+@pytest.mark.tier(2)
+@pytest.mark.usefixtures("admin")
 def test_the_callback_of_a_refused_call_can_cancel_the_others(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(link, "CANCEL_S_MAX", 2 * LONG_S)
     client = cluster.client()

@@ -16,11 +16,10 @@ from tiflow.python.discovery import Description, Found
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.deployed.apps import AppVersion
+from tiflow.spec.deployed.apps import DESCRIBE_APP, AppVersion
 from tiflow.spec.model import JobSpec, Millis, Python
 from tiflow.spec.selectors import can_match, matches
 
-_FUNCTION = "tiflow.python.discovery:describe_app"
 _KEEP_MS = 3_600_000  #: long enough to read the logs of a check that has failed
 
 
@@ -69,7 +68,7 @@ def _check_executors(client: Connection, app: str, version: AppVersion) -> None:
 def _start(client: Connection, app: str, project: str, version: AppVersion, timeout_ms: Millis) -> Job[bytes]:
     assert isinstance(version.code.work, Python)
     # With the program of the version, the process stays warm for the first call.
-    work = Python(_FUNCTION, version.code.work.path, program=version.program)
+    work = Python(DESCRIBE_APP, version.code.work.path, program=version.program)
     items = items_encode([list(version.modules)])
     # With a preview, a worker would pickle a result that contains a secret, in order to attach a masked text.
     task = replace(version.code, work=work, items=items, show_values=False)

@@ -34,7 +34,7 @@ from tiflow.sched.state.options import CallOptions, FollowUp
 from tiflow.sched.state.state import State
 from tiflow.spec import model, names, validate
 from tiflow.spec.arguments import Arguments, encode_arguments
-from tiflow.spec.deployed.apps import deployed_work
+from tiflow.spec.deployed.apps import DESCRIBE_APP, deployed_work
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_task_specs, changed, follow_ups
 from tiflow.spec.keys import derive_key, id_is_taken
@@ -69,6 +69,7 @@ class Admitted(Struct, frozen=True):
     #: whether the caller's options must still be checked together with those of the function
     needs_function: bool = False
     sources: tuple[InputSource, ...] = ()  #: the jobs among its arguments; see `input_jobs.find_sources`
+    level: Level = Level.NEW  #: how full its project may become when it starts as a job
 
 
 def admit(spec: JobSpec, by: str) -> Admitted:
@@ -81,6 +82,9 @@ def admit(spec: JobSpec, by: str) -> Admitted:
     if spec.task.items_from:
         reason = "must be read by the client before it submits the job; only schedules read items at each run"
         raise InvalidField("items", reason, spec.task.items_from)
+    work = spec.task.work
+    if type(work) is Python and work.function == DESCRIBE_APP and spec.task.count == 1:
+        return replace(admitted, level=Level.RUNNING)  # a project that is full of calls can deploy a fix
     return admitted
 
 
@@ -469,8 +473,8 @@ def start(
     if earlier is not None:
         return Receipt(token.client, token.number, earlier.uid, earlier.request.id, False, 0)
     if admitted.templates or admitted.secrets or admitted.needs_function:
-        store(state, admitted)
-    return jobs.start(state, request, token, sources or admitted.sources)
+        store(state, admitted, admitted.level)
+    return jobs.start(state, request, token, sources or admitted.sources, admitted.level)
 
 
 def _earlier_job(state: State, request: CallRequest, token: Token, holder: Call | None) -> Call | None:

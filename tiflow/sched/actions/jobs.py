@@ -38,7 +38,9 @@ class Token(Struct, frozen=True):
     is_idempotency_key: bool = False
 
 
-def start(state: State, request: CallRequest, token: Token, sources: Sequence[InputSource] = ()) -> Receipt:
+def start(
+    state: State, request: CallRequest, token: Token, sources: Sequence[InputSource] = (), level: Level = Level.NEW
+) -> Receipt:
     """Start a job that belongs to the cluster, or join the unfinished job that has the same `unique` key.
 
     Raises:
@@ -58,7 +60,7 @@ def start(state: State, request: CallRequest, token: Token, sources: Sequence[In
     if job is None:
         if token.is_idempotency_key:  # its sender may repeat it to a restored cluster, where it gets another uid
             request = replace(request, key=derive_key(state.cluster_row.origin, token.client, token.number))
-        job = create(state, request, sources)
+        job = create(state, request, sources, level)
     elif job.request.id != request.id and not is_generated_id(request.id):
         _take_id(state, request, job)
 
@@ -134,7 +136,7 @@ def create(
     """Create a call, a workflow, a map or a client's submissions, and return its row. See `start` for the errors.
 
     Args:
-        level: How full the project may become. With DONE, the quotas of jobs and tasks do not apply.
+        level: How full the project may become. From RUNNING on, the quotas of jobs and tasks do not apply.
         owner: The workflow or the submissions that the call belongs to. A step keeps the version of its workflow.
     """
     if request.id and (request.id in state.index.jobs or request.id in state.taken_ids):
@@ -173,9 +175,9 @@ def create(
         call = with_inputs(state, call, inputs.link(state, call.uid, request.project, sources))
 
     jobs = items = 0
-    if level is not Level.DONE and request.id:
+    if level < Level.RUNNING and request.id:
         jobs = 1
-    if level is not Level.DONE and call.kind is not Kind.SUBMISSIONS:
+    if level < Level.RUNNING and call.kind is not Kind.SUBMISSIONS:
         items = call.count
     check_quota(state, request.project, level, sizes.CALL_BYTES + call.request_bytes, jobs, items)
     if call.kind is Kind.CALL:

@@ -20,7 +20,8 @@ class Level(IntEnum):
 
     NEW = 6  #: jobs and calls from clients
     ADDED = 7  #: the steps and the children that a running workflow begins
-    RUNNING = 8  #: signals and the results that inputs receive. Beyond this level, no call is granted
+    #: signals, the results that inputs receive, and the check of a deploy. Beyond this level, no call is granted
+    RUNNING = 8
     DONE = 9  #: what has already happened, such as the outcome of a step
 
 

@@ -23,6 +23,7 @@ from tiflow.spec.model import JobSpec, Program, Python, TaskSpec
 from tiflow.spec.record import Record
 from tiflow.spec.rules import Length, OneOf
 
+DESCRIBE_APP = "tiflow.python.discovery:describe_app"  #: the function of the job that checks a new version
 APP_NAME_CHARS_MAX = 39  #: the app name, a dot and a function name must fit into a schedule name
 FUNCTION_NAME_CHARS_MAX = 60
 FUNCTIONS_MAX = 1_000  #: per version
