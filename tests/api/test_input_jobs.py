@@ -72,13 +72,19 @@ def test_a_map_stands_for_the_list_of_its_results(client: tiflow.Client):
     assert tiflow.gather([same.start(items), flow.start(items)], LONG_S) == [results, [results]]
 
 
-def test_a_workflow_reads_the_results_of_a_map_only_once(client: tiflow.Client):
+@pytest.mark.parametrize("is_by_name", [False, True])
+def test_a_workflow_reads_the_results_of_a_map_only_once(client: tiflow.Client, tmp_path: Path, is_by_name: bool):
     @tiflow.workflow
     def wait(items: list[bytes]) -> object:
         return items, tiflow.signal("open").result()
 
+    started: Any = wait
+    if is_by_name:
+        code = "@tiflow.workflow\ndef wait(items): return items, tiflow.signal('open').result()"
+        client.apps.deploy(write_app(tmp_path, code, app="once"))
+        started = client.function("once/wait")
     items = zeros.start_map([1, 100_000])
-    job = wait.start(items)
+    job = started.start(items)
     eventually(lambda: len(steps_of(job).steps) == 2 and not job.info().tasks.running)
 
     items.delete()

@@ -15,7 +15,7 @@ from msgspec import convert, msgpack
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import Canceled, TaskStopped
 from tiflow.python import calls, handlers, running
-from tiflow.python.pickling import input_jobs
+from tiflow.python.pickling import input_jobs, packing, script
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import layers, workflow_runner
 from tiflow.python.running import Continuing, CurrentAttempt, WorkflowAttempt, WorkflowHost
@@ -97,15 +97,29 @@ def run_job(
 def _first_arguments(
     function: Callable[..., Any], item: WorkflowItem, attempt: WorkflowAttempt, store: WorkerStore, replay: Replay
 ) -> tuple[Any, Any]:
-    """Return (args, kwargs) for the first round of a workflow."""
+    """Return (args, kwargs) for the first round of a workflow. However the workflow was started, its arguments are
+    unpickled only here, where the replay records the jobs among them."""
     args, kwargs = item.args, item.kwargs
     if item.pickled:
         assert isinstance(attempt.spec.work, Python)
         with input_jobs.providing(attempt.spec.work.input_jobs, store.read), input_jobs.recording(replay.input):
-            args, kwargs = pickle.loads(store.read(item.pickled))
+            args, kwargs = _unpickle(store.read(item.pickled), store)
     if attempt.spec.cause is not None and _takes_argument(function):  # the job is an `on_failure` handler
         args = [json.loads(os.environ[EVENT_VARIABLE])]
     return args, kwargs
+
+
+def _unpickle(pickled: bytes, store: WorkerStore) -> Any:
+    """Load a pickle, or the package of a call by name."""
+    if pickled[:1] != packing.PACKED:
+        return pickle.loads(pickled)
+    package = packing.decode(pickled, store.read)
+    buffers = [store.read(blob) for blob in package.buffers]
+    packing.set_inputs([calls.unpack(one, store.read) for one in package.inputs])
+    try:
+        return script.Loader().load(packing.content(package, store.read), buffers, package.skipped)
+    finally:
+        packing.set_inputs(())
 
 
 def check_job(

@@ -1,7 +1,6 @@
 """Replays a run from a cluster against the local code, using the same check as `tiflow job upgrade`."""
 
 import inspect
-import pickle
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -11,10 +10,8 @@ from msgspec import Struct, convert, msgpack
 
 from tiflow.client.apps.settings import find_root
 from tiflow.client.job import Job
-from tiflow.python.calls import unpack
-from tiflow.python.encoding import ARGUMENTS, JSON, call_parts, json_text_of
+from tiflow.python.encoding import CALL, JSON, call_parts, json_text_of
 from tiflow.python.handlers import stack_has_handlers
-from tiflow.python.pickling import input_jobs, packing, script
 from tiflow.python.runner import Function, callable_of
 from tiflow.python.running import Leaving, WorkflowAttempt
 from tiflow.python.signatures import from_json
@@ -24,7 +21,7 @@ from tiflow.replay.entry import check_job
 from tiflow.rpc import api
 from tiflow.spec import names
 from tiflow.spec.model import Blob, Python, TaskSpec
-from tiflow.spec.steps import END, JOB_CANCELED, RecordedStep, RunInput, Verdict
+from tiflow.spec.steps import END, JOB_CANCELED, Data, RecordedStep, RunInput, Verdict
 from tiflow.testing.eager_calls import MemoryStore, as_attempt, attempt_variables
 from tiflow.testing.eager_stack import Stack
 
@@ -39,6 +36,12 @@ class _Recording(Struct):
 class _RecordedStore(MemoryStore):
     def __init__(self, recording: _Recording) -> None:
         self._blobs = {Blob(digest, len(data)): data for digest, data in recording.blobs.items()}
+
+    def read(self, data: Data) -> Any:
+        """Return a blob as a worker process does: writable, because it may become the buffer of an array."""
+        if isinstance(data, Blob):
+            return bytearray(self._blobs[data])
+        return data
 
 
 class _LocalProcess:
@@ -123,8 +126,7 @@ def replay(workflow: Function, run: Job[Any] | bytes) -> None:
     recording = msgpack.decode(run, type=_Recording)
     function, store, key = callable_of(workflow), _RecordedStore(recording), recording.input.key
     work = Python("", runs_as="workflow", input_jobs=recording.input.input_jobs)
-    with input_jobs.providing(work.input_jobs, store.read):
-        item = _arguments(function, msgpack.decode(recording.input.items)[0], store)
+    item = _arguments(function, msgpack.decode(recording.input.items)[0], store)
     attempt = WorkflowAttempt(TaskSpec(work), 1, 0, key, 0)
     steps = [step for step in recording.steps if not step.spec.is_cleanup and step.outcome != JOB_CANCELED]
     process = _LocalProcess()
@@ -160,19 +162,10 @@ def _arguments(function: Callable[..., Any], item: Any, store: MemoryStore) -> W
     """Decode the arguments of a run. A call by name stores them in one of the encodings that tasks use."""
     if not isinstance(item, msgpack.Ext):
         return convert(item, WorkflowItem)
-    pickled = call_parts(item.data)[2]
+    if item.code == CALL:
+        return WorkflowItem(pickled=call_parts(item.data)[2])
     if item.code == JSON:
-        args, kwargs = from_json(function, store.read(json_text_of(item)))
-    elif item.code == ARGUMENTS:
-        args, kwargs = msgpack.decode(item.data)
-    elif pickled.startswith(packing.PACKED):
-        package = packing.decode(pickled, store.read)
-        buffers = [bytearray(store.read(blob)) for blob in package.buffers]
-        packing.set_inputs([unpack(one, store.read) for one in package.inputs])
-        try:
-            args, kwargs = script.Loader().load(packing.content(package, store.read), buffers, package.skipped)
-        finally:
-            packing.set_inputs(())
+        args, kwargs = from_json(function, bytes(store.read(json_text_of(item))))
     else:
-        args, kwargs = pickle.loads(pickled)
+        args, kwargs = msgpack.decode(item.data)
     return WorkflowItem(list(args), kwargs)

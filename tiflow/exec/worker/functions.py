@@ -15,7 +15,7 @@ from tiflow.exec.agent.mask import Mask
 from tiflow.exec.worker.modules import Modules, shadowed
 from tiflow.exec.worker.pages import MemoryPages
 from tiflow.python import code, hints, texts
-from tiflow.python.encoding import ARGUMENTS, CALL, JSON, SCALARS, encode_plain, json_text_of
+from tiflow.python.encoding import ARGUMENTS, CALL, JSON, SCALARS, call_parts, encode_plain, json_text_of
 from tiflow.python.pickling import packing
 from tiflow.python.runner import check_named, is_async, undecorated
 from tiflow.python.running import WorkflowAttempt, WorkflowHost, importing, run
@@ -193,13 +193,13 @@ class Functions:
         except InvalidArgument as error:
             raise CannotRun(f"{work.deployed}: {error}") from None
 
-    def _of_call_by_name(self, work: Python, function: Callable[..., Any], item: msgpack.Ext) -> "Arguments":
-        """Decode arguments that were encoded as for a task, because the caller may not know it calls a workflow."""
-        if item.code == JSON:
-            return self._from_json(work, function, item)
-        arguments = _decode(item.data) if item.code == ARGUMENTS else self._pickle_loader().find(work, item)[1]
-        assert arguments is not None
-        return arguments
+    def _of_call_by_name(self, work: Python, function: Callable[..., Any], item: msgpack.Ext) -> dict[str, Any]:
+        """Return the fields of a `WorkflowItem` for arguments that were encoded as for a task, because the caller may
+        not know it calls a workflow. A pickle may refer to jobs, so only the replay may load it."""
+        if item.code == CALL:
+            return {"pickled": call_parts(item.data)[2]}
+        args, kwargs = self._from_json(work, function, item) if item.code == JSON else _decode(item.data)
+        return {"args": list(args), "kwargs": kwargs}
 
     def _durable(
         self, batch: Batch, work: Python, item: Any, process: WorkflowHost
@@ -225,8 +225,7 @@ class Functions:
         if self._has_asyncio_tasks:
             self._warn_if_plain(work.function, function)
         if type(item) is msgpack.Ext:
-            args, kwargs = self._of_call_by_name(work, function, item)
-            item = {"args": list(args), "kwargs": kwargs}
+            item = self._of_call_by_name(work, function, item)
         mask = batch.mask if batch.spec.secrets else None
         attempt = WorkflowAttempt(
             batch.spec,
