@@ -4,6 +4,7 @@ import runpy
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -113,6 +114,29 @@ def check(small, large):
 
     tiflow.testing.replay(tiflow.workflow(lambda values: check.__wrapped__(*values)), runs[0])
     tiflow.testing.replay(check, runs[1])
+
+
+def test_a_run_that_never_got_its_arguments_is_replayed_without_a_cluster(client: tiflow.Client):
+    @tiflow.workflow
+    def never(value: object) -> None:
+        raise AssertionError(f"called with {value}")
+
+    closed, canceled, deleted = gate.start(), gate.start(), same.start_map([1])
+    waiting, *ended = map(never.start, (closed, canceled, total.start("text")))
+    later = gate.start()
+    unread = never.start((deleted, later))
+    deleted.wait(LONG_S)
+    deleted.delete()
+    later.signal("open")
+    canceled.cancel()
+    tiflow.gather([*ended, unread], LONG_S, return_exceptions=True)
+    recordings = [tiflow.testing.record(run) for run in (waiting, *ended, unread)]
+
+    with mock.patch("tiflow.client.connect.read_result") as read_result:
+        for recording in recordings:
+            tiflow.testing.replay(never, recording)
+
+    read_result.assert_not_called()
 
 
 @pytest.mark.parametrize("size", [1, 100_000])

@@ -97,7 +97,8 @@ class Replay:
         and recorded as a step, because the job may be rerun or deleted before the next replay."""
         ledger = self.ledger
         known = ledger.steps.get(ledger.count + 1)
-        if known is not None and (known.spec.name, known.spec.digest) == (INPUT, uid):
+        is_recorded = known is not None and (known.spec.name, known.spec.digest) == (INPUT, uid)
+        if is_recorded or ledger.local_root:  # without a cluster, the check ends at a result that the run never got
             ledger.next(CALL, INPUT, uid)
         elif ledger.is_check:  # the checked run got this result from the masters, or has not read it yet
             return read()

@@ -21,7 +21,7 @@ from tiflow.master.views.jobs import job_info
 from tiflow.master.views.retry_advice import judge_retry, retry_advice
 from tiflow.master.views.step_pages import capture, step_page
 from tiflow.master.work import admission, payloads, repairs, steps
-from tiflow.master.work.input_jobs import with_results
+from tiflow.master.work.input_jobs import responsible_input, with_results
 from tiflow.master.work.repairs import Plan, WorkflowRepair
 from tiflow.rpc import api
 from tiflow.sched.actions import retries
@@ -60,7 +60,10 @@ class RepairService:
             arguments = payloads.arguments_of(state, job)
             blobs = tuple(attachment.blob for attachment in arguments.attachments)
             key = key_of(self._context.state, job)
-            work = with_results(state, job, payloads.spec_of(state, job).task, arguments.input_jobs).work
+            received = arguments.input_jobs
+            if responsible_input(state, job) is not None:  # the run has not begun
+                received = ()
+            work = with_results(state, job, payloads.spec_of(state, job).task, received).work
             assert isinstance(work, Python)
             run_input = RunInput(key, b"".join(arguments.items), blobs, job.request.scheduled, work.input_jobs)
 
