@@ -116,6 +116,26 @@ def check(small, large):
     tiflow.testing.replay(check, runs[1])
 
 
+def test_new_code_is_checked_without_the_jobs_among_the_arguments(client: tiflow.Client, tmp_path: Path):
+    code = """
+@tiflow.workflow
+def sizes(*values):
+    tiflow.now()
+    return [len(value) for value in values], 1 / {}
+"""
+    client.apps.deploy(write_app(tmp_path / "old", code.format(0), app="checked"))
+    inputs = zeros.start(1), zeros.start(1 << 20), zeros.start_map([1, 2])
+    run = client.function("checked/sizes").start(*inputs)
+    assert run.wait(LONG_S).state == "failed"
+    for job in inputs:
+        job.delete()
+    client.apps.deploy(write_app(tmp_path / "new", code.format(1), app="checked"))
+
+    run.retry()
+
+    assert run.result(LONG_S) == ([1, 1 << 20, 2], 1)
+
+
 def test_a_run_that_never_got_its_arguments_is_replayed_without_a_cluster(client: tiflow.Client):
     @tiflow.workflow
     def never(value: object) -> None:

@@ -102,7 +102,8 @@ def _first_arguments(
     args, kwargs = item.args, item.kwargs
     if item.pickled:
         assert isinstance(attempt.spec.work, Python)
-        with input_jobs.providing(attempt.spec.work.input_jobs, store.read), input_jobs.recording(replay.input):
+        jobs = (attempt.spec.checks or attempt.spec.work).input_jobs
+        with input_jobs.providing(jobs, store.read), input_jobs.recording(replay.input):
             args, kwargs = _unpickle(store.read(item.pickled), store)
     if attempt.spec.cause is not None and _takes_argument(function):  # the job is an `on_failure` handler
         args = [json.loads(os.environ[EVENT_VARIABLE])]

@@ -100,7 +100,7 @@ class Replay:
         is_recorded = known is not None and (known.spec.name, known.spec.digest) == (INPUT, uid)
         if is_recorded or ledger.local_root:  # without a cluster, the check ends at a result that the run never got
             ledger.next(CALL, INPUT, uid)
-        elif ledger.is_check:  # the checked run got this result from the masters, or has not read it yet
+        elif ledger.is_check:  # the checked run has not read this result yet
             return read()
         else:
             ledger.check_canceled()

@@ -137,15 +137,6 @@ class Program(Record, frozen=True):
         return bool(self.id) and not self.python
 
 
-class CheckedRun(Record, frozen=True):
-    """The workflow whose recorded steps a check replays. It is in the same project as the check."""
-
-    id: str
-    uid: int
-    key: str
-    from_step: int = 0  #: the first step to leave out, along with all later steps; 0 keeps all steps
-
-
 class InputJob(Record, frozen=True, array_like=True):
     """A job among the arguments of a call. The call waits until that job has ended, and receives its result."""
 
@@ -158,6 +149,16 @@ class InputJob(Record, frozen=True, array_like=True):
     def is_for(self, start: int, stop: int) -> bool:
         """Whether one of the tasks [start, stop) needs the result."""
         return not self.stop or (self.start < stop and start < self.stop)
+
+
+class CheckedRun(Record, frozen=True):
+    """The workflow whose recorded steps a check replays. It is in the same project as the check."""
+
+    id: str
+    uid: int
+    key: str
+    from_step: int = 0  #: the first step to leave out, along with all later steps; 0 keeps all steps
+    input_jobs: tuple[InputJob, ...] = ()  #: with the results that the masters have kept for the workflow
 
 
 class Python(Record, frozen=True, tag="python", tag_field="work"):

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.master.work import outcomes, payloads, steps
+from tiflow.master.work.input_jobs import with_results
 from tiflow.sched.actions.repairs import retrying, selection, upgrading
 from tiflow.sched.actions.repairs.retrying import Move, WorkflowRetry
 from tiflow.sched.actions.repairs.selection import Preview
@@ -249,11 +250,13 @@ def check_spec(state: State, change: WorkflowRepair, key: str) -> JobSpec:
     job, from_step, work = change.move.job, change.move.rewind.from_step, _work_of(change.task_spec)
     arguments = payloads.arguments_of(state, job)
     digest = derive_key(key, retrying.digest_of(state, job, work.program.id), job.ended_at_ms, from_step)
+    received = with_results(state, job, change.task_spec, arguments.input_jobs)
+    checked = CheckedRun(job.request.id, job.uid, key, from_step, _work_of(received).input_jobs)
     task = replace(
         change.task_spec,
-        work=replace(work, deployed="", checks=CheckedRun(job.request.id, job.uid, key, from_step)),
+        work=replace(work, deployed="", checks=checked),
         items=arguments.items,
-        attachments=change.task_spec.attachments + arguments.attachments,
+        attachments=received.attachments + arguments.attachments,
         scheduled=job.request.scheduled,
         limits=(),
         outputs=(),
