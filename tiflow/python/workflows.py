@@ -33,7 +33,7 @@ class WorkflowItem(Struct, omit_defaults=True, forbid_unknown_fields=True):
     args: list[Any] = []
     kwargs: dict[str, Any] = {}
     #: replaces the two fields above with a pickle of (args, kwargs). For a step, the pickle also holds the `owned`
-    #: argument of its `ChangeCheck`, or None if the step was submitted. For a call by name, it may be a `packing.Package`
+    #: argument of its `ChangeCheck`, or None if the step was submitted. A call by name may have a package instead
     pickled: Data = b""
     step: int = 0  #: the step number; 0 for the workflow function itself
     path: str = ""  #: see `StepSpec.path`
