@@ -499,7 +499,9 @@ GANG_IN_WORKFLOW = (
 _REMEDIES = {
     "calls_per_worker": "only the calls of an async def task can share a process",
     "gang": "the tasks of a gang are one job, so use start_map or a job file",
+    "max_failures": "it counts the failed tasks of one job, so use start_map or a job file",
     "output": "the output is in the logs of the job",
+    "outputs": "only a task that runs as its own job keeps files, so set it on a task, and use start or start_map",
     **dict.fromkeys(SCHEDULE_KINDS, "deploy the app or the job file to run it on a schedule"),
 }
 

@@ -37,6 +37,14 @@ def test_an_option_that_cannot_apply_is_refused_by_name(name, value, place):
         options.check_options({name: value}, place)
 
 
+@pytest.mark.parametrize(("place", "other"), [(options.STEP, options.WORKFLOW), (options.WORKFLOW, options.STEP)])
+def test_an_option_is_not_sent_back_and_forth_between_a_workflow_and_its_steps(place, other):
+    for name in options.KINDS.keys() - place.options - other.options:
+        with pytest.raises(InvalidArgument, match=f"{name}: does not apply to") as caught:
+            options.check_options({name: 1}, place)
+        assert place.remedy not in str(caught.value)
+
+
 @pytest.mark.parametrize("name", ["backoff", "backoff_max"])
 def test_a_backoff_needs_retries_but_a_task_can_turn_them_off(name):
     with pytest.raises(InvalidArgument, match=f"{name}: has no effect without retries"):
