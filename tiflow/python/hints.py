@@ -10,6 +10,7 @@ import traceback
 from contextlib import suppress
 from functools import cache
 
+from tiflow.errors import TaskFailed
 from tiflow.python import django_connections, running
 from tiflow.python.runner import APP_VARIABLE
 from tiflow.spec.model import TaskSpec
@@ -67,6 +68,8 @@ def _for_django(task: TaskSpec) -> str:
 
 def for_load(error: BaseException) -> str:
     """Return the remedy for a pickle that a worker process cannot load."""
+    if isinstance(error, TaskFailed) and error.job_id:  # from reading the result of a job among the arguments
+        return f"retry this call once the results of job {error.job_id} can be read"
     if running.app_task_spec() is not None:
         return "the app must define the classes of its waiting calls; deploy a fix, and retry the job"
     return add_note(error) or "if the versions of a package differ, specify the client's version in `packages`"
