@@ -1,8 +1,10 @@
 """Jobs among the arguments of calls, for which the masters hold the calls back."""
 
 import runpy
+import sys
 from collections.abc import Iterator
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 from unittest import mock
 
@@ -94,6 +96,27 @@ def test_a_workflow_reads_the_results_of_a_map_only_once(client: tiflow.Client, 
     assert job.result(LONG_S) == ([bytes(1), bytes(100_000)], 3)
     assert [step.name for step in steps_of(job).steps] == ["tiflow.input", "open"]
     tiflow.testing.replay(wait, job)
+
+
+def test_a_module_that_only_the_arguments_need_is_imported_outside_the_workflow(
+    client: tiflow.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    write_app(tmp_path, "@tiflow.workflow\ndef kind(value): return type(value).__name__", app="late")
+    (tmp_path / "late_models.py").write_text("import tiflow\ntiflow.connect()\nclass Order: pass")
+    (tmp_path / "late_jobs.py").write_text("import tasks\ntasks.kind.start(1)\nclass Order: pass")
+    client.apps.deploy(tmp_path)
+
+    def start(module: str, name: str) -> tiflow.Job[Any]:
+        cls = type(name, (), {"__module__": module})
+        monkeypatch.setitem(sys.modules, module, ModuleType(module))
+        setattr(sys.modules[module], name, cls)
+        return client.function("late/kind").start(cls())
+
+    assert start("late_models", "Order").result(LONG_S) == "Order"
+    with pytest.raises(RuntimeError, match="submits jobs when it is imported"):
+        start("late_jobs", "Order").result(LONG_S)
+    with pytest.raises(AttributeError, match="the app must define the classes of its waiting calls"):
+        start("late_models", "Refund").result(LONG_S)
 
 
 def test_a_recorded_run_is_replayed_without_the_jobs_among_its_arguments(client: tiflow.Client, tmp_path: Path):

@@ -6,15 +6,15 @@ import json
 import os
 import pickle
 import traceback
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, nullcontext
 from typing import Any, Never
 
 from msgspec import convert, msgpack
 
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import Canceled, TaskStopped
-from tiflow.python import calls, handlers, running
+from tiflow.python import calls, handlers, hints, running
 from tiflow.python.pickling import input_jobs, packing, script
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import layers, workflow_runner
@@ -103,11 +103,30 @@ def _first_arguments(
     if item.pickled:
         assert isinstance(attempt.spec.work, Python)
         jobs = (attempt.spec.checks or attempt.spec.work).input_jobs
-        with input_jobs.providing(jobs, store.read), input_jobs.recording(replay.input):
+        with input_jobs.providing(jobs, store.read), input_jobs.recording(replay.input), _loading_arguments():
             args, kwargs = _unpickle(store.read(item.pickled), store)
     if attempt.spec.cause is not None and _takes_argument(function):  # the job is an `on_failure` handler
         args = [json.loads(os.environ[EVENT_VARIABLE])]
     return args, kwargs
+
+
+@contextmanager
+def _loading_arguments() -> Iterator[None]:
+    """A pickle may import modules. They run only once in each process, so their code must not take steps."""
+    is_app = running.app_task_spec() is not None  # otherwise this may be a test, whose other threads submit jobs
+    current = running.current()
+    running.set_current(None)
+    reset = workflow_runner.set(None)
+    try:
+        with running.importing() if is_app else nullcontext():
+            yield
+    except (AttributeError, ImportError) as error:
+        if is_app:
+            error.add_note(f"tiflow: the arguments cannot be loaded here; {hints.for_load(error)}")
+        raise
+    finally:
+        workflow_runner.reset(reset)
+        running.set_current(current)
 
 
 def _unpickle(pickled: bytes, store: WorkerStore) -> Any:
