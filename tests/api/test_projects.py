@@ -12,6 +12,7 @@ from tests.support.work import marks, pooled
 from tiflow.client.calls import link
 from tiflow.errors import ResourceExhausted
 from tiflow.spec.data.items import items_encode
+from tiflow.spec.deployed.apps import DESCRIBE_APP
 from tiflow.spec.model import Command, JobSpec, Python, RetryPolicy, TaskSpec
 
 WORK = str(Path(marks.__file__).parent)
@@ -137,6 +138,24 @@ def test_a_full_project_can_deploy_a_fix(cluster: Cluster, tmp_path: Path, quota
         fixed = client.apps.deploy(tmp_path, project="team")
 
     assert fixed.version != broken.version
+
+
+@pytest.mark.usefixtures("admin")
+def test_only_one_job_at_a_time_passes_a_quota_as_the_check_of_a_deploy(cluster: Cluster):
+    with cluster.client() as client:
+        client.projects.set("team", jobs=1)
+        tiflow.task(abs, project="team", delay=3_600).start(1)
+
+        def pretend(id: str) -> tiflow.Job[Any]:
+            return client.start(JobSpec(id, TaskSpec(Python(DESCRIBE_APP)), project="team", delay_ms=3_600_000))
+
+        first = pretend("first")
+        with pytest.raises(ResourceExhausted):
+            pretend("second")
+        first.cancel()
+        first.wait(LONG_S)
+
+        assert not pretend("third").info().ended
 
 
 @pytest.mark.tier(2)

@@ -69,7 +69,7 @@ class Admitted(Struct, frozen=True):
     #: whether the caller's options must still be checked together with those of the function
     needs_function: bool = False
     sources: tuple[InputSource, ...] = ()  #: the jobs among its arguments; see `input_jobs.find_sources`
-    level: Level = Level.NEW  #: how full its project may become when it starts as a job
+    checks_deploy: bool = False  #: whether it claims to be the job that imports a new version of an app
 
 
 def admit(spec: JobSpec, by: str) -> Admitted:
@@ -83,8 +83,8 @@ def admit(spec: JobSpec, by: str) -> Admitted:
         reason = "must be read by the client before it submits the job; only schedules read items at each run"
         raise InvalidField("items", reason, spec.task.items_from)
     work = spec.task.work
-    if type(work) is Python and work.function == DESCRIBE_APP and spec.task.count == 1:
-        return replace(admitted, level=Level.RUNNING)  # a project that is full of calls can deploy a fix
+    if type(work) is Python and work.function == DESCRIBE_APP and spec.task.count == 1 and not spec.unique:
+        return replace(admitted, checks_deploy=True)
     return admitted
 
 
@@ -472,9 +472,14 @@ def start(
         earlier = None
     if earlier is not None:
         return Receipt(token.client, token.number, earlier.uid, earlier.request.id, False, 0)
+    level = Level.NEW
+    if admitted.checks_deploy and (request.project, DESCRIBE_APP) not in state.index.unique:
+        # A full project can deploy a fix. Anyone can make that claim, so the key admits only one such job at a time.
+        request = replace(request, unique=DESCRIBE_APP)
+        level = Level.RUNNING
     if admitted.templates or admitted.secrets or admitted.needs_function:
-        store(state, admitted, admitted.level)
-    return jobs.start(state, request, token, sources or admitted.sources, admitted.level)
+        store(state, admitted, level)
+    return jobs.start(state, request, token, sources or admitted.sources, level)
 
 
 def _earlier_job(state: State, request: CallRequest, token: Token, holder: Call | None) -> Call | None:
