@@ -11,7 +11,7 @@ BENCHMARKS = {
     "failover": "how long a killed leader or executor delays tasks",
     "executors": "recovery from faults of executors, and memory over 100,000 tasks (needs root)",
     "scale": "masters with up to a million jobs and 1,000 executors",
-    "sched": "the scheduler alone with many waiting calls: memory, turns, snapshots and draining",
+    "backlog": "200,000 waiting calls: memory, idle CPU, deploys, draining, restarts, and a starved leader",
     "raft": "consensus compared with etcd: commits, failover, large snapshots",
     "access": "the cost of authentication and authorization per call",
     "web": "the REST API, metrics and the dashboard",

@@ -1,0 +1,169 @@
+"""A cluster that runs the app, and the things that the benchmark does with it."""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from itertools import count
+from pathlib import Path
+from statistics import median
+
+from msgspec import Struct, json
+
+import tiflow
+from bench.backlog.starter import Order
+from bench.processes import cpu_s, rss_mb
+from tests.support.cluster import Cluster, eventually
+from tests.support.memory import own_bytes
+from tests.support.rest import Http
+from tiflow.raft.storage.snapshot import read_snapshot
+from tiflow.sched import entries
+from tiflow.sched.machine import Machine
+
+POOL = ("bulk1", "bulk2")  #: executors with one slot each, as in `bench.peers`
+PAGES = ("overview", "jobs", "apps", "apps/shop", "limits")  #: what the pages of the dashboard ask for
+ROUNDS = 9
+PERIOD_S = 0.1  #: a starved process runs once in this time, as it would in a container with a CPU limit
+
+
+class Backlog(Struct, frozen=True):
+    function: str
+    options: dict[str, str] = {}
+    runs_first: bool = False  #: whether each call must run before it waits
+    calls_per_customer: int = 1
+
+
+class Shop:
+    def __init__(self, cluster: Cluster, client: tiflow.Client) -> None:
+        self.cluster = cluster
+        self.client = client
+        self._app = shutil.copytree(Path(__file__).with_name("app"), cluster.directory / "app")
+        self._versions = count()
+
+    # ---- acting
+
+    def deploy(self) -> None:
+        (self._app / "version.py").write_text(f"VERSION = {next(self._versions)}\n")
+        self.client.apps.deploy(self._app)
+
+    def set_pool(self, *, is_working: bool) -> None:
+        for name in POOL:
+            if is_working:
+                self.client.admin.undrain(name)
+            else:
+                self.client.admin.drain(name)
+
+    @contextmanager
+    def starters(self, processes: int, threads: int) -> Iterator[Callable[[Backlog, range, int], None]]:
+        """Yield a function that starts the calls with some numbers, given the number of customers."""
+        addresses = sorted(self.cluster.addresses.values(), key=self.cluster.addresses[self.leader()].__ne__)
+        argv = [sys.executable, "-m", "bench.backlog.starter", ",".join(addresses)]
+
+        def start(backlog: Backlog, numbers: range, customers: int) -> None:
+            for offset, starter in enumerate(starters):
+                share = (numbers.start + offset, numbers.stop, processes)
+                order = Order(f"shop/{backlog.function}", backlog.options, customers, share, threads)
+                print(json.encode(order).decode(), file=starter.stdin, flush=True)
+            for starter in starters:
+                assert starter.stdout.readline(), "a client has failed"
+
+        with ExitStack() as stack:
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+            starters = [stack.enter_context(subprocess.Popen(argv, **pipes)) for _ in range(processes)]
+            yield start
+
+    def wait_until_idle(self) -> None:
+        """Wait until the pool has run all the calls that it can."""
+
+        def is_idle() -> bool:
+            overview = self.client.admin.overview()
+            return not overview.jobs.get("waiting") and not overview.slots["used"]
+
+        eventually(is_idle, within_s=3_600, every_s=0.1)
+
+    def starve(self, name: str, share: float, duration_s: float) -> None:
+        """Let a master use only this share of a core for a while."""
+        pid, began_s = self.cluster.pid(name), time.monotonic()
+        began_cpu_s = cpu_s([pid])
+        while time.monotonic() < began_s + duration_s:
+            early_s = began_s + (cpu_s([pid]) - began_cpu_s) / share - time.monotonic()
+            if early_s < PERIOD_S:
+                time.sleep(0.001)
+                continue
+            os.kill(pid, signal.SIGSTOP)
+            try:
+                time.sleep(early_s)
+            finally:
+                os.kill(pid, signal.SIGCONT)
+
+    # ---- observing
+
+    def leader(self) -> str:
+        return self.cluster.wait_leader()
+
+    def term(self) -> int:
+        return self.cluster.status_of(self.leader()).term
+
+    def succeeded(self) -> int:
+        return self.client.admin.overview().jobs.get("succeeded", 0)
+
+    def logged(self, event: str, names: list[str]) -> int:
+        """Count an event in the logs of some processes."""
+        return sum(self.cluster.log(name).count(f" {event} ") for name in names)
+
+    def memory_bytes(self) -> list[float]:
+        """Return the resident memory of each master."""
+        return [rss_mb(self.cluster.pid(name)) * (1 << 20) for name in self.cluster.masters]
+
+    def own_bytes(self) -> int:
+        """Take a snapshot, and return the memory of the arguments, values and errors in it."""
+        self.client.admin.raft_snapshot()
+        snapshot = read_snapshot(self.cluster.data_dir(self.leader()) / "raft" / "snapshot")
+        state, total = Machine().state, 0
+        for entry in entries.decode_snapshot(snapshot.body):
+            changes = entries.changes_of(state, entry)
+            total += sum(own_bytes(call) for _, _, call in changes.get("calls", ()))
+        return total
+
+    def idle_percent(self, duration_s: float) -> float:
+        """Return the leader's share of a core."""
+        pids = [self.cluster.pid(self.leader())]
+        time.sleep(duration_s / 5)
+        before_s = cpu_s(pids)
+        time.sleep(duration_s)
+        return 100 * (cpu_s(pids) - before_s) / duration_s
+
+    def request_times_ms(self) -> dict[str, float]:
+        http = Http.of(self.cluster, self.leader())
+        return {
+            "a deploy": _median_ms(self.deploy),
+            "a rollback": _median_ms(lambda: self.client.apps.rollback("shop")),
+            "`tiflow status`": _median_ms(lambda: self.cluster.cli("status"), rounds=3),
+            "the dashboard": _median_ms(lambda: [http("GET", path) for path in PAGES]),
+            "a call of another function": _median_ms(lambda: self.client.function("shop/ping").start().result(), 49),
+        }
+
+
+@contextmanager
+def open_shop() -> Iterator[Shop]:
+    # with variables of their own, processes are not forked: they load their modules, as those of users do
+    with Cluster(masters=3, executors=1, env={"BENCH": "backlog"}) as cluster:
+        for name in POOL:
+            cluster.add_executor(name, labels={"pool": "bulk"})
+        cluster.wait_executors(1 + len(POOL))
+        shop = Shop(cluster, cluster.client())
+        shop.deploy()
+        yield shop
+
+
+def _median_ms(action: Callable[[], object], rounds: int = ROUNDS) -> float:
+    times_s = []
+    for _ in range(rounds):
+        began_s = time.perf_counter()
+        action()
+        times_s.append(time.perf_counter() - began_s)
+    return 1_000 * median(times_s)

@@ -1,0 +1,23 @@
+"""How much memory a master may use for waiting work."""
+
+import sys
+
+from tiflow.sched.state.calls import Call, Code
+
+CALL_BYTES_MAX = 1_000  #: besides `own_bytes`
+WORKFLOW_BYTES_MAX = 2_000  #: for a workflow that waits in its first step
+
+
+def own_bytes(call: Call) -> int:
+    """Return the memory of a call's arguments in their three forms, and of the records of its failures."""
+    request = call.request
+    objects = [request.arguments, request.preview, request.limit_keys]
+    for attempt in call.attempts:
+        if attempt.code is Code.RAISED:
+            objects += [attempt, attempt.run_us, attempt.cpu_us]
+    return sum(_allocated(one) for one in objects if one)
+
+
+def _allocated(value: object) -> int:
+    """Python allocates small objects in multiples of 16 bytes."""
+    return -(-sys.getsizeof(value) // 16) * 16
