@@ -14,6 +14,7 @@ from tiflow.client.client import Client
 from tiflow.client.connection import current_connection, oldest_connection
 from tiflow.client.contexts import ClientContext, read_config
 from tiflow.client.local_cluster import LocalCluster
+from tiflow.client.results import JobReader
 from tiflow.client.shipping.refs import Ref
 from tiflow.client.submission import check_imported
 from tiflow.client.target import CLUSTER_VARIABLES, CREDENTIAL_VARIABLES, choose
@@ -116,11 +117,16 @@ def connect(
 
 
 def read_result(job_id: str, uid: int) -> Any:
-    """Return the result of a job for the task that takes it as an argument; see `pickling.input_jobs`."""
+    """Return the result of a job for the task that takes it as an argument; see `pickling.input_jobs`.
+
+    The large results of a map exist only on their executors. The items of lost results run again, and meanwhile the
+    task gives up its slot, like any task that waits for a job.
+    """
     if substitute is not None:
         return substitute.job(job_id, uid=uid).result()
     with closing(Client()) as client:
-        return client.job(job_id, uid=uid).result()
+        job = client.job(job_id, uid=uid)
+        return JobReader(client, job.id, uid, rerun_lost=job.info().is_map).result()
 
 
 def current_client() -> Client:

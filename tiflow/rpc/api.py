@@ -392,7 +392,7 @@ class RerunLost(Request[bool], frozen=True):
     index: Count
     missing: bool = False  #: whether the executor or the store answered that it does not have the result
     others_from: Count | None = None  #: if set, the same executor's other results from this row on are needed, too
-    is_retry: bool = False  #: whether the user asked for the rerun, which is required to rerun an ended job
+    is_retry: bool = False  #: whether a user or a dependent call asks for the rerun; an ended job requires this
 
 
 class JobEvents(Request[EventPage], frozen=True):

@@ -184,6 +184,21 @@ def test_a_result_whose_file_is_missing_is_computed_again(cluster: Cluster):
     job.delete()
 
 
+@pytest.mark.parametrize("decorator", [tiflow.task, tiflow.workflow])
+def test_a_map_computes_its_missing_results_again_for_a_call_that_takes_them(cluster: Cluster, decorator):
+    with tiflow.connect(cluster.master_addrs):
+        items = tiflow.task(lambda size: bytes(size)).start_map([2_560, 1, 2_561])
+        items.wait(timeout=LONG_S)
+        for path in kept_by(cluster, "e1"):
+            path.unlink()
+
+        sizes = decorator(lambda values: [len(value) for value in values]).start(items)
+
+        assert sizes.result(LONG_S) == [2_560, 1, 2_561]
+        assert [task.attempt > 1 for task in items.tasks()] == [True, False, True]
+        items.delete()
+
+
 def test_results_in_a_shared_store_survive_their_host_and_are_deleted_with_their_job(
     new_cluster: NewCluster, tmp_path: Path
 ):

@@ -71,8 +71,9 @@ def retry(
 def recompute(state: State, uid: int, ranges: Ranges, token: str = "", by: str = "") -> None:
     """Run a call, or items of a map, again, because their results were lost with an executor.
 
-    A job that has ended runs again only for a user's request, which has a `token`. Merely reading its results never
-    changes its outcome. For a submitted call or map, the job is the client's submissions, which cannot be reopened.
+    A job that has ended runs again only if a user or a dependent call asks for that, with a `token`. Merely reading
+    its results never changes its outcome. For a submitted call or map, the job is the client's submissions, which
+    cannot be reopened.
 
     Raises:
         Unavailable: The call has only just ended, or an earlier request is still being processed.
