@@ -171,3 +171,61 @@ def test_the_output_of_a_command_is_shown_and_logged(
     http = Http.of(cluster)
     assert http.all(f"jobs/{job.id}/tasks?page_size=1", "tasks", "index") == ["0", "1"]
     assert http("GET", f"jobs/{job.id}/tasks/1")["attempts"][0]["exit_code"] == 0
+
+
+def test_start_returns_before_the_jobs_in_the_item_have_ended(client: tiflow.Client):
+    gate = tiflow.workflow(lambda: tiflow.signal("open").result()).start()
+    path = tiflow.task(lambda name: Path(name)).start(gate)
+    large = tiflow.task(lambda text: text * 10_000).start(gate)
+    items = tiflow.task(lambda _: object()).start_map([gate])
+
+    jobs = [
+        show.start(gate),
+        show.start({"paths": [path], "count": 1}),
+        upper.start(large),
+        show.start_map([path, "plain", show.start(gate), path]),
+        tiflow.command(["true"]).start(items),
+    ]
+
+    assert [job.info().state for job in jobs] == ["waiting"] * 5
+    gate.signal("open", "a b")
+    assert [job.result(LONG_S) for job in jobs] == [
+        "a b",
+        '{"paths":["a b"],"count":1}',
+        "A B" * 10_000,
+        ["a b", "plain", "a b", "a b"],
+        None,
+    ]
+
+
+def test_a_job_whose_result_cannot_be_an_item_fails_only_its_own_task(client: tiflow.Client):
+    make = tiflow.task(lambda index: [object(), b"data", "a" * (2 << 20), "good"][index])
+
+    job = show.start_map([make.start(index) for index in range(4)])
+
+    *errors, good = job.results(return_exceptions=True)
+    assert good == "good"
+    for error, reason in zip(errors, ["has no JSON copy", "is bytes", "is too large"], strict=True):
+        assert isinstance(error, tiflow.TaskFailed)
+        assert f"cannot be the item of a command, because it {reason}" in str(error)
+
+
+def test_a_command_fails_with_the_job_in_its_item(client: tiflow.Client):
+    failed = tiflow.task(lambda: {}["key"]).start()
+    job = show.start(failed)
+
+    for one in (job, failed):
+        with pytest.raises(KeyError):
+            one.result(LONG_S)
+
+
+def test_start_refuses_a_job_that_the_cluster_cannot_put_into_the_item(client: tiflow.Client):
+    one, many = show.start("a"), show.start_map(["a", "b"])
+    keyed = show.options(limit=tiflow.Limit("per-item", concurrency=1, key="{item}"))
+
+    with pytest.raises(InvalidArgument, match=r"the results of a map .* pass job\.result"):
+        show.start(many)
+    with pytest.raises(InvalidArgument, match=r"selects files .* pass job\.result"):
+        show.options(inputs=["{item}"]).start(one)
+    with pytest.raises(InvalidArgument, match="key of a limit"):
+        keyed.start(one)

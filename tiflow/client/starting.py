@@ -28,7 +28,7 @@ from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec import job_file
 from tiflow.spec.data import sources
-from tiflow.spec.data.items import items_count, items_encode
+from tiflow.spec.data.items import items_count, items_encode, job_item, job_text
 from tiflow.spec.deployed.call_options import recorded, traveling
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import in_project, job_spec, with_options
@@ -38,6 +38,7 @@ from tiflow.spec.model import (
     INLINE_BYTES_MAX,
     Attachment,
     CallDetails,
+    InputJob,
     JobSpec,
     Python,
     TaskSpec,
@@ -203,11 +204,33 @@ def _noting_keys(items: Iterable[Any], reader: KeyReader, keys: list[tuple[str, 
         yield item
 
 
+class _JobsInItems:
+    """Collects the jobs in the items of a command. The masters hold the command back until they have ended."""
+
+    def __init__(self, client: Connection, task: Function) -> None:
+        self._client, self._task = client, task
+        self.attachments = refs.Attachments()
+
+    def value_of(self, index: int | None, source: Any) -> Any:
+        """Return what stands for a job in an item, or else wait for the value. See `commands.plain_item`."""
+        job = refs.placeholder_for(source, upload_for(self._client, self._task.explicit_options))
+        if job is None:
+            return commands.wait_for_value(source)
+        self.attachments.add_job(job.uid, index)
+        if not commands.uses_item(self._task):  # the command only waits, so any result will do
+            return job_text(job.id, job.uid)
+        commands.check_job_item(self._task, job.id, is_map=source.info().is_map)
+        return job_item(job.id, job.uid)
+
+
 def start_command(client: Connection, task: Function, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Job[Any]:
     """Start a job that runs a command once."""
     commands.check_call(task, args, kwargs)
-    items = [commands.plain_item(item) for item in args]
-    return _start_command(client, task, 1, items_encode(items), arguments=texts.arguments_text(task, items, {}))
+    jobs = _JobsInItems(client, task)
+    items = [commands.plain_item(item, partial(jobs.value_of, None)) for item in args]
+    input_jobs = jobs.attachments.input_jobs()
+    preview = texts.arguments_text(task, args if input_jobs else items, {})
+    return _start_command(client, task, 1, items_encode(items), input_jobs, arguments=preview)
 
 
 def start_command_map(
@@ -219,19 +242,27 @@ def start_command_map(
     if are_indexes and "limit" not in task.explicit_options:  # a task without an item receives its index
         commands.check_call(task, [0] * len(iterables), kwargs)
         return _start_command(client, task, len(cast("range", items)), ())
-    blocks = items_encode(commands.items_of(task, iterables, kwargs))
-    return _start_command(client, task, items_count(blocks), blocks)
+    jobs = _JobsInItems(client, task)
+    blocks = items_encode(commands.items_of(task, iterables, kwargs, jobs.value_of))
+    return _start_command(client, task, items_count(blocks), blocks, jobs.attachments.input_jobs())
 
 
 def _start_command(
-    client: Connection, task: Function, count: int, items: tuple[bytes, ...], *, arguments: str | None = None
+    client: Connection,
+    task: Function,
+    count: int,
+    items: tuple[bytes, ...],
+    input_jobs: tuple[InputJob, ...] = (),
+    *,
+    arguments: str | None = None,
 ) -> Job[Any]:
     """`arguments` is the preview of a single call, and None for a map."""
     given = with_own_limit(check_options(options_for(task, COMMAND), COMMAND), task)
     submission.check_imported()
     line, directory = commands.line_of(task), current_directory()
     own, options = _split(given, traveling(given, task.caller_options))
-    task_spec = _task_spec(line.work(directory), options, count=count, items=items, files=line.files(directory))
+    work = replace(line.work(directory), input_jobs=input_jobs)
+    task_spec = _task_spec(work, options, count=count, items=items, files=line.files(directory))
     spec = _with_own(job_spec(with_item_keys(task_spec), options, is_call=arguments is not None), own)
     if arguments and task_spec.show_values:
         spec = replace(spec, arguments=arguments)

@@ -8,6 +8,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -123,46 +124,70 @@ def check_call(task: Function, args: Sequence[Any], kwargs: Mapping[str, Any]) -
             f"the command {name} takes one positional argument, which replaces {{item}}; set options with "
             ".options(...), and call tiflow.command again for other arguments"
         )
-    uses_item = _uses_item(task)
-    if uses_item and not args:
+    is_used = uses_item(task)
+    if is_used and not args:
         raise TypeError(f"the command {name} contains {{item}}, so it needs an argument")
-    if args and not uses_item and not isinstance(args[0], (int, *_SOURCES)):
+    if args and not is_used and not isinstance(args[0], (int, *_SOURCES)):
         raise TypeError(f'the command {name} would ignore its argument {args[0]!r:.80}; add "{{item}}" to its argv')
 
 
-def _uses_item(task: Function) -> bool:
-    line, options = line_of(task), task.explicit_options
-    texts = [*line.argv, line.cwd, line.stdin, line.stdin_file]
-    texts += options.get("env", {}).values()
-    texts += plain(options.get("inputs", ()))
-    if any(map(placeholders.count_items, texts)):
+def uses_item(task: Function) -> bool:
+    line = line_of(task)
+    texts = [*line.argv, line.cwd, line.stdin, *task.explicit_options.get("env", {}).values()]
+    return any(map(placeholders.count_items, texts)) or _client_uses_item(task)
+
+
+def _client_uses_item(task: Function) -> bool:
+    """Whether the item selects the files that the client uploads, or the key of a limit."""
+    options = task.explicit_options
+    paths = [line_of(task).stdin_file, *plain(options.get("inputs", ()))]
+    if any(map(placeholders.count_items, paths)):
         return True
     return any(limit.key for limit in parse_limits(plain(options.get("limit", [])), "limit"))
 
 
-def items_of(task: Function, iterables: Sequence[Iterable[Any]], kwargs: Mapping[str, Any]) -> Iterator[Any]:
-    """Yield the plain items of `start_map`. Raises the errors of `check_call` and `plain_item`."""
-    if isinstance(iterables[0], str | bytes):
-        raise InvalidArgument(f"items = {iterables[0]!r:.80}: must be a list, for example [{iterables[0]!r:.40}]")
-    for index, args in enumerate(zip(*iterables, strict=True)):
-        if not index:
-            check_call(task, args, kwargs)
-        yield plain_item(args[0])
+def check_job_item(task: Function, job_id: str, *, is_map: bool) -> None:
+    """Raise InvalidArgument unless the cluster can put the result of a job into the item of a started command."""
+    if is_map:
+        reason = "the results of a map cannot be passed to a command in the cluster"
+    elif _client_uses_item(task):
+        reason = "the item selects files or the key of a limit, so it is needed at the start"
+    else:
+        return
+    raise InvalidArgument(f"item = <job {job_id}>: {reason}; wait for the job, and pass job.result()")
 
 
-def _value_of(source: Any) -> Any:
+def wait_for_value(source: Any) -> Any:
     if isinstance(source, Reference):
         return source.get()  # type: ignore[attr-defined]
     return source.result()
 
 
-def plain_item(value: Any, value_of: Callable[[Any], Any] = _value_of) -> Any:
+def items_of(
+    task: Function,
+    iterables: Sequence[Iterable[Any]],
+    kwargs: Mapping[str, Any],
+    value_of: Callable[[int, Any], Any],
+) -> Iterator[Any]:
+    """Yield the plain items of `start_map`. Raises the errors of `check_call` and `plain_item`.
+
+    `value_of` is the same as for `plain_item`, but first receives the index of the item.
+    """
+    if isinstance(iterables[0], str | bytes):
+        raise InvalidArgument(f"items = {iterables[0]!r:.80}: must be a list, for example [{iterables[0]!r:.40}]")
+    for index, args in enumerate(zip(*iterables, strict=True)):
+        if not index:
+            check_call(task, args, kwargs)
+        yield plain_item(args[0], partial(value_of, index))
+
+
+def plain_item(value: Any, value_of: Callable[[Any], Any] = wait_for_value) -> Any:
     """Convert an item to a string or to the types of JSON. By default, this waits for its futures and jobs.
 
     Raises:
         InvalidArgument: The item has no text form.
     """
-    if type(value) in (str, int):
+    if type(value) in (str, int, msgpack.Ext):  # see `job_item`
         return value
     if isinstance(value, _SOURCES):
         return plain_item(value_of(value), value_of)

@@ -17,6 +17,9 @@ from typing import Any
 
 from msgspec import MsgspecError, Struct, json, msgpack
 
+from tiflow.base.counting import has_more_values
+from tiflow.spec.data.items import JOB_RESULTS_BYTES_MAX
+from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Blob
 
 PICKLED, RAISED, ARGUMENTS, CALL, JSON = 1, 2, 3, 4, 5  #: types of the msgpack extensions
@@ -103,6 +106,20 @@ def decode_plain(data: bytes) -> object:
     if not pickled.json:
         raise NoJson(pickled.reason)
     return json.decode(pickled.json)
+
+
+def result_for_command(job_id: str, data: bytes | None) -> object:
+    """Decode the result of a job in the item of a command. `data` is None if it was not sent. Raises CannotRun."""
+    problem = f"the result of job {job_id} cannot be the item of a command"
+    if data is None or len(data) > JOB_RESULTS_BYTES_MAX or has_more_values(data):
+        raise CannotRun(f"{problem}, because it is too large or in a shared store; return the name of a file instead")
+    try:
+        value = decode_plain(data)
+    except NoJson as error:
+        raise CannotRun(f"{problem}, because it has no JSON copy: {error}; return a string instead") from None
+    if isinstance(value, bytes):
+        raise CannotRun(f"{problem}, because it is bytes; return a string instead")
+    return value
 
 
 def _are_plain(values: Iterable[Any], seen: set[int]) -> bool:

@@ -108,6 +108,20 @@ class Selector(Record, frozen=True):
     values: tuple[str, ...] = ()
 
 
+class InputJob(Record, frozen=True, array_like=True):
+    """A job among the arguments of a call. The call waits until that job has ended, and receives its result."""
+
+    uid: Annotated[int, Between(1, (1 << 63) - 1)]
+    #: the tasks [start, stop) need the result; if `stop` is 0, all tasks need it
+    start: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
+    stop: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
+    result: bytes | Blob | None = None  #: the encoded result, which the leader adds for the executor
+
+    def is_for(self, start: int, stop: int) -> bool:
+        """Whether one of the tasks [start, stop) needs the result."""
+        return not self.stop or (self.start < stop and start < self.stop)
+
+
 class Command(Record, frozen=True, tag="command", tag_field="work"):
     """A program that each task runs. `{index}` and `{item}` are replaced in argv, cwd, stdin and `env`."""
 
@@ -118,6 +132,7 @@ class Command(Record, frozen=True, tag="command", tag_field="work"):
     stdin: str = ""  #: the text that the program reads; `Files` has the other kinds of input
     attached: bool = False  #: see `Python.attached`
     reader: str = ""  #: see `Python.reader`
+    input_jobs: tuple[InputJob, ...] = ()  #: the jobs in the items; see `tiflow.spec.data.items.job_item`
 
 
 class Program(Record, frozen=True):
@@ -135,20 +150,6 @@ class Program(Record, frozen=True):
     @property
     def is_deployed(self) -> bool:
         return bool(self.id) and not self.python
-
-
-class InputJob(Record, frozen=True, array_like=True):
-    """A job among the arguments of a call. The call waits until that job has ended, and receives its result."""
-
-    uid: Annotated[int, Between(1, (1 << 63) - 1)]
-    #: the tasks [start, stop) need the result; if `stop` is 0, all tasks need it
-    start: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
-    stop: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
-    result: bytes | Blob | None = None  #: the encoded result, which the leader adds for the executor
-
-    def is_for(self, start: int, stop: int) -> bool:
-        """Whether one of the tasks [start, stop) needs the result."""
-        return not self.stop or (self.start < stop and start < self.stop)
 
 
 class CheckedRun(Record, frozen=True):

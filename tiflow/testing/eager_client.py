@@ -18,19 +18,20 @@ from tiflow.client.job import Job
 from tiflow.client.outcomes import OutcomeReader
 from tiflow.client.threads import resolve
 from tiflow.client.workflows.submission import pickling_arguments
-from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.errors import FailedPrecondition, InvalidArgument, TaskFailed
 from tiflow.python import calls, commands, runner, running, workflows
+from tiflow.python.encoding import result_for_command
 from tiflow.python.future import Future, JobFuture
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.pickling import pickler
-from tiflow.python.pickling.input_jobs import Placeholder
+from tiflow.python.pickling.input_jobs import Placeholder, load_result
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Arguments, Function, callable_of, options_for
 from tiflow.python.signatures import check_arguments
 from tiflow.python.specs import build_task_spec
 from tiflow.replay.digests import exact_digest
-from tiflow.spec.data.items import items_encode
-from tiflow.spec.failures import describe
+from tiflow.spec.data.items import items_encode, job_text
+from tiflow.spec.failures import CannotRun, describe
 from tiflow.spec.job_file import job_spec
 from tiflow.spec.limit_option import parse_limits
 from tiflow.spec.limits import LimitUse
@@ -248,7 +249,7 @@ class _Runner:
         for args, kwargs in arguments:
             check(function, args, kwargs)
             keys.keys(args, kwargs)
-            pickles.append(self._pickled(args, kwargs, input_uids))
+            pickles.append(self._pickled(function, (args, kwargs), input_uids))
 
         work = _work_of(function, spec)
         items: list[Any] = [None] * len(pickles)
@@ -260,7 +261,7 @@ class _Runner:
         job = self._masters.start(_with_items(spec, items), work, digest, list(input_uids))
         return Job(self._client, job.request.id, job.uid)
 
-    def _pickled(self, args: tuple[Any, ...], kwargs: dict[str, Any], input_uids: dict[int, None]) -> bytes:
+    def _pickled(self, function: Function, arguments: Arguments, input_uids: dict[int, None]) -> bytes:
         """Pickle arguments, and add the jobs among them to `input_uids`.
 
         Raises InvalidArgument, and the exceptions of the futures among the arguments.
@@ -270,10 +271,15 @@ class _Runner:
             if not (isinstance(source, Job) and source._client is self._client):
                 return _value_of(source)
             input_uids[source.uid] = None
-            return Placeholder(source.id, source.uid)
+            if not function.is_command:
+                return Placeholder(source.id, source.uid)
+            if not commands.uses_item(function):
+                return job_text(source.id, source.uid)
+            commands.check_job_item(function, source.id, is_map=source.info().is_map)
+            return _JobInItem(source.id, source.uid)
 
         with pickling_arguments(replacement_of) as value_of:
-            return pickler.dumps((args, kwargs), value_of)
+            return pickler.dumps(arguments, value_of)
 
     def unread(self) -> list[tuple[str, BaseException]]:
         """Return the name and the exception of each failure that the test has not checked."""
@@ -286,6 +292,20 @@ class _Runner:
             raised = Raised.decode(data) if data else Raised(error_text)
             found.append((f"job {info.id} ({info.function})", raised.load()))
         return found
+
+
+class _JobInItem(Placeholder):
+    """Is unpickled as the result of a job, in the form in which an executor passes it to a command."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _load_for_command, (self.id, self.uid)
+
+
+def _load_for_command(job_id: str, uid: int) -> object:
+    try:
+        return result_for_command(job_id, calls.encode(load_result(job_id, uid)))
+    except CannotRun as error:
+        raise TaskFailed(str(error)) from None
 
 
 def _work_of(function: Function, spec: JobSpec) -> EagerWork:

@@ -265,6 +265,10 @@ class Attachments:
         """Record that a task needs blobs, or that all tasks do if `index` is None. Indexes must not decrease."""
         _extend(self._ranges, blobs, index)
 
+    def add_job(self, uid: int, index: int | None) -> None:
+        """Like `add`, for the result of a job."""
+        _extend(self._job_ranges, (uid,), index)
+
     def encode(self, pickled: Packed | bytes, index: int | None = None) -> bytes:
         """Return the bytes for a spec, and add their blobs and jobs. Raises the same errors as `Packed.encode`."""
         if isinstance(pickled, bytes):

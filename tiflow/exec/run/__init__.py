@@ -6,6 +6,7 @@ routes the guardian's events to the driver that owns the child. Drivers tell the
     runner              performs actions, routes events, and keeps the timer
     driver              the interface of all kinds of work
     commands            the driver of commands
+    input_jobs          provides the results of the jobs in the item of a command
     python              the driver of Python tasks
     shared              the driver of async calls that share worker processes
     worker_pool         forks, reuses and ends worker processes

@@ -32,11 +32,12 @@ from tiflow.exec.guardian.protocol import (
 from tiflow.exec.linux import task_user
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.driver import Driver, Position, identity_variables
+from tiflow.exec.run.input_jobs import JobResults
 from tiflow.exec.run.pipes import OutputPipes, open_log
 from tiflow.exec.worker import streams, task_paths
 from tiflow.spec import placeholders
-from tiflow.spec.data.items import item_text
-from tiflow.spec.failures import cut, stop_reason_for_task
+from tiflow.spec.data.items import item_text, job_text
+from tiflow.spec.failures import CannotRun, cut, stop_reason_for_task
 from tiflow.spec.model import ERROR_CHARS_MAX, EXECUTOR_FAULT, NOT_STARTED, Command, Result
 
 STOP_FILE_VARIABLE = "TIFLOW_STOP_FILE"  #: names the file that appears, with the reason, when a command is stopped
@@ -430,7 +431,10 @@ def expand_command(run: Run, variables: dict[str, str]) -> tuple[Command, dict[s
     spec = run.assignment.spec
     assert isinstance(spec.work, Command)
     try:
-        text = item_text(run.items[0]) if run.items else str(run.start)
+        result_of = JobResults(run.assignment).value_of if spec.work.input_jobs else job_text
+        text = item_text(run.items[0], result_of) if run.items else str(run.start)
+    except CannotRun as error:
+        raise InvalidCommand(str(error)) from None
     except ValueError as error:
         raise InvalidCommand(f"its item {error}") from None
     try:

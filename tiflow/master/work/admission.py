@@ -234,7 +234,7 @@ def _template_of(task: TaskSpec, project: str, job_id: str = "") -> Template:
     )
     if task.attachments:
         shared = replace(shared, attachments=tuple(one for one in task.attachments if not one.stop))
-    if type(task.work) is Python and task.work.input_jobs:
+    if task.work.input_jobs:
         shared = replace(shared, work=replace(task.work, input_jobs=()))
     if task.limits:
         shared = replace(shared, limits=tuple(LimitUse(use.limit) for use in task.limits))
@@ -372,8 +372,7 @@ def _items_of(spec: JobSpec) -> int | None:
 
 def _arguments_of(task: TaskSpec, parameters: tuple[str, ...] = ()) -> Arguments:
     attachments = tuple(attachment for attachment in task.attachments if attachment.stop)
-    input_jobs = task.work.input_jobs if type(task.work) is Python else ()
-    return Arguments(task.items, attachments, parameters=parameters, input_jobs=input_jobs)
+    return Arguments(task.items, attachments, parameters=parameters, input_jobs=task.work.input_jobs)
 
 
 def sources_of(input_jobs: Sequence[InputJob]) -> tuple[InputSource, ...]:

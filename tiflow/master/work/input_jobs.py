@@ -15,7 +15,8 @@ from tiflow.sched.actions.inputs import InputSource, inputs_of
 from tiflow.sched.state.calls import Call, Code, Kind
 from tiflow.sched.state.parts import Input
 from tiflow.sched.state.state import State
-from tiflow.spec.model import ATTACHMENTS_MAX, TASKS_PER_JOB_MAX, Attachment, Blob, InputJob, Python, TaskSpec
+from tiflow.spec.data.items import JOB_RESULTS_BYTES_MAX
+from tiflow.spec.model import ATTACHMENTS_MAX, TASKS_PER_JOB_MAX, Attachment, Blob, Command, InputJob, TaskSpec
 from tiflow.spec.names import bare
 
 SENT_BYTES_MAX = 1 << 20  #: of the results in one assignment; the worker reads any further results itself
@@ -79,11 +80,12 @@ def with_results(state: State, call: Call, task: TaskSpec, jobs: Sequence[InputJ
         if result is None or size_bytes >= SENT_BYTES_MAX or len(attachments) >= ATTACHMENTS_MAX:
             continue
         if isinstance(result, Blob):
+            if isinstance(task.work, Command) and result.size_bytes > JOB_RESULTS_BYTES_MAX:
+                continue  # the command cannot use it, and may only have waited for the job
             attachments.append(Attachment(result, "value", index, index + call.count))
         else:
             size_bytes += len(result)
         sent.append(InputJob(job.uid, result=result))
-    assert isinstance(task.work, Python)
     return replace(task, work=replace(task.work, input_jobs=tuple(sent)), attachments=tuple(attachments))
 
 

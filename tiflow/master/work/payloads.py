@@ -251,7 +251,7 @@ def _spec_of_follow_up(state: State, follow_up: FollowUp | None, project: str, d
 
 def _with_tasks(task: TaskSpec, request: CallRequest, arguments: Arguments) -> TaskSpec:
     keys = decode_keys(request.limit_keys)
-    if arguments.input_jobs and isinstance(task.work, Python):
+    if arguments.input_jobs:
         task = replace(task, work=replace(task.work, input_jobs=arguments.input_jobs))
     return replace(
         task,

@@ -4,8 +4,9 @@ Only clients and workers decode items. Masters extract ranges from the blocks by
 in blobs instead of the log. These blobs are called pages, and are msgpack arrays of any length.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -21,10 +22,13 @@ from tiflow.spec.model import ITEMS_PER_BLOCK
 PAGE_BYTES, PAGE_ITEMS = 250 << 10, 16_384  #: a page ends at either limit, unless that makes too many pages
 PAGES = 1_000  #: approximate maximum number of pages
 PAGE_BYTES_MAX = 32 << 20
+JOB = 6  #: the msgpack extension for a job in the item of a command; `tiflow.python.encoding` has the other types
+JOB_RESULTS_BYTES_MAX = 1 << 20  #: of the results of all jobs in one such item
 
 _encode = msgpack.Encoder().encode
 _decode_raw = msgpack.Decoder(list[msgspec.Raw]).decode
 _decode_whole = msgpack.Decoder(msgspec.Raw).decode
+_decode_job = msgpack.Decoder(tuple[str, int]).decode
 _NESTING = b"\x91" * 100  #: arrays wrapped around a checked value, as headroom for decoding it deeper in the stack
 
 
@@ -142,10 +146,29 @@ def check_values(data: bytes | msgspec.Raw, key: str) -> None:
         raise InvalidField(key, f"must have at most {VALUES_MAX} keys and values; pass the name of a file instead")
 
 
-def item_text(item: bytes | msgspec.Raw) -> str:
-    """Return the text that replaces `{item}` in a command. Non-strings become JSON. Raises ValueError."""
+def job_item(job_id: str, uid: int) -> msgpack.Ext:
+    """Return what stands for the result of a job in the item of a command."""
+    return msgpack.Ext(JOB, _encode((job_id, uid)))
+
+
+def job_text(job_id: str, uid: int) -> str:
+    """Return how users see a job in the item of a command."""
+    return f"<job {job_id}>"
+
+
+def _value_of_job(result_of: Callable[[str, int], Any], code: int, data: memoryview) -> Any:
+    if code != JOB:
+        raise TypeError("it contains a msgpack extension")
+    return result_of(*_decode_job(data))
+
+
+def item_text(item: bytes | msgspec.Raw, result_of: Callable[[str, int], Any] = job_text) -> str:
+    """Return the text that replaces `{item}` in a command. Non-strings become JSON. Raises ValueError.
+
+    `result_of` returns the value for each `job_item` in the item.
+    """
     try:
-        value = msgpack.decode(item)
+        value = msgpack.decode(item, ext_hook=partial(_value_of_job, result_of))
         return value if isinstance(value, str) else json.encode(value).decode()
     except (TypeError, ValueError, RecursionError) as error:
         raise ValueError(f"cannot be written as JSON ({error})") from None
