@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from tests.unit.sched import invariants
 from tests.unit.sched.planning import Site, cpu, keys, limit
 from tests.unit.sched.support import own
-from tiflow.sched.actions import executors, jobs, limits
+from tiflow.sched.actions import executors, grants, jobs, limits
+from tiflow.sched.actions.limits import encode_keys
 from tiflow.sched.leader import SchedulerLeader
 from tiflow.sched.plan import blockers, placing, planner, warmth
 from tiflow.sched.plan.fit import Reason
@@ -100,6 +101,20 @@ def test_keys_take_turns_under_a_shared_limit(site: Site, shared: Any) -> None:
     quiet = site.start("sync", limit_keys=keys(account="quiet"))
 
     assert quiet in [call.uid for call in site.finish(3, every_ms=1_001)]
+
+
+@pytest.mark.parametrize("shared", [limit("total", 1), limit("total", per_second=1)])
+def test_the_keys_of_one_map_take_turns_within_a_bounded_number_of_rows(
+    site: Site, shared: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(grants, "SORTED_ITEMS_MAX", 20)
+    site.function("sync", limits=(shared, limit("account", 2, key="account")))
+    site.join(slots=4)
+    accounts = ["busy"] * 12 + ["quiet"] * 2 + ["busy"] * 100
+    uid = site.start("sync", items=len(accounts), limit_keys=encode_keys({"account": accounts}))
+
+    assert {12, 13} <= {call.position for call in site.finish(5, every_ms=1_001)}
+    assert site.state.index.owned_calls[uid] <= 25
 
 
 def test_a_rate_counts_from_the_reported_start_and_wakes_the_leader_when_it_allows_more(site: Site) -> None:

@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from tiflow.sched.actions import calls, limits
 from tiflow.sched.actions.lookup import find_project
-from tiflow.sched.actions.quotas import Level, memory_quota
+from tiflow.sched.actions.quotas import Level, is_short_of_memory, memory_quota
 from tiflow.sched.state.calls import Call, Code, Kind, Lease, Outcome, Phase, Seat
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.options import CallOptions
@@ -12,6 +12,7 @@ from tiflow.sched.state.state import State
 from tiflow.spec.gangs import GANG_TASKS_MAX
 
 POSTPONE_MS = 1_000  #: how long the new items of a map wait while their project has no memory for further rows
+SORTED_ITEMS_MAX = 1_000  #: how far a map looks ahead for items with other keys
 
 
 def move_if_misplaced(state: State, call: Call, template: Template | None, options: CallOptions) -> bool:
@@ -45,10 +46,24 @@ def move_if_misplaced(state: State, call: Call, template: Template | None, optio
         calls.wait(state, call)
         return True
     if _has_mixed_keys(call, options):
-        calls.wait(state, _without_first(state, call, 1))
-        calls.wait(state, replace(call, count=1))
+        _sort_by_keys(state, call)
         return True
     return False
+
+
+def _sort_by_keys(state: State, items: Call) -> None:
+    """Move the first items of a row to the queues of their keys.
+
+    Only the keys that have a queue take turns, so further items follow the first one, unless their rows would take
+    too much memory.
+    """
+    for _ in range(state.bounds.slice_rows):
+        rest = _without_first(state, items, 1)
+        calls.wait(state, replace(items, count=1))
+        items = calls.wait(state, rest)
+        has_enough_rows = state.index.owned_calls[items.owner] > SORTED_ITEMS_MAX
+        if items.count == 1 or has_enough_rows or is_short_of_memory(state, items.request.project):
+            return
 
 
 def _must_finish_rows_first(state: State, items: Call) -> bool:
@@ -83,7 +98,7 @@ def _can_be_gang(state: State, call: Call, options: CallOptions) -> bool:
 
 
 def _has_mixed_keys(call: Call, options: CallOptions) -> bool:
-    """Whether a queued row has items with different keys. The planner moves them to their queues one at a time."""
+    """Whether a queued row has items with different keys."""
     return call.count > 1 and not call.keys and any(limit.key for limit in options.limits)
 
 
