@@ -112,6 +112,14 @@ def test_a_command_is_a_recorded_step(client: tiflow.Client, tmp_path: Path):
     assert run.start(pipeline).result(LONG_S) == (["A B", "C"], True, [3, 3], "job")
 
 
+def test_a_step_refuses_a_command_whose_outputs_it_cannot_keep():
+    with (
+        eager(),
+        pytest.raises(InvalidArgument, match="outputs: does not apply to a task in a workflow"),
+    ):
+        run.start(lambda: tiflow.command(["touch", "file"], outputs=["file"])()).result()
+
+
 def test_a_replay_compares_the_arguments_of_the_program(client: tiflow.Client, tmp_path: Path):
     def changing():
         tiflow.command(["touch", tmp_path / str(len(list(tmp_path.iterdir())))])()

@@ -207,6 +207,8 @@ class Replay:
     def _submit(self, task: Function, args: Any, kwargs: Any, *, is_plain: bool = False) -> StepFuture:
         if task.is_command:
             commands.check_call(task, args, kwargs)
+            # Unlike other defaults that cannot apply, this one must not be left out: the files would be lost.
+            check_options({"outputs": task.explicit_options.get("outputs") or None}, STEP)
         options = with_own_limit(check_options(options_for(task, STEP), STEP), task)
         reader = KeyReader(task, options)
         keys = dict(zip(reader.names, reader.keys(args, kwargs), strict=True))
