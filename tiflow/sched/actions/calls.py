@@ -13,7 +13,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from tiflow.sched.actions import limits, results
-from tiflow.sched.actions.lookup import options_of, template_of
+from tiflow.sched.actions.lookup import on_failure_of, options_of, template_of
 from tiflow.sched.actions.quotas import has_much_code
 from tiflow.sched.state.calls import CANCELLATIONS, ENDED, Call, Code, Event, Kind, Note, Outcome, Phase
 from tiflow.sched.state.index import OWNER_KINDS
@@ -163,6 +163,8 @@ def end(state: State, call: Call, outcome: Outcome) -> Call:
     if request.id:
         options = options_of(state, call)
         has_follow_up = options.on_failure is not None or options.on_success is not None
+        if not has_follow_up and phase in (Phase.FAILED, Phase.SKIPPED):
+            has_follow_up = on_failure_of(state, call) is not None
         archive_at_ms = wall_ms + state.bounds.ended_kept_ms
         if options.keep_ms is not None:
             archive_at_ms = min(archive_at_ms, wall_ms + options.keep_ms)

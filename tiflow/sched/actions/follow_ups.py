@@ -4,7 +4,7 @@ from msgspec.structs import asdict, replace
 
 from tiflow.errors import Rejected
 from tiflow.sched.actions import calls, jobs
-from tiflow.sched.actions.lookup import key_of, options_of
+from tiflow.sched.actions.lookup import key_of, on_failure_of, options_of
 from tiflow.sched.actions.quotas import Level
 from tiflow.sched.state.calls import Call, CallRequest, Cause, Event, Outcome, Phase
 from tiflow.sched.state.options import FollowUp
@@ -22,8 +22,8 @@ def follow(state: State, job: Call) -> None:
     if job.phase is Phase.SUCCEEDED and options.on_success and not job.has_reported_success:
         follow_up, trigger, count = options.on_success, "success", 1
         job = replace(job, has_reported_success=True)
-    elif job.phase in (Phase.FAILED, Phase.SKIPPED) and options.on_failure:
-        follow_up, trigger, count = options.on_failure, "failure", job.reported_failures + 1
+    elif job.phase in (Phase.FAILED, Phase.SKIPPED) and (on_failure := on_failure_of(state, job)):
+        follow_up, trigger, count = on_failure, "failure", job.reported_failures + 1
         job = replace(job, reported_failures=count)
     else:
         return

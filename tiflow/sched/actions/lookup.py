@@ -1,9 +1,11 @@
 """Finds rows, and the template and the options that apply to a call. Nothing here writes."""
 
+from msgspec.structs import replace
+
 from tiflow.errors import NotFound
 from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, CallRequest, Kind
 from tiflow.sched.state.cluster import Project, Template
-from tiflow.sched.state.options import CallOptions, overridden
+from tiflow.sched.state.options import CallOptions, FollowUp, overridden
 from tiflow.sched.state.parts import Step
 from tiflow.sched.state.state import State
 from tiflow.spec.keys import derive_key
@@ -107,6 +109,17 @@ def options_of(state: State, call: Call) -> CallOptions:
     if call.request.overrides is None:
         return options
     return overridden(options, call.request.overrides)
+
+
+def on_failure_of(state: State, job: Call) -> FollowUp | None:
+    """Return the follow-up for a job's failure. If a deploy has removed the function, its last version decides."""
+    function = job.request.function
+    app = state.apps.get(function.partition("/")[0])
+    if app is not None and template_of(state, job) is None:
+        versions = [version for version in app.versions if (function, version) in state.templates]
+        if versions:
+            job = replace(job, version=versions[0])
+    return options_of(state, job).on_failure
 
 
 def key_of(state: State, call: Call) -> str:

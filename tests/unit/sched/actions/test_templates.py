@@ -7,7 +7,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
 from tiflow.sched.actions import retries, templates
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.cluster import Release, Template
-from tiflow.sched.state.options import CallOptions
+from tiflow.sched.state.options import CallOptions, FollowUp
 from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.model import DAY_MS
 
@@ -43,6 +43,19 @@ def test_a_rollback_and_a_retry_repair_a_call_whose_function_was_removed() -> No
     cluster.deploy("v1")
     cluster.run(retries.retry, cluster.id_of(uid), uid, "token")
     assert (cluster[uid].phase, cluster[uid].version) == (Phase.RUNNING, "v1")
+
+
+@pytest.mark.parametrize("items", [None, 3])
+def test_a_call_whose_function_was_removed_still_reports_its_failure(items: int | None) -> None:
+    cluster = Cluster()
+    report = Template("app/report")
+    cluster.deploy("v1", Template("app/f", options=CallOptions(on_failure=FollowUp(report.name))), report)
+    uid = cluster.start("app/f", items=items)
+    cluster.deploy("v2", report)
+    cluster.join()
+
+    (follow_up,) = cluster.running()
+    assert (follow_up.request.function, follow_up.request.cause.job_id) == (report.name, cluster.id_of(uid))
 
 
 def test_a_late_repeat_or_a_concurrent_deploy_undoes_nothing() -> None:
