@@ -63,10 +63,10 @@ def _draw_statement(rng, functions, depth, earlier):
     wait = rng.choice(("", "", "step", "any", "strict"))
     futures = some_of("local", "remote", "child")
     if verb == "child" and depth < 2:
-        return Statement(
-            verb, rng.choice(("flow", "app/flow")), futures, wait, draw_program(rng, functions, depth + 1)
-        )
-    if verb in ("remote", "start"):
+        return Statement(verb, rng.choice(("flow", "app/flow")), (), wait, draw_program(rng, functions, depth + 1))
+    if verb == "start":  # a function waits for the arguments of a job itself
+        return Statement(verb, rng.choice(functions), (), wait)
+    if verb == "remote":
         return Statement(verb, rng.choice(functions), futures, wait)
     if verb in ("sleep", "signal"):
         return Statement(verb, wait=wait or "step")
@@ -184,7 +184,7 @@ class Replay:
         arguments = {"holder": self.holder, "spec": spec}
         sources = [InputSource(self.holder.uid, number) for number in statement.needs]
         if statement.verb == "start":
-            action = partial(workflows.start_job, **arguments, request=work.request, sources=sources)
+            action = partial(workflows.start_job, **arguments, request=work.request)
         elif statement.verb != "local":
             action = partial(workflows.begin_call, **arguments, request=work.request, sources=sources)
         else:

@@ -73,10 +73,9 @@ class Run:
         self.ask(workflows.begin_call, spec, CallRequest(function), sources, **keywords)
         return self.steps[number].call
 
-    def child(self, number: int, function: str = "w", needs: tuple[int, ...] = (), **fields: Any) -> "Run":
-        sources = [InputSource(self.uid, needed) for needed in needs]
+    def child(self, number: int, function: str = "w", **fields: Any) -> "Run":
         request = CallRequest(function, id=f"{self.job.request.id}.{number}", **fields)
-        self.ask(workflows.begin_call, StepSpec(number, JOB, str(number), needs=needs), request, sources)
+        self.ask(workflows.begin_call, StepSpec(number, JOB, str(number)), request)
         return Run(self.cluster, self.steps[number].call)
 
     def sleep(self, number: int, wait_ms: int, name: str = "") -> None:

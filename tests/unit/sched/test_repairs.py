@@ -9,7 +9,6 @@ from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import Cluster
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, ResourceExhausted
 from tiflow.sched.actions import archive, jobs, retries, workflows
-from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.repairs import retrying, selection, upgrading
 from tiflow.sched.actions.repairs.retrying import WorkflowRetry
 from tiflow.sched.state.calls import CallRequest, Code, Outcome, Phase
@@ -216,7 +215,6 @@ def test_each_child_of_a_retry_continues_in_the_way_that_suits_it() -> None:
     cluster = cluster_with_workflow()
     run = Run.start(cluster)
     failed, undone, deleted = run.child(1), run.child(2), run.child(3)
-    skipped = run.child(4, needs=(1,))
     _failures(failed)
     _undoing(undone)
     deleted.fail()
@@ -227,15 +225,13 @@ def test_each_child_of_a_retry_continues_in_the_way_that_suits_it() -> None:
     run.retry()
     with pytest.raises(AlreadyExists, match="other arguments"):
         run.child(1, arguments=b"other")
-    children = [run.child(1), run.child(2), run.child(3), run.child(4, needs=(1,))]
+    children = [run.child(1), run.child(2), run.child(3)]
 
-    assert [child.uid for child in children[:2] + children[3:]] == [failed.uid, undone.uid, skipped.uid]
+    assert [child.uid for child in children[:2]] == [failed.uid, undone.uid]
     assert (failed.job.phase, list(failed.steps)) == (Phase.RUNNING, [1, 2, 3])
     assert children[2].job.request.key == deleted_key
-    assert skipped.job.phase is Phase.AWAITING_INPUTS
     cluster.report(failed.uid)
-    assert run.codes() == {1: OK, 2: Code.CANCELED, 3: None, 4: None}
-    assert skipped.job.phase is Phase.RUNNING
+    assert run.codes() == {1: OK, 2: Code.CANCELED, 3: None}
 
 
 def test_a_retry_from_a_step_of_a_child_repeats_the_reactions_of_the_parent_with_new_keys() -> None:
@@ -331,7 +327,7 @@ def test_an_upgrade_replaces_the_calls_that_wait_and_keeps_all_other_steps() -> 
     run.listen(3)
     run.call(4, "app/f", needs=(3,))
     run.call(5, "app/f", needs=(4,))
-    run.ask(workflows.start_job, StepSpec(6, START), CallRequest("app/f", id="mail"), [InputSource(run.uid, 4)])
+    run.ask(workflows.start_job, StepSpec(6, START), CallRequest("app/f", id="mail"))
     with pytest.raises(FailedPrecondition, match="is running"):
         list(upgrading.plan(cluster.state, run.job))
     run.suspend(5)
@@ -342,8 +338,6 @@ def test_an_upgrade_replaces_the_calls_that_wait_and_keeps_all_other_steps() -> 
 
     assert [(job.version, job.phase) for job in (run.job, child.job)] == [("v2", Phase.RUNNING)] * 2
     assert (run.codes(), child.codes()) == ({1: OK, 2: None, 3: None, 6: OK}, {1: None})
-    run.local(4)
-    assert cluster[run.steps[6].call].phase is Phase.RUNNING
 
 
 def test_no_call_of_the_old_version_starts_while_an_upgrade_deletes_many() -> None:

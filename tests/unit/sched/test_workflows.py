@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import own
-from tiflow.errors import FailedPrecondition, ResourceExhausted
+from tiflow.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from tiflow.sched.actions import executors, jobs, workflows
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.quotas import QuotaExceeded
@@ -68,7 +68,7 @@ def test_a_step_waits_for_the_futures_among_its_arguments_and_is_skipped_if_one_
     run = Run.start(cluster)
     first, second = run.call(1), run.call(2, needs=(1,))
     run.call(3, needs=(2,))
-    run.child(4, needs=(1, 3))
+    run.call(4, needs=(1, 3))
 
     cluster.report(first, values=(b"a",))
     assert cluster.state.inputs[second, 0, 0].outcome.values == (b"a",)
@@ -316,7 +316,6 @@ def test_a_new_round_has_one_step_and_the_signals_that_were_not_received(monkeyp
         run.signal(value)
         run.listen(number)
     run.listen(6)
-    waiting = cluster.start("f", InputSource(run.uid, 6))
     spec = StepSpec(7, CONTINUE, unclaimed=(5, 6))
 
     cluster.commit(
@@ -332,7 +331,20 @@ def test_a_new_round_has_one_step_and_the_signals_that_were_not_received(monkeyp
     assert values == [(b"args",), (b"lost a race",), (b"e",), None]
     assert run.steps[1].spec.begins_round
     assert {token for _, token in cluster.state.signals} == {"d", "lost a race", "e"}
-    assert cluster[waiting].phase is Phase.CANCELED
+
+
+def test_a_call_that_can_outlive_a_round_cannot_wait_for_a_step() -> None:
+    cluster = cluster_with_workflow()
+    run, other = Run.start(cluster), Run.start(cluster)
+    run.listen(1)
+    step = InputSource(run.uid, 1)
+
+    with pytest.raises(InvalidArgument, match="only of a step of the same workflow"):
+        cluster.start("f", step)
+    with pytest.raises(InvalidArgument, match="only of a step of the same workflow"):
+        run.ask(workflows.begin_call, StepSpec(2, JOB), CallRequest("w", id="child"), [step])
+    with pytest.raises(InvalidArgument, match="only of a step of the same workflow"):
+        other.ask(workflows.begin_call, StepSpec(1, CALL), CallRequest("f"), [step])
 
 
 @pytest.mark.parametrize("bounds", [{"steps_max": 2}, {"workflow_bytes_max": 1_200}])

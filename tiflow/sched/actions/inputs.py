@@ -20,7 +20,7 @@ class InputSource(Struct, frozen=True):
     """What a new call waits for."""
 
     uid: int
-    position: int = WHOLE  #: an item of a map, or a step of a workflow
+    position: int = WHOLE  #: an item of a map, or a step of the workflow that owns the call
     outcome: Outcome | None = None  #: the leader sets this if it has found the source in the archive
     is_only_awaited: bool = False  #: see `Input`
     has_items: bool = False  #: see `Input`
@@ -33,6 +33,18 @@ class SourceNotFound(NotFound):
     def __init__(self, uid: int) -> None:
         super().__init__("a future or a job among the arguments no longer exists; pass its value instead")
         self.uid = uid
+
+
+def check_steps(state: State, call: Call, sources: Sequence[InputSource]) -> None:
+    """Raise InvalidArgument if a new call waits for a step, unless the call runs a step of the same workflow.
+
+    The numbers of steps repeat in each round and after a retry. Any other call could outlive the step, and then
+    receive the value of another step with the same number.
+    """
+    for source in sources:
+        is_step = source.position != WHOLE and source.uid in state.workflows
+        if is_step and (call.request.id or call.owner != source.uid):
+            raise InvalidArgument(f"step {source.position} can be an input only of a step of the same workflow")
 
 
 def link(state: State, uid: int, project: str, sources: Sequence[InputSource], step: int = 0) -> int:
@@ -167,8 +179,6 @@ def _outcome_of(state: State, project: str, source: InputSource) -> Outcome | No
     step = state.steps.get((call.uid, source.position))
     if step is None:
         raise InvalidArgument(f"step {source.position} has not begun, so it cannot be an input")
-    if step.outcome is None and call.outcome is not None:
-        return Outcome(Code.OWNER_ENDED)
     return step.outcome
 
 

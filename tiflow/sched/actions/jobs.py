@@ -172,6 +172,7 @@ def create(
     if has_times and calls.has_job_options(call):
         call = _with_times(state, call, options)
     if sources:
+        inputs.check_steps(state, call, sources)
         call = with_inputs(state, call, inputs.link(state, call.uid, request.project, sources))
 
     jobs = items = 0

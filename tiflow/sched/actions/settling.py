@@ -6,7 +6,7 @@ from tiflow.sched.actions import calls, follow_ups, inputs, jobs, maps, workflow
 from tiflow.sched.actions.quotas import Level, check_quota
 from tiflow.sched.actions.schedules import runs
 from tiflow.sched.state import sizes
-from tiflow.sched.state.calls import Call, Code, Kind, Outcome
+from tiflow.sched.state.calls import Call, Kind, Outcome
 from tiflow.sched.state.parts import WHOLE, Chore, Input, Work
 from tiflow.sched.state.state import State
 
@@ -18,9 +18,6 @@ def settle(state: State, uid: int) -> None:
     call = state.calls[uid]
     assert call.outcome is not None
     inputs.announce(state, uid, WHOLE, call.outcome)
-    if call.kind is Kind.WORKFLOW:
-        for number in inputs.awaited_positions(state, uid, 0, 1 << 62):  # these steps will never end
-            inputs.announce(state, uid, number, Outcome(Code.OWNER_ENDED))
     if call.request.id:
         follow_ups.follow(state, call)
     if call.request.schedule:

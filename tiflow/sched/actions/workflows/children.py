@@ -5,14 +5,11 @@ its steps in a restore. A retry thus continues its children one at a time, as it
 action however many children there are.
 """
 
-from collections.abc import Sequence
-
 from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import Unavailable
-from tiflow.sched.actions import calls, inputs, jobs, limits, retries
-from tiflow.sched.actions.inputs import InputSource
+from tiflow.sched.actions import calls, jobs, limits, retries
 from tiflow.sched.actions.lookup import find_template
 from tiflow.sched.actions.repairs import retrying, selection
 from tiflow.sched.state.calls import Call, CallRequest, Event, Kind, Phase
@@ -28,9 +25,7 @@ def find_earlier(state: State, request: CallRequest) -> Call | None:
     return job
 
 
-def adopt(
-    state: State, parent: Call, number: int, child: Call, request: CallRequest, sources: Sequence[InputSource]
-) -> Call:
+def adopt(state: State, parent: Call, number: int, child: Call, request: CallRequest) -> Call:
     """Make a job the child of the step with this number, and return it. A child that has failed continues.
 
     Raises:
@@ -47,8 +42,6 @@ def adopt(
         return state.calls.put(child)
 
     child = _with_request(state, parent, child, request)
-    if not child.started_at_ms:
-        child = _with_sources(state, child, sources)
     if has_ended:
         return _continue(state, child)
     if child.notes and child.notes[-1].event is Event.RESTORED:  # the restore has paused it, and not a user
@@ -80,12 +73,6 @@ def _with_request(state: State, parent: Call, child: Call, request: CallRequest)
         limits.define(state, request.project, request.overrides.values.limits)
     child = retrying.with_version(state, child, template.version)
     return replace(child, request=request, request_bytes=len(msgpack.encode(request)))
-
-
-def _with_sources(state: State, child: Call, sources: Sequence[InputSource]) -> Call:
-    for row in inputs.inputs_of(state, child.uid):
-        state.inputs.delete((row.uid, row.step, row.number))
-    return jobs.with_inputs(state, child, inputs.link(state, child.uid, child.request.project, sources))
 
 
 def _continue(state: State, child: Call) -> Call:

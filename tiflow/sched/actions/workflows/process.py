@@ -70,6 +70,7 @@ def begin_call(
     If the archive has a job with that id and the key of this step, the leader must first return it to the state.
 
     Args:
+        sources: The steps that hold the call back. A child has none, because the function waits for its arguments.
         failure: How a first attempt in the workflow's own process has failed. It uses up a retry.
         run_us: How long that attempt has run.
 
@@ -90,7 +91,7 @@ def begin_call(
     if child is None:
         call = jobs.create(state, request, sources, level, workflow, spec.number)
     else:
-        call = children.adopt(state, workflow, spec.number, child, request, sources)
+        call = children.adopt(state, workflow, spec.number, child, request)
     add_step(state, replace(new_step(state, workflow, spec), call=call.uid, job_id=request.id), level)
 
     floor = state.workflows[workflow.uid].attempt_floor
@@ -104,9 +105,7 @@ def begin_call(
         attempts.retry_or_close(state, replace(call, attempt=floor + 1, attempts=(attempt,)), failure)
 
 
-def start_job(
-    state: State, holder: LeaseHolder, spec: StepSpec, request: CallRequest, sources: Sequence[InputSource] = ()
-) -> None:
+def start_job(state: State, holder: LeaseHolder, spec: StepSpec, request: CallRequest) -> None:
     """Start a job that belongs to the cluster, and record the step in the same action. See also `begin_call`."""
     workflow = _admit_step(state, holder, spec)
     if workflow is None:
@@ -116,7 +115,7 @@ def start_job(
     request = _request_of_step(state, workflow, spec, request)
     job = children.find_earlier(state, request) or jobs.find_same_job(state, request)
     if job is None:
-        job = jobs.create(state, replace(request, is_replayed=True), sources, Level.ADDED)
+        job = jobs.create(state, replace(request, is_replayed=True), level=Level.ADDED)
     step = replace(new_step(state, workflow, spec), outcome=Outcome(), call=job.uid, job_id=job.request.id)
     add_step(state, step, Level.ADDED)
 

@@ -2,9 +2,7 @@
 
 from msgspec.structs import replace
 
-from tiflow.sched.actions import inputs
 from tiflow.sched.actions.workflows import signals, steps
-from tiflow.sched.state.calls import Code, Outcome
 from tiflow.sched.state.parts import Chore, Work
 from tiflow.sched.state.state import State
 
@@ -21,8 +19,6 @@ def next_round_slice(state: State, uid: int) -> None:
     old_steps = [step for step in steps.read_slice(state, uid, 0) if step is not last]
     unclaimed = frozenset(last.spec.unclaimed)
     for step in old_steps:
-        if step.outcome is None:
-            inputs.announce(state, uid, step.number, Outcome(Code.OWNER_ENDED))
         if step.number in unclaimed:
             signals.return_signal(state, step)
         steps.delete_step(state, step)

@@ -23,7 +23,6 @@ def add_step(state: State, step: Step, level: Level) -> Step:
     """Store a new step, which may already have its outcome, and return it. Raises QuotaExceeded."""
     check_quota(state, step.project, level, sizes.step_bytes(step))
     if step.outcome is not None:
-        inputs.announce(state, step.uid, step.number, step.outcome)  # calls may have waited since before an upgrade
         step = replace(step, ended_at_ms=state.clock.wall_ms)
     workflow = state.calls[step.uid]
     if workflow.failures or workflow.lost_on:  # a workflow that makes progress may survive any number of crashes
