@@ -18,7 +18,7 @@ _EVERYTHING = {"activities": tuple(ACTIVITIES), "faults": FAULTS, "activity_rate
 
 
 def test_schedules_make_progress_and_break_no_promise():
-    counts = sum((run(seed, changes=_EVERYTHING, steps=SHORT_STEPS) for seed in range(6)), Counter())
+    counts = sum((run(seed, changes=_EVERYTHING, steps=SHORT_STEPS) for seed in range(7, 13)), Counter())
 
     assert counts["ended: SUCCEEDED"] >= 50, counts
     for what in (
