@@ -14,6 +14,7 @@ workflows  a quarter as many workflows wait for a signal
 
 import argparse
 import math
+import signal
 import sys
 import time
 from collections.abc import Iterator
@@ -30,7 +31,7 @@ BACKLOGS = {
     "keyed": Backlog("sync", calls_per_customer=2),
     "workflows": Backlog("approve", runs_first=True),
 }
-PROCESSES, THREADS = 4, 32  #: calls that arrive together share a log entry, so many threads fill a queue faster
+PROCESSES, THREADS = 4, 30  #: calls that arrive together share a log entry, so many threads fill a queue faster
 CONTROL_PROCESSES, CONTROL_CALLS = 10, 5_000  #: as in the row "start" of `bench.peers`
 STARVED_SHARE = 0.05
 
@@ -51,6 +52,7 @@ def main() -> int:
     options, is_missed = parser.parse_args(), False
     if not BACKLOGS.keys() >= set(options.states):
         parser.error(f"the states are: {', '.join(BACKLOGS)}")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the cluster is stopped too
     for state in options.states or BACKLOGS:
         calls = options.calls // 4 if state == "workflows" else options.calls
         print(f"\n{calls:,} {state}", flush=True)

@@ -27,6 +27,7 @@ from tiflow.sched.machine import Machine
 POOL = ("bulk1", "bulk2")  #: executors with one slot each, as in `bench.peers`
 PAGES = ("overview", "jobs", "apps", "apps/shop", "limits")  #: what the pages of the dashboard ask for
 ROUNDS = 9
+PAGE_JOBS = 100  #: as many calls are timed, so the list of jobs has a full page without a backlog too
 PERIOD_S = 0.1  #: a starved process runs once in this time, as it would in a container with a CPU limit
 
 
@@ -62,6 +63,7 @@ class Shop:
         """Yield a function that starts the calls with some numbers, given the number of customers."""
         addresses = sorted(self.cluster.addresses.values(), key=self.cluster.addresses[self.leader()].__ne__)
         argv = [sys.executable, "-m", "bench.backlog.starter", ",".join(addresses)]
+        admin = self.cluster.client(token=self.cluster.admin_token())
 
         def start(backlog: Backlog, numbers: range, customers: int) -> None:
             for offset, starter in enumerate(starters):
@@ -73,7 +75,10 @@ class Shop:
 
         with ExitStack() as stack:
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-            starters = [stack.enter_context(subprocess.Popen(argv, **pipes)) for _ in range(processes)]
+            starters = []
+            for number in range(processes):  # callers with the same token would share their limits
+                token = admin.tokens.create(f"web-{number}", "submitter")
+                starters.append(stack.enter_context(subprocess.Popen([*argv, token], **pipes)))
             yield start
 
     def wait_until_idle(self) -> None:
@@ -139,12 +144,14 @@ class Shop:
 
     def request_times_ms(self) -> dict[str, float]:
         http = Http.of(self.cluster, self.leader())
+        call_ms = _median_ms(lambda: self.client.function("shop/ping").start().result(), PAGE_JOBS)
+        print("DEBUG", {path: round(_median_ms(lambda: http("GET", path)), 1) for path in PAGES})
         return {
             "a deploy": _median_ms(self.deploy),
             "a rollback": _median_ms(lambda: self.client.apps.rollback("shop")),
             "`tiflow status`": _median_ms(lambda: self.cluster.cli("status"), rounds=3),
             "the dashboard": _median_ms(lambda: [http("GET", path) for path in PAGES]),
-            "a call of another function": _median_ms(lambda: self.client.function("shop/ping").start().result(), 49),
+            "a call of another function": call_ms,
         }
 
 

@@ -1,6 +1,7 @@
 """A client process that starts calls from several threads, like a web server. Each call has its own arguments.
 
-Each line on stdin is an `Order` as JSON. The process prints a line once it has started these calls.
+Its arguments are the addresses of the masters and a token. Each line on stdin is an `Order` as JSON, and the process
+prints a line once it has started these calls.
 """
 
 import sys
@@ -31,8 +32,8 @@ def start_all(client: tiflow.Client, order: Order) -> None:
         list(threads.map(start_some, range(order.threads)))
 
 
-def main(address: str) -> None:
-    with tiflow.connect(address) as client:
+def main(address: str, token: str) -> None:
+    with tiflow.connect(address, token=token) as client:
         for line in sys.stdin:
             start_all(client, json.decode(line, type=Order))
             print(flush=True)

@@ -9,15 +9,15 @@ WORKFLOW_BYTES_MAX = 2_000  #: for a workflow that waits in its first step
 
 
 def own_bytes(call: Call) -> int:
-    """Return the memory of a call's arguments in their three forms, and of the records of its failures."""
+    """Return the memory of a call's arguments with their preview and their keys, and of its failed attempts."""
     request = call.request
     objects = [request.arguments, request.preview, request.limit_keys]
     for attempt in call.attempts:
         if attempt.code is Code.RAISED:
             objects += [attempt, attempt.run_us, attempt.cpu_us]
-    return sum(_allocated(one) for one in objects if one)
+    return sum(allocated_bytes(sys.getsizeof(one)) for one in objects if one)
 
 
-def _allocated(value: object) -> int:
-    """Python allocates small objects in multiples of 16 bytes."""
-    return -(-sys.getsizeof(value) // 16) * 16
+def allocated_bytes(size_bytes: int) -> int:
+    """Python allocates multiples of 16 bytes."""
+    return size_bytes + -size_bytes % 16

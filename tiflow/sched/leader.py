@@ -3,6 +3,7 @@
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable
 from itertools import islice
+from math import ceil
 from typing import Any, TypeAlias
 
 from msgspec import Struct
@@ -23,7 +24,8 @@ from tiflow.spec.model import Millis
 Action: TypeAlias = Callable[[State], Any]
 
 #: An entry takes no more requests once they have written this many rows, or have added this many bytes. Together with
-#: the other bounds, this limits the size of an entry, and the time for which it occupies the event loop.
+#: the other bounds, this limits the size of an entry, and the time for which it occupies the event loop. The
+#: bounds that count rows and timers are multiplied by `Conditions.entry_scale`.
 REQUEST_WRITES_MAX, REQUEST_BYTES_MAX = 400, 2 << 20
 TIMERS_MAX = 100
 #: Chores may write this many rows, plus a multiple of what the requests have written, so that they never fall behind.
@@ -123,7 +125,8 @@ class SchedulerLeader:
                 self._search_deadlocks(transaction)
             if state.chores:
                 writes = len(state.journal) - before
-                self._run_chores(transaction, CHORE_WRITES_MIN + CHORE_WRITES_PER_WRITE * writes)
+                writes_min = ceil(CHORE_WRITES_MIN * self._conditions.entry_scale)
+                self._run_chores(transaction, writes_min + CHORE_WRITES_PER_WRITE * writes)
             needs_plan = state.index.lanes or not self.planner.is_idle
             if needs_plan and self.is_granting and _PLANNER not in self._paused_until_ms:
                 self._plan(transaction)
@@ -141,10 +144,11 @@ class SchedulerLeader:
 
     def _run_requests(self, transaction: Transaction, requests: Iterable[Action]) -> list[Reply]:
         state = self._state
-        writes_max = len(state.journal) + REQUEST_WRITES_MAX
+        writes = ceil(REQUEST_WRITES_MAX * self._conditions.entry_scale)
+        writes_max = len(state.journal) + writes
         bytes_max = state.index.grown_bytes + REQUEST_BYTES_MAX
         replies = []
-        for request in islice(requests, REQUEST_WRITES_MAX):
+        for request in islice(requests, writes):
             reply = transaction.run(request)
             if isinstance(reply.error, EntryFull):
                 break
@@ -155,7 +159,7 @@ class SchedulerLeader:
 
     def _run_timers(self, transaction: Transaction) -> None:
         state = self._state
-        for _ in range(TIMERS_MAX):
+        for _ in range(ceil(TIMERS_MAX * self._conditions.entry_scale)):
             alarm, wait_ms = self._next_alarm(state.clock)
             if alarm is None or wait_ms > 0:
                 return

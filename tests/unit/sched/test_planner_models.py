@@ -7,6 +7,8 @@ import pytest
 
 from tiflow.sched.plan.turns import Turns
 from tiflow.sched.state import sorted_set
+from tiflow.sched.state.calls import Call, CallRequest
+from tiflow.sched.state.queues import Queue
 from tiflow.sched.state.sorted_set import SortedSet
 
 PATHS = list(product("ab", "cd", "efg"))
@@ -77,3 +79,18 @@ def test_every_queue_that_is_not_blocked_gets_a_turn_and_no_other_queue_is_serve
     for path in PATHS:
         turns.remove(path)
     assert (turns.first(()), turns.closed, list(turns.siblings(1))) == (None, {}, [])
+
+
+def test_the_head_of_a_queue_is_always_its_oldest_call() -> None:
+    random, queue, uids = Random(1), Queue(), set()
+    for _ in range(500):
+        call = Call(random.randint(1, 6), CallRequest("f"), 0)
+        if call.uid in uids:
+            queue.remove(call)
+        elif random.random() < 0.8:
+            queue.add(call)
+        else:
+            queue.add_single_calls([call.uid])
+        uids ^= {call.uid}
+
+        assert (queue.head, queue.items) == (min(uids, default=0), len(uids))

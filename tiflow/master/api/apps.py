@@ -91,6 +91,7 @@ class AppService:
     # ---- reading
 
     async def list_apps(self, request: api.ListApps, caller: Caller) -> list[AppInfo]:
+        await self._context.job_index.catch_up()
         state = await self._context.read()
         infos = []
         async for name in in_slices(sorted(state.apps)):
@@ -100,6 +101,7 @@ class AppService:
         return infos
 
     async def get_app(self, request: api.GetApp, caller: Caller) -> AppInfo:
+        await self._context.job_index.catch_up()
         state = await self._context.read()
         info = app_info(state, find_app(state, request.name), self._context.job_index)
         now_ms = self._proposer.wall_ms()

@@ -153,6 +153,7 @@ class OverviewService:
 
     async def _problems(self, state: State, now_ms: int, principal: Principal) -> tuple[list[Problem], str]:
         """Return the problems, including acknowledged ones, and why some may be missing."""
+        await self._context.job_index.catch_up()
         leader = self._context.reading_leader
         failed, warning = await self._failed_jobs(state, now_ms, principal)
         risks = leader.blobs.census.overdue if leader else ()

@@ -5,6 +5,9 @@ arrive in the meantime share the next entry, and each caller receives the reply 
 
 An entry costs the three masters several times as much as a call does. Callers that start jobs in a loop are answered
 together, and then return one by one. So the next entry waits briefly for them, instead of leaving with the first one.
+
+The renewal of an executor's lease takes about ten turns of the event loop, and each of them may have to wait for an
+entry. So a leader that is short of CPU makes smaller entries, and makes none while it is renewing leases.
 """
 
 import asyncio
@@ -43,6 +46,10 @@ GATHER_ACTIONS_MAX = 50  #: an entry with this many actions gains little from fu
 COMPANY_S = 0.005  #: how long an action that is not urgent waits for others
 RETRY_PAUSE_S = 0.05  #: pause after Raft has refused an entry
 IDLE_S_MAX = 1.0  #: an idle leader notices within this time that the wall clock was set, or that the disk has room
+ENTRY_S_MAX = 0.05  #: if making an entry takes longer, the next entries are smaller
+SCALE_MIN = 1 / 32
+SCALE_STEP_MIN = 1 / 4  #: one slow entry may be an accident, so the size falls by at most this factor
+SCALE_DOUBLING_S = 2.0  #: how fast the size recovers
 WALL_STEP_MAX_MS = 60_000  #: maximum step by which a new term moves log time toward the wall clock
 
 T = TypeVar("T")
@@ -88,11 +95,14 @@ class Proposer:
     Attributes:
         entry_seconds: The time to make an entry, including its plan.
         may_archive: Returns whether ended jobs may move to the archive now.
+        leases_renewed: Is cleared while the leader is renewing leases.
     """
 
     def __init__(self, raft: RaftNode, machine: ReplicaMachine, clocks: Clocks) -> None:
         self.entry_seconds = Histogram()
         self.may_archive: Callable[[], bool] = lambda: True
+        self.leases_renewed = asyncio.Event()
+        self.leases_renewed.set()
         self._raft = raft
         self._machine = machine
         self._clocks = clocks
@@ -108,6 +118,7 @@ class Proposer:
         self._time: LogTime | None = None
         self._conditions: Conditions | None = None  #: None until `start_scheduling`
         self._grants_from_ms: Millis = 0
+        self._scaled_at_s = 0.0
         # The planner remembers the transactions that it has seen. So `_scheduler` is replaced unless the state is the
         # result of exactly these transactions, which `_expected` identifies.
         self._scheduler = leader.SchedulerLeader(machine.state, Conditions(()))
@@ -273,6 +284,8 @@ class Proposer:
                     self._is_idle = False
                 else:
                     await asyncio.sleep(0)
+            if self._conditions is not None and self._conditions.entry_scale < 1:
+                await self.leases_renewed.wait()
             disk = self._raft.disk
             is_short = disk.short
             if is_short:
@@ -368,7 +381,10 @@ class Proposer:
             log.error("action_failed", throttle=("action", type(bug)), exc_info=bug)
         if proposal.entry is None:
             return proposal, []
-        self.entry_seconds.observe(perf_counter() - began_s)
+        took_s = perf_counter() - began_s
+        self.entry_seconds.observe(took_s)
+        if self._conditions is not None and (took_s > ENTRY_S_MAX or self._conditions.entry_scale < 1):
+            self._scale_entries(self._conditions, took_s)
 
         waiters = []
         for _ in proposal.replies:
@@ -377,6 +393,16 @@ class Proposer:
             waiters.append(waiter)
         self._expected = state, state.revision + 1
         return proposal, waiters
+
+    def _scale_entries(self, conditions: Conditions, took_s: float) -> None:
+        """Adapt the size of the next entries to the time that the newest entry has taken."""
+        now_s = perf_counter()
+        if took_s > ENTRY_S_MAX:
+            factor = max(SCALE_STEP_MIN, ENTRY_S_MAX / took_s)
+        else:
+            factor = 2 ** min(1, (now_s - self._scaled_at_s) / SCALE_DOUBLING_S)
+        conditions.entry_scale = min(1, max(SCALE_MIN, conditions.entry_scale * factor))
+        self._scaled_at_s = now_s
 
     async def _try_again(self, waiters: list[_Waiter]) -> None:
         """Return the actions of an entry to the front of the queue."""

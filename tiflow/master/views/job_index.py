@@ -60,15 +60,15 @@ class JobIndex:
     def _reset(self) -> None:
         state = self._machine.state
         self.failed.reset(state)
-        #: by uid, the row as it is indexed; None if the job is not indexed
-        self._changed: dict[int, Call | None] = dict.fromkeys(state.index.jobs.values())
+        #: by uid, the row as it is indexed; None if the job is not indexed. The last one is indexed first.
+        self._changed: dict[int, Call | None] = dict.fromkeys(reversed(state.index.jobs.values()))
         #: By project, state, and whether the jobs sleep. "pausing" counts as "paused", because it depends on other
         #: rows. No set is empty.
         self._uids: dict[tuple[str, str, bool], SortedSet[int]] = {}
         self._notifications: set[int] = set()
         self._notification_counts = Counter[tuple[str, str]]()  #: by project and state
         self._delayed_items = Counter[str]()  #: by project
-        self._app_jobs: dict[str, Counter[str]] = {}
+        self._app_jobs: dict[str, dict[str, int]] = {}  #: by app and version
         self._shapes = Counter[Shape]()
         self._map_shapes: dict[int, Shape] = {}
 
@@ -82,8 +82,9 @@ class JobIndex:
                     self.failed.note(self._machine.state, new)
         if applied.archive:
             self.failed.forget_deleted(applied.archive)
-        if len(changed) >= SLICE_JOBS:
-            self._index(SLICE_JOBS + len(changes))
+        # The jobs of a snapshot are left to `catch_up`, so that they do not delay the replay of the log.
+        if SLICE_JOBS <= len(changed) <= SLICE_JOBS + len(changes):
+            self._index()
 
     async def catch_up(self) -> None:
         """Index the changed jobs in slices, until only a few are left."""
@@ -100,6 +101,8 @@ class JobIndex:
                 self._count(old, -1)
             if new is not None:
                 self._count(new, 1)
+        if not self._changed:
+            self._changed.clear()  # an empty dict keeps its memory
 
     def _count(self, job: Call, sign: int) -> None:
         """Add or remove a job. What is counted must depend only on its row, so that the same is removed later."""
@@ -135,7 +138,7 @@ class JobIndex:
     def _count_deployed(self, job: Call, sign: int) -> None:
         request = job.request
         app = request.function.partition("/")[0]
-        add_to(self._app_jobs.setdefault(app, Counter()), job.version, sign)
+        add_to(self._app_jobs.setdefault(app, {}), job.version, sign)
         if not self._app_jobs[app]:
             del self._app_jobs[app]
         if job.version or job.owner or request.cause is not None:
@@ -205,7 +208,7 @@ class JobIndex:
     def jobs_of_app(self, app: str) -> Counter[str]:
         """Return the number of unfinished jobs by version. The jobs under "" will get the current version."""
         self._index()
-        return self._app_jobs.get(app, Counter()).copy()
+        return Counter(self._app_jobs.get(app, {}))
 
     def waiting_calls(self, app: str) -> Counter[Shape]:
         """Return the number of calls that wait for the current version of an app, by how they were called."""

@@ -18,6 +18,7 @@ from tiflow.sched.actions.quotas import has_much_code
 from tiflow.sched.state.calls import CANCELLATIONS, ENDED, Call, Code, Event, Kind, Note, Outcome, Phase
 from tiflow.sched.state.index import OWNER_KINDS
 from tiflow.sched.state.parts import WHOLE, Chore, ResultRange, Work
+from tiflow.sched.state.sharing import shared_keys
 from tiflow.sched.state.state import State
 
 NOTES_KEPT = 20
@@ -61,7 +62,7 @@ def wait(state: State, call: Call) -> Call:
     elif call.kind in OWNER_KINDS:
         phase = Phase.OPEN
     else:
-        keys = _queue_keys(state, call) if state.limits else ()
+        keys = shared_keys(_queue_keys(state, call)) if state.limits else ()
         return state.calls.put(replace(call, phase=Phase.QUEUED, keys=keys))
     if call.kind in OWNER_KINDS:
         review_owned(state, call.uid)

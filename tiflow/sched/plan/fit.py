@@ -78,7 +78,7 @@ class Warmth(Struct):
     until_ms: Millis = 0  #: log time until which the next call waits for that executor; 0 if no call has waited yet
 
 
-class Conditions(Struct, frozen=True):
+class Conditions(Struct):
     """What only the leader knows. Call `Planner.wake_all` when an executor connects or a secret's key arrives."""
 
     connected: Container[str]  #: the uids of the executors that have a session
@@ -93,6 +93,8 @@ class Conditions(Struct, frozen=True):
     #: returns whether a call runs in a worker process that stays warm, which a command does not
     has_worker: Callable[[Call], bool] = lambda call: False
     warmth: dict[Bucket, Warmth] = {}  #: only the planner changes it
+    #: The factor for the bounds of a log entry. It is less than 1 while the leader is too slow for full entries.
+    entry_scale: float = 1.0
 
 
 class Demand(Struct, frozen=True):

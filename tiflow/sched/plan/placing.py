@@ -75,7 +75,7 @@ def _place_calls(
     state: State, conditions: Conditions, demand: Demand, waiting: int, is_wanted: IsWanted, serial: Bucket | None
 ) -> bool:
     """Fill one seat. Async calls prefer a process that is running, and other calls prefer a free slot."""
-    calls_max = seats.capacity(state, demand)
+    calls_max = seats.capacity(state, conditions, demand)
     shunned = fit.shunned_executors(state, conditions, demand)
     load = None
     if state.index.free and fit.project_obstacle(state, conditions, demand) is None:

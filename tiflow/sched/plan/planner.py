@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Iterator
 from itertools import islice
+from math import ceil
 from operator import attrgetter
 
 from tiflow.sched.plan import placing, seats
@@ -77,10 +78,10 @@ class Planner:
 
         The planner must be the last participant of every transaction, except while it is idle and no call is queued.
         """
-        state, waker = self._state, self._waker
+        state, waker, scale = self._state, self._waker, self._conditions.entry_scale
         self._followed_writes = 0
-        self._visits_max = self.visits + VISITS_MAX
-        self._writes_max = len(state.journal) + WRITES_MAX
+        self._visits_max = self.visits + ceil(VISITS_MAX * scale)
+        self._writes_max = len(state.journal) + ceil(WRITES_MAX * scale)
         if self.is_idle:
             self._serve_only_queue(transaction)
         if state.index.lanes or not self.is_idle:

@@ -7,15 +7,17 @@ the same way. Each `count_*` method adds the contribution of a row if `sign` is 
 
 from bisect import bisect_left
 from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from operator import attrgetter
 from typing import Any, TypeAlias
 
 from msgspec import Struct
+from msgspec.structs import astuple
 
 from tiflow.sched.state import sizes
 from tiflow.sched.state.access import Secret
-from tiflow.sched.state.calls import ENDED, Call, Kind, Lease, Phase, Role, Seat
+from tiflow.sched.state.calls import ENDED, Call, CallRequest, Kind, Lease, Phase, Role, Seat
 from tiflow.sched.state.cluster import (
     App,
     Drain,
@@ -46,6 +48,10 @@ _WAITING = frozenset(
 )
 #: the fields that `Index._count_identity` reads, except for the version
 _identity_of = attrgetter("request", "request_bytes", "owner", "position")
+_uid_of, _id_of, _request_bytes_of = attrgetter("uid"), attrgetter("request.id"), attrgetter("request_bytes")
+#: In a job that has only been queued so far, the fields from `Call.owner` on still have their defaults.
+_LATER_FIELDS = slice(Call.__struct_fields__.index("owner"), None)
+_LATER_DEFAULTS = astuple(Call(0, CallRequest(""), 0))[_LATER_FIELDS]
 
 
 class Timer(IntEnum):
@@ -94,7 +100,7 @@ class ProjectUsage(Struct):
 
 
 class Index:
-    """All indexes. Only the `count_*` methods and `move_call` write to them."""
+    """All indexes. Only the `count_*` methods, `move_call` and `add_long_queues` write to them."""
 
     def __init__(self) -> None:
         self.jobs: dict[str, int] = {}  #: uids by id
@@ -179,6 +185,46 @@ class Index:
         if new is not None:
             self._count_phase(new, 1)
             self._count_identity(new, 1)
+
+    def add_long_queues(self, calls: Iterable[Call]) -> Iterator[Call]:
+        """Add the queued jobs that resemble an earlier one in bulk, and yield the other calls for `move_call`.
+
+        The result is the same, but a master with a million queued jobs starts several seconds sooner.
+        """
+        groups: dict[tuple[Any, ...], list[Call]] = {}
+        queued = Phase.QUEUED
+        for call in calls:
+            request = call.request
+            is_special = request.unique or request.client or request.schedule or request.cause or not request.id
+            if is_special or call.phase is not queued or astuple(call)[_LATER_FIELDS] != _LATER_DEFAULTS:
+                yield call
+                continue
+            key = (request.function, request.project, request.overrides, call.priority)
+            group = groups.get(key)
+            if group is None:
+                groups[key] = []
+                yield call
+            else:
+                group.append(call)
+
+        uids: defaultdict[Lane, list[int]] = defaultdict(list)
+        for group in filter(None, groups.values()):
+            self._count_alike_jobs(group)
+            uids[lane_of(group[0])] += map(_uid_of, group)
+        for lane, lane_uids in uids.items():
+            self.lanes.setdefault(lane, {}).setdefault((), Queue()).add_single_calls(lane_uids)
+            self.lane_items[lane] += len(lane_uids)
+
+    def _count_alike_jobs(self, jobs: list[Call]) -> None:
+        request, number = jobs[0].request, len(jobs)
+        self.jobs.update(zip(map(_id_of, jobs), map(_uid_of, jobs), strict=True))
+        self.charge(request.project, number * sizes.CALL_BYTES + sum(map(_request_bytes_of, jobs)))
+        self.template_uses[request.function, ""] += number
+        if request.overrides is not None:
+            self.count_references(request.overrides.values, number)
+        self.counts[request.function, Phase.QUEUED] += number
+        self.usage[request.project].jobs += number
+        self.usage[request.project].waiting += number
 
     def _count_identity(self, call: Call, sign: int) -> None:
         request = call.request

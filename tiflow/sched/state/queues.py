@@ -1,6 +1,7 @@
 """The queues, which are the only view that the planner has of waiting work."""
 
 from hashlib import blake2b
+from itertools import chain
 from typing import Any
 
 from msgspec import Struct, msgpack
@@ -34,10 +35,11 @@ class Lane(Struct, frozen=True, cache_hash=True):
 class Queue(Struct, gc=False):
     """The uids of the calls that wait in one lane with the same keys, oldest first.
 
-    If each call has its own key, each queue has only one call. Such a queue does without a set, to save memory.
+    If calls have many different keys, most queues have only one or two calls. They do without a set, to save memory.
     """
 
     head: int = 0  #: 0 if the queue is empty
+    second: int = 0  #: 0 if the queue has fewer than two calls
     tail: SortedSet[int] | None = None  #: the other uids; None if there are none
     items: int = 0  #: the sum of `Call.count`
 
@@ -45,20 +47,34 @@ class Queue(Struct, gc=False):
         self.items += call.count
         if not self.head:
             self.head = call.uid
-            return
-        if self.tail is None:
-            self.tail = SortedSet()
-        self.tail.update(max(self.head, call.uid), 1)
-        self.head = min(self.head, call.uid)
+        elif not self.second:
+            self.head, self.second = sorted((self.head, call.uid))
+        else:
+            self.head, self.second, later = sorted((self.head, self.second, call.uid))
+            if self.tail is None:
+                self.tail = SortedSet()
+            self.tail.update(later, 1)
+
+    def add_single_calls(self, uids: list[int]) -> None:
+        """Add calls that have one item each. This takes time in proportion to the length of the queue."""
+        self.items += len(uids)
+        uids = sorted(filter(None, chain((self.head, self.second), self.tail or (), uids)))
+        self.head = uids[0]
+        if len(uids) > 1:
+            self.second = uids[1]
+        if len(uids) > 2:
+            self.tail = SortedSet(uids[2:])
 
     def remove(self, call: Call) -> None:
         self.items -= call.count
-        if self.tail is None:
-            self.head = 0
-            return
         leaving = call.uid
         if leaving == self.head:
-            self.head = leaving = self.tail.first
+            self.head = leaving = self.second
+        if self.tail is None:
+            self.second = 0
+            return
+        if leaving == self.second:
+            self.second = leaving = self.tail.first
         self.tail.update(leaving, -1)
         if not self.tail.size:
             self.tail = None

@@ -1,30 +1,70 @@
-"""Lets decoded calls share the objects of equal values, which saves over 100 bytes for each waiting call."""
+"""Lets decoded rows share the objects of equal values, which saves hundreds of bytes for each call or step."""
 
 from functools import lru_cache
 
 from msgspec.structs import force_setattr
 
+from tiflow.sched.state.calls import PastAttempt
 from tiflow.sched.state.table import Change
+from tiflow.spec.model import DEFAULT_PROJECT
+from tiflow.spec.steps import SIGNAL, SLEEP, StepSpec
 
 # Each cache returns the first object that it has seen of a value. `sys.intern` would never free it in Python 3.12.
 _shared_text = lru_cache(maxsize=4_096)(str)
 _shared_number = lru_cache(maxsize=1_024)(int)
+#: The planner keeps the keys from the leader's transaction, so they are shared before they are encoded too.
+shared_keys = lru_cache(maxsize=1_024)(tuple[str, ...])
 
 
-def share_values(changes: list[Change]) -> None:
-    """Replace values in newly decoded calls with equal objects that other calls already use."""
-    for _, old, call in changes:
+@lru_cache(maxsize=256)
+def _shared_spec(spec: StepSpec) -> StepSpec:
+    return spec
+
+
+def share_values(changes: dict[str, list[Change]]) -> None:
+    """Replace values in newly decoded rows with equal objects that other rows already use."""
+    attempts: list[PastAttempt] = []
+    for _, old, call in changes.get("calls", ()):
         if call is None:
             continue
         if old is None:
             request = call.request
             force_setattr(request, "function", _shared_text(request.function))
-            force_setattr(request, "project", _shared_text(request.project))
             force_setattr(request, "by", _shared_text(request.by))
-            force_setattr(request, "delay_ms", _shared_number(request.delay_ms))
             force_setattr(call, "submitted_at_ms", _shared_number(call.submitted_at_ms))
-        for attempt in call.attempts:
-            force_setattr(attempt, "executor", _shared_text(attempt.executor))
-            force_setattr(attempt, "incarnation", _shared_number(attempt.incarnation))
-            force_setattr(attempt, "version", _shared_text(attempt.version))
-            force_setattr(attempt, "message", _shared_text(attempt.message))
+            if request.project is not DEFAULT_PROJECT:
+                force_setattr(request, "project", _shared_text(request.project))
+            if request.delay_ms:
+                force_setattr(request, "delay_ms", _shared_number(request.delay_ms))
+                force_setattr(call, "start_at_ms", _shared_number(call.start_at_ms))
+        if call.keys:
+            force_setattr(call, "keys", shared_keys(call.keys))
+        if call.attempts:
+            force_setattr(call, "version", _shared_text(call.version))
+            force_setattr(call, "started_at_ms", _shared_number(call.started_at_ms))
+            attempts += call.attempts
+
+    for _, old, step in changes.get("steps", ()):
+        if step is None:
+            continue
+        attempts += step.attempts
+        force_setattr(step, "ended_at_ms", _shared_number(step.ended_at_ms))
+        if old is not None:
+            continue
+        force_setattr(step, "project", _shared_text(step.project))
+        force_setattr(step, "began_at_ms", _shared_number(step.began_at_ms))
+        spec = step.spec
+        force_setattr(spec, "kind", _shared_text(spec.kind))
+        force_setattr(spec, "name", _shared_text(spec.name))
+        force_setattr(spec, "line", _shared_text(spec.line))
+        if spec.kind in (SIGNAL, SLEEP):  # a wait has no arguments, so it is usually the same in each workflow
+            force_setattr(step, "spec", _shared_spec(spec))
+
+    for attempt in attempts:
+        force_setattr(attempt, "executor", _shared_text(attempt.executor))
+        force_setattr(attempt, "incarnation", _shared_number(attempt.incarnation))
+        force_setattr(attempt, "granted_at_ms", _shared_number(attempt.granted_at_ms))
+        force_setattr(attempt, "ended_at_ms", _shared_number(attempt.ended_at_ms))
+        force_setattr(attempt, "memory_bytes", _shared_number(attempt.memory_bytes))
+        force_setattr(attempt, "version", _shared_text(attempt.version))
+        force_setattr(attempt, "message", _shared_text(attempt.message))

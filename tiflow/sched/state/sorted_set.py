@@ -1,7 +1,7 @@
 """A sorted set in which a change costs about the same with ten values as with a million."""
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import chain
 from operator import itemgetter
 from typing import Any, Generic, TypeVar
@@ -24,9 +24,13 @@ class SortedSet(Generic[Value]):
     __slots__ = ("_chunks", "first", "size")
     first: Value
 
-    def __init__(self) -> None:
+    def __init__(self, ascending: Sequence[Value] = ()) -> None:
         self._chunks: list[list[Value]] = []  #: no chunk is empty
-        self.size = 0
+        for start in range(0, len(ascending), CHUNK_VALUES_MAX):
+            self._chunks.append(list(ascending[start : start + CHUNK_VALUES_MAX]))
+        self.size = len(ascending)
+        if ascending:
+            self.first = ascending[0]
 
     def __iter__(self) -> Iterator[Value]:
         """Yield all values. The set must not change during the iteration."""

@@ -1,6 +1,6 @@
 """The replicated state: its tables, its clocks, and the transaction in which the leader changes it."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from msgspec.structs import replace
@@ -150,7 +150,10 @@ class State:
         for table in self.tables.values():
             if table.reindex is None:
                 continue
-            for row in table.values():
+            rows: Iterable[Any] = table.values()
+            if table is self.calls:
+                rows = index.add_long_queues(rows)
+            for row in rows:
                 try:
                     table.reindex(None, row)
                 except Exception:  # noqa: BLE001  the next write of the row reports the bug

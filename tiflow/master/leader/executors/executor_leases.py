@@ -78,11 +78,15 @@ class ExecutorLeases:
             )
             self._has_grants.clear()
             grants, self._grants = self._grants, []
-            await self._term.raft.barrier()
-            wall_ms = self._proposer.wall_ms()
-            for session, grant in grants:
-                grant.wall_ms = wall_ms
-                session.send(pb.LeaderMessage(lease_grant=grant))
+            self._proposer.leases_renewed.clear()
+            try:
+                await self._term.raft.barrier()
+                wall_ms = self._proposer.wall_ms()
+                for session, grant in grants:
+                    grant.wall_ms = wall_ms
+                    session.send(pb.LeaderMessage(lease_grant=grant))
+            finally:
+                self._proposer.leases_renewed.set()
 
     async def expire_lost(self) -> NoReturn:
         """End the executors whose leases have expired, and count a hold down."""

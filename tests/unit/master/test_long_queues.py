@@ -1,0 +1,223 @@
+"""What waiting work costs a master. `make bench NAME=backlog` measures the same with real processes."""
+
+import asyncio
+import gc
+import tracemalloc
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from itertools import count
+from random import Random
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from tests.support.leader import Stage
+from tests.support.memory import CALL_BYTES_MAX, WORKFLOW_BYTES_MAX, allocated_bytes, own_bytes
+from tests.unit.master.work.test_named_calls import PER_CUSTOMER, deploy, function
+from tests.unit.sched import invariants
+from tests.unit.sched.support import WALL_MS, Cluster, own
+from tiflow.base.ids import new_id
+from tiflow.client.by_name import _of_one_call
+from tiflow.master.replica import proposer
+from tiflow.master.replica.machine import ReplicaMachine
+from tiflow.master.views import job_index
+from tiflow.master.views.job_index import JobIndex
+from tiflow.master.work import admission, named_calls
+from tiflow.python.encoding import plain_arguments
+from tiflow.sched.actions import workflows
+from tiflow.sched.leader import Action, SchedulerLeader
+from tiflow.sched.machine import Machine
+from tiflow.sched.state import sharing
+from tiflow.sched.state.calls import Call, Code, Phase
+from tiflow.sched.state.cluster import RunTime
+from tiflow.sched.state.index import Index
+from tiflow.sched.state.state import State
+from tiflow.spec.deployed.apps import AppFunction
+from tiflow.spec.limits import LimitSpec
+from tiflow.spec.model import RetryPolicy
+from tiflow.spec.steps import SIGNAL, StepSpec
+
+CALLS, CALLS_PER_ENTRY = 1_000, 50
+CLIENT = "5d0e8b1c" * 4
+ERROR = "ConnectionError: the mail service is down"
+
+
+def starting(cluster: Cluster, number: int, options: dict[str, Any]) -> Action:
+    """Return the action that the leader proposes for the call of a client."""
+    args, random = (f"customer-{number % (CALLS // 2)}", number), Random(number)
+    arguments = _of_one_call(plain_arguments(args, {}), args, {}, 0)
+    job_id = new_id("send", random, WALL_MS)
+    admitted = named_calls.admit_call(cluster.state, "shop/send", arguments, options, "web-shop", job_id)
+    token = admission.token_of(f"{CLIENT}#{number + 1}", cluster.now_ms, job_id)
+    return partial(admission.start, admitted=admitted, token=token)
+
+
+def failing(cluster: Cluster, call: Call) -> Action:
+    usage = {"run_us": 200_000 + call.uid % 999, "cpu_us": 7_000 + call.uid % 999, "memory_bytes": 22 << 20}
+    return cluster.reporting(call, Code.RAISED, message=ERROR, **usage)
+
+
+def suspending(cluster: Cluster, call: Call) -> Action:
+    def suspend(state: State) -> None:
+        holder = workflows.LeaseHolder(call.uid, call.lease.fence)
+        workflows.begin_wait(state, holder, StepSpec(1, SIGNAL, "approved", line="shop.py:26"))
+        workflows.suspend(state, holder, 1)
+
+    return suspend
+
+
+def workflow() -> AppFunction:
+    send = function()
+    task = replace(send.job.task, work=replace(send.job.task.work, runs_as="workflow"))
+    return replace(send, job=replace(send.job, task=task, open=True, is_call=False))
+
+
+def forget_shared_values() -> None:
+    """The caches are bounded, but too large to be neglected beside a thousand calls."""
+    for cache in vars(sharing).values():
+        if hasattr(cache, "cache_clear"):
+            cache.cache_clear()
+
+
+def memory_after(cluster: Cluster, load: Callable[[Machine], object]) -> int:
+    """Return the bytes that a master holds after it has loaded the state and has become the leader."""
+    machine = ReplicaMachine()
+    jobs = JobIndex(machine)
+    forget_shared_values()
+    tracemalloc.start()
+    try:
+        load(machine)
+        jobs.counts()
+        leader = SchedulerLeader(machine.state, cluster.conditions)
+        while leader.planner.is_behind:
+            leader.next_entry(cluster.clock, deque())
+        forget_shared_values()
+        gc.collect()  # also empties the interpreter's lists of free objects
+        for s in tracemalloc.take_snapshot().statistics("lineno")[:0]: print("DEBUG  ", str(s)[-95:])
+        return sum(allocated_bytes(trace.size) for trace in tracemalloc.take_snapshot().traces)
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize(
+    ("send", "options", "attempt", "phase", "bytes_max"),
+    [
+        pytest.param(function(), {}, None, Phase.QUEUED, CALL_BYTES_MAX, id="queued"),
+        pytest.param(function(), {"delay": "1d"}, None, Phase.DELAYED, CALL_BYTES_MAX, id="delayed"),
+        pytest.param(
+            function(retry=RetryPolicy(3, 600.0)), {}, failing, Phase.BACKING_OFF, CALL_BYTES_MAX, id="retrying"
+        ),
+        pytest.param(function(limits=(PER_CUSTOMER,)), {}, None, Phase.QUEUED, CALL_BYTES_MAX, id="keyed"),
+        pytest.param(workflow(), {}, suspending, Phase.SUSPENDED, WORKFLOW_BYTES_MAX, id="workflow"),
+    ],
+)
+def test_waiting_work_takes_little_memory(send, options, attempt, phase: Phase, bytes_max: int) -> None:
+    cluster = Cluster(checks=False)
+    deploy(cluster, send=send)
+    if attempt is not None:
+        cluster.join("3c04f743-15f9-4d5b-a0da-154cb3fd55f8", CALLS_PER_ENTRY)
+    for first in range(0, CALLS, CALLS_PER_ENTRY):
+        cluster.now_ms += 1
+        cluster.commit(*(starting(cluster, number, options) for number in range(first, first + CALLS_PER_ENTRY)))
+        cluster.now_ms += 1
+        cluster.commit(*(attempt(cluster, call) for call in cluster.running()))
+    assert cluster.state.index.counts["shop/send", phase] == CALLS
+    snapshot = b"".join(cluster.machine.snapshot())
+    arguments_bytes = sum(map(own_bytes, cluster.state.calls.values()))
+
+    from_log = memory_after(cluster, lambda machine: deque(map(machine.apply, cluster.entries), maxlen=0))
+    from_snapshot = memory_after(cluster, lambda machine: machine.restore(snapshot))
+
+    print("DEBUG", phase, (from_log - arguments_bytes) / CALLS, (from_snapshot - arguments_bytes) / CALLS, arguments_bytes / CALLS)
+    assert (max(from_log, from_snapshot) - arguments_bytes) / CALLS <= bytes_max
+
+
+def test_a_restart_indexes_a_long_queue_in_bulk(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster(checks=False)
+    cluster.function("f")
+    cluster.function("g", priority=70)
+    limited = own(limits=(LimitSpec("default:api", 5),))
+    kinds = (
+        partial(cluster.starting, "f"),
+        partial(cluster.starting, "f", overrides=own(retries=1)),
+        partial(cluster.starting, "f", overrides=limited),
+        partial(cluster.starting, "g"),
+    )
+    cluster.commit(*(kind() for _ in range(20) for kind in kinds), cluster.starting(unique="key"))
+    moved, move_call = count(), Index.move_call
+    monkeypatch.setattr(Index, "move_call", lambda *arguments: (next(moved), move_call(*arguments)))
+
+    restored = Machine()
+    restored.restore(b"".join(cluster.machine.snapshot()))
+
+    assert invariants.index_of(restored.state.index) == invariants.index_of(cluster.state.index)
+    assert next(moved) == len(kinds) + 1
+
+
+async def test_the_jobs_of_a_snapshot_are_not_indexed_while_the_log_is_replayed(monkeypatch) -> None:
+    monkeypatch.setattr(job_index, "SLICE_JOBS", 3)
+    cluster, machine = Cluster(checks=False), ReplicaMachine()
+    cluster.function()
+    cluster.commit(*(cluster.starting() for _ in range(20)))
+    jobs = JobIndex(machine)
+    machine.restore(b"".join(cluster.machine.snapshot()))
+    cluster.start()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(JobIndex, "_count", lambda *_: pytest.fail("a job was indexed"))
+        machine.apply(cluster.entries[-1])
+    await jobs.catch_up()
+
+    assert jobs.counts() == {"waiting": 21}
+
+
+# ---- a leader that is short of CPU
+
+
+def test_a_scaled_entry_takes_fewer_requests_timers_and_grants() -> None:
+    cluster = Cluster(checks=False)
+    cluster.function()
+    cluster.run(lambda state: state.run_times.put(RunTime("f", 100)))
+    cluster.commit(*(cluster.starting(delay_ms=delay_ms) for delay_ms in (0, 5) * 100))
+    cluster.conditions.entry_scale = proposer.SCALE_MIN
+    cluster.now_ms += 5
+    cluster.join(slots=1)
+    assert len(cluster.running()) == 16
+    cluster.commit(*(cluster.starting(delay_ms=5) for _ in range(20)))
+    cluster.now_ms += 5
+
+    requests = deque(cluster.starting() for _ in range(100))
+    applied = cluster.machine.apply(cluster.leader.next_entry(cluster.clock, requests).entry)
+
+    assert (len(requests), len(applied.changes["calls"])) == (93, 7 + 4)
+
+
+async def test_a_slow_leader_makes_small_entries_and_renews_leases_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    stage = await Stage().begin(1)
+    conditions, has_majority = stage.leader.conditions, asyncio.Event()
+    try:
+        with monkeypatch.context() as patch:
+            patch.setattr(proposer, "perf_counter", partial(next, count()))  # everything takes a second
+            for number in range(3):
+                await stage.start(f"slow-{number}")
+            assert conditions.entry_scale == proposer.SCALE_MIN
+
+            stage.raft.barrier = has_majority.wait
+            stage.heartbeat(1)
+            await stage.until(lambda: not stage.proposer.leases_renewed.is_set())
+            revision, starting = stage.state.revision, asyncio.create_task(stage.start("later"))
+            for _ in range(20):
+                await asyncio.sleep(0)
+            assert stage.state.revision == revision
+            has_majority.set()
+            await starting
+            assert stage.leases() == [1]
+
+            patch.setattr(proposer, "ENTRY_S_MAX", 5)
+            for number in range(10):
+                await stage.start(f"fast-{number}")
+            assert conditions.entry_scale == 1
+    finally:
+        await stage.end()
