@@ -21,7 +21,6 @@ from tests.support.cluster import Cluster, eventually
 from tests.support.memory import own_bytes
 from tests.support.rest import Http
 from tiflow.raft.storage.snapshot import read_snapshot
-from tiflow.sched import entries
 from tiflow.sched.machine import Machine
 
 POOL = ("bulk1", "bulk2")  #: executors with one slot each, as in `bench.peers`
@@ -125,14 +124,12 @@ class Shop:
         return [rss_mb(self.cluster.pid(name)) * (1 << 20) for name in self.cluster.masters]
 
     def own_bytes(self) -> int:
-        """Take a snapshot, and return the memory of the arguments, values and errors in it."""
+        """Take a snapshot, and return the memory of the arguments and the errors in it."""
         self.client.admin.raft_snapshot()
         snapshot = read_snapshot(self.cluster.data_dir(self.leader()) / "raft" / "snapshot")
-        state, total = Machine().state, 0
-        for entry in entries.decode_snapshot(snapshot.body):
-            changes = entries.changes_of(state, entry)
-            total += sum(own_bytes(call) for _, _, call in changes.get("calls", ()))
-        return total
+        machine = Machine()
+        machine.restore(snapshot.body)
+        return sum(map(own_bytes, machine.state.calls.values()))
 
     def idle_percent(self, duration_s: float) -> float:
         """Return the leader's share of a core."""

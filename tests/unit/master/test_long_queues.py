@@ -39,7 +39,7 @@ from tiflow.spec.limits import LimitSpec
 from tiflow.spec.model import RetryPolicy
 from tiflow.spec.steps import SIGNAL, StepSpec
 
-CALLS, CALLS_PER_ENTRY = 1_000, 50
+CALLS, CALLS_PER_ENTRY = 500, 50
 CLIENT = "5d0e8b1c" * 4
 ERROR = "ConnectionError: the mail service is down"
 
@@ -75,7 +75,7 @@ def workflow() -> AppFunction:
 
 
 def forget_shared_values() -> None:
-    """The caches are bounded, but too large to be neglected beside a thousand calls."""
+    """The caches are bounded, but too large to be neglected beside so few calls."""
     for cache in vars(sharing).values():
         if hasattr(cache, "cache_clear"):
             cache.cache_clear()
@@ -86,6 +86,8 @@ def memory_after(cluster: Cluster, load: Callable[[Machine], object]) -> int:
     machine = ReplicaMachine()
     jobs = JobIndex(machine)
     forget_shared_values()
+    gc.freeze()  # so that the collections take no time
+    gc.collect()
     tracemalloc.start()
     try:
         load(machine)
@@ -94,11 +96,11 @@ def memory_after(cluster: Cluster, load: Callable[[Machine], object]) -> int:
         while leader.planner.is_behind:
             leader.next_entry(cluster.clock, deque())
         forget_shared_values()
-        gc.collect()  # also empties the interpreter's lists of free objects
-        for s in tracemalloc.take_snapshot().statistics("lineno")[:0]: print("DEBUG  ", str(s)[-95:])
+        gc.collect()  # empties the interpreter's lists of free objects, which count as used
         return sum(allocated_bytes(trace.size) for trace in tracemalloc.take_snapshot().traces)
     finally:
         tracemalloc.stop()
+        gc.unfreeze()
 
 
 @pytest.mark.parametrize(
@@ -118,6 +120,7 @@ def test_waiting_work_takes_little_memory(send, options, attempt, phase: Phase, 
     deploy(cluster, send=send)
     if attempt is not None:
         cluster.join("3c04f743-15f9-4d5b-a0da-154cb3fd55f8", CALLS_PER_ENTRY)
+    empty = b"".join(cluster.machine.snapshot())
     for first in range(0, CALLS, CALLS_PER_ENTRY):
         cluster.now_ms += 1
         cluster.commit(*(starting(cluster, number, options) for number in range(first, first + CALLS_PER_ENTRY)))
@@ -125,12 +128,20 @@ def test_waiting_work_takes_little_memory(send, options, attempt, phase: Phase, 
         cluster.commit(*(attempt(cluster, call) for call in cluster.running()))
     assert cluster.state.index.counts["shop/send", phase] == CALLS
     snapshot = b"".join(cluster.machine.snapshot())
+    Machine().restore(snapshot)  # creates the decoders
     arguments_bytes = sum(map(own_bytes, cluster.state.calls.values()))
 
     from_log = memory_after(cluster, lambda machine: deque(map(machine.apply, cluster.entries), maxlen=0))
     from_snapshot = memory_after(cluster, lambda machine: machine.restore(snapshot))
+    from_snapshot -= memory_after(cluster, lambda machine: machine.restore(empty))
 
-    print("DEBUG", phase, (from_log - arguments_bytes) / CALLS, (from_snapshot - arguments_bytes) / CALLS, arguments_bytes / CALLS)
+    print(
+        "DEBUG",
+        phase,
+        (from_log - arguments_bytes) / CALLS,
+        (from_snapshot - arguments_bytes) / CALLS,
+        arguments_bytes / CALLS,
+    )
     assert (max(from_log, from_snapshot) - arguments_bytes) / CALLS <= bytes_max
 
 

@@ -48,7 +48,6 @@ _WAITING = frozenset(
 )
 #: the fields that `Index._count_identity` reads, except for the version
 _identity_of = attrgetter("request", "request_bytes", "owner", "position")
-_uid_of, _id_of, _request_bytes_of = attrgetter("uid"), attrgetter("request.id"), attrgetter("request_bytes")
 #: In a job that has only been queued so far, the fields from `Call.owner` on still have their defaults.
 _LATER_FIELDS = slice(Call.__struct_fields__.index("owner"), None)
 _LATER_DEFAULTS = astuple(Call(0, CallRequest(""), 0))[_LATER_FIELDS]
@@ -97,6 +96,14 @@ class ProjectUsage(Struct):
     schedules: int = 0
     secrets: int = 0
     sealed_bytes: int = 0  #: of its secrets
+
+
+class _AlikeJobs(Struct):
+    """The queued jobs that have the same function and options as `first`, which is not one of them."""
+
+    first: Call
+    uids: list[int] = []
+    request_bytes: int = 0
 
 
 class Index:
@@ -191,7 +198,7 @@ class Index:
 
         The result is the same, but a master with a million queued jobs starts several seconds sooner.
         """
-        groups: dict[tuple[Any, ...], list[Call]] = {}
+        groups: dict[tuple[Any, ...], _AlikeJobs] = {}
         queued = Phase.QUEUED
         for call in calls:
             request = call.request
@@ -202,23 +209,25 @@ class Index:
             key = (request.function, request.project, request.overrides, call.priority)
             group = groups.get(key)
             if group is None:
-                groups[key] = []
+                groups[key] = _AlikeJobs(call)
                 yield call
-            else:
-                group.append(call)
+                continue
+            self.jobs[request.id] = call.uid
+            group.uids.append(call.uid)
+            group.request_bytes += call.request_bytes
 
         uids: defaultdict[Lane, list[int]] = defaultdict(list)
-        for group in filter(None, groups.values()):
-            self._count_alike_jobs(group)
-            uids[lane_of(group[0])] += map(_uid_of, group)
+        for group in groups.values():
+            if group.uids:
+                self._count_alike_jobs(group)
+                uids[lane_of(group.first)] += group.uids
         for lane, lane_uids in uids.items():
             self.lanes.setdefault(lane, {}).setdefault((), Queue()).add_single_calls(lane_uids)
             self.lane_items[lane] += len(lane_uids)
 
-    def _count_alike_jobs(self, jobs: list[Call]) -> None:
-        request, number = jobs[0].request, len(jobs)
-        self.jobs.update(zip(map(_id_of, jobs), map(_uid_of, jobs), strict=True))
-        self.charge(request.project, number * sizes.CALL_BYTES + sum(map(_request_bytes_of, jobs)))
+    def _count_alike_jobs(self, group: _AlikeJobs) -> None:
+        request, number = group.first.request, len(group.uids)
+        self.charge(request.project, number * sizes.CALL_BYTES + group.request_bytes)
         self.template_uses[request.function, ""] += number
         if request.overrides is not None:
             self.count_references(request.overrides.values, number)
