@@ -14,7 +14,7 @@ from rich.markdown import Markdown
 from rich.table import Table
 from rich.text import Text
 
-from bench.peers import install, report
+from bench.peers import install, report, targets
 from bench.peers.catalog import CATALOG
 from bench.peers.measurements import MEASUREMENTS
 from bench.peers.rounds import measure
@@ -27,13 +27,15 @@ def styled(cell: str) -> Text:
 
 
 def print_report(summary: report.Summary, caption: str) -> None:
-    console = Console(width=150, highlight=False)
+    console = Console(width=170, highlight=False)
     console.print(Markdown(report.notes(summary)), "", caption)
-    for header, *rows in report.tables(summary):
+    for header, *rows in [*report.tables(summary), targets.table(summary)]:
+        if not rows:
+            continue
         table = Table(box=box.SIMPLE_HEAD, collapse_padding=True)
         table.add_column(header[0], no_wrap=True)
         for title in header[1:]:
-            table.add_column(title, justify="right", width=max(len(title), 7))
+            table.add_column(title, justify="right", width=max(7, *map(len, title.split(", "))))
         for row in rows:
             table.add_row(*map(styled, row))
         console.print(table)

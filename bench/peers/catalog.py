@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from bench.peers.measurements import MEASUREMENTS
+from bench.peers.measurements import FAULTS, MEASUREMENTS
 
 
 @dataclass(frozen=True)
@@ -25,10 +25,10 @@ class Entry:
 
 REPLICATED = "fsync, 3 nodes"
 APPEND_ONLY = "fsync each second"
+ONE_DISK = "fsync, 1 node"
 MEMORY = "memory only"
 
 CALLS = ("call", "threads", "loop")
-FAULTS = ("killed_process", "killed_node", "killed_scheduler")
 
 CATALOG = {
     "tiflow": Entry(
@@ -40,12 +40,12 @@ CATALOG = {
         trials={"tiflow:Tiflow": tuple(MEASUREMENTS)},
         script="script/main.py",
     ),
-    "skeleton": Entry(
-        "skeleton",
+    "floor": Entry(
+        "floor",
         REPLICATED,
-        "The floor of tiflow's design, which does not compete for the best figure. It makes the same hops and the "
-        "same two commits with tiflow's Raft, but has one worker and no scheduling, state or authentication.",
-        trials={"skeleton:Skeleton": ("call", "threads")},
+        "The floor of tiflow's design, which does not compete for the best figure. It uses tiflow's Raft and "
+        "archives calls, but has no options, authentication or recovery.",
+        trials={"floor.client:Floor": ("call", "threads", "workflow", "start")},
     ),
     "gearman": Entry(
         "Gearman",
@@ -86,12 +86,28 @@ CATALOG = {
         environment="celery",
         debian_package="redis-server",
     ),
+    "celery-fsync": Entry(
+        "Celery, fsync",
+        ONE_DISK,
+        "`appendfsync always`, and stored results.",
+        trials={"celery:Durable": ("start",)},
+        environment="celery",
+        debian_package="redis-server",
+    ),
     "dramatiq": Entry(
         "Dramatiq",
         APPEND_ONLY,
         "Redis with `appendonly`, hiredis, a prefetch of 200, a heartbeat timeout of 5 s that each fetch checks. "
         "Started tasks store no result.",
         trials={"dramatiq:Dramatiq": ("idle", *CALLS, "start", *FAULTS)},
+        environment="dramatiq",
+        debian_package="redis-server",
+    ),
+    "dramatiq-fsync": Entry(
+        "Dramatiq, fsync",
+        ONE_DISK,
+        "`appendfsync always`, and stored results.",
+        trials={"dramatiq:Durable": ("start",)},
         environment="dramatiq",
         debian_package="redis-server",
     ),
@@ -108,7 +124,7 @@ CATALOG = {
     ),
     "dbos": Entry(
         "DBOS",
-        "fsync, 1 node",
+        ONE_DISK,
         "PostgreSQL with its defaults. Workflows run in the client's own process. Calls and started tasks go through "
         "a queue to two workers with unlimited concurrency; only for these rows, it polls every 10 ms instead of "
         "every second. Faults are not measured, because moving work to another process needs DBOS Conductor.",

@@ -3,8 +3,6 @@
 import math
 import os
 import statistics
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -15,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from bench import processes
+from bench.peers.starter import Starters
 from bench.peers.system import START_S_MAX, WORKERS, Client, Gate, System, wait_for_start, wait_until
 from bench.peers.task import Item
 
@@ -33,6 +32,7 @@ IDLE_S = 3.0
 SETTLE_S = 0.5
 RECOVERY_S_MAX = 8
 TOO_LATE = f"over {RECOVERY_S_MAX}"
+FAULTS = ("killed_process", "killed_node", "killed_scheduler")
 
 
 class Load(NamedTuple):
@@ -90,23 +90,9 @@ def large_map(system: System, client: Client) -> Figures:
 
 def start(system: System, client: Client) -> Figures:
     system.deploy()
-    tally = Path("tally").absolute()
-    tally.touch()
-    adapter = f"{type(system).__module__}:{type(system).__name__}"
-    argv = [sys.executable, "-m", "bench.peers.starter", adapter, system.address, tally]
-    starters = [subprocess.Popen(argv, stdin=subprocess.PIPE, text=True) for _ in range(CLIENTS)]
-
-    def start_and_wait(count: int) -> None:
-        expected = tally.stat().st_size + count
-        for starter in starters:
-            print(count // CLIENTS, file=starter.stdin, flush=True)
-        wait_until(lambda: tally.stat().st_size >= expected, START_S_MAX, every_s=0.01)
-        assert tally.stat().st_size == expected, f"{tally.stat().st_size} tasks ran instead of {expected}"
-
-    load = _in_batches(system, start_and_wait)
-    for starter in starters:
-        starter.kill()
-        starter.wait()
+    starters = Starters(type(system), system.address, Path("tally").absolute(), CLIENTS)
+    load = _in_batches(system, starters.run)
+    starters.stop()
     return {"start_per_s": load.per_s, "start_cpu_ms": load.cpu_ms, "start_leader_ms": load.leader_cpu_ms}
 
 
@@ -167,6 +153,13 @@ def killed_scheduler(system: System, client: Client) -> Figures:
         "tasks_lost": CLIENTS - results.count([gate.item]),
         "scheduler_killed_s": recovered_s[0] if recovered_s else TOO_LATE,
     }
+
+
+def repair(system: System, client: Client) -> None:
+    """Prepare a system for another measurement after a fault."""
+    time.sleep(SETTLE_S)  # some nodes exit when they have lost a process
+    system.replace_workers()
+    system.wait_for_workers(client)
 
 
 def _measure(system: System, action: Callable[[], int]) -> Load:
@@ -260,9 +253,6 @@ def _restart_s(system: System, client: Client, kill: Callable[[int], None]) -> f
     gate.open()
     if restarted:
         assert client.fetch(handle) == [gate.item], "wrong result"
-    time.sleep(SETTLE_S)  # some nodes exit when they have lost a process
-    system.replace_workers()
-    system.wait_for_workers(client)
     return took_s if restarted else TOO_LATE
 
 

@@ -12,10 +12,10 @@ from bench.peers.report import COMPARED, Row, Summary, best, show, values_of
 
 # the plot has its own background, because no text color has enough contrast on both light and dark pages
 PAPER, INK, FAINT, TIFLOW, PEER = "#f6f8fa", "#24292f", "#57606a", "#2f6fb7", "#b1bac4"
-COLORS = {"tiflow": TIFLOW, "skeleton": "#b6d0ee"}
+COLORS = {"tiflow": TIFLOW, "floor": "#b6d0ee"}
 CAPTION = (
-    "Two workers run tasks that do nothing. The best figure is bold. The skeleton is the floor of tiflow's design.\n"
-    "Only tiflow, the skeleton and Restate are replicated."
+    "Two workers run tasks that do nothing. The best figure is bold. The floor is the limit of tiflow's design.\n"
+    "Only tiflow, the floor and Restate are replicated."
 )
 PANELS_PER_LINE = 3
 TITLE_BARS = 3.5  #: the height of a panel's title, in bars

@@ -92,7 +92,7 @@ def values_of(summary: Summary, row: Row) -> dict[str, float | str]:
 
 def best(summary: Summary, row: Row) -> float | None:
     values = values_of(summary, row)
-    values.pop("skeleton", None)
+    values.pop("floor", None)
     numbers = [value for value in values.values() if not isinstance(value, str)]
     if row.better == "higher":
         return max(numbers, default=None)

@@ -12,7 +12,7 @@ import time
 import traceback
 
 from bench import processes
-from bench.peers.measurements import MEASUREMENTS, Figures
+from bench.peers.measurements import FAULTS, MEASUREMENTS, Figures, repair
 
 OUTPUT = "figures.jsonl"
 
@@ -32,6 +32,8 @@ def main(adapter: str, *names: str, **adapter_arguments: object) -> None:
         for name in names:
             print(f"{time.strftime('%X')} measuring: {name}", flush=True)
             record(MEASUREMENTS[name](system, client))
+            if name in FAULTS and name != names[-1]:
+                repair(system, client)
     except Exception as error:  # noqa: BLE001  reported in the table
         traceback.print_exc()
         record({"error": f"{type(error).__name__}: {error}"})

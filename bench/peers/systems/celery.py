@@ -20,6 +20,7 @@ app.conf.update(
 )
 task = app.task(work)
 background_task = app.task(tally, ignore_result=True)
+stored_task = app.task(tally, name="stored_tally")
 
 
 class CeleryClient(Client):
@@ -44,6 +45,16 @@ class Celery(OnRedis):
     @staticmethod
     def starter(address: str) -> Starter:
         return background_task.delay
+
+
+class Durable(Celery):
+    """The closest that Celery comes to the durability of tiflow's `start`."""
+
+    appendfsync = "always"
+
+    @staticmethod
+    def starter(address: str) -> Starter:
+        return stored_task.delay
 
 
 class Prefork(Celery):

@@ -17,6 +17,7 @@ broker.add_middleware(Results(backend=RedisBackend(url=URL)))
 dramatiq.set_broker(broker)
 actor = dramatiq.actor(work, store_results=True)
 background_actor = dramatiq.actor(tally)
+stored_actor = dramatiq.actor(tally, actor_name="stored_tally", store_results=True)
 
 
 class DramatiqClient(Client):
@@ -40,3 +41,13 @@ class Dramatiq(OnRedis):
     @staticmethod
     def starter(address: str) -> Starter:
         return background_actor.send
+
+
+class Durable(Dramatiq):
+    """The closest that Dramatiq comes to the durability of tiflow's `start`."""
+
+    appendfsync = "always"
+
+    @staticmethod
+    def starter(address: str) -> Starter:
+        return stored_actor.send

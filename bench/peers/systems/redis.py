@@ -15,6 +15,7 @@ URL = f"redis://{HOST}:{PORT}"
 
 class OnRedis(SingleServer):
     library_version: str
+    appendfsync = "everysec"
 
     def __init__(self) -> None:
         super().__init__(PORT)
@@ -22,7 +23,8 @@ class OnRedis(SingleServer):
         self.version = f"{self.library_version}, Redis {banner.partition('v=')[2].split()[0]}"
 
     def server_command(self) -> list[str]:
-        return ["redis-server", "--bind", HOST, "--port", str(PORT), "--save", "", "--appendonly", "yes"]
+        storage = ["--save", "", "--appendonly", "yes", "--appendfsync", self.appendfsync]
+        return ["redis-server", "--bind", HOST, "--port", str(PORT), *storage]
 
     def server_is_ready(self) -> bool:
         """Redis listens while it loads its data, but refuses commands."""
