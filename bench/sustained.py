@@ -67,7 +67,7 @@ def long_run(directory: Path, batch_size: int, seconds: float) -> Iterator[Inter
 
 
 def archive_mib(data_dir: Path) -> float:
-    return sum(path.stat().st_size for path in data_dir.glob("**/archive.db")) / 2**20
+    return sum(path.stat().st_size for path in data_dir.glob("raft/archive.db*")) / 2**20
 
 
 def print_verdicts(intervals: list[Interval], short_per_s: float) -> None:

@@ -27,7 +27,7 @@ def styled(cell: str) -> Text:
 
 
 def print_report(summary: report.Summary, caption: str) -> None:
-    console = Console(width=170, highlight=False)
+    console = Console(width=180, highlight=False)
     console.print(Markdown(report.notes(summary)), "", caption)
     for header, *rows in [*report.tables(summary), targets.table(summary)]:
         if not rows:
@@ -35,7 +35,7 @@ def print_report(summary: report.Summary, caption: str) -> None:
         table = Table(box=box.SIMPLE_HEAD, collapse_padding=True)
         table.add_column(header[0], no_wrap=True)
         for title in header[1:]:
-            table.add_column(title, justify="right", width=max(7, *map(len, title.split(", "))))
+            table.add_column(title, justify="right", width=max(len(title), 7))
         for row in rows:
             table.add_row(*map(styled, row))
         console.print(table)

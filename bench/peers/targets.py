@@ -45,7 +45,7 @@ def verdict(is_met: bool) -> str:
 def table(summary: Summary) -> Table:
     """Return the targets for which both systems were measured."""
     rows = {row.key: row for row in COMPARED}
-    lines = [["tiflow's figure", "divided by", "ratio", "target ratio", "importance", "verdict"]]
+    lines = [["tiflow's figure", "divided by", "ratio", "targeted ratio", "importance", "verdict"]]
     for target in TARGETS:
         row = rows[target.key]
         values = values_of(summary, row)

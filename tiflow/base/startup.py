@@ -1,4 +1,4 @@
-"""Helpers that make processes start faster."""
+"""Helpers that make processes start faster, and with less memory."""
 
 import gc
 import sys
@@ -23,6 +23,18 @@ def importing() -> Iterator[None]:
             gc.freeze()
         if enabled:
             gc.enable()
+
+
+def import_without(module: str, optional: str) -> None:
+    """Import a module as if a package that it can do without were not installed. That package stays importable."""
+    if optional in sys.modules:
+        import_module(module)
+        return
+    sys.modules[optional] = None  # type: ignore[assignment]
+    try:
+        import_module(module)
+    finally:
+        del sys.modules[optional]
 
 
 class Deferred:

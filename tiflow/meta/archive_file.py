@@ -1,6 +1,6 @@
-"""A master's own copy of the archive: a SQLite file with the tables of the metadata database. All methods block.
+"""A master's own copy of the archive: a SQLite file with the tables of `archive_schema`. All methods block.
 
-An additional table records which job each change affected. Another master can therefore copy just the jobs that have
+The table `changes` records which job each change affected. Another master can therefore copy just the jobs that have
 changed since its own position, with their current rows. Those rows may include later changes. That is harmless,
 because all changes are committed and the other master writes them again in order.
 
@@ -12,32 +12,22 @@ deletions stay beyond the horizon, because the metadata database may need them a
 import sqlite3
 from collections import Counter
 from collections.abc import Container, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing, contextmanager, suppress
 from heapq import merge
 from itertools import chain, islice
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-import sqlalchemy as sa
 from msgspec import Struct
 from msgspec.structs import astuple, replace
-from sqlalchemy.dialects.sqlite import insert
 
-from tiflow.meta import schema
-from tiflow.meta.job_records import (
-    PAGE_JOBS,
-    Written,
-    chunks,
-    decode_blobs,
-    delete_rows,
-    read_records,
-    write_records,
-    write_rows,
-)
+from tiflow.errors import Unavailable
+from tiflow.meta import archive_schema
+from tiflow.meta.job_records import PAGE_JOBS, Written, decode_blobs, read_records, write_records
 from tiflow.meta.queries import ARCHIVED_JOB, MirrorReader
 from tiflow.meta.records import ArchivedJob, JobRecord
-from tiflow.meta.tables import JOB_CODE, JOBS, TERMINAL
+from tiflow.meta.sql import TERMINAL, Connection, delete_in, names, reason, scalar, select_in, write_rows
 from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Blob, Millis
 
@@ -46,58 +36,6 @@ FILE_NAME: Final = "archive.db"
 #: moves while another master copies the archive.
 HORIZON_STEP = 1_000_000
 DELETIONS_KEPT = 1_000_000
-
-OWN_TABLES = sa.MetaData()
-#: A single row with the fields of `Extent`. The table is empty before the first write.
-EXTENT = sa.Table(
-    "extent",
-    OWN_TABLES,
-    sa.Column("position", sa.BigInteger, nullable=False),
-    sa.Column("horizon", sa.BigInteger, nullable=False),
-    sa.Column("size_bytes", sa.BigInteger, nullable=False),
-    sa.Column("lost_at_ms", sa.BigInteger, nullable=False),
-)
-#: The size of the jobs and the code of each project.
-PROJECT_SIZES = sa.Table(
-    "project_sizes",
-    OWN_TABLES,
-    sa.Column("project", sa.String, primary_key=True),
-    sa.Column("size_bytes", sa.BigInteger, nullable=False),
-)
-#: The blobs of each archived job (`JobRecord.blobs`). Rows are sorted by blob, the order in which the leader reads
-#: them.
-JOB_BLOBS = sa.Table(
-    "job_blobs",
-    OWN_TABLES,
-    sa.Column("project", sa.String, primary_key=True),
-    sa.Column("sha256", sa.String, primary_key=True),
-    sa.Column("size_bytes", sa.BigInteger, primary_key=True),
-    sa.Column("use", sa.Integer, primary_key=True),
-    sa.Column("uid", sa.BigInteger, primary_key=True, index=True),
-    sa.Column("ended_at_ms", sa.BigInteger, nullable=False),
-    sqlite_with_rowid=False,
-)
-#: When the last job ended that uses the blobs of some code in a certain way. A row stays until its code is deleted.
-CODE_USES = sa.Table(
-    "code_uses",
-    OWN_TABLES,
-    sa.Column("digest", sa.String, primary_key=True),
-    sa.Column("use", sa.Integer, primary_key=True),
-    sa.Column("ended_at_ms", sa.BigInteger, nullable=False),
-)
-CHANGES = sa.Table(
-    "changes",
-    OWN_TABLES,
-    sa.Column("number", sa.Integer, primary_key=True, autoincrement=False),
-    sa.Column("uid", sa.BigInteger, nullable=False),
-    sa.Column("is_deleted", sa.Boolean, nullable=False),
-)
-_IS_DELETION = sa.text("is_deleted")  #: queries must use exactly the condition of the index
-_INDEXES = (
-    "jobs_by_expiry ON jobs (kept_until_ms, state, ended_at_ms)",
-    "jobs_by_project ON jobs (project, state, ended_at_ms)",
-    "deletions ON changes (number, uid) WHERE is_deleted",
-)
 
 
 class ArchivePage(Struct, frozen=True):
@@ -143,50 +81,53 @@ class Keep(Struct, frozen=True):
     failed_ms: Millis  #: also for canceled jobs, which can be retried, too
 
 
+class _Connection(sqlite3.Connection):
+    is_sqlite = True
+
+
 class ArchiveFile:
-    """The archive in a directory; the first write creates it. Methods raise SQLAlchemyError and OSError. One thread
+    """The archive in a directory; the first write creates it. Methods raise sqlite3.Error and OSError. One thread
     may write while others read."""
 
     def __init__(self, directory: Path) -> None:
         self.path = directory.resolve() / FILE_NAME
-        self._engine = sa.create_engine(sa.URL.create("sqlite", database=str(self.path)), hide_parameters=True)
-        sa.event.listen(self._engine, "connect", _configure)
+        self._idle: list[_Connection] = []  #: open connections that no thread is using
         self._has_tables = False
-        self.history = MirrorReader(self._engine)
+        self.history = MirrorReader(self._reading)
 
     def extent(self) -> Extent:
         if not self.path.exists():
             return Extent()
         self._create_tables()
-        with self._engine.connect() as connection:
+        with self._transaction() as connection:
             return _extent(connection)
 
     def write(self, page: ArchivePage) -> Extent:
         """Write a page that begins at the current position, atomically and durably. Return the new extent."""
         self._create_tables()
         records = [record for _, record in page.changes]
-        with self._engine.begin() as connection:
+        changes = [(number, record.uid, record.is_deleted) for number, record in page.changes]
+        with self._transaction("BEGIN IMMEDIATE") as connection:
             old = _extent(connection)
             written = write_records(connection, records)
             _write_blobs(connection, records, written)
             _write_code_uses(connection, records, written)
-            write_rows(connection, CHANGES, [(number, one.uid, one.is_deleted) for number, one in page.changes])
+            write_rows(connection, "changes", ("number", "uid", "is_deleted"), changes)
             horizon = max(old.horizon, page.horizon, (page.to // HORIZON_STEP - 1) * HORIZON_STEP)
             if horizon > old.horizon:
                 _drop_changes_of_removed_jobs(connection, horizon)
             _add_to_projects(connection, written.growth)
             size_bytes = old.size_bytes + written.growth.total()
             new = Extent(page.to, horizon, size_bytes, max(old.lost_at_ms, page.lost_at_ms))
-            connection.execute(EXTENT.delete())
-            write_rows(connection, EXTENT, [astuple(new)])
+            connection.execute("DELETE FROM extent")
+            write_rows(connection, "extent", Extent.__struct_fields__, [astuple(new)])
         return new
 
     def read(self, after: int, until: int) -> ArchivePage:
         """Return the first page of the changes between two positions, both of which this archive has reached."""
-        query = sa.select(CHANGES).where(CHANGES.c.number > after, CHANGES.c.number <= until)
-        with self._engine.connect() as connection:
-            connection.exec_driver_sql("BEGIN")  # all queries see the same version
-            rows = connection.execute(query.order_by(CHANGES.c.number).limit(PAGE_JOBS)).all()
+        query = "SELECT number, uid, is_deleted FROM changes WHERE number > ? AND number <= ? ORDER BY number LIMIT ?"
+        with self._transaction() as connection:
+            rows = connection.execute(query, [after, until, PAGE_JOBS]).fetchall()
             changes = tuple(_read_changes(connection, rows))
             extent = _extent(connection)
         is_last = len(changes) == len(rows) and len(rows) < PAGE_JOBS
@@ -194,26 +135,24 @@ class ArchiveFile:
 
     def deletions(self, after: int, limit: int) -> list[int]:
         """Return the uids of the jobs that were deleted by changes after a position, the newest first."""
-        query = sa.select(CHANGES.c.uid).where(_IS_DELETION, CHANGES.c.number > after)
-        with self._engine.connect() as connection:
-            return list(connection.scalars(query.order_by(CHANGES.c.number.desc()).limit(limit)))
+        query = "SELECT uid FROM changes WHERE is_deleted AND number > ? ORDER BY number DESC LIMIT ?"
+        with self._transaction() as connection:
+            return [uid for (uid,) in connection.execute(query, [after, limit])]
 
     def blobs(self, ended_after_ms: Millis) -> list[tuple[Key, Use, Millis]]:
         """Return the blobs of all archived jobs, except the spare blobs of jobs that ended by `ended_after_ms`.
 
         Each blob is listed once per use, with the end time of the last job that uses it in this way.
         """
-        columns = JOB_BLOBS.c.project, JOB_BLOBS.c.sha256, JOB_BLOBS.c.size_bytes, JOB_BLOBS.c.use
-        query = sa.select(*columns, sa.func.max(JOB_BLOBS.c.ended_at_ms).label("ended_at_ms")).group_by(*columns)
-        query = query.where((JOB_BLOBS.c.use > Use.SPARE) | (JOB_BLOBS.c.ended_at_ms > ended_after_ms))
-        of_code = sa.select(JOB_CODE.c.project, JOB_CODE.c.blobs, CODE_USES.c.use, CODE_USES.c.ended_at_ms)
-        of_code = of_code.join_from(CODE_USES, JOB_CODE, CODE_USES.c.digest == JOB_CODE.c.digest)
-        of_code = of_code.where((CODE_USES.c.use > Use.SPARE) | (CODE_USES.c.ended_at_ms > ended_after_ms))
+        is_listed, parameters = "use > ? OR ended_at_ms > ?", [int(Use.SPARE), ended_after_ms]
+        columns = "project, sha256, size_bytes, use"
+        of_jobs = f"SELECT {columns}, max(ended_at_ms) FROM job_blobs WHERE {is_listed} GROUP BY {columns}"
+        of_code = f"SELECT project, blobs, use, ended_at_ms FROM code_uses NATURAL JOIN job_code WHERE {is_listed}"
         ends_ms: dict[tuple[Key, Use], Millis] = {}
-        with self._engine.connect() as connection:
-            for row in connection.execute(query):
-                ends_ms[Key(row.project, Blob(row.sha256, row.size_bytes)), Use(row.use)] = row.ended_at_ms
-            for project, encoded_blobs, use, ended_at_ms in connection.execute(of_code):
+        with self._transaction() as connection:
+            for project, sha256, size_bytes, use, ended_at_ms in connection.execute(of_jobs, parameters):
+                ends_ms[Key(project, Blob(sha256, size_bytes)), Use(use)] = ended_at_ms
+            for project, encoded_blobs, use, ended_at_ms in connection.execute(of_code, parameters):
                 for blob in decode_blobs(encoded_blobs):
                     key = Key(project, blob), Use(use)
                     ends_ms[key] = max(ends_ms.get(key, 0), ended_at_ms)
@@ -228,12 +167,11 @@ class ArchiveFile:
         largest project loses a job, preferably a succeeded one. So no project can reduce another project's history
         below an equal share. Within each class, the job that ended first expires first.
         """
-        with self._engine.connect() as connection, ExitStack() as cursors:
-            connection.exec_driver_sql("BEGIN")
+        with self._transaction() as connection, ExitStack() as cursors:
             expiry = _Expiry(connection, cursors, kept, limit)
             expiry.add_overdue(now_ms, keep)
             expiry.add_largest(size_bytes_max)
-        return [ArchivedJob(*row[: len(ARCHIVED_JOB)]) for row in expiry.rows.values()]
+        return list(expiry.chosen.values())
 
     def set_aside(self) -> None:
         """Rename the file, and begin an empty archive."""
@@ -245,106 +183,150 @@ class ArchiveFile:
         self._has_tables = False
 
     def close(self) -> None:
-        self._engine.dispose()
+        """Close all connections. One that a thread is using is closed when its transaction ends."""
+        idle, self._idle = self._idle, []
+        with suppress(IndexError):  # another thread may take the last one
+            while True:
+                idle.pop().close()
 
     def _create_tables(self) -> None:
         if not self._has_tables:
-            schema.ensure(self._engine)
-            OWN_TABLES.create_all(self._engine)
-            with self._engine.begin() as connection:
-                connection.exec_driver_sql("DROP INDEX IF EXISTS ix_jobs_checksum")  # only the mirror needs it
-                for index in _INDEXES:
-                    connection.exec_driver_sql(f"CREATE INDEX IF NOT EXISTS {index}")
+            with self._transaction() as connection:
+                archive_schema.ensure(connection)
             self._has_tables = True
 
+    @contextmanager
+    def _reading(self) -> Iterator[Connection]:
+        try:
+            with self._transaction() as connection:
+                yield connection
+        except sqlite3.Error as error:
+            raise Unavailable(f"the database does not answer: {reason(error)}") from error
 
-def _extent(connection: sa.Connection) -> Extent:
-    row = connection.execute(sa.select(EXTENT)).first()
+    @contextmanager
+    def _transaction(self, begin: str = "BEGIN") -> Iterator[_Connection]:
+        """Lend a connection to this thread. All its queries see the same version of the file."""
+        idle = self._idle
+        try:
+            connection = idle.pop()
+        except IndexError:
+            connection = self._connect()
+        try:
+            with connection:  # commits, or rolls back after an error
+                connection.execute(begin)
+                yield connection
+        finally:
+            # It stays open after an error, because a full disk may have no room for the files of a new connection.
+            if idle is self._idle and not connection.in_transaction:
+                idle.append(connection)
+            else:
+                connection.close()
+
+    def _connect(self) -> _Connection:
+        connection = _Connection(self.path, isolation_level=None, check_same_thread=False)
+        try:
+            connection.execute("PRAGMA journal_mode = WAL")  # readers and the writer do not wait for each other
+            connection.execute("PRAGMA synchronous = FULL")
+        except sqlite3.Error:
+            connection.close()
+            raise
+        return connection
+
+
+def _extent(connection: _Connection) -> Extent:
+    row = connection.execute(f"SELECT {names(Extent.__struct_fields__)} FROM extent").fetchone()
     return Extent() if row is None else Extent(*row)
 
 
-def _add_to_projects(connection: sa.Connection, growth: Counter[str]) -> None:
-    for project, more_bytes in growth.items():
-        new = insert(PROJECT_SIZES).values(project=project, size_bytes=more_bytes)
-        total = {"size_bytes": PROJECT_SIZES.c.size_bytes + more_bytes}
-        connection.execute(new.on_conflict_do_update(index_elements=["project"], set_=total))
-    connection.execute(PROJECT_SIZES.delete().where(PROJECT_SIZES.c.size_bytes == 0))
+def _add_to_projects(connection: _Connection, growth: Counter[str]) -> None:
+    add = "ON CONFLICT (project) DO UPDATE SET size_bytes = size_bytes + excluded.size_bytes"
+    connection.executemany(f"INSERT INTO project_sizes VALUES (?, ?) {add}", growth.items())
+    connection.execute("DELETE FROM project_sizes WHERE size_bytes = 0")
+
+
+class _Candidate(NamedTuple):
+    """A job that could expire."""
+
+    job: ArchivedJob
+    project: str
+    code: str
+    ended_at_ms: Millis
+    archived_bytes: int
 
 
 class _Expiry:
     """Chooses the jobs that expire next. Each query reads one range of an index."""
 
-    def __init__(self, connection: sa.Connection, cursors: ExitStack, kept: Container[int], limit: int) -> None:
-        self.rows: dict[int, Any] = {}  #: by uid
+    def __init__(self, connection: _Connection, cursors: ExitStack, kept: Container[int], limit: int) -> None:
+        self.chosen: dict[int, ArchivedJob] = {}  #: by uid
         self._connection = connection
         self._cursors = cursors
         self._kept = kept
         self._limit = limit
-        self._sizes = Counter[str](dict(connection.execute(sa.select(PROJECT_SIZES)).all()))
+        self._sizes = Counter[str](dict(connection.execute("SELECT project, size_bytes FROM project_sizes")))
         self._users: dict[str, int] = {}  #: by the digest of some code, how many of its jobs are not chosen
 
     def add_overdue(self, now_ms: Millis, keep: Keep) -> None:
-        conditions: list[sa.ColumnElement[bool]] = [JOBS.c.kept_until_ms.between(1, now_ms)]
+        order = "kept_until_ms, state, ended_at_ms"
+        queues = [self._candidates("kept_until_ms BETWEEN 1 AND ?", [now_ms], order)]
         for state in TERMINAL:
             keep_ms = keep.succeeded_ms if state == "succeeded" else keep.failed_ms
-            is_old = JOBS.c.ended_at_ms < now_ms - keep_ms
-            conditions.append((JOBS.c.kept_until_ms == 0) & (JOBS.c.state == state) & is_old)
-        order = JOBS.c.kept_until_ms, JOBS.c.state, JOBS.c.ended_at_ms
-        for row in islice(chain(*(self._jobs(condition, *order) for condition in conditions)), self._limit):
-            self._add(row)
+            is_old = "kept_until_ms = 0 AND state = ? AND ended_at_ms < ?"
+            queues.append(self._candidates(is_old, [state, now_ms - keep_ms], order))
+        for candidate in islice(chain(*queues), self._limit):
+            self._add(candidate)
 
     def add_largest(self, size_bytes_max: int) -> None:
-        queues: dict[str, Iterator[Any]] = {}
-        while self._sizes and len(self.rows) < self._limit and self._sizes.total() > size_bytes_max:
+        queues: dict[str, Iterator[_Candidate]] = {}
+        while self._sizes and len(self.chosen) < self._limit and self._sizes.total() > size_bytes_max:
             ((project, _),) = self._sizes.most_common(1)
             if project not in queues:
                 queues[project] = self._queue_of(project)
-            row = next(queues[project], None)
-            if row is None:
+            candidate = next(queues[project], None)
+            if candidate is None:
                 return
-            self._add(row)
+            self._add(candidate)
 
-    def _queue_of(self, project: str) -> Iterator[Any]:
+    def _queue_of(self, project: str) -> Iterator[_Candidate]:
         canceled, failed, succeeded = (
-            self._jobs((JOBS.c.project == project) & (JOBS.c.state == state), JOBS.c.ended_at_ms)
-            for state in TERMINAL
+            self._candidates("project = ? AND state = ?", [project, state], "ended_at_ms") for state in TERMINAL
         )
         return chain(succeeded, merge(canceled, failed, key=attrgetter("ended_at_ms")))
 
-    def _jobs(self, condition: sa.ColumnElement[bool], *order: Any) -> Iterator[Any]:
-        columns = *ARCHIVED_JOB, JOBS.c.project, JOBS.c.code, JOBS.c.ended_at_ms, JOBS.c.archived_bytes
-        query = sa.select(*columns).where(condition).order_by(*order)
-        for row in self._cursors.enter_context(self._connection.execute(query)):
-            if row.uid not in self._kept and row.uid not in self.rows:
-                yield row
+    def _candidates(self, condition: str, parameters: Sequence[Any], order: str) -> Iterator[_Candidate]:
+        columns = f"project, code, ended_at_ms, archived_bytes, {ARCHIVED_JOB}"
+        rows = self._connection.execute(f"SELECT {columns} FROM jobs WHERE {condition} ORDER BY {order}", parameters)
+        self._cursors.enter_context(closing(rows))
+        for project, code, ended_at_ms, archived_bytes, *values in rows:
+            job = ArchivedJob(*values)
+            if job.uid not in self._kept and job.uid not in self.chosen:
+                yield _Candidate(job, project, code, ended_at_ms, archived_bytes)
 
-    def _add(self, row: Any) -> None:
-        self.rows[row.uid] = row
-        self._sizes[row.project] -= row.archived_bytes
-        if row.code not in self._users:
-            users = sa.select(JOBS.c.uid).where(JOBS.c.code == row.code).limit(self._limit + 1).subquery()
-            self._users[row.code] = self._connection.execute(
-                sa.select(sa.func.count()).select_from(users)
-            ).scalar_one()
-        self._users[row.code] -= 1
-        if not self._users[row.code]:
-            size = sa.select(sa.func.length(JOB_CODE.c.body)).where(JOB_CODE.c.digest == row.code)
-            self._sizes[row.project] -= self._connection.scalar(size) or 0
+    def _add(self, candidate: _Candidate) -> None:
+        job, project, code, _, archived_bytes = candidate
+        self.chosen[job.uid] = job
+        self._sizes[project] -= archived_bytes
+        if code not in self._users:
+            query = "SELECT count(*) FROM (SELECT uid FROM jobs WHERE code = ? LIMIT ?)"
+            self._users[code] = scalar(self._connection, query, code, self._limit + 1)
+        self._users[code] -= 1
+        if not self._users[code]:
+            query = "SELECT length(body) FROM job_code WHERE digest = ?"
+            self._sizes[project] -= scalar(self._connection, query, code) or 0
 
 
-def _write_blobs(connection: sa.Connection, records: Sequence[JobRecord], written: Written) -> None:
-    delete_rows(connection, (JOB_BLOBS,), written.replaced)
+def _write_blobs(connection: _Connection, records: Sequence[JobRecord], written: Written) -> None:
+    delete_in(connection, "job_blobs", "uid", written.replaced)
     rows = []
     for record in {record.uid: record for record in records}.values():
         job = record.job
         if job is not None and record.blobs:
             rows += [(job.project, *blob, int(use), job.uid, job.ended_at_ms) for blob, use in record.blobs]
-    write_rows(connection, JOB_BLOBS, rows)
+    write_rows(connection, "job_blobs", ("project", "sha256", "size_bytes", "use", "uid", "ended_at_ms"), rows)
 
 
-def _write_code_uses(connection: sa.Connection, records: Sequence[JobRecord], written: Written) -> None:
-    for part in chunks(written.dropped_code):
-        connection.execute(CODE_USES.delete().where(CODE_USES.c.digest.in_(part)))
+def _write_code_uses(connection: _Connection, records: Sequence[JobRecord], written: Written) -> None:
+    delete_in(connection, "code_uses", "digest", written.dropped_code)
     with_blobs = {record.code.digest for record in records if record.code is not None and record.code.blobs}
     ends_ms: dict[tuple[str, Use], Millis] = {}
     for record in {record.uid: record for record in records}.values():
@@ -353,39 +335,30 @@ def _write_code_uses(connection: sa.Connection, records: Sequence[JobRecord], wr
             can_be_retried = job.state != "succeeded" and job.type != "calls"
             key = job.code, Use.RETRY if can_be_retried else Use.SPARE
             ends_ms[key] = max(ends_ms.get(key, 0), job.ended_at_ms)
-    if not ends_ms:
-        return
-    new = insert(CODE_USES)
-    latest = {"ended_at_ms": sa.func.max(CODE_USES.c.ended_at_ms, new.excluded.ended_at_ms)}
-    rows = [{"digest": digest, "use": use, "ended_at_ms": at_ms} for (digest, use), at_ms in ends_ms.items()]
-    connection.execute(new.on_conflict_do_update(index_elements=["digest", "use"], set_=latest), rows)
+    rows = [(digest, int(use), at_ms) for (digest, use), at_ms in ends_ms.items()]
+    keep_latest = "ON CONFLICT (digest, use) DO UPDATE SET ended_at_ms = max(ended_at_ms, excluded.ended_at_ms)"
+    connection.executemany(f"INSERT INTO code_uses VALUES (?, ?, ?) {keep_latest}", rows)
 
 
-def _drop_changes_of_removed_jobs(connection: sa.Connection, horizon: int) -> None:
-    deletions = sa.select(CHANGES.c.number).where(_IS_DELETION).order_by(CHANGES.c.number.desc())
-    last_dropped = connection.scalar(deletions.offset(DELETIONS_KEPT).limit(1)) or 0
-    is_kept = sa.exists().where(JOBS.c.uid == CHANGES.c.uid) | (
-        CHANGES.c.is_deleted & (CHANGES.c.number > last_dropped)
-    )
-    connection.execute(CHANGES.delete().where(CHANGES.c.number <= horizon, ~is_kept))
+def _drop_changes_of_removed_jobs(connection: _Connection, horizon: int) -> None:
+    query = "SELECT number FROM changes WHERE is_deleted ORDER BY number DESC LIMIT 1 OFFSET ?"
+    last_dropped = scalar(connection, query, DELETIONS_KEPT) or 0
+    is_kept = "EXISTS (SELECT 1 FROM jobs WHERE jobs.uid = changes.uid) OR (is_deleted AND number > ?)"
+    connection.execute(f"DELETE FROM changes WHERE number <= ? AND NOT ({is_kept})", [horizon, last_dropped])
 
 
-def _read_changes(connection: sa.Connection, rows: Sequence[Any]) -> Iterator[tuple[int, JobRecord]]:
-    """Yield the number and the record for each of these rows of CHANGES, until a page is full."""
-    records = read_records(connection, [row.uid for row in rows])
+def _read_changes(connection: _Connection, rows: Sequence[tuple[int, int, int]]) -> Iterator[tuple[int, JobRecord]]:
+    """Yield the number and the record for each of these rows of `changes`, until a page is full."""
+    records = read_records(connection, [uid for _, uid, _ in rows])
+    query = "SELECT uid, sha256, size_bytes, use FROM job_blobs WHERE uid IN {keys}"
     blobs: dict[int, list[tuple[Blob, Use]]] = {}
-    for row in connection.execute(sa.select(JOB_BLOBS).where(JOB_BLOBS.c.uid.in_([one.uid for one in records]))):
-        blobs.setdefault(row.uid, []).append((Blob(row.sha256, row.size_bytes), Use(row.use)))
-    for row, record in zip(rows, records, strict=False):
-        yield row.number, replace(record, blobs=tuple(sorted(blobs.get(row.uid, ()))), is_deleted=row.is_deleted)
+    for uid, sha256, size_bytes, use in select_in(connection, query, {record.uid for record in records}):
+        blobs.setdefault(uid, []).append((Blob(sha256, size_bytes), Use(use)))
+    for (number, uid, is_deleted), record in zip(rows, records, strict=False):
+        yield number, replace(record, blobs=tuple(sorted(blobs.get(uid, ()))), is_deleted=bool(is_deleted))
 
 
 def is_damage(error: BaseException | None) -> bool:
     """Whether an error means that the file is damaged."""
-    code = getattr(getattr(error, "orig", None), "sqlite_errorcode", 0)
+    code = getattr(error, "sqlite_errorcode", 0)
     return code & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
-
-
-def _configure(connection: sqlite3.Connection, _record: Any) -> None:
-    connection.execute("PRAGMA journal_mode = WAL")  # readers and the writer do not wait for each other
-    connection.execute("PRAGMA synchronous = FULL")

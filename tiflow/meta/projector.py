@@ -17,10 +17,10 @@ from msgspec.structs import astuple, replace
 
 from tiflow.daemon.eventloop import Wakeup
 from tiflow.errors import Unavailable
-from tiflow.meta.job_records import chunks
 from tiflow.meta.records import ChangeBatch, JobRecord, Position
 from tiflow.meta.schema import UnknownSchema
-from tiflow.meta.tables import is_outage, reason, shown
+from tiflow.meta.sql import chunks, reason
+from tiflow.meta.tables import is_outage, shown
 from tiflow.meta.writer import ForeignWriter, MirrorWriter
 from tiflow.sched.state.cluster import History
 

@@ -1,41 +1,38 @@
 """Reads jobs from the archive of a master or from the metadata database. All functions block."""
 
 import re
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, TypeVar
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
 
-import sqlalchemy as sa
 from msgspec import msgpack
 
-from tiflow.errors import Unavailable
-from tiflow.meta.job_records import PAGE_JOBS, chunks, read_records
+from tiflow.meta.job_records import JOB_COLUMNS, PAGE_JOBS, job_row, read_records
 from tiflow.meta.records import ArchivedJob, JobRecord, JobRow
-from tiflow.meta.tables import JOBS, PROJECTION, RECEIPTS, UNFINISHED, reason
-from tiflow.spec import names
+from tiflow.meta.sql import UNFINISHED, Reading, chunks, marks, names
 from tiflow.spec.model import NOTIFICATION
+from tiflow.spec.names import bare
 from tiflow.views.job_filter import STATES, JobFilter
 
 LIMIT_MAX = 1_000
+ARCHIVED_JOB = names(ArchivedJob._fields)
+NEWEST_FIRST = "ORDER BY uid DESC LIMIT ?"
 
-T = TypeVar("T")
-
-#: With IN, SQLite would use the index on `state`, and then sort all ended jobs.
-HAS_ENDED = JOBS.c.state.not_in(UNFINISHED)
-ARCHIVED_JOB = [JOBS.c[name] for name in ArchivedJob._fields]
+Condition = tuple[str, Sequence[Any]]  #: SQL, and its parameters
 
 
 class MirrorReader:
-    """Reads the jobs in a database. Methods raise Unavailable if it does not answer or belongs to another cluster.
+    """Reads the jobs in a database. Methods raise Unavailable if it does not answer.
 
     Args:
-        cluster_id: None for the archive of a master, which has no owner.
         hidden: The uids of deleted jobs that the database may still have.
     """
 
-    def __init__(self, engine: sa.Engine, cluster_id: str | None = None, hidden: Sequence[int] = ()) -> None:
-        self._engine = engine
-        self._cluster_id = cluster_id
-        self._is_shown = HAS_ENDED & JOBS.c.uid.not_in(hidden) if hidden else HAS_ENDED
+    def __init__(self, reading: Reading, hidden: Sequence[int] = ()) -> None:
+        self._reading = reading
+        # With IN, SQLite would use the index on `state`, and then sort all ended jobs.
+        self._is_shown = [_is_none_of("state", UNFINISHED)]
+        if hidden:
+            self._is_shown.append(_is_none_of("uid", hidden))
 
     def list_jobs(
         self,
@@ -51,125 +48,127 @@ class MirrorReader:
         `before_uid` is the uid of the last job on the previous page. `like` filters out most jobs that do not match,
         but the caller must still check the returned jobs.
         """
-        query = JOBS.select().where(self._is_shown, JOBS.c.info.is_not(None))
-        query = query.order_by(JOBS.c.uid.desc()).limit(min(limit, LIMIT_MAX))
-        if state:
-            query = query.where(JOBS.c.state == state)
-        if before_uid:
-            query = query.where(JOBS.c.uid < before_uid)
+        conditions = [*self._is_shown, ("info IS NOT NULL", ()), *_is_listed(state, before_uid)]
         if after_uid:
-            query = query.where(JOBS.c.uid > after_uid)
+            conditions.append(("uid > ?", [after_uid]))
         if like is not None:
-            query = query.where(*_conditions(like))
-        return self._read(lambda connection: [JobRow(**row) for row in connection.execute(query).mappings()])
+            conditions += _conditions(like)
+        rows = self._select(names(JOB_COLUMNS), conditions, NEWEST_FIRST, min(limit, LIMIT_MAX))
+        return list(map(job_row, rows))
 
     def nth_uid(self, count: int, *, state: str, before_uid: int) -> int:
         """Return the lowest uid among the first `count` jobs of `list_jobs`; 0 if there are fewer."""
-        query = sa.select(JOBS.c.uid).order_by(JOBS.c.uid.desc()).offset(count - 1).limit(1)
-        if state:
-            query = query.where(JOBS.c.state == state)
-        if before_uid:
-            query = query.where(JOBS.c.uid < before_uid)
-        return int(self._read(lambda connection: connection.execute(query).scalar()) or 0)
+        rows = self._select("uid", _is_listed(state, before_uid), f"{NEWEST_FIRST} OFFSET ?", 1, count - 1)
+        return rows[0][0] if rows else 0
 
     def find(self, id: str, uid: int = 0) -> ArchivedJob | None:
         """Return the ended job with `uid`, or else the newest one with this id. If `uid` is set, the id may be ""."""
         if not id.isascii():  # MySQL refuses to compare such text with the column
             return None
-        query = sa.select(*ARCHIVED_JOB).where(self._is_shown).order_by(JOBS.c.uid.desc()).limit(1)
+        conditions = self._is_shown.copy()
         if uid:
-            query = query.where(JOBS.c.uid == uid)
+            conditions.append(("uid = ?", [uid]))
         if id or not uid:
-            query = query.where(JOBS.c.id == id)
-        return next(iter(self._jobs(query)), None)
+            conditions.append(("id = ?", [id]))
+        rows = self._select(ARCHIVED_JOB, conditions, NEWEST_FIRST, 1)
+        return ArchivedJob(*rows[0]) if rows else None
 
     def records(self, uids: Sequence[int]) -> list[JobRecord]:
         """Return the records of these jobs without their blobs, in order, until a page is full."""
-
-        def work(connection: sa.Connection) -> list[JobRecord]:
-            if connection.dialect.name == "sqlite":
-                connection.exec_driver_sql("BEGIN")  # all queries see the same version
+        with self._reading() as connection:
             return read_records(connection, uids[:PAGE_JOBS])
-
-        return self._read(work)
 
     def runs(self, schedule: str, before_id: str) -> list[tuple[str, int, int]]:
         """Return id, uid and `change` of the ended jobs whose ids look like runs of a schedule, the latest time
         first. Check the ids with `cron.schedule_of`."""
-        # the "T" after the date distinguishes these runs from the runs of a schedule such as NAME-2
-        is_run = sa.func.substr(JOBS.c.id, len(f"{schedule}-YYYYMMDDT"), 1) == "T"
-        query = sa.select(JOBS.c.id, JOBS.c.uid, JOBS.c.change).where(self._is_shown, is_run)
-        query = query.where(JOBS.c.id > f"{schedule}-1", JOBS.c.id < before_id)
-        query = query.order_by(JOBS.c.id.desc()).limit(LIMIT_MAX)
-        return self._read(lambda connection: [tuple(row) for row in connection.execute(query)])
+        conditions = [
+            *self._is_shown,
+            # the "T" after the date distinguishes these runs from the runs of a schedule such as NAME-2
+            ("substr(id, ?, 1) = 'T'", [len(f"{schedule}-YYYYMMDDT")]),
+            ("id > ? AND id < ?", [f"{schedule}-1", before_id]),
+        ]
+        return self._select("id, uid, `change`", conditions, "ORDER BY id DESC LIMIT ?", LIMIT_MAX)
 
     def of_project(self, project: str, after: ArchivedJob | None, limit: int) -> list[ArchivedJob]:
         """Return the next jobs of a project other than the default one, even if their rows show no end."""
         # the keys of a project are adjacent in the index, and ";" follows ":" in ASCII
-        query = sa.select(*ARCHIVED_JOB).where(JOBS.c.id >= f"{project}:", JOBS.c.id < f"{project};")
+        conditions: list[Condition] = [("id >= ? AND id < ?", [f"{project}:", f"{project};"])]
         if after is not None:
-            query = query.where(JOBS.c.id >= after.id, sa.or_(JOBS.c.id > after.id, JOBS.c.uid > after.uid))
-        return self._jobs(query.order_by(JOBS.c.id, JOBS.c.uid).limit(limit))
+            conditions.append(("id >= ? AND (id > ? OR uid > ?)", [after.id, after.id, after.uid]))
+        rows = self._select(ARCHIVED_JOB, conditions, "ORDER BY id, uid LIMIT ?", limit)
+        return [ArchivedJob(*row) for row in rows]
 
     def changes(self, uids: Sequence[int]) -> dict[int, int]:
         """Return `JobRow.change` by uid, for those of the jobs that have ended."""
-
-        def work(connection: sa.Connection) -> dict[int, int]:
-            found: dict[int, int] = {}
+        found: dict[int, int] = {}
+        with self._reading() as connection:
             for part in chunks(uids):
-                query = sa.select(JOBS.c.uid, JOBS.c.change).where(JOBS.c.uid.in_(part), self._is_shown)
-                found.update(connection.execute(query).all())
-            return found
-
-        return self._read(work)
+                query, parameters = _query("uid, `change`", [_is_one_of("uid", part), *self._is_shown])
+                found.update(connection.execute(query, parameters))
+        return found
 
     def unfinished(self) -> list[int]:
         """Return the uids of all unfinished jobs, the oldest first."""
-        query = sa.select(JOBS.c.uid).where(JOBS.c.state.in_(UNFINISHED)).order_by(JOBS.c.uid)
-        return self._read(lambda connection: list(connection.scalars(query)))
+        return [uid for (uid,) in self._select("uid", [_is_one_of("state", UNFINISHED)], "ORDER BY uid")]
 
     def receipts(self, limit: int) -> list[bytes]:
-        """Return the bodies of the newest receipts."""
-        query = sa.select(RECEIPTS.c.body).order_by(RECEIPTS.c.check_at_ms.desc()).limit(limit)
-        return self._read(lambda connection: list(connection.scalars(query)))
+        """Return the bodies of the newest receipts. Only the metadata database has receipts."""
+        with self._reading() as connection:
+            rows = connection.execute("SELECT body FROM receipts ORDER BY check_at_ms DESC LIMIT ?", [limit])
+            return [body for (body,) in rows]
 
-    def _jobs(self, query: sa.Select[Any]) -> list[ArchivedJob]:
-        return self._read(lambda connection: [ArchivedJob(*row) for row in connection.execute(query)])
-
-    def _read(self, work: Callable[[sa.Connection], T]) -> T:
-        try:
-            with self._engine.begin() as connection:
-                if self._cluster_id is not None:
-                    owner = connection.scalar(sa.select(PROJECTION.c.cluster_id))
-                    if owner != self._cluster_id:
-                        raise Unavailable(f"the metadata database belongs to {owner or 'no cluster yet'}")
-                return work(connection)
-        except sa.exc.SQLAlchemyError as error:
-            raise Unavailable(f"the database does not answer: {reason(error)}") from error
+    def _select(self, columns: str, conditions: Iterable[Condition], order: str, *of_order: int) -> list[Any]:
+        """Return rows of the table `jobs`. `of_order` are the parameters in `order`."""
+        query, parameters = _query(columns, conditions)
+        with self._reading() as connection:
+            return list(map(tuple, connection.execute(f"{query} {order}", [*parameters, *of_order])))
 
 
-def _conditions(wanted: JobFilter) -> Iterator[sa.ColumnElement[bool]]:
-    def has_pair(key: str, value: str) -> sa.ColumnElement[bool]:
-        return sa.func.instr(JOBS.c.info, msgpack.encode(key) + msgpack.encode(value)) > 0
+def _query(columns: str, conditions: Iterable[Condition]) -> tuple[str, list[Any]]:
+    query = f"SELECT {columns} FROM jobs WHERE TRUE"
+    parameters: list[Any] = []
+    for condition, values in conditions:
+        query += f" AND {condition}"
+        parameters += values
+    return query, parameters
 
+
+def _is_one_of(column: str, values: Sequence[Any]) -> Condition:
+    return f"{column} IN {marks(values)}", values
+
+
+def _is_none_of(column: str, values: Sequence[Any]) -> Condition:
+    return f"{column} NOT IN {marks(values)}", values
+
+
+def _is_listed(state: str, before_uid: int) -> Iterator[Condition]:
+    if state:
+        yield "state = ?", [state]
+    if before_uid:
+        yield "uid < ?", [before_uid]
+
+
+def _conditions(wanted: JobFilter) -> Iterator[Condition]:
     def as_ascii(text: str) -> str:  # MySQL refuses to compare other text with these columns
         return text.encode("ascii", "replace").decode()
 
-    if wanted.state:
-        yield JOBS.c.state.not_in([name for name in STATES if name not in wanted.state])  # see HAS_ENDED
+    other_states = [name for name in STATES if name not in wanted.state]
+    if wanted.state and other_states:
+        yield _is_none_of("state", other_states)  # not IN, which would use the index on `state`
     if wanted.type:
-        yield JOBS.c.type.in_(list(map(as_ascii, wanted.type)))
+        yield _is_one_of("type", list(map(as_ascii, wanted.type)))
     if wanted.hides_notifications:
-        yield JOBS.c.type != NOTIFICATION
+        yield "type != ?", [NOTIFICATION]
     if wanted.project:
-        yield JOBS.c.project.in_(list(map(as_ascii, wanted.project)))
-    yield from (has_pair(key, value) for key, value in wanted.labels().items())
-    yield from (
-        sa.func.instr(JOBS.c.id, as_ascii(part)) > 0 for part in (names.bare(wanted.q), wanted.schedule) if part
-    )
+        yield _is_one_of("project", list(map(as_ascii, wanted.project)))
+    for key, value in wanted.labels().items():
+        yield "instr(info, ?) > 0", [msgpack.encode(key) + msgpack.encode(value)]
+    for part in bare(wanted.q), wanted.schedule:
+        if part:
+            yield "instr(id, ?) > 0", [as_ascii(part)]
     if name := re.split("[/:.]", wanted.function)[-1]:
-        yield sa.func.instr(JOBS.c.info, name.encode()) > 0
+        yield "instr(info, ?) > 0", [name.encode()]
     if wanted.submitted_after_ms:
-        yield JOBS.c.submitted_at_ms > wanted.submitted_after_ms
+        yield "submitted_at_ms > ?", [wanted.submitted_after_ms]
     if wanted.submitted_before_ms:
-        yield JOBS.c.submitted_at_ms < wanted.submitted_before_ms
+        yield "submitted_at_ms < ?", [wanted.submitted_before_ms]

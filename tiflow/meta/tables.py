@@ -1,4 +1,4 @@
-"""The tables of the archive and of the metadata database, and the connection to the database.
+"""The tables of the metadata database, and the engine that connects to it.
 
 All values come from the replicated state: the database supplies no defaults, auto-increments or timestamps. So
 writing a job twice writes the same rows.
@@ -10,7 +10,6 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 
 from tiflow.errors import InvalidArgument, redact
-from tiflow.views.job_filter import STATES
 
 #: Longer waits count as an outage. When the process stops, it waits for a thread that is connecting or reading.
 CONNECT_TIMEOUT_S = 3
@@ -36,7 +35,7 @@ _UID = sa.BigInteger().with_variant(sa.Integer(), "sqlite")
 
 METADATA = sa.MetaData()
 
-#: A single row: the cluster that owns the database, and the position of the database. Empty in an archive.
+#: A single row: the cluster that owns the database, and the position of the database.
 PROJECTION = sa.Table(
     "projection",
     METADATA,
@@ -97,7 +96,7 @@ JOB_CODE = sa.Table(
     sa.Column("body", _BYTES, nullable=False),
 )
 
-#: The newest start of each client, so that a repeated start runs no job again after a takeover. Empty in an archive.
+#: The newest start of each client, so that a repeated start runs no job again after a takeover.
 RECEIPTS = sa.Table(
     "receipts",
     METADATA,
@@ -105,9 +104,6 @@ RECEIPTS = sa.Table(
     sa.Column("check_at_ms", sa.BigInteger, nullable=False, index=True),
     sa.Column("body", _BYTES, nullable=False),
 )
-
-TERMINAL = ("canceled", "failed", "succeeded")
-UNFINISHED = tuple(state for state in STATES if state not in TERMINAL)
 
 
 def open_engine(url: str | sa.URL, *, answer_timeout_s: float = ANSWER_TIMEOUT_S) -> sa.Engine:
@@ -175,12 +171,3 @@ def is_outage(error: Exception) -> bool:
         return args[0] in MYSQL_OUTAGES
     text = str(args[0]) if args else ""
     return any(word in text for word in SQLITE_OUTAGES)
-
-
-def reason(error: Exception) -> str:
-    """Return the driver's message in one line, without the statement and the link that SQLAlchemy adds."""
-    if isinstance(error, sa.exc.DBAPIError) and error.orig is not None and error.orig.args:
-        text = str(error.orig.args[-1])  # PyMySQL puts the error number first
-    else:
-        text = str(error) or type(error).__name__
-    return text.partition("\n")[0]

@@ -8,9 +8,9 @@ from msgspec.structs import asdict
 
 from tiflow.errors import FailedPrecondition
 from tiflow.meta import schema
-from tiflow.meta.job_records import chunks
 from tiflow.meta.records import Position
-from tiflow.meta.tables import JOBS, PROJECTION, UNFINISHED
+from tiflow.meta.sql import UNFINISHED, chunks
+from tiflow.meta.tables import JOBS, PROJECTION
 from tiflow.meta.writer import read_projection
 
 

@@ -8,9 +8,11 @@ import sqlalchemy as sa
 from msgspec.structs import asdict
 
 from tiflow.meta import schema
-from tiflow.meta.job_records import write_records, write_rows
-from tiflow.meta.records import ChangeBatch, Position
-from tiflow.meta.tables import JOBS, PROJECTION, RECEIPTS, UNFINISHED
+from tiflow.meta.connection import PlainConnection
+from tiflow.meta.job_records import write_records
+from tiflow.meta.records import ChangeBatch, Position, ReceiptRow
+from tiflow.meta.sql import UNFINISHED, write_rows
+from tiflow.meta.tables import JOBS, PROJECTION, RECEIPTS
 from tiflow.sched.state.cluster import History
 
 
@@ -100,10 +102,11 @@ class MirrorWriter:
             # this comes first because it locks the row: a second writer waits here and then fails
             if connection.execute(guard.values(asdict(position))).rowcount != 1:
                 return None
-            write_records(connection, batch.records)
+            plain = PlainConnection(connection)
+            write_records(plain, batch.records)
             if batch.receipts:
                 connection.execute(RECEIPTS.delete().where(RECEIPTS.c.check_at_ms < batch.receipts_from_ms))
-                write_rows(connection, RECEIPTS, list(map(tuple, batch.receipts)))
+                write_rows(plain, RECEIPTS.name, ReceiptRow._fields, list(map(tuple, batch.receipts)))
         return position
 
     def checksums(self, uids: Sequence[int]) -> dict[int, int]:

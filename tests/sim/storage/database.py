@@ -1,19 +1,27 @@
 """The metadata database that all simulated masters share."""
 
 import sqlite3
+from functools import cache
 
 import sqlalchemy as sa
 
-from tests.sim.storage.environment import engine_of
+from tiflow.meta.connection import PlainConnection
 from tiflow.meta.job_records import read_records
 from tiflow.meta.tables import METADATA
+
+
+@cache  # compiling the statements takes longer than a schedule
+def _engine():
+    engine = sa.create_engine("sqlite://", poolclass=sa.StaticPool)
+    METADATA.create_all(engine)
+    return engine
 
 
 class Database:
     """The real tables, on a SQLite database in memory. It can be down, and can be reverted to a backup."""
 
     def __init__(self, clock):
-        self.engine = engine_of("database")
+        self.engine = _engine()
         self.down_until = 0.0
         self._clock = clock
         self._backup = {table: [] for table in METADATA.sorted_tables}
@@ -50,4 +58,4 @@ class Database:
 
     def record(self, uid):
         with self.engine.connect() as connection:
-            return read_records(connection, [uid])[0]
+            return read_records(PlainConnection(connection), [uid])[0]

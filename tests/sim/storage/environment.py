@@ -5,7 +5,6 @@ import errno
 import os
 import sqlite3
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
 
 import sqlalchemy as sa
@@ -15,9 +14,7 @@ from tests.sim.raft.ledger import Violation
 from tests.sim.raft.loop import Loop
 from tiflow.errors import TiflowError, Unavailable
 from tiflow.master.archive.peers import ArchiveReply
-from tiflow.meta.archive_file import OWN_TABLES, ArchiveFile
-from tiflow.meta.queries import MirrorReader
-from tiflow.meta.tables import METADATA
+from tiflow.meta.archive_file import ArchiveFile, _Connection
 from tiflow.meta.writer import ForeignWriter
 
 CALL_TIMEOUT_S = 2.0
@@ -51,7 +48,7 @@ class ThreadedLoop(Loop):
         def run():
             try:
                 result = work()
-            except (OSError, TiflowError, ForeignWriter, sa.exc.SQLAlchemyError) as error:
+            except (OSError, TiflowError, ForeignWriter, sqlite3.Error, sa.exc.SQLAlchemyError) as error:
                 result = error
             self.call_later(self._delay_s(), _resolve, future, result)
 
@@ -73,19 +70,11 @@ def _resolve(future, result):
         (future.set_exception if isinstance(result, Exception) else future.set_result)(result)
 
 
-class Damage(sa.exc.DatabaseError):
+class Damage(sqlite3.DatabaseError):
+    sqlite_errorcode = sqlite3.SQLITE_CORRUPT
+
     def __init__(self):
-        cause = sqlite3.DatabaseError("database disk image is malformed")
-        cause.sqlite_errorcode = sqlite3.SQLITE_CORRUPT
-        super().__init__(None, None, cause)
-
-
-@cache  # compiling the statements takes longer than a schedule
-def engine_of(_name):
-    engine = sa.create_engine("sqlite://", poolclass=sa.StaticPool)
-    for tables in (METADATA, OWN_TABLES):
-        tables.create_all(engine)
-    return engine
+        super().__init__("database disk image is malformed")
 
 
 def _check_writable(disk):
@@ -97,17 +86,20 @@ class MemoryArchive(ArchiveFile):
     """The real queries, on a SQLite database in memory. A transaction is durable when it ends."""
 
     def __init__(self, name, disk):
+        super().__init__(Path())
         self.path = Path(os.devnull)
         self._name, self._disk = name, disk
-        self._engine, self._has_tables = engine_of(name), True
-        self.history = MirrorReader(self._engine)
         self.set_aside()
+
+    def _connect(self):
+        """Transactions never overlap here, so this connection serves all of them until it is closed."""
+        return _Connection(":memory:", isolation_level=None)
 
     def set_aside(self):
         self.written, self.damaged = 0, False
-        with self._engine.begin() as connection:
-            for table in (*METADATA.sorted_tables, *OWN_TABLES.sorted_tables):
-                connection.execute(table.delete())
+        self.close()
+        self._has_tables = False
+        self._create_tables()
 
     def write(self, page):
         _check_writable(self._disk)

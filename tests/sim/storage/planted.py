@@ -53,14 +53,7 @@ PLANTS = {
         seeds=(0,),
     ),
     "shared-code-dropped": Plant(
-        (
-            Edit(
-                job_records,
-                "_drop_unused_code",
-                "JOB_CODE.c.digest.in_(part), is_unused",
-                "JOB_CODE.c.digest.in_(part)",
-            ),
-        ),
+        (Edit(job_records, "_drop_unused_code", " AND {is_unused}", ""),),
         changes={"clients": 0.4},
         seeds=(1,),
     ),
@@ -89,8 +82,8 @@ PLANTS = {
             Edit(
                 archive_file,
                 "_drop_changes_of_removed_jobs",
-                "CHANGES.c.number > last_dropped",
-                "CHANGES.c.number < 0",
+                "is_deleted AND number > ?",
+                "is_deleted AND number > ? AND number < 0",
             ),
         ),
         changes=_DATABASE | {"horizon_step": 1},

@@ -21,7 +21,8 @@ from tiflow.client.client import Client
 from tiflow.errors import TiflowError
 from tiflow.master.archive.rows import job_row, state_of, unpack
 from tiflow.master.views.history import job_events
-from tiflow.meta.queries import MirrorReader
+from tiflow.meta.connection import PlainConnection
+from tiflow.meta.job_records import read_records
 from tiflow.meta.tables import JOBS, open_engine
 from tiflow.raft.backup import read_member
 from tiflow.sched.machine import Machine
@@ -87,7 +88,7 @@ def check_database(cluster: Cluster, url: str, ids: list[str]) -> None:
     state, engine = newest.state, open_engine(url)
     with engine.connect() as connection:
         uids = list(connection.scalars(sa.select(JOBS.c.uid)))
-    records = [MirrorReader(engine).records([uid])[0] for uid in uids]
+        records = [read_records(PlainConnection(connection), [uid])[0] for uid in uids]
     engine.dispose()
     assert set(uids) == set(state.index.jobs.values())
     assert set(ids) <= {record.job.id for record in records}

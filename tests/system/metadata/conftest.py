@@ -10,6 +10,7 @@ import sqlalchemy as sa
 
 from tests.support.mysql import Server
 from tiflow.meta import projector
+from tiflow.meta.connection import reader_of
 from tiflow.meta.queries import MirrorReader
 from tiflow.meta.records import ChangeBatch, JobRecord, JobRow, Position
 from tiflow.meta.tables import METADATA, open_engine
@@ -198,6 +199,6 @@ class State:
 def history_of(url: str, cluster_id: str = CLUSTER) -> Iterator[MirrorReader]:
     engine = open_engine(url)
     try:
-        yield MirrorReader(engine, cluster_id)
+        yield reader_of(engine, cluster_id)
     finally:
         engine.dispose()

@@ -3,12 +3,14 @@
 import sqlite3
 from contextlib import closing
 
-import sqlalchemy as sa
+import pytest
 from msgspec.structs import replace
 
 from tiflow.meta import archive_file
 from tiflow.meta.archive_file import ArchiveFile, ArchivePage, Extent, Keep
 from tiflow.meta.records import JobRecord, JobRow, SharedCode
+from tiflow.meta.tables import JOB_ARCHIVES, JOB_CODE
+from tiflow.meta.tables import JOBS as JOBS_OF_MIRROR
 from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Blob
 
@@ -122,10 +124,8 @@ def test_no_query_reads_all_jobs(tmp_path):
             connection.execute(FILL)
             connection.execute("INSERT INTO project_sizes VALUES ('p', ?)", (JOBS,))
         instructions: list[None] = []
-
-        @sa.event.listens_for(archive._engine, "checkout")
-        def count_instructions(connection: sqlite3.Connection, *_: object) -> None:
-            connection.set_progress_handler(lambda: instructions.append(None), 1)
+        (used,) = archive._idle
+        used.set_progress_handler(lambda: instructions.append(None), 1)
 
         def uids(**filters: object) -> list[int]:
             return [row.uid for row in archive.history.list_jobs(2, **filters)]
@@ -156,3 +156,34 @@ def test_a_copy_of_an_archive_knows_the_blobs_of_its_jobs_and_what_was_lost(tmp_
         assert copy.blobs(3) == [(result, Use.RESULT, 1)]
         append(archive, replace(record(2), blobs=((old.blob, Use.RETRY),)))
         assert archive.blobs(3) == [(result, Use.RESULT, 1), (old, Use.RETRY, 2)]
+
+
+def test_the_archive_has_the_columns_of_the_metadata_database(tmp_path):
+    with closing(ArchiveFile(tmp_path)) as archive:
+        append(archive, record(1))
+    with closing(sqlite3.connect(archive.path)) as connection:
+        for table in JOBS_OF_MIRROR, JOB_ARCHIVES, JOB_CODE:
+            columns = connection.execute("SELECT name FROM pragma_table_info(?)", [table.name])
+            assert [name for (name,) in columns] == table.columns.keys()
+
+
+def test_the_archive_of_a_newer_release_is_refused_but_not_taken_for_damaged(tmp_path):
+    with closing(ArchiveFile(tmp_path)) as archive:
+        append(archive, record(1))
+    with closing(sqlite3.connect(archive.path)) as connection:
+        connection.execute("PRAGMA user_version = 99")
+
+    with closing(ArchiveFile(tmp_path)) as archive, pytest.raises(sqlite3.Error, match="upgrade this") as raised:
+        archive.extent()
+    assert not archive_file.is_damage(raised.value)
+
+
+def test_a_write_that_fails_leaves_no_trace(tmp_path):
+    with closing(ArchiveFile(tmp_path)) as archive:
+        before = append(archive, record(1))
+        with pytest.raises(sqlite3.Error):
+            append(archive, JobRecord(1), record(2, project=None))
+
+        assert archive.extent() == before
+        assert [row.uid for row in archive.history.records([1]) if row.job] == [1]
+        assert append(archive, record(2)).position == 2

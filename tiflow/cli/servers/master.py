@@ -2,7 +2,7 @@
 
 import click
 
-from tiflow.base.startup import importing
+from tiflow.base.startup import import_without, importing
 from tiflow.cli.common.command import command, only_on_linux
 
 
@@ -82,6 +82,7 @@ def master(config: str | None, *, restore_from_metadata: bool, **overrides: obje
 
     prepare_grpc()
     with importing():
+        import_without("pysyncobj", "cryptography")  # it takes 4 MiB, for an encryption that is not used here
         from tiflow.exec.boxes.confinement import hide_from_tasks
         from tiflow.master.main import run
 

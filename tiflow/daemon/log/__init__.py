@@ -3,16 +3,13 @@
 Long-running processes import this package before any other package that logs.
 """
 
-import importlib
 import sys
 
-if "structlog" not in sys.modules and "rich" not in sys.modules:
+from tiflow.base.startup import import_without
+
+if "structlog" not in sys.modules:
     # structlog would load rich, which takes 5 MiB and 50 ms at each start, for tracebacks that are not used here
-    sys.modules["rich"] = None  # type: ignore[assignment]
-    try:
-        importlib.import_module("structlog")
-    finally:
-        del sys.modules["rich"]
+    import_without("structlog", "rich")
 
 from tiflow.daemon.log.background import (
     capture_grpc,

@@ -5,13 +5,13 @@ from contextlib import aclosing
 from functools import partial
 from heapq import merge
 from operator import attrgetter
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import Unavailable
 from tiflow.master.archive.archive import Archive
-from tiflow.master.archive.mirror import Mirror
 from tiflow.master.context import Context
 from tiflow.master.views.jobs import archived_info, job_function, job_info, job_state, job_type, with_arguments
 from tiflow.master.views.tasks import LIST_MAX
@@ -23,6 +23,9 @@ from tiflow.sched.actions.lookup import options_of
 from tiflow.spec.model import NOTIFICATION
 from tiflow.views.job_filter import STATES, JobFilter
 from tiflow.views.records import ENDED, JobInfo, JobPage
+
+if TYPE_CHECKING:  # it loads SQLAlchemy
+    from tiflow.master.archive.mirror import Mirror
 
 LISTED_ENTRIES_MAX = 10_000  #: maximum number of jobs and labels in a page: about 1 MB
 QUERY_ROWS_MAX = 250
@@ -78,7 +81,7 @@ class _JobSearch:
     async def in_state(self, before_uid: int) -> JobPage:
         return await self._first(((uid, self._current(uid)) for uid in self._uids(before_uid)), WALKED_MAX)
 
-    async def with_archived(self, page: JobPage, archive: Archive | Mirror, before_uid: int) -> JobPage:
+    async def with_archived(self, page: JobPage, archive: "Archive | Mirror", before_uid: int) -> JobPage:
         """Add the archived or expired jobs that belong on a page. Raises Unavailable."""
         wanted, size = self._wanted, min(self._limit, QUERY_ROWS_MAX)
         indexed = self.ended_states[0] if len(self.ended_states) == 1 else ""

@@ -16,13 +16,10 @@ from tiflow.master.archive import backup as backup_file
 from tiflow.master.archive.archive import Archive, Retention
 from tiflow.master.archive.backup_download import as_file
 from tiflow.master.archive.copy import ArchiveCopy
-from tiflow.master.archive.mirror import Mirror
 from tiflow.master.archive.scheduled_backups import ScheduledBackups
-from tiflow.master.archive.takeover import Takeover
 from tiflow.master.blobs import for_backup
 from tiflow.master.context import Context
 from tiflow.meta.archive_file import ArchiveFile, Keep
-from tiflow.meta.tables import open_engine
 from tiflow.raft import backup
 from tiflow.rpc import api
 from tiflow.security.principal import Caller
@@ -50,7 +47,11 @@ class StorageService:
         self._members = replica.config.roster_entries()[1]
         self._copy = copy
         self._restore = restore
-        self._engine = open_engine(config.metadata.url) if config.metadata.url else None  # it does not connect yet
+        self._database = None
+        if config.metadata.url:
+            from tiflow.master.archive.database import MetadataDatabase  # only now, because SQLAlchemy needs memory
+
+            self._database = MetadataDatabase(replica, copy)
         self._retention = Retention(
             Keep(config.archive.keep.ms, config.archive.keep_failed.ms),
             config.archive.size_max.bytes,
@@ -84,8 +85,8 @@ class StorageService:
 
     def _open(self, term: int) -> Archive:
         mirror = None
-        if self._engine is not None:
-            mirror = Mirror(self._engine, self._raft.cluster_id, term, self._machine, self._copy)
+        if self._database is not None:
+            mirror = self._database.mirror(term)
         return Archive(self._machine, self._proposer, self._copy, mirror, self._retention)
 
     def stale_archive(self) -> Archive:
@@ -109,9 +110,8 @@ class StorageService:
         """
         archive = self._open(term)
         async with Scope("storage") as scope:
-            if self._engine is not None:
-                takeover = Takeover(self._config, self._engine, self._raft.cluster_id, self._machine, self._proposer)
-                await takeover.run(scope, wanted=self._restore)
+            if self._database is not None:
+                await self._database.takeover().run(scope, wanted=self._restore)
             scope.spawn(archive.run())
             self.archive = archive
             try:

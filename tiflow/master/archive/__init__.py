@@ -8,7 +8,7 @@ Every master runs the loop of `copy`, which writes the changes that the log anno
 and fetches missing changes from other masters (`peers`).
 
 The leader has one `archive.Archive` per term. It reads, deletes and unarchives jobs for requests, and expires
-old jobs. With a metadata database, `mirror` reads expired jobs from there, and
+old jobs. With a metadata `database`, `mirror` reads expired jobs from there, and
 `mirror_source` tells the projector (`tiflow.meta`) what to write. A job expires only after the mirror has confirmed
 storing the job. `rows` converts the rows of a job to its record in the archive and in the mirror, and back.
 

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import structlog
 from msgspec import Struct
@@ -13,7 +13,6 @@ from tiflow.daemon.tasks import first
 from tiflow.errors import FailedPrecondition, Rejected, TiflowError, Unavailable
 from tiflow.master.archive import rows
 from tiflow.master.archive.copy import ArchiveCopy
-from tiflow.master.archive.mirror import Mirror
 from tiflow.master.replica.ending import ends_work
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
@@ -30,6 +29,9 @@ from tiflow.sched.state.state import State
 from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Millis
 from tiflow.spec.names import shown
+
+if TYPE_CHECKING:  # it loads SQLAlchemy
+    from tiflow.master.archive.mirror import Mirror
 
 EXPIRE_INTERVAL_S = 5.0
 EXPIRE_PAUSE_S = 0.05
@@ -100,7 +102,7 @@ class Archive:
         machine: ReplicaMachine,
         proposer: Proposer,
         copy: ArchiveCopy,
-        mirror: Mirror | None,
+        mirror: "Mirror | None",
         retention: Retention,
     ) -> None:
         self.mirror = mirror
@@ -140,7 +142,7 @@ class Archive:
         return bool(lost_at_ms) and self._proposer.wall_ms() < lost_at_ms + max(keep.succeeded_ms, keep.failed_ms)
 
     @property
-    def mirror_of_expired(self) -> Mirror | None:
+    def mirror_of_expired(self) -> "Mirror | None":
         """The mirror, if it may have jobs that the masters lack."""
         cluster = self._machine.state.cluster_row
         return self.mirror if cluster.expired_total or cluster.restored_from else None
@@ -381,7 +383,7 @@ class _Needed:
     A thread reads it while the state changes, so it is only a hint. A copy would take too long.
     """
 
-    def __init__(self, state: State, mirror: Mirror | None) -> None:
+    def __init__(self, state: State, mirror: "Mirror | None") -> None:
         self._tables = state.calls, state.unarchivings, {} if mirror is None else mirror.projector.refused
 
     def __contains__(self, uid: object) -> bool:

@@ -13,6 +13,7 @@ consists of PART, the member's name, a newline and the data.
 
 import hashlib
 import os
+import sqlite3
 import zipfile
 import zlib
 from collections import deque
@@ -25,7 +26,6 @@ from typing import IO, Final
 
 from msgspec import Struct, convert, msgpack
 from msgspec.structs import replace
-from sqlalchemy.exc import SQLAlchemyError
 
 from tiflow.base.files import atomic_writer, sync_directory
 from tiflow.config.security import OWN_TLS, has_own_authority
@@ -38,7 +38,7 @@ from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.meta.archive_file import ArchiveFile, ArchivePage
 from tiflow.meta.job_records import PAGE_JOBS
 from tiflow.meta.records import JobRecord
-from tiflow.meta.tables import reason
+from tiflow.meta.sql import reason
 from tiflow.raft import backup
 from tiflow.raft.backup import Backup
 from tiflow.raft.storage.identity import DirectoryLock, Identity
@@ -135,7 +135,7 @@ def parts_of_member(data_dir: Path, executors: backup_blobs.ExecutorAccess) -> I
 def _pages_of_member(file: ArchiveFile, state: State, updates: list[ArchiveUpdate]) -> Iterator[ArchivePage]:
     """Yield the readable pages of a stopped master's archive, and then the `updates` that are only in its log."""
     page = ArchivePage(0, 0)
-    with suppress(SQLAlchemyError):
+    with suppress(sqlite3.Error):
         for page in _pages(file, min(file.extent().position, state.cluster_row.archive_changes)):
             yield page
     updates = [update for update in updates if update.change.number > page.to]
@@ -358,7 +358,7 @@ def _write_archive(newest: BackupReader, directory: Path) -> None:
         try:
             for page in newest.pages():
                 archive.write(page)
-        except SQLAlchemyError as error:
+        except sqlite3.Error as error:
             raise FailedPrecondition(f"{archive.path}: {reason(error)}") from None
 
 

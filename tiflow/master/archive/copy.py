@@ -1,6 +1,7 @@
 """Keeps this master's copy of the archive complete: from its own log, or else from another master."""
 
 import asyncio
+import sqlite3
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -8,7 +9,6 @@ from itertools import islice
 from typing import TypeVar
 
 import structlog
-from sqlalchemy.exc import SQLAlchemyError
 
 from tiflow.daemon.threads import BoundedThreads
 from tiflow.errors import Unavailable
@@ -17,7 +17,7 @@ from tiflow.master.archive.rows import RecordPacker
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.meta.archive_file import ArchiveFile, ArchivePage, Extent, is_damage
 from tiflow.meta.job_records import PAGE_BYTES, PAGE_JOBS
-from tiflow.meta.tables import reason
+from tiflow.meta.sql import reason
 from tiflow.raft.api import ExternalState
 from tiflow.sched.entries import UnreadableEntry, cluster_of
 from tiflow.sched.machine import Applied, ArchiveUpdate
@@ -129,7 +129,7 @@ class ArchiveCopy(ExternalState):
         generation = self._generation
         try:
             found = await self._reading.run(lambda: work(self._file))
-        except (SQLAlchemyError, Unavailable) as error:
+        except (sqlite3.Error, Unavailable) as error:
             # a single master keeps what it can still read
             if (is_damage(error) or is_damage(error.__cause__)) and self.peers.addresses:
                 self._discard(generation)

@@ -10,6 +10,7 @@ from tiflow.errors import Unavailable
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror_source import MirrorSource
 from tiflow.master.replica.machine import ReplicaMachine
+from tiflow.meta.connection import reader_of
 from tiflow.meta.projector import Projector
 from tiflow.meta.queries import MirrorReader
 from tiflow.meta.records import ArchivedJob
@@ -57,7 +58,7 @@ class Mirror:
         written, hidden = self.projector.position.archived, []
         if self._term and written < self._source.position().archived:  # the database learns of deletions later
             hidden = await self._copy.read(lambda file: file.deletions(written, HIDDEN_MAX))
-        return await self._reading.run(lambda: work(MirrorReader(self._engine, self._cluster_id, hidden)))
+        return await self._reading.run(lambda: work(reader_of(self._engine, self._cluster_id, hidden)))
 
     async def confirm(self, jobs: list[ArchivedJob]) -> list[ArchivedJob]:
         """Return the archived jobs of which the database has this version, and queue the other jobs for writing.

@@ -24,8 +24,8 @@ from tiflow.master.archive import rows
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.meta.archive_file import ArchiveFile
-from tiflow.meta.job_records import chunks
 from tiflow.meta.records import ChangeBatch, JobRecord, JobRow, Position, ReceiptRow
+from tiflow.meta.sql import chunks
 from tiflow.sched.actions.recovery.code import Rows
 from tiflow.sched.actions.results import PAGE_BYTES
 from tiflow.sched.machine import Applied

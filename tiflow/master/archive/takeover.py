@@ -22,11 +22,11 @@ from tiflow.master.replica.clocks import check_clock_for_restore
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
 from tiflow.master.work import blobs, payloads
-from tiflow.meta.job_records import PAGE_JOBS, chunks
-from tiflow.meta.queries import MirrorReader
+from tiflow.meta.connection import reader_of
+from tiflow.meta.job_records import PAGE_JOBS
 from tiflow.meta.records import JobRecord
 from tiflow.meta.schema import UnknownSchema
-from tiflow.meta.tables import reason
+from tiflow.meta.sql import chunks, reason
 from tiflow.meta.takeover import LostCluster, adopt, find, foreign_jobs
 from tiflow.sched.actions.recovery import takeover
 from tiflow.sched.actions.recovery.code import Rows
@@ -115,7 +115,7 @@ class Takeover:
             )
         check_clock_for_restore(self._config, self._proposer.wall_ms(), lost.next_fence // FENCES_PER_MS)
         await self._proposer.propose(takeover.begin, lost.cluster_id, lost.origin, lost.next_fence)
-        history = MirrorReader(self._engine, lost.cluster_id)
+        history = reader_of(self._engine, lost.cluster_id)
         for part in chunks(await asyncio.to_thread(history.receipts, state.bounds.receipts_max)):
             await self._proposer.propose(takeover.restore_receipts, list(map(_decode_receipt, part)))
 

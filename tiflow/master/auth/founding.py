@@ -23,9 +23,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unav
 from tiflow.master.auth.identity import DAYS
 from tiflow.raft.storage.identity import read_identity
 from tiflow.rpc import api
-from tiflow.rpc.to_masters import MasterChannel
 from tiflow.sched.actions.admin.joining import OPEN_MS_MAX
-from tiflow.security.certificates import is_key_of, new_authority
 from tiflow.security.files import write_file
 from tiflow.security.tls import shown_authorities, trust_on_first_use
 
@@ -128,6 +126,8 @@ def _own_authority(config: MasterConfig) -> bytes:
 
 
 def _wait_for_authority(config: MasterConfig, secret: bytes) -> None:
+    from tiflow.security.certificates import new_authority  # only now, because cryptography needs memory
+
     founder = founder_of(config)
     while _lacks_authority(config):
         try:
@@ -166,6 +166,9 @@ def _check_no_peer_runs(config: MasterConfig) -> None:
 
 
 def _ask_founder(config: MasterConfig, founder: str, secret: bytes) -> api.Admission:
+    from tiflow.rpc.to_masters import MasterChannel  # only now, because the client's HTTP/2 needs memory
+    from tiflow.security.certificates import is_key_of
+
     with MasterChannel([founder], CALL_S, tls=trust_on_first_use([founder]), anonymous=True) as channel:
         admission = channel.call(api.AdmitMaster(config.advertise_addr, secret))
     if not is_key_of(admission.authority_key, admission.authority):

@@ -1,6 +1,9 @@
 """Encrypts the secrets of jobs, and decrypts them for the executors that run the jobs' tasks."""
 
+import asyncio
 import os
+import sys
+from importlib import import_module
 
 from tiflow.daemon.eventloop import next_round
 from tiflow.errors import FailedPrecondition
@@ -16,6 +19,7 @@ from tiflow.spec.model import SECRET_FILE
 NONCE_BYTES = 12  #: random; see NIST SP 800-38D, 8.2.2
 RESEALED_MAX = 128  #: secrets in one action; at 32 KiB each, they fill half of an entry of the log
 FETCH_S = 1.0  #: interval at which a master looks for keys that it lacks, and deletes retired keys
+CIPHER_MODULE = "cryptography.hazmat.primitives.ciphers.aead"
 
 
 class SecretStore:
@@ -29,6 +33,7 @@ class SecretStore:
 
     async def seal(self, name: str, value: str, by: str) -> Secret:
         """Encrypt a value. Raises Unavailable if a majority of the masters cannot store the key."""
+        await _load_cipher()
         key_id, key = await self.keys.shared(self._used_keys(), self._replica.state.access.retired_keys)
         return Secret(name, key_id, _seal(key, name, value), by)
 
@@ -72,6 +77,8 @@ class SecretStore:
     async def run(self) -> None:
         while True:
             await self.fetch_keys()
+            if self.key_ids:
+                await _load_cipher()
             await self.keys.delete(self._replica.state.access.retired_keys)
             await next_round(FETCH_S)
 
@@ -84,6 +91,12 @@ class SecretStore:
         key = self.keys.known[secret.key_id]
         nonce, data = secret.sealed[:NONCE_BYTES], secret.sealed[NONCE_BYTES:]
         return AESGCM(key).decrypt(nonce, data, secret.name.encode()).decode()
+
+
+async def _load_cipher() -> None:
+    """Import the cipher in a thread, before the event loop needs it. A master without secrets saves its memory."""
+    if CIPHER_MODULE not in sys.modules:
+        await asyncio.to_thread(import_module, CIPHER_MODULE)
 
 
 def _seal(key: bytes, name: str, value: str) -> bytes:

@@ -38,9 +38,9 @@ class JoinService:
         return self._identity.authority_digest()
 
     async def issue_certificate(self, request: api.IssueCertificate, caller: Caller) -> tuple[bytes, bytes]:
-        from tiflow.security.certificates import load_public_key
-
         authority, principal = self._identity.signer(), caller.principal
+        from tiflow.security.certificates import load_public_key  # a master that can sign has loaded it at its start
+
         name = _allowed_name(principal, request.name or principal.name)
         host = await self._allowed_host(request.host, caller.peer)
         if await self._allowed_host(name, caller.peer) != name:  # some clients treat the common name as a host name

@@ -1,0 +1,24 @@
+"""The optional metadata database. Only a master that has one imports this module, and with it SQLAlchemy."""
+
+from tiflow.master.archive.copy import ArchiveCopy
+from tiflow.master.archive.mirror import Mirror
+from tiflow.master.archive.takeover import Takeover
+from tiflow.master.replica.replica import Replica
+from tiflow.meta.tables import open_engine
+
+
+class MetadataDatabase:
+    """Creates the parts that use the database. Raises InvalidArgument if its settings are invalid."""
+
+    def __init__(self, replica: Replica, copy: ArchiveCopy) -> None:
+        self._engine = open_engine(replica.config.metadata.url)  # it does not connect yet
+        self._replica = replica
+        self._copy = copy
+
+    def mirror(self, term: int) -> Mirror:
+        replica = self._replica
+        return Mirror(self._engine, replica.raft.cluster_id, term, replica.machine, self._copy)
+
+    def takeover(self) -> Takeover:
+        replica = self._replica
+        return Takeover(replica.config, self._engine, replica.raft.cluster_id, replica.machine, replica.proposer)
