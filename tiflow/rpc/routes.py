@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any
 
 from tiflow.base.startup import Deferred
 from tiflow.base.systems import after_fork
@@ -17,11 +17,9 @@ from tiflow.rpc.executor_calls import TICKET
 from tiflow.rpc.status import CallError
 from tiflow.spec.data.blobs import Route
 
-if TYPE_CHECKING:  # masters and executors, which use this module too, do without the client's HTTP/2
-    from tiflow.rpc.to_masters import MasterChannel
-
 if TYPE_CHECKING:
     from tiflow.rpc import tiflow_pb2 as pb
+    from tiflow.rpc.to_masters import MasterChannel  # masters and executors do without the client's HTTP/2
 else:  # most commands do not need this import
     pb = Deferred("tiflow.rpc.tiflow_pb2")
 
@@ -56,7 +54,7 @@ class _Probe:
 class Router:
     """Chooses routes, and remembers which routes work. Thread-safe."""
 
-    def __init__(self, masters: "MasterChannel") -> None:
+    def __init__(self, masters: MasterChannel) -> None:
         self._masters = masters
         self._probes: dict[str, _Probe] = {}  #: by address
         after_fork(self._forget_probes)
