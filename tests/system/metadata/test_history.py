@@ -3,11 +3,13 @@
 from pathlib import Path
 
 import pytest
+from msgspec import msgpack
 
 from tests.system.metadata.conftest import State, history_of
 from tests.system.metadata.test_projector import store_of
 from tiflow.errors import Unavailable
 from tiflow.meta.records import ChangeBatch, JobRecord, ReceiptRow
+from tiflow.views.job_filter import STATES, JobFilter
 
 
 def write(url: str, state: State) -> None:
@@ -32,6 +34,32 @@ def test_jobs_are_read_back_unchanged(url: str) -> None:
         assert history.records([3, 9]) == [JobRecord(3, rows[3], state.bodies[3]), JobRecord(9)]
     with history_of(url, "yours") as history, pytest.raises(Unavailable, match="belongs to mine"):
         history.list_jobs()
+
+
+def test_every_search_works_in_each_kind_of_database(url: str) -> None:
+    state = State("mine")
+    info = msgpack.encode({"function": "shop/pay", "labels": {"team": "50%? \u00fc"}})
+    state.put("nightly-20260101T000000Z", state="succeeded", project="default", info=b"", submitted_at_ms=10)
+    state.put("nightly-2-20260101T000000Z", state="failed", project="default", info=b"", submitted_at_ms=20)
+    state.put("p:a", state="succeeded", project="p", type="python", info=info, submitted_at_ms=30)
+    state.put("p:b", state="running", project="p")
+    write(url, state)
+    with history_of(url, "mine") as history:
+
+        def uids(**wanted: object) -> list[int]:
+            return [row.uid for row in history.list_jobs(like=JobFilter(**wanted))]
+
+        assert uids() == uids(state=tuple(STATES)) == [3, 2, 1]
+        assert uids(state=("failed",)) == uids(q="-2-") == uids(submitted_after_ms=10, submitted_before_ms=30) == [2]
+        assert uids(type=("python",)) == uids(project=("p", "\u00fc")) == uids(function="shop/pay") == [3]
+        assert uids(label=("team=50%? \u00fc",)) == [3]
+        assert uids(schedule="nightly") == [2, 1]
+        assert history.runs("nightly", "nightly-3") == [("nightly-20260101T000000Z", 1, 0)]
+        assert [history.nth_uid(count, state="succeeded", before_uid=4) for count in (1, 2, 3)] == [3, 1, 0]
+        first, second = history.of_project("p", None, 9)
+        assert history.of_project("p", first, 9) == [second]
+        assert [history.find("p:a"), history.find("", 3), history.find("p:b")] == [first, first, None]
+        assert history.records([]) == []
 
 
 def test_a_missing_database_is_unavailable(tmp_path: Path) -> None:
