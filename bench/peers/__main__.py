@@ -14,7 +14,7 @@ from rich.markdown import Markdown
 from rich.table import Table
 from rich.text import Text
 
-from bench.peers import install, report
+from bench.peers import install, report, targets
 from bench.peers.catalog import CATALOG
 from bench.peers.measurements import MEASUREMENTS
 from bench.peers.rounds import measure
@@ -27,9 +27,11 @@ def styled(cell: str) -> Text:
 
 
 def print_report(summary: report.Summary, caption: str) -> None:
-    console = Console(width=150, highlight=False)
+    console = Console(width=180, highlight=False)
     console.print(Markdown(report.notes(summary)), "", caption)
-    for header, *rows in report.tables(summary):
+    for header, *rows in [*report.tables(summary), targets.table(summary)]:
+        if not rows:
+            continue
         table = Table(box=box.SIMPLE_HEAD, collapse_padding=True)
         table.add_column(header[0], no_wrap=True)
         for title in header[1:]:
