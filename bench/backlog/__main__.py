@@ -139,16 +139,16 @@ def drain_rate(shop: Shop, calls: int, duration_s: float) -> float:
 
 
 def starved_leader(shop: Shop, duration_s: float) -> Figure:
-    """Starve the leader while it has much to do."""
+    """Starve the masters while the leader has much to do."""
     executors, term, before = shop.cluster.executors, shop.term(), shop.succeeded()
     lost = shop.logged("lease_lost", executors)
     shop.set_pool(is_working=True)
-    shop.starve(shop.leader(), STARVED_SHARE, duration_s)
+    shop.starve_masters(STARVED_SHARE, duration_s)
     shop.set_pool(is_working=False)
     shop.cluster.wait_executors(len(executors) - len(POOL))
     note = f"{shop.succeeded() - before:,} calls have run; elections: {shop.term() - term}"
     lost = shop.logged("lease_lost", executors) - lost
-    return Figure(f"lost leases, leader at {STARVED_SHARE:.0%} of a core", lost, most=0, note=note)
+    return Figure(f"lost leases, masters at {STARVED_SHARE:.0%} of a core", lost, most=0, note=note)
 
 
 if __name__ == "__main__":

@@ -7,7 +7,9 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from itertools import count
 from pathlib import Path
 from statistics import median
@@ -27,7 +29,7 @@ POOL = ("bulk1", "bulk2")  #: executors with one slot each, as in `bench.peers`
 PAGES = ("overview", "jobs", "apps", "apps/shop", "limits")  #: what the pages of the dashboard ask for
 ROUNDS = 9
 PAGE_JOBS = 100  #: as many calls are timed, so the list of jobs has a full page without a backlog too
-PERIOD_S = 0.1  #: a starved process runs once in this time, as it would in a container with a CPU limit
+PERIOD_S, POLL_S = 0.1, 0.001  #: see `_starve`
 
 
 class Backlog(Struct, frozen=True):
@@ -89,20 +91,11 @@ class Shop:
 
         eventually(is_idle, within_s=3_600, every_s=0.1)
 
-    def starve(self, name: str, share: float, duration_s: float) -> None:
-        """Let a master use only this share of a core for a while."""
-        pid, began_s = self.cluster.pid(name), time.monotonic()
-        began_cpu_s = cpu_s([pid])
-        while time.monotonic() < began_s + duration_s:
-            early_s = began_s + (cpu_s([pid]) - began_cpu_s) / share - time.monotonic()
-            if early_s < PERIOD_S:
-                time.sleep(0.001)
-                continue
-            os.kill(pid, signal.SIGSTOP)
-            try:
-                time.sleep(early_s)
-            finally:
-                os.kill(pid, signal.SIGCONT)
+    def starve_masters(self, share: float, duration_s: float) -> None:
+        """Let each master use only this share of a core for a while. A healthy follower would simply take over."""
+        pids = [self.cluster.pid(name) for name in self.cluster.masters]
+        with ThreadPoolExecutor(len(pids)) as threads:
+            list(threads.map(partial(_starve, share=share, duration_s=duration_s), pids))
 
     # ---- observing
 
@@ -162,6 +155,20 @@ def open_shop() -> Iterator[Shop]:
         shop = Shop(cluster, cluster.client())
         shop.deploy()
         yield shop
+
+
+def _starve(pid: int, share: float, duration_s: float) -> None:
+    """Act like the CPU limit of a container: a process that has used up its quota waits for the next period."""
+    quota_s, allowed_s = share * PERIOD_S, cpu_s([pid])
+    for _ in range(round(duration_s / PERIOD_S)):
+        until_s = time.monotonic() + PERIOD_S
+        allowed_s = min(allowed_s, cpu_s([pid])) + quota_s
+        time.sleep(POLL_S)
+        while cpu_s([pid]) < allowed_s and time.monotonic() < until_s:
+            time.sleep(POLL_S)
+        os.kill(pid, signal.SIGSTOP)
+        time.sleep(max(0.0, until_s - time.monotonic()))
+        os.kill(pid, signal.SIGCONT)
 
 
 def _median_ms(action: Callable[[], object], rounds: int = ROUNDS) -> float:

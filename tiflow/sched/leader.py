@@ -3,7 +3,6 @@
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable
 from itertools import islice
-from math import ceil
 from typing import Any, TypeAlias
 
 from msgspec import Struct
@@ -14,7 +13,7 @@ from tiflow.sched.actions.quotas import QuotaExceeded
 from tiflow.sched.actions.schedules import firing
 from tiflow.sched.actions.workflows import deadlocks
 from tiflow.sched.entries import UnfitForLog
-from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.plan.fit import ROUNDS_MIN, Conditions
 from tiflow.sched.plan.planner import Planner
 from tiflow.sched.state.index import Alarm
 from tiflow.sched.state.state import Clock, State
@@ -24,8 +23,7 @@ from tiflow.spec.model import Millis
 Action: TypeAlias = Callable[[State], Any]
 
 #: An entry takes no more requests once they have written this many rows, or have added this many bytes. Together with
-#: the other bounds, this limits the size of an entry, and the time for which it occupies the event loop. The
-#: bounds that count rows and timers are multiplied by `Conditions.entry_scale`.
+#: the other bounds, this limits the size of an entry, and the time for which it occupies the event loop.
 REQUEST_WRITES_MAX, REQUEST_BYTES_MAX = 400, 2 << 20
 TIMERS_MAX = 100
 #: Chores may write this many rows, plus a multiple of what the requests have written, so that they never fall behind.
@@ -125,8 +123,7 @@ class SchedulerLeader:
                 self._search_deadlocks(transaction)
             if state.chores:
                 writes = len(state.journal) - before
-                writes_min = ceil(CHORE_WRITES_MIN * self._conditions.entry_scale)
-                self._run_chores(transaction, writes_min + CHORE_WRITES_PER_WRITE * writes)
+                self._run_chores(transaction, CHORE_WRITES_PER_WRITE * writes)
             needs_plan = state.index.lanes or not self.planner.is_idle
             if needs_plan and self.is_granting and _PLANNER not in self._paused_until_ms:
                 self._plan(transaction)
@@ -144,22 +141,25 @@ class SchedulerLeader:
 
     def _run_requests(self, transaction: Transaction, requests: Iterable[Action]) -> list[Reply]:
         state = self._state
-        writes = ceil(REQUEST_WRITES_MAX * self._conditions.entry_scale)
-        writes_max = len(state.journal) + writes
+        writes_max = len(state.journal) + REQUEST_WRITES_MAX
         bytes_max = state.index.grown_bytes + REQUEST_BYTES_MAX
         replies = []
-        for request in islice(requests, writes):
+        for request in islice(requests, REQUEST_WRITES_MAX):
             reply = transaction.run(request)
             if isinstance(reply.error, EntryFull):
                 break
             replies.append(reply)
             if len(state.journal) >= writes_max or state.index.grown_bytes >= bytes_max:
                 break
+            if len(replies) >= ROUNDS_MIN and self._conditions.is_entry_late():
+                break
         return replies
 
     def _run_timers(self, transaction: Transaction) -> None:
         state = self._state
-        for _ in range(ceil(TIMERS_MAX * self._conditions.entry_scale)):
+        for rounds in range(TIMERS_MAX):
+            if rounds >= ROUNDS_MIN and self._conditions.is_entry_late():
+                return
             alarm, wait_ms = self._next_alarm(state.clock)
             if alarm is None or wait_ms > 0:
                 return
@@ -217,12 +217,16 @@ class SchedulerLeader:
         return bool(state.index.lanes and (self._deadlock_cursor or self._searched_revision != state.revision))
 
     def _run_chores(self, transaction: Transaction, writes: int) -> None:
+        """`writes` is the number of rows that the chores need to keep up. They get these even in a late entry."""
         state = self._state
-        writes_max = len(state.journal) + writes
+        writes_min = len(state.journal) + writes
+        writes_max = writes_min + CHORE_WRITES_MIN
         bytes_max = state.index.grown_bytes + REQUEST_BYTES_MAX
         while state.chores and len(state.journal) < writes_max and state.index.grown_bytes < bytes_max:
             key = self._next_chore()
             if key is None or not self._run_duty(transaction, key, duties.do_chore, key):
+                return
+            if len(state.journal) >= writes_min + ROUNDS_MIN and self._conditions.is_entry_late():
                 return
 
     def _next_chore(self) -> Any:

@@ -29,6 +29,7 @@ from tiflow.python.encoding import plain_arguments
 from tiflow.sched.actions import workflows
 from tiflow.sched.leader import Action, SchedulerLeader
 from tiflow.sched.machine import Machine
+from tiflow.sched.plan.fit import Conditions
 from tiflow.sched.state import sharing
 from tiflow.sched.state.calls import Call, Code, Phase
 from tiflow.sched.state.cluster import RunTime
@@ -187,48 +188,42 @@ async def test_the_jobs_of_a_snapshot_are_not_indexed_while_the_log_is_replayed(
 # ---- a leader that is short of CPU
 
 
-def test_a_scaled_entry_takes_fewer_requests_timers_and_grants() -> None:
+def test_a_late_entry_takes_only_a_few_requests_timers_and_grants_and_the_rest_follows() -> None:
     cluster = Cluster(checks=False)
     cluster.function()
     cluster.run(lambda state: state.run_times.put(RunTime("f", 100)))
-    cluster.commit(*(cluster.starting(delay_ms=delay_ms) for delay_ms in (0, 5) * 100))
-    cluster.conditions.entry_scale = proposer.SCALE_MIN
+    cluster.commit(*(cluster.starting(delay_ms=delay_ms) for delay_ms in (0, 5) * 40))
+    cluster.leader.set_granting(False)
+    cluster.join()
+    cluster.leader = SchedulerLeader(cluster.state, Conditions(cluster.connected, is_entry_late=lambda: True))
     cluster.now_ms += 5
-    cluster.join(slots=1)
-    assert len(cluster.running()) == 16
-    cluster.commit(*(cluster.starting(delay_ms=5) for _ in range(20)))
-    cluster.now_ms += 5
+    counts, requests = cluster.state.index.counts, deque(cluster.starting() for _ in range(40))
 
-    requests = deque(cluster.starting() for _ in range(100))
-    applied = cluster.machine.apply(cluster.leader.next_entry(cluster.clock, requests).entry)
+    cluster.machine.apply(cluster.leader.next_entry(cluster.clock, requests).entry)
+    assert (len(requests), counts["f", Phase.DELAYED], counts["f", Phase.RUNNING]) == (36, 36, 16)
 
-    assert (len(requests), len(applied.changes["calls"])) == (93, 7 + 4)
+    cluster.settle()
+    assert counts == {("f", Phase.RUNNING): 84}
 
 
-async def test_a_slow_leader_makes_small_entries_and_renews_leases_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    stage = await Stage().begin(1)
-    conditions, has_majority = stage.leader.conditions, asyncio.Event()
+async def test_a_slow_leader_renews_leases_before_it_makes_another_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    stage, has_majority = await Stage().begin(1), asyncio.Event()
     try:
-        with monkeypatch.context() as patch:
-            patch.setattr(proposer, "perf_counter", partial(next, count()))  # everything takes a second
-            for number in range(3):
-                await stage.start(f"slow-{number}")
-            assert conditions.entry_scale == proposer.SCALE_MIN
+        monkeypatch.setattr(proposer, "ENTRY_S_MAX", -1)
+        monkeypatch.setattr(proposer, "SLOW_S", 3_600)
+        await stage.start("late")
+        assert stage.leader.conditions.is_entry_late()
+        stage.raft.barrier = has_majority.wait
+        stage.heartbeat(1)
+        await stage.until(lambda: not stage.proposer.leases_renewed.is_set())
 
-            stage.raft.barrier = has_majority.wait
-            stage.heartbeat(1)
-            await stage.until(lambda: not stage.proposer.leases_renewed.is_set())
-            revision, starting = stage.state.revision, asyncio.create_task(stage.start("later"))
-            for _ in range(20):
-                await asyncio.sleep(0)
-            assert stage.state.revision == revision
-            has_majority.set()
-            await starting
-            assert stage.leases() == [1]
+        revision, starting = stage.state.revision, asyncio.create_task(stage.start("later"))
+        for _ in range(20):
+            await asyncio.sleep(0)
+        assert stage.state.revision == revision
 
-            patch.setattr(proposer, "ENTRY_S_MAX", 5)
-            for number in range(10):
-                await stage.start(f"fast-{number}")
-            assert conditions.entry_scale == 1
+        has_majority.set()
+        await starting
+        assert stage.leases() == [1]
     finally:
         await stage.end()

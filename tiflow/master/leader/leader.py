@@ -76,7 +76,11 @@ class Leader:
 
         # from the state to the executors
         self.conditions = Conditions(
-            term.available, self._is_secret_usable, self.blobs.local_bytes, has_worker=self._has_worker
+            term.available,
+            self._is_secret_usable,
+            self.blobs.local_bytes,
+            has_worker=self._has_worker,
+            is_entry_late=self._proposer.is_entry_late,
         )
         self.refusals = Refusals(term, self.conditions, self.waits)
         self.dispatcher = Dispatcher(term, identity, secrets)

@@ -7,7 +7,7 @@ An entry costs the three masters several times as much as a call does. Callers t
 together, and then return one by one. So the next entry waits briefly for them, instead of leaving with the first one.
 
 The renewal of an executor's lease takes about ten turns of the event loop, and each of them may have to wait for an
-entry. So a leader that is short of CPU makes smaller entries, and makes none while it is renewing leases.
+entry. So a leader that is short of CPU cuts its entries short, and makes none while it is renewing leases.
 """
 
 import asyncio
@@ -46,10 +46,8 @@ GATHER_ACTIONS_MAX = 50  #: an entry with this many actions gains little from fu
 COMPANY_S = 0.005  #: how long an action that is not urgent waits for others
 RETRY_PAUSE_S = 0.05  #: pause after Raft has refused an entry
 IDLE_S_MAX = 1.0  #: an idle leader notices within this time that the wall clock was set, or that the disk has room
-ENTRY_S_MAX = 0.05  #: if making an entry takes longer, the next entries are smaller
-SCALE_MIN = 1 / 32
-SCALE_STEP_MIN = 1 / 4  #: one slow entry may be an accident, so the size falls by at most this factor
-SCALE_DOUBLING_S = 2.0  #: how fast the size recovers
+ENTRY_S_MAX = 0.05  #: an entry that has taken this long is late; only a leader that is short of CPU needs so long
+SLOW_S = 5.0  #: how long a leader counts as short of CPU after a late entry
 WALL_STEP_MAX_MS = 60_000  #: maximum step by which a new term moves log time toward the wall clock
 
 T = TypeVar("T")
@@ -118,7 +116,7 @@ class Proposer:
         self._time: LogTime | None = None
         self._conditions: Conditions | None = None  #: None until `start_scheduling`
         self._grants_from_ms: Millis = 0
-        self._scaled_at_s = 0.0
+        self._late_at_s = self._slow_until_s = 0.0  #: times of `perf_counter`
         # The planner remembers the transactions that it has seen. So `_scheduler` is replaced unless the state is the
         # result of exactly these transactions, which `_expected` identifies.
         self._scheduler = leader.SchedulerLeader(machine.state, Conditions(()))
@@ -258,6 +256,10 @@ class Proposer:
         self._scheduler.planner.wake_all()
         self._wakeup.set()
 
+    def is_entry_late(self) -> bool:
+        """See `Conditions.is_entry_late`."""
+        return perf_counter() > self._late_at_s
+
     def _renew_scheduler(self) -> None:
         state = self._machine.state
         conditions = self._conditions or Conditions(())
@@ -284,7 +286,7 @@ class Proposer:
                     self._is_idle = False
                 else:
                     await asyncio.sleep(0)
-            if self._conditions is not None and self._conditions.entry_scale < 1:
+            if perf_counter() < self._slow_until_s:
                 await self.leases_renewed.wait()
             disk = self._raft.disk
             is_short = disk.short
@@ -376,15 +378,16 @@ class Proposer:
                 log.warning("scheduling_paused", throttle="disk", reason=str(self._raft.no_space()))
 
         began_s = perf_counter()
+        self._late_at_s = began_s + ENTRY_S_MAX
         proposal = self._scheduler.next_entry(clock, self._actions)
         for bug in proposal.bugs:
             log.error("action_failed", throttle=("action", type(bug)), exc_info=bug)
         if proposal.entry is None:
             return proposal, []
-        took_s = perf_counter() - began_s
-        self.entry_seconds.observe(took_s)
-        if self._conditions is not None and (took_s > ENTRY_S_MAX or self._conditions.entry_scale < 1):
-            self._scale_entries(self._conditions, took_s)
+        ended_s = perf_counter()
+        self.entry_seconds.observe(ended_s - began_s)
+        if ended_s > self._late_at_s:
+            self._slow_until_s = ended_s + SLOW_S
 
         waiters = []
         for _ in proposal.replies:
@@ -393,16 +396,6 @@ class Proposer:
             waiters.append(waiter)
         self._expected = state, state.revision + 1
         return proposal, waiters
-
-    def _scale_entries(self, conditions: Conditions, took_s: float) -> None:
-        """Adapt the size of the next entries to the time that the newest entry has taken."""
-        now_s = perf_counter()
-        if took_s > ENTRY_S_MAX:
-            factor = max(SCALE_STEP_MIN, ENTRY_S_MAX / took_s)
-        else:
-            factor = 2 ** min(1, (now_s - self._scaled_at_s) / SCALE_DOUBLING_S)
-        conditions.entry_scale = min(1, max(SCALE_MIN, conditions.entry_scale * factor))
-        self._scaled_at_s = now_s
 
     async def _try_again(self, waiters: list[_Waiter]) -> None:
         """Return the actions of an entry to the front of the queue."""

@@ -27,6 +27,7 @@ from tiflow.sched.state.state import State
 from tiflow.spec.model import Millis
 from tiflow.spec.selectors import selects
 
+ROUNDS_MIN = 4  #: see `Conditions.is_entry_late`
 UNLIMITED = 1 << 62
 MEMORY_CHECK_MS = 1_000  #: how often a project without memory is checked again
 
@@ -78,7 +79,7 @@ class Warmth(Struct):
     until_ms: Millis = 0  #: log time until which the next call waits for that executor; 0 if no call has waited yet
 
 
-class Conditions(Struct):
+class Conditions(Struct, frozen=True):
     """What only the leader knows. Call `Planner.wake_all` when an executor connects or a secret's key arrives."""
 
     connected: Container[str]  #: the uids of the executors that have a session
@@ -93,8 +94,9 @@ class Conditions(Struct):
     #: returns whether a call runs in a worker process that stays warm, which a command does not
     has_worker: Callable[[Call], bool] = lambda call: False
     warmth: dict[Bucket, Warmth] = {}  #: only the planner changes it
-    #: The factor for the bounds of a log entry. It is less than 1 while the leader is too slow for full entries.
-    entry_scale: float = 1.0
+    #: Returns whether the log entry that is being made has taken too long, because the leader is short of CPU. Each
+    #: loop that adds to the entry then ends, once it has had ROUNDS_MIN rounds.
+    is_entry_late: Callable[[], bool] = lambda: False
 
 
 class Demand(Struct, frozen=True):

@@ -75,7 +75,7 @@ def _place_calls(
     state: State, conditions: Conditions, demand: Demand, waiting: int, is_wanted: IsWanted, serial: Bucket | None
 ) -> bool:
     """Fill one seat. Async calls prefer a process that is running, and other calls prefer a free slot."""
-    calls_max = seats.capacity(state, conditions, demand)
+    calls_max = seats.capacity(state, demand)
     shunned = fit.shunned_executors(state, conditions, demand)
     load = None
     if state.index.free and fit.project_obstacle(state, conditions, demand) is None:
@@ -94,7 +94,7 @@ def _place_calls(
             count = calls_max - use.items
             if not is_async:
                 count = min(count, seats.batch_size(state, demand.lane, waiting, seats.count_shared(state, demand)))
-            _fill(state, demand, use.seat, count)
+            _fill(state, conditions, demand, use.seat, count)
             return True
     if load is None:
         return False
@@ -105,21 +105,24 @@ def _place_calls(
     if not is_async and min(count, waiting) > 1:
         free_slots = sum(map(_free_slots, state.index.free.values()))
         count = min(count, seats.batch_size(state, demand.lane, waiting, free_slots))
-    _fill(state, demand, seat, count)
+    _fill(state, conditions, demand, seat, count)
     return True
 
 
-def _fill(state: State, demand: Demand, seat: Seat, count: int) -> None:
+def _fill(state: State, conditions: Conditions, demand: Demand, seat: Seat, count: int) -> None:
     """Grant up to `count` items from the head of a queue. A call with limits needs its own turn and check."""
     lane, first, template, options = demand.lane, demand.call, demand.template, demand.options
     if options.limits and not lane.has_limits_already:
         count = 1
-    call = first
+    call, rounds = first, 0
     while True:
         items = min(count, call.count, LEASE_ITEMS_MAX)
         grants.grant(state, call, items, seat, template, options)
         count -= items
         if not count or first.keys not in state.index.lanes.get(lane, ()):
+            return
+        rounds += 1
+        if rounds >= fit.ROUNDS_MIN and conditions.is_entry_late():
             return
         call = state.calls[state.index.lanes[lane][first.keys].head]
         if call.kind is not first.kind or grants.move_if_misplaced(state, call, template, options):

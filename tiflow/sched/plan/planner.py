@@ -2,13 +2,12 @@
 
 from collections.abc import Collection, Iterator
 from itertools import islice
-from math import ceil
 from operator import attrgetter
 
 from tiflow.sched.plan import placing, seats
 from tiflow.sched.plan.blockers import Awaited, Waker, blocker_of
 from tiflow.sched.plan.contenders import Contenders
-from tiflow.sched.plan.fit import Conditions, Reason
+from tiflow.sched.plan.fit import ROUNDS_MIN, Conditions, Reason
 from tiflow.sched.plan.placing import Blocked
 from tiflow.sched.plan.reserving import is_new_and_large, may_preempt, reserve
 from tiflow.sched.plan.shares import Shares
@@ -59,8 +58,9 @@ class Planner:
         self._contenders = Contenders(state, conditions, self._turns)
         self._old_queues: Iterator[Path] | None = _paths_of_queues(state)  #: None once all of them are in the tree
 
-        # These three belong to the present plan.
+        # These four belong to the present plan.
         self._followed_writes = 0  #: a position in the journal
+        self._visits_min = 0
         self._visits_max = 0
         self._writes_max = 0
 
@@ -78,10 +78,11 @@ class Planner:
 
         The planner must be the last participant of every transaction, except while it is idle and no call is queued.
         """
-        state, waker, scale = self._state, self._waker, self._conditions.entry_scale
+        state, waker = self._state, self._waker
         self._followed_writes = 0
-        self._visits_max = self.visits + ceil(VISITS_MAX * scale)
-        self._writes_max = len(state.journal) + ceil(WRITES_MAX * scale)
+        self._visits_min = self.visits + ROUNDS_MIN
+        self._visits_max = self.visits + VISITS_MAX
+        self._writes_max = len(state.journal) + WRITES_MAX
         if self.is_idle:
             self._serve_only_queue(transaction)
         if state.index.lanes or not self.is_idle:
@@ -103,6 +104,8 @@ class Planner:
         self.is_idle = not (state.index.lanes or waker.alarms or self.is_behind)
 
     def _has_budget(self) -> bool:
+        if self.visits >= self._visits_min and self._conditions.is_entry_late():
+            return False
         return self.visits < self._visits_max and len(self._state.journal) < self._writes_max
 
     # ---- serving queues

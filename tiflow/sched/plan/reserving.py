@@ -176,7 +176,7 @@ class _VacancySearch:
         state, demand = self._state, self._demand
         if not self._can_preempt or not may_preempt(state, self._conditions, demand.lane):
             return []
-        wanted = _wanted_seats(state, self._conditions, demand)
+        wanted = _wanted_seats(state, demand)
         lower = takewhile(lambda key: key[0] < demand.lane.priority, state.index.preemptible)
         loads = self._candidates(chain(self._old_executors, map(itemgetter(1), lower)), wanted)
         if demand.seats > 1:
@@ -245,12 +245,12 @@ def _has_smaller_seat(load: Load, demand: Demand) -> bool:
     return False
 
 
-def _wanted_seats(state: State, conditions: Conditions, demand: Demand) -> int:
+def _wanted_seats(state: State, demand: Demand) -> int:
     """Return how many seats the queue of a call is certain to take if they become free."""
     if demand.options.gang or demand.buckets:
         return demand.seats
     waiting = state.index.lanes[demand.lane][demand.call.keys].items
-    wanted = ceil(waiting / seats.capacity(state, conditions, demand))
+    wanted = ceil(waiting / seats.capacity(state, demand))
     return min(wanted, fit.free_quota(state, demand.lane.project), PREEMPTED_SEATS_MAX)
 
 

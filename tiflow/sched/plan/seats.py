@@ -28,7 +28,7 @@ _free_slots = attrgetter("free_slots")
 _items = attrgetter("items")
 
 
-def capacity(state: State, conditions: Conditions, demand: Demand) -> int:
+def capacity(state: State, demand: Demand) -> int:
     """Return how many calls like this one share a seat.
 
     Async calls run at the same time. Other calls run one after another, which only calls that are known to be short
@@ -42,7 +42,7 @@ def capacity(state: State, conditions: Conditions, demand: Demand) -> int:
     known = state.run_times.get(lane.function)
     if known is None or (options.limits and not lane.has_limits_already):
         return 1
-    return max(1, min(AHEAD_US // known.run_us, int(AHEAD_MAX * conditions.entry_scale)))
+    return max(1, min(AHEAD_US // known.run_us, AHEAD_MAX))
 
 
 def batch_size(state: State, lane: Lane, waiting: int, seats: int) -> int:
