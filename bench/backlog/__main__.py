@@ -122,7 +122,6 @@ def fill(shop: Shop, backlog: Backlog, calls: int) -> tuple[float, float]:
             sizes.append(shop.memory_bytes())
     shop.set_pool(is_working=False)
     grown_bytes = max(after - before for before, after in zip(*sizes, strict=True))
-    print("DEBUG", sizes, [round((b - a) / (calls - first)) for a, b in zip(*sizes)], shop.leader())
     return grown_bytes / (calls - first), time.monotonic() - began_s
 
 

@@ -135,7 +135,6 @@ class Shop:
     def request_times_ms(self) -> dict[str, float]:
         http = Http.of(self.cluster, self.leader())
         call_ms = _median_ms(lambda: self.client.function("shop/ping").start().result(), PAGE_JOBS)
-        print("DEBUG", {path: round(_median_ms(lambda: http("GET", path)), 1) for path in PAGES})
         return {
             "a deploy": _median_ms(self.deploy),
             "a rollback": _median_ms(lambda: self.client.apps.rollback("shop")),

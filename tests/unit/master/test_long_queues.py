@@ -136,13 +136,6 @@ def test_waiting_work_takes_little_memory(send, options, attempt, phase: Phase, 
     from_snapshot = memory_after(cluster, lambda machine: machine.restore(snapshot))
     from_snapshot -= memory_after(cluster, lambda machine: machine.restore(empty))
 
-    print(
-        "DEBUG",
-        phase,
-        (from_log - arguments_bytes) / CALLS,
-        (from_snapshot - arguments_bytes) / CALLS,
-        arguments_bytes / CALLS,
-    )
     assert (max(from_log, from_snapshot) - arguments_bytes) / CALLS <= bytes_max
 
 
