@@ -7,7 +7,7 @@ from typing import Any
 
 import tiflow
 from tiflow.exec.boxes import confinement
-from tiflow.exec.linux import syscalls
+from tiflow.exec.linux import recipes, syscalls
 from tiflow.exec.sandbox import namespaces, policy
 
 ORDINARY_UID = 61_234
@@ -26,7 +26,7 @@ def enter(user: str, **lacks: Any) -> None:
     elif user == "container":
         for bit in set(range(64)) - {*FOUR_CAPABILITIES}:
             syscalls.prctl(_PR_CAPBSET_DROP, bit, 0, 0, 0)
-        syscalls.keep_capabilities(sum(1 << bit for bit in FOUR_CAPABILITIES))
+        recipes.follow([syscalls.only_capabilities(sum(1 << bit for bit in FOUR_CAPABILITIES))])
 
     def measure(*, changes_user: bool) -> policy.Kernel:
         real = policy.measure(changes_user=changes_user)

@@ -217,7 +217,7 @@ class DevCluster:
 
     def start(self) -> None:
         # imported late, because other systems import this module too
-        from tiflow.exec.linux.procs import die_with_parent
+        from tiflow.exec.linux.recipes import die_with_parent
 
         for child in self.children:
             with self._log_path(child).open("ab") as log:

@@ -129,7 +129,7 @@ class GuardianClient:
         await self.wait_for_lease()
         token = f"h{next(self._helper_numbers)}"
         with open(memory_file("tiflow-reply"), "rb") as reply:  # noqa: ASYNC230  in memory
-            unread, output = os.pipe2(os.O_CLOEXEC)  # see `TaskUser.become`
+            unread, output = os.pipe2(os.O_CLOEXEC)  # see `TaskUser.switch`
             self._send(protocol.StartHelper(token, box.spec, call), [reply.fileno(), output, output])
             os.close(unread)
             os.close(output)

@@ -11,7 +11,7 @@ When the agent has died and all children are gone, the guardian becomes the repo
     protocol    the requests of the agent, and the replies and events of the guardian
     server      the loop: starts children, signals and reaps them, and watches the lease
     program     in a new child: enters the box and executes a command
-    launchers   children that are forked in advance while commands follow each other quickly
+    launchers   small children that start commands at a fraction of the cost of a fork
     helpers     in a new child: file operations whose cost depends on the job, such as matching its patterns
 
 The agent's side is `tiflow.exec.boxes.guardian_client`. Worker processes are forks of the guardian and can read its

@@ -1,78 +1,206 @@
-"""Processes that the guardian forks in advance while commands follow each other quickly.
+"""Small processes that wait for the next command while many commands follow each other.
 
-Forking and entering a cgroup take several times as long as a short program. A launcher has done both, and waits for
-the message of a command.
+A fork of the guardian that confines itself takes ten times the CPU time of a short program. So the guardian starts the
+*spawner*, a Python process that has imported next to nothing, and lets it fork *launchers*. A launcher is a child of
+the guardian like any other. It enters a cgroup, announces its pid, and waits for the recipe of a command. The code of
+both is in `tiflow.exec.linux.recipes`.
 
-Launchers are forked in batches. After a fork, the guardian takes a page fault on each page that it writes to, and
-these faults cost more than the fork. Consecutive forks pay for the faults only once.
+The guardian waits for neither, and needs neither. It forks a command itself if no launcher has announced its pid, or
+if the command needs more than a recipe. So no command runs in a process that the guardian does not know. If a recipe
+fails, the program has not begun. The guardian then forks the command too, and that child handles or explains the case.
 """
 
+import itertools
 import os
 import socket
+import sys
 import time
+from array import array
 from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
-from tiflow.exec.guardian import protocol
 from tiflow.exec.guardian.protocol import StartCommand
+from tiflow.exec.linux import cgroups, procs, recipes
+from tiflow.exec.linux.cgroups import Cgroups
+from tiflow.exec.linux.recipes import Recipe, instruction
 
-BATCH_MAX = 12
-COMMANDS_PER_LAUNCHER = 3  #: a batch has one launcher for this many commands within RECENT_S
-RECENT_S = 1.0
-COMMAND_BYTES_MAX = 32 << 10  #: a larger command gets a new process, because sending it could block
-_FDS_MAX = 4
+COMMANDS_MIN = 4  #: the spawner is started after this many commands, whose forks cost about as much as its start
+IDLE_S = 10.0  #: the spawner and its launchers end after this time without a command
+WAITING_MAX = 16
+_SEND_FLAGS = socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL
 
 
 class Launcher(NamedTuple):
-    pid: int
     sock: socket.socket
+    cgroup: str  #: its name
+
+
+class Launched(NamedTuple):
+    """A command in a launcher, with all that is needed to start the command again."""
+
+    launcher: Launcher
+    command: StartCommand
+    fds: list[int]
 
 
 class Launchers:
-    """The launchers that are waiting for a command."""
+    """The spawner and its launchers. `fork` starts a child of the guardian that calls a function."""
 
-    def __init__(self) -> None:
-        self.ready: dict[int, Launcher] = {}  #: by pid, oldest first
-        self._recent_s = deque[float](maxlen=BATCH_MAX * COMMANDS_PER_LAUNCHER)  #: the times of the last commands
+    def __init__(self, cgroups: Cgroups | None, fork: Callable[[Callable[[], None]], int]) -> None:
+        #: The pid of the spawner, or 0. It is also the process group of all launchers that have no command.
+        self.spawner = 0
+        self._cgroups = cgroups
+        self._fork = fork
+        #: A copy, because the guardian later replaces its variables with those of tasks. With LD_BIND_NOW, the
+        #: spawner looks up all C functions once, and not each launcher those that it calls.
+        self._environ = os.environ | {"LD_BIND_NOW": "1"}
+        self._orders: socket.socket | None = None  #: connected to the spawner
+        self._waiting = deque[Launcher]()  #: oldest first; they may not have announced their pids yet
+        self._launched: dict[int, Launched] = {}  #: by pid
+        self._numbers = itertools.count(1)
+        self._commands = 0  #: how many have arrived since `stop`
+        self._last_command_s = 0.0
 
-    def batch_size(self) -> int:
-        """Return how many commands are likely to follow soon."""
-        while self._recent_s and time.monotonic() - self._recent_s[0] >= RECENT_S:
-            self._recent_s.popleft()
-        return len(self._recent_s) // COMMANDS_PER_LAUNCHER
-
-    def launch(self, command: StartCommand, fds: list[int]) -> Launcher | None:
-        """Pass a command to a launcher and return the launcher, or None if the command needs a new process."""
-        self._recent_s.append(time.monotonic())
-        if not self.ready:
+    def launch(self, command: StartCommand, fds: list[int], recipe: Recipe) -> tuple[int, str] | None:
+        """Pass a command to a launcher, and order another launcher. Return the pid and the name of the cgroup, or
+        None if the guardian must fork the command."""
+        data, sent = recipes.encode(recipe)
+        if len(data) > recipes.MESSAGE_BYTES_MAX:
             return None
-        data = protocol.encode(command)
-        if len(data) > COMMAND_BYTES_MAX:
+        self._commands += 1
+        self._last_command_s = time.monotonic()
+        pid = self._hand_over(command, fds, data, sent) if self._waiting else None
+        if self._commands >= COMMANDS_MIN and len(self._waiting) < WAITING_MAX:
+            with suppress(OSError):  # then the guardian forks a later command, and reports the error
+                self._order()
+        if pid is None:
             return None
-        launcher = next(iter(self.ready.values()))
+        return pid, self._launched[pid].launcher.cgroup
+
+    def take_back(self, pid: int) -> tuple[StartCommand, list[int]] | None:
+        """Forget an exited child. If its recipe has failed, return its command, with descriptors to close."""
+        launched = self._launched.get(pid)
+        if launched is None or not _has_failed(launched.launcher):
+            self.forget(pid)
+            return None
+        del self._launched[pid]
+        launched.launcher.sock.close()
+        return launched.command, launched.fds
+
+    def forget(self, pid: int) -> None:
+        """Make sure that the command of a child is not started again."""
+        if pid in self._launched:
+            launcher, _, fds = self._launched.pop(pid)
+            launcher.sock.close()
+            _close(fds)
+
+    def stop_if_idle(self) -> None:
+        if self._commands and time.monotonic() - self._last_command_s >= IDLE_S:
+            self.stop()
+
+    def stop(self) -> None:
+        """End the spawner and the launchers that have no command. They exit when their sockets are closed."""
+        self._commands = self.spawner = 0
+        if self._orders is not None:
+            self._orders.close()
+            self._orders = None
+        while self._waiting:
+            self._discard(self._waiting.pop())
+
+    def close(self) -> None:
+        """Close all descriptors in a new child, which must neither send recipes nor read those of other tasks."""
+        for pid in list(self._launched):
+            self.forget(pid)
+        for launcher in self._waiting:
+            launcher.sock.close()
+        if self._orders is not None:
+            self._orders.close()
+
+    def _hand_over(self, command: StartCommand, fds: list[int], data: bytes, sent: list[int]) -> int | None:
+        """Send a recipe to the oldest launcher. Return its pid, or None if it cannot take the command."""
+        launcher, memory_bytes = self._waiting.popleft(), command.ulimits.memory_bytes
+        kept: list[int] = []
         try:
-            socket.send_fds(launcher.sock, [data], fds)
-        except OSError:  # it was killed, and is reaped soon
+            pid = int(launcher.sock.recv(16, socket.MSG_DONTWAIT))
+        except BlockingIOError:  # it is not ready yet
+            self._waiting.appendleft(launcher)
             return None
-        return self.remove(launcher.pid)
+        except (OSError, ValueError):  # it has died
+            self._discard(launcher)
+            return None
+        try:
+            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # fails if it was reaped already
+            kept.extend(map(os.dup, fds))
+            if memory_bytes and self._cgroups is not None and self._cgroups.memory:
+                cgroups.limit_memory(f"{self._cgroups.path}/{launcher.cgroup}", memory_bytes)
+            _send(launcher.sock, data, sent)
+        except OSError:
+            _close(kept)
+            self._discard(launcher)
+            return None
+        self._launched[pid] = Launched(launcher, command, kept)
+        return pid
 
-    def remove(self, pid: int) -> Launcher:
-        """Stop using a launcher. If it has no command, it exits."""
-        launcher = self.ready.pop(pid)
+    def _order(self) -> None:
+        """Ask the spawner for a launcher. Raises OSError."""
+        if os.uname().machine not in recipes.CLONE:
+            return
+        orders = self._orders or self._start_spawner()
+        near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        launcher = Launcher(near, f"l{next(self._numbers)}")
+        subreaper = instruction(recipes.prctl, procs.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+        recipe = [instruction(recipes.die_with_parent, os.getpid()), subreaper]
+        fds = [far.detach()]
+        try:
+            if self._cgroups is not None:  # entering a cgroup can take longer than a short program
+                fds.append(os.open(f"{self._cgroups.make(launcher.cgroup, 0)}/cgroup.procs", os.O_WRONLY))
+                recipe.append(instruction(os.write, b"0", fd=fds[-1]))
+            data, sent = recipes.encode(recipe)
+            _send(orders, data, [fds[0], *sent])
+        except OSError:
+            self._discard(launcher)
+            raise
+        finally:
+            _close(fds)
+        self._waiting.append(launcher)
+
+    def _start_spawner(self) -> socket.socket:
+        near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._orders = near
+        with far:
+            try:
+                self.spawner = self._fork(partial(self._become_spawner, far.fileno()))
+            except OSError:
+                self.stop()
+                raise
+        return near
+
+    def _become_spawner(self, fd: int) -> None:
+        os.set_inheritable(fd, True)
+        os.execve(sys.executable, [sys.executable, "-S", "-P", recipes.__file__, str(fd)], self._environ)
+
+    def _discard(self, launcher: Launcher) -> None:
         launcher.sock.close()
-        return launcher
-
-    def close_sockets(self) -> None:
-        """Close the sockets in a new child, which must not be able to send commands."""
-        for launcher in self.ready.values():
-            os.close(launcher.sock.detach())
+        if self._cgroups is not None:
+            self._cgroups.end(launcher.cgroup)
 
 
-def receive(sock: socket.socket) -> tuple[StartCommand, list[int]]:
-    """Wait for a command, in a launcher. Exit if the guardian closes the socket instead."""
-    data, fds, _, _ = socket.recv_fds(sock, COMMAND_BYTES_MAX, _FDS_MAX)
-    if not data:
-        os._exit(0)
+def _has_failed(launcher: Launcher) -> bool:
+    """Whether an exited launcher has certainly not executed its program."""
+    try:
+        return bool(launcher.sock.recv(16, socket.MSG_DONTWAIT))
+    except OSError as error:
+        return isinstance(error, ConnectionResetError)  # it died before it had read its recipe
+
+
+def _send(sock: socket.socket, data: bytes, fds: list[int]) -> None:
+    # not socket.send_fds: in Python 3.11 it drops the flags, and could block the guardian
+    sock.sendmsg([data], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", fds))], _SEND_FLAGS)
+
+
+def _close(fds: list[int]) -> None:
     for fd in fds:
-        os.set_inheritable(fd, False)
-    return protocol.decode(data), fds
+        os.close(fd)

@@ -1,4 +1,4 @@
-"""Executes the program of a command in a forked process.
+"""Executes the program of a command in a forked process, or writes the recipe with which a launcher does the same.
 
 Directories and programs may be on a file system that hangs, so all of this runs in the new process, for which the
 guardian does not wait.
@@ -6,7 +6,6 @@ guardian does not wait.
 
 import contextlib
 import errno
-import marshal
 import os
 import signal
 from collections.abc import Callable
@@ -14,7 +13,9 @@ from typing import Never
 
 from tiflow.exec.data import unpacking
 from tiflow.exec.guardian.protocol import StartCommand, Unpack
-from tiflow.exec.linux import procs
+from tiflow.exec.linux import procs, recipes
+from tiflow.exec.linux.recipes import Recipe, instruction
+from tiflow.spec.model import Ulimits
 
 #: errors that mean that the machine or this process is temporarily short of resources
 TRANSIENT = (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE)
@@ -44,15 +45,12 @@ def become(
     """
     program, cwd = command.argv[0], command.cwd
     try:
-        stdin = fds[2] if command.has_stdin else os.open(os.devnull, os.O_RDONLY)
-        for number, fd in enumerate((stdin, *fds[:2])):
-            os.dup2(fd, number)
+        recipes.follow(_streams(command, fds))
         env = command.env
         if command.has_secrets:
-            env |= marshal.loads(os.pread(fds[-1], os.fstat(fds[-1]).st_size, 0))
+            env |= recipes.read_secrets(fds[-1])
         for signum in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and the program would inherit that
             procs.set_handler(signum, procs.DEFAULT_HANDLER)
-        limits = command.ulimits
         try:
             enter_box()
         except OSError as error:
@@ -61,9 +59,7 @@ def become(
             _unpack(command.unpack)
         if cwd:
             _enter(cwd, command.directory)
-        procs.limit_open_files(usual_files)
-        memory_bytes = 0 if bounded else limits.memory_bytes
-        procs.limit(memory_bytes=memory_bytes, open_files=limits.open_files, nice=limits.nice)
+        recipes.follow(limits(command.ulimits, usual_files, bounded=bounded))
         execute(command.argv, env)
     except FileNotFoundError:
         place = "on this executor" if command.container is None else "in the image"
@@ -77,6 +73,33 @@ def become(
         raise CannotExecute(f"program {program!r} could not be started: {error}") from None
 
 
+def recipe(command: StartCommand, fds: list[int], usual_files: int, enter_box: Recipe, *, bounded: bool) -> Recipe:
+    """Return a recipe with the effect of `become`, for a command that has no container and no files to unpack."""
+    whole = [instruction(os.setsid), *_streams(command, fds), *enter_box]
+    if command.cwd:
+        whole.append(instruction(recipes.enter_directory, command.directory, command.cwd))
+    whole += limits(command.ulimits, usual_files, bounded=bounded)
+    if command.has_secrets:
+        whole.append(instruction(recipes.execute_with_secrets, command.argv, command.env, fd=fds[-1]))
+    else:
+        whole.append(instruction(recipes.execute, command.argv, command.env))
+    return whole
+
+
+def limits(ulimits: Ulimits, usual_files: int, *, bounded: bool) -> Recipe:
+    """Return the recipe that sets the limits of a program. See `become` for the arguments."""
+    memory_bytes = 0 if bounded else ulimits.memory_bytes
+    own = procs.limits(memory_bytes=memory_bytes, open_files=ulimits.open_files, nice=ulimits.nice)
+    return [procs.open_files_limit(usual_files), *own]
+
+
+def _streams(command: StartCommand, fds: list[int]) -> Recipe:
+    stdin = instruction(recipes.close_stdin)
+    if command.has_stdin:
+        stdin = instruction(os.dup2, 0, fd=fds[2])
+    return [stdin, instruction(os.dup2, 1, fd=fds[0]), instruction(os.dup2, 2, fd=fds[1])]
+
+
 def _unpack(files: Unpack) -> None:
     try:
         unpacking.unpack_for_command(
@@ -88,12 +111,8 @@ def _unpack(files: Unpack) -> None:
 
 def _enter(cwd: str, directory: str) -> None:
     """Change to `directory` if that is possible on this machine, otherwise to `cwd`."""
-    if directory:
-        with contextlib.suppress(OSError):
-            os.chdir(directory)
-            return
     try:
-        os.chdir(cwd)
+        recipes.enter_directory(directory, cwd)
     except OSError as error:
         raise CannotExecute(f"the working directory {cwd!r} cannot be entered: {error.strerror}") from None
 
@@ -101,14 +120,8 @@ def _enter(cwd: str, directory: str) -> None:
 def execute(argv: list[str], env: dict[str, str]) -> Never:
     """Execute a program like execvp(3), with the PATH of `env`. Text files without "#!" are run by /bin/sh."""
     program, missing = argv[0], FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
-    directories = env.get("PATH", os.defpath).split(":")
-    paths = [program]
-    if "/" not in program:
-        paths = [f"{directory or '.'}/{program}" for directory in directories]
     refused: Exception = missing
-    for path in paths:
-        if len(paths) > 1 and not os.access(path, os.F_OK):  # cheaper than an execve that fails
-            continue
+    for path in recipes.program_paths(program, env):
         try:
             os.execve(path, argv, env)
         except (FileNotFoundError, NotADirectoryError):

@@ -11,7 +11,6 @@ If a command exits on its own, the rest of its process group gets the grace peri
 """
 
 import gc
-import itertools
 import json
 import math
 import os
@@ -31,9 +30,9 @@ from msgspec.structs import replace
 
 from tiflow.base import stderr
 from tiflow.base.files import memory_file
-from tiflow.exec.guardian import helpers, launchers, program, protocol
-from tiflow.exec.guardian.launchers import Launcher, Launchers
-from tiflow.exec.linux import cgroups, procs
+from tiflow.exec.guardian import helpers, program, protocol
+from tiflow.exec.guardian.launchers import Launchers
+from tiflow.exec.linux import procs, recipes
 from tiflow.exec.linux.cgroups import Cgroups
 from tiflow.exec.sandbox.entry import Sandbox
 from tiflow.exec.sandbox.policy import Policy
@@ -64,9 +63,8 @@ class Guardian:
         self._tokens: dict[int, str] = {}  #: token of each running child, by pid
         self._pids: dict[str, int] = {}  #: the same, by token
         self._worker_pids: set[int] = set()  #: the running children that are worker processes
-        self._launchers = Launchers()
-        self._launcher_numbers = itertools.count(1)
-        self._cgroup_names: dict[int, str] = {}  #: by pid, of processes that were forked as launchers
+        self._launchers = Launchers(cgroups, partial(self._fork, procs.fork_for_exec))
+        self._cgroup_names: dict[int, str] = {}  #: by pid, of the commands that run in launchers
         #: descriptor of the shared memory, and box, of each worker process
         self._memories: dict[str, tuple[int, str]] = {}
         self._outputs: dict[str, list[int]] = {}  #: see `_keep_output_open`
@@ -108,10 +106,7 @@ class Guardian:
             if has_reaped or (self._check_at_s is not None and time.monotonic() >= self._check_at_s):
                 self._check_killed()
             self._flush()
-            if not self._launchers.batch_size():
-                self._kill_launchers()
-            elif self._started and not ended and not self._unanswered:
-                self._fork_launchers()
+            self._launchers.stop_if_idle()
         if self._cgroups is not None:
             self._cgroups.kill_all()
         procs.kill_children()  # the reaper removes their cgroups, so that the report is not delayed
@@ -154,11 +149,7 @@ class Guardian:
                 os.environ.clear()  # worker processes inherit it
                 os.environ |= settings.env
             case protocol.StartWorker() | protocol.StartCommand() | protocol.StartHelper():
-                if procs.boot_ns() < self._until_ns:
-                    self._start(request, fds)
-                else:
-                    self._send(protocol.LeaseExpired())
-                    self._send(protocol.StartFailed(request.token, "the lease expired"))
+                self._start(request, fds)
             case protocol.SignalChild(token, signum):
                 if token in self._pids:
                     self._started.pop(token, None)  # only the agent knows why it was signaled
@@ -184,30 +175,39 @@ class Guardian:
 
     def _signal(self, pid: int, signum: int) -> None:
         self._graces.pop(pid, None)
+        self._launchers.forget(pid)
         if signum == signal.SIGKILL or pid in self._draining:
             self._kill(pid)
         elif not procs.kill_group(pid, signum):
             procs.kill(pid, signum)  # just forked: it has no process group yet
 
-    def _start(self, request: protocol.Start, fds: list[int]) -> None:
+    def _start(self, request: protocol.Start, fds: list[int], *, is_repeat: bool = False) -> None:
+        """Start a child. `is_repeat` means that a launcher has failed to start it."""
         token = request.token
+        if procs.boot_ns() >= self._until_ns:
+            self._send(protocol.LeaseExpired())
+            self._refuse(token, "the lease expired")
+            return
         self._sandbox.prepare(request.box)
         try:
             match request:
                 case protocol.StartWorker():
                     pid = self._start_worker(request, fds)
                 case protocol.StartCommand():
-                    pid = self._start_command(request, fds)
+                    pid = self._start_command(request, fds, is_repeat=is_repeat)
                 case protocol.StartHelper():
                     self._keep_output_open(token, fds[-2:])
                     pid = self._fork(os.fork, partial(self._run_helper, request, fds))
         except OSError as error:
-            self._drop_memory(token)
-            self._close_output(token)
-            self._send(protocol.StartFailed(token, f"no process could be started: {error.strerror}"))
+            self._refuse(token, f"no process could be started: {error.strerror}")
             return
         self._tokens[pid] = token
         self._pids[token] = pid
+
+    def _refuse(self, token: str, reason: str) -> None:
+        self._drop_memory(token)
+        self._close_output(token)
+        self._send(protocol.StartFailed(token, reason))
 
     def _start_worker(self, request: protocol.StartWorker, fds: list[int]) -> int:
         self._keep_output_open(request.token, fds[-2:])
@@ -216,12 +216,12 @@ class Guardian:
         self._worker_pids.add(pid)
         return pid
 
-    def _start_command(self, command: protocol.StartCommand, fds: list[int]) -> int:
-        self._keep_output_open(command.token, fds[:2])
-        launcher = self._launchers.launch(command, fds)
-        if launcher is not None:
-            pid = launcher.pid
-        else:
+    def _start_command(self, command: protocol.StartCommand, fds: list[int], *, is_repeat: bool) -> int:
+        pid = None
+        if not is_repeat:
+            self._keep_output_open(command.token, fds[:2])
+            pid = self._launch(command, fds)
+        if pid is None:
             pid = self._fork(procs.fork_for_exec, partial(self._run_command, command, fds))
         if command.task is not None:
             self._started[command.token] = (*command.task, time.monotonic())
@@ -231,6 +231,34 @@ class Guardian:
                 timeout_ns = procs.boot_ns() + command.timeout_ms * 10**6
             self._graces[pid] = command.grace_ms, timeout_ns
         return pid
+
+    def _launch(self, command: protocol.StartCommand, fds: list[int]) -> int | None:
+        """Start a command in a launcher, if possible, and return its pid."""
+        if command.container is not None or command.unpack is not None:
+            return None
+        enter_box = self._sandbox.recipe(command.box)
+        if enter_box is None:
+            return None
+        bounded = self._cgroups is not None and self._cgroups.memory
+        recipe = program.recipe(command, fds, self._usual_files, enter_box, bounded=bounded)
+        launched = self._launchers.launch(command, fds, recipe)
+        if launched is None:
+            return None
+        pid, cgroup = launched
+        self._cgroup_names[pid] = cgroup
+        return pid
+
+    def _start_again(self, pid: int, command: protocol.StartCommand, fds: list[int]) -> None:
+        """Fork a command whose launcher has exited without executing the program."""
+        del self._tokens[pid], self._pids[command.token]
+        self._graces.pop(pid, None)
+        self._started.pop(command.token, None)
+        cgroup = self._cgroup_names.pop(pid)
+        if self._cgroups is not None:
+            self._cgroups.end(cgroup)
+        self._start(command, fds, is_repeat=True)
+        for fd in fds:
+            os.close(fd)
 
     def _fork(self, fork: Callable[[], int], run: Callable[[], None]) -> int:
         """Start a child that calls `run`, and return its pid. Raises OSError."""
@@ -253,35 +281,18 @@ class Guardian:
         for fd in self._outputs.pop(token, ()):
             os.close(fd)
 
-    def _fork_launchers(self) -> None:
-        if self._launchers.ready:
-            return
-        guardian = os.getpid()
-        with suppress(OSError):  # then the next command forks, and reports the error
-            for _ in range(self._launchers.batch_size()):
-                if procs.boot_ns() >= self._until_ns:  # forks can be slow, and tasks must be killed in time
-                    return
-                name = f"l{next(self._launcher_numbers)}"
-                near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-                with far:
-                    pid = procs.fork_for_exec()
-                    self._launchers.ready[pid] = Launcher(pid, near)
-                    if pid == 0:
-                        self._run_child(guardian, partial(self._run_launcher, name, far))
-                self._cgroup_names[pid] = name
-
     # ---- in a new process
 
     def _run_child(self, guardian: int, run: Callable[[], None]) -> Never:
         """Set up a child, call `run`, and exit: the child must not return into the guardian's loop."""
         try:
             os.setsid()
-            procs.die_with_parent(guardian)
+            recipes.die_with_parent(guardian)
             procs.become_subreaper()
             signal.set_wakeup_fd(-1)
             procs.set_handler(signal.SIGCHLD, procs.DEFAULT_HANDLER)
             procs.set_mask(signal.SIG_UNBLOCK, procs.EXIT_SIGNALS)
-            self._launchers.close_sockets()
+            self._launchers.close()
             run()
             os._exit(0)
         except BaseException:  # noqa: BLE001
@@ -291,19 +302,6 @@ class Guardian:
 
     def _run_command(self, command: protocol.StartCommand, fds: list[int]) -> None:
         bounded = self._cgroups is not None and self._cgroups.enter(command.token, command.ulimits.memory_bytes)
-        self._execute(command, fds, bounded=bounded)
-
-    def _run_launcher(self, name: str, sock: socket.socket) -> None:
-        bounded = self._cgroups is not None and self._cgroups.enter(name, 0)
-        command, fds = launchers.receive(sock)
-        if self._cgroups is not None and bounded and command.ulimits.memory_bytes:
-            try:
-                cgroups.limit_memory(f"{self._cgroups.path}/{name}", command.ulimits.memory_bytes)
-            except OSError:
-                bounded = False
-        self._execute(command, fds, bounded=bounded)
-
-    def _execute(self, command: protocol.StartCommand, fds: list[int], *, bounded: bool) -> None:
         try:
             enter_box = partial(self._sandbox.enter, command.box, command.container)
             program.become(command, fds, self._usual_files, enter_box, bounded=bounded)
@@ -341,11 +339,10 @@ class Guardian:
         self._replace_files(fds[2:])
         gc.enable()
         box, cgroup, lent = request.box.path, "", tuple[int, ...]()
-        limits = request.ulimits
+        bounded = False
         if self._cgroups is not None and self._cgroups.memory:
             if request.container is not None:
-                if self._cgroups.enter(token, limits.memory_bytes):
-                    limits = replace(limits, memory_bytes=0)  # a per-process limit is not needed
+                bounded = self._cgroups.enter(token, request.ulimits.memory_bytes)
             elif self._sandbox.changes_user:
                 lent = self._cgroups.lend(token)
             else:  # entering a cgroup takes time, and most jobs have no limit
@@ -356,7 +353,7 @@ class Guardian:
         settings = replace(self._settings, box=box, work_dir=f"{box}/{token}", cgroup=cgroup, lent=lent)
         if request.container is not None:
             argv = image_entry.command(fds[0], fds[1], replace(settings, is_limited=True))
-            procs.limit(memory_bytes=limits.memory_bytes, open_files=limits.open_files, nice=limits.nice)
+            recipes.follow(program.limits(request.ulimits, self._usual_files, bounded=bounded))
             try:
                 program.execute(argv, request.container.env)
             except (OSError, program.CannotExecute) as error:
@@ -374,6 +371,7 @@ class Guardian:
     def _kill(self, pid: int) -> None:
         """Kill a child. Its descendants become children of this process when it is gone."""
         self._graces.pop(pid, None)
+        self._launchers.forget(pid)
         if pid in self._draining:
             self._draining[pid] = (0, *self._draining[pid][1:])
             self._started.pop(self._tokens[pid], None)  # its exit code is not its outcome
@@ -384,13 +382,8 @@ class Guardian:
             self._check_at_s = min(now_s + CHECK_S, self._check_at_s or math.inf)
         procs.kill(pid, signal.SIGKILL)
 
-    def _kill_launchers(self) -> None:
-        for pid in list(self._launchers.ready):
-            self._launchers.remove(pid)
-            self._kill(pid)
-
     def _kill_all(self) -> None:
-        self._kill_launchers()
+        self._launchers.stop()
         if self._cgroups is not None:
             self._cgroups.kill_all()
         for pid in self._tokens:
@@ -417,18 +410,14 @@ class Guardian:
             while (dead := os.wait4(-1, os.WNOHANG))[0]:
                 ended = True
                 self._killed.pop(dead[0], None)
-                if dead[0] in self._tokens:
+                unstarted = self._launchers.take_back(dead[0])
+                if unstarted is not None:
+                    self._start_again(dead[0], *unstarted)
+                elif dead[0] in self._tokens:
                     self._note_or_drain(*dead)
-                elif dead[0] in self._cgroup_names:
-                    self._forget_launcher(dead[0])
+                elif dead[0] == self._launchers.spawner:
+                    self._launchers.stop()
         return ended
-
-    def _forget_launcher(self, pid: int) -> None:
-        if pid in self._launchers.ready:
-            self._launchers.remove(pid)
-        name = self._cgroup_names.pop(pid)
-        if self._cgroups is not None:
-            self._cgroups.end(name)
 
     def _note_or_drain(self, pid: int, status: int, used: resource.struct_rusage) -> None:
         grace_ms, timeout_ns = self._graces.pop(pid, (0, 0))
@@ -494,9 +483,10 @@ class Guardian:
         self._check_draining()
         if self._cgroups is not None:
             self._cgroups.sweep()
-        strays = {pid for pid in procs.children() if pid not in self._tokens and pid not in self._cgroup_names}
+        spawner = self._launchers.spawner
+        strays = {pid for pid in procs.children() if pid not in self._tokens and pid != spawner}
         if strays:
-            spared = self._draining.keys() | self._graces.keys()  # a command may have exited since `_reap`
+            spared = {*self._draining, *self._graces, spawner}  # a command may have exited since `_reap`
             strays = {pid for pid in strays if os.getpgid(pid) not in spared}
         new = strays - self._killed.keys()
         for pid in new:

@@ -7,6 +7,7 @@
     task_user   runs tasks as another user, and lets the agent access their files
     trees       safely removes and opens files that a task may have tampered with
     syscalls    system calls that Python lacks
+    recipes     lists of system calls that confine a new process, and the small program that follows them
 
 The reaper imports `procs` and `cgroups` and lives as long as the executor, so these modules use only the standard
 library.

@@ -15,8 +15,9 @@ from functools import partial
 from typing import Never
 
 import tiflow
+from tiflow.exec.linux import recipes
+from tiflow.exec.linux.recipes import Instruction, Recipe, instruction
 
-PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
 TFD_TIMER_ABSTIME = 1
 SO_PASSRIGHTS = 83
@@ -63,20 +64,26 @@ def raise_open_files() -> tuple[int, int]:
 
 
 def limit_open_files(soft: int) -> None:
-    """Set the soft limit on open files, which a program can raise."""
+    recipes.follow([open_files_limit(soft)])
+
+
+def open_files_limit(soft: int) -> Instruction:
+    """Return the instruction that sets the soft limit on open files, which a program can raise."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    return instruction(resource.setrlimit, resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def limit(*, memory_bytes: int, open_files: int, nice: int) -> None:
-    """Limit this process and each of its future children permanently. 0 leaves a limit as it is."""
+def limits(*, memory_bytes: int, open_files: int, nice: int) -> Recipe:
+    """Return the recipe that limits a process and its future children permanently. 0 leaves a limit as it is."""
+    recipe = []
     for kind, most in ((resource.RLIMIT_DATA, memory_bytes), (resource.RLIMIT_NOFILE, open_files)):
         if most:
             _, hard = resource.getrlimit(kind)
             most = most if hard == resource.RLIM_INFINITY else min(most, hard)
-            resource.setrlimit(kind, (most, most))
+            recipe.append(instruction(resource.setrlimit, kind, (most, most)))
     if nice:
-        os.nice(nice)
+        recipe.append(instruction(os.nice, nice))
+    return recipe
 
 
 #: returns the nanoseconds since the machine started, including the time during which it was suspended
@@ -115,13 +122,6 @@ def become_subreaper() -> None:
     """Make orphaned descendants children of this process, so that none can escape by forking twice."""
     if _libc.prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) != 0:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_CHILD_SUBREAPER) failed")
-
-
-def die_with_parent(parent: int) -> None:
-    """Have the kernel kill this process when the process `parent` ends."""
-    _libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    if os.getppid() != parent:  # it exited before the call
-        os._exit(1)
 
 
 def children(parent: int | str = "self") -> list[int]:

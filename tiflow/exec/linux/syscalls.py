@@ -4,7 +4,8 @@ import ctypes
 import os
 import struct
 
-from tiflow.exec.linux import procs
+from tiflow.exec.linux import procs, recipes
+from tiflow.exec.linux.recipes import Instruction, instruction
 
 _PR_SET_NO_NEW_PRIVS = 38
 _CAPABILITY_HEADER = struct.pack("Ii", 0x20080522, 0)  #: version 3, this process
@@ -12,10 +13,12 @@ CAP_SYS_ADMIN = 21
 #: capabilities that can bypass the sandbox: DAC_READ_SEARCH, SYS_MODULE, SYS_RAWIO, SYS_PTRACE, SYS_ADMIN, SYS_BOOT,
 #: MKNOD, MAC_OVERRIDE, MAC_ADMIN, PERFMON, BPF, CHECKPOINT_RESTORE
 ESCAPING = sum(1 << bit for bit in (2, 16, 17, 19, CAP_SYS_ADMIN, 22, 27, 32, 33, 38, 39, 40))
+#: makes sudo and other setuid programs powerless, for a process and its descendants
+NO_NEW_PRIVILEGES = instruction(recipes.prctl, _PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
 
 libc = ctypes.CDLL(None, use_errno=True)
 # looked up once, and not in each new process
-syscall, capset, prctl, setns, unshare = libc.syscall, libc.capset, libc.prctl, libc.setns, libc.unshare
+syscall, prctl, unshare = libc.syscall, libc.prctl, libc.unshare
 
 
 def checked(result: int, what: str) -> int:
@@ -30,12 +33,8 @@ def capabilities() -> int:
     return int(procs.read("/proc/self/status").partition(b"CapEff:")[2].split()[0], 16)
 
 
-def keep_capabilities(bits: int) -> None:
-    """Drop all other capabilities. With no_new_privs, not even a program that root executes gets them back."""
+def only_capabilities(bits: int) -> Instruction:
+    """Return the instruction that drops all other capabilities. With NO_NEW_PRIVILEGES, not even a program that root
+    executes gets them back."""
     low, high = bits & 0xFFFFFFFF, bits >> 32
-    checked(capset(_CAPABILITY_HEADER, struct.pack("6I", low, low, 0, high, high, 0)), "capset")
-
-
-def forbid_new_privileges() -> None:
-    """Make sudo and other setuid programs powerless, for this process and its descendants."""
-    checked(prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0), "no_new_privs")
+    return instruction(recipes.capset, _CAPABILITY_HEADER, struct.pack("6I", low, low, 0, high, high, 0))

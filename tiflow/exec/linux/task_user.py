@@ -17,7 +17,8 @@ import stat
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from tiflow.exec.linux import procs, syscalls
+from tiflow.exec.linux import procs, recipes, syscalls
+from tiflow.exec.linux.recipes import Recipe, instruction
 
 _CAPABILITIES = {"CAP_CHOWN": 0, "CAP_KILL": 5, "CAP_SETGID": 6, "CAP_SETUID": 7}
 _PR_SET_DUMPABLE = 4
@@ -48,23 +49,24 @@ class TaskUser(NamedTuple):
     def variables(self) -> dict[str, str]:
         return {"HOME": self.home, "USER": self.name, "LOGNAME": self.name}
 
-    def become(self, uid: int, further_gid: int = 0) -> None:
-        """Give a child of the guardian this uid and the group of this user, permanently and without capabilities.
-        Its stdout and stderr must be its own pipes already. Raises OSError."""
-        parent = os.getppid()
-        for fd in (1, 2):
-            os.fchown(fd, uid, self.gid)  # programs open /dev/stdout
-        if uid != self.uid:
-            os.umask(0o002)  # later tasks have other uids, and must be able to modify this task's files
+    def switch(self, uid: int, further_gid: int, parent: int) -> Recipe:
+        """Return the recipe that gives a child of `parent` this uid and the group of this user, permanently and
+        without capabilities. Its stdout and stderr must be its own pipes already."""
+        recipe = [instruction(os.fchown, fd, uid, self.gid) for fd in (1, 2)]  # programs open /dev/stdout
+        if uid != self.uid:  # later tasks have other uids, and must be able to modify this task's files
+            recipe.append(instruction(os.umask, 0o002))
         if further_gid:
-            os.setgroups([*os.getgroups(), further_gid])
-        os.setresgid(self.gid, self.gid, self.gid)
-        os.setresuid(uid, uid, uid)
-        syscalls.keep_capabilities(0)  # the kernel drops them only if the previous user was root
-        syscalls.forbid_new_privileges()
-        # a change of the user resets both of these; the first gives access to /proc/self
-        syscalls.prctl(_PR_SET_DUMPABLE, 1, 0, 0, 0)
-        procs.die_with_parent(parent)
+            recipe.append(instruction(os.setgroups, [*os.getgroups(), further_gid]))
+        return [
+            *recipe,
+            instruction(os.setresgid, self.gid, self.gid, self.gid),
+            instruction(os.setresuid, uid, uid, uid),
+            syscalls.only_capabilities(0),  # the kernel drops them only if the previous user was root
+            syscalls.NO_NEW_PRIVILEGES,
+            # a change of the user resets both of these; the first gives access to /proc/self
+            instruction(recipes.prctl, _PR_SET_DUMPABLE, 1, 0, 0, 0),
+            instruction(recipes.die_with_parent, parent),
+        ]
 
 
 _user: TaskUser | None = None  #: set in the agent only; global, like the credentials of a process

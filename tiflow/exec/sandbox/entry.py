@@ -2,7 +2,7 @@
 
 Building the mounts or the rules of a box takes longer than a short command, and may hang on a file system. So the
 child builds them, not the guardian. If the box was used before, the child sends their descriptors to the guardian, so
-that later children in this box only have to enter them.
+that later children in this box only have to enter them. A recipe is enough for that, so a launcher can do it.
 """
 
 import os
@@ -10,12 +10,14 @@ import socket
 import time
 from collections.abc import Collection
 from contextlib import suppress
+from pathlib import PurePath
 
 from msgspec import Struct
 
 from tiflow.exec.agent.actions import Container
 from tiflow.exec.data import layout
-from tiflow.exec.linux import syscalls
+from tiflow.exec.linux import recipes, syscalls
+from tiflow.exec.linux.recipes import Recipe, instruction
 from tiflow.exec.linux.task_user import TaskUser
 from tiflow.exec.sandbox import container as containers
 from tiflow.exec.sandbox import landlock, namespaces, private_paths, seccomp
@@ -52,10 +54,12 @@ class Sandbox:
         self._is_privileged = bool(capabilities >> syscalls.CAP_SYS_ADMIN & 1)
         self._drops_capabilities = policy.level != "off" and (policy.in_user_namespace or bool(capabilities))
         self._capabilities = capabilities & ~syscalls.ESCAPING if os.geteuid() == 0 else 0
+        #: the paths that cannot be hidden, because they contain a directory that tasks need
+        self._never_hidden = {str(one) for path in map(PurePath, policy.needed) for one in (path, *path.parents)}
         if policy.level != "off":
-            syscalls.forbid_new_privileges()
+            recipes.follow([syscalls.NO_NEW_PRIVILEGES])
         if policy.seccomp:
-            seccomp.refuse(seccomp.DANGEROUS, executor if "signals" in policy.missing else ())
+            recipes.follow([seccomp.refusal(seccomp.DANGEROUS, executor if "signals" in policy.missing else ())])
 
     @property
     def changes_user(self) -> bool:
@@ -90,16 +94,24 @@ class Sandbox:
             (rules,) = built[1] if built else self._build(box)
         if policy.pids and container is None:
             namespaces.isolate(ipc=policy.level == "strict", network=policy.no_network)
-        if self._user is not None:
-            self._user.become(box.uid, box.gid)
-            if policy.seccomp and box.uid != self._user.uid:  # tasks with their own uids may be hostile
-                seccomp.refuse(seccomp.BLOCKING)
-        elif self._drops_capabilities or (container is not None and not self._is_privileged):
-            syscalls.keep_capabilities(self._capabilities)
-        if policy.landlock:
-            landlock.restrict(rules)
-        elif policy.seccomp:
-            seccomp.refuse(seccomp.MOUNTING)
+        recipes.follow(self._restrictions(box, rules, os.getppid(), in_container=container is not None))
+
+    def recipe(self, box: BoxSpec) -> Recipe | None:
+        """Return a recipe with the effect of `enter` for a child of this process, or None if there is more to do.
+
+        The recipe fails if a private path is not hidden yet."""
+        policy, rules, recipe = self._policy, self._rules, []
+        if policy.pids or (self._is_per_box and box.path not in self._built):
+            return None
+        if policy.mounts:
+            _, fds = self._built[box.path]
+            recipe = [instruction(recipes.setns, 0, fd=fd) for fd in fds]
+            if policy.listing:  # the mount namespace is the last one
+                checks = policy.listing, namespaces.COVER_MODE, self._never_hidden
+                recipe[-1] = instruction(recipes.join_covered, *checks, fd=fds[-1])
+        elif self._is_per_box:
+            _, (rules,) = self._built[box.path]
+        return recipe + self._restrictions(box, rules, os.getpid(), in_container=False)
 
     def close(self) -> None:
         """Close all descriptors, in a child that has entered its box and executes no program."""
@@ -111,6 +123,21 @@ class Sandbox:
         self._sender.close()
         if self._rules >= 0:
             os.close(self._rules)
+
+    def _restrictions(self, box: BoxSpec, rules: int, parent: int, *, in_container: bool) -> Recipe:
+        """Return the recipe for a child of `parent` that is in its namespaces. `rules` is its Landlock ruleset."""
+        policy, recipe = self._policy, []
+        if self._user is not None:
+            recipe += self._user.switch(box.uid, box.gid, parent)
+            if policy.seccomp and box.uid != self._user.uid:  # tasks with their own uids may be hostile
+                recipe.append(seccomp.refusal(seccomp.BLOCKING))
+        elif self._drops_capabilities or (in_container and not self._is_privileged):
+            recipe.append(syscalls.only_capabilities(self._capabilities))
+        if policy.landlock:
+            recipe.append(landlock.restriction(rules))
+        elif policy.seccomp:
+            recipe.append(seccomp.refusal(seccomp.MOUNTING))
+        return recipe
 
     def _enter_container(self, box: BoxSpec, container: Container) -> int:
         """Enter namespaces, even if the policy uses none for other tasks. Return the Landlock ruleset."""
@@ -153,7 +180,7 @@ class Sandbox:
         private_paths.cover([os.path.dirname(policy.listing)])  # mark the namespace before reading the list
         visible = filter(namespaces.is_visible, private_paths.read(listing))
         os.close(listing)
-        exposed = [path for path in visible if not private_paths.contains_any(path, policy.needed)]
+        exposed = [path for path in visible if path not in self._never_hidden]
         if exposed:
             private_paths.cover(exposed, [box.path], layout.public_dir(layout.data_dir_of(box.path)))
 

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import PurePosixPath
 
+from tiflow.exec.linux.recipes import Instruction, call_with_descriptor, instruction
 from tiflow.exec.linux.syscalls import checked, syscall
 
 ABI_MIN = 2  #: Linux 5.19; older versions forbid moving any file to another directory
@@ -47,9 +48,9 @@ def ruleset(version: int, hidden: Collection[str] = (), own: str = "", public: s
     return rules
 
 
-def restrict(rules: int) -> None:
-    """Put this process into a new domain, with its future children."""
-    checked(syscall(_RESTRICT_SELF, rules, 0), "Landlock")
+def restriction(rules: int) -> Instruction:
+    """Return the instruction that puts a process into a new domain, with its future children."""
+    return instruction(call_with_descriptor, _RESTRICT_SELF, 0, fd=rules)
 
 
 def _beside(hidden: Collection[str]) -> Iterator[str]:

@@ -15,13 +15,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Never
 
-from tiflow.exec.linux import procs
-from tiflow.exec.linux.syscalls import checked, libc, setns, unshare
+from tiflow.exec.linux import procs, recipes
+from tiflow.exec.linux.syscalls import checked, libc, unshare
 
 _NEW_MOUNTS, _NEW_IPC, _NEW_USER, _NEW_PIDS, _NEW_NETWORK = 0x20000, 0x8000000, 0x10000000, 0x20000000, 0x40000000
 READ_ONLY, NO_SUID, NO_DEV, _NO_EXEC, _REMOUNT, BIND, RECURSIVE, _SLAVE = 1, 2, 4, 8, 32, 4096, 1 << 14, 1 << 19
 _SET_INTERFACE_FLAGS, _UP = 0x8914, 1
-_COVER_MODE = 0o1711  #: of the empty directory that covers a hidden one; the sticky bit makes it recognizable
+#: of the empty directory that covers a hidden one; the sticky bit makes it recognizable
+COVER_MODE = stat.S_IFDIR | 0o1711
 _PID_STRIDE = 4_099
 _GROUP_CHECK_MS = 10
 _SSH_SETTINGS = "/etc/ssh/ssh_config.d"
@@ -49,7 +50,7 @@ def descriptors(*, with_user: bool, pid: str = "self") -> list[int]:
 
 def join(fds: Collection[int]) -> None:
     for fd in fds:
-        checked(setns(fd, 0), "setns")
+        recipes.setns(fd, 0)
 
 
 def hide(
@@ -70,7 +71,7 @@ def hide(
     if covers:
         _pin({str(parent) for path in hidden for parent in Path(path).parents[:-1]}, covers[0])
     for path in covers:
-        mount("tmpfs", path, "tmpfs", NO_SUID | NO_DEV, f"mode={_COVER_MODE:o},size=64k")
+        mount("tmpfs", path, "tmpfs", NO_SUID | NO_DEV, f"mode={stat.S_IMODE(COVER_MODE):o},size=64k")
     for path in filter(os.path.isfile, hidden):
         mount(os.devnull, path, "", BIND)
         restrict(path, NO_DEV | READ_ONLY)  # even root cannot open it
@@ -83,7 +84,7 @@ def hide(
 
 def is_cover(path: str) -> bool:
     """Whether `hide` has covered this directory."""
-    return os.stat(path).st_mode == stat.S_IFDIR | _COVER_MODE
+    return os.stat(path).st_mode == COVER_MODE
 
 
 def is_visible(path: str) -> bool:
@@ -92,7 +93,7 @@ def is_visible(path: str) -> bool:
         mode = os.stat(path).st_mode
     except OSError:
         return False
-    return stat.S_ISREG(mode) or (stat.S_ISDIR(mode) and mode != stat.S_IFDIR | _COVER_MODE)
+    return stat.S_ISREG(mode) or (stat.S_ISDIR(mode) and mode != COVER_MODE)
 
 
 def isolate(*, ipc: bool, network: bool, owner: int = -1) -> None:
@@ -117,7 +118,7 @@ def isolate(*, ipc: bool, network: bool, owner: int = -1) -> None:
         _stand_in(child, fds - {alive})
     for fd in (ended, alive, is_ready):
         os.close(fd)
-    procs.die_with_parent(0)  # a parent outside of the namespace
+    recipes.die_with_parent(0)  # a parent outside of the namespace
     procs.become_subreaper()
     _replace_proc()
     if ipc and os.path.isdir("/dev/shm"):

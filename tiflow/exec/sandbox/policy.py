@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
-from tiflow.exec.linux import syscalls
+from tiflow.exec.linux import recipes, syscalls
 from tiflow.exec.sandbox import landlock, namespaces, seccomp
 
 #: what each level adds to the one before it
@@ -145,15 +145,21 @@ def measure(*, changes_user: bool) -> Kernel:
         with_mounts()
         namespaces.isolate(ipc=True, network=network)
 
+    def with_landlock() -> None:
+        recipes.follow([landlock.restriction(landlock.ruleset(version))])
+
+    def with_seccomp() -> None:
+        recipes.follow([seccomp.refusal(seccomp.DANGEROUS)])
+
     # in a user namespace there are no other uids, and root would lose its access to their files
     may_try = is_privileged or not (changes_user or os.geteuid() == 0)
     network = may_try and works(lambda: with_pids(network=True))
     pids = network or (may_try and works(lambda: with_pids(network=False)))
     mounts = pids or (may_try and works(with_mounts))
     version = landlock.abi()
-    if version >= landlock.ABI_MIN and not works(lambda: landlock.restrict(landlock.ruleset(version))):
+    if version >= landlock.ABI_MIN and not works(with_landlock):
         version = 0
-    return Kernel(version, works(lambda: seccomp.refuse(seccomp.DANGEROUS)), mounts, pids, network, is_privileged)
+    return Kernel(version, works(with_seccomp), mounts, pids, network, is_privileged)
 
 
 def works(attempt: Callable[[], object]) -> bool:
@@ -163,7 +169,7 @@ def works(attempt: Callable[[], object]) -> bool:
         try:
             with suppress(OSError):
                 os.setsid()
-                syscalls.forbid_new_privileges()
+                recipes.follow([syscalls.NO_NEW_PRIVILEGES])
                 attempt()
                 os._exit(0)
         finally:

@@ -1,12 +1,11 @@
 """Filters that refuse system calls (see seccomp(2)). They are inherited, and cannot be removed."""
 
-import ctypes
 import errno
 import os
 import struct
 from collections.abc import Collection, Iterator
 
-from tiflow.exec.linux.syscalls import checked, syscall
+from tiflow.exec.linux.recipes import Instruction, add_filter, instruction
 
 #: AUDIT_ARCH of x86-64, i386, ARM64 and ARM. A 64-bit kernel also runs 32-bit programs, which have other numbers
 _ARCHITECTURES = (0xC000003E, 0x40000003, 0xC00000B7, 0x40000028)
@@ -50,8 +49,6 @@ BLOCKING = ("io_uring_setup", "splice", "sendfile", "sendfile64")
 DANGEROUS = tuple(name for name in _NUMBERS if name not in (*MOUNTING, *_SIGNALING, *BLOCKING))
 
 _SECCOMP = {"x86_64": 317, "aarch64": 277}
-_SET_MODE_FILTER = 1
-_SPEC_ALLOW = 1 << 2  #: without it, older kernels slow the process down
 _LOAD, _IF_EQUAL, _IF_AT_LEAST, _RETURN = 0x20, 0x15, 0x35, 0x06
 _ALLOW, _REFUSE = (_RETURN, 0, 0, 0x7FFF0000), (_RETURN, 0, 0, 0x00050000 | errno.EPERM)
 _UNSUPPORTED = (_RETURN, 0, 0, 0x00050000 | errno.EINVAL)
@@ -61,8 +58,9 @@ _X32 = 0x40000000  #: calls of this ABI have further numbers
 _Step = tuple[int, int, int, int]  #: operation, steps to skip if true and if false, value
 
 
-def refuse(calls: Collection[str], protected: Collection[int] = ()) -> None:
-    """Refuse these calls, and signals to the `protected` processes and their groups. Raises OSError."""
+def refusal(calls: Collection[str], protected: Collection[int] = ()) -> Instruction:
+    """Return the instruction that refuses these calls, and signals to the `protected` processes and their groups.
+    Raises OSError."""
     machine = os.uname().machine
     if machine not in _SECCOMP:
         raise OSError(errno.ENOSYS, f"seccomp: the system calls of {machine} are not known")
@@ -72,9 +70,8 @@ def refuse(calls: Collection[str], protected: Collection[int] = ()) -> None:
         steps = list(_steps(column, calls, targets))
         program += [(_IF_EQUAL, 0, len(steps), architecture), *steps]
     program.append(_REFUSE)
-    code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in program))
-    header = struct.pack("HP", len(program), ctypes.addressof(code))
-    checked(syscall(_SECCOMP[machine], _SET_MODE_FILTER, _SPEC_ALLOW, header), "seccomp")
+    code = b"".join(struct.pack("HBBI", *step) for step in program)
+    return instruction(add_filter, _SECCOMP[machine], code)
 
 
 def _steps(column: int, calls: Collection[str], targets: list[int]) -> Iterator[_Step]:

@@ -5,7 +5,7 @@ import os
 import resource
 import time
 
-from tiflow.exec.linux import procs
+from tiflow.exec.linux import procs, recipes
 from tiflow.exec.linux.cgroups import Cgroups, limit_lent
 from tiflow.exec.linux.trees import make_work_dir, make_writable, remove_tree
 from tiflow.spec.model import Ulimits
@@ -24,7 +24,7 @@ def apply_ulimits(ulimits: Ulimits, cgroup: str, lent: tuple[int, ...]) -> None:
         directory, token = os.path.split(cgroup)
         bounded = Cgroups(directory, memory=True).enter(token, ulimits.memory_bytes)
     memory_bytes = 0 if bounded else ulimits.memory_bytes
-    procs.limit(memory_bytes=memory_bytes, open_files=ulimits.open_files, nice=ulimits.nice)
+    recipes.follow(procs.limits(memory_bytes=memory_bytes, open_files=ulimits.open_files, nice=ulimits.nice))
 
 
 class WorkDirectory:

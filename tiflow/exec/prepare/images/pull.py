@@ -21,7 +21,7 @@ from msgspec import Struct, json
 
 from tiflow.base.files import sync_directory
 from tiflow.base.values import show_bytes
-from tiflow.exec.linux import procs, syscalls
+from tiflow.exec.linux import recipes, syscalls
 from tiflow.exec.linux.trees import remove_tree
 
 ENTRY_BYTES = 4_096  #: minimum size that a file or directory counts toward the size of an image
@@ -87,7 +87,7 @@ class Engine:
         self._start("rm", "--force", "--volumes", container, stderr=subprocess.DEVNULL).communicate()
 
     def _start(self, *arguments: str, stderr: int | None = None) -> "subprocess.Popen[bytes]":
-        argv, die_with_parent = [self._program, *arguments], partial(procs.die_with_parent, os.getpid())
+        argv, die_with_parent = [self._program, *arguments], partial(recipes.die_with_parent, os.getpid())
         return subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=stderr, preexec_fn=die_with_parent)
 
     def _output_of(self, *arguments: str) -> bytes:
@@ -105,7 +105,7 @@ def main() -> None:
     the name of a draft in it, and the maximum size of the image in bytes. If the name of the draft is empty, an image
     that is not unpacked yet causes the exit code MISSING."""
     agent, program, name, directory, draft, bytes_max = sys.argv[1:]
-    procs.die_with_parent(int(agent))
+    recipes.die_with_parent(int(agent))
     signal.signal(signal.SIGTERM, lambda signum, frame: sys.exit("the pull was stopped"))
     engine = Engine(program)
     try:

@@ -1,0 +1,220 @@
+"""Recipes, which are lists of the system calls that turn a new process into a confined one.
+
+A recipe is plain data, so the process that works it out need not be the process that follows it. That matters after a
+fork: the child must copy each page of memory that it touches, which makes Python code about a hundred times slower.
+
+This file is also the program of the spawner; see `tiflow.exec.guardian.launchers`. A fork takes time in proportion to
+the memory of the parent, so the file imports nothing from tiflow, and as little as possible from the standard library.
+"""
+
+from __future__ import annotations
+
+import _signal  # type: ignore[import-not-found]
+import _socket
+import ctypes
+import gc
+import marshal
+import os
+import resource
+import stat
+import struct
+import sys
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator
+    from typing import Any
+
+#: the name of a function, the descriptor that is its first argument (None if it takes none), and the other arguments
+Instruction = tuple[str, int | None, tuple[object, ...]]
+Recipe = list[Instruction]
+
+CLONE = {"x86_64": 56, "aarch64": 220}  #: the number of the system call
+MESSAGE_BYTES_MAX = 32 << 10  #: sending a larger message could block
+_ANCILLARY_BYTES = _socket.CMSG_SPACE(16 * 4)
+_CLONE_PARENT = 0x8000
+_PR_SET_PDEATHSIG = 1
+_SET_MODE_FILTER = 1
+_SPEC_ALLOW = 1 << 2  #: without it, older kernels slow the process down
+
+
+def instruction(function: Callable[..., object], *args: object, fd: int | None = None) -> Instruction:
+    """Describe the call `function(fd, *args)`, or `function(*args)`. The function must be one of `_FUNCTIONS`."""
+    return function.__name__, fd, args
+
+
+def follow(recipe: Recipe, received: dict[int, int] | None = None) -> None:
+    """Make the calls of a recipe, and stop at the first one that fails. Raises OSError.
+
+    If the recipe comes from another process, `received` maps the descriptors of that process to those of this one."""
+    for name, fd, args in recipe:
+        if fd is None:
+            _FUNCTIONS[name](*args)
+        elif received is None:
+            _FUNCTIONS[name](fd, *args)
+        else:
+            _FUNCTIONS[name](received[fd], *args)
+
+
+# ---- the functions that recipes may call
+
+
+def _raise_if_failed(result: Any, function: Any, _args: object) -> Any:
+    if result < 0:
+        raise OSError(ctypes.get_errno(), f"{function.__name__}: {os.strerror(ctypes.get_errno())}")
+    return result
+
+
+_libc = ctypes.CDLL(None, use_errno=True)
+capset, prctl, setns, _syscall = _libc.capset, _libc.prctl, _libc.setns, _libc.syscall
+for _function in (capset, prctl, setns, _syscall):
+    _function.errcheck = _raise_if_failed
+
+
+def call_with_descriptor(fd: int, number: int, flags: int) -> None:
+    """Make a system call for which the C library has no function."""
+    _syscall(number, fd, flags)
+
+
+def add_filter(number: int, code: bytes) -> None:
+    """Install a seccomp filter. `number` is that of the system call, and `code` has 8 bytes for each step."""
+    buffer = ctypes.create_string_buffer(code)
+    header = struct.pack("HP", len(code) // 8, ctypes.addressof(buffer))
+    _syscall(number, _SET_MODE_FILTER, _SPEC_ALLOW, header)
+
+
+def die_with_parent(parent: int) -> None:
+    """Have the kernel kill this process when the process `parent` ends."""
+    prctl(_PR_SET_PDEATHSIG, _signal.SIGKILL, 0, 0, 0)
+    if os.getppid() != parent:  # it exited before the call
+        os._exit(1)
+
+
+def close_stdin() -> None:
+    """Replace stdin with /dev/null."""
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+
+
+def join_covered(namespace: int, listing: str, cover_mode: int, ignored: Collection[str]) -> None:
+    """Enter a mount namespace. Raise OSError unless it hides the parent of the directory `listing`, and the targets
+    of all links in `listing` apart from the `ignored` ones. See `tiflow.exec.sandbox.private_paths`."""
+    links = os.open(listing, os.O_RDONLY | os.O_DIRECTORY)
+    setns(namespace, 0)
+    if _is_visible(os.path.dirname(listing), None, cover_mode):
+        raise OSError("the namespace is not marked")
+    for name in os.listdir(links):  # a link is resolved in the new namespace
+        if _is_visible(name, links, cover_mode) and os.readlink(name, dir_fd=links) not in ignored:
+            raise OSError("a private path is visible")
+
+
+def _is_visible(path: str, directory: int | None, cover_mode: int) -> bool:
+    try:
+        mode = os.stat(path, dir_fd=directory).st_mode
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return False
+    return mode != cover_mode and (stat.S_ISREG(mode) or stat.S_ISDIR(mode))
+
+
+def enter_directory(preferred: str, other: str) -> None:
+    """Change to the directory `preferred`, or to `other` if `preferred` is empty or cannot be entered."""
+    try:
+        os.chdir(preferred or other)
+    except OSError:
+        os.chdir(other)
+
+
+def execute(argv: list[str], env: dict[str, str]) -> None:
+    """Execute the first file that has the name of the program."""
+    for path in program_paths(argv[0], env):
+        os.execve(path, argv, env)
+    raise FileNotFoundError(argv[0])
+
+
+def execute_with_secrets(secrets: int, argv: list[str], env: dict[str, str]) -> None:
+    execute(argv, env | read_secrets(secrets))
+
+
+def read_secrets(fd: int) -> dict[str, str]:
+    """Return the variables in a file that `marshal` has written."""
+    secrets: dict[str, str] = marshal.loads(os.pread(fd, os.fstat(fd).st_size, 0))
+    return secrets
+
+
+def program_paths(program: str, env: dict[str, str]) -> Iterator[str]:
+    """Yield the paths that a program may have, in the order of the PATH in `env`."""
+    if "/" in program:
+        yield program
+        return
+    for directory in env.get("PATH", os.defpath).split(":"):
+        path = f"{directory or '.'}/{program}"
+        if os.access(path, os.F_OK):  # cheaper than an execve that fails
+            yield path
+
+
+_ALLOWED: tuple[Callable[..., object], ...] = (
+    *(os.dup2, os.fchown, os.nice, os.setgroups, os.setresgid, os.setresuid, os.setsid, os.umask, os.write),
+    *(resource.setrlimit, capset, prctl, setns, call_with_descriptor, add_filter, die_with_parent),
+    *(close_stdin, join_covered, enter_directory, execute, execute_with_secrets),
+)
+_FUNCTIONS = {function.__name__: function for function in _ALLOWED}
+
+
+# ---- the spawner and its launchers
+
+
+def encode(recipe: Recipe) -> tuple[bytes, list[int]]:
+    """Return the message that passes a recipe to another process, and the descriptors to send with it."""
+    fds = list({fd for _, fd, _ in recipe if fd is not None})
+    return marshal.dumps((recipe, fds), 2), fds  # later versions intern strings, which touches many pages
+
+
+def _receive(sock: _socket.socket) -> tuple[bytes, list[int]]:
+    """Wait for a message and its descriptors. Exit if the guardian closes the socket instead."""
+    data, ancillary, _, _ = sock.recvmsg(MESSAGE_BYTES_MAX, _ANCILLARY_BYTES, _socket.MSG_CMSG_CLOEXEC)
+    if not data:
+        os._exit(0)
+    return data, memoryview(ancillary[0][2]).cast("i").tolist()
+
+
+def _follow_message(data: bytes, fds: list[int]) -> None:
+    recipe, sent = marshal.loads(data)
+    follow(recipe, dict(zip(sent, fds, strict=True)))
+
+
+def _launch(data: bytes, fds: list[int]) -> None:
+    """Be a launcher: follow the recipe in `data`, announce the pid on the first descriptor, and follow the recipe
+    that arrives there. If that recipe executes no program, say so and die."""
+    try:
+        _follow_message(data, fds[1:])
+        sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET, 0, fds[0])
+        os.write(fds[0], b"%d" % os.getpid())
+        try:
+            _follow_message(*_receive(sock))
+        finally:
+            os.write(fds[0], b"failed")
+    finally:
+        os.kill(os.getpid(), _signal.SIGKILL)
+
+
+def _spawn(sock: _socket.socket) -> None:
+    """Be the spawner: fork a launcher for each message. A launcher is a child of the guardian, not of this process."""
+    clone = CLONE[os.uname().machine]
+    gc.disable()
+    for signum in (_signal.SIGPIPE, _signal.SIGXFSZ):  # Python ignores them, and programs would inherit that
+        _signal.signal(signum, _signal.SIG_DFL)
+    os.set_inheritable(sock.fileno(), False)
+    while os.open(os.devnull, os.O_RDWR) <= 2:  # a launcher would overwrite descriptors that arrive with such numbers
+        pass
+    while True:
+        data, fds = _receive(sock)
+        try:
+            if _syscall(clone, _CLONE_PARENT | _signal.SIGCHLD, None, None, None, None) == 0:
+                _launch(data, fds)
+        except OSError:  # the guardian sees that the socket of the launcher is closed
+            pass
+        for fd in fds:
+            os.close(fd)
+
+
+if __name__ == "__main__":
+    _spawn(_socket.socket(fileno=int(sys.argv[1])))
