@@ -1,13 +1,13 @@
 """Small processes that wait for the next command while many commands follow each other.
 
-A fork of the guardian that confines itself takes ten times the CPU time of a short program. So the guardian starts the
-*spawner*, a Python process that has imported next to nothing, and lets it fork *launchers*. A launcher is a child of
-the guardian like any other. It enters a cgroup, announces its pid, and waits for the recipe of a command. The code of
-both is in `tiflow.exec.linux.recipes`.
+A fork of the guardian that confines itself takes ten times the CPU time of a short program. So the guardian starts
+the *spawner*, a Python process that has imported next to nothing, and lets it fork *launchers*. A launcher is a child
+of the guardian like any other. It enters a cgroup, announces its pid, and waits for the recipe of a command. The code
+of both is in `tiflow.exec.linux.recipes`.
 
 The guardian waits for neither, and needs neither. It forks a command itself if no launcher has announced its pid, or
 if the command needs more than a recipe. So no command runs in a process that the guardian does not know. If a recipe
-fails, the program has not begun. The guardian then forks the command too, and that child handles or explains the case.
+fails, the program has not begun. The guardian then forks that command too, and the fork handles or explains the case.
 """
 
 import itertools
@@ -29,7 +29,9 @@ from tiflow.exec.linux.recipes import Recipe, instruction
 
 COMMANDS_MIN = 4  #: the spawner is started after this many commands, whose forks cost about as much as its start
 IDLE_S = 10.0  #: the spawner and its launchers end after this time without a command
-WAITING_MAX = 16
+#: Launchers are ordered in batches, which take less time for each while the processor's caches hold their code.
+WAITING_MIN, WAITING_MAX = 3, 12
+_IS_SUPPORTED = os.uname().machine in recipes.CLONE
 _SEND_FLAGS = socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL
 
 
@@ -63,19 +65,18 @@ class Launchers:
         self._numbers = itertools.count(1)
         self._commands = 0  #: how many have arrived since `stop`
         self._last_command_s = 0.0
+        self._is_short = False  #: whether the last command has left too few launchers
 
     def launch(self, command: StartCommand, fds: list[int], recipe: Recipe) -> tuple[int, str] | None:
-        """Pass a command to a launcher, and order another launcher. Return the pid and the name of the cgroup, or
-        None if the guardian must fork the command."""
+        """Pass a command to a launcher. Return its pid and the name of its cgroup, or None if the guardian must fork
+        the command."""
         data, sent = recipes.encode(recipe)
-        if len(data) > recipes.MESSAGE_BYTES_MAX:
+        if len(data) > recipes.MESSAGE_BYTES_MAX or not _IS_SUPPORTED:
             return None
         self._commands += 1
         self._last_command_s = time.monotonic()
         pid = self._hand_over(command, fds, data, sent) if self._waiting else None
-        if self._commands >= COMMANDS_MIN and len(self._waiting) < WAITING_MAX:
-            with suppress(OSError):  # then the guardian forks a later command, and reports the error
-                self._order()
+        self._is_short = self._commands >= COMMANDS_MIN and len(self._waiting) < WAITING_MIN
         if pid is None:
             return None
         return pid, self._launched[pid].launcher.cgroup
@@ -97,13 +98,21 @@ class Launchers:
             launcher.sock.close()
             _close(fds)
 
-    def stop_if_idle(self) -> None:
+    def adjust(self, until_ns: int) -> None:
+        """Order launchers after a command, or stop them if they are idle. `until_ns` is the end of the lease."""
         if self._commands and time.monotonic() - self._last_command_s >= IDLE_S:
             self.stop()
+        if not self._is_short:
+            return
+        self._is_short = False
+        with suppress(OSError):  # then the guardian forks a later command, and reports the error
+            while len(self._waiting) < WAITING_MAX and procs.boot_ns() < until_ns:  # tasks must be killed in time
+                self._order()
 
     def stop(self) -> None:
         """End the spawner and the launchers that have no command. They exit when their sockets are closed."""
         self._commands = self.spawner = 0
+        self._is_short = False
         if self._orders is not None:
             self._orders.close()
             self._orders = None
@@ -146,8 +155,6 @@ class Launchers:
 
     def _order(self) -> None:
         """Ask the spawner for a launcher. Raises OSError."""
-        if os.uname().machine not in recipes.CLONE:
-            return
         orders = self._orders or self._start_spawner()
         near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         launcher = Launcher(near, f"l{next(self._numbers)}")

@@ -106,7 +106,7 @@ class Guardian:
             if has_reaped or (self._check_at_s is not None and time.monotonic() >= self._check_at_s):
                 self._check_killed()
             self._flush()
-            self._launchers.stop_if_idle()
+            self._launchers.adjust(self._until_ns)
         if self._cgroups is not None:
             self._cgroups.kill_all()
         procs.kill_children()  # the reaper removes their cgroups, so that the report is not delayed

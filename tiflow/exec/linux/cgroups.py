@@ -177,7 +177,7 @@ class Cgroups:
         path = f"{self.path}/{token}"
         if not os.path.isdir(path):
             return None
-        usage = _usage(path)
+        usage = _usage(path, has_memory=self.memory)
         self._remaining.append(path)
         self.sweep()
         return usage
@@ -261,11 +261,14 @@ def _remove(path: str) -> bool:
     return True
 
 
-def _usage(path: str) -> CgroupUsage:
+def _usage(path: str, *, has_memory: bool) -> CgroupUsage:
+    cpu_us = procs.counter(f"{path}/cpu.stat", "usage_usec")
+    if not has_memory:
+        return CgroupUsage(cpu_us, 0, False, 0)
     limit = procs.text(f"{path}/memory.max")
     peak = procs.text(f"{path}/memory.peak")  # since Linux 5.19
     return CgroupUsage(
-        procs.counter(f"{path}/cpu.stat", "usage_usec"),
+        cpu_us,
         int(peak) if peak.isdigit() else 0,
         procs.counter(f"{path}/memory.events", "oom_kill") > 0,
         int(limit) if limit.isdigit() else 0,

@@ -1,10 +1,10 @@
 """Recipes, which are lists of the system calls that turn a new process into a confined one.
 
 A recipe is plain data, so the process that works it out need not be the process that follows it. That matters after a
-fork: the child must copy each page of memory that it touches, which makes Python code about a hundred times slower.
+fork: the child must copy each page of memory that it touches, which makes Python code many times slower.
 
-This file is also the program of the spawner; see `tiflow.exec.guardian.launchers`. A fork takes time in proportion to
-the memory of the parent, so the file imports nothing from tiflow, and as little as possible from the standard library.
+This file is also the program of the spawner; see `tiflow.exec.guardian.launchers`. A fork takes time in proportion
+to the parent's memory, so the file imports nothing from tiflow, and as little as possible from the standard library.
 """
 
 from __future__ import annotations
@@ -197,7 +197,7 @@ def _launch(data: bytes, fds: list[int]) -> None:
 
 
 def _spawn(sock: _socket.socket) -> None:
-    """Be the spawner: fork a launcher for each message. A launcher is a child of the guardian, not of this process."""
+    """Be the spawner: fork a launcher for each message. A launcher is a child of the guardian, not of this one."""
     clone = CLONE[os.uname().machine]
     gc.disable()
     for signum in (_signal.SIGPIPE, _signal.SIGXFSZ):  # Python ignores them, and programs would inherit that

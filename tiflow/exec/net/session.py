@@ -47,6 +47,7 @@ KEPT_S = 60.0  #: how often to list the jobs with files here; the leader replies
 KEPT_MAX = 50_000  #: jobs in such a message, as in `master.sessions.message_limits`
 FLUSH_S = 0.005  #: minimum interval between two batches of reports, while one is in flight and tasks run
 BUSY_FLUSH_S = 0.02  #: the same interval while every slot has a next task waiting
+COMMANDS_FLUSH_S = 0.1  #: the same interval in a backlog of short commands; see `_has_backlog_of_commands`
 PROGRESS_S = 0.25  #: interval at which the progress of running tasks is read
 #: the leader expires an executor after GIVE_UP_TTLS * TTL + GIVE_UP_EXTRA_S; until then its name stays in use
 GIVE_UP_TTLS, GIVE_UP_EXTRA_S = 1.1, 0.5
@@ -449,10 +450,22 @@ class LeaderSession:
         if now() < self._collect_until and any(map(_is_tentative, agent.assignments())):
             return self._collect_until
         if agent.waiting_tasks >= agent.slots:
+            if self._has_backlog_of_commands():
+                return self._flushed_at + COMMANDS_FLUSH_S
             return self._flushed_at + BUSY_FLUSH_S
         if agent.outbox.in_flight and agent.busy_slots:
             return self._flushed_at + FLUSH_S
         return 0.0
+
+    def _has_backlog_of_commands(self) -> bool:
+        """Whether the pending reports are all successes without results, for which no caller is waiting, and more
+        tasks wait here than have ended. The leader then still has time to send further tasks."""
+        ended = 0
+        for report in self._agent.outbox.pending.values():
+            if report.kind != "succeeded" or report.results is not None:
+                return False
+            ended += report.stop - report.start
+        return ended < self._agent.waiting_tasks
 
     def _send_heartbeat(self, stream: SessionStream) -> None:
         self._seq += 1

@@ -163,6 +163,8 @@ class CommandProcess:
 
     def read_remaining(self) -> None:
         """Read the remaining output and close the pipes."""
+        if self._pipes.is_closed:
+            return
         self._pipes.close()
         for number, mask in enumerate(self._masks):
             self._log(number, mask.flush())
@@ -255,7 +257,9 @@ class CommandDriver(Driver[CommandProcess]):
         if work.stdin:
             command.child_fds.append(_file_with(work.stdin))
         argv, cwd = list(work.argv), work.cwd
-        env = self._environment(command, own_env)
+        env = variables | command.box.variables
+        if own_env:
+            env |= own_env | self._gpu_variables(run) | identity_variables(run)
         env |= task_paths.completed(spec, command.work_dir, env, assignment.variables)
         env[STOP_FILE_VARIABLE] = layout.stop_path(command.box.path)
         if cwd:
@@ -267,14 +271,6 @@ class CommandDriver(Driver[CommandProcess]):
             task = (assignment.placement, run.start)
         self._launch(command, argv, env, cwd=cwd, task=task)
         return []
-
-    def _environment(self, process: CommandProcess, own: dict[str, str]) -> dict[str, str]:
-        """Return the environment of a program. `own` has the variables that its job sets."""
-        run = process.run
-        env = run.assignment.base_env(self._context.settings.env)
-        env = env | self._variables(run) | process.box.variables | own
-        env |= self._gpu_variables(run) | identity_variables(run)
-        return env
 
     def _launch(
         self,

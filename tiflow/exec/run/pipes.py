@@ -30,6 +30,10 @@ class OutputPipes:
             self._poll.register(read_end, select.POLLIN)
             asyncio.get_running_loop().add_reader(read_end, copy, number)
 
+    @property
+    def is_closed(self) -> bool:
+        return not self._read_ends
+
     def read(self, number: int) -> bytes:
         """Return the next part of a stream, or b"" if there is none now."""
         try:
