@@ -27,7 +27,7 @@ from tests.support.cluster import EARLY, SLOWDOWN, Cluster
 from tests.support.forked import Forked
 from tests.support.ports import free_port
 from tests.system.security import in_a_box, machine
-from tests.unit.exec.conftest import Executor, alive, descendants
+from tests.unit.exec.conftest import Executor, alive, descendants, start_in_launcher
 from tests.unit.exec.fake_leader import FakeLeader, assignment, command, eventually, python
 from tiflow.client.contexts import config_path
 from tiflow.exec.linux import capacity, syscalls
@@ -230,6 +230,12 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
         (end,) = await site.run(attack)
         assert end.kind == "succeeded", end.error
         check(json.loads((data / f"logs/{attack.placement}/0.1.out").read_text()), promised, row)
+    if has_launchers(victim) and "uid" not in promised:  # tasks with their own uids never reuse a box
+        attack = command(9, "sh", "-c", 'exec "$@"', "sh", *argv, env=env)
+        placement = await start_in_launcher(executor, leader, attack)
+        await leader.until(lambda: leader.ends(placement), WAIT_S)
+        outcomes = json.loads((data / f"logs/{placement}/0.1.out").read_text())
+        assert failed(outcomes) == failed(json.loads((data / "logs/6/0.1.out").read_text()))
 
     pending = int(Path(f"/proc/{victim}/status").read_text().partition("ShdPnd:")[2].split()[0], 16)
     if "signals" in promised or row == "ordinary-off":
@@ -246,6 +252,15 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
     assert cleaned.read_text() == "cleaned\n"
     assert not alive(victim)
     assert len(leader.hellos) == 1
+
+
+def has_launchers(task: int) -> bool:
+    """Whether the executor of a task can use launchers, which cannot create a pid namespace."""
+    return os.readlink(f"/proc/{task}/ns/pid") == os.readlink("/proc/self/ns/pid")
+
+
+def failed(outcomes: dict[str, str]) -> set[str]:
+    return {name for name, error in outcomes.items() if error}
 
 
 def check(outcomes: dict[str, str], promised: set[str], row: str) -> None:
@@ -289,6 +304,28 @@ async def test_a_running_task_loses_the_paths_of_a_later_process(start: Callable
     (later,) = await site.run(command(2, "sh", "-c", f"! cat {token}"))
     assert (site.leader.ends()[1, 0].error, later.error) == ("", "")
     assert token.read_text() == "secret"
+
+
+@pytest.mark.parametrize("row", ["root-basic", "ordinary-basic"])
+async def test_a_launcher_does_not_see_a_path_that_was_listed_or_replaced_while_no_task_ran(
+    start: Callable[..., Site], row: str
+):
+    site = start(*ROWS[row])
+    await eventually(lambda: site.leader.connected, WAIT_S)
+    token = site.top / "admin-token"
+    token.write_text("secret")
+    await site.run(command(1, "sh", "-c", f"test $PPID = 0 || touch {site.submit}/has_launchers"))
+    if (site.submit / "has_launchers").exists():
+        placement = await start_in_launcher(site.executor, site.leader, command(1, "sh", "-c", f"cat {token}"))
+        await site.leader.until(lambda: site.leader.ends(placement), WAIT_S)
+
+    await asyncio.to_thread(announce, site, ROWS[row][0], token)
+    (listed,) = await site.run(command(2, "sh", "-c", f"! cat {token}"))
+    token.unlink()  # this removes its covers
+    token.write_text("secret")
+    (replaced,) = await site.run(command(3, "sh", "-c", f"! cat {token}"))
+
+    assert (listed.error, replaced.error) == ("", "")
 
 
 def announce(site: Site, user: str, path: Path) -> None:

@@ -4,9 +4,11 @@
 
 import asyncio
 import contextlib
+import itertools
 import os
 import signal
 import subprocess
+import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -31,6 +33,7 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.reports.journal import ReportJournal
 from tiflow.exec.sandbox.policy import Policy
 from tiflow.exec.worker.main import Settings
+from tiflow.rpc import tiflow_pb2 as pb
 
 #: for tests in which one task times out, while others must have enough time
 TASK_TIMEOUT_MS = int(1_000 * SLOWDOWN)
@@ -269,6 +272,31 @@ class Executor:
         self.process.wait()
         await eventually(lambda: not any(map(alive, self.seen)))
         remove_cgroup(self.data_dir)
+
+
+_NOT_IN_LAUNCHER = 99
+_PLACEMENTS = itertools.count(1_000)
+
+
+async def start_in_launcher(executor: Executor, leader: FakeLeader, model: pb.Assignment) -> int:
+    """Start a copy of an assignment for `sh -c` in a launcher, and return its placement, which is also its job uid.
+
+    A launcher exists before its command is assigned. In any other process, the script exits before it begins."""
+    spec = msgspec.msgpack.decode(model.spec)
+    script, until_s = spec["work"]["argv"][2], time.monotonic() + 30 * SLOWDOWN
+    while time.monotonic() < until_s:
+        pids = "|".join(map(str, [0, *descendants(executor.guardian)]))
+        spec["work"]["argv"][2] = f"case $$ in {pids}) echo >&2;; *) exit {_NOT_IN_LAUNCHER};; esac; {script}"
+        copy = pb.Assignment()
+        copy.CopyFrom(model)
+        copy.spec = msgspec.msgpack.encode(spec)
+        copy.placement = copy.job_uid = placement = next(_PLACEMENTS)
+        leader.assign(copy)
+        log = executor.data_dir / f"logs/{placement}/0.1.err"
+        await eventually(lambda: log.exists() or leader.ends(placement), 30 * SLOWDOWN)  # noqa: B023
+        if log.exists():
+            return placement
+    raise AssertionError("no command has run in a launcher")
 
 
 @pytest.fixture

@@ -59,18 +59,6 @@ async def test_an_item_does_not_become_code_of_a_script(start, leader, tmp_path)
         assert "would be split or run as code" in leader.ends()[1, index].error
 
 
-async def test_commands_in_processes_that_were_forked_in_advance_are_like_others(start, leader):
-    executor = await start(leader)
-    script = "ls /proc/self/fd; grep -E '^Sig(Blk|Ign)' /proc/self/status; ulimit -n; echo $MINE $PPID; exit 3"
-    leader.assign(command(1, "sh", "-c", script, stop=20, env={"MINE": "m"}))
-    leader.assign(command(2, "/no/such/program", stop=1, job_uid=2))
-    leader.assign(command(3, "true", "x" * 100_000, stop=1, job_uid=3))
-    await leader.until(lambda: len(leader.ends()) == 22)
-
-    assert len({(executor.data_dir / f"logs/1/{index}.1.out").read_text() for index in range(20)}) == 1
-    assert [end.exit_code for _, end in sorted(leader.ends().items())] == [*[3] * 20, NOT_STARTED, 0]
-
-
 async def test_the_error_of_a_command_says_why_it_did_not_run_or_was_killed(start, leader, tmp_path: Path):
     await start(leader)
     (tmp_path / "windows").write_bytes(b"#!/bin/sh\r\n")

@@ -2,7 +2,6 @@
 
 import asyncio
 import errno
-import itertools
 import json
 import os
 import resource
@@ -12,7 +11,6 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -20,7 +18,7 @@ from msgspec.structs import replace
 from tests.unit.exec.fake_leader import eventually
 from tiflow.daemon import eventloop
 from tiflow.exec.boxes.guardian_client import GuardianClient
-from tiflow.exec.guardian import launchers, program, protocol
+from tiflow.exec.guardian import program, protocol
 from tiflow.exec.guardian import server as guardian
 from tiflow.exec.linux import procs
 from tiflow.exec.reports import salvage
@@ -141,6 +139,7 @@ def test_the_output_of_a_child_does_not_break_when_the_agent_dies(sandbox, monke
     (agent_end, guardian_end), (read_end, write_end) = socket.socketpair(), os.pipe()
     with agent_end, guardian_end, open(write_end, "wb", buffering=0) as output:
         guard = guardian.Guardian(guardian_end, sandbox=sandbox)
+        guard._handle(protocol.RenewLease(procs.boot_ns() + 60 * 10**9), [])
         guard._start(STARTS[op], [agent_end.fileno()] * 2 * (op == "worker") + [write_end] * 2)
         os.close(read_end)
 
@@ -254,42 +253,3 @@ def test_background_processes_are_spared_before_their_command_is_reaped(sandbox,
         procs.kill(background, 9)
         os.waitpid(pid, 0)
         assert not guard._killed
-
-
-@pytest.mark.parametrize(("pause_s", "batches", "largest"), [(0.01, 10, 12), (0.6, 0, 0)])
-def test_launchers_are_forked_in_batches_while_commands_follow_quickly(
-    sandbox, monkeypatch, pause_s, batches, largest
-):
-    clock, fork = Mock(), Mock(side_effect=itertools.count(1 << 30))
-    monkeypatch.setattr(launchers, "time", clock)
-    monkeypatch.setattr(procs, "fork_for_exec", fork)
-    monkeypatch.setattr(socket, "send_fds", Mock())
-    agent_end, guardian_end = socket.socketpair()
-    forks = []
-    with agent_end, guardian_end:
-        guard = guardian.Guardian(guardian_end, sandbox=sandbox)
-        guard._until_ns = sys.maxsize
-        for number in range(200):
-            clock.monotonic.return_value = number * pause_s
-            guard._launchers.launch(command(), [])
-            guard._fork_launchers()
-            forks.append(fork.call_count)
-            fork.reset_mock()
-        guard._launchers.close_sockets()
-
-    assert [count for count in forks[-120:] if count] == [largest] * batches
-
-
-def test_a_batch_of_launchers_does_not_delay_the_end_of_the_lease(sandbox, monkeypatch):
-    fork = Mock(side_effect=itertools.count(1 << 30))
-    monkeypatch.setattr(procs, "fork_for_exec", fork)
-    monkeypatch.setattr(procs, "boot_ns", lambda: fork.call_count)
-    monkeypatch.setattr(launchers.Launchers, "batch_size", lambda _: launchers.BATCH_MAX)
-    agent_end, guardian_end = socket.socketpair()
-    with agent_end, guardian_end:
-        guard = guardian.Guardian(guardian_end, sandbox=sandbox)
-        guard._until_ns = 2
-        guard._fork_launchers()
-        guard._launchers.close_sockets()
-
-    assert fork.call_count == 2

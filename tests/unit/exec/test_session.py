@@ -14,8 +14,9 @@ from tests.unit.exec.conftest import context_in
 from tests.unit.exec.fake_leader import FakeLeader, python
 from tiflow.config.executor import ExecutorConfig
 from tiflow.exec.agent.core import Agent
+from tiflow.exec.agent.outbox import PendingReport
 from tiflow.exec.net.gate import Gate
-from tiflow.exec.net.session import LeaderSession
+from tiflow.exec.net.session import BUSY_FLUSH_S, COMMANDS_FLUSH_S, LeaderSession
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.server import Connections
@@ -131,3 +132,23 @@ async def test_the_reports_of_short_jobs_share_a_message(lead: Any, tmp_path: Pa
     await asyncio.wait([connected])
 
     assert len(leader.event_seqs) == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "results", "waiting", "interval_s"),
+    [
+        ("succeeded", None, 4, COMMANDS_FLUSH_S),
+        ("succeeded", None, 3, BUSY_FLUSH_S),
+        ("succeeded", [b""] * 3, 4, BUSY_FLUSH_S),
+        ("failed", None, 4, BUSY_FLUSH_S),
+    ],
+)
+def test_successes_without_results_are_collected_until_half_of_the_backlog_has_run(
+    tmp_path: Path, kind: str, results: Any, waiting: int, interval_s: float
+) -> None:
+    agent = Mock(slots=1, waiting_tasks=waiting)
+    agent.outbox.pending = {1: PendingReport(1, 0, 3, kind, results)}
+
+    session = session_with(Mock(address="127.0.0.1:1"), idle_runner(), tmp_path, agent=agent)
+
+    assert session._flush_at() == interval_s

@@ -1,4 +1,4 @@
-"""The code of the guardian process, which forks all tasks and kills them when the executor's lease expires.
+"""The code of the guardian process, which starts all tasks and kills them when the executor's lease expires.
 
 An agent that hangs or is stopped cannot kill its tasks, and the leader would start them a second time elsewhere. So
 a separate small process with one thread enforces the lease. The guardian never waits for a child, and never extends
@@ -10,7 +10,7 @@ When the agent has died and all children are gone, the guardian becomes the repo
     main        forks the reaper, imports what worker processes need, and runs the loop
     protocol    the requests of the agent, and the replies and events of the guardian
     server      the loop: starts children, signals and reaps them, and watches the lease
-    program     in a new child: enters the box and executes a command
+    program     in a new child: enters the box and executes a command; and the recipe for that
     launchers   small children that start commands at a fraction of the cost of a fork
     helpers     in a new child: file operations whose cost depends on the job, such as matching its patterns
 

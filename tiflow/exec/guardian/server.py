@@ -1,4 +1,4 @@
-"""The guardian's loop, which forks all tasks and kills them in time.
+"""The guardian's loop, which starts all tasks and kills them in time.
 
 The guardian knows when the lease expires, and never extends the lease itself. When the lease expires or the agent
 exits, the guardian kills all its descendants; no task starts after that.

@@ -65,22 +65,28 @@ def _raise_if_failed(result: Any, function: Any, _args: object) -> Any:
     return result
 
 
+def _c_function(symbol: str, name: str = "") -> Any:
+    """Return a function of the C library that raises OSError, with `name` in the message."""
+    function: Any = _libc[symbol]
+    function.__name__, function.errcheck = name or symbol, _raise_if_failed
+    return function
+
+
 _libc = ctypes.CDLL(None, use_errno=True)
-capset, prctl, setns, _syscall = _libc.capset, _libc.prctl, _libc.setns, _libc.syscall
-for _function in (capset, prctl, setns, _syscall):
-    _function.errcheck = _raise_if_failed
+capset, prctl, setns = _c_function("capset"), _c_function("prctl"), _c_function("setns")
+_clone, _landlock, _seccomp = (_c_function("syscall", name) for name in ("clone", "Landlock", "seccomp"))
 
 
-def call_with_descriptor(fd: int, number: int, flags: int) -> None:
-    """Make a system call for which the C library has no function."""
-    _syscall(number, fd, flags)
+def add_domain(rules: int, number: int) -> None:
+    """Enter a new Landlock domain. `number` is that of the system call."""
+    _landlock(number, rules, 0)
 
 
 def add_filter(number: int, code: bytes) -> None:
     """Install a seccomp filter. `number` is that of the system call, and `code` has 8 bytes for each step."""
     buffer = ctypes.create_string_buffer(code)
     header = struct.pack("HP", len(code) // 8, ctypes.addressof(buffer))
-    _syscall(number, _SET_MODE_FILTER, _SPEC_ALLOW, header)
+    _seccomp(number, _SET_MODE_FILTER, _SPEC_ALLOW, header)
 
 
 def die_with_parent(parent: int) -> None:
@@ -153,7 +159,7 @@ def program_paths(program: str, env: dict[str, str]) -> Iterator[str]:
 
 _ALLOWED: tuple[Callable[..., object], ...] = (
     *(os.dup2, os.fchown, os.nice, os.setgroups, os.setresgid, os.setresuid, os.setsid, os.umask, os.write),
-    *(resource.setrlimit, capset, prctl, setns, call_with_descriptor, add_filter, die_with_parent),
+    *(resource.setrlimit, capset, prctl, setns, add_domain, add_filter, die_with_parent),
     *(close_stdin, join_covered, enter_directory, execute, execute_with_secrets),
 )
 _FUNCTIONS = {function.__name__: function for function in _ALLOWED}
@@ -181,11 +187,13 @@ def _follow_message(data: bytes, fds: list[int]) -> None:
     follow(recipe, dict(zip(sent, fds, strict=True)))
 
 
-def _launch(data: bytes, fds: list[int]) -> None:
+def _launch(data: bytes, fds: list[int], orders: int) -> None:
     """Be a launcher: follow the recipe in `data`, announce the pid on the first descriptor, and follow the recipe
-    that arrives there. If that recipe executes no program, say so and die."""
+    that arrives there. If that recipe executes no program, say so and die. `orders` is the spawner's socket."""
     try:
         _follow_message(data, fds[1:])
+        for fd in (orders, *fds[1:]):
+            os.close(fd)
         sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET, 0, fds[0])
         os.write(fds[0], b"%d" % os.getpid())
         try:
@@ -198,18 +206,17 @@ def _launch(data: bytes, fds: list[int]) -> None:
 
 def _spawn(sock: _socket.socket) -> None:
     """Be the spawner: fork a launcher for each message. A launcher is a child of the guardian, not of this one."""
-    clone = CLONE[os.uname().machine]
+    number = CLONE[os.uname().machine]
     gc.disable()
     for signum in (_signal.SIGPIPE, _signal.SIGXFSZ):  # Python ignores them, and programs would inherit that
         _signal.signal(signum, _signal.SIG_DFL)
-    os.set_inheritable(sock.fileno(), False)
     while os.open(os.devnull, os.O_RDWR) <= 2:  # a launcher would overwrite descriptors that arrive with such numbers
         pass
     while True:
         data, fds = _receive(sock)
         try:
-            if _syscall(clone, _CLONE_PARENT | _signal.SIGCHLD, None, None, None, None) == 0:
-                _launch(data, fds)
+            if _clone(number, _CLONE_PARENT | _signal.SIGCHLD, None, None, None, None) == 0:
+                _launch(data, fds, sock.fileno())
         except OSError:  # the guardian sees that the socket of the launcher is closed
             pass
         for fd in fds:

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import PurePosixPath
 
-from tiflow.exec.linux.recipes import Instruction, call_with_descriptor, instruction
+from tiflow.exec.linux.recipes import Instruction, add_domain, instruction
 from tiflow.exec.linux.syscalls import checked, syscall
 
 ABI_MIN = 2  #: Linux 5.19; older versions forbid moving any file to another directory
@@ -50,7 +50,7 @@ def ruleset(version: int, hidden: Collection[str] = (), own: str = "", public: s
 
 def restriction(rules: int) -> Instruction:
     """Return the instruction that puts a process into a new domain, with its future children."""
-    return instruction(call_with_descriptor, _RESTRICT_SELF, 0, fd=rules)
+    return instruction(add_domain, _RESTRICT_SELF, fd=rules)
 
 
 def _beside(hidden: Collection[str]) -> Iterator[str]:
