@@ -15,11 +15,11 @@ from tiflow.base.startup import Deferred
 from tiflow.base.systems import after_fork
 from tiflow.rpc.executor_calls import TICKET
 from tiflow.rpc.status import CallError
-from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.data.blobs import Route
 
 if TYPE_CHECKING:
     from tiflow.rpc import tiflow_pb2 as pb
+    from tiflow.rpc.to_masters import MasterChannel  # masters and executors do without the client's HTTP/2
 else:  # most commands do not need this import
     pb = Deferred("tiflow.rpc.tiflow_pb2")
 
