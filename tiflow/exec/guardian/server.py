@@ -383,11 +383,11 @@ class Guardian:
         procs.kill(pid, signal.SIGKILL)
 
     def _kill_all(self) -> None:
-        self._launchers.stop()
         if self._cgroups is not None:
             self._cgroups.kill_all()
         for pid in self._tokens:
             self._kill(pid)
+        self._launchers.stop()
 
     def _expire(self) -> None:
         self._timer.arm(0)
@@ -486,7 +486,8 @@ class Guardian:
         spawner = self._launchers.spawner
         strays = {pid for pid in procs.children() if pid not in self._tokens and pid != spawner}
         if strays:
-            spared = {*self._draining, *self._graces, spawner}  # a command may have exited since `_reap`
+            spared = {*self._draining, *self._graces}  # a command may have exited since `_reap`
+            spared.add(spawner)  # the group of the launchers that have no command
             strays = {pid for pid in strays if os.getpgid(pid) not in spared}
         new = strays - self._killed.keys()
         for pid in new:
