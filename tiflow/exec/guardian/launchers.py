@@ -8,6 +8,9 @@ of both is in `tiflow.exec.linux.recipes`.
 The guardian waits for neither, and needs neither. It forks a command itself if no launcher has announced its pid, or
 if the command needs more than a recipe. So no command runs in a process that the guardian does not know. If a recipe
 fails, the program has not begun. The guardian then forks that command too, and the fork handles or explains the case.
+
+`posix_spawn` from a confined thread would be cheaper, but it can neither make the program a subreaper nor set its
+parent-death signal. A thread also cannot enter a user namespace, and would share the program's Landlock domain.
 """
 
 import itertools
