@@ -10,6 +10,8 @@ delayed    the calls have a delay of one day
 retrying   each call has failed once, and waits for its retry
 keyed      the calls are queued, and every two of them have their own key of a limit
 workflows  a quarter as many workflows wait for a signal
+
+With much fewer calls, the figure for memory is too high, because the Raft log has not reached its usual size yet.
 """
 
 import argparse
