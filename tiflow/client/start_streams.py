@@ -10,11 +10,9 @@ function send only that name, the arguments and the caller's options, like a cal
 import time
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 from msgspec import Struct, msgpack
-from msgspec.structs import replace
 
 from tiflow.errors import CLASSES, Internal, NotFound, PermissionDenied
 from tiflow.python.runner import refuse_in_workflow
@@ -23,7 +21,6 @@ from tiflow.rpc.channel import IDLE_S_MAX
 from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.status import CallError, no_answer
 from tiflow.rpc.to_masters import ATTEMPT_S_MAX, FIRST_ATTEMPT_S_MAX, MasterChannel
-from tiflow.spec.model import DEFAULT_PROJECT, NO_TASK, JobSpec, Python
 
 IDLE_MAX = 64  #: streams that are kept for later starts
 TEMPLATES_MAX = 256
@@ -32,7 +29,6 @@ ROUTE_S = 0.5  #: interval at which the files with the token and the certificate
 #: may have deleted the job, which only the leader knows.
 RESULT_S_MAX = 0.1
 
-_WITHOUT_OPTIONS = JobSpec("")
 _decode = msgpack.Decoder(api.StartNews).decode
 
 
@@ -59,18 +55,6 @@ class StartStreams:
         self._idle: dict[int, _Idle] = {}
         self._route_s = 0.0 if is_on_executor else ROUTE_S
         self._known_route: tuple[str, object, float] = "", None, 0.0  #: with its address, and until when it counts
-
-    def submit(self, request: api.SubmitJob) -> api.StartNews:
-        """Like `start`, but send only the name of the job's template if the leader has stored that template."""
-        key = _template_key(request.spec)
-        if key in self.templates:
-            reply = self.start_known(key, partial(_by_name, request))
-            if reply is not None:
-                return reply
-        reply = self.start(request)
-        if key:
-            self.remember(key, reply.template)
-        return reply
 
     def start_known(self, key: Hashable, make: Callable[[str], api.StartCall]) -> api.StartNews | None:
         """Start a job by the name of its template, which `make` receives.
@@ -178,32 +162,3 @@ class StartStreams:
         if len(self._idle) > IDLE_MAX:
             for old_key in list(self._idle)[:-IDLE_MAX]:
                 self._idle.pop(old_key, None)  # its socket is closed when the stream is freed
-
-
-def _template_key(spec: JobSpec) -> bytes:
-    """Return what identifies the template of a job; b"" unless `_by_name` can express the rest of the job."""
-    if spec.is_map:
-        return b""
-    task = spec.task
-    if type(task.work) is not Python or task.work.deployed or task.work.input_jobs:
-        return b""
-    if task.limits or not task.items:
-        return b""
-    if task.attachments and any(attachment.stop for attachment in task.attachments):
-        return b""
-    options = replace(
-        spec, id="", task=NO_TASK, project=DEFAULT_PROJECT, labels={}, arguments="", open=False, is_call=False
-    )
-    if options != _WITHOUT_OPTIONS:
-        return b""
-    return api.encode((spec.project, replace(task, items=())))
-
-
-def _by_name(request: api.SubmitJob, template: str) -> api.StartCall:
-    """Return an equivalent request. It has the same token, so the two requests start one job between them."""
-    spec = request.spec
-    arguments = api.EncodedArguments(spec.task.items, 0, texts=(("", spec.arguments),))
-    options = {"labels": spec.labels} if spec.labels else {}
-    return api.StartCall(
-        template, arguments, spec.id, request.token, request.token_at_ms, options, True, "", request.waiter
-    )

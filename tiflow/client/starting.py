@@ -115,20 +115,25 @@ def _start_python(
 
     with upload_for(client, given) as upload:
         work, blocks, attachments = submission.python_work(function, items, path, upload, takes_jobs=True)
-        job = _PythonJob(work, blocks, attachments, given, traveling(given, of_caller))
+        job = PythonJob(work, blocks, attachments, given, traveling(given, of_caller))
         if call is None:
             spec = replace(job.spec(keys, is_call=False), parameters=texts.parameter_names(function))
             return ship_and_submit(client, spec, upload)
         if given.get("show_values", True):
             job.preview = texts.arguments_text(function, *call)
-        if not job.has_fixed_template():
-            return ship_and_submit(client, job.spec(keys), upload)
-        upload.flush()
-        send = partial(_send_by_template, client, job, upload)
-        return create_job(client, given.get("id", ""), send, function_name(work.function))
+        return start_single(client, job, upload, keys)
 
 
-class _PythonJob(Struct):
+def start_single(client: Connection, job: "PythonJob", upload: Upload, keys: Sequence[tuple[str, ...]]) -> Job[Any]:
+    """Start a job that makes one call. `keys` has the limit keys of that call, if it has any."""
+    if not job.has_fixed_template():
+        return ship_and_submit(client, job.spec(keys), upload)
+    upload.flush()
+    send = partial(_send_by_template, client, job, upload)
+    return create_job(client, job.given.get("id", ""), send, function_name(job.work.function))
+
+
+class PythonJob(Struct):
     """The parts of a job that calls a function of this program. Most calls need no `JobSpec`, which is slow."""
 
     work: Python
@@ -173,7 +178,7 @@ class _PythonJob(Struct):
 
 
 def _send_by_template(
-    client: Connection, job: _PythonJob, upload: Upload, id: str, token: str, at_ms: int
+    client: Connection, job: PythonJob, upload: Upload, id: str, token: str, at_ms: int
 ) -> api.StartNews:
     """Send only the name of the template if the leader has it, and otherwise the whole job."""
     starts, key = client._starts, job.template_key(upload.project)
@@ -359,7 +364,7 @@ def submit(
     def send(id: str, token: str, at_ms: int) -> JobInfo | api.StartNews:
         built = request(id, token, at_ms)
         if client._starts is not None and isinstance(built, api.SubmitJob):
-            return client._starts.submit(built)
+            return client._starts.start(built)
         return client._masters.call(built, stop=stop)
 
     return create_job(client, id, send, name)

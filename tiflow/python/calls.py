@@ -204,12 +204,14 @@ def encode(value: object, *, is_readable: bool = True, has_text: bool = True) ->
     a plain value is pickled too if its text would reveal one of the task's secrets.
     """
 
-    def is_safe(plain: bytes) -> bool:
-        return not (has_text and len(plain) <= texts.DECODED_BYTES_MAX and texts.has_secret(value))
+    may_show_secret = has_text and texts.mask_secrets is not None
+
+    def shows_secret(plain: bytes) -> bool:
+        return len(plain) <= texts.DECODED_BYTES_MAX and texts.has_secret(value)
 
     if is_readable or type(value) in _SIMPLE:
         plain = encode_plain(value)
-        if plain is not None and is_safe(plain):
+        if plain is not None and not (may_show_secret and shows_secret(plain)):
             return plain
     data = dumps(value)
     if is_readable:
@@ -217,7 +219,11 @@ def encode(value: object, *, is_readable: bool = True, has_text: bool = True) ->
             pickled = Pickled(json_copy.of_pickled(value, len(data)), data)
         except NoJson as error:
             pickled = Pickled(b"", data, str(error))
-    elif len(data) <= SMALL_BYTES_MAX and (plain := encode_plain(value)) and is_safe(plain):
+    elif (
+        len(data) <= SMALL_BYTES_MAX
+        and (plain := encode_plain(value))
+        and not (may_show_secret and shows_secret(plain))
+    ):
         return plain
     else:
         pickled = Pickled(b"", data, "it was submitted")

@@ -10,8 +10,8 @@ import struct
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from typing import Any, NamedTuple
+from contextlib import ExitStack
+from typing import Any, NamedTuple, TypeAlias
 from zlib import crc32
 
 from tiflow.base.systems import after_fork
@@ -27,6 +27,8 @@ _CHECKSUM_BYTES = 4  #: after the fields, because the executor may read a record
 _RECORD_BYTES = _FIELDS.size + _CHECKSUM_BYTES
 _NO_TOTAL = -1.0
 FILE_BYTES_MAX = RECORDS_MAX * _RECORD_BYTES
+
+Written: TypeAlias = tuple[tuple[int, int], float, float | None, str]  #: the first arguments of `Writer.write`
 
 
 class ProgressReport(NamedTuple):
@@ -62,7 +64,7 @@ class Writer:
         self._fd = -1
         self._numbers: dict[tuple[int, int], int] = {}  #: the number of each call's record, by placement and index
         self._free: list[int] = []
-        self._newest: tuple[tuple[int, int], float, float | None, str] | None = None
+        self.newest: Written | None = None
         self._lock = threading.RLock()  # a signal handler may report
         after_fork(self._after_fork)
 
@@ -74,7 +76,7 @@ class Writer:
         self, call: tuple[int, int], done: float, total: float | None, message: str, at_end: ExitStack | None
     ) -> None:
         """Overwrite a call's record, which `at_end` or `free` frees later. A full disk only loses the report."""
-        self._newest = call, done, total, message
+        self.newest = call, done, total, message
         number = self._numbers.get(call)
         if number is None:
             number = self._take_record(call, at_end)
@@ -89,17 +91,11 @@ class Writer:
         except (OSError, KeyError):
             pass
 
-    @contextmanager
-    def restoring(self, call: tuple[int, int], at_end: ExitStack) -> Iterator[None]:
-        """Undo the reports made in a block. A step in its workflow's process shares the workflow's record."""
-        before = self._newest
-        try:
-            yield
-        finally:
-            if self._newest is not before:
-                if before is None or before[0] != call:
-                    before = call, WITHDRAWN, None, ""
-                self.write(*before, at_end)
+    def restore(self, before: Written | None, call: tuple[int, int], at_end: ExitStack) -> None:
+        """Undo the reports since `newest` was `before`. A step shares the record of its workflow."""
+        if before is None or before[0] != call:
+            before = call, WITHDRAWN, None, ""
+        self.write(*before, at_end)
 
     def _take_record(self, call: tuple[int, int], at_end: ExitStack | None) -> int:
         with self._lock:

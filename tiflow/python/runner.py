@@ -52,7 +52,16 @@ class Function:
         caller_options: The options that were set after decoration, even to None. A call by name sends only these.
     """
 
-    __slots__ = ("__dict__", "__weakref__", "_method", "_reusable", "_wrapped", "caller_options", "explicit_options")
+    __slots__ = (
+        "__dict__",
+        "__weakref__",
+        "_as_step",
+        "_method",
+        "_reusable",
+        "_wrapped",
+        "caller_options",
+        "explicit_options",
+    )
     is_workflow = False
     is_command = False
     __name__: str
@@ -63,6 +72,7 @@ class Function:
         self.explicit_options = {name: value for name, value in merged.items() if value is not None}
         self.caller_options: dict[str, Any] = {}
         self._reusable: Any = None  #: what the client has prepared for the newest `submit`
+        self._as_step: Any = None  #: what a replay has derived from the options
         if isinstance(function, Function):
             self.caller_options = {**function.caller_options, **options}
             function = function._origin
@@ -168,7 +178,7 @@ class _Method(functools.partial[Any]):
 
 def _new(kind: type[Function]) -> Function:
     made = object.__new__(kind)
-    made._reusable = None
+    made._reusable = made._as_step = None
     return made
 
 

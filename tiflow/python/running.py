@@ -27,6 +27,14 @@ class Continuing(BaseException):
     """Ends the function of a workflow that continues as new. Its `args` are the new args and kwargs."""
 
 
+class Resumed(NamedTuple):
+    """The attempt in which a parked workflow continues. See `WorkflowAttempt` for the fields."""
+
+    number: int
+    failures: int
+    fence: int
+
+
 class WorkflowHost(Protocol):
     """What a worker process does for the tasks of workflows."""
 
@@ -38,8 +46,15 @@ class WorkflowHost(Protocol):
     def stopped(self) -> bool:
         """Whether the executor has stopped the task, even if the task has handled the signal itself."""
 
-    def ask(self, request: bytes) -> bytes:
-        """Send an encoded `StepRequest` to the leader, and return the reply. Waits while there is no leader."""
+    def ask(self, request: bytes, *, may_yield: bool = False) -> bytes:
+        """Send an encoded `StepRequest` to the leader, and return the reply. Waits while there is no leader.
+
+        With `may_yield`, other tasks may use the slot meanwhile, and the reply may be replaced with `steps.EXIT`.
+        """
+
+    def park(self) -> Resumed | None:
+        """End the attempt of a suspended workflow, and return when its next attempt begins in this process, which
+        may never happen. Return None at once if the process cannot be kept."""
 
     def tell(self, request: bytes) -> None:
         """Leave an encoded `StepRequest` for the leader, without waiting; b"" withdraws it. The executor sends it

@@ -10,18 +10,19 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.python import texts
-from tiflow.python.encoding import encode_plain
+from tiflow.python.encoding import plain_arguments
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.pickling import packing, pickler
 from tiflow.python.runner import Function, options_for
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.limit_option import with_keys
 from tiflow.spec.model import Attachment, Blob, JobSpec, TaskSpec
-from tiflow.spec.options import START, WORKFLOW, check_options, plain
+from tiflow.spec.options import FOLLOW_UPS, START, WORKFLOW, check_options, plain
 from tiflow.spec.steps import GRACE, NEEDS_MAX, Data
 
 PLAIN_BYTES_MAX = 4 << 10
 NAME_CHARS_MAX = 60
+_NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9_]")
 
 _found: ContextVar[dict[int, None] | None] = ContextVar("found", default=None)  #: inputs of what is being pickled
 _inputs: ContextVar[Callable[[int], Any]] = ContextVar("inputs")  #: returns an input of the loaded pickle
@@ -120,16 +121,21 @@ def job_arguments(
     resolve: Callable[[Any], Any] | None = None,
 ) -> WorkflowItem:
     """Return the item of a job, readable if possible. `keep`: see `WorkerStore.keep`. Raises pickling errors."""
-    plain = encode_plain([list(args), dict(kwargs)])
-    if plain is not None and len(plain) <= PLAIN_BYTES_MAX:
-        return WorkflowItem(list(args), dict(kwargs))
-    return WorkflowItem(pickled=keep(dump((args, kwargs), resolve)[0]))
+    return plain_item(args, kwargs) or WorkflowItem(pickled=keep(dump((args, kwargs), resolve)[0]))
+
+
+def plain_item(args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> WorkflowItem | None:
+    """Return the item of a job whose arguments are small and plain; otherwise None."""
+    plain = plain_arguments(args, dict(kwargs))
+    if plain is None or memoryview(plain.data).nbytes > PLAIN_BYTES_MAX:
+        return None
+    return WorkflowItem(list(args), dict(kwargs))
 
 
 def name_of(function: Callable[..., Any]) -> str:
     """Return a name that can be part of an id."""
     name = getattr(function, "__name__", None) or type(function).__name__
-    return re.sub(r"[^A-Za-z0-9_]", "", name).lstrip("_")[:NAME_CHARS_MAX] or "step"
+    return _NOT_IN_NAMES.sub("", name).lstrip("_")[:NAME_CHARS_MAX] or "step"
 
 
 def with_items(task: TaskSpec, items: Sequence[WorkflowItem]) -> TaskSpec:
@@ -145,8 +151,10 @@ def with_jobs(workflow: Function, spec_of: Callable[[Function], JobSpec]) -> dic
     """Return the options for the job of a function, with specs for the workflows in `on_failure` and `on_success`."""
     place = WORKFLOW if workflow.is_workflow else START
     options = options_for(workflow, place)
-    jobs = {key: options[key] for key in ("on_failure", "on_success") if is_workflow(options.get(key))}
-    given = check_options({**options, **{key: spec_of(job) for key, job in jobs.items()}}, place)
+    for key in FOLLOW_UPS:
+        if key in options and is_workflow(options[key]):
+            options[key] = spec_of(options[key])
+    given = check_options(options, place)
     if workflow.is_workflow:
         given.setdefault("grace", GRACE)
     return with_own_limit(given, workflow)

@@ -32,7 +32,7 @@ class Callers:
         while frame.f_back and frame.f_code is not running.run.__code__:
             code, variables = frame.f_code, frame.f_globals
             if not str(variables.get("__name__")).startswith(_NOT_USER_CODE):
-                line = line or f"{os.path.basename(code.co_filename)}:{frame.f_lineno}"
+                line = line or f"{code.co_filename.rpartition(os.sep)[2]}:{frame.f_lineno}"
                 if id(code) not in self._watched:
                     self._watched[id(code)] = code, variables, _state(code, variables)
             frame = frame.f_back

@@ -31,7 +31,7 @@ class CheckLedger(Ledger):
         return spec
 
     def send(self, *finished: FinishedStep, **fields: Any) -> Never:
-        self.check_complete(f"a wait for an earlier step at {self.callers.note()}")
+        self.check_complete(lambda: f"a wait for an earlier step at {self.callers.note()}")
         self.conclude(Verdict())
 
     def diverge(self, recorded: RecordedStep, instead: str) -> None:

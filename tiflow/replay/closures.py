@@ -39,6 +39,13 @@ def class_name(kind: type) -> str:
     return kind.__name__[:NAME_CHARS_MAX]
 
 
+def binds_nothing(function: Any) -> bool:
+    """Whether a function is neither local nor a wrapper, so that it has no bound values now or later."""
+    if type(function) is not FunctionType or function.__closure__ or hasattr(function, "__wrapped__"):
+        return False
+    return "<" not in function.__qualname__
+
+
 def bound_values(function: Any) -> list[Any]:
     """Return the bound values that a replay compares. Steps do not get copies of these values, and other jobs may
     share them, as with a client object. So each mutable object is replaced by a `Changeable`."""

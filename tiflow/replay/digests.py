@@ -191,6 +191,15 @@ class Digest:
         return [items, pairs, len(args), *args, *(self._attributes(value, one) for one in states)]
 
 
+def scalars_digest(values: list[Any]) -> int:
+    """Return `Digest(values).number` for a list of SCALARS, which is what most steps get, at a tenth of the cost."""
+    parts = values.copy()
+    for at, value in enumerate(values):
+        if type(value) is str:
+            parts[at] = _portable(value, "")
+    return int.from_bytes(sha256(marshal.dumps(("list", parts), _MARSHAL_VERSION)).digest()[:8]) >> 1
+
+
 def exact_digest(value: object) -> int:
     """Return a digest that only equal values share, or 0 if the value is cyclic or cannot be pickled. Unlike
     `Digest`, it ignores nothing but the order of sets and plain dicts, and which objects are shared."""

@@ -7,7 +7,8 @@ import os
 import pickle
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import Any, Never
 
 from msgspec import convert, msgpack
@@ -18,13 +19,12 @@ from tiflow.python import calls, handlers, hints, running
 from tiflow.python.pickling import input_jobs, packing, script
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import layers, workflow_runner
-from tiflow.python.running import Continuing, CurrentAttempt, WorkflowAttempt, WorkflowHost
-from tiflow.python.scheduled import scheduled_at
+from tiflow.python.running import Continuing, WorkflowAttempt, WorkflowHost
 from tiflow.python.workflows import WorkflowItem
 from tiflow.replay.check import CheckLedger
 from tiflow.replay.data import WorkerStore
 from tiflow.replay.ledger import Ledger, ask
-from tiflow.replay.perform import perform, run
+from tiflow.replay.perform import attempt_of_job, perform, run
 from tiflow.replay.replay import Replay
 from tiflow.spec import names
 from tiflow.spec.failures import CannotRun
@@ -40,10 +40,13 @@ def run_task(process: WorkflowHost, attempt: WorkflowAttempt, function: Callable
     except ValueError as error:
         raise CannotRun(f"the arguments of the job cannot be read: {error}") from None
     run_item = run_step if arguments.step else run_job
-    with closing(WorkerStore(process, attempt)) as store:
+    store = WorkerStore(process, attempt)
+    try:
         if checked := attempt.spec.checks:
             return _run_check(checked, process, attempt, function, arguments, store)
         return run_item(process, attempt, function, arguments, store)
+    finally:
+        store.close()
 
 
 def run_job(
@@ -60,10 +63,7 @@ def run_job(
     replay = None
     try:
         replay = Replay(process, attempt, store, ledger)
-        job_id = task_variables().get("TIFLOW_JOB_ID", "")
-        running.set_current(
-            CurrentAttempt(job_id, attempt.failures + 1, attempt.job_key, attempt.fence, scheduled_at=scheduled_at())
-        )
+        running.set_current(replay.current)
         workflow_runner.set(replay)
         try:
             args, kwargs = replay.begin() or _first_arguments(function, item, attempt, store, replay)
@@ -72,7 +72,7 @@ def run_job(
         except BaseException as error:  # noqa: BLE001  whatever the user raises
             replay.ledger.check_caller()
             raised = Raised.capture(error, attempt.mask)
-            replay.ledger.check_complete(raised.description[:300] + _where(error))
+            replay.ledger.check_complete(partial(_end_by_error, raised, error))
             replay.finish_calls()
             if isinstance(error, Canceled) and replay.ledger.cancel_order:
                 replay.record_end(lambda: JOB_CANCELED)
@@ -191,9 +191,9 @@ def _run_round(process: WorkflowHost, replay: Replay, function: Callable[..., An
     except Continuing as continuing:
         arguments, end = continuing.args, "continue_as_new" + _where(continuing)
     else:
-        return replay.finish(value, "the end of the function" + _where_defined(function))
+        return replay.finish(value, lambda: "the end of the function" + _where_defined(function))
     inspect.signature(function).bind(*arguments[0], **arguments[1])  # the next round could never start
-    return replay.end_round(arguments, end)
+    return replay.end_round(arguments, lambda: end)
 
 
 def _finalize_locals(error: BaseException | None) -> None:
@@ -203,6 +203,10 @@ def _finalize_locals(error: BaseException | None) -> None:
         traceback.clear_frames(error.__traceback__)
         error = error.__context__
     gc.collect(2 if handlers.has_old_objects() else 1)  # a full collection takes longer than a short replay
+
+
+def _end_by_error(raised: Raised, error: BaseException) -> str:
+    return raised.description[:300] + _where(error)
 
 
 def _where(error: BaseException) -> str:
@@ -239,7 +243,8 @@ def run_step(
         inputs += ask(process, StepRequest(len(inputs))).steps
     retry = attempt.spec.retry if attempt.spec.retry.allows_retry(attempt.failures + 1) else None
     number, pickled = item.earlier + attempt.number, store.read(item.pickled)
-    outcome = perform(function, item.step, item.path, number, pickled, inputs, retry, process, attempt, store)
+    job = attempt_of_job(attempt)._replace(task_index=int(task_variables().get("TIFLOW_INDEX", "0")))
+    outcome = perform(function, item.step, item.path, number, pickled, inputs, retry, job, process, attempt, store)
     if process.stopped:
         raise TaskStopped
 

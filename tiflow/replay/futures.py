@@ -10,6 +10,7 @@ from weakref import WeakSet, WeakValueDictionary
 from msgspec.structs import replace
 
 from tiflow.errors import Canceled, FailedPrecondition
+from tiflow.python import calls
 from tiflow.python.future import Future, HasFuture
 from tiflow.python.runner import wait_ms
 from tiflow.python.texts import Summarized
@@ -27,7 +28,6 @@ from tiflow.spec.steps import (
     SIGNAL,
     SLEEP,
     TIMEOUT,
-    RecordedStep,
     StepOutcome,
     StepSpec,
     outcome_if_skipped,
@@ -383,7 +383,7 @@ class Waiter:
         """Return the value of a call that has just succeeded in this process, as a replay will load it."""
         self.seen[spec.number] = self._ledger.count
         self.was_read.add(spec.number)
-        return value_of(RecordedStep(spec, 0, 0, 0, outcome), self._store)
+        return calls.decode(self._store.read(outcome.data))
 
     def read(self, number: int) -> tuple[Any, BaseException | None]:
         """Return the value and the exception of a step that has ended."""

@@ -1,9 +1,9 @@
 """A workflow's copy of its recorded steps, and its requests to the leader."""
 
 import os
+import sys
 import threading
 import time
-from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
@@ -28,6 +28,7 @@ from tiflow.spec.steps import (
     LINGER_MS_MAX,
     LINGER_MS_MIN,
     NAME_CHARS_MAX,
+    PARKED_STEPS_MIN,
     REQUEST_BYTES_MAX,
     Crash,
     FinishedStep,
@@ -50,9 +51,11 @@ _encode = msgpack.Encoder().encode
 _decode_reply: Callable[[bytes], StepReply] = decoder(StepReply)
 
 
-def ask(process: WorkflowHost, request: StepRequest) -> StepReply:
-    """Send a request to the leader. The process exits if the reply says so, or reports a permanent error."""
-    share_defaults(request)
+def ask(process: WorkflowHost, request: StepRequest, *, may_yield: bool = False, may_park: bool = False) -> StepReply:
+    """Send a request to the leader. The process exits if the reply reports a permanent error, or if the reply says
+    so, unless both the caller and the reply let it park. See `WorkflowHost.ask` for `may_yield`."""
+    if request.task_specs or request.child:
+        share_defaults(request)
     data = _encode(request)
     if len(data) > REQUEST_BYTES_MAX:
         spec = request.begin or request.calls[0].spec
@@ -60,8 +63,8 @@ def ask(process: WorkflowHost, request: StepRequest) -> StepReply:
             f"step {spec.number}, {spec.name}: its function has {len(data)} bytes with the globals that it uses, and "
             f"the limit is {REQUEST_BYTES_MAX}; pass large values as arguments"
         )
-    reply = _decode_reply(process.ask(data))
-    if reply.must_exit:
+    reply = _decode_reply(process.ask(data, may_yield=may_yield))
+    if reply.must_exit and not (may_park and reply.may_park):
         process.leave()
     if reply.error and not reply.is_taken:
         process.leave(reply.error)
@@ -81,7 +84,7 @@ class Ledger:
         self.steps: dict[int, RecordedStep] = {}  #: by number
         self.ended: list[int] = []  #: numbers, in the order in which they have ended
         self.count = 0  #: number of steps that the function has reached
-        self._counts: Counter[tuple[str, str]] = Counter()  #: like `count`, by kind and name
+        self._counts: dict[tuple[str, str], int] = {}  #: like `count`, by kind and name
         self._process = process
         self._order = 0
         self._renewals: tuple[Renewal, ...] = ()
@@ -92,6 +95,8 @@ class Ledger:
         self.has_raised = False  #: whether the function has received `Canceled`
         self.round = 0  #: see `StepSpec`
         self.local_root = ""  #: in a replay outside the cluster: the directory of the project
+        #: waits for the next attempt of the suspended workflow, and returns `StepRequest.resumes`
+        self.park: Callable[[], int] = process.leave
         self.callers = Callers()
         self.is_active = True  #: whether the function is running outside of its steps
         self._caller = os.getpid(), threading.get_ident()
@@ -112,7 +117,7 @@ class Ledger:
             raise RuntimeError(ONLY_OWN_THREAD)
         if not self.is_active:
             raise RuntimeError("only a workflow can wait for its steps; pass the future to the task as an argument")
-        if not self._began_in_loop and running_loop() is not None:
+        if "asyncio" in sys.modules and not self._began_in_loop and running_loop() is not None:
             raise RuntimeError(NO_EVENT_LOOP)
         if self._process.is_leaving:  # a `finally` block runs only because the workflow must wait
             self._process.leave()
@@ -153,15 +158,15 @@ class Ledger:
     def next(self, kind: str, name: str = "", digest: int = 0, wait_ms: Millis | None = None) -> StepSpec:
         """Return the function's next step. If a different step was recorded, the job fails."""
         self.check_caller()
-        if kind not in (END, CONTINUE):
+        if self.cancel_order and kind not in (END, CONTINUE):
             self.check_canceled()
         self.count += 1
         name, line = name[:NAME_CHARS_MAX], ""
         if kind != END and (kind, name) != (CALL, INPUT):  # these two are taken outside of the function
             line = self.callers.note()
-        ordinal = self._counts[kind, name]
+        ordinal = self._counts.get((kind, name), 0)
         spec = StepSpec(self.count, kind, name, digest, line, (), wait_ms, ordinal, self.round, self.has_raised)
-        self._counts[kind, name] += 1
+        self._counts[kind, name] = ordinal + 1
         for renewal in self._renewals:
             if renewal.start <= ordinal < renewal.stop and renewal.series == spec.series:
                 spec = replace(spec, generation=spec.generation + 1)
@@ -173,16 +178,20 @@ class Ledger:
             if (known.spec.kind, known.spec.name) == (kind, spec.name):
                 instead += " with other arguments"
             self.diverge(known, instead)
-        if known is None and self.must_raise and kind in (CALL, JOB):  # it was submitted, but not yet sent
+        if (
+            known is None and self.cancel_order and not self.has_raised and kind in (CALL, JOB)
+        ):  # it was submitted, but not yet sent
             self.record(spec, JOB_CANCELED)
         return spec
 
-    def check_complete(self, instead: str) -> None:
-        """Fail the job if the function has ended before a recorded step."""
+    def check_complete(self, instead: Callable[[], str]) -> None:
+        """Fail the job if the function has ended before a recorded step. `instead` describes that end."""
+        if max(self.steps, default=0) <= self.count:
+            return
         later = [step for number, step in self.steps.items() if number > self.count]
         later = [step for step in later if step.spec.kind not in (END, CONTINUE, CANCELED)]
         if later:
-            self.diverge(min(later, key=lambda step: step.spec.number), instead)
+            self.diverge(min(later, key=lambda step: step.spec.number), instead())
 
     def diverge(self, recorded: RecordedStep, instead: str) -> None:
         self._process.leave(f"the replay differs: {difference(recorded.spec, instead)}; {_RULE}")
@@ -208,12 +217,20 @@ class Ledger:
 
     def send(self, *finished: FinishedStep, **fields: Any) -> str:
         """Send a `StepRequest`, and read all changes. Return the error if the id of a child is taken, or else ""."""
-        reply = ask(self._process, StepRequest(self._order, self._unconfirmed + finished, **fields))
+        unconfirmed = self._unconfirmed
+        request = StepRequest(self._order, unconfirmed + finished, confirms=bool(unconfirmed), **fields)
+        may_yield, may_park = request.confirms and not (finished or fields), self.count >= PARKED_STEPS_MIN
+        reply = ask(self._process, request, may_yield=may_yield, may_park=may_park)
+        while reply.must_exit:
+            reply = ask(self._process, replace(request, resumes=self.park()), may_park=True)
         if reply.is_taken:
             return reply.error
-        if self._unconfirmed:
+        if unconfirmed:
             self._unconfirmed = ()
             self._process.tell(b"")
+        if reply.is_confirmed:
+            own = RecordedStep(unconfirmed[0].spec, self._order + 1, 0, 0, unconfirmed[0].outcome)
+            reply = replace(reply, steps=(own, *reply.steps))
         self._take(reply)
         while reply.more:
             self._take(reply := ask(self._process, StepRequest(self._order)))

@@ -2,13 +2,13 @@
 
 from collections.abc import Callable, Sequence
 from concurrent.futures import CancelledError
-from contextlib import ExitStack
 from typing import Any
 
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import TaskFailed, TaskStopped
 from tiflow.python import calls, progress, running, workflows
 from tiflow.python.raised import CallFailed, Raised
+from tiflow.python.runner import Arguments
 from tiflow.python.running import CurrentAttempt, WorkflowAttempt, WorkflowHost
 from tiflow.python.scheduled import scheduled_at
 from tiflow.replay import data
@@ -20,40 +20,48 @@ from tiflow.spec.names import key_of
 from tiflow.spec.steps import RecordedStep, StepOutcome, outcome_if_skipped
 
 
+def attempt_of_job(attempt: WorkflowAttempt) -> CurrentAttempt:
+    """Return what `tiflow.current` says in the function of a workflow. The attempts of steps are derived from it."""
+    job_id = task_variables().get("TIFLOW_JOB_ID", "")
+    return CurrentAttempt(job_id, attempt.failures + 1, attempt.job_key, attempt.fence, scheduled_at=scheduled_at())
+
+
 def perform(
     function: Callable[..., Any],
     number: int,
     path: str,
     attempt_number: int,
-    pickled: bytes,
+    arguments: bytes | Arguments,
     inputs: Sequence[RecordedStep],
     retry: RetryPolicy | None,
+    job: CurrentAttempt,
     process: WorkflowHost,
     attempt: WorkflowAttempt,
     store: data.WorkerStore,
 ) -> StepOutcome:
-    """Call a function with pickled arguments. If one of its `inputs` has failed, the step is skipped instead.
+    """Call a function as a step. If one of its `inputs` has failed, the step is skipped instead.
+
+    Args:
+        arguments: A pickle, or else (args, kwargs) if the call can change nothing that its workflow has.
+        job: The result of `attempt_of_job`, with the index of the task that runs the step.
 
     Raises:
         CallFailed: The function raised an exception that `retry` covers. `retry` is None in the last attempt.
         TaskStopped: The task was stopped.
     """
-    if skipped := outcome_if_skipped(inputs):
+    if inputs and (skipped := outcome_if_skipped(inputs)):
         return skipped
-    by_number = {step.spec.number: step for step in inputs}
-
-    key = derive_key(attempt.job_key, path)
-    outer, variables = running.current(), task_variables()
-    job_id, index = variables.get("TIFLOW_JOB_ID", ""), int(variables.get("TIFLOW_INDEX", "0"))
-    running.set_current(CurrentAttempt(job_id, attempt_number, key, attempt.fence, number, index, scheduled_at()))
+    key, index = derive_key(attempt.job_key, path), job.task_index
+    outer, reported, at_end = running.current(), progress.writer.newest, running.at_end_of_task()
+    running.set_current(
+        CurrentAttempt(job.job_id, attempt_number, key, attempt.fence, number, index, job.scheduled_at)
+    )
     try:
-        args, kwargs, owned = workflows.load(pickled, lambda one: value_of(by_number[one], store))
-        check = None if owned is None else ChangeCheck(function, args, kwargs, owned)
-        with ExitStack() as stack:
-            if outer is not None:
-                stack.enter_context(progress.writer.restoring((attempt.fence, index), running.at_end_of_task()))
-            stack.enter_context(running.at_end_of_task())  # it is closed before the outcome is recorded
-            value = run(process, function, args, kwargs)
+        check = None
+        if not isinstance(arguments, tuple):
+            arguments, check = _load(function, arguments, inputs, store)
+        with at_end:  # it is closed before the outcome is recorded
+            value = run(process, function, *arguments)
             if check is not None and (lost_change := check.error(value)):
                 retry = None  # another attempt would only repeat the effects
                 raise lost_change
@@ -66,8 +74,18 @@ def perform(
             raise CallFailed(raised, final=False) from None
         return store.failure(raised)
     finally:
+        if outer is not None and progress.writer.newest is not reported:
+            progress.writer.restore(reported, (attempt.fence, index), at_end)
         running.set_current(outer)
     return store.success(encoded)
+
+
+def _load(
+    function: Callable[..., Any], pickled: bytes, inputs: Sequence[RecordedStep], store: data.WorkerStore
+) -> tuple[Arguments, ChangeCheck | None]:
+    by_number = {step.spec.number: step for step in inputs}
+    args, kwargs, owned = workflows.load(pickled, lambda one: value_of(by_number[one], store))
+    return (args, kwargs), None if owned is None else ChangeCheck(function, args, kwargs, owned)
 
 
 def run(process: WorkflowHost, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:

@@ -4,6 +4,7 @@ import pickle
 import sys
 import threading
 import time
+from _thread import _count as _count_threads  # of the threads other than the main thread
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Never
@@ -16,21 +17,22 @@ from tiflow.python import commands, running, texts, workflows
 from tiflow.python.calls import encode
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.raised import CallFailed, Raised
-from tiflow.python.runner import Function, callable_of, options_for, workflow_threads
+from tiflow.python.runner import Arguments, Function, callable_of, options_for, undecorated, workflow_threads
 from tiflow.python.running import Continuing, WorkflowAttempt, WorkflowHost
 from tiflow.python.workflows import WorkflowItem
 from tiflow.replay import specs
-from tiflow.replay.closures import bound_values
+from tiflow.replay.closures import SCALARS, bound_values
 from tiflow.replay.data import WorkerStore
-from tiflow.replay.digests import Digest
+from tiflow.replay.digests import Digest, scalars_digest
 from tiflow.replay.futures import StartedJob, StepFuture, Waiter
 from tiflow.replay.ledger import Ledger
-from tiflow.replay.perform import perform, value_of
+from tiflow.replay.perform import attempt_of_job, perform, value_of
+from tiflow.replay.specs import StepTraits
 from tiflow.spec import names
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.failures import describe
 from tiflow.spec.model import Blob, Millis, TaskSpec, Ulimits, encoded_bytes
-from tiflow.spec.options import GANG_IN_WORKFLOW, STEP, check_options, retry_policy
+from tiflow.spec.options import GANG_IN_WORKFLOW, STEP, check_options
 from tiflow.spec.steps import (
     ANY,
     BEGIN_MAX,
@@ -56,8 +58,7 @@ UNSENT_NEEDS_MAX = 10_000
 #: A larger value is recorded before the function continues. If it did not fit into the project's quota, the job could
 #: otherwise end without its last step, instead of waiting for room.
 UNCONFIRMED_BYTES_MAX = 1 << 10
-#: if a task has any option other than these, a plain call of it runs in a separate task
-_LOCAL_OPTIONS = frozenset({"retries", "retry_on", "backoff", "backoff_max", "output", "show_values"})
+_UNLIMITED = Ulimits()
 
 
 class Replay:
@@ -68,6 +69,8 @@ class Replay:
     ) -> None:
         self.ledger = ledger or Ledger(process, is_first_attempt=attempt.number == 1)
         self._process, self._attempt, self._store = process, attempt, store
+        self.current = attempt_of_job(attempt)
+        self.ledger.park = self._park
         self._waiter = Waiter(self.ledger, store, self.flush)
         #: the threads as of the last step; any newer thread was started by the function
         self._threads = threading.enumerate()
@@ -92,6 +95,16 @@ class Replay:
             return args, kwargs
         return None
 
+    def _park(self) -> int:
+        """See `Ledger.park`. The function continues as the next attempt of the job, or leaves."""
+        resumed, fence = self._process.park(), self._attempt.fence
+        if resumed is None:
+            self._process.leave()
+        self._attempt = self._attempt._replace(number=resumed.number, failures=resumed.failures, fence=resumed.fence)
+        self.current = self.current._replace(attempt=resumed.failures + 1, fence=resumed.fence)
+        running.set_current(self.current)
+        return fence
+
     def input(self, uid: int, read: Callable[[], Any]) -> Any:
         """Return the result of a job among the arguments, of which the masters have no copy. The result is read once
         and recorded as a step, because the job may be rerun or deleted before the next replay."""
@@ -112,31 +125,30 @@ class Replay:
 
     def call(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Return the value of a step. The step runs in this process if that makes no difference to it."""
-        master = self._attempt.spec
-        options = options_for(function, STEP)
-        needs_own_process = function.is_command or master.isolated or master.ulimits != Ulimits()
-        if needs_own_process or not _LOCAL_OPTIONS.issuperset(options):
+        master, traits = self._attempt.spec, specs.traits_of(function)
+        if traits.options is None or master.isolated or master.ulimits != _UNLIMITED:
             return self._submit(function, args, kwargs, is_plain=True).result()
-        spec = self._next(CALL, function, args, kwargs)
+        spec = self._next(CALL, traits, args, kwargs)
         if spec.number not in self.ledger.steps:
-            given = args, kwargs, self.ledger.callers.shared_variables()
-            outcome = self._call_here(spec, callable_of(function), check_options(options, STEP), given)
+            outcome = self._call_here(spec, function, traits, (args, kwargs))
             if outcome is not None:
                 return self._waiter.value_of_unconfirmed(spec, outcome)
         self._inputs[spec.number] = self.ledger.steps[spec.number].spec.needs
         return StepFuture(self._waiter, spec.number).result()
 
-    def _call_here(self, spec: StepSpec, function: Any, options: Mapping[str, Any], given: Any) -> StepOutcome | None:
+    def _call_here(self, spec: StepSpec, task: Function, traits: StepTraits, given: Arguments) -> StepOutcome | None:
         """Run a new step. Return its outcome if the ledger does not have the step yet; see `Ledger.record_later`."""
-        dumped = self._dump(spec, given)
-        if dumped is None:
-            return None
-        pickled, spec = dumped[0], replace(spec, needs=dumped[1])
+        arguments: bytes | Arguments = given
+        if not (traits.binds_nothing and SCALARS.issuperset(map(type, (*given[0], *given[1].values())))):
+            dumped = self._dump(spec, (*given, self.ledger.callers.shared_variables()))
+            if dumped is None:
+                return None
+            arguments, spec = dumped[0], replace(spec, needs=dumped[1])
         self._inputs[spec.number] = spec.needs
-        self._waiter.wait_for_all(spec.needs)
+        if spec.needs or self._unsent:
+            self._waiter.wait_for_all(spec.needs)
         self.ledger.confirm()
-        retry = retry_policy(options) if options.get("retries") else None
-        crash, run_us = self.ledger.crash, 1
+        retry, crash, run_us = traits.retry, self.ledger.crash, 1
         losses = self.ledger.losses  # a lost process may have begun this step, which it records only at the end
 
         if crash is not None and crash.step == spec.number:  # the step killed the previous process
@@ -145,11 +157,14 @@ class Replay:
                 self.ledger.record(spec, StepOutcome.of_error(failure), run_us)
                 return None
         else:
-            inputs = [self.ledger.steps[number] for number in spec.needs]
+            inputs = list(map(self.ledger.steps.__getitem__, spec.needs))
+            function = undecorated(task)
+            if function is task:
+                function = callable_of(task)
             began_ns = time.monotonic_ns()
             self._process.mark_step(spec.number)
             try:
-                outcome = self._perform(function, spec.number, spec.path, 1 + losses, pickled, inputs, retry)
+                outcome = self._perform(function, spec.number, spec.path, 1 + losses, arguments, inputs, retry)
                 run_us += (time.monotonic_ns() - began_ns) // 1_000
                 if isinstance(outcome, StepOutcome):
                     return self._record(spec, outcome, run_us)
@@ -158,8 +173,10 @@ class Replay:
             finally:
                 self._process.mark_step(0)
 
-        spec_number = self._task_spec_for(spec, function, options)
+        assert traits.options is not None
+        spec_number = self._task_spec_for(spec, callable_of(task), traits.options)
         if spec_number is not None:  # the leader schedules its retries
+            pickled = arguments if isinstance(arguments, bytes) else workflows.dump((*given, None))[0]
             step = self._remote_step(spec, spec_number, pickled, {}, losses)
             self._unsent.append(replace(step, failure=StepOutcome.of_error(failure).error, run_us=run_us))
             self.flush()
@@ -178,16 +195,18 @@ class Replay:
 
     def _perform(self, *step: Any) -> StepOutcome | Raised:
         """Run the first attempt of a step, with the arguments of `perform`. Return the exception for a retry."""
-        workflow_threads.update(set(threading.enumerate()).difference(self._threads))
+        if _count_threads():
+            workflow_threads.update(set(threading.enumerate()).difference(self._threads))
         try:
             self.ledger.is_active, self._process.unwinds = False, True
             try:
                 outcome: StepOutcome | Raised = self._attempt.call(
-                    running.in_new_context, perform, *step, self._process, self._attempt, self._store
+                    running.in_new_context, perform, *step, self.current, self._process, self._attempt, self._store
                 )
             finally:
                 self.ledger.is_active, self._process.unwinds = True, False
-                self._threads = threading.enumerate()
+                if _count_threads():
+                    self._threads = threading.enumerate()
         except CallFailed as failure:
             outcome = failure.raised
             with suppress(Exception):  # the user may have replaced or closed the stream
@@ -210,7 +229,7 @@ class Replay:
         options = with_own_limit(check_options(options_for(task, STEP), STEP), task)
         reader = KeyReader(task, options)
         keys = dict(zip(reader.names, reader.keys(args, kwargs), strict=True))
-        spec = self._next(CALL, task, args, kwargs)
+        spec = self._next(CALL, specs.traits_of(task), args, kwargs)
         given = args, kwargs, self.ledger.callers.shared_variables() if is_plain else None
         known = self.ledger.steps.get(spec.number)
         if known is not None:
@@ -221,22 +240,34 @@ class Replay:
             self._add(spec, callable_of(task), options, given, keys)
         return StepFuture(self._waiter, spec.number)
 
-    def _next(self, kind: str, function: Function, args: Any, kwargs: Any) -> StepSpec:
-        self.ledger.check_caller()
+    def _next(self, kind: str, traits: StepTraits, args: Any, kwargs: Any) -> StepSpec:
+        ledger = self.ledger
+        values = [len(args), *args, kwargs or None]
+        if not traits.binds_nothing:
+            values += bound_values(traits.function)
+        if SCALARS.issuperset(map(type, values)) and not ledger.local_root:
+            spec = ledger.next(kind, traits.name, scalars_digest(values))
+        else:
+            spec = self._next_with_objects(kind, traits.name, values, (args, kwargs))
+        if spec.number in ledger.steps or not traits.given.get("show_values", self._attempt.spec.show_values):
+            return spec
+        return replace(
+            spec, arguments=texts.join_arguments(traits.parameters, texts.describe_arguments(args, kwargs))
+        )
+
+    def _next_with_objects(self, kind: str, name: str, values: list[Any], given: Arguments) -> StepSpec:
+        ledger, waiter = self.ledger, self._waiter
+        ledger.check_caller()
         inputs: tuple[int, ...] = ()
-        waiter = self._waiter
         if waiter.signals or waiter.forwarded or waiter.jobs:  # these take their steps now, also in a replay
             with suppress(Exception):  # `_dump` records the error
-                _, inputs = workflows.dump((args, kwargs))
-        values = [len(args), *args, kwargs or None, *bound_values(function.function)]
-        known = self.ledger.steps.get(self.ledger.count + 1)
+                _, inputs = workflows.dump(given)
+        known = ledger.steps.get(ledger.count + 1)
         digest = Digest.reliable(values) if known is None else Digest(values, known.spec.uncompared)
-        if self.ledger.local_root and known is not None and digest.number != known.spec.digest:
-            digest = Digest(values, known.spec.uncompared, self.ledger.local_root)
-        spec = self.ledger.next(kind, workflows.name_of(function), digest.number)
-        self._waiter.add_receiver(spec.number, inputs)
-        if known is None and function.explicit_options.get("show_values", self._attempt.spec.show_values):
-            spec = replace(spec, arguments=texts.arguments_text(function.function, args, kwargs))
+        if ledger.local_root and known is not None and digest.number != known.spec.digest:
+            digest = Digest(values, known.spec.uncompared, ledger.local_root)
+        spec = ledger.next(kind, name, digest.number)
+        waiter.add_receiver(spec.number, inputs)
         if digest.uncompared:
             return replace(spec, uncompared=tuple(sorted(digest.uncompared)[:UNCOMPARED_MAX]))
         return spec
@@ -348,7 +379,7 @@ class Replay:
 
     def _start_child(self, function: Function, args: Any, kwargs: Any, kind: str = JOB) -> StepFuture:
         """Start another job, once the futures among its arguments have ended."""
-        spec = self._next(kind, function, args, kwargs)
+        spec = self._next(kind, specs.traits_of(function), args, kwargs)
         if spec.number not in self.ledger.steps:
             dumped = self._dump(spec, (args, kwargs))
             if dumped is not None and self._wait_for_inputs(spec, dumped[1]):
@@ -423,7 +454,7 @@ class Replay:
         self._wait_for_steps(())
         raise Continuing(args, kwargs)
 
-    def end_round(self, arguments: Any, end: str) -> Never:
+    def end_round(self, arguments: Any, end: Callable[[], str]) -> Never:
         """Record the arguments of the next round, which begins when this process has left."""
         pickled, _ = workflows.dump(self.finish(arguments, end))
         spec = self.ledger.next(CONTINUE)
@@ -440,7 +471,7 @@ class Replay:
         self.flush()
         self._waiter.wait_for_all([number for number in self.ledger.running() if number <= self.ledger.count])
 
-    def finish(self, value: Any, end: str) -> Any:
+    def finish(self, value: Any, end: Callable[[], str]) -> Any:
         """Wait for all steps, and return the value with its futures resolved. Raises the first step exception that
         was never retrieved. `end` describes how the function ended, for the error if it ended too early."""
         self.ledger.check_caller()

@@ -6,20 +6,54 @@ from typing import Any
 from msgspec import Raw
 from msgspec.structs import replace
 
-from tiflow.python import calls, commands
+from tiflow.python import calls, commands, texts
 from tiflow.python.encoding import call_item
 from tiflow.python.pickling import packing, pickler
-from tiflow.python.runner import Function, callable_of
+from tiflow.python.runner import Function, callable_of, options_for
 from tiflow.python.running import WorkflowAttempt
 from tiflow.python.specs import dependent_task_spec
 from tiflow.python.workflows import WorkflowItem, dump, job_arguments, name_of, with_items, with_jobs
+from tiflow.replay.closures import binds_nothing
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.call_options import argument_keys, recorded
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import job_spec
-from tiflow.spec.model import Blob, CallDetails, JobSpec, Python, TaskSpec, Work
+from tiflow.spec.model import Blob, CallDetails, JobSpec, Python, RetryPolicy, TaskSpec, Work
+from tiflow.spec.options import STEP, check_options, retry_policy
 from tiflow.spec.steps import Data
 from tiflow.spec.validate import check_starts_at_once
+
+#: if a task has any option other than these, a plain call of it runs in a separate task
+_LOCAL_OPTIONS = frozenset({"retries", "retry_on", "backoff", "backoff_max", "output", "show_values"})
+
+
+class StepTraits:
+    """What all steps that call one task have in common. The task keeps this object for its next call.
+
+    Attributes:
+        options: The checked options if the task may run in the workflow's process, and otherwise None.
+    """
+
+    def __init__(self, task: Function) -> None:
+        self.given = task.explicit_options.copy()
+        self.function = task.function
+        self.name = name_of(task)
+        self.binds_nothing = binds_nothing(self.function)
+        self.parameters = texts.parameter_names(self.function)
+        self.options: Mapping[str, Any] | None = None
+        self.retry: RetryPolicy | None = None
+        options = options_for(task, STEP)
+        if not (task.is_command or task.is_workflow) and _LOCAL_OPTIONS.issuperset(options):
+            self.options = check_options(options, STEP)
+            if self.options.get("retries"):
+                self.retry = retry_policy(self.options)
+
+
+def traits_of(task: Function) -> StepTraits:
+    traits: StepTraits | None = task._as_step
+    if traits is None or traits.given != task.explicit_options:
+        traits = task._as_step = StepTraits(task)
+    return traits
 
 
 def work_of(attempt: WorkflowAttempt, function: Callable[..., Any]) -> Work:

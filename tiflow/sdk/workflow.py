@@ -107,7 +107,8 @@ class Workflow(Function, Generic[P, T]):
     def _replay(self) -> Any:
         """Check that this workflow can run now, and return the replay of the calling workflow, if there is one."""
         self.check_outermost()
-        check_options({name: self.caller_options.get(name) for name in SCHEDULE_KINDS}, WORKFLOW)
+        if self.caller_options:
+            check_options({name: self.caller_options.get(name) for name in SCHEDULE_KINDS}, WORKFLOW)
         return replay_runner()
 
 

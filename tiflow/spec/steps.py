@@ -52,6 +52,9 @@ REQUEST_BYTES_MAX = 2 << 20
 PAGE_BYTES, PAGE_STEPS = 1 << 20, 2_000  #: limits of one reply
 LINGER_MS_MIN = 50  #: for workflows whose replay is short
 LINGER_MS_MAX = 2_000
+#: The process of a suspended workflow with this many steps is parked: it keeps its stack, and continues without a
+#: replay. The replay of fewer steps costs about as much as the rest of a wake-up.
+PARKED_STEPS_MIN = 100
 GRACE = "5m"  #: the default time that a canceled workflow has for cleaning up
 
 Number: TypeAlias = Annotated[int, Meta(ge=1, le=1 << 32)]
@@ -294,6 +297,9 @@ class StepRequest(Record, frozen=True):
     linger_ms: Annotated[int, Meta(ge=0, le=LINGER_MS_MAX)] = 0
     #: whether the process has sent `finished` without waiting for the reply; see `running.WorkflowHost.tell`
     is_told: bool = False
+    #: whether the first of `finished` has succeeded earlier, so that the process needs no record of it in the reply
+    confirms: bool = False
+    resumes: int = 0  #: if the process was parked: the fence of the attempt in which the workflow was suspended
     #: Ends the task of a step or of a check at once. This is for outcomes that do not fit into an executor's report.
     report: StepOutcome | None = None
     #: why the task cannot store a value that it holds. Any task can send this alone; the reply tells it to try again
@@ -306,6 +312,9 @@ class StepReply(Record, frozen=True):
     ] = ()  #: by `order` for the workflow function, and the inputs for the task of a step
     more: bool = False  #: whether more steps did not fit into the reply
     must_exit: bool = False  #: whether the job is suspended, paused or canceled, or the executor is drained
+    may_park: bool = False  #: with `must_exit`: whether the next attempt can repeat the request, with `resumes`
+    #: whether the step of `StepRequest.confirms` has the first order after `StepRequest.after`, and was left out
+    is_confirmed: bool = False
     error: str = ""  #: why the request was rejected
     is_taken: bool = False  #: whether it was rejected because another job has the id of `child`
     crash: Crash | None = None  #: for the workflow function, until the step is recorded
@@ -313,6 +322,9 @@ class StepReply(Record, frozen=True):
     attempt_floor: int = 0  #: for the workflow function: the attempts of new calls are numbered from above this
     cancel_order: int = 0  #: the first `RecordedStep.order` after the job was canceled; 0 if it was not canceled
     renewals: tuple[Renewal, ...] = ()  #: for the workflow function, with its first steps
+
+
+EXIT: Final = StepReply(must_exit=True)
 
 
 class RunInput(Record, frozen=True):

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from tiflow.errors import Rejected, TaskFailed
 from tiflow.master.work import payloads, step_requests, steps
 from tiflow.master.work.locations import location_of
-from tiflow.master.work.step_requests import EXIT, CheckedSteps
+from tiflow.master.work.step_requests import CheckedSteps
 from tiflow.python.commands import line_of, replacement_of
 from tiflow.python.encoding import call_parts
 from tiflow.python.handlers import stack_has_handlers
@@ -194,7 +194,7 @@ class _Process:
 
     # ---- requests
 
-    def ask(self, request: bytes) -> bytes:
+    def ask(self, request: bytes, *, may_yield: bool = False) -> bytes:
         if self.is_leaving:
             self.leave()
         decoded = step_requests.decode(request)
@@ -210,6 +210,9 @@ class _Process:
             reply = self._reply(admitted)
         return msgpack.encode(reply)
 
+    def park(self) -> None:
+        """Do nothing: `ask` has decided on a replay, which may reveal a mistake in the function."""
+
     def tell(self, request: bytes) -> None:
         if request:
             self._take_steps(step_requests.decode(request))
@@ -224,7 +227,7 @@ class _Process:
         holder = LeaseHolder(self._call.uid, self._call.lease.fence)  # a process that was paused has a new lease
         with self._scheduler.lock:
             reply = step_requests.reply(self._scheduler.state, replace(admitted, holder=holder))
-        if reply is not EXIT:
+        if not reply.must_exit:
             self._cancel_order = reply.cancel_order
         return reply
 

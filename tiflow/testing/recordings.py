@@ -53,8 +53,11 @@ class _LocalProcess:
     def __init__(self) -> None:
         self.verdicts: list[Verdict] = []  #: the first one counts
 
-    def ask(self, request: bytes) -> Never:
+    def ask(self, request: bytes, *, may_yield: bool = False) -> Never:
         raise AssertionError("a check has no leader")
+
+    def park(self) -> None:
+        """Do nothing: a check is never suspended."""
 
     def tell(self, request: bytes) -> None:
         """Do nothing: a check runs no steps."""

@@ -18,6 +18,7 @@ _KILLS = {"kill": 0.03}
 _RETRIES = {"retry": 0.06, "cancel": 0.004}
 _RESTORES = {"back_up": 0.02, "restore": 0.01}
 _REBUILDS = {"rebuild": 0.01}
+_PARKS = {"parks": True, "retry": 0.06, "failures": 0.5}
 _LIMITS = {"limits": True}
 _REPEATS = {"repeats": 3, "last": [["fail"]], "archive": 0}
 _UPGRADES = {"upgrades": True, "pause": 0.02, "retry": 0, "archive": 0}
@@ -93,6 +94,10 @@ PLANTS = {
     "old-replay-goes-on": _plant(
         history, "is_outdated", "workflow.lease.fence < workflow.cleanup_from", "False", _CANCELS, seed=10
     ),
+    "overtaken-process-resumes": _plant(
+        history, "may_resume", "0 < fence == progress.suspended_fence", "fence > 0", _PARKS
+    ),
+    "canceled-process-resumes": _plant(history, "may_resume", "progress.cancel_order or", "", _PARKS | _CANCELS),
     "deadlock-not-found": _plant(deadlocks, "_reduce", "<= count", "< count", _LIMITS),
     # retries and upgrades
     "switch-after-a-stale-check": _plant(

@@ -38,6 +38,7 @@ class Process:
         self.stopped, self.unwinds, self.is_leaving = False, True, False
         self.at = "start"  #: the boundary at which it is paused
         self.end: pb.TaskEvent | None = None
+        self.parked: list[Process] | None = None  #: where it may park; None if it must leave instead
         self.is_waiting = self.has_strayed = False
         self.told = b""  #: the request that the executor has not taken yet
         self.is_unconfirmed = False  #: whether its newest step may be lost
@@ -73,6 +74,14 @@ class Process:
         finally:
             self._current = running.current()
             running.set_current(None)
+
+    def can_run(self, assignment: pb.Assignment) -> bool:
+        """Whether a parked process would get this assignment, and would not leave before it asks the leader."""
+        return (assignment.job_uid, assignment.spec) == (self.uid, self.assignment.spec)
+
+    def unpark(self, calls: StepCalls, seat: Seat, assignment: pb.Assignment) -> None:
+        self._calls, self.seat, self.assignment, self.fence = calls, seat, assignment, assignment.placement
+        self.end, self.told, self._call_id = None, b"", 0
 
     def kill(self, kind: str = "failed") -> None:
         self._exit(kind, error="killed" * (kind == "failed"), step=self._step)
@@ -122,7 +131,7 @@ class Process:
         self.at = boundary
         self._greenlet.parent.switch()
 
-    def ask(self, request: bytes) -> bytes:
+    def ask(self, request: bytes, *, may_yield: bool = False) -> bytes:
         self.pause("before a request")
         self.model.check_request(self, request)
         self._call_id = self._calls.ask(self.fence, self.assignment.start, request, self._take_reply)
@@ -130,6 +139,16 @@ class Process:
         self.pause("after a request")
         self.pause("after a reply")
         return self._reply
+
+    def park(self) -> running.Resumed | None:
+        if self.parked is None or self.stopped:
+            return None
+        self.pause("before it leaves")
+        self._exit("released")
+        self.parked.append(self)
+        self._greenlet.parent.switch()
+        self.check_alive()
+        return running.Resumed(self.assignment.attempt, self.assignment.failures, self.fence)
 
     def _take_reply(self, reply: bytes) -> None:
         self._reply, self.is_waiting = reply, False

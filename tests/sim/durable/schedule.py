@@ -17,7 +17,7 @@ from tests.sim.durable.world import World
 from tests.sim.raft.schedule import STEPS
 from tests.sim.raft.world import Trace
 from tiflow.master.work import step_requests
-from tiflow.replay import data
+from tiflow.replay import data, ledger
 from tiflow.sched.actions.workflows import history
 from tiflow.sched.state.calls import Phase
 from tiflow.spec.model import Blob
@@ -36,6 +36,7 @@ def simulation(rng: Random, trace: Trace = None) -> Iterator[World]:
         mock.patch.object(data, "_download", lambda project, blob: blobs[blob]),
         mock.patch.object(step_requests, "PAGE_STEPS", rng.choice((2, 2_000))),
         mock.patch.object(history, "PAGE_STEPS", rng.choice((2, 2_000))),
+        mock.patch.object(ledger, "PARKED_STEPS_MIN", 0),
         mock.patch("time.process_time", float),
         mock.patch("tiflow.replay.replay.time", SimpleNamespace(monotonic_ns=int)),
         mock.patch.dict(os.environ),
@@ -55,6 +56,8 @@ def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
     has_upgrades = changes.get("upgrades", not changes and seed % 10 == 8)
     risks = {name: changes.get(name, most * has_disasters) for name, most in disasters.RATES.items()}
     with simulation(rng, trace) as world:
+        if changes.get("parks", not changes and seed % 3 != 0):
+            world.parked = []
         operator = disasters.Disasters(world, chance)
         operator.back_up()  # from before the submissions
         faults, world.model.failure_rate = Faults(world), changes.get("failures", rng.choice((0, 0.1, 0.3)))

@@ -67,6 +67,8 @@ class Session:
     def send(self, message: pb.LeaderMessage) -> None:
         self.replies.append(message.step_answer)
 
+    queue = send
+
 
 class Submission(NamedTuple):
     spec: JobSpec
@@ -122,6 +124,8 @@ class World:
         self.calls = {name: StepCalls() for name in EXECUTORS}
         self.sessions: dict[str, Session] = {}
         self.processes: list[Process] = []
+        self.parked: list[Process] | None = None  #: None unless suspended workflows keep their processes
+        self._parking = Random(0)
         self.archive = Archive(self)
         self.deployed = ""  #: the name by which submissions call the function; "": they bring their code
         self.cluster = 0  #: changes only when a cluster begins without any data of an earlier one
@@ -226,7 +230,17 @@ class World:
         self.model.check_start(call.lease.fence)
         assignment, task = assignment_of(self.state, call)
         assignment.spec = task.data
-        self.processes.append(Process(self.model, self.calls[call.lease.seat.executor], call.lease.seat, assignment))
+        calls, seat = self.calls[call.lease.seat.executor], call.lease.seat
+        waiting = [one for one in self.parked or () if one not in self.processes and one.can_run(assignment)]
+        if waiting and self._parking.random() < 0.7:  # otherwise the job overtakes its parked processes
+            process = self._parking.choice(waiting)
+            self.parked.remove(process)
+            process.unpark(calls, seat, assignment)
+            self.model.counts["unparked"] += 1
+        else:
+            process = Process(self.model, calls, seat, assignment)
+            process.parked = self.parked
+        self.processes.append(process)
 
     def enqueue(self, action: Action, *, is_urgent: bool = True) -> asyncio.Future[Any]:
         self.proposed.append((action, future := self.loop.create_future()))
@@ -311,7 +325,7 @@ class World:
 
     def _collect_requests(self, name: str) -> None:
         messages = self.calls[name].take_messages()
-        self.sessions[name].requests.extend(call for message in messages for call in message.calls)
+        self.sessions[name].requests.extend(call for message in messages for call in message.step_calls)
 
     def _deliver(self, session: Session) -> None:
         self.sent.append((session.name, call := session.requests.popleft()))
@@ -435,6 +449,7 @@ class World:
         self.calls = {name: StepCalls() for name in EXECUTORS}
 
     def close(self) -> None:
+        self.processes += self.parked or ()
         self.kill_processes()
         self.end_term()
         asyncio._set_running_loop(None)

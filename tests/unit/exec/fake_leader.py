@@ -112,6 +112,9 @@ class FakeLeader(SessionsServicer):
             await context.write(await self._outbox.get())
 
     def _handle(self, message: pb.ExecutorMessage) -> None:
+        for call in message.step_calls:
+            self.step_calls.append(call)
+            self.send(step_answer=pb.StepAnswer(id=call.id, reply=msgpack.encode({})))
         match message.WhichOneof("body"):
             case "heartbeat":
                 self.unhealthy, self.stuck = message.heartbeat.unhealthy, message.heartbeat.stuck
@@ -130,10 +133,6 @@ class FakeLeader(SessionsServicer):
                 assert self.event_seqs.setdefault(events.seq, data) == data
                 if self.acking:
                     self.send(events_ack=pb.EventsAck(seq=events.seq))
-            case "step_calls":
-                self.step_calls += message.step_calls.calls
-                for call in message.step_calls.calls:
-                    self.send(step_answer=pb.StepAnswer(id=call.id, reply=msgpack.encode({})))
             case "kept":
                 self.kept.append(list(message.kept.job_uids))
             case "draining":

@@ -1,8 +1,9 @@
 """Turns a `tiflow.workflow` function into a job spec, which includes a snapshot of the current code."""
 
 import hashlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import lru_cache, partial
 from typing import Any, cast
 
 from msgspec.structs import replace
@@ -15,26 +16,48 @@ from tiflow.client.shipping import program
 from tiflow.client.shipping.refs import placeholder_for
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
-from tiflow.python import calls, code, running, versions, workflows
+from tiflow.python import calls, code, running, texts, versions, workflows
+from tiflow.python.limits import KeyReader
 from tiflow.python.pickling import classes, manifest
 from tiflow.python.pickling.reducers import without_script_directory
 from tiflow.python.runner import Function, callable_of
 from tiflow.python.specs import build_task_spec, current_directory
 from tiflow.python.workflows import WorkflowItem, job_arguments
+from tiflow.spec.data.items import items_encode
 from tiflow.spec.failures import describe
 from tiflow.spec.job_file import in_project, job_spec
-from tiflow.spec.model import INLINE_BYTES_MAX, InputJob, JobSpec
+from tiflow.spec.limit_option import with_keys
+from tiflow.spec.model import INLINE_BYTES_MAX, Attachment, InputJob, JobSpec, Python
 from tiflow.spec.steps import Data
 
 #: maximum size of pickled arguments; the item and its keys must fit in the spec
 ITEM_BYTES_MAX = INLINE_BYTES_MAX - 100
 
 
+class _WorkflowJob(starting.PythonJob):
+    """Its `work` is that of a task with the same function, which is cheaper to make and identifies the template."""
+
+    item: WorkflowItem | None = None
+    upload: Upload | None = None
+
+    def spec(self, keys: Sequence[tuple[str, ...]] = (), *, is_call: bool = True) -> JobSpec:
+        assert self.item is not None
+        assert self.upload is not None
+        of_code = tuple(one for one in self.attachments if not one.stop)
+        spec = _spec_of(self.work, of_code, dict(self.given), self.item, self.upload)
+        return replace(spec, task=with_keys(spec.task, keys), arguments=self.preview)
+
+
 def submit(client: Connection, job: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Job[Any]:
     upload = starting.upload_for(client, job.explicit_options)
     item, input_jobs = arguments_of(args, kwargs, upload)
-    spec = spec_of(client, job, item, upload, input_jobs)
-    return starting.ship_and_submit(client, workflows.with_arguments(spec, job, args, kwargs), upload)
+    work, attachments, given = _describe(job, upload)
+    keys = [KeyReader(job, given).keys(args, kwargs)] if "limit" in given else []
+    preview = texts.arguments_text(job, args, kwargs) if given.get("show_values", True) else ""
+    work, attachments = replace(work, input_jobs=input_jobs), attachments + item.attachments(0)
+    call = _WorkflowJob(work, items_encode([item]), attachments, given, {}, preview, item, upload)
+    with upload:
+        return starting.start_single(client, call, upload, keys)
 
 
 def arguments_of(
@@ -44,6 +67,9 @@ def arguments_of(
 
     Raises InvalidArgument, the errors of `upload`, and the exceptions of the futures among the arguments.
     """
+    item = workflows.plain_item(args, kwargs)
+    if item is not None:
+        return item, ()
     uids: dict[int, None] = {}
 
     def replacement_of(source: Any) -> Any:
@@ -95,28 +121,46 @@ def _value_of(source: Any) -> Any:
     return source.get()
 
 
-def spec_of(
-    client: Connection, job: Function, item: WorkflowItem, upload: Upload, input_jobs: tuple[InputJob, ...] = ()
-) -> JobSpec:
-    """Return a job for `shipping.shipped`. Raises InvalidArgument, and the errors of `upload`."""
+def _describe(job: Function, upload: Upload) -> tuple[Python, tuple[Attachment, ...], dict[str, Any]]:
+    """Return the work that calls the function of a workflow, the blobs of its pickle, and the checked options.
+
+    Raises InvalidArgument, and the errors of `upload`.
+    """
     submission.check_imported()
-    given = workflows.with_jobs(job, lambda follow_up: spec_of(client, follow_up, WorkflowItem(), upload))
+    given = workflows.with_jobs(job, partial(_follow_up_of, upload))
     with without_script_directory():
         work, _, attachments = submission.python_work(callable_of(job), (), None, upload)
+    labels = {"function": workflows.name_of(job)}
+    if not given.get("working_dir", running.working_dir):
+        labels["version"] = _version_of(program.packed_modules(work.path), work.functions)
+    given["labels"] = labels | given.get("labels", {})
+    return replace(work, runs_as="workflow"), attachments, given
+
+
+@lru_cache(maxsize=16)
+def _version_of(modules: bytes, functions: tuple[bytes, ...], files: str = "") -> str:
+    pickled = b"".join(functions)
+    script = classes.without_ids(pickled[: manifest.start_of(pickled)])
+    return hashlib.sha256(modules + script + files.encode()).hexdigest()[:8]
+
+
+def _follow_up_of(upload: Upload, job: Function) -> JobSpec:
+    return _spec_of(*_describe(job, upload), WorkflowItem(), upload)
+
+
+def _spec_of(
+    work: Python, attachments: tuple[Attachment, ...], given: dict[str, Any], item: WorkflowItem, upload: Upload
+) -> JobSpec:
+    """Return a job for `shipping.shipped`, given the results of `_describe`."""
     has_files = bool(given.get("working_dir", running.working_dir))
-    modules = b"" if has_files else program.packed_modules(work.path)
-    pickled = b"".join(work.functions)
-    version = hashlib.sha256(modules + classes.without_ids(pickled[: manifest.start_of(pickled)]))
-    whole, stored = program.stored(code.encode(work.function, pickled, work.main, modules), upload)
-    attachments += stored
-    work = replace(work, functions=(), main=b"", python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
-    work = replace(work, runs_as="workflow", code=whole, input_jobs=input_jobs)
-    task = build_task_spec(work, given, directory=current_directory(), attachments=attachments)
+    modules, functions = b"" if has_files else program.packed_modules(work.path), work.functions
+    whole, stored = program.stored(code.encode(work.function, b"".join(functions), work.main, modules), upload)
+    work = replace(work, functions=(), main=b"", python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE, code=whole)
+    task = build_task_spec(work, given, directory=current_directory(), attachments=attachments + stored)
     if has_files:  # send the files now, because the version is derived from them
         from tiflow.client.shipping.sent_files import ship_files
 
         task = ship_files(task, upload)
-        version.update("".join(one.blob.sha256 for one in task.attachments if one.role in ("pack", "file")).encode())
-    labels = {"function": workflows.name_of(job), "version": version.hexdigest()[:8]}
-    given["labels"] = labels | dict(given.get("labels", {}))
+        files = "".join(one.blob.sha256 for one in task.attachments if one.role in ("pack", "file"))
+        given["labels"] = {"version": _version_of(b"", functions, files)} | given["labels"]
     return in_project(job_spec(workflows.with_items(task, [item]), given, open=True), upload.project, "")

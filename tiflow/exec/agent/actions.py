@@ -167,6 +167,13 @@ class Skip(Struct, frozen=True):
     number: int
 
 
+class Resume(Struct, frozen=True):
+    """Pass the leader's reply to the workflow in a slot, which has yielded. With `must_exit`, tell it to leave."""
+
+    slot: int
+    must_exit: bool = False
+
+
 class Terminate(Struct, frozen=True):
     """Ask the process in the slot to stop."""
 
@@ -204,7 +211,7 @@ def is_only_here(result: Result | None) -> TypeGuard[KeptResult]:
     return isinstance(result, KeptResult) and not result.url
 
 
-Action: TypeAlias = Run | Skip | Terminate | Cancel | Kill | KillAll | Replicate
+Action: TypeAlias = Run | Skip | Resume | Terminate | Cancel | Kill | KillAll | Replicate
 #: The type of `AgentRunner.perform`, which performs actions in order. Code that sends an event to the agent passes
 #: the returned actions to this function.
 Perform: TypeAlias = Callable[[Iterable[Action]], None]

@@ -22,13 +22,16 @@ named, and that process occupies one slot as long as it runs any call; see `shar
 The members of a gang *claim* their slots and devices, all at once, before they tell their peers that they are ready.
 A claim counts like a running batch, so nothing can keep a member from starting with its peers.
 
+A workflow *yields* its slot while its step is committed, so that another task can use the slot meanwhile. It receives
+the leader's reply only when it has a slot again.
+
 A task whose result must be durable leaves its slot, but is reported only when that result is on two machines.
 
 A task that the agent has decided to stop has the outcome of that stop, whatever it returns or raises afterwards. Only
 the tasks that had ended before the decision keep their own outcomes; see `_Batch.stopped_from`.
 
 Invariants: all slots are empty once the lease has expired; at most `slots` batches run, plus one for each batch whose
-task is blocked, waiting for other jobs; each task of a placement is reported as ended once.
+task is blocked, waiting for other jobs, or has yielded; each task of a placement is reported as ended once.
 
 `now` is in seconds of a monotonic clock that includes the time during which the machine was suspended.
 
@@ -54,6 +57,7 @@ from tiflow.exec.agent.actions import (
     Kill,
     KillAll,
     Replicate,
+    Resume,
     Run,
     Skip,
     Stage,
@@ -84,6 +88,10 @@ TRUNCATE_AFTER_S = 0.002  #: time after which a worker process has certainly see
 #: how many worker processes of a placement may die in a row while no task runs, before the next task is failed
 DEATHS_BETWEEN_TASKS_MAX = 3
 FOLLOWERS_MAX = 64
+#: No task starts while more workflows than this have yielded, for each slot and in all, because each has a process.
+YIELDED_PER_SLOT, YIELDED_MAX = 4, 16
+RESUME_S_MAX = 1.0  #: a workflow that has waited this long to get a slot back is released between its two steps
+YIELDED_S_MAX = 0.5  #: this much of the time without its slot does not count toward STARTED_AFTER_S
 
 
 class _Unreported(Struct):
@@ -146,6 +154,7 @@ class _Batch(Struct):
     resumed_at: float = 0.0
     has_time_limit: bool = True  #: see `end_time_limit`
     devices: tuple[str, ...] = ()
+    yielded_s: float = 0.0  #: how long its workflow has been without the slot, apart from the present wait
     followers: list["_Batch"] = []  #: see `Run.followers`; only the batch in the slot has them
 
     @property
@@ -180,6 +189,8 @@ class Agent:
         self._killing = False  #: whether a KillAll is in progress
         self._batches: list[_Batch | None] = [None] * slots  #: by slot; longer than `slots` once tasks were blocked
         self._shared: dict[int, SharedProcess] = {}  #: by slot, which is negative
+        self._yielded: dict[int, float] = {}  #: by slot, when its workflow has yielded
+        self._answered: dict[int, float] = {}  #: those of these slots whose replies have come, and when; oldest first
         self._blocked: dict[int, set[int]] = {}  #: placement → tasks that wait for other jobs
         self._placements: dict[int, _Placement] = {}
         #: The devices claimed for each waiting member of a gang, by placement. `_fill` removes obsolete claims.
@@ -330,6 +341,8 @@ class Agent:
         self._placements.clear()
         self._claims.clear()
         self._shared.clear()
+        self._yielded.clear()
+        self._answered.clear()
         self._blocked.clear()
         self._deaths.clear()
         self.outbox.clear()
@@ -443,6 +456,48 @@ class Agent:
                 self._paces.measure(pace_key(assignment), batch.next - batch.start, batch.run_us)
             self._free_slot(slot, batch)
         return actions + self._fill(now)
+
+    def yield_slot(self, slot: int, number: int, now: float) -> list[Action]:
+        """Let other tasks use the slot of a workflow until `answered`.
+
+        A workflow keeps its slot if it holds resources. So does one that has run for a while, because it would have
+        to replay much if it did not get a slot back.
+        """
+        batch = self._batches[slot]
+        if batch is None or batch.number != number or batch.reason or batch.slow_index == batch.current:
+            return []
+        if batch.placement.assignment.seat or batch.placement.assignment.spec.resources:
+            return []
+        self._yielded[slot] = now
+        return self._fill(now) if len(self._placements) > 1 else []
+
+    def answered(self, slot: int, now: float) -> bool:
+        """Return whether a workflow may receive its reply now. Otherwise a later action is its `Resume`."""
+        if slot not in self._yielded:
+            return True
+        if self._answered or self._free_slots() <= 0:
+            self._answered[slot] = now
+            return False
+        self._end_yield(slot, now)
+        return True
+
+    def _end_yield(self, slot: int, now: float) -> None:
+        batch = self._batches[slot]
+        assert batch is not None
+        batch.yielded_s += now - self._yielded.pop(slot)
+
+    def _resume(self, now: float) -> list[Action]:
+        """Give the free slots to the workflows that wait for them, and release those that have waited too long."""
+        actions: list[Action] = []
+        free = self._free_slots()
+        for slot, answered_at in list(self._answered.items()):
+            if free <= 0 and now < answered_at + RESUME_S_MAX:
+                break
+            del self._answered[slot]
+            self._end_yield(slot, now)
+            actions.append(Resume(slot, must_exit=free <= 0))
+            free -= 1
+        return actions
 
     def moved_on(self, slot: int, number: int) -> None:
         """Give the slot of a completed batch to its first follower, which the worker process has reached."""
@@ -717,6 +772,8 @@ class Agent:
         times = []
         if self._shared:
             times = [self.lease_until, *(process.tick_at for process in self._shared.values())]
+        if self._answered:
+            times.append(min(self._answered.values()) + RESUME_S_MAX)
         for batch in self._batches:
             if batch is not None:
                 times.append(self.lease_until)
@@ -846,9 +903,13 @@ class Agent:
         return self.expire() if now >= self.lease_until and self.busy_slots else []
 
     def _fill(self, now: float) -> list[Action]:
-        if self._killing or self.draining or self.unhealthy or now >= self.lease_until:
+        if self._killing or now >= self.lease_until:
             return []
-        actions = self._start_members(now) if self._claims else []
+        actions = self._resume(now) if self._answered else []
+        if self.draining or self.unhealthy:
+            return actions
+        if self._claims:
+            actions += self._start_members(now)
         free: int | None = None
         oldest: _Placement | None = None  # the oldest placement that is left without a slot
         behind_long_tasks: list[_Placement] = []
@@ -856,7 +917,8 @@ class Agent:
             if not (placement.waiting and (placement.assignment.is_ready or placement.assignment.spec.gang)):
                 continue
             if free is None:
-                free = self._free_slots()
+                yielded_max = min(YIELDED_PER_SLOT * self.slots, YIELDED_MAX)
+                free = self._free_slots() - max(0, len(self._yielded) - yielded_max)
             if placement.assignment.spec.gang:
                 if placement.assignment.placement not in self._claims:
                     self._claim(placement, free)
@@ -951,9 +1013,10 @@ class Agent:
         return None
 
     def _free_slots(self) -> int:
-        batches = len(self._batches) - self._batches.count(None)
+        batches = len(self._batches) - self._batches.count(None) - len(self._yielded)
         if self._blocked:
-            batches -= sum(map(self._is_blocked, filter(None, self._batches)))
+            others = (batch for slot, batch in enumerate(self._batches) if slot not in self._yielded)
+            batches -= sum(map(self._is_blocked, filter(None, others)))
         claims = sum(map(len, self._claims.values()))
         return self.slots - batches - claims - sum(map(self._has_slot, self._shared.values()))
 
@@ -1068,6 +1131,8 @@ class Agent:
 
     def _free_slot(self, slot: int, batch: _Batch) -> None:
         self._batches[slot] = None
+        self._yielded.pop(slot, None)
+        self._answered.pop(slot, None)
         if batch.followers:
             self._take_back(batch, after=batch.number)
         self._close(batch)
@@ -1155,7 +1220,7 @@ class Agent:
         if batch.reason:
             return []
         if batch.reported_index != batch.current and now >= batch.check_at:
-            self._check_start(batch, now)
+            self._check_start(batch, now, self._yielded.get(slot))
         # the time limit counts from the start of the task, not of its worker process
         is_overdue = batch.timeout_s and batch.seen and now >= batch.timeout_at
         if (is_overdue or batch.slow_index == batch.current) and self._cut(slot, batch) is not batch:
@@ -1170,12 +1235,14 @@ class Agent:
             return self._truncate(slot, batch, now)
         return []
 
-    def _check_start(self, batch: _Batch, now: float) -> None:
+    def _check_start(self, batch: _Batch, now: float, yielded_at: float | None) -> None:
         """Report the current task as started once its function has run for a moment."""
-        if not batch.seen:
+        yielded_s = batch.yielded_s if yielded_at is None else batch.yielded_s + now - yielded_at
+        due_at = batch.since + STARTED_AFTER_S + min(yielded_s, YIELDED_S_MAX)
+        if not batch.seen or (now < due_at and yielded_at is not None):
             batch.check_at = now + STARTED_AFTER_S
-        elif now < batch.since + STARTED_AFTER_S:
-            batch.check_at = batch.since + STARTED_AFTER_S
+        elif now < due_at:
+            batch.check_at = due_at
         elif batch.stage is not Stage.RUNNING:
             batch.slow_index, batch.check_at = batch.current, now + STARTED_AFTER_S
         else:

@@ -32,6 +32,7 @@ from tiflow.exec.net.templates import ReceivedTemplates
 from tiflow.exec.reports import convert, journal, reporter
 from tiflow.exec.run.job_data import JobData
 from tiflow.exec.run.runner import AgentRunner
+from tiflow.exec.run.step_calls import GATHER_S
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.leader_search import LeaderSearch
 from tiflow.rpc.status import CallError, is_ours
@@ -47,6 +48,7 @@ KEPT_S = 60.0  #: how often to list the jobs with files here; the leader replies
 KEPT_MAX = 50_000  #: jobs in such a message, as in `master.sessions.message_limits`
 FLUSH_S = 0.005  #: minimum interval between two batches of reports, while one is in flight and tasks run
 BUSY_FLUSH_S = 0.02  #: the same interval while every slot has a next task waiting
+SHARED_MESSAGE_BYTES_MAX = 64 << 10  #: larger requests of workflows share no message with reports
 PROGRESS_S = 0.25  #: interval at which the progress of running tasks is read
 #: the leader expires an executor after GIVE_UP_TTLS * TTL + GIVE_UP_EXTRA_S; until then its name stays in use
 GIVE_UP_TTLS, GIVE_UP_EXTRA_S = 1.1, 0.5
@@ -124,13 +126,15 @@ class LeaderSession:
         self._reports_due_at = math.inf  #: when `_send` must send the reports that are being collected
         self._collect_until = 0.0  #: until then, reports wait for the end of a backlog of short jobs
         self._flushed_at = 0.0
+        self._asked_at = -math.inf  #: when requests of workflows were last sent
         self._refused_since: float | None = None
         self._received_at = 0.0
         self._closing = False
         self.is_open = False  #: whether a leader has welcomed the current stream
         self._sent_unhealthy = ""
         runner.on_change = self._on_change
-        runner.workers.step_calls.on_call = self._wake.set
+        runner.workers.step_calls.on_call = self._on_change
+        self._step_calls = runner.workers.step_calls
 
     async def run(self) -> None:
         """Stay connected to the leader. Raises a TiflowError if the leader rejects this executor."""
@@ -328,7 +332,7 @@ class LeaderSession:
         self._context.masters.follow(address, self._masters)
         self._context.progress.resend_all()
         self._context.usage.resend()
-        self._runner.workers.step_calls.resend_all()
+        self._step_calls.resend_all()
         if is_new:
             self._journal.begin(self._last_hello())
         self._context.guardian.set_final_report(
@@ -345,7 +349,7 @@ class LeaderSession:
         agent = self._agent
         if agent.draining or agent.lapsed or agent.unhealthy != self._sent_unhealthy:
             self._wake.set()  # `_send` tells the leader first, or the leader would refill the slots
-        elif self._stream is not None and agent.outbox.pending:
+        elif self._stream is not None and (agent.outbox.pending or self._step_calls.unsent):
             due_at = self._reports_due_at
             self._send_reports(self._stream)
             if self._reports_due_at < due_at:
@@ -354,13 +358,12 @@ class LeaderSession:
     async def _send(self, stream: SessionStream) -> None:
         """Send the unacknowledged reports of the previous stream, and then all messages that depend on the time."""
         for batch in self._agent.outbox.in_flight.values():
-            self._send_events(stream, batch)
+            self._send_now(stream, batch)
         self._stream = stream
         kept_at = progress_at = now()
         held_at = now() + HELD_BEATS * self._pace.interval_s  # the hello has just listed the placements
         last_beat_at = float("-inf")
         sent_draining = False
-        steps, asked_at = self._runner.workers.step_calls, float("-inf")
         while True:
             if self._agent.draining and not sent_draining:
                 sent_draining = True
@@ -378,9 +381,6 @@ class LeaderSession:
                 if len(kept) > KEPT_MAX:  # at random, so that each job gets its turn
                     kept = Random().sample(kept, KEPT_MAX)
                 stream.send(pb.ExecutorMessage(kept=pb.Kept(job_uids=kept)))
-            if steps.has_unsent and now() >= asked_at + steps.gather_s:
-                asked_at = now()
-                self._send_step_calls(stream)
             if now() >= progress_at:
                 progress_at = now() + PROGRESS_S
                 self._context.progress.read_all(self._runner.boxes())
@@ -391,8 +391,6 @@ class LeaderSession:
             wake_at = min(last_beat_at + self._pace.interval_s, self._reports_due_at)
             if self._agent.busy_slots:
                 wake_at = min(wake_at, progress_at)
-            if steps.has_unsent:
-                wake_at = min(wake_at, asked_at + steps.gather_s)
             if self._closing:
                 self._stream = None
                 stream.send(pb.ExecutorMessage(goodbye=pb.Goodbye()))
@@ -404,30 +402,39 @@ class LeaderSession:
             await self._wake.wait(max(0.0, wake_at - now()))
 
     def _send_reports(self, stream: SessionStream) -> None:
-        """Send the pending reports, or set the time until which they are collected."""
-        outbox = self._agent.outbox
-        self._reports_due_at = math.inf
-        while outbox.pending and outbox.sendable and not self._agent.lapsed:
-            flush_at = self._flush_at()
-            if now() < flush_at:
-                self._reports_due_at = flush_at
-                return
-            self._flushed_at = now()
-            self._send_events(stream, outbox.take())
+        """Send the pending reports and the requests of workflows, or set the time until which they are collected.
 
-    def _send_events(self, stream: SessionStream, batch: ReportBatch) -> None:
-        """Send reports. Progress and the last step of a workflow go first, because the leader ignores them later."""
-        if self._runner.workers.step_calls.has_told:
-            self._send_step_calls(stream)
+        When one of the two is due, the other goes along, because they can then share a commit.
+        """
+        outbox, steps = self._agent.outbox, self._step_calls
+        self._reports_due_at = math.inf
+        while not self._agent.lapsed:
+            has_reports = bool(outbox.pending) and outbox.sendable
+            due_at = self._flush_at() if has_reports else math.inf
+            if steps.unsent:
+                due_at = min(due_at, self._asked_at + GATHER_S if steps.expected else 0.0)
+            if now() < due_at:
+                self._reports_due_at = due_at
+                return
+            if has_reports:
+                self._flushed_at = now()
+            self._send_now(stream, outbox.take() if has_reports else None)
+
+    def _send_now(self, stream: SessionStream, batch: ReportBatch | None) -> None:
+        """Send progress, requests and reports, in this order. A request may suspend a workflow, a report may end it,
+        and the leader ignores whatever comes from its attempt after that."""
         if self._context.progress.unsent:
             self._send_progress(stream)
-        stream.send(pb.ExecutorMessage(events=convert.events(batch)))
-
-    def _send_step_calls(self, stream: SessionStream) -> None:
-        """Progress goes first, because a request may suspend its workflow, and the leader ignores it after that."""
-        self._send_progress(stream)
-        for calls in self._runner.workers.step_calls.take_messages():
-            stream.send(pb.ExecutorMessage(step_calls=calls))
+        messages = []
+        if self._step_calls.unsent:
+            self._asked_at = now()
+            messages = self._step_calls.take_messages()
+        if batch is not None:
+            if not messages or messages[-1].ByteSize() > SHARED_MESSAGE_BYTES_MAX:
+                messages.append(pb.ExecutorMessage())
+            messages[-1].events.CopyFrom(convert.events(batch))
+        for message in messages:
+            stream.send(message)
 
     def _send_progress(self, stream: SessionStream) -> None:
         for progress in self._context.progress.take_messages():
@@ -531,7 +538,7 @@ class LeaderSession:
                 stalled = {task.placement for task in message.blocked.tasks if task.stalled}
                 self._runner.perform(self._agent.block(blocked, now(), stalled))
             case "step_answer":
-                self._runner.workers.step_calls.answer(message.step_answer)
+                self._step_calls.answer(message.step_answer)
             case "events_ack":
                 self._agent.outbox.acknowledge(message.events_ack.seq)
                 self._journal.trim(self._agent.outbox)

@@ -28,7 +28,7 @@ log = structlog.get_logger()
 class PythonDriver(Driver[WorkerProcess]):
     def __init__(self, context: ExecutorContext, perform: Perform) -> None:
         super().__init__(context, perform)
-        self.workers = WorkerPool(context, self._on_ends)
+        self.workers = WorkerPool(context, self._on_ends, perform)
         self.busy = self.workers.busy
 
     def start(self, run: Run) -> list[Action]:
@@ -43,6 +43,10 @@ class PythonDriver(Driver[WorkerProcess]):
     def skip(self, slot: int, number: int) -> None:
         if slot in self.busy:
             self.busy[slot].skip(number)
+
+    def resume(self, slot: int, *, must_exit: bool) -> None:
+        if slot in self.busy:
+            self.busy[slot].resume(must_exit=must_exit)
 
     def hold_followers(self, slot: int) -> int:
         """See `Agent.hold_followers`. A process that has died was read to its end, and begins no follower."""

@@ -15,6 +15,7 @@ from tiflow.exec.agent.actions import (
     Kill,
     KillAll,
     Replicate,
+    Resume,
     Run,
     Skip,
     Stage,
@@ -126,6 +127,8 @@ class AgentRunner:
                         self.workers.make_room()
                 case Skip(slot, number):
                     self._slot_drivers[slot].skip(slot, number)
+                case Resume(slot, must_exit):
+                    self._python_driver.resume(slot, must_exit=must_exit)
                 case Terminate(slot, reason):
                     self._slot_drivers[slot].terminate(slot, reason)
                 case Cancel(slot, call, reason):

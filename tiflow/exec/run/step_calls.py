@@ -4,12 +4,11 @@ The agent does not decode requests. Each process has at most one pending request
 until it is answered. Requests are batched briefly, because a message and a commit cost more than the steps in them.
 
 A request that a process has left without waiting for the reply (`tell`) must reach the leader before the report that
-ends its task. The session therefore sends the unsent requests before any report if `has_told` is set.
+ends its task. The session therefore never sends a report while a request is unsent.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
-from tiflow.base.parts import in_parts
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.steps import REQUEST_BYTES_MAX
 
@@ -18,63 +17,72 @@ GATHER_S = 0.005  #: longest time for which a request waits for others
 
 
 class StepCalls:
-    """The pending requests of workflows. `on_call` is called when there is something to send."""
+    """The pending requests of workflows. `on_call` is called when there is something to send.
+
+    Attributes:
+        unsent: The requests that the session has yet to send, by id.
+        expected: The ids of the requests in the last message whose processes have not sent a new one. While there
+            are any, the next message waits for up to GATHER_S.
+    """
 
     def __init__(self) -> None:
         self.on_call: Callable[[], None] = lambda: None
-        self._pending: dict[int, tuple[pb.StepCall, Callable[[bytes], None]]] = {}  #: by id
-        self._unsent: list[int] = []
+        self.unsent: dict[int, pb.StepCall] = {}
+        self.expected: set[int] = set()
+        self._pending: dict[int, tuple[pb.StepCall, Callable[[bytes], None] | None]] = {}  #: by id
         self._last_id = 0
-        self._told: set[int] = set()  #: the pending requests for which no process waits
-        self._busy: set[int] = set()  #: requests in the last message whose processes have not sent a new one
 
-    def ask(self, placement: int, index: int, request: bytes, on_reply: Callable[[bytes], None]) -> int:
-        """Queue a request, and return its id for `forget`."""
-        id = self._last_id = self._last_id + 1
-        self._pending[id] = pb.StepCall(id=id, placement=placement, index=index, request=request), on_reply
-        self._unsent.append(id)
-        if len(self._unsent) == 1 or not self._busy:
+    def ask(
+        self, placement: int, index: int, request: bytes, on_reply: Callable[[bytes], None], last: int = 0
+    ) -> int:
+        """Queue a request, and return its id for `forget`. `last` is the id of the process's previous request."""
+        self._pending.pop(last, None)
+        self.unsent.pop(last, None)
+        self.expected.discard(last)
+        id = self._queue(placement, index, request, on_reply)
+        if len(self.unsent) == 1 or not self.expected:
             self.on_call()
         return id
 
     def tell(self, placement: int, index: int, request: bytes) -> None:
-        """Queue a request that stays pending until it is answered, even after its task has ended."""
-        id = self.ask(placement, index, request, lambda _: None)
-        self._told.add(id)
+        """Queue a request that stays pending until it is answered, even after its task has ended. The caller must
+        let the session know, after it has queued the reports that belong in the same message."""
+        self._queue(placement, index, request, None)
+
+    def _queue(self, placement: int, index: int, request: bytes, on_reply: Callable[[bytes], None] | None) -> int:
+        id = self._last_id = self._last_id + 1
+        call = self.unsent[id] = pb.StepCall(id=id, placement=placement, index=index, request=request)
+        self._pending[id] = call, on_reply
+        return id
 
     def forget(self, id: int) -> None:
-        """Call this when a process has ended its task, and before its next request."""
+        """Call this when a process has ended its task. The report of that end lets the session look again."""
         self._pending.pop(id, None)
-        if id in self._busy:
-            self._busy.remove(id)
-            if self._unsent and not self._busy:
-                self.on_call()
+        self.unsent.pop(id, None)
+        self.expected.discard(id)
 
     def answer(self, answer: pb.StepAnswer) -> None:
-        self._told.discard(answer.id)
-        found = self._pending.pop(answer.id, None)
-        if found is not None:
-            found[1](answer.reply)
+        _, on_reply = self._pending.pop(answer.id, (None, None))
+        self.unsent.pop(answer.id, None)
+        if on_reply is not None:
+            on_reply(answer.reply)
 
     def resend_all(self) -> None:
-        self._unsent = list(self._pending)
+        self.unsent = {id: call for id, (call, _) in self._pending.items()}
 
-    @property
-    def has_unsent(self) -> bool:
-        return bool(self._unsent)
-
-    @property
-    def has_told(self) -> bool:
-        """Whether a request of `tell` is among the unsent requests."""
-        return not self._told.isdisjoint(self._unsent)
-
-    @property
-    def gather_s(self) -> float:
-        """How long after the last message the next one is due."""
-        return GATHER_S if self._busy else 0.0
-
-    def take_messages(self) -> Iterator[pb.StepCalls]:
-        calls = [self._pending[id][0] for id in self._unsent if id in self._pending]
-        self._unsent, self._busy = [], {call.id for call in calls} - self._told
-        parts = in_parts(calls, lambda call: len(call.request), REQUEST_BYTES_MAX, CALLS_PER_MESSAGE_MAX)
-        return (pb.StepCalls(calls=part) for part in parts)
+    def take_messages(self) -> list[pb.ExecutorMessage]:
+        """Return the messages with all unsent requests."""
+        unsent, self.unsent = self.unsent, {}
+        self.expected = set()
+        messages, size_bytes = [pb.ExecutorMessage()], 0
+        for id, call in unsent.items():
+            if self._pending[id][1] is not None:
+                self.expected.add(id)
+            more_bytes = len(call.request)
+            is_full = len(messages[-1].step_calls) == CALLS_PER_MESSAGE_MAX
+            if is_full or (size_bytes and size_bytes + more_bytes > REQUEST_BYTES_MAX):
+                messages.append(pb.ExecutorMessage())
+                size_bytes = 0
+            messages[-1].step_calls.append(call)
+            size_bytes += more_bytes
+        return messages

@@ -7,6 +7,9 @@ the modules of its program, and runs the program's next batch in any slot.
 
 A process is bound to a single job, and exits when that job ends, if the job has no program id or if its tasks have
 left child processes or threads running.
+
+The process of a long workflow is *parked* when the workflow is suspended: it is idle, but keeps the stack of the
+function, and serves only the next attempt of that workflow. A parked process is a cache, and may end at any time.
 """
 
 import asyncio
@@ -18,7 +21,7 @@ from collections.abc import Callable, Collection, Set
 import structlog
 from msgspec.structs import replace
 
-from tiflow.exec.agent.actions import Assignment, Run
+from tiflow.exec.agent.actions import Assignment, Perform, Run
 from tiflow.exec.agent.devices import Share, Warm
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.guardian.protocol import StartWorker
@@ -32,6 +35,7 @@ REFILL_S = 0.004  #: delay between starting a batch and forking clean processes,
 SUPERSEDED_S = 5.0  #: `keep_warm` of the old versions of apps, which only their unfinished workflows still use
 IDLE_PER_SLOT = 2  #: idle processes per slot, so that several programs can alternate in a slot
 IDLE_EXTRA = 16  #: further idle processes, because a workflow that waits briefly has a process but no slot
+PARKED_MAX = 8  #: they count as idle processes; further workflows are replayed, and displace none of them
 EXITING_EXTRA = 32  #: at most this many processes more than slots are exiting; the oldest are killed
 EVICTION_S = 10.0  #: the longest time that an exiting process may keep a task from its GPU, whatever its `grace`
 
@@ -41,7 +45,7 @@ log = structlog.get_logger()
 class WorkerPool:
     """The worker processes of an executor. `on_ends` is called when a process may have new Ends to read."""
 
-    def __init__(self, context: ExecutorContext, on_ends: Callable[[WorkerProcess], None]) -> None:
+    def __init__(self, context: ExecutorContext, on_ends: Callable[[WorkerProcess], None], perform: Perform) -> None:
         self.step_calls = StepCalls()
         self.processes: dict[str, WorkerProcess] = {}  #: the processes in all states, by token
         self.busy: dict[int, WorkerProcess] = {}  #: by slot
@@ -49,6 +53,7 @@ class WorkerPool:
         self._guardian = context.guardian
         self._slots = context.agent.slots
         self._on_ends = on_ends
+        self._perform = perform
         self._clean: list[WorkerProcess] = []  #: oldest first
         self._idle: list[WorkerProcess] = []  #: least recently used first
         self._ending: dict[str, WorkerProcess] = {}  #: processes that exit or are being killed, by token
@@ -64,13 +69,21 @@ class WorkerPool:
         for process in self._idle_for(assignment, key):
             if process.gpus.devices == run.devices:
                 self._idle.remove(process)
-                return process
-        process = self._take_clean(assignment)
-        process.key = key
-        process.gpus = Share.of(assignment, run.devices)
-        process.assignment = replace(assignment, items=())
-        self.refill()
+                break
+        else:
+            process = self._take_clean(assignment)
+            process.key = key
+            process.gpus = Share.of(assignment, run.devices)
+            process.assignment = replace(assignment, items=())
+            self.refill()
+        process.may_park = assignment.attempt > 1 and self._has_room_to_park(assignment)
         return process
+
+    def _has_room_to_park(self, assignment: Assignment) -> bool:
+        spec = assignment.spec
+        if not spec.is_workflow or spec.isolated or spec.outputs or not spec.keep_warm_ms:
+            return False
+        return sum(bool(process.parked_job) for process in self._idle) < PARKED_MAX
 
     def _key_of(self, assignment: Assignment) -> object:
         """Most calls have the template of the call before them, whose key need not be built again."""
@@ -94,8 +107,12 @@ class WorkerPool:
             if assignment.losses and process.has_left_threads:
                 continue  # the task must run alone, so that another crash has a known culprit
             is_available = now_s < process.idle_until_s and process.bound_job in (0, assignment.job_uid)
-            if is_available and process.key == key and assignment.gid in (0, process.box.gid):
+            if not (is_available and process.key == key and assignment.gid in (0, process.box.gid)):
+                continue
+            if not process.parked_job:
                 found.append(process)
+            elif process.parked_job == assignment.job_uid and assignment.spec.is_workflow:
+                found.insert(0, process)
         return found
 
     def warm_for(self, assignment: Assignment) -> Warm:
@@ -147,7 +164,7 @@ class WorkerPool:
     def _fork(self, assignment: Assignment | None = None) -> WorkerProcess:
         self.forked += 1
         token = f"w{self.forked}"
-        process = WorkerProcess(self._context, token, self._on_ends, self.step_calls)
+        process = WorkerProcess(self._context, token, self._on_ends, self.step_calls, self._perform)
         self.processes[token] = process
         if assignment is None:
             request = StartWorker(token, process.box.spec)
@@ -162,10 +179,12 @@ class WorkerPool:
     def put_back(self, process: WorkerProcess) -> None:
         """Let a process become idle, or exit if it must be recycled."""
         process.end_batch()
+        if process.parked_job:  # an earlier attempt may have been parked too, if this one did not get its process
+            self._end_idle(lambda other: other.parked_job == process.parked_job)
         if process.must_recycle or (process.bound_job and process.has_job_ended):
             self._end(process)
             return
-        if process.is_superseded:
+        if process.is_superseded and not process.parked_job:
             process.idle_until_s = min(process.idle_until_s, now() + SUPERSEDED_S)
         self._idle.append(process)
         if len(self._idle) > IDLE_PER_SLOT * self._slots + IDLE_EXTRA:
@@ -173,7 +192,7 @@ class WorkerPool:
 
     def end_jobs(self, uids: Collection[int]) -> None:
         """End the worker processes that are bound to these jobs, with all processes that their tasks have started."""
-        self._end_idle(lambda process: process.bound_job in uids)
+        self._end_idle(lambda process: process.bound_job in uids or process.parked_job in uids)
         for process in self.processes.values():
             if process.job_uid in uids:
                 process.has_job_ended = True

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from tiflow.base.files import memory_file
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition
-from tiflow.exec.agent.actions import Assignment, Run, Stage
+from tiflow.exec.agent.actions import Assignment, Perform, Run, Stage
 from tiflow.exec.agent.devices import Share
 from tiflow.exec.agent.mask import Mask
 from tiflow.exec.context import ExecutorContext
@@ -33,7 +33,7 @@ from tiflow.exec.worker import functions, streams
 from tiflow.exec.worker import main as worker
 from tiflow.spec.failures import STOP_REASONS, cut, stop_reason_for_task
 from tiflow.spec.model import KeptResult, Python
-from tiflow.spec.steps import REQUEST_BYTES_MAX
+from tiflow.spec.steps import EXIT, REQUEST_BYTES_MAX
 from tiflow.views.attempts import STACK_S_MAX
 
 FIXED_SIZE = procs.F_SEAL_SHRINK | procs.F_SEAL_GROW | procs.F_SEAL_SEAL  #: seals of the shared memory
@@ -75,9 +75,16 @@ class WorkerProcess:
     Ends to read."""
 
     def __init__(
-        self, context: ExecutorContext, token: str, on_ends: Callable[["WorkerProcess"], None], step_calls: StepCalls
+        self,
+        context: ExecutorContext,
+        token: str,
+        on_ends: Callable[["WorkerProcess"], None],
+        step_calls: StepCalls,
+        perform: Perform,
     ) -> None:
         self._step_calls = step_calls
+        self._perform = perform
+        self._held_reply = b""  #: for a workflow that has yielded, until it has a slot again
         self._told = 0  #: the value of `worker.TOLD` whose request was passed on last
         self._received = bytearray()  #: the beginning of a request of a workflow
         self._call_id = 0  #: id of the workflow's last request
@@ -101,6 +108,8 @@ class WorkerProcess:
         #: ended in time: the signal may still be on its way, and would hit a task that nobody has stopped.
         self.stopping = False
         self.bound_job = 0  #: uid of the only job that it may serve; 0: all jobs of its program
+        self.may_park = False  #: whether the workflow of its next batch may be parked
+        self.parked_job = 0  #: uid of the workflow whose stack it has kept after its last batch, or 0
         self.has_job_ended = False  #: whether the job of its current batch has ended, or ends with that batch
         self.has_old_secret = False  #: whether one of its secrets was deleted or changed
         self.is_superseded = False  #: whether its app has another version now
@@ -148,6 +157,7 @@ class WorkerProcess:
         self._words[worker.FILLED] = 0
         self._words[worker.PLACEMENT] = assignment.placement
         self._words[worker.START] = run.start
+        self._words[worker.PARKED] = worker.MAY_PARK if self.may_park else 0
         if assignment.container is not None and not self._words[worker.POSITION]:
             # The interpreter is code from the image, so its startup is part of the first task. The startup uses that
             # task's time limit and log, and the task fails if the interpreter exits.
@@ -516,6 +526,7 @@ class WorkerProcess:
         assert isinstance(spec.work, Python)
         if self._words[worker.LEFTOVERS] or not spec.work.program.id:
             self.bound_job = self.job_uid
+        self.parked_job = self.job_uid if self.may_park and self._words[worker.PARKED] == worker.IS_PARKED else 0
         self.idle_until_s = procs.now() + self._keep_warm_s
         if self._logged is not None:
             self._close_logs()
@@ -570,12 +581,29 @@ class WorkerProcess:
         if run and position and size <= REQUEST_BYTES_MAX and run.assignment.spec.is_workflow_or_step:
             if len(self._received) < start + size:
                 return is_notified
-            self._step_calls.forget(self._call_id)
             request, index = bytes(self._received[start : start + size]), position[1]
             if run.start <= index < run.stop:  # a task may have overwritten it
-                # The request may suspend the workflow, whose last report is shown while it waits.
-                self._context.progress.read(self.box, {run.assignment.placement: run.assignment})
-                self._call_id = self._step_calls.ask(run.assignment.placement, index, request, self._send)
+                self._ask(run, index, request)
         has_more = bool(len(self._received) != start + size)
         self._received.clear()
         return is_notified or has_more
+
+    def _ask(self, run: Run, index: int, request: bytes) -> None:
+        placement, may_yield = run.assignment.placement, self._words[worker.YIELDS]
+        if not may_yield:  # the request may suspend the workflow, whose last report is shown while it waits
+            self._context.progress.read(self.box, {placement: run.assignment})
+        self._call_id = self._step_calls.ask(placement, index, request, self._on_reply, self._call_id)
+        if may_yield and (actions := self._context.agent.yield_slot(run.slot, run.number, procs.now())):
+            self._perform(actions)
+
+    def _on_reply(self, reply: bytes) -> None:
+        if self.run is None or self._context.agent.answered(self.run.slot, procs.now()):
+            self._send(reply)
+        else:
+            self._held_reply = reply
+            self._perform(())  # the wait has a time limit
+
+    def resume(self, *, must_exit: bool) -> None:
+        """See `Resume`."""
+        reply, self._held_reply = self._held_reply, b""
+        self._send(_encode(EXIT) if must_exit else reply)

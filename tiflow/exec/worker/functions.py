@@ -5,6 +5,7 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from functools import lru_cache
+from operator import is_
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from msgspec import Raw, Struct, msgpack
@@ -25,6 +26,7 @@ from tiflow.spec.model import Blob, Python, TaskSpec
 
 if TYPE_CHECKING:
     from tiflow.exec.worker.calls import Arguments, Calls
+    from tiflow.python.pickling.constant_functions import FunctionSnapshot
 
 CODES_MAX = 8  #: versions of `Python.code` that stay unpacked; each workflow of a program has its own
 DURABLE = "tiflow.replay.entry:run_task"
@@ -87,6 +89,25 @@ class Batch(BatchTasks, frozen=True):
         return Mask(self.spec.secrets, {name: self.variables[name] for name in self.spec.secrets}).text(text)
 
 
+class _Script(Struct):
+    """The function of a workflow, as it was loaded from the pickle of a script."""
+
+    sent: code.WorkflowCode
+    function: Callable[..., Any] | None  #: None if the function can be imported
+    definitions: dict[str, object]  #: see `WorkflowAttempt`
+    snapshot: "FunctionSnapshot | None" = None  #: None unless the function can reach only constants
+
+    def is_unchanged(self) -> bool:
+        """Whether loading the pickle again would make no difference."""
+        present = vars(sys.modules["__main__"])
+        if self.snapshot is None or present.keys() != self.definitions.keys():
+            return False
+        return (
+            all(map(is_, map(present.get, self.definitions), self.definitions.values()))
+            and self.snapshot.is_current()
+        )
+
+
 class Functions:
     """Finds and caches the functions of tasks. The cache needs no limit: the process serves a single program."""
 
@@ -96,6 +117,7 @@ class Functions:
         self._spec: TaskSpec | None = None  #: the template for which `modules` were checked
         self._checked_for = 0, ""  #: the job uid and `Python.runs_as` for which `modules` were checked
         self._workflow_uid = 0  #: the job of the last replay or step
+        self._script: _Script | None = None  #: of the last replay that has loaded one
         self._checked: Python | None = None  #: the last work that `check_named` has accepted
         self._blob_dir = ""
         self._has_asyncio_tasks = False  #: whether `setup` has left any
@@ -210,12 +232,14 @@ class Functions:
         # load their arguments only when they run, so the classes in the arguments of two jobs must be kept apart.
         renews = work.runs_as == "workflow" or (batch.is_shared and batch.job_uid != self._workflow_uid)
         self._workflow_uid = batch.job_uid
+        script = self._script
         if self._calls is not None:
-            self._calls.begin(renews=renews)
-        submitted, definitions = None, {}
-        if sent.pickled:
-            submitted = self._load(work, sent.pickled, sent.main)
-            definitions = dict(vars(sys.modules["__main__"]))
+            self._calls.begin()
+        if batch.is_shared or script is None or script.sent is not sent or not script.is_unchanged():
+            if self._calls is not None and renews:
+                self._calls.begin(renews=True)
+            script = self._load_script(work, sent, is_fresh=renews and not batch.is_shared)
+        submitted, definitions = script.function, script.definitions
         if work.functions:
             function = self._load(work, work.functions[0], sent.main)
         elif submitted is not None and work.function == sent.function:
@@ -239,6 +263,17 @@ class Functions:
             definitions,
         )
         return (self._found.get(DURABLE) or self._find(DURABLE)), (process, attempt, function, item)
+
+    def _load_script(self, work: Python, sent: code.WorkflowCode, *, is_fresh: bool) -> "_Script":
+        if not sent.pickled:
+            return _Script(sent, None, {})
+        from tiflow.python.pickling.constant_functions import snapshot_of  # imported late: it needs cloudpickle
+
+        function = self._load(work, sent.pickled, sent.main)
+        script, known = _Script(sent, function, dict(vars(sys.modules["__main__"]))), self._script
+        if is_fresh and (known is None or known.sent is not sent or known.snapshot is not None):
+            script = self._script = replace(script, snapshot=snapshot_of(function))
+        return script
 
     def _load(self, work: Python, pickled: bytes, main: bytes) -> Callable[..., Any]:
         function, _ = self._pickle_loader().find(replace(work, functions=(pickled,), main=main), None)

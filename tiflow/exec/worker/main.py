@@ -94,7 +94,10 @@ SERVING = 18  #: set by the worker before its first task: its interpreter has st
 FILLED_AT_EXIT = 19
 TOLD = 20  #: set by the worker after the data: a serial number << 32 | the size of the request at TOLD_AT, or 0
 STAGE = 21  #: set by the worker: LOADING before STARTED_NS, and RUNNING after it; see `Stage`
-WORDS = 22
+YIELDS = 22  #: set by the worker before each request: whether other tasks may use its slot until the reply
+PARKED = 23  #: set by the agent before a batch to MAY_PARK or 0, and by the worker before DONE to IS_PARKED
+MAY_PARK, IS_PARKED = 1, 2
+WORDS = 24
 ENDS_AT = WORDS * 8
 TOLD_AT = (
     SHARED_BYTES // 2
@@ -270,6 +273,8 @@ class Worker:
         self._pid = os.getpid()
         self._template: Template | None = None  #: of the last message
         self._number = 0  #: number of the first batch of that message
+        self._batch: Batch  #: the current one; a parked workflow ends in a later batch than it has begun in
+        self._began_ns = 0  #: when the current task began, not counting the time for which it has yielded
         self._filled = 0  #: the own copy of FILLED
         self._notify_ns = 0  #: when the agent should learn of the Ends so far
         self._stoppable = False  #: whether a task is running
@@ -328,21 +333,71 @@ class Worker:
         os.set_blocking(self.fd, True)
         return data or b""
 
-    def ask(self, request: bytes) -> bytes:
+    def ask(self, request: bytes, *, may_yield: bool = False) -> bytes:
         """See `running.WorkflowHost`."""
         if self.fd < 0:
             raise RuntimeError("a child process of a workflow cannot take steps")
-        if self.is_leaving or self.stopped:  # the leader must not record what a stopped task has made of its stop
+        if self.is_leaving or self.words[STOP]:  # the leader must not record what a stopped task has made of its stop
             self.leave()
         self._streams.flush()  # the process may not get any further
+        self.words[YIELDS], asked_ns = may_yield, time.monotonic_ns()
         data = memoryview(ASK + LENGTH.pack(len(request)) + request)
-        with suppress(ConnectionError):  # the agent has died; the function must not handle that
+        try:
             while data:
                 data = data[os.write(self.fd, data) :]
             reply = self.receive()
-            if reply:
-                return reply
-        os._exit(0)
+        except ConnectionError:  # the agent has died; the function must not handle that
+            reply = b""
+        if not reply:
+            os._exit(0)
+        if may_yield:  # the leader sends workflows ahead according to the time for which they need their slot
+            self._began_ns += time.monotonic_ns() - asked_ns
+        return reply
+
+    def park(self) -> running.Resumed | None:
+        """See `running.WorkflowHost`."""
+        if self.words[PARKED] != MAY_PARK or self.stopped or self._has_leftovers(is_strict=True):
+            return None
+        self._tasks += 1
+        self._become_idle(is_spent=False)
+        if self.words[RECYCLE] or not self._streams.check():
+            return None
+        self._end_parked_task()
+        body = self.receive()
+        if not body:
+            os._exit(0)  # as in `leave`, the `finally` blocks of the function must not run
+        spec = self._batch.spec
+        batch = self._begin_resumed_task(*_decode_message(body))
+        if batch.spec != spec or self.words[SKIP] >= batch.number:
+            self.leave()
+        return running.Resumed(batch.attempt, batch.failures, batch.placement)
+
+    def _end_parked_task(self) -> None:
+        """End the task as if it had left. Its directory and its open files stay as they are."""
+        self._stoppable = False
+        running.at_end_of_task().close()
+        self._streams.flush()
+        with suppress(OSError):  # the end of the job reports it
+            self._files.flush(search=True, may_have_raised=False)
+        run_us = (time.monotonic_ns() - self._began_ns) // 1_000
+        end = _encode(self.with_usage(End(None, run_us, stopped=True, leaves=True)))
+        self._memory[ENDS_AT : ENDS_AT + len(end)] = end
+        self.words[FILLED] = 1 << 32 | len(end)
+        self.words[PARKED], self.words[DONE] = IS_PARKED, self._number
+        os.write(self.fd, b".")
+
+    def _begin_resumed_task(self, template: Template | None, parts: list[BatchTasks]) -> Batch:
+        self._template = template or self._template
+        assert self._template is not None
+        batch = parts[0].batch(self._template)
+        self._number = batch.number
+        self._start_batch(batch, is_new_template=template is not None)
+        self._meter.begin()
+        self._began_ns = time.monotonic_ns()
+        self.words[STARTED_NS] = boot_ns()
+        self.words[POSITION] = batch.number << 32 | batch.start
+        self._stoppable = True
+        return batch
 
     def tell(self, request: bytes) -> None:
         """See `running.WorkflowHost`."""
@@ -356,7 +411,8 @@ class Worker:
     def mark_step(self, number: int) -> None:
         """See `running.WorkflowHost`."""
         self.words[STEP] = number
-        if not number and threading.current_thread() is threading.main_thread():
+        has_lost_handler = not number and procs.get_handler(signal.SIGTERM) is not self._handler
+        if has_lost_handler and threading.current_thread() is threading.main_thread():
             self._restore_handler()
 
     def _restore_handler(self) -> None:
@@ -493,6 +549,7 @@ class Worker:
                 if has_item_keys:
                     _set_variables({"TIFLOW_ITEM_KEY": item_key(batch.items[index - batch.start])})
             result = self._run_stoppable_task(batch, index)
+            batch = self._batch
             self._tasks += 1
             streams.flush()  # before the agent can read its End
             is_intact = streams.check()
@@ -594,6 +651,7 @@ class Worker:
         return 0 < self._settings.growth_bytes_max < rss - self._rss_before
 
     def _start_batch(self, batch: Batch, *, is_new_template: bool) -> None:
+        self._batch = batch
         running.task_spec = batch.spec
         self._mask = batch.mask
         texts.mask_secrets = batch.mask if batch.spec.secrets else None
@@ -712,12 +770,12 @@ class Worker:
         return found
 
     def _run_task(self, batch: Batch, index: int) -> End:
-        started_ns = time.monotonic_ns()
+        self._began_ns = time.monotonic_ns()
         is_calling = True
         try:
             function, arguments = self.load(batch, index, self)
             running.keep_context()
-            started_ns = time.monotonic_ns()  # without the import time, which the next tasks do not have
+            self._began_ns = time.monotonic_ns()  # without the import time, which the next tasks do not have
             older = self._older_threads = unfinished.threads.copy()
             self._older_children = unfinished.children_of_this_thread() if unfinished.has_children() else set()
             try:
@@ -734,14 +792,14 @@ class Worker:
             is_calling = False
             if has_new_threads:
                 self._join_threads(batch, older.values())
-            return End(self.result_of(batch, index, value), (time.monotonic_ns() - started_ns) // 1_000)
+            return End(self.result_of(self._batch, index, value), (time.monotonic_ns() - self._began_ns) // 1_000)
         except BaseException as error:  # noqa: BLE001  also SystemExit: it must not end the worker process
             if self.fd < 0:
                 exit_process(error.__context__ if isinstance(error, CannotRun) else error)
             if self.is_leaving:
                 return self._left
-            run_us = (time.monotonic_ns() - started_ns) // 1_000
-            return self.failure(batch, index, error, run_us, is_calling=is_calling, is_stopped=self.stopped)
+            run_us = (time.monotonic_ns() - self._began_ns) // 1_000
+            return self.failure(self._batch, index, error, run_us, is_calling=is_calling, is_stopped=self.stopped)
 
     def failure(
         self, batch: Batch, index: int, error: BaseException, run_us: int, *, is_calling: bool, is_stopped: bool

@@ -322,7 +322,7 @@ class _WorkerCall:
             raise error
         return value
 
-    def ask(self, request: bytes) -> bytes:
+    def ask(self, request: bytes, *, may_yield: bool = False) -> bytes:
         """See `running.WorkflowHost`."""
         if not self.stopped:
             self._shared.send(protocol.Ask(self.id, request))
@@ -330,6 +330,9 @@ class _WorkerCall:
             if reply is not None:
                 return reply
         raise TaskStopped
+
+    def park(self) -> None:
+        """See `running.WorkflowHost`. Only the function of a workflow is suspended."""
 
     def tell(self, request: bytes) -> None:
         """See `running.WorkflowHost`. Only the function of a workflow records steps."""

@@ -100,6 +100,8 @@ class BlobRows:
             if row is None:
                 keys.pop(key, None)
                 continue
+            if table == "steps" and not (row.outcome and row.outcome.blobs):
+                continue
             own = _blobs_of(table, row)
             if own or table == "schedules" or (table == "templates" and _follow_ups(row.options)):
                 keys[key] = None

@@ -4,7 +4,6 @@
 """
 
 import asyncio
-from collections import Counter
 from collections.abc import Iterable
 from functools import partial
 
@@ -27,7 +26,7 @@ from tiflow.master.leader.waits import Waits
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.sessions.session import Session
 from tiflow.master.work import payloads, repairs, step_requests
-from tiflow.master.work.step_requests import EXIT, CheckedSteps
+from tiflow.master.work.step_requests import CheckedSteps
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions.lookup import call_with_fence
 from tiflow.sched.actions.quotas import QuotaExceeded
@@ -36,7 +35,7 @@ from tiflow.sched.state.loads import add_to
 from tiflow.sched.state.state import State
 from tiflow.spec.keys import id_is_taken
 from tiflow.spec.model import CheckedRun
-from tiflow.spec.steps import AWAIT, StepReply, StepRequest
+from tiflow.spec.steps import AWAIT, EXIT, StepReply, StepRequest
 
 TOLD_MAX = 4  #: queued steps of one lease for which no process waits; a correct executor sends at most two
 RETRY_PAUSE_S = 0.2  #: before a request is repeated that may succeed in a moment
@@ -54,32 +53,36 @@ class StepRequests:
         self._archive = archive
         self._waits = waits
         self._active: set[tuple[Session, int]] = set()  #: the leases that wait for a reply; each has one request
-        self._told = Counter[int]()  #: by fence, the requests of `_take_told` that are queued
+        self._told: dict[int, int] = {}  #: by fence, the requests of `_take_told` that are queued
 
     def take(self, session: Session, messages: Iterable[pb.StepCall]) -> None:
+        state = self._term.state
         for message in messages:
-            call = call_with_fence(self._term.state, message.placement)
+            call = call_with_fence(state, message.placement)
             if call is None or call.lease is None or call.lease.seat.executor != session.executor_uid:
                 _send(session, message, EXIT)
                 continue
             try:
                 request = step_requests.decode(message.request)
                 if request.is_told:
-                    self._take_told(session, message, call, request)
-                elif (session, message.placement) not in self._active:
+                    self._take_told(session, message, step_requests.admit(state, call, _only_finished(request)))
+                elif (session, message.placement) in self._active:
+                    continue
+                elif request.confirms and request == _only_finished(request):
+                    self._confirm(session, message, step_requests.admit(state, call, request))
+                else:
                     self._active.add((session, message.placement))
                     self._term.spawn_for(session, self._serve(session, message, request))
             except Rejected as error:
                 _send(session, message, step_requests.rejection(error))
 
-    def _take_told(self, session: Session, message: pb.StepCall, call: Call, request: StepRequest) -> None:
+    def _take_told(self, session: Session, message: pb.StepCall, admitted: CheckedSteps) -> None:
         """Queue a step at once, because the report of the workflow's end usually follows, and shares its entry.
 
         No process waits for the answer. If the step does not fit into a quota now, the next request brings it again.
         """
-        if self._told[message.placement] >= TOLD_MAX:
+        if self._told.get(message.placement, 0) >= TOLD_MAX:
             raise ResourceExhausted("too many steps of this workflow are waiting for the log")
-        admitted = step_requests.admit(self._term.state, call, StepRequest(request.after, request.finished))
         future = self._proposer.enqueue(partial(step_requests.take_steps, admitted=admitted), is_urgent=False)
         add_to(self._told, message.placement, 1)
 
@@ -87,7 +90,28 @@ class StepRequests:
             add_to(self._told, message.placement, -1)
             if isinstance(future.exception(), NotLeader | OutcomeUnknown):
                 return  # the executor repeats the request in its next session
-            _send(session, message, StepReply())
+            session.queue(pb.LeaderMessage(step_answer=pb.StepAnswer(id=message.id)))
+
+        future.add_done_callback(answer)
+
+    def _confirm(self, session: Session, message: pb.StepCall, admitted: CheckedSteps) -> None:
+        """Commit a step before the next one begins. This is the most frequent request, so it gets a task of its own
+        only if its action fails."""
+        future = self._proposer.enqueue(partial(step_requests.take_steps, admitted=admitted))
+        self._active.add((session, message.placement))
+
+        def answer(_: object) -> None:
+            try:
+                future.result()
+                reply = EXIT if session.draining else step_requests.reply(self._term.state, admitted)
+            except Exception:  # noqa: BLE001  the task meets the error again, and handles it
+                if not session.closed:
+                    self._term.spawn_for(session, self._serve(session, message, admitted.request))
+                    return
+            else:
+                self._waits.end_stall(message.placement, message.index)
+                _send(session, message, reply)
+            self._active.discard((session, message.placement))
 
         future.add_done_callback(answer)
 
@@ -140,6 +164,7 @@ class StepRequests:
             admitted = await offload(partial(step_requests.admit, term.state, call, request))
         else:
             admitted = step_requests.admit(term.state, call, request)
+        request = admitted.request
 
         if admitted.child is not None:
             await self._begin_child(admitted, admitted.child.request.id)
@@ -214,6 +239,10 @@ class StepRequests:
         if job is None or job.kind is not Kind.WORKFLOW or job.request.project != check.request.project:
             raise FailedPrecondition("the job being checked was deleted")
         return step_requests.page_of(repairs.compared_steps(state, job, checked.from_step, after))
+
+
+def _only_finished(request: StepRequest) -> StepRequest:
+    return StepRequest(request.after, request.finished, confirms=request.confirms)
 
 
 def _send(session: Session, message: pb.StepCall, reply: StepReply) -> None:

@@ -105,6 +105,7 @@ class Proposer:
         self._wakeup = Wakeup()
         self._is_leading = False
         self._is_idle = False
+        self._company: asyncio.TimerHandle | None = None  #: ends the wait of actions that are not urgent
         self._time: LogTime | None = None
         self._conditions: Conditions | None = None  #: None until `start_scheduling`
         self._grants_from_ms: Millis = 0
@@ -202,7 +203,7 @@ class Proposer:
         self._waiters.append((future, action, wrapped or action, size_bytes))
         self._queued_bytes += size_bytes
         if self._is_idle and not is_urgent:
-            self._loop.call_later(COMPANY_S, self._wakeup.set)
+            self._company = self._company or self._loop.call_later(COMPANY_S, self._wakeup.set)
         elif self._is_idle:
             self._is_idle = False
             self._wakeup.set()
@@ -220,7 +221,7 @@ class Proposer:
     async def leading(self) -> AsyncIterator[None]:
         """Make entries until the block ends. This master must have applied its whole log."""
         self._time = LogTime(self._machine.state.clock, self._clocks.now_ms(), self._loop.time())
-        self._conditions = self._expected = None
+        self._conditions = self._expected = self._company = None
         self._is_leading = True
         try:
             async with Scope("proposer") as tasks:
@@ -271,6 +272,9 @@ class Proposer:
                     self._is_idle = True
                     await self._wakeup.wait(idle_s)
                     self._is_idle = False
+                    if self._company is not None:
+                        self._company.cancel()
+                        self._company = None
                 else:
                     await asyncio.sleep(0)
             disk = self._raft.disk

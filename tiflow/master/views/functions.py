@@ -58,7 +58,7 @@ def function_of(state: State, call: Call) -> str:
 def function_of_step(state: State, step: Step) -> str:
     """Return the key of the function that a step calls; "" unless the app of the workflow has that function."""
     workflow = state.calls.get(step.uid)
-    if workflow is None or step.spec.kind != CALL:
+    if workflow is None or step.spec.kind != CALL or "/" not in workflow.request.function:
         return ""
     return _function_named(state, workflow.request.function.partition("/")[0], step.spec.name)
 

@@ -53,6 +53,7 @@ class _Checked(Struct, frozen=True):
 
 
 _checked = Cache[Hashable, _Checked]()
+_checked_labels = Cache[bytes, dict[str, Any]](1 << 20)  #: each workflow of a script has labels, always the same ones
 
 
 def find_function(state: State, name: str, target: str = "") -> Template:
@@ -208,14 +209,18 @@ def _check_combination(spec: JobSpec, call: model.CallDetails, task: TaskSpec) -
 
 def _with_varying(request: CallRequest, varying: Mapping[str, Any]) -> CallRequest:
     """Apply the options in `_VARYING`. None resets an option of the function."""
+    labels = varying.get("labels")
+    if len(varying) == 1 and labels and (known := _checked_labels.get(_encode(labels))):
+        return replace(request, overrides=options.with_values(request.overrides, known))
     given = check_options(varying, START)
     spec = JobSpec("any", labels=given.get("labels", {}), unique=given.get("unique", ""))
     validate.check_job_fields(spec)
     if "unique" in varying:
         request = replace(request, unique=spec.unique)
     if "labels" in varying:
-        overrides = options.with_values(request.overrides, options.job_options(spec, ["labels"]))
-        request = replace(request, overrides=overrides)
+        values, encoded = options.job_options(spec, ["labels"]), _encode(labels)
+        _checked_labels.add(encoded, values, 4 * len(encoded))
+        request = replace(request, overrides=options.with_values(request.overrides, values))
     if "delay" in varying:
         delay_ms, start_at_ms = parsed(given, "delay") if "delay" in given else (0, 0)
         request = replace(request, delay_ms=delay_ms, start_at_ms=start_at_ms)

@@ -9,6 +9,7 @@ A request passes through three functions:
 """
 
 from collections.abc import Iterable
+from functools import partial
 
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
@@ -42,6 +43,7 @@ from tiflow.spec.steps import (
     CANCELED,
     CONTINUE,
     END,
+    EXIT,
     FORCE,
     JOB,
     LINGER_MS_MIN,
@@ -59,7 +61,7 @@ from tiflow.spec.steps import (
     StepSpec,
 )
 
-EXIT = StepReply(must_exit=True)
+_PARK = StepReply(must_exit=True, may_park=True)
 #: A workflow that has met a quota tries again after this multiple of `linger_ms`, so its replays cost little.
 QUOTA_PAUSE_FACTOR = 20
 
@@ -67,6 +69,7 @@ _IS_GONE = calls.Outcome(Code.CANNOT_RUN, message="it was deleted or has expired
 #: only a `unique` key can make a workflow join a map
 _IS_MAP = calls.Outcome(Code.CANNOT_RUN, message="it is a map, whose results only a task can read")
 
+_NEW = parts.WorkflowRow(0)
 _FINISHED_KINDS = frozenset({CALL, JOB, START, CANCELED, CONTINUE, END})
 _decode = msgpack.Decoder(StepRequest).decode
 
@@ -111,8 +114,13 @@ def admit(state: State, call: Call, request: StepRequest) -> CheckedSteps:
     """
     assert call.lease is not None
     holder = LeaseHolder(call.uid, call.lease.fence)
+    if request.resumes and not history.may_resume(state, call.uid, request.resumes):
+        return CheckedSteps(LeaseHolder(call.uid, 0), StepRequest())  # like any process without a lease, it must exit
     takes_steps = bool(request.finished or request.calls or request.begin or request.awaits)
-    is_function = call.kind is Kind.WORKFLOW and payloads.task_spec_of(state, call).checks is None
+    # a workflow that has steps is no check, and this test is cheaper
+    is_function = call.kind is Kind.WORKFLOW and (
+        state.workflows.get(call.uid, _NEW).order > 0 or payloads.task_spec_of(state, call).checks is None
+    )
     if call.kind is not Kind.WORKFLOW and not steps.is_step(state, call):
         raise InvalidArgument("only a workflow can have steps")
     if (request.report is not None if is_function else takes_steps) or not _has_matching_kinds(request):
@@ -143,6 +151,8 @@ def _fits_into_job(outcome: StepOutcome) -> bool:
 
 
 def _has_matching_kinds(request: StepRequest) -> bool:
+    if request.confirms and not request.finished:
+        return False
     for finished in request.finished:
         if finished.spec.kind not in _FINISHED_KINDS or finished.spec.wait_ms is not None:
             return False
@@ -375,12 +385,14 @@ def reply(state: State, admitted: CheckedSteps) -> StepReply:
     if request.report is not None:
         return StepReply()
     if call is None:
-        return EXIT
+        return _PARK if history.may_resume(state, holder.uid, holder.fence) else EXIT
     if call.kind is not Kind.WORKFLOW:
         rows = steps.inputs_of(state, call, request.after, request.after + PAGE_STEPS)
         return page_of(steps.step_of(state, row) for row in rows)
 
-    update = history.read(state, holder.uid, holder.fence, request.after)
+    confirmed = state.steps.get((holder.uid, request.finished[0].spec.number)) if request.confirms else None
+    is_confirmed = confirmed is not None and confirmed.order == request.after + 1
+    update = history.read(state, holder.uid, holder.fence, request.after + is_confirmed)
     if update is None:
         return EXIT
     has_returned = request.finished and request.finished[-1].spec.kind == END  # the end of the job frees its memory
@@ -390,8 +402,9 @@ def reply(state: State, admitted: CheckedSteps) -> StepReply:
     if update.crash is not None:
         crash = Crash(update.crashed_step, outcomes.code_text(update.crash))
     return StepReply(
-        tuple([steps.step_of(state, row) for row in update.steps]),
+        tuple(map(partial(steps.step_of, state), update.steps)),
         update.has_more,
+        is_confirmed=is_confirmed,
         crash=crash,
         losses=update.losses,
         attempt_floor=update.attempt_floor,

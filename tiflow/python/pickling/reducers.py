@@ -153,7 +153,11 @@ def file_name(path: str) -> str:
     main = vars(sys.modules["__main__"])
     if path not in (main.get("__file__"), *sys.argv[:1]):
         return path
-    package = main.get("__package__") or ""
+    return _relative_name(main.get("__package__") or "", path)
+
+
+@functools.lru_cache(maxsize=16)
+def _relative_name(package: str, path: str) -> str:
     return posixpath.join(*package.split("."), Path(path).name)
 
 

@@ -149,7 +149,8 @@ def create(
     options = template.options
     if request.overrides is not None:
         options = overridden(options, request.overrides)
-        limits.define(state, request.project, request.overrides.values.limits)
+        if request.overrides.values.limits:
+            limits.define(state, request.project, request.overrides.values.limits)
 
     call = Call(
         state.new_uid(),

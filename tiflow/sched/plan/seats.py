@@ -14,6 +14,7 @@ from tiflow.sched.state.calls import Kind, Seat
 from tiflow.sched.state.loads import SUSPECT_LOSSES, Load, SeatUse
 from tiflow.sched.state.queues import Lane, sharing_key
 from tiflow.sched.state.state import State
+from tiflow.spec.steps import PARKED_STEPS_MIN
 
 #: Returns whether other work waits for a slot of an executor, so that a seat there is not refilled for this call.
 IsWanted: TypeAlias = Callable[[Demand, Load], bool]
@@ -63,6 +64,9 @@ def ranked_executors(state: State, conditions: Conditions, demand: Demand) -> li
     call = demand.call
     if demand.options.spread_over and call.owner:
         _prefer_emptiest_zone(state, loads, demand)
+    elif call.kind is Kind.WORKFLOW and call.attempts and state.workflows[call.uid].steps >= PARKED_STEPS_MIN:
+        parked = free.get(call.attempts[-1].executor)
+        loads.sort(key=lambda load: load is not parked)
     elif demand.options.strategy == "spread" and (call.request.blobs or call.kind is Kind.ITEMS):
         _prefer_local_data(conditions, loads, demand)
     return loads

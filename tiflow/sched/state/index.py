@@ -364,7 +364,7 @@ class Index:
     def count_step(self, step: Step, sign: int) -> None:
         key = (step.uid, step.number)
         self.parts.update((step.uid, "steps", key), sign)
-        self.charge(step.project, sign * sizes.step_bytes(step))
+        self.charge(step.project, sign * step.size_bytes)
         self.step_order.update((step.uid, step.order, step.number), sign)
         if step.outcome is not None:
             return

@@ -91,7 +91,7 @@ PLACEMENT_OPTIONS = frozenset(
 def overridden(options: CallOptions, overrides: Overrides) -> CallOptions:
     """Return the options of a template with the caller's options. Resources and secrets are merged by name."""
     values = overrides.values
-    changes: dict[str, Any] = {name: getattr(values, name) for name in overrides.names}
+    changes: dict[str, Any] = dict(zip(overrides.names, map(values.__getattribute__, overrides.names), strict=True))
     if "resources" in changes:
         amounts = dict(options.resources) | dict(values.resources)
         changes["resources"] = tuple(sorted((name, amount) for name, amount in amounts.items() if amount))
@@ -107,9 +107,8 @@ def overridden(options: CallOptions, overrides: Overrides) -> CallOptions:
 
 def placement_of(overrides: Overrides) -> tuple[Any, ...]:
     """Return a value that is equal for overrides which the planner can treat alike."""
-    found: list[Any] = [
-        (name, getattr(overrides.values, name)) for name in overrides.names if name in PLACEMENT_OPTIONS
-    ]
+    names = list(filter(PLACEMENT_OPTIONS.__contains__, overrides.names))
+    found: list[Any] = list(zip(names, map(overrides.values.__getattribute__, names), strict=True))
     if overrides.payload:
         found.append(overrides.payload)
     return tuple(found)

@@ -124,6 +124,7 @@ class WorkflowRow(Record, frozen=True):
     signals: int = 0
     size_bytes: int = 0  #: of its steps and signals
     awaits: int = 0  #: the step whose end wakes the suspended workflow, or `spec.steps.ANY`
+    suspended_fence: int = 0  #: of the attempt that was suspended last; 0 once a step was added or the job rewound
     cancel_order: int = 0  #: the first order after a cancellation, at which a replay raises `Canceled`
     continues: int = 0  #: the step that begins the next round, until the steps of the old round are deleted
     crashed_step: int = 0  #: the step that the workflow's process was running when it died
@@ -166,6 +167,7 @@ class Step(Record, frozen=True):
     newest_at_end: int = 0
     attempts: tuple[PastAttempt, ...] = ()
     project: str = DEFAULT_PROJECT
+    size_bytes: int = 0  #: see `sizes.step_bytes`
 
 
 class Signal(Record, frozen=True):

@@ -52,6 +52,8 @@ class SessionReader:
             await self._term.turns.wait()
             if session.closed:
                 return
+            if message.step_calls:  # first, because the end of a workflow may follow
+                self._steps.take(session, message.step_calls)
             kind = message.WhichOneof("body")
             if kind == "heartbeat":
                 self._take_heartbeat(session, message.heartbeat)
@@ -59,8 +61,6 @@ class SessionReader:
                 if len(reports.pending) >= BATCHES_PENDING_MAX:  # stop reading until a batch is committed
                     await _until_pending(session, reports, BATCHES_PENDING_MAX - 1)
                 reports.take(message.events)
-            elif kind == "step_calls":
-                self._steps.take(session, message.step_calls.calls)
             elif kind == "progress":
                 self._progress.take(session, message.progress.tasks)
             elif kind == "draining":

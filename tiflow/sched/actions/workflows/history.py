@@ -1,14 +1,17 @@
 """What the process of a workflow reads: its steps, and whether it may continue. Nothing here writes."""
 
+from operator import attrgetter
+
 from msgspec import Struct
 
 from tiflow.base.parts import in_parts
 from tiflow.sched.actions.lookup import leased_call
-from tiflow.sched.state import sizes
 from tiflow.sched.state.calls import Call, Kind, Outcome
 from tiflow.sched.state.parts import Step
 from tiflow.sched.state.state import State
 from tiflow.spec.steps import ANY, PAGE_BYTES, PAGE_STEPS, Renewal
+
+_size_of = attrgetter("size_bytes")
 
 
 class Update(Struct, frozen=True):
@@ -40,14 +43,17 @@ def read(state: State, uid: int, fence: int, after: int) -> Update | None:
     if after > progress.order:
         return None  # the process has outlived a restore that has lost some of its steps
 
-    keys = state.index.step_order.with_prefix((uid,), PAGE_STEPS + 1, (after + 1,))
-    changed = (state.steps[uid, number] for _, _, number in keys)
-    steps = next(in_parts(changed, sizes.step_bytes, PAGE_BYTES, PAGE_STEPS), [])
+    steps: list[Step] = []
+    has_more = False
+    if after < progress.order:
+        keys = state.index.step_order.with_prefix((uid,), PAGE_STEPS + 1, (after + 1,))
+        changed = (state.steps[uid, number] for _, _, number in keys)
+        steps = next(in_parts(changed, _size_of, PAGE_BYTES, PAGE_STEPS), [])
+        has_more = len(steps) < len(keys)
     renewals = () if after else progress.renewals
     crashed_step, crash = progress.crashed_step, progress.crash
     if (uid, crashed_step) in state.steps:
         crashed_step, crash = 0, None
-    has_more = len(steps) < len(keys)
     losses, floor = len(workflow.lost_on), progress.attempt_floor
     return Update(steps, has_more, progress.cancel_order, renewals, losses, crashed_step, crash, floor)
 
@@ -64,6 +70,18 @@ def is_outdated(state: State, workflow: Call) -> bool:
     if histories and workflow.lease.fence < histories[-1].first_fence:
         return True
     return workflow.stop is not None or workflow.lease.fence < workflow.cleanup_from
+
+
+def may_resume(state: State, uid: int, fence: int) -> bool:
+    """Whether the process of the attempt with this fence is where a new replay would get to.
+
+    That attempt was suspended, and since then steps have only ended. After a cancellation, a replay takes other
+    steps.
+    """
+    progress = state.workflows.get(uid)
+    if progress is None or progress.cancel_order or progress.is_deleting_steps:
+        return False
+    return 0 < fence == progress.suspended_fence
 
 
 def is_wait_over(state: State, uid: int, awaits: int, after: int) -> bool:

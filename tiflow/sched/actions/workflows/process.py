@@ -193,6 +193,7 @@ def suspend(
     run_us = 1_000 * max(0, state.clock.wall_ms - workflow.lease.granted_at_ms)
     attempt = _local_attempt(state, workflow, workflow.attempt, Outcome(Code.GIVEN_BACK, message=reason), run_us)
     workflow = attempts.without_lease(state, workflow, attempt)  # users find the log of each replay through it
+    state.workflows.put(replace(state.workflows[holder.uid], suspended_fence=holder.fence))
     if retry_after_ms and not is_outdated:
         calls.wait(state, replace(workflow, retry_at_ms=state.clock.now_ms + retry_after_ms))
     elif is_outdated or history.is_wait_over(state, holder.uid, awaits, after):

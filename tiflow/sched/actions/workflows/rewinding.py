@@ -28,7 +28,7 @@ def rewind_slice(state: State, chore: Chore) -> None:
         state.chores.put(replace(chore, cursor=(some_steps[-1].number + 1,)))
         return
     progress = state.workflows[uid]
-    state.workflows.put(replace(progress, rewind=None, attempt_floor=progress.highest_attempt))
+    state.workflows.put(replace(progress, rewind=None, suspended_fence=0, attempt_floor=progress.highest_attempt))
     steps.wake(state, uid)
 
 

@@ -21,7 +21,8 @@ def new_step(state: State, workflow: Call, spec: StepSpec) -> Step:
 
 def add_step(state: State, step: Step, level: Level) -> Step:
     """Store a new step, which may already have its outcome, and return it. Raises QuotaExceeded."""
-    check_quota(state, step.project, level, sizes.step_bytes(step))
+    step = replace(step, size_bytes=sizes.step_bytes(step))
+    check_quota(state, step.project, level, step.size_bytes)
     if step.outcome is not None:
         step = replace(step, ended_at_ms=state.clock.wall_ms)
     workflow = state.calls[step.uid]
@@ -31,23 +32,25 @@ def add_step(state: State, step: Step, level: Level) -> Step:
 
 
 def _put_step(state: State, step: Step) -> Step:
-    """Store a step as the newest change of its workflow."""
+    """Store a step, whose `size_bytes` is up to date, as the newest change of its workflow."""
     progress = state.workflows[step.uid]
-    count, size_bytes = progress.steps + 1, progress.size_bytes + sizes.step_bytes(step)
     old = state.steps.get((step.uid, step.number))
-    if old is not None:
-        count, size_bytes = count - 1, size_bytes - sizes.step_bytes(old)
+    if old is None:
+        size_bytes = progress.size_bytes + step.size_bytes
+        progress = replace(progress, steps=progress.steps + 1, size_bytes=size_bytes, suspended_fence=0)
+    else:
+        progress = replace(progress, size_bytes=progress.size_bytes + step.size_bytes - old.size_bytes)
     if step.spec.uncompared:
         classes = dict.fromkeys((*progress.uncompared, *step.spec.uncompared))
         progress = replace(progress, uncompared=tuple(classes)[:UNCOMPARED_MAX])
     order = progress.order + 1
-    state.workflows.put(replace(progress, order=order, steps=count, size_bytes=size_bytes))
+    state.workflows.put(replace(progress, order=order))
     return state.steps.put(replace(step, order=order))
 
 
 def delete_step(state: State, step: Step) -> None:
     progress = state.workflows[step.uid]
-    size_bytes = progress.size_bytes - sizes.step_bytes(step)
+    size_bytes = progress.size_bytes - step.size_bytes
     state.workflows.put(replace(progress, steps=progress.steps - 1, size_bytes=size_bytes))
     state.steps.delete((step.uid, step.number))
     _delete_input(state, step.uid, step.number)
@@ -55,7 +58,8 @@ def delete_step(state: State, step: Step) -> None:
 
 def renumber_step(state: State, step: Step, spec: StepSpec) -> None:
     delete_step(state, step)
-    _put_step(state, replace(step, number=spec.number, spec=spec))
+    step = replace(step, number=spec.number, spec=spec)
+    _put_step(state, replace(step, size_bytes=sizes.step_bytes(step)))
 
 
 def _delete_input(state: State, uid: int, number: int) -> None:
@@ -77,7 +81,8 @@ def end_step(state: State, step: Step, outcome: Outcome) -> None:
     """Give an open step its outcome, and wake what waits for the step."""
     newest = newest_step(state, step.uid)
     assert newest is not None
-    _put_step(state, replace(step, outcome=outcome, ended_at_ms=state.clock.wall_ms, newest_at_end=newest.number))
+    step = replace(step, outcome=outcome, ended_at_ms=state.clock.wall_ms, newest_at_end=newest.number)
+    _put_step(state, replace(step, size_bytes=sizes.step_bytes(step)))
     _delete_input(state, step.uid, step.number)
     inputs.announce(state, step.uid, step.number, outcome)
     if state.workflows[step.uid].awaits in (ANY, step.number):
