@@ -122,17 +122,30 @@ def python_work(
     if isinstance(items, str | bytes):
         raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
     packer, attachments = CallPacker(upload, ITEM_BYTES_MAX, takes_jobs=takes_jobs), Attachments()
-    name, pickled, own_path = _reference(function, packer, may_change=not isinstance(items, Sized))
-    path = tuple(own_path if path is None else path)
-    functions = (attachments.encode(pickled.pickled),) if pickled else ()
-    work = Python(name, path, functions, program=program.current(path))
-    if isinstance(function, str):
-        work = replace(work, options=())
+    work, pickled = function_work(function, path, packer, attachments, may_change=not isinstance(items, Sized))
     blocks, has_pickles = encode_items(items, pickled, packer, attachments)
     if has_pickles or pickled is not None:
         work = replace(work, main=pickler.dump_main(), python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
         work = replace(work, input_jobs=attachments.input_jobs())
     return work, blocks, attachments.result()
+
+
+def function_work(
+    function: str | Callable[..., Any],
+    path: Sequence[str] | None,
+    packer: CallPacker,
+    attachments: Attachments,
+    *,
+    may_change: bool = False,
+) -> tuple[Python, calls.PickledFunction | None]:
+    """Return the part of `python_work` that does not depend on the items, and the pickle of the function, if any."""
+    name, pickled, own_path = _reference(function, packer, may_change=may_change)
+    path = tuple(own_path if path is None else path)
+    functions = (attachments.encode(pickled.pickled),) if pickled else ()
+    work = Python(name, path, functions, program=program.current(path))
+    if isinstance(function, str):
+        work = replace(work, options=())
+    return work, pickled
 
 
 def encode_items(

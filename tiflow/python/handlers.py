@@ -37,7 +37,9 @@ def has_old_objects() -> bool:
 
 def _promotions() -> int:
     """Count the garbage collections that have moved objects to the oldest generation."""
-    return sum(generation["collections"] for generation in gc.get_stats()[1:])
+    _, middle, oldest = gc.get_stats()
+    collections: int = middle["collections"] + oldest["collections"]
+    return collections
 
 
 def would_run() -> bool:

@@ -71,7 +71,7 @@ class Function:
         merged = {**options_of(function), **options}
         self.explicit_options = {name: value for name, value in merged.items() if value is not None}
         self.caller_options: dict[str, Any] = {}
-        self._reusable: Any = None  #: what the client has prepared for the newest `submit`
+        self._reusable: Any = None  #: what the client has prepared for the newest `submit` or `start`
         self._as_step: Any = None  #: what a replay has derived from the options
         if isinstance(function, Function):
             self.caller_options = {**function.caller_options, **options}

@@ -255,7 +255,7 @@ def run(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         kwargs = with_scheduled(function, args, kwargs)
     pid = os.getpid()
     try:
-        if _has_django():
+        if "django.db" in sys.modules and _has_django():
             value = django_connections.like_request(function, args, kwargs)
         else:
             value = function(*args, **kwargs)
@@ -287,7 +287,7 @@ async def run_async(function: Callable[..., Any], /, *args: Any, **kwargs: Any) 
     pid = os.getpid()
     value = function(*args, **kwargs)
     if hasattr(value, "__await__"):
-        if _has_django():
+        if "django.db" in sys.modules and _has_django():
             value = django_connections.like_async_request(value)
         value = await value
     if os.getpid() != pid:
@@ -297,7 +297,7 @@ async def run_async(function: Callable[..., Any], /, *args: Any, **kwargs: Any) 
 
 def _has_django() -> bool:
     """Eager calls must not close the connections of their test."""
-    return "django.db" in sys.modules and task_spec is not None and django_connections.is_configured()
+    return task_spec is not None and django_connections.is_configured()
 
 
 class importing:

@@ -64,7 +64,10 @@ def _has_scheduled_default(function: Callable[..., Any]) -> bool:
 
 def with_scheduled(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
     """Return the keyword arguments of a call, with the scheduled time for the parameters that still need it."""
-    if not _has_scheduled_default(function):
+    is_bare = type(function) is FunctionType and not (
+        function.__defaults__ or function.__kwdefaults__ or vars(function)
+    )
+    if is_bare or not _has_scheduled_default(function):
         return kwargs
     signature = inspect.signature(function)
     given = signature.bind_partial(*args, **kwargs).arguments

@@ -383,7 +383,8 @@ class Waiter:
         """Return the value of a call that has just succeeded in this process, as a replay will load it."""
         self.seen[spec.number] = self._ledger.count
         self.was_read.add(spec.number)
-        return calls.decode(self._store.read(outcome.data))
+        assert isinstance(outcome.data, bytes)
+        return calls.decode(outcome.data)
 
     def read(self, number: int) -> tuple[Any, BaseException | None]:
         """Return the value and the exception of a step that has ended."""

@@ -41,9 +41,17 @@ def test_three_schedules_violate_no_invariant():
 
 @pytest.mark.tier(2)
 def test_schedules_make_progress_and_violate_no_invariant():
-    counts = sum(map(run, range(15)), Counter())
+    counts = sum(map(run, range(16)), Counter())
 
-    for what in ("repeated effects", "suspended", "signal ended", "job ended", "failures repeated", "unarchived"):
+    for what in (
+        "repeated effects",
+        "suspended",
+        "signal ended",
+        "job ended",
+        "failures repeated",
+        "unarchived",
+        "unparked",
+    ):
         assert counts[what] >= 5, counts
     for what in ("restores", "moves", "rebuilds", "empty starts", "effects after a loss", "rounds"):
         assert counts[what] >= 3, counts

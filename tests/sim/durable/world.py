@@ -260,7 +260,7 @@ class World:
         self.loop, self._watchers = Loop(self.clock), Watchers()
         self.loop.enter()
         self._leader = SchedulerLeader(self.state, Conditions(EXECUTORS))
-        term = SimpleNamespace(state=self.state, proposer=self, spawn_for=self._spawn)
+        term = SimpleNamespace(state=self.state, machine=self.machine, proposer=self, spawn_for=self._spawn)
         waits = SimpleNamespace(record_stall=lambda *_, **__: 1.0, end_stall=lambda *_: None)
         self.requests = StepRequests(term, self._watchers, self.archive, waits)  # type: ignore[arg-type]
         for name in EXECUTORS:

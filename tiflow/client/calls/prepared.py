@@ -12,7 +12,7 @@ from tiflow.client.shipping import program
 from tiflow.client.shipping.refs import CallPacker
 from tiflow.python import calls, running, texts
 from tiflow.python.limits import KeyReader, with_own_limit
-from tiflow.python.runner import find_by_name, name_of
+from tiflow.python.runner import Function, find_by_name, name_of
 from tiflow.python.specs import current_directory
 
 
@@ -74,28 +74,41 @@ class Prepared:
         return pickled
 
 
-class Reusable:
-    """A `Prepared` with everything that it was derived from, so that a later call can check it at little cost."""
+class Surroundings:
+    """Everything but its pickle that the description of a function's calls is derived from.
 
-    def __init__(self, task: Any, prepare: Callable[[], Prepared]) -> None:
+    Create this object before the description, so that a change during the preparation counts.
+    """
+
+    def __init__(self, function: Function) -> None:
         self._path = program.import_path()
-        self._given = _copied(task.explicit_options)
-        self._surroundings = self._observe(task)  # first, so that a change during the preparation counts
+        self._given = _copied(function.explicit_options)
+        self._observed = self._observe(function)
+
+    def _observe(self, function: Function) -> tuple[Any, ...]:
+        imports = current_directory(), len(sys.modules), running.is_importing, *sys.path
+        return id(find_by_name(function)), program.current(self._path), imports, sys.argv[:2]
+
+    def are_unchanged(self, function: Function) -> bool:
+        if function.explicit_options != self._given or "inputs" in self._given:  # files may have changed
+            return False
+        return self._observe(function) == self._observed
+
+
+class Reusable:
+    """A `Prepared` that a later call can check at little cost."""
+
+    def __init__(self, task: Function, prepare: Callable[[], Prepared]) -> None:
+        self._surroundings = Surroundings(task)
         self.prepared = prepare()
         self.prepared.is_kept = True
 
-    def _observe(self, task: Any) -> tuple[Any, ...]:
-        imports = current_directory(), len(sys.modules), running.is_importing, *sys.path
-        return id(find_by_name(task)), program.current(self._path), imports, sys.argv[:2]
-
-    def is_current(self, task: Any, queue: SubmitQueue) -> bool:
+    def is_current(self, task: Function, queue: SubmitQueue) -> bool:
         """Whether preparing the task again would make no difference."""
         prepared = self.prepared
-        if prepared.queue is not queue or prepared.lane.is_retired or task.explicit_options != self._given:
+        if prepared.queue is not queue or prepared.lane.is_retired:
             return False
-        if "inputs" in self._given:  # files are sent again after they have changed
-            return False
-        return self._observe(task) == self._surroundings and prepared.template.is_usable()
+        return self._surroundings.are_unchanged(task) and prepared.template.is_usable()
 
 
 def _copied(options: Mapping[str, Any]) -> dict[str, Any]:

@@ -3,22 +3,23 @@
 import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any, cast
 
 from msgspec.structs import replace
 
 from tiflow.client import starting, submission
 from tiflow.client.calls.future import CallFuture
+from tiflow.client.calls.prepared import Surroundings
 from tiflow.client.connection import Connection
 from tiflow.client.job import Job
 from tiflow.client.shipping import program
-from tiflow.client.shipping.refs import placeholder_for
+from tiflow.client.shipping.refs import Attachments, CallPacker, placeholder_for
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.python import calls, code, running, texts, versions, workflows
 from tiflow.python.limits import KeyReader
-from tiflow.python.pickling import classes, manifest
+from tiflow.python.pickling import classes, manifest, pickler
 from tiflow.python.pickling.reducers import without_script_directory
 from tiflow.python.runner import Function, callable_of
 from tiflow.python.specs import build_task_spec, current_directory
@@ -28,6 +29,7 @@ from tiflow.spec.failures import describe
 from tiflow.spec.job_file import in_project, job_spec
 from tiflow.spec.limit_option import with_keys
 from tiflow.spec.model import INLINE_BYTES_MAX, Attachment, InputJob, JobSpec, Python
+from tiflow.spec.options import FOLLOW_UPS
 from tiflow.spec.steps import Data
 
 #: maximum size of pickled arguments; the item and its keys must fit in the spec
@@ -48,14 +50,57 @@ class _WorkflowJob(starting.PythonJob):
         return replace(spec, task=with_keys(spec.task, keys), arguments=self.preview)
 
 
+class _Description:
+    """What the jobs of one workflow have in common. The workflow keeps this object for its next `start`.
+
+    Raises InvalidArgument, and the errors of `upload`.
+
+    Attributes:
+        work: As for a task with the same function.
+        attachments: The blobs of the function's pickle.
+        given: The checked options.
+    """
+
+    def __init__(self, job: Function, upload: Upload) -> None:
+        submission.check_imported()
+        self._surroundings = Surroundings(job)
+        self.given = workflows.with_jobs(job, partial(_follow_up_of, upload))
+        attachments = Attachments()
+        with without_script_directory():
+            packer = CallPacker(upload, submission.ITEM_BYTES_MAX)
+            work, pickled = submission.function_work(callable_of(job), None, packer, attachments)
+            if pickled is not None:
+                work = replace(work, main=pickler.dump_main())
+        self.work, self.attachments = replace(work, runs_as="workflow"), attachments.result()
+
+        labels = {"function": workflows.name_of(job)}
+        if not self.given.get("working_dir", running.working_dir):
+            labels["version"] = _version_of(program.packed_modules(work.path), work.functions)
+        self.given["labels"] = labels | self.given.get("labels", {})
+        self._pickled = None if pickled is None else pickled.for_later_calls()
+        needs_upload = self.attachments or not self.given.keys().isdisjoint(FOLLOW_UPS)
+        self._is_reusable = not needs_upload and (pickled is None or self._pickled is not None)
+
+    def is_current(self, job: Function) -> bool:
+        """Whether describing the workflow again would make no difference."""
+        if not (self._is_reusable and self._surroundings.are_unchanged(job)):
+            return False
+        return self._pickled is None or self._pickled.is_current()
+
+
 def submit(client: Connection, job: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Job[Any]:
     upload = starting.upload_for(client, job.explicit_options)
     item, input_jobs = arguments_of(args, kwargs, upload)
-    work, attachments, given = _describe(job, upload)
+    known: _Description | None = job._reusable
+    if known is None or not known.is_current(job):
+        known = job._reusable = _Description(job, upload)
+    given = known.given
     keys = [KeyReader(job, given).keys(args, kwargs)] if "limit" in given else []
     preview = texts.arguments_text(job, args, kwargs) if given.get("show_values", True) else ""
-    work, attachments = replace(work, input_jobs=input_jobs), attachments + item.attachments(0)
+    work, attachments = replace(known.work, input_jobs=input_jobs), known.attachments + item.attachments(0)
     call = _WorkflowJob(work, items_encode([item]), attachments, given, {}, preview, item, upload)
+    if not attachments:
+        return starting.start_single(client, call, upload, keys)
     with upload:
         return starting.start_single(client, call, upload, keys)
 
@@ -121,23 +166,6 @@ def _value_of(source: Any) -> Any:
     return source.get()
 
 
-def _describe(job: Function, upload: Upload) -> tuple[Python, tuple[Attachment, ...], dict[str, Any]]:
-    """Return the work that calls the function of a workflow, the blobs of its pickle, and the checked options.
-
-    Raises InvalidArgument, and the errors of `upload`.
-    """
-    submission.check_imported()
-    given = workflows.with_jobs(job, partial(_follow_up_of, upload))
-    with without_script_directory():
-        work, _, attachments = submission.python_work(callable_of(job), (), None, upload)
-    labels = {"function": workflows.name_of(job)}
-    if not given.get("working_dir", running.working_dir):
-        labels["version"] = _version_of(program.packed_modules(work.path), work.functions)
-    given["labels"] = labels | given.get("labels", {})
-    return replace(work, runs_as="workflow"), attachments, given
-
-
-@lru_cache(maxsize=16)
 def _version_of(modules: bytes, functions: tuple[bytes, ...], files: str = "") -> str:
     pickled = b"".join(functions)
     script = classes.without_ids(pickled[: manifest.start_of(pickled)])
@@ -145,13 +173,14 @@ def _version_of(modules: bytes, functions: tuple[bytes, ...], files: str = "") -
 
 
 def _follow_up_of(upload: Upload, job: Function) -> JobSpec:
-    return _spec_of(*_describe(job, upload), WorkflowItem(), upload)
+    described = _Description(job, upload)
+    return _spec_of(described.work, described.attachments, described.given, WorkflowItem(), upload)
 
 
 def _spec_of(
     work: Python, attachments: tuple[Attachment, ...], given: dict[str, Any], item: WorkflowItem, upload: Upload
 ) -> JobSpec:
-    """Return a job for `shipping.shipped`, given the results of `_describe`."""
+    """Return a job for `shipping.shipped`, given the parts of a `_Description`."""
     has_files = bool(given.get("working_dir", running.working_dir))
     modules, functions = b"" if has_files else program.packed_modules(work.path), work.functions
     whole, stored = program.stored(code.encode(work.function, b"".join(functions), work.main, modules), upload)

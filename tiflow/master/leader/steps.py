@@ -48,6 +48,7 @@ class StepRequests:
 
     def __init__(self, term: Term, watchers: Watchers, archive: Archive, waits: Waits) -> None:
         self._term = term
+        self._machine = term.machine
         self._proposer = term.proposer
         self._watchers = watchers
         self._archive = archive
@@ -56,7 +57,7 @@ class StepRequests:
         self._told: dict[int, int] = {}  #: by fence, the requests of `_take_told` that are queued
 
     def take(self, session: Session, messages: Iterable[pb.StepCall]) -> None:
-        state = self._term.state
+        state = self._machine.state
         for message in messages:
             call = call_with_fence(state, message.placement)
             if call is None or call.lease is None or call.lease.seat.executor != session.executor_uid:
@@ -64,11 +65,12 @@ class StepRequests:
                 continue
             try:
                 request = step_requests.decode(message.request)
+                only_finished = StepRequest(request.after, request.finished, confirms=request.confirms)
                 if request.is_told:
-                    self._take_told(session, message, step_requests.admit(state, call, _only_finished(request)))
+                    self._take_told(session, message, step_requests.admit(state, call, only_finished))
                 elif (session, message.placement) in self._active:
                     continue
-                elif request.confirms and request == _only_finished(request):
+                elif request.confirms and request == only_finished:
                     self._confirm(session, message, step_requests.admit(state, call, request))
                 else:
                     self._active.add((session, message.placement))
@@ -103,7 +105,7 @@ class StepRequests:
         def answer(_: object) -> None:
             try:
                 future.result()
-                reply = EXIT if session.draining else step_requests.reply(self._term.state, admitted)
+                reply = EXIT if session.draining else step_requests.reply(self._machine.state, admitted)
             except Exception:  # noqa: BLE001  the task meets the error again, and handles it
                 if not session.closed:
                     self._term.spawn_for(session, self._serve(session, message, admitted.request))
@@ -239,10 +241,6 @@ class StepRequests:
         if job is None or job.kind is not Kind.WORKFLOW or job.request.project != check.request.project:
             raise FailedPrecondition("the job being checked was deleted")
         return step_requests.page_of(repairs.compared_steps(state, job, checked.from_step, after))
-
-
-def _only_finished(request: StepRequest) -> StepRequest:
-    return StepRequest(request.after, request.finished, confirms=request.confirms)
 
 
 def _send(session: Session, message: pb.StepCall, reply: StepReply) -> None:

@@ -212,7 +212,7 @@ class WorkMetrics:
             if step is None or step.ended_at_ms != wall_ms or (old is not None and old.outcome is not None):
                 continue
             function = function_of_step(state, step) if tally.is_leader and state.apps else ""
-            if is_task(step):
+            if step.call and is_task(step):
                 tally.tasks[step.project, function, _task_outcome(step.outcome)] += 1
                 if step.attempts and step.attempts[-1].ended_at_ms == wall_ms and step.call not in state.calls:
                     ended.append((function, step.attempts[-1], 1))
