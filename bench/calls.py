@@ -11,7 +11,7 @@ and the executor's processes. Each resumption of a coroutine or generator counts
 - Periodic work, such as heartbeats, writing audit records and releasing the results of submitted calls. Each
   operation is repeated, and the third cheapest repetition of each role counts.
 
-tests/system/clients/test_python_calls.py holds `submit` and `start` to their budgets.
+tests/system/clients/test_python_calls.py holds each operation to its budget.
 """
 
 import mmap
@@ -35,7 +35,8 @@ from bench.processes import tree
 from tests.support.cluster import REPOSITORY, Cluster
 from tiflow.client.calls import conversation
 
-BUDGETS = {"submit": 600, "start": 600, "workflow": 1_200}
+#: "options" is a `start` with retries, a timeout and a limit, which may cost half as much again as a bare one.
+BUDGETS = {"submit": 600, "start": 600, "options": 800, "workflow": 1_200}
 ROLES = ("client", "leader", "agents", "guardians", "workers")
 WARM_UPS, REPETITIONS = 20, 25
 SETTLE_S = 0.02  #: time for the acknowledgements that follow an operation
@@ -73,7 +74,17 @@ IN_CHILDREN = "os.register_at_fork(after_in_child=_begin)"
 #: every repetition would last long enough to include a batch.
 BATCH_PERIOD_S = 2.0
 RARE_AUDIT_BATCHES = f"from tiflow.master.auth import audit; audit.GATHER_S = {BATCH_PERIOD_S}"
-APP = "import tiflow\n\n@tiflow.task\ndef same(value):\n    return value\n"
+APP = """
+import tiflow
+
+@tiflow.task
+def same(value):
+    return value
+
+@tiflow.task(retries=3, timeout="1m", limit=tiflow.Limit("api", concurrency=10, rate="1000/s"))
+def limited(value):
+    return value
+"""
 SCRIPT = """
 import tiflow
 
@@ -179,10 +190,11 @@ def counted_cluster() -> Iterator[CountedCluster]:
             try:
                 with patch.object(conversation, "LATER_S", BATCH_PERIOD_S), cluster.client() as client:
                     client.apps.deploy(app)
-                    deployed = client.function("shop/same")
+                    deployed, limited = client.function("shop/same"), client.function("shop/limited")
                     operations: dict[str, Callable[[], object]] = {
                         "submit": lambda: script.same.submit(3).result(),
                         "start": lambda: deployed.start(3).result(),
+                        "options": lambda: limited.start(3).result(),
                         "workflow": lambda: script.three_steps.start(3).result(),
                     }
                     yield CountedCluster(cluster, directory, operations)

@@ -22,6 +22,7 @@ from tests.support.calls import steps_of
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tests.support.work import durable
 from tests.support.work.durable import Basket, crash_once, fail_unless, fill, flaky, note, replay, run, same, wait_for
+from tiflow.spec.steps import PARKED_STEPS_MIN
 
 LONG_S = 60 * SLOWDOWN
 
@@ -576,3 +577,35 @@ def test_the_jobs_of_a_script_have_its_classes_and_begin_with_its_globals(cluste
     script = SCRIPT.format(padding=os.urandom(size).hex())
     environment = os.environ | cluster.client_environment()
     subprocess.run([sys.executable, "-"], input=script, text=True, env=environment, check=True)
+
+
+@pytest.mark.parametrize("is_canceled", [False, True])
+def test_a_long_workflow_continues_without_a_replay_unless_it_must_clean_up(log: Path, is_canceled: bool):
+    def poll():
+        with log.open("a") as file:
+            print("top", 0, file=file)
+        tiflow.gather([tiflow.timer(0) for _ in range(PARKED_STEPS_MIN)])
+        fences = []
+        try:
+            for number in range(4):
+                tiflow.signal(f"go{number}").result()
+                fences.append(tiflow.task(lambda: tiflow.current().fence)())
+        finally:
+            note(log, "finally")
+        return fences
+
+    job, tops = run.start(poll), []
+    for number in range(4):
+        suspended(job, f"go{number}")
+        tops.append(names(log).count("top"))
+        if number < 3 or not is_canceled:
+            job.signal(f"go{number}")
+    if is_canceled:
+        job.cancel()
+        assert job.wait(timeout=LONG_S).state == "canceled"
+    else:
+        fences = job.result(timeout=LONG_S)
+        assert fences == sorted(set(fences))
+
+    assert tops[1] == tops[3]
+    assert names(log) == ["top"] * (tops[1] + is_canceled) + ["finally"]

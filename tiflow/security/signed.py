@@ -1,4 +1,4 @@
-"""Task tokens and executor tickets: claims that are signed with HMAC-SHA256 and never stored.
+"""Task tokens and executor tickets: claims that are signed with keyed BLAKE2b (RFC 7693) and never stored.
 
 Each executor generates its own key at startup and sends it to each leader. An executor can therefore only create
 tokens for the tasks that are placed on it, and tickets for itself.
@@ -6,6 +6,7 @@ tokens for the tasks that are placed on it, and tickets for itself.
 
 import hmac
 import re
+from hashlib import blake2b
 
 from msgspec import Struct, msgpack
 
@@ -52,4 +53,5 @@ def claim_of(token: str) -> tuple[int, int, int] | None:
 
 
 def _mac(key: bytes, data: bytes) -> bytes:
-    return hmac.digest(key, data, "sha256")
+    """Each call gets a token, and HMAC through OpenSSL takes several times as long."""
+    return blake2b(data, key=key, digest_size=_MAC_BYTES).digest()

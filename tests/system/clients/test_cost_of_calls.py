@@ -59,6 +59,7 @@ count(Proposer, "enqueue", b"commands")
 count(Session, "queue", b"to_executor")
 count(TaskReports, "take", b"from_executor")
 count(StepRequests, "_answer", b"step_requests")
+count(StepRequests, "_confirm", b"step_requests")
 count(Watch, "_update", b"updates")
 """
 OF_CALL = {"requests": 1, "pickles": 0, "threads": 0, "entries": 2, "commands": 2}

@@ -1,5 +1,5 @@
-"""Counts the Python function calls of one `submit` and one `start` in all processes, so that no change can raise them
-unnoticed. Never raise a budget: move the cost of a feature to the calls that use it."""
+"""Counts the Python function calls of a `submit`, a `start` and a workflow in all processes, so that no change can
+raise them unnoticed. Never raise a budget: move the cost of a feature to the calls that use it."""
 
 import sys
 from itertools import islice
@@ -17,7 +17,7 @@ REPETITIONS_MAX = 200
 def test_a_call_stays_within_its_budget_of_python_calls(monkeypatch):
     monkeypatch.setitem(sys.modules, "__main__", ModuleType("__main__"))
     with counted_cluster() as cluster:
-        for operation in ("submit", "start"):
+        for operation in BUDGETS:
             for calls in islice(cluster.measure(operation), REPETITIONS_MAX):
                 totals = {role: counts.total() for role, counts in calls.items()}
                 if sum(totals.values()) <= BUDGETS[operation]:

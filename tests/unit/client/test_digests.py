@@ -19,8 +19,10 @@ from pathlib import Path
 import numpy as np
 import pydantic
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 
-from tiflow.replay.digests import Digest, exact_digest
+from tiflow.replay.digests import Digest, exact_digest, scalars_digest
 from tiflow.replay.plain_calls import ChangeCheck
 
 
@@ -237,3 +239,9 @@ def test_an_exact_digest_ignores_only_the_order_of_sets_and_dicts():
     assert len({exact_digest([value]) for value in different} - {0}) == len(different)
     assert exact_digest({"a": Tags(names=[0, 8]), "b": 1}) == exact_digest({"b": 1, "a": Tags(names=[8, 0])}) != 0
     assert exact_digest(threading.Lock()) == 0
+
+
+@given(st.lists(st.none() | st.booleans() | st.integers() | st.floats() | st.text() | st.binary(), max_size=120))
+@example(["<object at 0x7f0123456789>"])
+def test_the_digest_of_scalars_is_the_same_on_both_paths(values):
+    assert scalars_digest(values) == Digest(values).number

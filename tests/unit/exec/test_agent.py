@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import Raw, msgpack
 
-from tiflow.exec.agent.actions import Assignment, Kill, KillAll, Replicate, Run, Skip, Stage, Terminate
-from tiflow.exec.agent.core import Agent
+from tiflow.exec.agent.actions import Assignment, Kill, KillAll, Replicate, Resume, Run, Skip, Stage, Terminate
+from tiflow.exec.agent.core import RESUME_S_MAX, YIELDED_PER_SLOT, Agent
 from tiflow.exec.agent.outbox import PendingReport
 from tiflow.spec.model import NOT_STARTED, Command, KeptResult, Python, TaskSpec
 
@@ -66,6 +66,42 @@ def test_results_of_batches_and_in_a_shared_store_are_reported_at_once(tasks, wo
 
     assert agent.succeeded(run.slot, run.number, [KeptResult(9_999, "sha", url)], 1, 0.0) == []
     assert reports(agent) == [("succeeded", 1, 0, 1)]
+
+
+def test_workflows_share_a_slot_while_their_steps_are_committed_but_never_run_at_once():
+    agent = leased()
+    (first,) = agent.assign([assignment(number, 1) for number in range(1, 10)], 0.0)
+    runs = [first]
+    while started := agent.yield_slot(runs[-1].slot, runs[-1].number, 0.0):
+        runs += started
+    assert len(runs) == 1 + YIELDED_PER_SLOT
+
+    assert [agent.answered(run.slot, 0.0) for run in runs[:3]] == [True, False, False]
+    assert agent.yield_slot(first.slot, first.number, 0.0) == [Resume(runs[1].slot)]
+    assert agent.drain(0.0) == [Skip(run.slot, run.number) for run in runs]
+    assert agent.worker_died(runs[1].slot, runs[1].number, 0, "killed", 0.0) == [Resume(runs[2].slot)]
+
+
+def test_a_workflow_whose_slot_was_taken_by_a_long_task_leaves_between_its_steps():
+    agent = leased()
+    (workflow,) = agent.assign([assignment(1, 1), assignment(2, 1)], 0.0)
+    (long,) = agent.yield_slot(workflow.slot, workflow.number, 0.0)
+    positions = {run.slot: (run.number, 0, 0.0) for run in (workflow, long)}
+    assert not agent.answered(workflow.slot, 0.0)
+
+    assert agent.tick(positions, 0.1) == []
+    assert reports(agent) == [("started", 2, 0, 1)]
+    assert agent.tick(positions, 0.9 * RESUME_S_MAX) == []
+    assert agent.next_tick() == RESUME_S_MAX
+    assert agent.tick(positions, RESUME_S_MAX) == [Resume(workflow.slot, must_exit=True)]
+
+
+def test_a_workflow_with_a_seat_of_its_own_keeps_its_slot():
+    agent = leased()
+    (run,) = agent.assign([assignment(1, 1, seat=7), assignment(2, 1)], 0.0)
+
+    assert agent.yield_slot(run.slot, run.number, 0.0) == []
+    assert agent.answered(run.slot, 0.0)
 
 
 def test_a_task_begins_when_its_function_begins():
