@@ -1,40 +1,108 @@
 """Turns a `tiflow.workflow` function into a job spec, which includes a snapshot of the current code."""
 
 import hashlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, cast
 
 from msgspec.structs import replace
 
 from tiflow.client import starting, submission
 from tiflow.client.calls.future import CallFuture
+from tiflow.client.calls.prepared import Surroundings
 from tiflow.client.connection import Connection
 from tiflow.client.job import Job
 from tiflow.client.shipping import program
-from tiflow.client.shipping.refs import placeholder_for
+from tiflow.client.shipping.refs import Attachments, CallPacker, placeholder_for
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
-from tiflow.python import calls, code, running, versions, workflows
-from tiflow.python.pickling import classes, manifest
+from tiflow.python import calls, code, running, texts, versions, workflows
+from tiflow.python.limits import KeyReader
+from tiflow.python.pickling import classes, manifest, pickler
 from tiflow.python.pickling.reducers import without_script_directory
 from tiflow.python.runner import Function, callable_of
 from tiflow.python.specs import build_task_spec, current_directory
 from tiflow.python.workflows import WorkflowItem, job_arguments
+from tiflow.spec.data.items import items_encode
 from tiflow.spec.failures import describe
 from tiflow.spec.job_file import in_project, job_spec
-from tiflow.spec.model import INLINE_BYTES_MAX, InputJob, JobSpec
+from tiflow.spec.limit_option import with_keys
+from tiflow.spec.model import INLINE_BYTES_MAX, Attachment, InputJob, JobSpec, Python
+from tiflow.spec.options import FOLLOW_UPS
 from tiflow.spec.steps import Data
 
 #: maximum size of pickled arguments; the item and its keys must fit in the spec
 ITEM_BYTES_MAX = INLINE_BYTES_MAX - 100
 
 
+class _WorkflowJob(starting.PythonJob):
+    """Its `work` is that of a task with the same function, which is cheaper to make and identifies the template."""
+
+    item: WorkflowItem | None = None
+    upload: Upload | None = None
+
+    def spec(self, keys: Sequence[tuple[str, ...]] = (), *, is_call: bool = True) -> JobSpec:
+        assert self.item is not None
+        assert self.upload is not None
+        of_code = tuple(one for one in self.attachments if not one.stop)
+        spec = _spec_of(self.work, of_code, dict(self.given), self.item, self.upload)
+        return replace(spec, task=with_keys(spec.task, keys), arguments=self.preview)
+
+
+class _Description:
+    """What the jobs of one workflow have in common. The workflow keeps this object for its next `start`.
+
+    Raises InvalidArgument, and the errors of `upload`.
+
+    Attributes:
+        work: As for a task with the same function.
+        attachments: The blobs of the function's pickle.
+        given: The checked options.
+    """
+
+    def __init__(self, job: Function, upload: Upload) -> None:
+        submission.check_imported()
+        self._surroundings = Surroundings(job)
+        self.given = workflows.with_jobs(job, partial(_follow_up_of, upload))
+        attachments = Attachments()
+        with without_script_directory():
+            packer = CallPacker(upload, submission.ITEM_BYTES_MAX)
+            work, pickled = submission.function_work(callable_of(job), None, packer, attachments)
+            if pickled is not None:
+                work = replace(work, main=pickler.dump_main())
+        self.work, self.attachments = replace(work, runs_as="workflow"), attachments.result()
+
+        labels = {"function": workflows.name_of(job)}
+        if not self.given.get("working_dir", running.working_dir):
+            labels["version"] = _version_of(program.packed_modules(work.path), work.functions)
+        self.given["labels"] = labels | self.given.get("labels", {})
+        self._pickled = None if pickled is None else pickled.for_later_calls()
+        needs_upload = self.attachments or not self.given.keys().isdisjoint(FOLLOW_UPS)
+        self._is_reusable = not needs_upload and (pickled is None or self._pickled is not None)
+
+    def is_current(self, job: Function) -> bool:
+        """Whether describing the workflow again would make no difference."""
+        if not (self._is_reusable and self._surroundings.are_unchanged(job)):
+            return False
+        return self._pickled is None or self._pickled.is_current()
+
+
 def submit(client: Connection, job: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Job[Any]:
     upload = starting.upload_for(client, job.explicit_options)
     item, input_jobs = arguments_of(args, kwargs, upload)
-    spec = spec_of(client, job, item, upload, input_jobs)
-    return starting.ship_and_submit(client, workflows.with_arguments(spec, job, args, kwargs), upload)
+    known: _Description | None = job._reusable
+    if known is None or not known.is_current(job):
+        known = job._reusable = _Description(job, upload)
+    given = known.given
+    keys = [KeyReader(job, given).keys(args, kwargs)] if "limit" in given else []
+    preview = texts.arguments_text(job, args, kwargs) if given.get("show_values", True) else ""
+    work, attachments = replace(known.work, input_jobs=input_jobs), known.attachments + item.attachments(0)
+    call = _WorkflowJob(work, items_encode([item]), attachments, given, {}, preview, item, upload)
+    if not attachments:
+        return starting.start_single(client, call, upload, keys)
+    with upload:
+        return starting.start_single(client, call, upload, keys)
 
 
 def arguments_of(
@@ -44,6 +112,9 @@ def arguments_of(
 
     Raises InvalidArgument, the errors of `upload`, and the exceptions of the futures among the arguments.
     """
+    item = workflows.plain_item(args, kwargs)
+    if item is not None:
+        return item, ()
     uids: dict[int, None] = {}
 
     def replacement_of(source: Any) -> Any:
@@ -95,28 +166,30 @@ def _value_of(source: Any) -> Any:
     return source.get()
 
 
-def spec_of(
-    client: Connection, job: Function, item: WorkflowItem, upload: Upload, input_jobs: tuple[InputJob, ...] = ()
+def _version_of(modules: bytes, functions: tuple[bytes, ...], files: str = "") -> str:
+    pickled = b"".join(functions)
+    script = classes.without_ids(pickled[: manifest.start_of(pickled)])
+    return hashlib.sha256(modules + script + files.encode()).hexdigest()[:8]
+
+
+def _follow_up_of(upload: Upload, job: Function) -> JobSpec:
+    described = _Description(job, upload)
+    return _spec_of(described.work, described.attachments, described.given, WorkflowItem(), upload)
+
+
+def _spec_of(
+    work: Python, attachments: tuple[Attachment, ...], given: dict[str, Any], item: WorkflowItem, upload: Upload
 ) -> JobSpec:
-    """Return a job for `shipping.shipped`. Raises InvalidArgument, and the errors of `upload`."""
-    submission.check_imported()
-    given = workflows.with_jobs(job, lambda follow_up: spec_of(client, follow_up, WorkflowItem(), upload))
-    with without_script_directory():
-        work, _, attachments = submission.python_work(callable_of(job), (), None, upload)
+    """Return a job for `shipping.shipped`, given the parts of a `_Description`."""
     has_files = bool(given.get("working_dir", running.working_dir))
-    modules = b"" if has_files else program.packed_modules(work.path)
-    pickled = b"".join(work.functions)
-    version = hashlib.sha256(modules + classes.without_ids(pickled[: manifest.start_of(pickled)]))
-    whole, stored = program.stored(code.encode(work.function, pickled, work.main, modules), upload)
-    attachments += stored
-    work = replace(work, functions=(), main=b"", python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
-    work = replace(work, runs_as="workflow", code=whole, input_jobs=input_jobs)
-    task = build_task_spec(work, given, directory=current_directory(), attachments=attachments)
+    modules, functions = b"" if has_files else program.packed_modules(work.path), work.functions
+    whole, stored = program.stored(code.encode(work.function, b"".join(functions), work.main, modules), upload)
+    work = replace(work, functions=(), main=b"", python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE, code=whole)
+    task = build_task_spec(work, given, directory=current_directory(), attachments=attachments + stored)
     if has_files:  # send the files now, because the version is derived from them
         from tiflow.client.shipping.sent_files import ship_files
 
         task = ship_files(task, upload)
-        version.update("".join(one.blob.sha256 for one in task.attachments if one.role in ("pack", "file")).encode())
-    labels = {"function": workflows.name_of(job), "version": version.hexdigest()[:8]}
-    given["labels"] = labels | dict(given.get("labels", {}))
+        files = "".join(one.blob.sha256 for one in task.attachments if one.role in ("pack", "file"))
+        given["labels"] = {"version": _version_of(b"", functions, files)} | given["labels"]
     return in_project(job_spec(workflows.with_items(task, [item]), given, open=True), upload.project, "")
