@@ -98,6 +98,9 @@ class Upload:
 
     def flush(self) -> None:
         """Wait until all blobs are on two machines."""
+        if not (self._known or self._batches or self.error):  # most calls have no blobs
+            self.is_flushed = True
+            return
         with self._flush_lock:
             # the lock is not held while sending, so that a deferred `add` never waits for the network
             with self._lock:

@@ -79,7 +79,7 @@ class EventLog:
             if job is None or not job.request.id:
                 continue
             request = job.request
-            is_plain = job.kind is Kind.CALL and not request.schedule
+            is_plain = job.kind in (Kind.CALL, Kind.WORKFLOW) and not request.schedule
             found: list[tuple[str, str, str]] = []  #: the change, its message and its caller
 
             # A job that returns from the archive is new in the state too, but has an earlier time.

@@ -416,13 +416,19 @@ class Index:
             self.dependents.update((row.source, row.position, key), sign)
             add_to(self.dependent_counts, row.source, sign)
 
-    def count_step(self, step: Step, sign: int) -> None:
+    def move_step(self, old: Step | None, new: Step | None) -> None:
+        for step, sign in ((old, -1), (new, 1)):
+            if step is None:
+                continue
+            key = (step.uid, step.number)
+            self.parts.update((step.uid, "steps", key), sign)
+            self.charge(step.project, sign * step.size_bytes)
+            self.step_order.update((step.uid, step.order, step.number), sign)
+            if step.outcome is None:
+                self._count_open_step(step, sign)
+
+    def _count_open_step(self, step: Step, sign: int) -> None:
         key = (step.uid, step.number)
-        self.parts.update((step.uid, "steps", key), sign)
-        self.charge(step.project, sign * step.size_bytes)
-        self.step_order.update((step.uid, step.order, step.number), sign)
-        if step.outcome is not None:
-            return
         self.open_steps.update(key, sign)
         if step.spec.wait_ms is not None:
             self.wall_timers.update((step.began_at_ms + step.spec.wait_ms, Timer.SLEEP, key), sign)
