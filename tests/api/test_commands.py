@@ -237,3 +237,10 @@ def test_start_refuses_a_job_that_the_cluster_cannot_put_into_the_item(client: t
         show.options(inputs=["{item}"]).start(one)
     with pytest.raises(InvalidArgument, match="key of a limit"):
         keyed.start(one)
+
+
+def test_a_command_fails_if_the_only_result_in_its_item_is_too_large(client: tiflow.Client):
+    job = show.start(tiflow.task(lambda: "a" * (2 << 20)).start())
+
+    with pytest.raises(tiflow.TaskFailed, match="is too large"):
+        job.result(LONG_S)

@@ -579,33 +579,58 @@ def test_the_jobs_of_a_script_have_its_classes_and_begin_with_its_globals(cluste
     subprocess.run([sys.executable, "-"], input=script, text=True, env=environment, check=True)
 
 
-@pytest.mark.parametrize("is_canceled", [False, True])
-def test_a_long_workflow_continues_without_a_replay_unless_it_must_clean_up(log: Path, is_canceled: bool):
+@pytest.mark.parametrize("how", ["plain", "canceled", "with", "files"])
+def test_a_long_workflow_continues_without_a_replay_unless_that_would_differ(log: Path, how: str):
+    def look():
+        if how == "files":
+            os.mkdir("download")
+        return tiflow.current().fence, os.environ["MODE"]
+
+    def wait(number: int):
+        if how != "with":
+            return tiflow.signal(f"go{number}").result()
+        with log.open():
+            return tiflow.signal(f"go{number}").result()
+
     def poll():
         with log.open("a") as file:
             print("top", 0, file=file)
+        os.environ["MODE"], attempt, seen = "function", tiflow.current(), []
         tiflow.gather([tiflow.timer(0) for _ in range(PARKED_STEPS_MIN)])
-        fences = []
-        try:
-            for number in range(4):
-                tiflow.signal(f"go{number}").result()
-                fences.append(tiflow.task(lambda: tiflow.current().fence)())
-        finally:
-            note(log, "finally")
-        return fences
+        for number in range(4):
+            attempt.report(number, 4)
+            wait(number)
+            seen.append(tiflow.task(look)())
+        return seen
 
-    job, tops = run.start(poll), []
+    options = {"working_dir": log.parent / "project"} if how == "files" else {}
+    (log.parent / "project").mkdir()
+    job, tops = run.options(env={"MODE": "option"}, **options).start(poll), []
     for number in range(4):
         suspended(job, f"go{number}")
+        eventually(lambda number=number: (progress := job.info().progress) and progress.done == number)
         tops.append(names(log).count("top"))
-        if number < 3 or not is_canceled:
+        if number < 3 or how != "canceled":
             job.signal(f"go{number}")
-    if is_canceled:
+    if how == "canceled":
         job.cancel()
         assert job.wait(timeout=LONG_S).state == "canceled"
     else:
-        fences = job.result(timeout=LONG_S)
-        assert fences == sorted(set(fences))
+        fences, modes = zip(*job.result(timeout=LONG_S), strict=True)
+        assert (list(fences), set(modes)) == (sorted(set(fences)), {"function"})
 
-    assert tops[1] == tops[3]
-    assert names(log) == ["top"] * (tops[1] + is_canceled) + ["finally"]
+    later_replays = {"plain": 0, "canceled": 1, "with": 3, "files": 3}
+    assert names(log).count("top") == tops[1] + later_replays[how]
+
+
+def test_a_process_that_a_step_has_started_lives_until_the_job_ends():
+    def flow():
+        pid = tiflow.task(lambda: subprocess.Popen(["sleep", "600"]).pid)()
+        tiflow.signal("go").result()
+        return tiflow.task(lambda: Path(f"/proc/{pid}/cmdline").read_text())()
+
+    job = run.start(flow)
+    suspended(job, "go")
+    job.signal("go")
+
+    assert job.result(timeout=LONG_S).startswith("sleep")

@@ -104,10 +104,9 @@ class KeyReader:
         return tuple(key_of(values[name], f"argument {name}") for name in self.names)
 
 
-def is_callee(function: Function) -> bool:
-    """Whether the worker itself has called this function."""
-    called = layers(running.callee.get())
-    return any(isinstance(layer, Function) and layer.function is function.function for layer in called)
+def is_callee(function: Function, callee: object) -> bool:
+    """Whether the worker itself has called this function, given the value of `running.callee` at that call."""
+    return any(isinstance(layer, Function) and layer.function is function.function for layer in layers(callee))
 
 
 def check_plain_call(function: Function) -> None:
@@ -122,7 +121,7 @@ def check_plain_call(function: Function) -> None:
     task = running.own_task_spec()
     if task is None:
         return
-    if is_callee(function):
+    if is_callee(function, running.callee.get()):
         running.callee.set(None)
         return
     given = with_own_limit(

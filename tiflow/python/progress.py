@@ -61,6 +61,8 @@ class Writer:
     """Writes the records of this process. Thread-safe."""
 
     def __init__(self) -> None:
+        #: the placement of all reports while a parked workflow runs, which may still use an older `CurrentAttempt`
+        self.resumed_as = 0
         self._fd = -1
         self._numbers: dict[tuple[int, int], int] = {}  #: the number of each call's record, by placement and index
         self._free: list[int] = []
@@ -76,6 +78,8 @@ class Writer:
         self, call: tuple[int, int], done: float, total: float | None, message: str, at_end: ExitStack | None
     ) -> None:
         """Overwrite a call's record, which `at_end` or `free` frees later. A full disk only loses the report."""
+        if self.resumed_as:
+            call = self.resumed_as, call[1]
         self.newest = call, done, total, message
         number = self._numbers.get(call)
         if number is None:

@@ -15,7 +15,7 @@ from msgspec import convert, msgpack
 
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import Canceled, TaskStopped
-from tiflow.python import calls, handlers, hints, running
+from tiflow.python import calls, handlers, hints, progress, running
 from tiflow.python.pickling import input_jobs, packing, script
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import layers, workflow_runner
@@ -89,6 +89,7 @@ def run_job(
     finally:
         workflow_runner.set(None)
         running.set_current(None)
+        progress.writer.resumed_as = 0
         process.unwinds = True
         if replay is not None and replay.ledger.callers.have_left_state():
             process.retire()

@@ -96,7 +96,7 @@ class Ledger:
         self.round = 0  #: see `StepSpec`
         self.local_root = ""  #: in a replay outside the cluster: the directory of the project
         #: waits for the next attempt of the suspended workflow, and returns `StepRequest.resumes`
-        self.park: Callable[[], int] = process.leave
+        self.park: Callable[[StepRequest], int] = lambda _: process.leave()
         self.callers = Callers()
         self.is_active = True  #: whether the function is running outside of its steps
         self._caller = os.getpid(), threading.get_ident()
@@ -222,7 +222,7 @@ class Ledger:
         may_yield, may_park = request.confirms and not (finished or fields), self.count >= PARKED_STEPS_MIN
         reply = ask(self._process, request, may_yield=may_yield, may_park=may_park)
         while reply.must_exit:
-            reply = ask(self._process, replace(request, resumes=self.park()), may_park=True)
+            reply = ask(self._process, replace(request, resumes=self.park(request)), may_park=True)
         if reply.is_taken:
             return reply.error
         if unconfirmed:

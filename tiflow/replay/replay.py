@@ -13,7 +13,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, Canceled, FailedPrecondition, TaskStopped
-from tiflow.python import commands, running, texts, workflows
+from tiflow.python import commands, progress, running, texts, workflows
 from tiflow.python.calls import encode
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.raised import CallFailed, Raised
@@ -49,6 +49,7 @@ from tiflow.spec.steps import (
     WAIT_MS_MAX,
     RemoteStep,
     StepOutcome,
+    StepRequest,
     StepSpec,
     outcome_if_skipped,
 )
@@ -95,11 +96,16 @@ class Replay:
             return args, kwargs
         return None
 
-    def _park(self) -> int:
+    def _park(self, request: StepRequest) -> int:
         """See `Ledger.park`. The function continues as the next attempt of the job, or leaves."""
+        if not (request.finished or request.calls or request.child):  # the recorded steps keep all uploaded values
+            self._store.close()
         resumed, fence = self._process.park(), self._attempt.fence
         if resumed is None:
             self._process.leave()
+        progress.writer.resumed_as, reported = resumed.fence, progress.writer.newest
+        if reported is not None and reported[0][0] == fence:  # as a replay would
+            progress.writer.write(*reported, running.at_end_of_task())
         self._attempt = self._attempt._replace(number=resumed.number, failures=resumed.failures, fence=resumed.fence)
         self.current = self.current._replace(attempt=resumed.failures + 1, fence=resumed.fence)
         running.set_current(self.current)

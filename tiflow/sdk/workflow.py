@@ -22,7 +22,7 @@ from tiflow.python.runner import (
     wait_ms,
     workflow_runner,
 )
-from tiflow.python.running import Continuing
+from tiflow.python.running import Continuing, callee
 from tiflow.sdk.current import current
 from tiflow.sdk.runners import current_runner
 from tiflow.spec.options import DEPLOY, SCHEDULE_KINDS, WORKFLOW, Options, check_options
@@ -51,13 +51,13 @@ class Workflow(Function, Generic[P, T]):
 
         If another workflow calls it, its steps are recorded as steps of that workflow.
         """
-        has_own_job = is_callee(self)
+        called_by_worker = callee.get()
         check_plain_call(self)
         reset = in_plain_workflow.set(workflow_runner.get() is None)
         try:
             return self.run_here(*args, **kwargs)  # type: ignore[no-any-return]
         except Continuing:
-            if has_own_job:
+            if is_callee(self, called_by_worker):
                 raise
             raise FailedPrecondition(
                 f"{self.__name__} was called as a plain function, so continue_as_new would restart its caller; "

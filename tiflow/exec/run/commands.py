@@ -36,7 +36,7 @@ from tiflow.exec.run.input_jobs import JobResults
 from tiflow.exec.run.pipes import OutputPipes, open_log
 from tiflow.exec.worker import streams, task_paths
 from tiflow.spec import placeholders
-from tiflow.spec.data.items import item_text, job_text
+from tiflow.spec.data.items import item_text
 from tiflow.spec.failures import CannotRun, cut, stop_reason_for_task
 from tiflow.spec.model import ERROR_CHARS_MAX, EXECUTOR_FAULT, NOT_STARTED, Command, Result
 
@@ -427,8 +427,7 @@ def expand_command(run: Run, variables: dict[str, str]) -> tuple[Command, dict[s
     spec = run.assignment.spec
     assert isinstance(spec.work, Command)
     try:
-        result_of = JobResults(run.assignment).value_of if spec.work.input_jobs else job_text
-        text = item_text(run.items[0], result_of) if run.items else str(run.start)
+        text = item_text(run.items[0], JobResults(run.assignment).value_of) if run.items else str(run.start)
     except CannotRun as error:
         raise InvalidCommand(str(error)) from None
     except ValueError as error:

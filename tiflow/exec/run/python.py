@@ -152,6 +152,7 @@ class PythonDriver(Driver[WorkerProcess]):
     def _report_failure(self, run: Run, end: End) -> list[Action]:
         used = Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes)
         if end.leaves:  # the last report of a workflow is shown while it waits
+            self.busy[run.slot].ends_job = False
             self._context.progress.read(self.busy[run.slot].box, {run.assignment.placement: run.assignment})
         if end.stopped:
             return self._agent.stopped(run.slot, run.number, end.run_us, now(), leaves=end.leaves, **used)

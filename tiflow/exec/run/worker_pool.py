@@ -181,7 +181,7 @@ class WorkerPool:
         process.end_batch()
         if process.parked_job:  # an earlier attempt may have been parked too, if this one did not get its process
             self._end_idle(lambda other: other.parked_job == process.parked_job)
-        if process.must_recycle or (process.bound_job and process.has_job_ended):
+        if process.must_recycle or (process.bound_job and (process.has_job_ended or process.ends_job)):
             self._end(process)
             return
         if process.is_superseded and not process.parked_job:

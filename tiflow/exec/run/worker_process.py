@@ -110,7 +110,8 @@ class WorkerProcess:
         self.bound_job = 0  #: uid of the only job that it may serve; 0: all jobs of its program
         self.may_park = False  #: whether the workflow of its next batch may be parked
         self.parked_job = 0  #: uid of the workflow whose stack it has kept after its last batch, or 0
-        self.has_job_ended = False  #: whether the job of its current batch has ended, or ends with that batch
+        self.has_job_ended = False  #: whether the job of its current batch has ended
+        self.ends_job = False  #: whether that job ends with the batch
         self.has_old_secret = False  #: whether one of its secrets was deleted or changed
         self.is_superseded = False  #: whether its app has another version now
         self.idle_until_s = 0.0  #: when it exits if it is still idle
@@ -199,7 +200,7 @@ class WorkerProcess:
     def note_job(self, assignment: Assignment) -> None:
         """Record the job of a new batch."""
         self.job_id, self.job_uid = assignment.job_id, assignment.job_uid
-        self.has_job_ended = assignment.is_whole_job
+        self.has_job_ended, self.ends_job = False, assignment.is_whole_job
         self._keep_warm_s = assignment.spec.keep_warm_ms / 1_000
         self.grace_s = min(max(self.grace_s, assignment.spec.grace_ms / 1_000), worker.EXIT_S_MAX)
         if assignment.secrets and not self._masks:

@@ -356,7 +356,7 @@ class Worker:
 
     def park(self) -> running.Resumed | None:
         """See `running.WorkflowHost`."""
-        if self.words[PARKED] != MAY_PARK or self.stopped or self._has_leftovers(is_strict=True):
+        if self.words[PARKED] != MAY_PARK or self.stopped or self._holds_something():
             return None
         self._tasks += 1
         self._become_idle(is_spent=False)
@@ -365,15 +365,23 @@ class Worker:
         self._end_parked_task()
         body = self.receive()
         if not body:
-            os._exit(0)  # as in `leave`, the `finally` blocks of the function must not run
-        spec = self._batch.spec
-        batch = self._begin_resumed_task(*_decode_message(body))
-        if batch.spec != spec or self.words[SKIP] >= batch.number:
+            exit_process(join_threads=False)
+        template, (tasks,) = _decode_message(body)
+        batch = self._begin_resumed_task(template, tasks)
+        if template is not None or self.words[SKIP] >= batch.number:
             self.leave()
         return running.Resumed(batch.attempt, batch.failures, batch.placement)
 
+    def _holds_something(self) -> bool:
+        """Whether leaving would release what the workflow has: a `with` block, threads, processes or files."""
+        assert self._work_dir is not None
+        if handlers.stack_has_handlers() or self._has_leftovers(is_strict=True):
+            return True
+        directory = os.stat(".")
+        return self._work_dir.go_back() or not os.path.samestat(directory, os.stat("."))
+
     def _end_parked_task(self) -> None:
-        """End the task as if it had left. Its directory and its open files stay as they are."""
+        """End the task as if it had left."""
         self._stoppable = False
         running.at_end_of_task().close()
         self._streams.flush()
@@ -386,12 +394,15 @@ class Worker:
         self.words[PARKED], self.words[DONE] = IS_PARKED, self._number
         os.write(self.fd, b".")
 
-    def _begin_resumed_task(self, template: Template | None, parts: list[BatchTasks]) -> Batch:
+    def _begin_resumed_task(self, template: Template | None, tasks: BatchTasks) -> Batch:
         self._template = template or self._template
         assert self._template is not None
-        batch = parts[0].batch(self._template)
+        batch = self._batch = tasks.batch(self._template)
         self._number = batch.number
-        self._start_batch(batch, is_new_template=template is not None)
+        if template is None:  # a replay would repeat the changes that the function has made to other variables
+            _set_variables(batch.own_variables)
+        else:
+            self._start_batch(batch, is_new_template=True)
         self._meter.begin()
         self._began_ns = time.monotonic_ns()
         self.words[STARTED_NS] = boot_ns()

@@ -26,7 +26,7 @@ from tiflow.sched.actions.admin.secrets import is_usable
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.machine import Applied
 from tiflow.sched.state.access import Secret
-from tiflow.sched.state.calls import Call, Code, Lease, Outcome
+from tiflow.sched.state.calls import Call, Code, Kind, Lease, Outcome
 from tiflow.sched.state.state import State
 from tiflow.spec.deployed.calls import OUTDATED
 from tiflow.spec.failures import CANCELED, DRAINED, cut
@@ -73,6 +73,8 @@ class Dispatcher:
             if new is None or new.lease is None:
                 if uid in self._executors_of_job and (new is None or new.outcome is not None):
                     self._note_end(uid)
+                elif new is not None and new.kind is Kind.WORKFLOW and new.attempts and new.outcome is None:
+                    self._executors_of_job.setdefault(uid, set()).add(new.attempts[-1].executor)
                 continue
             lease = new.lease
             session = self._sessions.get(lease.seat.executor)

@@ -91,7 +91,7 @@ class CheckedSteps(Struct, frozen=True):
 
 def decode(data: bytes) -> StepRequest:
     """Raises InvalidArgument."""
-    if has_more_values(data):
+    if len(data) > VALUES_MAX and has_more_values(data):
         raise InvalidArgument(f"the request must have at most {VALUES_MAX} values")
     try:
         return _decode(data)

@@ -107,7 +107,7 @@ class _AlikeJobs(Struct):
 
 
 class Index:
-    """All indexes. Only the `count_*` methods, `move_call` and `add_long_queues` write to them."""
+    """All indexes. Only the `count_*` and `move_*` methods and `add_long_queues` write to them."""
 
     def __init__(self) -> None:
         self.jobs: dict[str, int] = {}  #: uids by id

@@ -129,7 +129,7 @@ class State:
         self.chunks.reindex = _recount(index.count_chunk)
         self.pages.reindex = _recount(index.count_page)
         self.inputs.reindex = _recount(index.count_input)
-        self.steps.reindex = _recount(index.count_step)
+        self.steps.reindex = index.move_step
         self.signals.reindex = _recount(index.count_signal)
         self.chores.reindex = _recount(index.count_chore)
         self.templates.reindex = _recount(index.count_template)
