@@ -26,6 +26,9 @@ class MemoryStore(WorkerStore):
     def __init__(self) -> None:
         self._blobs: dict[Blob, bytes] = {}
 
+    def close(self) -> None:
+        """Do nothing: all values stay until the end of the test."""
+
     def keep(self, data: bytes, inline_bytes_max: int = INLINE_BYTES_MAX) -> Data:
         if len(data) <= inline_bytes_max:
             return data

@@ -31,7 +31,7 @@ from tiflow.raft.storage.roster import Roster, propose
 FILE_NAME: Final = "identity.json"
 #: Marks the directories that tiflow can read. The log's format number cannot serve this purpose, because development
 #: versions use the same number for different contents.
-MAGIC: Final = "tiflow-master-2"
+MAGIC: Final = "tiflow-master-3"
 
 
 class IncompatibleDirectory(ValueError):
