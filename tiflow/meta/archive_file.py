@@ -27,7 +27,7 @@ from tiflow.meta import archive_schema
 from tiflow.meta.job_records import PAGE_JOBS, Written, decode_blobs, read_records, write_records
 from tiflow.meta.queries import ARCHIVED_JOB, MirrorReader
 from tiflow.meta.records import ArchivedJob, JobRecord
-from tiflow.meta.sql import TERMINAL, Connection, delete_in, names, reason, scalar, select_in, write_rows
+from tiflow.meta.sql import TERMINAL, SqlConnection, delete_in, names, reason, scalar, select_in, write_rows
 from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Blob, Millis
 
@@ -196,7 +196,7 @@ class ArchiveFile:
             self._has_tables = True
 
     @contextmanager
-    def _reading(self) -> Iterator[Connection]:
+    def _reading(self) -> Iterator[SqlConnection]:
         try:
             with self._transaction() as connection:
                 yield connection

@@ -9,12 +9,12 @@ import sqlalchemy as sa
 
 from tiflow.errors import Unavailable
 from tiflow.meta.queries import MirrorReader
-from tiflow.meta.sql import Connection, reason
+from tiflow.meta.sql import SqlConnection, reason
 from tiflow.meta.tables import PROJECTION
 
 
 class PlainConnection:
-    """A `Connection` within a transaction of SQLAlchemy. Methods raise SQLAlchemyError."""
+    """A `SqlConnection` within a transaction of SQLAlchemy. Methods raise SQLAlchemyError."""
 
     def __init__(self, connection: sa.Connection) -> None:
         self.is_sqlite = connection.dialect.name == "sqlite"
@@ -37,7 +37,7 @@ def reader_of(engine: sa.Engine, cluster_id: str, hidden: Sequence[int] = ()) ->
 
 
 @contextmanager
-def _reading(engine: sa.Engine, cluster_id: str) -> Iterator[Connection]:
+def _reading(engine: sa.Engine, cluster_id: str) -> Iterator[SqlConnection]:
     try:
         with engine.begin() as connection:
             if connection.dialect.name == "sqlite":

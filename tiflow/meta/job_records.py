@@ -8,7 +8,7 @@ from msgspec import Struct, msgpack
 from msgspec.structs import astuple
 
 from tiflow.meta.records import JobRecord, JobRow, SharedCode
-from tiflow.meta.sql import Connection, delete_in, names, select_in, write_rows
+from tiflow.meta.sql import SqlConnection, delete_in, names, select_in, write_rows
 from tiflow.spec.model import Blob
 
 PAGE_JOBS: Final = 500
@@ -35,7 +35,7 @@ def job_row(values: Sequence[Any]) -> JobRow:
     return JobRow(**dict(zip(JOB_COLUMNS, values, strict=True)))
 
 
-def read_records(connection: Connection, uids: Sequence[int]) -> list[JobRecord]:
+def read_records(connection: SqlConnection, uids: Sequence[int]) -> list[JobRecord]:
     """Return the records of up to PAGE_JOBS jobs, in order, until a page is full. A job without rows is removed."""
     rows = select_in(connection, f"SELECT {names(JOB_COLUMNS)} FROM jobs WHERE uid IN {{keys}}", uids)
     jobs = {job.uid: job for job in map(job_row, rows)}
@@ -63,14 +63,14 @@ def read_records(connection: Connection, uids: Sequence[int]) -> list[JobRecord]
     return records
 
 
-def _read_code(connection: Connection, digest: str) -> SharedCode | None:
+def _read_code(connection: SqlConnection, digest: str) -> SharedCode | None:
     query = "SELECT project, body, blobs FROM job_code WHERE digest = ?"
     for project, body, blobs in connection.execute(query, [digest]):
         return SharedCode(digest, project, body, decode_blobs(blobs))
     return None
 
 
-def _read_bodies(connection: Connection, uids: Collection[int]) -> dict[int, bytes]:
+def _read_bodies(connection: SqlConnection, uids: Collection[int]) -> dict[int, bytes]:
     query = "SELECT uid, body FROM job_archives WHERE uid IN {keys} ORDER BY uid, part"
     parts: dict[int, list[bytes]] = {}
     for uid, body in select_in(connection, query, set(uids)):
@@ -81,7 +81,7 @@ def _read_bodies(connection: Connection, uids: Collection[int]) -> dict[int, byt
 # ---- writing
 
 
-def write_records(connection: Connection, records: Sequence[JobRecord]) -> Written:
+def write_records(connection: SqlConnection, records: Sequence[JobRecord]) -> Written:
     """Write the last record of each job, and delete the code that no job needs any longer."""
     newest = {record.uid: record for record in records}
     written, old_code = Written(Counter(), [], []), set()
@@ -112,7 +112,7 @@ def write_records(connection: Connection, records: Sequence[JobRecord]) -> Writt
     return written
 
 
-def _add_code(connection: Connection, code: dict[str, SharedCode], written: Written) -> None:
+def _add_code(connection: SqlConnection, code: dict[str, SharedCode], written: Written) -> None:
     for (digest,) in select_in(connection, "SELECT digest FROM job_code WHERE digest IN {keys}", code):
         del code[digest]
     rows = []
@@ -122,7 +122,7 @@ def _add_code(connection: Connection, code: dict[str, SharedCode], written: Writ
     write_rows(connection, "job_code", ("digest", "project", "blobs", "body"), rows)
 
 
-def _drop_unused_code(connection: Connection, digests: Iterable[str], written: Written) -> None:
+def _drop_unused_code(connection: SqlConnection, digests: Iterable[str], written: Written) -> None:
     is_unused = "NOT EXISTS (SELECT 1 FROM jobs WHERE jobs.code = job_code.digest)"
     query = f"SELECT digest, project, length(body) FROM job_code WHERE digest IN {{keys}} AND {is_unused}"
     for digest, project, size_bytes in select_in(connection, query, sorted(digests)):

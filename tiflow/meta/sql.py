@@ -19,7 +19,7 @@ TERMINAL = ("canceled", "failed", "succeeded")
 UNFINISHED = tuple(state for state in STATES if state not in TERMINAL)
 
 
-class Connection(Protocol):
+class SqlConnection(Protocol):
     """A connection within a transaction. Statements mark their parameters with `?`, and rows are tuples."""
 
     is_sqlite: bool
@@ -30,7 +30,7 @@ class Connection(Protocol):
 
 
 #: Begins a transaction in which all queries see the same version. The errors of the database become Unavailable.
-Reading = Callable[[], AbstractContextManager[Connection]]
+Reading = Callable[[], AbstractContextManager[SqlConnection]]
 
 
 def marks(values: Collection[Any]) -> str:
@@ -43,14 +43,14 @@ def names(columns: Iterable[str]) -> str:
     return ", ".join(f"`{column}`" for column in columns)
 
 
-def scalar(connection: Connection, statement: str, *parameters: Any) -> Any:
+def scalar(connection: SqlConnection, statement: str, *parameters: Any) -> Any:
     """Return the first value of the first row; None if there are no rows."""
     for row in connection.execute(statement, parameters):
         return row[0]
     return None
 
 
-def select_in(connection: Connection, statement: str, keys: Iterable[Any]) -> list[Any]:
+def select_in(connection: SqlConnection, statement: str, keys: Iterable[Any]) -> list[Any]:
     """Return the rows of a query for any number of keys. `{keys}` in the statement stands for their list."""
     rows: list[Any] = []
     for part in chunks(keys):
@@ -58,12 +58,14 @@ def select_in(connection: Connection, statement: str, keys: Iterable[Any]) -> li
     return rows
 
 
-def delete_in(connection: Connection, table: str, column: str, keys: Iterable[Any]) -> None:
+def delete_in(connection: SqlConnection, table: str, column: str, keys: Iterable[Any]) -> None:
     for part in chunks(keys):
         connection.execute(f"DELETE FROM {table} WHERE {column} IN {marks(part)}", part)
 
 
-def write_rows(connection: Connection, table: str, columns: Sequence[str], rows: Sequence[tuple[Any, ...]]) -> None:
+def write_rows(
+    connection: SqlConnection, table: str, columns: Sequence[str], rows: Sequence[tuple[Any, ...]]
+) -> None:
     """Insert rows, or overwrite those that exist."""
     if not rows:
         return
