@@ -77,11 +77,15 @@ class Process:
 
     def can_run(self, assignment: pb.Assignment) -> bool:
         """Whether a parked process would get this assignment, and would not leave before it asks the leader."""
+        if self._greenlet.dead:  # it was killed after it had parked
+            return False
         return (assignment.job_uid, assignment.spec) == (self.uid, self.assignment.spec)
 
     def unpark(self, calls: StepCalls, seat: Seat, assignment: pb.Assignment) -> None:
         self._calls, self.seat, self.assignment, self.fence = calls, seat, assignment, assignment.placement
         self.end, self.told, self._call_id = None, b"", 0
+        job = self.model.jobs[self.uid]  # a restore replaces the model of the job, and parked processes outlast it
+        self.strays, self.history = job.strays, job.history
 
     def kill(self, kind: str = "failed") -> None:
         self._exit(kind, error="killed" * (kind == "failed"), step=self._step)
