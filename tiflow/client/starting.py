@@ -217,7 +217,7 @@ class _JobsInItems:
         self.attachments = refs.Attachments()
 
     def value_of(self, index: int | None, source: Any) -> Any:
-        """Return what stands for a job in an item, or else wait for the value. See `commands.plain_item`."""
+        """Return the placeholder for a job in an item, or else wait for the value. See `commands.plain_item`."""
         job = refs.placeholder_for(source, upload_for(self._client, self._task.explicit_options))
         if job is None:
             return commands.wait_for_value(source)

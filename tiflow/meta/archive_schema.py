@@ -1,4 +1,4 @@
-"""The tables of a master's archive. The first three are those of the metadata database, which `tables` explains."""
+"""The tables of a master's archive. The metadata database has the first three too; see `tables`."""
 
 import sqlite3
 from typing import Final

@@ -51,7 +51,7 @@ def scalar(connection: SqlConnection, statement: str, *parameters: Any) -> Any:
 
 
 def select_in(connection: SqlConnection, statement: str, keys: Iterable[Any]) -> list[Any]:
-    """Return the rows of a query for any number of keys. `{keys}` in the statement stands for their list."""
+    """Return the rows of a query for any number of keys. `{keys}` in the statement is replaced with their list."""
     rows: list[Any] = []
     for part in chunks(keys):
         rows += connection.execute(statement.format(keys=marks(part)), part)

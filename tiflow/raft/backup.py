@@ -27,7 +27,7 @@ from tiflow.raft.storage.journal import JournalFile, initial_records
 from tiflow.raft.storage.snapshot import read_snapshot, write_snapshot
 from tiflow.raft.wire.codec import REGULAR
 
-MAGIC: Final = b"TIFBAK03"
+MAGIC: Final = b"TIFBAK04"
 HEAD: Final = b"TIFHEAD1"  #: prefix of the first part of a streamed backup
 _CRC_BYTES: Final = 4
 

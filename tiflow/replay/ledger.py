@@ -178,9 +178,7 @@ class Ledger:
             if (known.spec.kind, known.spec.name) == (kind, spec.name):
                 instead += " with other arguments"
             self.diverge(known, instead)
-        if (
-            known is None and self.cancel_order and not self.has_raised and kind in (CALL, JOB)
-        ):  # it was submitted, but not yet sent
+        if known is None and self.must_raise and kind in (CALL, JOB):  # it was submitted, but not yet sent
             self.record(spec, JOB_CANCELED)
         return spec
 

@@ -190,7 +190,7 @@ class Agent:
         self._batches: list[_Batch | None] = [None] * slots  #: by slot; longer than `slots` once tasks were blocked
         self._shared: dict[int, SharedProcess] = {}  #: by slot, which is negative
         self._yielded: dict[int, float] = {}  #: by slot, when its workflow has yielded
-        self._answered: dict[int, float] = {}  #: those of these slots whose replies have come, and when; oldest first
+        self._answered: dict[int, float] = {}  #: by yielded slot, when its reply has arrived; oldest first
         self._blocked: dict[int, set[int]] = {}  #: placement → tasks that wait for other jobs
         self._placements: dict[int, _Placement] = {}
         #: The devices claimed for each waiting member of a gang, by placement. `_fill` removes obsolete claims.

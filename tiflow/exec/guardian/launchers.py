@@ -44,7 +44,7 @@ class Launcher(NamedTuple):
 
 
 class Launched(NamedTuple):
-    """A command in a launcher, with all that is needed to start the command again."""
+    """A command in a launcher, and the request and descriptors for starting the command again."""
 
     launcher: Launcher
     command: StartCommand
@@ -59,7 +59,7 @@ class Launchers:
         self.spawner = 0
         self._cgroups = cgroups
         self._fork = fork
-        #: A copy, because the guardian later replaces its variables with those of tasks. With LD_BIND_NOW, the
+        #: A copy, because the guardian later switches to the variables of tasks. With LD_BIND_NOW, the
         #: spawner looks up all C functions once, and not each launcher those that it calls.
         self._environ = os.environ | {"LD_BIND_NOW": "1"}
         self._orders: socket.socket | None = None  #: connected to the spawner
@@ -123,7 +123,7 @@ class Launchers:
             self._discard(self._waiting.pop())
 
     def close(self) -> None:
-        """Close all descriptors in a new child, which must neither send recipes nor read those of other tasks."""
+        """Close all descriptors in a new child, so that it cannot send recipes or read other tasks' recipes."""
         for pid in list(self._launched):
             self.forget(pid)
         for launcher in self._waiting:

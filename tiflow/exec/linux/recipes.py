@@ -46,7 +46,7 @@ def instruction(function: Callable[..., object], *args: object, fd: int | None =
 def follow(recipe: Recipe, received: dict[int, int] | None = None) -> None:
     """Make the calls of a recipe, and stop at the first one that fails. Raises OSError.
 
-    If the recipe comes from another process, `received` maps the descriptors of that process to those of this one."""
+    If the recipe comes from another process, `received` maps the sender's descriptors to local descriptors."""
     for name, fd, args in recipe:
         if fd is None:
             _FUNCTIONS[name](*args)
@@ -78,12 +78,12 @@ _clone, _landlock, _seccomp = (_c_function("syscall", name) for name in ("clone"
 
 
 def add_domain(rules: int, number: int) -> None:
-    """Enter a new Landlock domain. `number` is that of the system call."""
+    """Enter a new Landlock domain. `number` identifies the system call."""
     _landlock(number, rules, 0)
 
 
 def add_filter(number: int, code: bytes) -> None:
-    """Install a seccomp filter. `number` is that of the system call, and `code` has 8 bytes for each step."""
+    """Install a seccomp filter. `number` identifies the system call, and `code` has 8 bytes for each step."""
     buffer = ctypes.create_string_buffer(code)
     header = struct.pack("HP", len(code) // 8, ctypes.addressof(buffer))
     _seccomp(number, _SET_MODE_FILTER, _SPEC_ALLOW, header)

@@ -46,7 +46,7 @@ GATHER_ACTIONS_MAX = 50  #: an entry with this many actions gains little from fu
 COMPANY_S = 0.005  #: how long an action that is not urgent waits for others
 RETRY_PAUSE_S = 0.05  #: pause after Raft has refused an entry
 IDLE_S_MAX = 1.0  #: an idle leader notices within this time that the wall clock was set, or that the disk has room
-ENTRY_S_MAX = 0.05  #: an entry that has taken this long is late; only a leader that is short of CPU needs so long
+ENTRY_S_MAX = 0.05  #: an entry that takes longer is late, which means that the leader is short of CPU
 SLOW_S = 5.0  #: how long a leader counts as short of CPU after a late entry
 WALL_STEP_MAX_MS = 60_000  #: maximum step by which a new term moves log time toward the wall clock
 

@@ -35,10 +35,6 @@ def check_quota(state: State, name: str, level: Level, memory_bytes: int, jobs: 
     Raises:
         NotFound: The project does not exist.
     """
-    has_default_quotas = name == DEFAULT_PROJECT and name not in state.projects
-    is_nearly_empty = state.index.memory_bytes + memory_bytes <= state.bounds.memory_bytes_max // 8
-    if has_default_quotas and is_nearly_empty and not (jobs or items):  # each step of a workflow comes here twice
-        return
     project = find_project(state, name)
     usage = state.index.usage[name]
     if jobs and 0 < project.jobs_max < usage.jobs + jobs:

@@ -147,7 +147,7 @@ def check_values(data: bytes | msgspec.Raw, key: str) -> None:
 
 
 def job_item(job_id: str, uid: int) -> msgpack.Ext:
-    """Return what stands for the result of a job in the item of a command."""
+    """Return the placeholder for the result of a job in the item of a command."""
     return msgpack.Ext(JOB, _encode((job_id, uid)))
 
 
