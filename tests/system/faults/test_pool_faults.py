@@ -179,8 +179,8 @@ def test_a_result_whose_file_is_missing_is_computed_again(cluster: Cluster):
     results = list(job.results(details=True, rerun_lost=True))
 
     assert [len(result.value) for result in results] == [2_560, 2_560]
-    # A rerun is numbered above all ended attempts of its map, and the first rerun may end before the second begins.
-    assert [result.attempt for result in results] in ([2, 2], [2, 3])
+    # A rerun is numbered above all ended attempts of its map, and either rerun may end before the other begins.
+    assert sorted(result.attempt for result in results) in ([2, 2], [2, 3])
     job.delete()
 
 
