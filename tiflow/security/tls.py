@@ -377,9 +377,9 @@ class Tls(Struct, tag=True, dict=True):
             self._parse(used)
             in_use.files, in_use.stamp = used, stamp
         elif not in_use.is_held and (stamp != in_use.stamp or time.monotonic() >= in_use.recheck_s):
-            in_use.stamp, in_use.recheck_s = stamp, float("inf")
+            in_use.recheck_s = float("inf")
             used = self._renewed(used)
-            in_use.files, in_use.stamp = used, stamp  # together, because another thread may have read newer files
+            in_use.files, in_use.stamp = used, stamp  # only now, or other threads would go on with the old files
         return used
 
     def _renewed(self, used: _Files) -> _Files:

@@ -128,6 +128,8 @@ class Faults:
     def retry_at(self, job: Call, path: tuple[int, ...]) -> bool:
         """Retry a run from the step with this path, if there is one. Return whether the retry was accepted."""
         world, known = self._world, self._world.model.jobs
+        if _has_child_with_other_code(world, job):  # the leader would check the child first, as `Upgrades` does
+            return False
 
         def retry(state: State) -> None:
             moves = retrying.plan(state, job, WorkflowRetry(path, keeps_version=True))
@@ -207,3 +209,12 @@ def _last_child(state: State, uid: int) -> Step | None:
     if last.spec.kind != JOB or last.outcome is None or last.outcome.code in CANCELLATIONS:
         return None
     return last if _has_raised(state, last.call) else None
+
+
+def _has_child_with_other_code(world: World, job: Call) -> bool:
+    archived = {uid: rows["calls"][0] for uid, rows in world.archive.items()}
+    calls = archived | dict(world.state.calls)
+    uids = [job.uid]
+    for uid in uids:  # the list grows during the loop
+        uids += [call.uid for call in calls.values() if call.owner == uid and call.kind is Kind.WORKFLOW]
+    return any(calls[uid].version not in ("", job.version) and calls[uid].phase is not Phase.SUCCEEDED for uid in uids)

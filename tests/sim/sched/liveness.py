@@ -16,12 +16,27 @@ _LASTING_ATTRIBUTES = ("connected", "_debts", "warmth")
 
 def check_nothing_could_start(state, conditions):
     """The leader is about to sleep, so each queue must have an obstacle that a user can be shown."""
-    for queues in state.index.lanes.values():
+    for lane, queues in state.index.lanes.items():
+        if _may_be_behind_a_younger_lane(state, conditions.reservations, lane):
+            continue
         for queue in queues.values():
             call = state.calls[queue.head]
             why = explain(state, conditions, call)
             if why is not None and why.obstacle is None and why.room >= why.seats:
                 raise Violation(f"the leader sleeps although this call could start: {call}")
+
+
+def _may_be_behind_a_younger_lane(state, reservations, lane):
+    """Whether only its age exempts a lane from a reservation that binds one of its equals. See `plan.blockers`."""
+    if lane in reservations.by_lane:
+        return False
+    for owner, reservation in reservations.by_lane.items():
+        if owner.priority != lane.priority or not reservations.goes_before(lane, owner):
+            continue
+        equals = (one for one in state.index.lanes if (one.project, one.priority) == (lane.project, lane.priority))
+        if any(reservations.binds(state, reservation, one) for one in equals):
+            return True
+    return False
 
 
 def check_nothing_is_left(state, planner):

@@ -43,6 +43,24 @@ def test_valid_certificates_are_accepted(tls: Tls, host: str | None):
     assert Tls.given(tls.ca_path, tls.cert_path, tls.key_path) == tls
 
 
+def test_renewed_files_are_used_while_another_thread_is_still_checking_them(
+    tls: Tls, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    before, check = tls.stamp(), Tls._check
+    certificates.issue(tmp_path, named("m0"), ["m0.example"], days=1)
+    seen_meanwhile = []
+
+    def check_with_an_interruption(*arguments):
+        monkeypatch.undo()
+        with ThreadPoolExecutor() as other_thread:
+            seen_meanwhile.append(other_thread.submit(tls.stamp).result())
+        check(*arguments)
+
+    monkeypatch.setattr(Tls, "_check", check_with_an_interruption)
+
+    assert [tls.stamp()] == seen_meanwhile != [before]
+
+
 def test_no_path_means_no_tls():
     assert Tls.given("", "", "") is None
 
