@@ -10,6 +10,7 @@ from tiflow.sched import leader
 from tiflow.sched.actions import jobs, maps, results, retries, submissions
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.state.calls import CallRequest, Code, Phase
+from tiflow.sched.state.state import State
 from tiflow.spec.arguments import Arguments, encode_arguments
 from tiflow.spec.data.items import items_encode
 
@@ -59,6 +60,21 @@ def test_the_calls_of_a_client_that_is_gone_are_stopped() -> None:
     assert cluster[client.job].outcome.code is Code.CLIENT_GONE
     assert list(cluster.state.calls) == [client.job, other]
     assert cluster[other].phase is Phase.OPEN
+
+
+def test_a_job_outlives_a_waiting_map_whose_items_were_all_canceled() -> None:
+    client = Client()
+    cluster = client.cluster
+    waiting = client.submit(0, InputSource(cluster.start(delay_ms=60_000)), items=5)
+    cluster.run(maps.cancel_items, waiting, 0, 5, stops_running=True)
+
+    def close(state: State) -> Phase:
+        submissions.close(state, client.job)
+        return state.calls[client.job].phase
+
+    assert cluster.run(close) is Phase.CLOSING
+    assert cluster[client.job].phase is Phase.CANCELED
+    assert waiting not in cluster.state.calls
 
 
 def test_the_job_of_a_client_that_is_gone_fails_although_no_call_is_unfinished() -> None:
