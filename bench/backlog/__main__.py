@@ -143,9 +143,11 @@ def starved_leader(shop: Shop, duration_s: float) -> Figure:
     """Starve the masters while the leader has much to do."""
     executors, term, before = shop.cluster.executors, shop.term(), shop.succeeded()
     lost = shop.logged("lease_lost", executors)
+    report = shop.start_long_task()
     shop.set_pool(is_working=True)
     shop.starve_masters(STARVED_SHARE, duration_s)
     shop.set_pool(is_working=False)
+    report.cancel()
     shop.cluster.wait_executors(len(executors) - len(POOL))
     note = f"{shop.succeeded() - before:,} calls have run; elections: {shop.term() - term}"
     lost = shop.logged("lease_lost", executors) - lost

@@ -91,6 +91,11 @@ class Shop:
 
         eventually(is_idle, within_s=3_600, every_s=0.1)
 
+    def start_long_task(self) -> tiflow.Job[None]:
+        job = self.client.function("shop/report").start()
+        eventually(lambda: self.client.admin.overview().slots["used"])
+        return job
+
     def starve_masters(self, share: float, duration_s: float) -> None:
         """Let each master use only this share of a core for a while. A healthy follower would simply take over."""
         pids = [self.cluster.pid(name) for name in self.cluster.masters]

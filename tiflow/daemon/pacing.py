@@ -1,11 +1,16 @@
 """Splits long loops into short slices, so that they do not block the event loop.
 
 All such loops take turns, so any number of readers delays Raft and scheduling no more than a single reader.
+
+A process may get so little CPU that even short slices delay the leases of executors, for example under the CPU limit
+of a container. Work that can wait then also rests between its slices.
 """
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncGenerator, Iterable
-from time import perf_counter
+from math import inf
+from time import perf_counter, process_time
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
@@ -14,6 +19,35 @@ T = TypeVar("T")
 SLICE_S = 0.001
 
 _locks: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakValueDictionary()
+
+
+class Starvation:
+    """Notices that this process is ready to run, but is not allowed to."""
+
+    LATE_S = 0.05  #: a shorter delay of the event loop does no harm
+    SHARE_MAX = 0.25  #: a late process that has used more of a core than this was merely busy
+    #: The process is starved while it has had this many such delays within this time. A single pause means nothing.
+    DELAYS, WINDOW_S = 5, 5.0
+    REST_S = 0.5
+
+    def __init__(self) -> None:
+        self._cpu_s = 0.0
+        self._delayed_at_s = deque([-inf] * self.DELAYS, self.DELAYS)
+
+    def note_delay(self, late_s: float) -> None:
+        """Call this from a frequent timer, with the time by which that timer was late."""
+        before_s, self._cpu_s = self._cpu_s, process_time()
+        if late_s > self.LATE_S and self._cpu_s - before_s < self.SHARE_MAX * late_s:
+            self._delayed_at_s.append(perf_counter())
+
+    def rest_s(self) -> float:
+        """Return how long work that can wait should pause after a slice; 0 unless the process is starved."""
+        if perf_counter() < self._delayed_at_s[0] + self.WINDOW_S:
+            return self.REST_S
+        return 0.0
+
+
+starvation = Starvation()
 
 
 async def next_turn() -> None:

@@ -7,6 +7,7 @@ most. A follower acknowledges entries without a tick, and applies them in batche
 
 import asyncio
 import random
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -17,6 +18,7 @@ import msgspec
 import structlog
 
 from tiflow.daemon.eventloop import TIMER_STEP_S
+from tiflow.daemon.pacing import starvation
 from tiflow.errors import FailedPrecondition
 from tiflow.raft.api import ExternalState, Security, StateMachine
 from tiflow.raft.config import RaftConfig
@@ -423,10 +425,10 @@ class RaftDriver:
 
     # ---- the tick
 
-    def _request_tick(self) -> None:
+    def _request_tick(self, due_at: float | None = None) -> None:
         if self._running and not self._tick_due:
             self._tick_due = True
-            self._loop.call_soon(self._tick)
+            self._loop.call_soon(self._tick, due_at or self._loop.time())
 
     def _after_messages(self) -> None:
         if not self._running:
@@ -460,8 +462,9 @@ class RaftDriver:
         self._journal.mark_durable(position)
         self._transport.release()
 
-    def _tick(self) -> None:
+    def _tick(self, due_at: float) -> None:
         self._tick_due = False
+        starvation.note_delay(self._loop.time() - due_at)
         if not self._running:
             return
         now = now_s()
@@ -497,7 +500,7 @@ class RaftDriver:
 
     def _on_timer(self) -> None:
         self._timer = None
-        self._request_tick()
+        self._request_tick(self._timer_due)
 
     # ---- threads
 
@@ -522,6 +525,7 @@ class RaftDriver:
                 result: T | BaseException = work()
             except BaseException as error:  # noqa: BLE001  passed to `done`
                 result = error
+            time.sleep(starvation.rest_s())  # the next slice of a snapshot follows this one
             self._call_in_loop(finished, result)
 
         self._disk.submit(run)

@@ -24,7 +24,7 @@ Action: TypeAlias = Callable[[State], Any]
 
 #: An entry takes no more requests once they have written this many rows, or have added this many bytes. Together with
 #: the other bounds, this limits the size of an entry, and the time for which it occupies the event loop.
-REQUEST_WRITES_MAX, REQUEST_BYTES_MAX = 400, 2 << 20
+REQUEST_WRITES_MAX, REQUEST_BYTES_MAX = 150, 2 << 20
 TIMERS_MAX = 100
 #: Chores may write this many rows, plus a multiple of what the requests have written, so that they never fall behind.
 CHORE_WRITES_MIN, CHORE_WRITES_PER_WRITE = 300, 4
@@ -136,7 +136,7 @@ class SchedulerLeader:
         if not self._may_archive():
             self._next_archive_ms = self._state.clock.now_ms + ARCHIVE_PAUSE_MS
             return
-        has_more = transaction.run(archive.archive_batch).value
+        has_more = transaction.run(archive.archive_batch, self._conditions.is_entry_late).value
         self._next_archive_ms = 0 if has_more else self._state.clock.now_ms + ARCHIVE_EVERY_MS
 
     def _run_requests(self, transaction: Transaction, requests: Iterable[Action]) -> list[Reply]:

@@ -1,4 +1,6 @@
-"""The deployed app. Only `ping` can run while the executors of the pool are drained."""
+"""The deployed app. Only `ping` and `report` can run while the executors of the pool are drained."""
+
+import time
 
 import tiflow
 
@@ -29,3 +31,9 @@ def approve(customer: str, order: int) -> None:
 @tiflow.task
 def ping() -> None:
     pass
+
+
+@tiflow.task
+def report() -> None:
+    """Keep an executor busy. Only an executor with a running task gives up its lease when it is not renewed."""
+    time.sleep(3_600)

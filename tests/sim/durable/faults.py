@@ -217,4 +217,6 @@ def _has_child_with_other_code(world: World, job: Call) -> bool:
     uids = [job.uid]
     for uid in uids:  # the list grows during the loop
         uids += [call.uid for call in calls.values() if call.owner == uid and call.kind is Kind.WORKFLOW]
-    return any(calls[uid].version not in ("", job.version) and calls[uid].phase is not Phase.SUCCEEDED for uid in uids)
+    return any(
+        calls[uid].version not in ("", job.version) and calls[uid].phase is not Phase.SUCCEEDED for uid in uids
+    )

@@ -20,13 +20,14 @@ from tests.unit.sched import invariants
 from tests.unit.sched.support import WALL_MS, Cluster, own
 from tiflow.base.ids import new_id
 from tiflow.client.by_name import _of_one_call
+from tiflow.daemon import pacing
 from tiflow.master.replica import proposer
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.views import job_index
 from tiflow.master.views.job_index import JobIndex
 from tiflow.master.work import admission, named_calls
 from tiflow.python.encoding import plain_arguments
-from tiflow.sched.actions import workflows
+from tiflow.sched.actions import jobs, workflows
 from tiflow.sched.leader import Action, SchedulerLeader
 from tiflow.sched.machine import Machine
 from tiflow.sched.plan.fit import Conditions
@@ -197,6 +198,40 @@ def test_a_late_entry_takes_only_a_few_requests_timers_and_grants_and_the_rest_f
 
     cluster.settle()
     assert counts == {("f", Phase.RUNNING): 84}
+
+
+def test_an_entry_that_is_late_archives_one_job_at_a_time() -> None:
+    cluster = Cluster(checks=False)
+    cluster.function()
+    for uid in [cluster.start() for _ in range(3)]:
+        cluster.run(jobs.cancel, cluster.id_of(uid))
+    cluster.leader = SchedulerLeader(cluster.state, Conditions(cluster.connected, is_entry_late=lambda: True))
+    cluster.now_ms += 3_600_000
+
+    for left in (2, 1, 0):
+        cluster.machine.apply(cluster.leader.next_entry(cluster.clock, deque()).entry)
+        assert len(cluster.state.calls) == left
+
+
+@pytest.mark.parametrize(
+    ("delays", "late_s", "cpu_s", "is_starved"),
+    [(5, 0.1, 0.005, True), (1, 10, 0, False), (50, 0.1, 0.09, False), (50, 0.01, 0, False)],
+    ids=["a CPU limit", "one pause", "much work", "an idle process"],
+)
+def test_only_a_starved_process_rests_and_only_for_a_while(
+    monkeypatch: pytest.MonkeyPatch, delays: int, late_s: float, cpu_s: float, is_starved: bool
+) -> None:
+    starvation, clocks = pacing.Starvation(), {"wall": 100.0, "cpu": 0.0}
+    monkeypatch.setattr(pacing, "perf_counter", lambda: clocks["wall"])
+    monkeypatch.setattr(pacing, "process_time", lambda: clocks["cpu"])
+    for _ in range(delays):
+        clocks["wall"] += late_s
+        clocks["cpu"] += cpu_s
+        starvation.note_delay(late_s)
+
+    assert bool(starvation.rest_s()) == is_starved
+    clocks["wall"] += starvation.WINDOW_S
+    assert not starvation.rest_s()
 
 
 async def test_a_slow_leader_renews_leases_before_it_makes_another_entry(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,13 +3,15 @@
 import asyncio
 import sqlite3
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
+from time import perf_counter
 from typing import TypeVar
 
 import structlog
 
+from tiflow.daemon.pacing import starvation
 from tiflow.daemon.threads import BoundedThreads
 from tiflow.errors import Unavailable
 from tiflow.master.archive.peers import ArchiveReply, Peers
@@ -90,7 +92,8 @@ class ArchiveCopy(ExternalState):
 
     def has_room(self) -> bool:
         """Whether the leader may move more jobs to the archive."""
-        return not self.error and self.behind <= BEHIND_MAX
+        behind_max = 0 if starvation.rest_s() else BEHIND_MAX
+        return not self.error and self.behind <= behind_max
 
     def needed(self, snapshot: bytes | None) -> int:
         if snapshot is None:
@@ -211,7 +214,8 @@ class ArchiveCopy(ExternalState):
         if not updates:
             return None
         after = self.position
-        return await asyncio.to_thread(lambda: self._file.write(page_of(after, updates)))
+        await asyncio.sleep(starvation.rest_s())
+        return await asyncio.to_thread(lambda: self._file.write(page_of(after, _for_a_slice(updates))))
 
     async def _fetch(self, end: int) -> ArchivePage:
         position, problems = self.position, []
@@ -231,6 +235,15 @@ class ArchiveCopy(ExternalState):
         self.note = f"up to {end - position} archived jobs are lost: no master has them; a backup may have them"
         log.error("archive_lost", file=str(self._file.path), reason=self.note)
         return ArchivePage(position, end, horizon=self._extent.horizon, lost_at_ms=self._machine.state.clock.wall_ms)
+
+
+def _for_a_slice(updates: Iterable[ArchiveUpdate]) -> Iterator[ArchiveUpdate]:
+    """Yield changes until a starved process has worked on them for a moment."""
+    until_s = perf_counter() + starvation.LATE_S
+    for update in updates:
+        yield update
+        if starvation.rest_s() and perf_counter() > until_s:
+            return
 
 
 def page_of(after: int, updates: Iterable[ArchiveUpdate]) -> ArchivePage:

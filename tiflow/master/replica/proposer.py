@@ -7,7 +7,8 @@ An entry costs the three masters several times as much as a call does. Callers t
 together, and then return one by one. So the next entry waits briefly for them, instead of leaving with the first one.
 
 The renewal of an executor's lease takes about ten turns of the event loop, and each of them may have to wait for an
-entry. So a leader that is short of CPU cuts its entries short, and makes none while it is renewing leases.
+entry. So a leader that is short of CPU cuts its entries short, and makes none while it is renewing leases. If it is
+starved (see `daemon.pacing`), it also rests after each late entry.
 """
 
 import asyncio
@@ -23,6 +24,7 @@ import structlog
 
 from tiflow.daemon.eventloop import Wakeup
 from tiflow.daemon.histogram import Histogram
+from tiflow.daemon.pacing import starvation
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import NotLeader, OutcomeUnknown, ResourceExhausted, TiflowError, Unavailable
 from tiflow.master.replica.clocks import Clocks
@@ -307,6 +309,7 @@ class Proposer:
             proposal, waiters = self._make_entry(clock, is_short)
             if proposal.entry is None:
                 continue
+            is_late = self.is_entry_late()
             try:
                 applied = await self._raft.propose(proposal.entry, use_reserve=is_short)
             except asyncio.CancelledError:
@@ -326,7 +329,9 @@ class Proposer:
                     _fail(future, reply.error)
                 elif not future.done():
                     future.set_result(reply.value)
-            if answered and answered + self._looping > 1:
+            if is_late:
+                await asyncio.sleep(min(starvation.rest_s(), perf_counter() - precise_s))
+            elif answered and answered + self._looping > 1:
                 await self._gather(answered + self._looping, perf_counter() - precise_s)
 
     async def _gather(self, callers: int, entry_s: float) -> None:

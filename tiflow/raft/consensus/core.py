@@ -9,6 +9,7 @@ reproduce all of these bugs with the unmodified library.
 from collections import deque
 from collections.abc import Callable, Iterable
 from random import Random
+from time import thread_time
 from typing import Any, Final
 
 import structlog
@@ -332,7 +333,7 @@ class Core(Replication):
         place = applied + 1 - self._journal.first_index
         if place < 0:
             raise Fatal(f"entry {applied + 1} is missing: the log begins at entry {self._journal.first_index}")
-        began_s = now_s()
+        began_s, began_cpu_s = now_s(), thread_time()
         for command, index, term in self._journal[place : place + until - applied]:
             reply = self._SyncObj__doApplyCommand(command)
             self._SyncObj__raftLastApplied = index
@@ -345,7 +346,8 @@ class Core(Replication):
                 self._leading_term = term  # the leader's no-op: all entries of earlier terms are applied
             if now_s() - began_s > APPLY_S_MAX:
                 break
-        self._replay_s += now_s() - began_s
+        # A master that is kept waiting for the CPU must not spend the rest on snapshots.
+        self._replay_s += min(now_s() - began_s, thread_time() - began_cpu_s)
         self.applied_count += self.raftLastApplied - applied
         return False
 

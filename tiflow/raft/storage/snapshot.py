@@ -65,16 +65,18 @@ class Transfer(Struct):
 
 def read_snapshot(path: Path) -> Snapshot:
     """Read and verify a snapshot. Raises SnapshotDamaged, which names the file, and OSError."""
-    data = path.read_bytes()
-    if data[: len(MAGIC)] != MAGIC or len(data) < _HEAD_BYTES + TAIL.size:
+    with path.open("rb") as file:  # in three parts, because copying a large body would take as long as reading it
+        size = os.fstat(file.fileno()).st_size
+        head, body, tail = file.read(_HEAD_BYTES), file.read(max(0, size - _HEAD_BYTES - TAIL.size)), file.read()
+    if head[: len(MAGIC)] != MAGIC or len(tail) != TAIL.size:
         raise SnapshotDamaged(f"{path}: not a snapshot of this version")
-    length, crc = TAIL.unpack_from(data, len(data) - TAIL.size)
-    if length != len(data) - _HEAD_BYTES - TAIL.size:
-        raise SnapshotDamaged(f"{path}: has {len(data)} bytes, which does not match a body of {length}")
-    if zlib.crc32(memoryview(data)[:-_CRC_BYTES]) != crc:
+    length, crc = TAIL.unpack(tail)
+    if length != len(body):
+        raise SnapshotDamaged(f"{path}: has {size} bytes, which does not match a body of {length}")
+    if zlib.crc32(tail[:-_CRC_BYTES], zlib.crc32(body, zlib.crc32(head))) != crc:
         raise SnapshotDamaged(f"{path}: does not match its checksum")
-    index, term = HEAD.unpack_from(data, len(MAGIC))
-    return Snapshot(index, term, data[_HEAD_BYTES : -TAIL.size])
+    index, term = HEAD.unpack_from(head, len(MAGIC))
+    return Snapshot(index, term, body)
 
 
 def write_snapshot(path: Path, index: int, term: int, body: bytes, *, fsync: bool = True) -> None:

@@ -1,7 +1,7 @@
 """Moves ended jobs from the state to the archive, which every master keeps on its disk."""
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Literal
 
 from msgspec.structs import replace
@@ -25,7 +25,7 @@ ID_KEPT_MS = 600_000
 _STATES = {Phase.SUCCEEDED: "succeeded", Phase.FAILED: "failed", Phase.SKIPPED: "failed", Phase.CANCELED: "canceled"}
 
 
-def archive_batch(state: State) -> bool:
+def archive_batch(state: State, is_entry_late: Callable[[], bool] = lambda: False) -> bool:
     """Archive some of the jobs that are due. Return whether more may be due.
 
     This must be the first action of a log entry, because each master archives the rows that it has before the entry.
@@ -53,7 +53,7 @@ def archive_batch(state: State) -> bool:
         if not is_generated_id(job.request.id):
             state.taken_ids.put(TakenId(job.request.id, uid, state.clock.now_ms + ID_KEPT_MS, job.request.project))
         uids.append(uid)
-        is_full = len(uids) == BATCH_JOBS or parts >= BATCH_PARTS
+        is_full = len(uids) == BATCH_JOBS or parts >= BATCH_PARTS or is_entry_late()
     if uids:
         _add_changes(state, uids, "store")
     for name, count in counts.items():

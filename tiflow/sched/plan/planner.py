@@ -20,7 +20,7 @@ from tiflow.spec.model import Millis
 
 #: Bounds of one plan: its visits of queues, the rows that it writes, and the queues of an earlier leader that it
 #: finds.
-VISITS_MAX, WRITES_MAX, FOUND_QUEUES_MAX = 300, 600, 1_000
+VISITS_MAX, WRITES_MAX, FOUND_QUEUES_MAX = 300, 150, 1_000
 #: A blocked queue with a regular expression counts as this many visits, because it has matched every executor's
 #: label.
 REGEX_VISITS = 60
