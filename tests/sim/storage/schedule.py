@@ -9,6 +9,7 @@ from tests.sim.raft.weather import draw
 from tests.sim.storage.world import FAULTS, StorageWorld
 from tiflow.daemon import pacing
 from tiflow.master.archive import copy as archive_copy
+from tiflow.master.replica import proposer
 from tiflow.meta import archive_file, projector, schema
 from tiflow.raft.consensus.library import RaftLimits
 from tiflow.sched import leader
@@ -47,7 +48,9 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
         mock.patch.object(archive_file, "HORIZON_STEP", horizon_step),
         mock.patch.multiple(leader, ARCHIVE_EVERY_MS=50, ARCHIVE_PAUSE_MS=50),
         mock.patch.object(unarchiving, "KEPT_MS_MIN", 30),
-        mock.patch.object(pacing, "SLICE_S", math.inf),  # it reads the real clock
+        mock.patch.object(pacing, "SLICE_S", math.inf),  # this and the next two read the real clock
+        mock.patch.object(pacing.starvation, "rest_s", lambda: 0.0),
+        mock.patch.object(proposer, "ENTRY_S_MAX", math.inf),
         mock.patch.object(schema, "ensure"),
         mock.patch.multiple(projector, **PROJECTOR_INTERVALS),
     ):
