@@ -89,7 +89,7 @@ def changes_of(state: State, entry: Entry) -> dict[str, list[Change]]:
             raise UnreadableEntry(
                 f"the cluster uses format {row.format}, and this tiflow supports up to {cluster.FORMAT}; upgrade it"
             )
-    share_values(changes)
+    share_values(state, changes)
     return changes
 
 

@@ -60,7 +60,8 @@ class Dispatcher:
         self._sessions = term.sessions
         self._sent_access = self.access()
         # The values of the next two are the uids of the executors that have received tasks.
-        self._executors_of_job: dict[int, set[str]] = {}  #: by the uid of an unfinished job with several tasks
+        #: By the uid of an unfinished job with several tasks. A set would add a tenth to each waiting workflow.
+        self._executors_of_job: dict[int, tuple[str, ...]] = {}
         self._executors_of_version: dict[tuple[str, str], set[str]] = {}  #: by function and version
         self._ended: dict[str, list[int]] = {}  #: by executor, the jobs whose end it has yet to learn
 
@@ -74,7 +75,7 @@ class Dispatcher:
                 if uid in self._executors_of_job and (new is None or new.outcome is not None):
                     self._note_end(uid)
                 elif new is not None and new.kind is Kind.WORKFLOW and new.attempts and new.outcome is None:
-                    self._executors_of_job.setdefault(uid, set()).add(new.attempts[-1].executor)
+                    self._note_executor(uid, new.attempts[-1].executor)
                 continue
             lease = new.lease
             session = self._sessions.get(lease.seat.executor)
@@ -144,7 +145,7 @@ class Dispatcher:
             message.assignments.assignments.append(assignment)
             size_bytes += more_bytes
             if not assignment.is_whole_job:
-                self._executors_of_job.setdefault(assignment.job_uid, set()).add(executor)
+                self._note_executor(assignment.job_uid, executor)
             if call.version:
                 self._executors_of_version.setdefault((call.request.function, call.version), set()).add(executor)
 
@@ -201,6 +202,11 @@ class Dispatcher:
         session.send(pb.LeaderMessage(blocked=pb.Blocked(term=self._term.number, tasks=tasks)))
 
     # ---- worker processes that are no longer needed. An executor that misses a message keeps them for `keep_warm`.
+
+    def _note_executor(self, job_uid: int, executor: str) -> None:
+        known = self._executors_of_job.get(job_uid, ())
+        if executor not in known:
+            self._executors_of_job[job_uid] = (*known, executor)
 
     def _note_end(self, job_uid: int) -> None:
         if not self._ended:

@@ -30,9 +30,9 @@ log = structlog.get_logger()
 SNAPSHOT_RETRY_S: Final = 10.0  # delay after a snapshot that did not fit on the disk
 APPLY_MAX: Final = 1000  # entries applied in one tick, so that a long replay does not delay heartbeats
 APPLY_S_MAX: Final = 0.003  # time limit for applying entries in one tick, for the same reason
-# A snapshot is also due when replaying the log would take this much longer than loading a snapshot.
+# A snapshot is also due when replaying the log would take this much longer than writing a snapshot.
 REPLAY_S_MAX: Final = 1.0
-LOAD_BYTES_PER_S: Final = 20 << 20
+WRITE_BYTES_PER_S: Final = 100 << 20
 UNKNOWN_VOTE: Final = "?"  # an earlier vote may be lost, so the member does not vote again in this term
 
 #: callback of a proposal, called once with its reply or with the failure
@@ -400,7 +400,7 @@ class Core(Replication):
         covered = self.raftLastApplied - max(self._snapshots.index, 1)
         due = covered >= self._limits.snapshot_entries or self._bytes_since_snapshot >= self._limits.snapshot_bytes
         if self._replay_s > REPLAY_S_MAX and not self.busy:
-            due = due or self._replay_s > REPLAY_S_MAX + self._snapshots.size / LOAD_BYTES_PER_S
+            due = due or self._replay_s > REPLAY_S_MAX + self._snapshots.size / WRITE_BYTES_PER_S
         if not (due or self._snapshot_forced) or covered <= 0:
             return
         if now_s() < self._snapshot_not_before and not self._snapshot_forced:

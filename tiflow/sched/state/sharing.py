@@ -4,7 +4,9 @@ from functools import lru_cache
 
 from msgspec.structs import force_setattr
 
-from tiflow.sched.state.calls import PastAttempt
+from tiflow.sched.state.calls import Call, PastAttempt
+from tiflow.sched.state.queues import lane_of
+from tiflow.sched.state.state import State
 from tiflow.sched.state.table import Change
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.steps import SIGNAL, SLEEP, StepSpec
@@ -21,7 +23,15 @@ def _shared_spec(spec: StepSpec) -> StepSpec:
     return spec
 
 
-def share_values(changes: dict[str, list[Change]]) -> None:
+def _keys_of_queue(state: State, call: Call) -> tuple[str, ...]:
+    """Return the object that the other calls of a queue use. There may be far more queues than a cache holds."""
+    queue = state.index.lanes.get(lane_of(call), {}).get(call.keys)
+    if queue is None:
+        return shared_keys(call.keys)
+    return state.calls[queue.head].keys
+
+
+def share_values(state: State, changes: dict[str, list[Change]]) -> None:
     """Replace values in newly decoded rows with equal objects that other rows already use."""
     attempts: list[PastAttempt] = []
     for _, old, call in changes.get("calls", ()):
@@ -38,7 +48,7 @@ def share_values(changes: dict[str, list[Change]]) -> None:
                 force_setattr(request, "delay_ms", _shared_number(request.delay_ms))
                 force_setattr(call, "start_at_ms", _shared_number(call.start_at_ms))
         if call.keys:
-            force_setattr(call, "keys", shared_keys(call.keys))
+            force_setattr(call, "keys", _keys_of_queue(state, call))
         if call.attempts:
             force_setattr(call, "version", _shared_text(call.version))
             force_setattr(call, "started_at_ms", _shared_number(call.started_at_ms))
@@ -51,6 +61,8 @@ def share_values(changes: dict[str, list[Change]]) -> None:
         force_setattr(step, "ended_at_ms", _shared_number(step.ended_at_ms))
         if old is not None:
             continue
+        force_setattr(step, "uid", state.calls.get(step.uid, step).uid)
+        force_setattr(step, "size_bytes", _shared_number(step.size_bytes))
         force_setattr(step, "project", _shared_text(step.project))
         force_setattr(step, "began_at_ms", _shared_number(step.began_at_ms))
         spec = step.spec
@@ -59,6 +71,11 @@ def share_values(changes: dict[str, list[Change]]) -> None:
         force_setattr(spec, "line", _shared_text(spec.line))
         if spec.kind in (SIGNAL, SLEEP):  # a wait has no arguments, so it is usually the same in each workflow
             force_setattr(step, "spec", _shared_spec(spec))
+
+    for _, _, workflow in changes.get("workflows", ()):
+        if workflow is not None:
+            force_setattr(workflow, "uid", state.calls.get(workflow.uid, workflow).uid)
+            force_setattr(workflow, "size_bytes", _shared_number(workflow.size_bytes))
 
     for attempt in attempts:
         force_setattr(attempt, "executor", _shared_text(attempt.executor))
