@@ -55,8 +55,8 @@ def eager(*, now: datetime | None = None) -> Iterator["EagerClient"]:
     limits, resources, `secrets`, `setup` and follow-ups have no effect. Commands run in child processes, and `env`
     applies only to them.
 
-    Delays, sleeps and the timeouts of waits follow a simulated clock. It begins at `now`, which needs a time zone,
-    and moves only when the test waits for a job or calls `EagerClient.skip_time`.
+    Delays, sleeps, `deadline`, `expires` and the timeouts of waits follow a simulated clock. It begins at `now`,
+    which needs a time zone, and moves only when the test waits for a job or calls `EagerClient.skip_time`.
 
     Example::
 

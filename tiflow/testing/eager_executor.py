@@ -236,7 +236,7 @@ class _Process:
         child = request.child and plain_job(request.child)
         plain = replace(request, task_specs=tuple(map(plain_task_spec, request.task_specs)), child=child, linger_ms=0)
         with self._scheduler.lock:
-            admitted = step_requests.admit(self._scheduler.state, self._call, plain)
+            admitted = step_requests.admit_steps(self._scheduler.state, self._call, plain)
             if admitted.has_changes or request.awaits:
                 granted = self._granted if request.awaits or request.report else None
                 self._scheduler.commit(partial(step_requests.take_steps, admitted=admitted), granted)

@@ -82,12 +82,12 @@ class Scheduler:
             granted.extend(sorted(leased, key=lambda call: (call.owner or call.uid, call.position)))
 
     def due_times(self) -> list[Millis]:
-        """Return, for each job that waits for a time, when its delay, its next timer or its grace period ends."""
+        """Return, for each job that waits for a time, when its delay, its next timer or its time limit ends."""
         due_at_ms: dict[int, Millis] = {}
         with self.lock:
             index = self.state.index
             for at_ms, timer, key in (*index.wall_timers, *index.timers):
-                if timer not in (Timer.DELAY, Timer.SLEEP, Timer.DEADLINE):
+                if timer not in (Timer.DELAY, Timer.SLEEP, Timer.DEADLINE, Timer.EXPIRY):
                     continue
                 job = self.state.calls[key[0] if timer is Timer.SLEEP else key]
                 if job.outcome is None and job.lease is None:
@@ -118,6 +118,4 @@ def plain_task_spec(task: TaskSpec, function: Callable[..., Any] | None = None) 
 def plain_job(spec: JobSpec, function: Callable[..., Any] | None = None) -> JobSpec:
     """Like `plain_task_spec`, for a job."""
     task = plain_task_spec(spec.task, function)
-    return replace(
-        spec, task=task, job_timeout_ms=0, queue_timeout_ms=0, keep_ms=None, on_failure=None, on_success=None
-    )
+    return replace(spec, task=task, keep_ms=None, on_failure=None, on_success=None)

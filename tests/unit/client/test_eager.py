@@ -144,6 +144,23 @@ def test_a_delayed_job_waits_until_the_test_skips_time(tiflow_eager):
     assert later.start(3).result() == 3
 
 
+@pytest.mark.parametrize("option", ["deadline", "expires"])
+def test_a_time_limit_follows_the_simulated_clock(tiflow_eager, option: str):
+    assert echo.options(**{option: "1h"}).start(echo.options(delay="59m").start(1)).result() == 1
+    with pytest.raises(tiflow.TaskFailed, match=option):
+        echo.options(**{option: "1h"}).start(echo.options(delay="61m").start(1)).result()
+
+
+def test_a_workflow_fails_if_it_sleeps_beyond_its_deadline(tiflow_eager):
+    @tiflow.workflow(deadline="1d")
+    def nap(duration):
+        tiflow.sleep(duration)
+
+    assert nap.start("23h").result() is None
+    with pytest.raises(tiflow.TaskFailed, match="deadline"):
+        nap.start("25h").result()
+
+
 def test_a_start_does_not_join_a_workflow_that_is_cleaning_up(tiflow_eager):
     @tiflow.workflow
     def sync():

@@ -311,9 +311,7 @@ def test_short_calls_are_sent_ahead_only_once_they_are_known_to_be_short(site: S
     assert len(site.running()) == 9
 
 
-@pytest.mark.parametrize(
-    ("run_us", "calls", "batches"), [(100, 10, [10]), (200, 60, [15] * 4), (500, 10, [4, 4, 2])]
-)
+@pytest.mark.parametrize(("run_us", "calls", "batches"), [(100, 10, [10]), (200, 60, [15] * 4), (500, 10, [4, 4, 2])])
 def test_short_calls_take_further_seats_only_for_batches_that_are_worth_it(
     site: Site, run_us: int, calls: int, batches: list[int]
 ) -> None:

@@ -43,7 +43,7 @@ class CallService:
         _ = self._context.leader
         token = self._jobs.token_of(request, request.new_id)
         try:
-            admitted = await admit(self._context.state, request, caller.name)
+            admitted = await admit_by_name(self._context.state, request, caller.name)
         except Rejected:
             # A refusal must not be based on an outdated state, and a repeated request may predate a deploy.
             state = await self._context.read()
@@ -52,7 +52,7 @@ class CallService:
                 return await self._jobs.started_info(receipt)
             if receipt is not None and token.is_idempotency_key:
                 raise key_was_reused(receipt.job_id) from None
-            admitted = await admit(state, request, caller.name)
+            admitted = await admit_by_name(state, request, caller.name)
         return await self._jobs.started_info(await self._jobs.start(admitted, token, request.waiter))
 
 
@@ -65,7 +65,7 @@ async def scheduled_call(state: State, request: api.CreateSchedule, by: str) -> 
         )
     function = names.key_of(project, names.bare(request.function))
     call = api.StartCall(function, request.arguments, request.name, request.token, 0, is_id_generated=True)
-    admitted = await admit(state, call, by)
+    admitted = await admit_by_name(state, call, by)
     run = admitted.request
     if run.unique or run.delay_ms or run.start_at_ms:
         option = "unique" if run.unique else "delay"
@@ -75,7 +75,7 @@ async def scheduled_call(state: State, request: api.CreateSchedule, by: str) -> 
     return replace(admitted, request=replace(run, id=""))
 
 
-async def admit(state: State, request: api.StartCall, by: str) -> Admitted:
+async def admit_by_name(state: State, request: api.StartCall, by: str) -> Admitted:
     """Admit a call by name: in the event loop if the call is small, and otherwise in the offload thread."""
     if not request.new_id:
         raise InvalidArgument("id: must not be empty")

@@ -67,11 +67,11 @@ class StepRequests:
                 request = step_requests.decode(message.request)
                 only_finished = StepRequest(request.after, request.finished, confirms=request.confirms)
                 if request.is_told:
-                    self._take_told(session, message, step_requests.admit(state, call, only_finished))
+                    self._take_told(session, message, step_requests.admit_steps(state, call, only_finished))
                 elif (session, message.placement) in self._active:
                     continue
                 elif request.confirms and request == only_finished:
-                    self._confirm(session, message, step_requests.admit(state, call, request))
+                    self._confirm(session, message, step_requests.admit_steps(state, call, request))
                 else:
                     self._active.add((session, message.placement))
                     self._term.spawn_for(session, self._serve(session, message, request))
@@ -163,9 +163,9 @@ class StepRequests:
     async def _answer(self, session: Session, call: Call, message: pb.StepCall, request: StepRequest) -> StepReply:
         term = self._term
         if len(message.request) > INLINE_BYTES_MAX and (request.calls or request.child):
-            admitted = await offload(partial(step_requests.admit, term.state, call, request))
+            admitted = await offload(partial(step_requests.admit_steps, term.state, call, request))
         else:
-            admitted = step_requests.admit(term.state, call, request)
+            admitted = step_requests.admit_steps(term.state, call, request)
         request = admitted.request
 
         if admitted.child is not None:

@@ -23,7 +23,7 @@ _INHERITED = ("setup", "keep_warm_ms", "isolated", "show_values")
 _names = Cache[tuple[str, str], dict[str, str]]()  #: by app and version, the names of the functions by their targets
 
 
-def admit(state: State, parent: Call, spec: JobSpec, *, is_owned: bool) -> Admitted:
+def admit_child(state: State, parent: Call, spec: JobSpec, *, is_owned: bool) -> Admitted:
     """Admit a child workflow or, without `is_owned`, a job that outlives the workflow. Raises Rejected."""
     if is_owned:
         check_starts_at_once(spec, "a child workflow", "remove it")

@@ -2,7 +2,7 @@
 
 A request passes through three functions:
 
-1. `admit` checks it, and turns its calls and its child into templates and requests.
+1. `admit_steps` checks it, and turns its calls and its child into templates and requests.
 2. `take_steps` is the action that changes the rows. It is needed only if `CheckedSteps.has_changes`.
 3. `reply` reads the answer once that action is committed. In between, the caller may let a process that waits for a
    step linger, and then commits `suspend_if_waiting`.
@@ -106,7 +106,7 @@ def rejection(error: TiflowError) -> StepReply:
 # ---- checks
 
 
-def admit(state: State, call: Call, request: StepRequest) -> CheckedSteps:
+def admit_steps(state: State, call: Call, request: StepRequest) -> CheckedSteps:
     """Check the request of a call that has a lease. This reads only single, frozen rows, so a thread can do it.
 
     Raises:
@@ -133,7 +133,7 @@ def admit(state: State, call: Call, request: StepRequest) -> CheckedSteps:
     spec = request.begin
     try:
         if spec is not None and request.child is not None:
-            child = children.admit(state, call, request.child, is_owned=spec.kind == JOB)
+            child = children.admit_child(state, call, request.child, is_owned=spec.kind == JOB)
         for remote in request.calls:
             spec = remote.spec
             task = request.task_specs[remote.task_spec]

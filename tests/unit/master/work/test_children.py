@@ -32,7 +32,7 @@ def test_a_run_can_begin_a_workflow_that_a_later_deploy_has_removed(kind: str):
     items = payloads.arguments_of(cluster.state, parent).items
     task = replace(own, work=replace(own.work, function="m:ship", deployed=""), items=items)
     request = StepRequest(begin=StepSpec(1, kind, "ship"), child=JobSpec("child", task, open=True))
-    cluster.run(step_requests.take_steps, step_requests.admit(cluster.state, parent, request))
+    cluster.run(step_requests.take_steps, step_requests.admit_steps(cluster.state, parent, request))
 
     child = cluster[cluster.state.index.jobs["child"]]
     assert payloads.task_spec_of(cluster.state, child).env == {"VERSION": "a", "REGION": "eu"}

@@ -52,7 +52,7 @@ def start(slots: int = 4) -> tuple[Cluster, Call]:
 
 
 def ask(cluster: Cluster, call: Call, **fields: object) -> StepReply:
-    admitted = step_requests.admit(cluster.state, call, StepRequest(task_specs=(TASK,), **fields))
+    admitted = step_requests.admit_steps(cluster.state, call, StepRequest(task_specs=(TASK,), **fields))
     cluster.run(step_requests.take_steps, admitted)
     return step_requests.reply(cluster.state, admitted)
 
@@ -127,7 +127,7 @@ def test_a_workflow_waits_for_a_job_that_has_moved_to_the_archive():
     cluster.report(job, values=(encode_result(b"value"),))
     archived = SimpleNamespace(is_expired=False, calls={job.uid: cluster[job.uid]})
     cluster.run(delete_job, "child")
-    admitted = step_requests.admit(cluster.state, workflow, StepRequest(1, begin=WAIT))
+    admitted = step_requests.admit_steps(cluster.state, workflow, StepRequest(1, begin=WAIT))
 
     with pytest.raises(Unavailable, match="only just moved to the archive"):
         cluster.run(step_requests.take_steps, admitted)
@@ -153,7 +153,7 @@ def test_a_refusal_names_its_step():
     request = StepRequest(calls=(remote(1),), task_specs=(replace(TASK, secrets={"KEY": "default/missing"}),))
 
     with pytest.raises(InvalidArgument, match=r"step 1, call charge at shop\.py:3: .*missing"):
-        cluster.run(step_requests.take_steps, step_requests.admit(cluster.state, workflow, request))
+        cluster.run(step_requests.take_steps, step_requests.admit_steps(cluster.state, workflow, request))
 
 
 @pytest.mark.parametrize(
