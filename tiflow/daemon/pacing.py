@@ -9,7 +9,6 @@ of a container. Work that can wait then also rests between its slices.
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Iterable
-from math import inf
 from time import perf_counter, process_time
 from typing import TypeVar
 from weakref import WeakValueDictionary
@@ -25,26 +24,31 @@ class Starvation:
     """Notices that this process is ready to run, but is not allowed to."""
 
     LATE_S = 0.05  #: a shorter delay of the event loop does no harm
-    SHARE_MAX = 0.25  #: a late process that has used more of a core than this was merely busy
     #: The process is starved while it has had this many such delays within this time. A single pause means nothing.
     DELAYS, WINDOW_S = 5, 5.0
-    REST_S = 0.5
+    SHARE_MAX = 0.2  #: a process that has used more of a core between those delays is merely busy
+    REST_S_MAX = 0.5
 
     def __init__(self) -> None:
-        self._cpu_s = 0.0
-        self._delayed_at_s = deque([-inf] * self.DELAYS, self.DELAYS)
+        self._delays = deque[tuple[float, float]](maxlen=self.DELAYS)  #: when each has ended, and the CPU time then
+        self._until_s = 0.0
+
+    def __bool__(self) -> bool:
+        return perf_counter() < self._until_s
 
     def note_delay(self, late_s: float) -> None:
         """Call this from a frequent timer, with the time by which that timer was late."""
-        before_s, self._cpu_s = self._cpu_s, process_time()
-        if late_s > self.LATE_S and self._cpu_s - before_s < self.SHARE_MAX * late_s:
-            self._delayed_at_s.append(perf_counter())
+        if late_s <= self.LATE_S:
+            return
+        now_s, cpu_s = perf_counter(), process_time()
+        self._delays.append((now_s, cpu_s))
+        first_s, first_cpu_s = self._delays[0]
+        if len(self._delays) == self.DELAYS and cpu_s - first_cpu_s < self.SHARE_MAX * (now_s - first_s):
+            self._until_s = first_s + self.WINDOW_S
 
-    def rest_s(self) -> float:
-        """Return how long work that can wait should pause after a slice; 0 unless the process is starved."""
-        if perf_counter() < self._delayed_at_s[0] + self.WINDOW_S:
-            return self.REST_S
-        return 0.0
+    def rest_s(self, took_s: float) -> float:
+        """Return how long work that can wait should pause after a slice. It keeps at least half of its speed."""
+        return min(took_s, self.REST_S_MAX) if self else 0.0
 
 
 starvation = Starvation()

@@ -520,12 +520,14 @@ class RaftDriver:
             except Exception as error:  # noqa: BLE001  fatal, like an exception in a tick
                 self._fail(error)
 
+        ticked_at = self._ticked_at  # a slice of a snapshot is encoded in a tick, and the next one follows `done`
+
         def run() -> None:
             try:
                 result: T | BaseException = work()
             except BaseException as error:  # noqa: BLE001  passed to `done`
                 result = error
-            time.sleep(starvation.rest_s())  # the next slice of a snapshot follows this one
+            time.sleep(starvation.rest_s(now_s() - ticked_at))
             self._call_in_loop(finished, result)
 
         self._disk.submit(run)

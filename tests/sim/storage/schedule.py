@@ -49,7 +49,7 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
         mock.patch.multiple(leader, ARCHIVE_EVERY_MS=50, ARCHIVE_PAUSE_MS=50),
         mock.patch.object(unarchiving, "KEPT_MS_MIN", 30),
         mock.patch.object(pacing, "SLICE_S", math.inf),  # this and the next two read the real clock
-        mock.patch.object(pacing.starvation, "rest_s", lambda: 0.0),
+        mock.patch.object(pacing.Starvation, "__bool__", lambda _: False),
         mock.patch.object(proposer, "ENTRY_S_MAX", math.inf),
         mock.patch.object(schema, "ensure"),
         mock.patch.multiple(projector, **PROJECTOR_INTERVALS),

@@ -17,7 +17,6 @@ from tiflow.exec.agent.core import Agent
 from tiflow.exec.agent.outbox import PendingReport
 from tiflow.exec.net.gate import Gate
 from tiflow.exec.net.session import BUSY_FLUSH_S, COMMANDS_FLUSH_S, LeaderSession
-from tiflow.exec.net.stream import connect
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.server import Connections
@@ -58,29 +57,6 @@ async def test_the_former_masters_of_a_moved_cluster_are_not_tried_again(lead: A
     await asyncio.wait([connected])
 
     assert known[-1] == [new.address]
-
-
-@pytest.mark.parametrize(("answers_pings", "silence_s"), [(False, 1.5), (True, 3.5)])
-async def test_a_silent_leader_gets_more_time_if_its_process_is_alive(
-    lead: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answers_pings: bool, silence_s: float
-) -> None:
-    leader, clock = await lead(), SimpleNamespace(now_s=0.0)
-    session = session_with(leader, idle_runner(), tmp_path)
-    async with connect(leader.address, None, 30) as stream:
-        has_answered = stream.ping()
-        while not has_answered():  # noqa: ASYNC110  a real server answers, although no call has begun
-            await asyncio.sleep(0)
-
-    async def next_round(interval_s: float) -> None:
-        clock.now_s += interval_s
-
-    monkeypatch.setattr("tiflow.exec.net.session.now", lambda: clock.now_s)
-    monkeypatch.setattr("tiflow.exec.net.session.next_round", next_round)
-    silent = Mock(**{"ping.return_value": lambda: answers_pings})
-    with pytest.raises(Exception, match="the leader does not respond"):
-        await session._watch_leader(silent)
-
-    assert (clock.now_s, silent.ping.call_count) == (silence_s, 1)
 
 
 async def test_a_stretch_makes_heartbeats_rarer_and_the_lease_longer(lead: Any, tmp_path: Path) -> None:

@@ -1,15 +1,28 @@
 """The stream of a session, against a server of grpcio."""
 
+from unittest.mock import Mock
+
 import grpc
 import pytest
 
 from tests.support.ports import free_port
 from tests.unit.exec.fake_leader import FakeLeader, python
-from tiflow.exec.net.stream import connect
+from tiflow.exec.net.stream import SessionStream, connect
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.status import CallError
 
 HELLO = pb.ExecutorMessage(hello=pb.Hello())
+
+
+async def test_the_greeting_comes_first_even_if_the_server_is_faster():
+    stream, transport = SessionStream(), Mock(**{"is_closing.return_value": False})
+    empty_settings = bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
+
+    stream.connection_made(transport)
+    stream.data_received(empty_settings)
+    await stream.wait_for_settings()
+
+    assert transport.write.call_args_list[0].args[0].startswith(b"PRI * HTTP/2.0")
 
 
 async def test_messages_that_exceed_the_windows_of_http_arrive_in_order(leader):

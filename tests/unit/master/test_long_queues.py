@@ -215,8 +215,8 @@ def test_an_entry_that_is_late_archives_one_job_at_a_time() -> None:
 
 @pytest.mark.parametrize(
     ("delays", "late_s", "cpu_s", "is_starved"),
-    [(5, 0.1, 0.005, True), (1, 10, 0, False), (50, 0.1, 0.09, False), (50, 0.01, 0, False)],
-    ids=["a CPU limit", "one pause", "much work", "an idle process"],
+    [(5, 0.1, 0.005, True), (1, 10, 0, False), (50, 0.1, 0.04, False), (50, 0.01, 0, False)],
+    ids=["5 % of a core", "one pause", "40 % of a core", "an idle process"],
 )
 def test_only_a_starved_process_rests_and_only_for_a_while(
     monkeypatch: pytest.MonkeyPatch, delays: int, late_s: float, cpu_s: float, is_starved: bool
@@ -229,9 +229,9 @@ def test_only_a_starved_process_rests_and_only_for_a_while(
         clocks["cpu"] += cpu_s
         starvation.note_delay(late_s)
 
-    assert bool(starvation.rest_s()) == is_starved
+    assert starvation.rest_s(took_s=0.1) == (0.1 if is_starved else 0)
     clocks["wall"] += starvation.WINDOW_S
-    assert not starvation.rest_s()
+    assert not starvation
 
 
 async def test_a_slow_leader_renews_leases_before_it_makes_another_entry(monkeypatch: pytest.MonkeyPatch) -> None:

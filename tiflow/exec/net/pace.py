@@ -52,11 +52,6 @@ class Pace(Struct):
         """The time without a message after which the executor looks for another leader."""
         return max(2.5 * self.keepalive_s, self.ttl_s / 4) + 1.5 * self.stretch_s
 
-    @property
-    def patience_s(self) -> float:
-        """Like `silence_s_max`, for a leader that answers pings. The rest of the lease suffices to find another."""
-        return max(self.silence_s_max, 0.6 * self.ttl_s + 1.5 * self.stretch_s)
-
     def spread_s(self, lease_left_s: float) -> float:
         """Return the time over which the executors of a large cluster spread their attempts to find the leader. It
         leaves room for several attempts before the lease ends."""

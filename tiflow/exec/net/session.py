@@ -254,7 +254,7 @@ class LeaderSession:
         self._welcome(address, welcome)
         self.is_open = True
         opened_at = now()
-        loops = [self._receive(stream), self._send(stream), self._watch_leader(stream)]
+        loops = [self._receive(stream), self._send(stream), self._watch_leader()]
         if welcome.relayed_from:
             log.warning("session_relayed", by=address, unreachable_leader=welcome.relayed_from)
             loops.append(self._leave_relay(welcome.relayed_from))
@@ -489,23 +489,11 @@ class LeaderSession:
             beat.usage.CopyFrom(usage)
         stream.send(pb.ExecutorMessage(heartbeat=beat))
 
-    async def _watch_leader(self, stream: SessionStream) -> None:
-        """Disconnect from an unresponsive leader early enough to find another one before the lease expires.
-
-        A leader that is alive but short of CPU gets more time, because a new session would cost it far more than
-        the renewal of a lease.
-        """
-        pace = self._pace
-        while True:
-            await next_round(pace.keepalive_s)
-            heard_at = self._received_at
-            if now() - heard_at <= pace.silence_s_max - pace.keepalive_s:
-                continue
-            has_answered = stream.ping()  # only once, because servers punish repeated pings
-            while self._received_at == heard_at:
-                if now() - heard_at > (pace.patience_s if has_answered() else pace.silence_s_max):
-                    raise _Unreachable("the leader does not respond")
-                await next_round(pace.keepalive_s)
+    async def _watch_leader(self) -> None:
+        """Disconnect from an unresponsive leader early enough to find another one before the lease expires."""
+        while now() - self._received_at <= self._pace.silence_s_max:
+            await next_round(self._pace.keepalive_s)
+        raise _Unreachable("the leader does not respond")
 
     async def _leave_relay(self, leader: str) -> None:
         """End a relayed stream as soon as the leader can be reached."""

@@ -56,9 +56,8 @@ class SessionStream(asyncio.Protocol):
             headers.append(("user-agent", credentials.proof_for(address) or "tiflow"))
         self._frames.begin(headers)
 
-    async def greet(self) -> None:
-        """Exchange the settings of HTTP/2."""
-        self._frames.greet()
+    async def wait_for_settings(self) -> None:
+        """Wait until the server has answered the greeting of HTTP/2."""
         while not self._frames.has_settings:
             await self._wait()
 
@@ -84,12 +83,6 @@ class SessionStream(asyncio.Protocol):
                 await self._wait()
         finally:
             self._handle = None
-
-    def ping(self) -> Callable[[], bool]:
-        """Ask whether the master's process is alive. Return a function that tells whether it has answered."""
-        answered_before = self._frames.answered_pings
-        self._frames.ping()
-        return lambda: self._frames.answered_pings > answered_before
 
     def finish(self) -> None:
         """Tell the leader that no more messages follow, unless some are still queued."""
@@ -143,6 +136,7 @@ class SessionStream(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport  # type: ignore[assignment]  # the classes of uvloop have no such base
+        self._frames.greet()  # at once, because the greeting must precede the answer to the server's settings
 
     def data_received(self, data: bytes) -> None:
         try:
@@ -172,7 +166,7 @@ async def connect(address: str, credentials: Credentials, timeout_s: float) -> A
     try:
         async with asyncio.timeout(timeout_s):
             await _attach(stream, address, credentials)
-            await stream.greet()
+            await stream.wait_for_settings()
         yield stream
     finally:
         stream.close()

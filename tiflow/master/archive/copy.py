@@ -92,8 +92,10 @@ class ArchiveCopy(ExternalState):
 
     def has_room(self) -> bool:
         """Whether the leader may move more jobs to the archive."""
-        behind_max = 0 if starvation.rest_s() else BEHIND_MAX
-        return not self.error and self.behind <= behind_max
+        if starvation and self.behind:  # it takes one batch at a time, or reads would wait for minutes
+            self._hurry.set()
+            return False
+        return not self.error and self.behind <= BEHIND_MAX
 
     def needed(self, snapshot: bytes | None) -> int:
         if snapshot is None:
@@ -213,9 +215,11 @@ class ArchiveCopy(ExternalState):
         updates = list(islice(self._queue, PAGE_JOBS))
         if not updates:
             return None
-        after = self.position
-        await asyncio.sleep(starvation.rest_s())
-        return await asyncio.to_thread(lambda: self._file.write(page_of(after, _for_a_slice(updates))))
+        after, began_s = self.position, perf_counter()
+        extent = await asyncio.to_thread(lambda: self._file.write(page_of(after, _for_a_slice(updates))))
+        if starvation:
+            await asyncio.sleep(starvation.rest_s(perf_counter() - began_s))
+        return extent
 
     async def _fetch(self, end: int) -> ArchivePage:
         position, problems = self.position, []
@@ -242,7 +246,7 @@ def _for_a_slice(updates: Iterable[ArchiveUpdate]) -> Iterator[ArchiveUpdate]:
     until_s = perf_counter() + starvation.LATE_S
     for update in updates:
         yield update
-        if starvation.rest_s() and perf_counter() > until_s:
+        if starvation and perf_counter() > until_s:
             return
 
 

@@ -330,7 +330,7 @@ class Proposer:
                 elif not future.done():
                     future.set_result(reply.value)
             if is_late:
-                await asyncio.sleep(min(starvation.rest_s(), perf_counter() - precise_s))
+                await asyncio.sleep(starvation.rest_s(perf_counter() - precise_s))
             elif answered and answered + self._looping > 1:
                 await self._gather(answered + self._looping, perf_counter() - precise_s)
 

@@ -141,9 +141,9 @@ def close(state: State, call: Call, outcome: Outcome) -> Call:
 
 def has_unfinished_work(state: State, owner: Call) -> bool:
     """Whether an owner must wait before it ends. A workflow does not wait for its children, which are jobs."""
-    if owner.kind is Kind.MAP:
-        return state.maps[owner.uid].unfinished > 0
-    return owner.uid in state.index.owned_calls
+    if owner.kind is Kind.WORKFLOW:
+        return owner.uid in state.index.owned_calls
+    return state.maps[owner.uid].unfinished > 0
 
 
 def end(state: State, call: Call, outcome: Outcome) -> Call:

@@ -91,8 +91,11 @@ def end_if_done(state: State, owner: Call) -> None:
     """End a map whose items have all ended, or an owner that was only waiting for its calls to stop."""
     if owner.outcome is not None or calls.has_unfinished_work(state, owner):
         return
-    if owner.kind is Kind.MAP and owner.phase not in (Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.AWAITING_TURN):
+    if owner.kind is Kind.MAP:
         progress = state.maps[owner.uid]
+        is_held_back = owner.phase in (Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.AWAITING_TURN)
+        if is_held_back and not progress.canceled:  # a map without items waits like any other
+            return
         if owner.stop is None or progress.succeeded == progress.count:
             calls.end(state, owner, _outcome_of(progress))
             return

@@ -10,7 +10,6 @@ from tiflow.sched import leader
 from tiflow.sched.actions import jobs, maps, results, retries, submissions
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.state.calls import CallRequest, Code, Phase
-from tiflow.sched.state.state import State
 from tiflow.spec.arguments import Arguments, encode_arguments
 from tiflow.spec.data.items import items_encode
 
@@ -62,19 +61,14 @@ def test_the_calls_of_a_client_that_is_gone_are_stopped() -> None:
     assert cluster[other].phase is Phase.OPEN
 
 
-def test_a_job_outlives_a_waiting_map_whose_items_were_all_canceled() -> None:
+def test_a_map_that_waits_for_an_input_ends_when_all_its_items_are_canceled() -> None:
     client = Client()
     cluster = client.cluster
     waiting = client.submit(0, InputSource(cluster.start(delay_ms=60_000)), items=5)
+
     cluster.run(maps.cancel_items, waiting, 0, 5, stops_running=True)
 
-    def close(state: State) -> Phase:
-        submissions.close(state, client.job)
-        return state.calls[client.job].phase
-
-    assert cluster.run(close) is Phase.CLOSING
-    assert cluster[client.job].phase is Phase.CANCELED
-    assert waiting not in cluster.state.calls
+    assert cluster[waiting].phase is Phase.CANCELED
 
 
 def test_the_job_of_a_client_that_is_gone_fails_although_no_call_is_unfinished() -> None:
