@@ -25,7 +25,7 @@ class Starvation:
 
     LATE_S = 0.05  #: a shorter delay of the event loop does no harm
     #: The process is starved while it has had this many such delays within this time. A single pause means nothing.
-    DELAYS, WINDOW_S = 5, 5.0
+    DELAYS, WINDOW_S = 3, 5.0
     SHARE_MAX = 0.2  #: a process that has used more of a core between those delays is merely busy
     REST_S_MAX = 0.5
 

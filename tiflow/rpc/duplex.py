@@ -47,12 +47,14 @@ class Frames:
         has_ended: Whether the server has ended the stream, which `receive` reports after the last message.
         messages_left: How many more messages the server reads in this call. It is known once a message has arrived.
         is_draining: Whether the server has asked for a new connection. This stream continues nevertheless.
+        answered_pings: How often the server has answered `ping`.
     """
 
     def __init__(self, write: Callable[[bytes], None]) -> None:
         self.messages: deque[bytes] = deque()
         self.has_ended = self.is_draining = False
         self.messages_left = math.inf
+        self.answered_pings = 0
         self._write = write
         self._request_headers = b""
         self._stream_id = -1  #: of the present call
@@ -103,6 +105,10 @@ class Frames:
             self._write(_HEAD.pack(size << 8 | _DATA, 0, self._stream_id) + left[:size])
             left = left[size:]
         return left
+
+    def ping(self) -> None:
+        """Ask for a sign of life. A gRPC server answers outside of Python, even while its event loop is busy."""
+        self._write(_frame(_PING, 0, _CONNECTION, bytes(8)))
 
     def finish(self) -> None:
         """Tell the server that no more messages follow."""
@@ -181,7 +187,9 @@ class Frames:
         self.has_ended |= is_trailer or "grpc-status" in self._headers or self._headers.get(":status") != "200"
 
     def _take_control(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
-        if kind == _PING and not flags & _ACK:
+        if kind == _PING and flags & _ACK:
+            self.answered_pings += 1
+        elif kind == _PING:
             self._write(_frame(_PING, _ACK, _CONNECTION, payload))
         elif kind == _SETTINGS and not flags & _ACK:
             self._take_settings(dict(_SETTING.iter_unpack(payload)))

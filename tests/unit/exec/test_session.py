@@ -16,7 +16,9 @@ from tiflow.config.executor import ExecutorConfig
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.agent.outbox import PendingReport
 from tiflow.exec.net.gate import Gate
+from tiflow.exec.net.pace import Pace
 from tiflow.exec.net.session import BUSY_FLUSH_S, COMMANDS_FLUSH_S, LeaderSession
+from tiflow.exec.net.stream import connect
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.server import Connections
@@ -57,6 +59,31 @@ async def test_the_former_masters_of_a_moved_cluster_are_not_tried_again(lead: A
     await asyncio.wait([connected])
 
     assert known[-1] == [new.address]
+
+
+@pytest.mark.parametrize(("answers_pings", "silence_s"), [(False, 1.375), (True, 3.125)])
+async def test_a_silent_leader_gets_more_time_if_its_process_is_alive(
+    lead: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answers_pings: bool, silence_s: float
+) -> None:
+    leader, clock = await lead(), SimpleNamespace(now_s=0.0)
+    session = session_with(leader, idle_runner(), tmp_path)
+    async with connect(leader.address, None, 30) as stream:
+        has_answered = stream.ping()
+        while not has_answered():  # noqa: ASYNC110  a real server answers, although no call has begun
+            await asyncio.sleep(0)
+
+    async def next_round(interval_s: float) -> None:
+        clock.now_s += interval_s
+
+    monkeypatch.setattr("tiflow.exec.net.session.now", lambda: clock.now_s)
+    monkeypatch.setattr("tiflow.exec.net.session.next_round", next_round)
+    silent = Mock(**{"ping.return_value": lambda: answers_pings})
+    with pytest.raises(Exception, match="the leader does not respond"):
+        await session._watch_leader(silent)
+
+    assert (clock.now_s, silent.ping.call_count) == (silence_s, 1)
+    lease_left_s = Pace().ttl_s - silence_s
+    assert lease_left_s - Pace().welcome_within_s(lease_left_s) > 0.5, "the next master may be the same one"
 
 
 async def test_a_stretch_makes_heartbeats_rarer_and_the_lease_longer(lead: Any, tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ from tiflow.rpc.leader_search import Backoff
 BACKOFF = Backoff(first_s=0.1, max_s=0.2)  #: long enough for many executors, since each attempt opens a connection
 CONNECT_S_MAX = 1.0
 WELCOME_S_MAX = 3.0  #: a new leader replies only after the first entry of its term is applied
+WELCOME_S_MIN = 0.5
 GUESS_S, GUESS_S_MAX = 2.0, 10.0  #: see `Pace.take_timeout`
 
 
@@ -42,6 +43,12 @@ class Pace(Struct):
     def welcome_s_max(self) -> float:
         return WELCOME_S_MAX + self.stretch_s / 2
 
+    def welcome_within_s(self, lease_left_s: float) -> float:
+        """Like `welcome_s_max`, but a master that hangs must leave time for another attempt within the lease."""
+        if 0 < lease_left_s < self.welcome_s_max:
+            return max(lease_left_s / 2, WELCOME_S_MIN)
+        return self.welcome_s_max
+
     @property
     def interval_s(self) -> float:
         """The time between two heartbeats."""
@@ -51,6 +58,11 @@ class Pace(Struct):
     def silence_s_max(self) -> float:
         """The time without a message after which the executor looks for another leader."""
         return max(2.5 * self.keepalive_s, self.ttl_s / 4) + 1.5 * self.stretch_s
+
+    @property
+    def patience_s(self) -> float:
+        """Like `silence_s_max`, for a leader that answers pings. The rest of the lease suffices to find another."""
+        return max(self.silence_s_max, 0.6 * self.ttl_s + 1.5 * self.stretch_s)
 
     def spread_s(self, lease_left_s: float) -> float:
         """Return the time over which the executors of a large cluster spread their attempts to find the leader. It

@@ -249,12 +249,13 @@ class LeaderSession:
             await self._send_old_journal(address, stream, hello, batches)
         self._sent.clear()
         stream.send(pb.ExecutorMessage(hello=self._hello()))
-        async with asyncio.timeout(self._pace.welcome_s_max):
+        needed_lease_s = self._lease_left_s() if self._agent.busy_slots else 0.0
+        async with asyncio.timeout(self._pace.welcome_within_s(needed_lease_s)):
             welcome = await self._read_welcome(stream)
         self._welcome(address, welcome)
         self.is_open = True
         opened_at = now()
-        loops = [self._receive(stream), self._send(stream), self._watch_leader()]
+        loops = [self._receive(stream), self._send(stream), self._watch_leader(stream)]
         if welcome.relayed_from:
             log.warning("session_relayed", by=address, unreachable_leader=welcome.relayed_from)
             loops.append(self._leave_relay(welcome.relayed_from))
@@ -489,11 +490,23 @@ class LeaderSession:
             beat.usage.CopyFrom(usage)
         stream.send(pb.ExecutorMessage(heartbeat=beat))
 
-    async def _watch_leader(self) -> None:
-        """Disconnect from an unresponsive leader early enough to find another one before the lease expires."""
-        while now() - self._received_at <= self._pace.silence_s_max:
-            await next_round(self._pace.keepalive_s)
-        raise _Unreachable("the leader does not respond")
+    async def _watch_leader(self, stream: SessionStream) -> None:
+        """Disconnect from an unresponsive leader early enough to find another one before the lease expires.
+
+        A leader that is alive but short of CPU gets more time, because a new session would cost it far more than
+        the renewal of a lease.
+        """
+        pace = self._pace
+        while True:
+            await next_round(pace.keepalive_s)
+            heard_at = self._received_at
+            if now() - heard_at <= pace.silence_s_max - pace.keepalive_s:
+                continue
+            has_answered = stream.ping()  # only once, because servers punish repeated pings
+            while self._received_at == heard_at:
+                if now() - heard_at > (pace.patience_s if has_answered() else pace.silence_s_max):
+                    raise _Unreachable("the leader does not respond")
+                await next_round(pace.keepalive_s / 4)
 
     async def _leave_relay(self, leader: str) -> None:
         """End a relayed stream as soon as the leader can be reached."""

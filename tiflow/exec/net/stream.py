@@ -84,6 +84,12 @@ class SessionStream(asyncio.Protocol):
         finally:
             self._handle = None
 
+    def ping(self) -> Callable[[], bool]:
+        """Ask whether the master's process is alive. Return a function that tells whether it has answered."""
+        answered_before = self._frames.answered_pings
+        self._frames.ping()
+        return lambda: self._frames.answered_pings > answered_before
+
     def finish(self) -> None:
         """Tell the leader that no more messages follow, unless some are still queued."""
         if not self._unsent:
