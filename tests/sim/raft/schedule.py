@@ -20,6 +20,7 @@ from tests.sim.raft.disk import SECTOR_BYTES, SimOs, SimPath
 from tests.sim.raft.loop import Clock
 from tests.sim.raft.weather import draw
 from tests.sim.raft.world import Trace, World
+from tiflow.daemon.pacing import Starvation, starvation
 
 STEPS = 1500
 PREALLOCATE_BYTES = 4 * SECTOR_BYTES
@@ -47,6 +48,8 @@ def simulation(*, long_timeouts: bool = True) -> Iterator[Clock]:
             mock.patch.object(tiflow.raft.storage.journal, "os", files),
             mock.patch.object(tiflow.raft.storage.snapshot, "os", files),
             mock.patch.object(tiflow.raft.storage.disk, "os", files),
+            mock.patch.object(Starvation, "SHARE_MAX", 0),  # it reads the real clocks
+            mock.patch.object(starvation, "_until_s", 0.0),
             ExitStack() as stack,
         ):
             if not long_timeouts:

@@ -48,8 +48,7 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
         mock.patch.object(archive_file, "HORIZON_STEP", horizon_step),
         mock.patch.multiple(leader, ARCHIVE_EVERY_MS=50, ARCHIVE_PAUSE_MS=50),
         mock.patch.object(unarchiving, "KEPT_MS_MIN", 30),
-        mock.patch.object(pacing, "SLICE_S", math.inf),  # this and the next two read the real clock
-        mock.patch.object(pacing.Starvation, "__bool__", lambda _: False),
+        mock.patch.object(pacing, "SLICE_S", math.inf),  # this and the next one read the real clock
         mock.patch.object(proposer, "ENTRY_S_MAX", math.inf),
         mock.patch.object(schema, "ensure"),
         mock.patch.multiple(projector, **PROJECTOR_INTERVALS),

@@ -61,7 +61,8 @@ def share_values(state: State, changes: dict[str, list[Change]]) -> None:
         force_setattr(step, "ended_at_ms", _shared_number(step.ended_at_ms))
         if old is not None:
             continue
-        force_setattr(step, "uid", state.calls.get(step.uid, step).uid)
+        if step.uid in state.calls:
+            force_setattr(step, "uid", state.calls[step.uid].uid)
         force_setattr(step, "size_bytes", _shared_number(step.size_bytes))
         force_setattr(step, "project", _shared_text(step.project))
         force_setattr(step, "began_at_ms", _shared_number(step.began_at_ms))
@@ -73,8 +74,8 @@ def share_values(state: State, changes: dict[str, list[Change]]) -> None:
             force_setattr(step, "spec", _shared_spec(spec))
 
     for _, _, workflow in changes.get("workflows", ()):
-        if workflow is not None:
-            force_setattr(workflow, "uid", state.calls.get(workflow.uid, workflow).uid)
+        if workflow is not None and workflow.uid in state.calls:
+            force_setattr(workflow, "uid", state.calls[workflow.uid].uid)
             force_setattr(workflow, "size_bytes", _shared_number(workflow.size_bytes))
 
     for attempt in attempts:
