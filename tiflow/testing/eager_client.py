@@ -113,7 +113,7 @@ class EagerClient(Client):
         has fired.
         """
         if duration is None:
-            self._eager.run_until(max(self._eager.scheduler.due_times(), default=0))
+            self._eager.run_until(max(self._eager.scheduler.due_times(with_limits=False), default=0))
         else:
             self._eager.run_until(self._eager.scheduler.now_ms + runner.wait_ms(duration, "duration"))
 

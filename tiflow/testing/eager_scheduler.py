@@ -81,8 +81,12 @@ class Scheduler:
         if granted is not None:
             granted.extend(sorted(leased, key=lambda call: (call.owner or call.uid, call.position)))
 
-    def due_times(self) -> list[Millis]:
-        """Return, for each job that waits for a time, when its delay, its next timer or its time limit ends."""
+    def due_times(self, *, with_limits: bool = True) -> list[Millis]:
+        """Return, for each job that waits for a time, when its delay, its next timer or its grace period ends.
+
+        Args:
+            with_limits: Whether `deadline` and `expires` count too.
+        """
         due_at_ms: dict[int, Millis] = {}
         with self.lock:
             index = self.state.index
@@ -90,7 +94,8 @@ class Scheduler:
                 if timer not in (Timer.DELAY, Timer.SLEEP, Timer.DEADLINE, Timer.EXPIRY):
                     continue
                 job = self.state.calls[key[0] if timer is Timer.SLEEP else key]
-                if job.outcome is None and job.lease is None:
+                is_limit = timer in (Timer.DEADLINE, Timer.EXPIRY) and not job.cleanup_from
+                if job.outcome is None and job.lease is None and (with_limits or not is_limit):
                     due_at_ms[job.uid] = min(at_ms, due_at_ms.get(job.uid, at_ms))
         return list(due_at_ms.values())
 

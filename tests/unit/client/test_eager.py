@@ -161,6 +161,20 @@ def test_a_workflow_fails_if_it_sleeps_beyond_its_deadline(tiflow_eager):
         nap.start("25h").result()
 
 
+def test_time_is_skipped_to_a_deadline_only_for_a_result(tiflow_eager):
+    @tiflow.workflow(deadline="30d")
+    def approve():
+        return tiflow.signal("ok").result()
+
+    approved, forgotten = approve.start(), approve.start()
+    tiflow_eager.skip_time()
+    approved.signal("ok", 1)
+
+    assert approved.result() == 1
+    with pytest.raises(tiflow.TaskFailed, match="deadline"):
+        forgotten.result()
+
+
 def test_a_start_does_not_join_a_workflow_that_is_cleaning_up(tiflow_eager):
     @tiflow.workflow
     def sync():

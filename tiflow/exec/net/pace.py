@@ -44,8 +44,9 @@ class Pace(Struct):
         return WELCOME_S_MAX + self.stretch_s / 2
 
     def welcome_within_s(self, lease_left_s: float) -> float:
-        """Like `welcome_s_max`, but a master that hangs must leave time for another attempt within the lease."""
-        if 0 < lease_left_s < self.welcome_s_max:
+        """Like `welcome_s_max`. After `patience_s` has run out, the next address may lead to the same hanging
+        master, which must then leave time for another attempt within the lease."""
+        if 0 < lease_left_s <= self.ttl_s - self.patience_s:
             return max(lease_left_s / 2, WELCOME_S_MIN)
         return self.welcome_s_max
 
