@@ -192,7 +192,9 @@ class ArchiveCopy(ExternalState):
 
     def _gap_end(self) -> int:
         """Return the last change that must come from another master; at most `position` if there is none."""
-        while self._is_open and self._queue and self._queue[0].change.number <= self.position:
+        # Up to its horizon, the source of a copy lists no removals. A job from the own log would never be removed.
+        last_unwanted = max(self.position, self._extent.horizon)
+        while self._is_open and self._queue and self._queue[0].change.number <= last_unwanted:
             self._queue.popleft()
         return self._queue[0].change.number - 1 if self._queue else self.position + self.behind
 
