@@ -156,14 +156,15 @@ class Replay:
         self.ledger.confirm()
         retry, crash, run_us = traits.retry, self.ledger.crash, 1
         losses = self.ledger.losses  # a lost process may have begun this step, which it records only at the end
+        inputs = list(map(self.ledger.steps.__getitem__, spec.needs))
 
-        if crash is not None and crash.step == spec.number:  # the step killed the previous process
+        # The step has killed the previous process, unless that process was only about to skip it.
+        if crash is not None and crash.step == spec.number and outcome_if_skipped(inputs) is None:
             failure = crash.error
             if retry is None or not retry.retries_crashes:
                 self.ledger.record(spec, StepOutcome.of_error(failure), run_us)
                 return None
         else:
-            inputs = list(map(self.ledger.steps.__getitem__, spec.needs))
             function = undecorated(task)
             if function is task:
                 function = callable_of(task)

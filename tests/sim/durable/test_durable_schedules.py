@@ -39,6 +39,10 @@ def test_three_schedules_violate_no_invariant():
     assert sum(map(run, range(3)), Counter())["finished"]
 
 
+def test_a_step_with_a_failed_input_is_skipped_even_if_its_process_is_killed_at_that_moment():
+    assert run(195840649662)["replayed"]
+
+
 @pytest.mark.tier(2)
 def test_schedules_make_progress_and_violate_no_invariant():
     counts = sum(map(run, range(16)), Counter())

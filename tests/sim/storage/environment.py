@@ -89,6 +89,7 @@ class MemoryArchive(ArchiveFile):
         super().__init__(Path())
         self.path = Path(os.devnull)
         self._name, self._disk = name, disk
+        self.written = 0
         self.set_aside()
 
     def _connect(self):
@@ -96,7 +97,7 @@ class MemoryArchive(ArchiveFile):
         return _Connection(":memory:", isolation_level=None)
 
     def set_aside(self):
-        self.written, self.damaged = 0, False
+        self.written_before, self.written, self.damaged = self.written, 0, False
         self.close()
         self._has_tables = False
         self._create_tables()

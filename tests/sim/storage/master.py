@@ -98,5 +98,6 @@ class Master(Member):
         if snapshot not in (None, self._checked_snapshot) and not self.lost_archive:
             self._checked_snapshot = snapshot
             needed = cluster_of(bytes(snapshot.data[len(MAGIC) + HEAD.size :])).archive_changes
-            if needed > self.archive.written:
+            # A master that is behind the horizon of its peers starts again, even if a snapshot is just being saved.
+            if needed > max(self.archive.written, self.archive.written_before):
                 raise Violation(f"the snapshot of {self.name} needs change {needed}; it has {self.archive.written}")

@@ -86,6 +86,7 @@ class StorageWorld(World):
     def wipe(self, member):
         super().wipe(member)
         member.archive.set_aside()
+        member.archive.written_before = 0
         member.lost_data = True
 
     @property
