@@ -1,6 +1,6 @@
 """Measures workflows on three masters and one executor against their goals.
 
-`python -m bench.durable [steps] [replay] [waiting]`; MASTERS=1 has faster commits.
+`python -m bench.durable [steps] [replay] [polling] [waiting]`; MASTERS=1 has faster commits.
 """
 
 import os
@@ -18,6 +18,7 @@ from tests.support.cluster import Cluster, eventually
 
 MASTERS, SLOTS = int(os.environ.get("MASTERS", "3")), 16
 WAITING = 10_000
+POLLS = 1_440  #: as many as a workflow makes in 12 hours if it polls every 30 seconds
 
 
 @tiflow.task
@@ -49,6 +50,14 @@ def chained(steps):
 @tiflow.workflow
 def waiter(steps):
     return in_a_row(steps) + tiflow.signal("go").result()
+
+
+@tiflow.workflow
+def poller(polls):
+    total = in_a_row(2 * polls)  # each earlier poll was a task and a sleep
+    while tiflow.signal("poll").result():
+        total = add(total, 1)
+    return total
 
 
 def median_ms(action: Callable[[], object], rounds: int = 200) -> float:
@@ -86,6 +95,23 @@ def replay(cluster: Cluster, client: tiflow.Client) -> None:
     print(f"a replay: {1e6 * (time.perf_counter() - began) / count:.0f} µs per step")
 
 
+def polling(cluster: Cluster, client: tiflow.Client) -> None:
+    """Signals stand in for the ends of the sleeps, so that the benchmark need not wait for them."""
+    rounds = 20
+    for earlier_polls in (0, POLLS):
+        job = poller.start(earlier_polls)
+        eventually(lambda job=job: "signal poll" in "".join(job.info().waiting), within_s=300)
+        executor = tree(cluster.pid(cluster.executors[0]))
+        used_s = cpu_s(executor)
+        for _ in range(rounds):
+            job.signal("poll", True)
+            time.sleep(0.3)
+        used_s = cpu_s(executor) - used_s
+        job.signal("poll", False)
+        assert job.result() == 2 * earlier_polls + rounds
+        print(f"a poll after {earlier_polls:,} polls: {1e3 * used_s / rounds:.1f} ms of the executor's CPU")
+
+
 def waiting(cluster: Cluster, client: tiflow.Client) -> None:
     def resident_mb() -> list[float]:
         pages = (int(Path(f"/proc/{cluster.pid(name)}/statm").read_text().split()[1]) for name in cluster.masters)
@@ -103,7 +129,7 @@ def waiting(cluster: Cluster, client: tiflow.Client) -> None:
 
 
 def main() -> None:
-    parts = {part.__name__: part for part in (steps, replay, waiting)}
+    parts = {part.__name__: part for part in (steps, replay, polling, waiting)}
     for name in sys.argv[1:] or parts:
         # with a variable, the processes are not forked from this one, so they have their own memory
         with Cluster(MASTERS, 1, SLOTS, env={"BENCH": "1"}) as cluster, tiflow.connect(cluster.master_addrs) as it:

@@ -130,9 +130,11 @@ class Shop:
         return sum(map(own_bytes, machine.state.calls.values()))
 
     def idle_percent(self, duration_s: float) -> float:
-        """Return the leader's share of a core."""
-        pids = [self.cluster.pid(self.leader())]
+        """Return the leader's share of a core, once it has finished the snapshot that it may be writing."""
+        leader = self.leader()
+        pids, unfinished = [self.cluster.pid(leader)], self.cluster.data_dir(leader) / "raft" / "snapshot.tmp"
         time.sleep(duration_s / 5)
+        eventually(lambda: not unfinished.exists(), within_s=600)
         before_s = cpu_s(pids)
         time.sleep(duration_s)
         return 100 * (cpu_s(pids) - before_s) / duration_s

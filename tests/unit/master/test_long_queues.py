@@ -7,8 +7,10 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from itertools import count
+from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -21,11 +23,13 @@ from tests.unit.sched.support import WALL_MS, Cluster, own
 from tiflow.base.ids import new_id
 from tiflow.client.by_name import _of_one_call
 from tiflow.daemon import pacing
+from tiflow.master.archive import copy
 from tiflow.master.replica import proposer
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.views import job_index
 from tiflow.master.views.job_index import JobIndex
 from tiflow.master.work import admission, named_calls
+from tiflow.meta.archive_file import ArchiveFile
 from tiflow.python.encoding import plain_arguments
 from tiflow.sched.actions import jobs, workflows
 from tiflow.sched.leader import Action, SchedulerLeader
@@ -140,6 +144,18 @@ def test_waiting_work_takes_little_memory(send, options, attempt, phase: Phase, 
     assert (max(from_log, from_snapshot) - arguments_bytes) / CALLS <= bytes_max
 
 
+def test_the_calls_of_a_queue_share_their_keys_however_many_queues_there_are() -> None:
+    cluster = Cluster(checks=False)
+    deploy(cluster, send=function(limits=(PER_CUSTOMER,)))
+    for number in (0, CALLS // 2):
+        forget_shared_values()
+        cluster.commit(starting(cluster, number, {}))
+
+    first, second = cluster.state.calls.values()
+    assert first.keys == ("customer-0",)
+    assert first.keys is second.keys
+
+
 def test_a_restart_indexes_a_long_queue_in_bulk(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(checks=False)
     cluster.function("f")
@@ -232,6 +248,17 @@ def test_only_a_starved_process_rests_and_only_for_a_while(
     assert starvation.rest_s(took_s=0.1) == (0.1 if is_starved else 0)
     clocks["wall"] += starvation.WINDOW_S
     assert not starvation
+
+
+@pytest.mark.parametrize(("is_starved", "behind"), [(False, 0), (False, 1), (True, 0), (True, 1)])
+def test_a_starved_leader_archives_more_only_after_its_disk_has_caught_up(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, is_starved: bool, behind: int
+) -> None:
+    monkeypatch.setattr(copy, "starvation", is_starved)
+    archive = copy.ArchiveCopy(ArchiveFile(tmp_path), ReplicaMachine(), Mock())
+    archive.require(behind)
+
+    assert archive.has_room() == (not (is_starved and behind))
 
 
 async def test_a_slow_leader_renews_leases_before_it_makes_another_entry(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -60,7 +60,8 @@ class Dispatcher:
         self._sessions = term.sessions
         self._sent_access = self.access()
         # The values of the next two are the uids of the executors that have received tasks.
-        #: By the uid of an unfinished job with several tasks. A set would add a tenth to each waiting workflow.
+        #: By the uid of an unfinished job with several tasks. A workflow that waits after its first attempt needs no
+        #: entry yet, because its row names that executor.
         self._executors_of_job: dict[int, tuple[str, ...]] = {}
         self._executors_of_version: dict[tuple[str, str], set[str]] = {}  #: by function and version
         self._ended: dict[str, list[int]] = {}  #: by executor, the jobs whose end it has yet to learn
@@ -72,10 +73,12 @@ class Dispatcher:
         with_blocked: set[Session] = set()
         for uid, old, new in applied.changes.get("calls", ()):
             if new is None or new.lease is None:
-                if uid in self._executors_of_job and (new is None or new.outcome is not None):
+                if new is not None and new.outcome is None:
+                    continue
+                if old is not None and old.kind is Kind.WORKFLOW and old.attempts and old.outcome is None:
+                    self._note_executor(uid, old.attempts[-1].executor)
+                if uid in self._executors_of_job:
                     self._note_end(uid)
-                elif new is not None and new.kind is Kind.WORKFLOW and new.attempts and new.outcome is None:
-                    self._note_executor(uid, new.attempts[-1].executor)
                 continue
             lease = new.lease
             session = self._sessions.get(lease.seat.executor)
@@ -146,6 +149,8 @@ class Dispatcher:
             size_bytes += more_bytes
             if not assignment.is_whole_job:
                 self._note_executor(assignment.job_uid, executor)
+                if call.kind is Kind.WORKFLOW and call.attempts:
+                    self._note_executor(call.uid, call.attempts[-1].executor)
             if call.version:
                 self._executors_of_version.setdefault((call.request.function, call.version), set()).add(executor)
 

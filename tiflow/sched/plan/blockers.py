@@ -5,7 +5,7 @@ So a blocker must be specific enough that no queue in its line can start if the 
 
 Besides SIGNIFICANT_BITS, there is one exception. A lane may use reserved room if it has waited longer than the owner
 of the reservation, but it does not leave its line for that, because each new reservation would have to sort all lines
-anew. Behind a younger lane, it therefore waits until that one reservation has been used.
+again. Behind a younger lane, it therefore waits until that one reservation has been used.
 """
 
 from collections.abc import Hashable
