@@ -84,6 +84,7 @@ MODULES = (
     "tiflow.errors",
     "tiflow.testing",
     "tiflow.django",
+    "tiflow.opentelemetry",
     "tiflow.types",
 )
 #: classes that users reach through attributes of the client instead of importing them

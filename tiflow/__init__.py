@@ -1,7 +1,8 @@
 """tiflow: a highly available distributed task scheduler.
 
 The public API consists of the names in `__all__`, the errors in `tiflow.errors`, the records in `tiflow.types`,
-`tiflow.testing`, `tiflow.django` and `tiflow.joblib`. Everything else may change in any release.
+`tiflow.testing`, `tiflow.django`, `tiflow.opentelemetry` and `tiflow.joblib`. Everything else may change in any
+release.
 
 In records, the suffix of a name is its unit: `_s` for seconds, `_ms` for milliseconds, `_bytes` for bytes. `_at_ms`
 is a point in time, in milliseconds since 1970.
@@ -33,12 +34,14 @@ if TYPE_CHECKING:
     from tiflow.client.shipping.refs import Ref
     from tiflow.errors import Canceled, NotFound, RemoteError, TaskFailed, TiflowError
     from tiflow.python.future import Future
+    from tiflow.python.middleware import Middleware, use
     from tiflow.python.scheduled import SCHEDULED
     from tiflow.sdk.command import command
     from tiflow.sdk.current import current
     from tiflow.sdk.task import Task, task
     from tiflow.sdk.waiting import as_completed, gather, wait
     from tiflow.sdk.workflow import Workflow, continue_as_new, now, signal, sleep, timer, uuid, workflow
+    from tiflow.spec.failures import Retry
     from tiflow.spec.job_file import load_job
     from tiflow.spec.limit_option import Limit
 
@@ -50,9 +53,11 @@ __all__ = [
     "Future",
     "Job",
     "Limit",
+    "Middleware",
     "NotFound",
     "Ref",
     "RemoteError",
+    "Retry",
     "Task",
     "TaskFailed",
     "TiflowError",
@@ -70,6 +75,7 @@ __all__ = [
     "sleep",
     "task",
     "timer",
+    "use",
     "uuid",
     "wait",
     "workflow",
@@ -82,9 +88,11 @@ _MODULES = {
     "Future": "tiflow.python.future",
     "Job": "tiflow.client.job",
     "Limit": "tiflow.spec.limit_option",
+    "Middleware": "tiflow.python.middleware",
     "NotFound": "tiflow.errors",
     "Ref": "tiflow.client.shipping.refs",
     "RemoteError": "tiflow.errors",
+    "Retry": "tiflow.spec.failures",
     "SCHEDULED": "tiflow.python.scheduled",
     "Task": "tiflow.sdk.task",
     "TaskFailed": "tiflow.errors",
@@ -103,6 +111,7 @@ _MODULES = {
     "timer": "tiflow.sdk.workflow",
     "continue_as_new": "tiflow.sdk.workflow",
     "task": "tiflow.sdk.task",
+    "use": "tiflow.python.middleware",
     "uuid": "tiflow.sdk.workflow",
     "wait": "tiflow.sdk.waiting",
     "workflow": "tiflow.sdk.workflow",

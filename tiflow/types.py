@@ -4,6 +4,7 @@ from tiflow.client.files import TaskFile
 from tiflow.client.job_list import JobList
 from tiflow.client.logs import LogChunk
 from tiflow.client.results import Result
+from tiflow.python.middleware import IncomingCall, OutgoingCall
 from tiflow.python.running import CurrentAttempt
 from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
@@ -77,6 +78,7 @@ __all__ = [
     "GridCell",
     "GridColumn",
     "HoldInfo",
+    "IncomingCall",
     "JobDetails",
     "JobErrors",
     "JobEvent",
@@ -91,6 +93,7 @@ __all__ = [
     "LogChunk",
     "MasterInfo",
     "Options",
+    "OutgoingCall",
     "ParameterInfo",
     "PeriodInfo",
     "PlacedTask",

@@ -16,6 +16,7 @@ from tiflow.client.shipping import ship
 from tiflow.client.shipping.refs import Attachments, CallPacker
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
+from tiflow.python import middleware
 from tiflow.python.encoding import call_item, json_item, plain_arguments
 from tiflow.python.pickling import pickler
 from tiflow.python.runner import (
@@ -42,7 +43,7 @@ from tiflow.spec.deployed.call_options import (
 )
 from tiflow.spec.deployed.json_arguments import json_digest, json_text
 from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX, Attachment, Python, TaskSpec
-from tiflow.spec.options import START, Options
+from tiflow.spec.options import START, Options, check_options
 from tiflow.views.records import JobInfo
 
 KNOWN_FUNCTIONS_MAX = 1_000
@@ -164,11 +165,20 @@ class NamedFunction:
         options = {key: value for key, value in self._options.items() if key not in ("id", "project")}
         return names.qualified(self.name, self._project()), options
 
+    def _with_headers(self, options: dict[str, Any], *, is_map: bool) -> dict[str, Any]:
+        method = "start_map" if is_map else "start"
+        headers = middleware.headers_for(self.name.rpartition("/")[2], method, options.get("headers"))
+        if not headers:
+            return options
+        return options | check_options({"headers": headers}, START)
+
     def _send(self, arguments: api.EncodedArguments | api.JsonArguments, upload: Upload | None = None) -> Job[Any]:
         if upload is not None:
             upload.flush()
         (name, options), client = self._request, self._client
         own_id = self._options.get("id") or ""
+        if middleware.installed:
+            options = self._with_headers(options, is_map=getattr(arguments, "map_count", None) is not None)
 
         def send(id: str, token: str, at_ms: int) -> api.StartNews | JobInfo:
             call = api.StartCall(

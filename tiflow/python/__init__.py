@@ -7,6 +7,6 @@ json_copy, raised, hints            results for other languages, exceptions, and
 commands                            what the task of a command has instead of a function
 texts                               short texts for arguments and results, which masters can also derive
 discovery, signatures               the functions of an app, and their parameters
-running, event_loop, loop_state, progress, django_connections, exiting
+running, middleware, event_loop, loop_state, progress, exiting
                                     what surrounds a call in a worker process
 """

@@ -9,7 +9,6 @@ import importlib
 import inspect
 import os
 import pkgutil
-import sys
 from collections.abc import Iterable, Iterator
 from types import ModuleType
 from typing import Any, Literal
@@ -18,7 +17,7 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
-from tiflow.python import django_connections, running
+from tiflow.python import running
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Function
 from tiflow.python.signatures import parameters_of
@@ -27,7 +26,7 @@ from tiflow.spec.deployed.apps import SUMMARY_CHARS_MAX
 from tiflow.spec.deployed.signatures import DEFAULT_CHARS_MAX, Parameter
 from tiflow.spec.limit_option import parse_limits
 from tiflow.spec.model import JobSpec
-from tiflow.spec.options import FOLLOW_UPS, plain
+from tiflow.spec.options import FOLLOW_UPS, plain, without_retry_functions
 
 FOLLOW_UP_RULE = "in an app, it must be a workflow, a URL, or a command that is installed on the executors"
 
@@ -71,7 +70,7 @@ def describe_app(modules: list[str]) -> bytes:
 
 def _check_django_paths() -> None:
     """Raise InvalidArgument if Django would store data in the worker's copy of the app, where it would be lost."""
-    if "django.conf" not in sys.modules or not django_connections.is_configured():
+    if not running.has_django():
         return
     copy = running.working_dir
     settings = [name for name, path in _django_paths() if (os.path.realpath(path) + os.sep).startswith(copy)]
@@ -174,6 +173,8 @@ def _describe(function: Function) -> Found:
     for key in FOLLOW_UPS:
         if isinstance(options.get(key), JobSpec) or callable(options.get(key)):
             raise InvalidArgument(f"{target}: {key}: {FOLLOW_UP_RULE}")
+    if "retry_on" in options:
+        options["retry_on"] = without_retry_functions(options["retry_on"])
     signed = imported if isinstance(function.function, str) else function
     written = _written_defaults(signed)
     parameters = tuple(

@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import cache
 
 from tiflow.errors import TaskFailed
-from tiflow.python import django_connections, running
+from tiflow.python import running
 from tiflow.python.runner import APP_VARIABLE
 from tiflow.spec.model import TaskSpec
 from tiflow.spec.packages import describe
@@ -56,7 +56,7 @@ def _lacks_django_setup(error: BaseException) -> bool:
 
 
 def _for_django(task: TaskSpec) -> str:
-    if task.setup and django_connections.is_configured():
+    if task.setup and running.has_django():
         return ""
     if APP_VARIABLE in task.env:
         return 'Django needs setup = "django:setup" and env = { DJANGO_SETTINGS_MODULE = "..." } in [tool.tiflow]'

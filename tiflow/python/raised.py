@@ -18,7 +18,7 @@ from msgspec import Struct, msgpack
 from tiflow.errors import RemoteError, redact
 from tiflow.python import hints
 from tiflow.python.encoding import RAISED
-from tiflow.spec.failures import cut, describe, describe_with_notes
+from tiflow.spec.failures import cut, describe, describe_with_notes, retry_after_ms
 from tiflow.spec.model import TRACEBACK_CHARS_MAX
 
 #: modules whose frames users do not see in a traceback before the first frame of user code
@@ -30,6 +30,7 @@ LEADING_FRAMES = (
     "tiflow.testing.eager",
     "tiflow.django.",
     "asyncio.",
+    "contextlib",
     "contextvars",
     "importlib",
 )
@@ -58,6 +59,7 @@ class Raised(Struct, array_like=True, frozen=True):
     description: str  #: `Type: message`
     trace: str = ""
     pickles: tuple[bytes, ...] = ()  #: the exception, followed by its causes, as far as they can be pickled
+    retry_after_ms: int = 0  #: the delay that a `Retry` asks for; 0 if the backoff applies
 
     @classmethod
     def capture(cls, error: BaseException, mask: Mask | None = None) -> "Raised":
@@ -75,7 +77,7 @@ class Raised(Struct, array_like=True, frozen=True):
             link = link.__cause__
         if mask:
             description = mask(description)
-        return cls(cut(description), trace, tuple(pickles))
+        return cls(cut(description), trace, tuple(pickles), retry_after_ms(error))
 
     @classmethod
     def decode(cls, data: bytes) -> "Raised":
@@ -117,12 +119,23 @@ _decode_extension = msgpack.Decoder(msgpack.Ext).decode
 
 def remote_traceback(error: BaseException) -> str:
     """Return the traceback of an exception in its worker process, or its local traceback if it was raised here."""
+    return _remote_cause(error) or "".join(traceback.format_exception(error))
+
+
+def is_remote(error: BaseException) -> bool:
+    """Whether an exception, or its cause, was raised by another call."""
+    return bool(_remote_cause(error))
+
+
+def _remote_cause(error: BaseException) -> str:
     cause: BaseException | None = error
-    while cause is not None:
+    for _ in range(2 * CAUSES_MAX):  # causes may form a cycle
+        if cause is None:
+            break
         if isinstance(cause, RemoteTraceback):
             return str(cause.args[0])
         cause = cause.__cause__
-    return "".join(traceback.format_exception(error))
+    return ""
 
 
 def user_traceback(error: BaseException, mask: Mask | None = None) -> str:

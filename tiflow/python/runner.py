@@ -26,7 +26,7 @@ from tiflow.python import running
 from tiflow.python.scheduled import with_scheduled
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Millis
-from tiflow.spec.options import CALL_KINDS, Place
+from tiflow.spec.options import CALL_KINDS, Place, retry_functions
 from tiflow.spec.steps import WAIT_MS_MAX
 
 Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]  #: the positional and keyword arguments of one call
@@ -57,6 +57,7 @@ class Function:
         "__weakref__",
         "_as_step",
         "_method",
+        "_retry_functions",
         "_reusable",
         "_wrapped",
         "caller_options",
@@ -71,6 +72,7 @@ class Function:
         merged = {**options_of(function), **options}
         self.explicit_options = {name: value for name, value in merged.items() if value is not None}
         self.caller_options: dict[str, Any] = {}
+        self._retry_functions = retry_functions(merged["retry_on"]) if "retry_on" in merged else []
         self._reusable: Any = None  #: what the client has prepared for the newest `submit` or `start`
         self._as_step: Any = None  #: what a replay has derived from the options
         if isinstance(function, Function):
@@ -102,8 +104,12 @@ class Function:
         The decorator has rebound the function's name to this object, so the function itself cannot be imported.
         """
         named = find_by_name(self)
-        if isinstance(named, Function) and named._origin is self._origin:
-            return named
+        functions = self._retry_functions
+        is_named = isinstance(named, Function) and named._origin is self._origin
+        if is_named and (not functions or functions == named._retry_functions):  # type: ignore[attr-defined]
+            return named  # type: ignore[return-value]
+        if functions:  # only this object can bring them to the worker
+            return self
         return self.function
 
     def run_here(self, /, *args: Any, **kwargs: Any) -> Any:
@@ -184,6 +190,7 @@ def _new(kind: type[Function]) -> Function:
 
 def _set_state(made: Function, state: tuple[Any, ...]) -> None:
     made._wrapped, made.explicit_options, made.caller_options, attributes = state
+    made._retry_functions = retry_functions(made.explicit_options.get("retry_on"))
     vars(made).update(attributes)
 
 
@@ -202,7 +209,7 @@ def undecorated(function: Callable[..., Any]) -> Callable[..., Any]:
     if not isinstance(function, Function) or function.is_workflow or replacements:
         return function
     has_limits = "limit" in function.explicit_options or "concurrency" in function.explicit_options
-    if has_limits or type(function._wrapped) is not FunctionType:
+    if has_limits or function._retry_functions or type(function._wrapped) is not FunctionType:
         return function
     return function._wrapped
 

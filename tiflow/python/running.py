@@ -11,7 +11,7 @@ from datetime import datetime
 from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType
 from typing import Any, NamedTuple, Never, Protocol
 
-from tiflow.python import django_connections, progress
+from tiflow.python import progress
 from tiflow.python.exiting import exit_process
 from tiflow.python.scheduled import with_scheduled
 from tiflow.spec.model import Attachment, Packages, Python, TaskSpec
@@ -116,6 +116,10 @@ class CurrentAttempt(NamedTuple):
     scheduled_at: datetime | None = None
     rank: int = 0  #: the rank of the task in its gang, which is its index; 0 outside a gang
     world_size: int = 1  #: the number of tasks in the gang; 1 outside a gang
+    is_last_attempt: bool = True  #: whether the call has no retries left, so that a failure of this attempt is final
+    headers: Mapping[
+        str, str
+    ] = {}  #: the option `headers` of the call, or of the workflow that the call is a step of
 
     @property
     def stop_reason(self) -> str | None:
@@ -255,10 +259,7 @@ def run(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         kwargs = with_scheduled(function, args, kwargs)
     pid = os.getpid()
     try:
-        if "django.db" in sys.modules and _has_django():
-            value = django_connections.like_request(function, args, kwargs)
-        else:
-            value = function(*args, **kwargs)
+        value = function(*args, **kwargs)
         kind = type(value)
         if kind is CoroutineType:
             call = shared_call.get()
@@ -287,17 +288,15 @@ async def run_async(function: Callable[..., Any], /, *args: Any, **kwargs: Any) 
     pid = os.getpid()
     value = function(*args, **kwargs)
     if hasattr(value, "__await__"):
-        if "django.db" in sys.modules and _has_django():
-            value = django_connections.like_async_request(value)
         value = await value
     if os.getpid() != pid:
         exit_process()
     return value
 
 
-def _has_django() -> bool:
-    """Eager calls must not close the connections of their test."""
-    return task_spec is not None and django_connections.is_configured()
+def has_django() -> bool:
+    """Whether this process has loaded the settings of a Django project."""
+    return "django.conf" in sys.modules and bool(sys.modules["django.conf"].settings.configured)
 
 
 class importing:

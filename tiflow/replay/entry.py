@@ -15,10 +15,10 @@ from msgspec import convert, msgpack
 
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import Canceled, TaskStopped
-from tiflow.python import calls, handlers, hints, progress, running
+from tiflow.python import calls, handlers, hints, middleware, progress, running
 from tiflow.python.pickling import input_jobs, packing, script
-from tiflow.python.raised import CallFailed, Raised
-from tiflow.python.runner import layers, workflow_runner
+from tiflow.python.raised import CallFailed, Raised, is_remote
+from tiflow.python.runner import layers, name_of, workflow_runner
 from tiflow.python.running import Continuing, WorkflowAttempt, WorkflowHost
 from tiflow.python.workflows import WorkflowItem
 from tiflow.replay.check import CheckLedger
@@ -78,6 +78,8 @@ def run_job(
                 replay.record_end(lambda: JOB_CANCELED)
             else:
                 replay.record_end(lambda: store.failure(raised))
+                if not (replay.ledger.is_check or is_remote(error)):  # a step has logged its own exception
+                    middleware.log_failure(name_of(function), error)
             raise CallFailed(raised, final=True) from None
         is_large = len(result) > DURABLE_INLINE_BYTES_MAX
         if (item.is_child and is_large) or replay.unclaimed_signals():  # a parent takes the value from this step

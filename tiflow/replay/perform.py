@@ -6,14 +6,13 @@ from typing import Any
 
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import TaskFailed, TaskStopped
-from tiflow.python import calls, progress, running, workflows
+from tiflow.python import calls, middleware, progress, running, workflows
 from tiflow.python.raised import CallFailed, Raised
-from tiflow.python.runner import Arguments
+from tiflow.python.runner import Arguments, name_of
 from tiflow.python.running import CurrentAttempt, WorkflowAttempt, WorkflowHost
 from tiflow.python.scheduled import scheduled_at
 from tiflow.replay import data
 from tiflow.replay.plain_calls import ChangeCheck
-from tiflow.spec.failures import is_retried
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import DEFAULT_PROJECT, RetryPolicy
 from tiflow.spec.names import key_of
@@ -22,8 +21,12 @@ from tiflow.spec.steps import RecordedStep, StepOutcome, outcome_if_skipped
 
 def attempt_of_job(attempt: WorkflowAttempt) -> CurrentAttempt:
     """Return what `tiflow.current` says in the function of a workflow. The attempts of steps are derived from it."""
-    job_id = task_variables().get("TIFLOW_JOB_ID", "")
-    return CurrentAttempt(job_id, attempt.failures + 1, attempt.job_key, attempt.fence, scheduled_at=scheduled_at())
+    variables = task_variables()
+    job_id = variables.get("TIFLOW_JOB_ID", "")
+    job = CurrentAttempt(job_id, attempt.failures + 1, attempt.job_key, attempt.fence, scheduled_at=scheduled_at())
+    if variables.get("TIFLOW_HEADERS"):
+        return job._replace(headers=middleware.own_headers())
+    return job
 
 
 def perform(
@@ -53,24 +56,27 @@ def perform(
         return skipped
     key, index = derive_key(attempt.job_key, path), job.task_index
     outer, reported, at_end = running.current(), progress.writer.newest, running.at_end_of_task()
-    running.set_current(
-        CurrentAttempt(job.job_id, attempt_number, key, attempt.fence, number, index, job.scheduled_at)
-    )
+    identity = job.job_id, attempt_number, key, attempt.fence, number, index, job.scheduled_at
+    running.set_current(CurrentAttempt(*identity, is_last_attempt=retry is None, headers=job.headers))
     try:
         check = None
         if not isinstance(arguments, tuple):
             arguments, check = _load(function, arguments, inputs, store)
         with at_end:  # it is closed before the outcome is recorded
-            value = run(process, function, *arguments)
+            call = middleware.surrounded(function) if middleware.installed else function
+            value = run(process, call, *arguments)
+            policy, retry = retry, None  # after these errors, another attempt would only repeat the effects
             if check is not None and (lost_change := check.error(value)):
-                retry = None  # another attempt would only repeat the effects
                 raise lost_change
             encoded = calls.encode(value, is_readable=False)
+            retry = policy
     except TaskStopped:
         raise
     except BaseException as error:  # noqa: BLE001  whatever the user raises
+        is_interrupted = process.stopped or process.is_leaving  # then the caller ignores the exception
+        will_retry = is_interrupted or middleware.judge_failure(name_of(function), function, error, retry)
         raised = Raised.capture(error, attempt.mask)
-        if retry is not None and is_retried(error, retry):
+        if will_retry:
             raise CallFailed(raised, final=False) from None
         return store.failure(raised)
     finally:

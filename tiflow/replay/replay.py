@@ -160,9 +160,9 @@ class Replay:
 
         # The step has killed the previous process, unless that process was only about to skip it.
         if crash is not None and crash.step == spec.number and outcome_if_skipped(inputs) is None:
-            failure = crash.error
+            failure = Raised(crash.error)
             if retry is None or not retry.retries_crashes:
-                self.ledger.record(spec, StepOutcome.of_error(failure), run_us)
+                self.ledger.record(spec, StepOutcome.of_error(crash.error), run_us)
                 return None
         else:
             function = undecorated(task)
@@ -175,7 +175,7 @@ class Replay:
                 run_us += (time.monotonic_ns() - began_ns) // 1_000
                 if isinstance(outcome, StepOutcome):
                     return self._record(spec, outcome, run_us)
-                failure = outcome.description
+                failure = outcome
                 self._process.end_leftovers()
             finally:
                 self._process.mark_step(0)
@@ -185,7 +185,8 @@ class Replay:
         if spec_number is not None:  # the leader schedules its retries
             pickled = arguments if isinstance(arguments, bytes) else workflows.dump((*given, None))[0]
             step = self._remote_step(spec, spec_number, pickled, {}, losses)
-            self._unsent.append(replace(step, failure=StepOutcome.of_error(failure).error, run_us=run_us))
+            error = StepOutcome.of_error(failure.description).error
+            self._unsent.append(replace(step, failure=error, run_us=run_us, retry_after_ms=failure.retry_after_ms))
             self.flush()
         return None
 

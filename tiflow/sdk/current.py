@@ -8,6 +8,7 @@ from typing import Any
 
 from tiflow.base.task_variables import task_variables
 from tiflow.python import running
+from tiflow.python.middleware import own_headers
 from tiflow.python.running import CurrentAttempt
 from tiflow.python.scheduled import scheduled_at
 from tiflow.spec.keys import derive_key
@@ -33,6 +34,7 @@ def current() -> CurrentAttempt:
         attempt = CurrentAttempt(
             env["TIFLOW_JOB_ID"], int(env["TIFLOW_ATTEMPT"]), key, int(env["TIFLOW_FENCE"]), 0, index, scheduled_at()
         )
+        attempt = attempt._replace(is_last_attempt=bool(env.get("TIFLOW_LAST_ATTEMPT")), headers=own_headers())
         if "TIFLOW_GANG_SIZE" in env:
             return attempt._replace(rank=index, world_size=int(env["TIFLOW_GANG_SIZE"]))
         return attempt

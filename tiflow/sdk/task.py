@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeV
 from tiflow.errors import InvalidArgument
 from tiflow.python.future import Future
 from tiflow.python.limits import KeyReader, check_plain_call
+from tiflow.python.middleware import refuse_headers
 from tiflow.python.runner import (
     Function,
     Runner,
@@ -217,6 +218,7 @@ def task(function: Callable[..., Any] | str | None = None, /, **options: Unpack[
         raise TypeError(
             f"tiflow.task needs a function, got {function!r:.80}; pass options by name, as in @tiflow.task(retries=3)"
         )
+    refuse_headers(options)
     if wraps_workflow(function):
         name = name_of(function)
         raise TypeError(f"{name} is a workflow, so it cannot be a task; write {name}.start()")

@@ -13,6 +13,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import runner as runners
 from tiflow.python.future import Future
 from tiflow.python.limits import KeyReader, check_plain_call, is_callee
+from tiflow.python.middleware import refuse_headers
 from tiflow.python.runner import (
     Function,
     Runner,
@@ -159,6 +160,7 @@ def workflow(function: Callable[..., Any] | None = None, /, **options: Unpack[Op
             f"{function.__name__}: a workflow cannot define a class, because each replay would create a new class "
             "that recorded values are not instances of; move it to the top of the module"
         )
+    refuse_headers(options)
     return Workflow(function, options)
 
 

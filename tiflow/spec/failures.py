@@ -1,11 +1,14 @@
-"""Describes exceptions of user code, whose `__str__` and `__repr__` may raise, too."""
+"""Decides which exceptions of user code are retried, and describes them. Their `__str__` may raise, too."""
 
 import sys
 import traceback
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from datetime import timedelta
 
+from tiflow.base.values import duration_ms
 from tiflow.errors import redact
-from tiflow.spec.model import ERROR_CHARS_MAX, RetryPolicy
+from tiflow.spec.model import ERROR_CHARS_MAX, TIMEOUT_MS_MAX, RetryPolicy
 
 CANCELED, DRAINED = "canceled", "drained"
 #: what a stopped function or command can be told; see `CurrentAttempt.stop_reason`
@@ -14,6 +17,37 @@ STOP_REASONS = (CANCELED, "timeout", "preempted", DRAINED, "shutdown", "gang")
 
 class CannotRun(Exception):
     """A task failed in a way that a retry cannot fix."""
+
+
+class Retry(Exception):
+    """Raise this in a task to ask for another attempt, whatever `retry_on` says.
+
+    The attempt counts as one of the task's `retries`. If none is left, the call fails with this exception.
+
+    Example::
+
+        if response.status_code == 429:
+            raise tiflow.Retry("rate limited", after=int(response.headers["Retry-After"]))
+
+    Args:
+        reason: A text for the history of the job.
+        after: The delay before the next attempt, up to 30 days: seconds, a string such as ``"30s"``, or a timedelta.
+            By default, the task's `backoff` applies.
+
+    Raises:
+        InvalidArgument: `after` is not a duration.
+    """
+
+    after_ms = 0  #: 0 if the backoff applies
+
+    def __init__(self, reason: str = "", *, after: float | str | timedelta | None = None) -> None:
+        super().__init__(reason)
+        if isinstance(after, timedelta):
+            after = after.total_seconds()
+        if isinstance(after, int | float):
+            after = max(after, 0)  # a time that a server has named may have passed already
+        if after is not None:
+            self.after_ms = max(1, duration_ms(after, "after", 0, TIMEOUT_MS_MAX))
 
 
 def stop_reason_for_task(reason: str) -> str:
@@ -28,12 +62,32 @@ def cause_of(error: BaseException) -> BaseException:
     return error
 
 
-def is_retried(error: BaseException, policy: RetryPolicy) -> bool:
-    """Whether `retry_on` includes an exception. The number of attempts is not considered."""
-    if not policy.retry_on:
+def is_retried(
+    error: BaseException, policy: RetryPolicy, functions: Iterable[Callable[[BaseException], object]] = ()
+) -> bool:
+    """Whether `retry_on`, which has these functions, includes an exception. The number of attempts is ignored."""
+    cause = cause_of(error)
+    if not policy.retry_on or isinstance(cause, Retry):
         return True
-    kinds = {*type(error).__mro__, *type(cause_of(error)).__mro__}
-    return any(_names(str(name), kind) for name in policy.retry_on for kind in kinds)
+    kinds = {*type(error).__mro__, *type(cause).__mro__}
+    if any(_names(str(name), kind) for name in policy.retry_on for kind in kinds):
+        return True
+    for function in functions:
+        try:
+            if function(cause):
+                return True
+        except Exception as problem:  # noqa: BLE001  the call must still fail with its own exception
+            with suppress(Exception):  # the class may be frozen
+                error.add_note(f"tiflow: not retried, because the function in retry_on raised {describe(problem)}")
+    return False
+
+
+def retry_after_ms(error: BaseException) -> int:
+    """Return the delay that an exception asks for, or 0."""
+    cause = cause_of(error)
+    if isinstance(cause, Retry):
+        return cause.after_ms
+    return 0
 
 
 def _names(name: str, kind: type) -> bool:

@@ -86,6 +86,7 @@ JOB_FIELDS = {
     "project": "project",
     "priority": "priority",
     "labels": "labels",
+    "headers": "headers",
     "deadline": "job_timeout_ms",
     "expires": "queue_timeout_ms",
     "max_failures": "max_failures",

@@ -52,6 +52,8 @@ TOKEN_CHARS_MAX = 128  #: length of submission tokens, executor uids and boot id
 
 RETRY_ON_MAX = 100  #: exit codes or exception types in `RetryPolicy.retry_on`
 TASK_FAILED = "tiflow.errors:TaskFailed"  #: the name of `tiflow.TaskFailed` in `RetryPolicy.retry_on`
+#: stands for the functions in the option `retry_on`, which a worker process finds in the task itself
+RETRY_FUNCTION = "tiflow:function"
 WEBHOOK = "tiflow.exec.worker.webhook:post"  #: stored specs have this name, so it must not change
 NOTIFICATION = "notification"  #: the type of the job that delivers an event to a URL
 DEFAULT_PROJECT = "default"
@@ -68,6 +70,7 @@ KEEP_WARM_MS = 600_000
 GRACE_MS = 5_000
 GRACE_MS_MAX = 3_600_000
 LABELS_MAX = 64  #: labels per job
+HEADERS_MAX, HEADERS_CHARS_MAX = 32, 8 << 10  #: headers of a call, and the length of their names and values together
 OUTPUTS_MAX = 100
 INPUTS_MAX = 10_000  #: patterns per job
 TASK_FILES_MAX = 100_000  #: inputs of one task
@@ -532,6 +535,7 @@ class JobSpec(Record, frozen=True):
     parameters: Annotated[tuple[str, ...], Length(0, LABELS_MAX)] = ()
     #: for a call by name, the preview of the parameters that receive `tiflow.SCHEDULED`. A deploy may change it
     scheduled_arguments: Annotated[str, Length(0, TEXT_CHARS_MAX)] = ""
+    headers: Annotated[dict[str, str], Length(0, HEADERS_MAX)] = {}  #: see the option of this name
 
     @property
     def scheduled(self) -> ScheduledTime | None:

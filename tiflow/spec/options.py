@@ -27,7 +27,10 @@ from tiflow.spec.model import (
     DAY_MS,
     DELAY_MS_MAX,
     GRACE_MS_MAX,
+    HEADERS_CHARS_MAX,
+    HEADERS_MAX,
     KEEP_MS_MAX,
+    RETRY_FUNCTION,
     START_AT_MS_MAX,
     TASK_FAILED,
     TASK_FIELDS,
@@ -48,7 +51,8 @@ from tiflow.spec.rules import Between, Length, check_fields, check_id
 
 Duration: TypeAlias = float | str | timedelta  #: seconds, a string such as "30s", or a timedelta
 Path: TypeAlias = str | os.PathLike[str]
-Failure: TypeAlias = type[BaseException] | str | int  #: an exception type, its name, or an exit code
+#: an exception type, its name, a function that says whether an exception is retried, or an exit code
+Failure: TypeAlias = type[BaseException] | str | Callable[[Any], object] | int
 #: a URL, ``"secret:PROJECT/NAME"``, a command, a job, a job file, a dict with the keys of a job file, or a workflow
 FollowUp: TypeAlias = Path | Sequence[str] | JobSpec | Mapping[str, Any] | Callable[..., Any]
 
@@ -70,8 +74,9 @@ class Options(TypedDict, total=False):
     #: default is 0, and -1 retries forever. A call whose executor is lost always runs again, and this does not count
     #: as a retry.
     retries: int | None
-    #: The exception types to retry, including their subclasses, or the exit codes to retry for a command. By default,
-    #: all failures are retried. With this option, nothing else is retried: timeouts and crashes are retried only if
+    #: The exception types to retry, including their subclasses, or the exit codes to retry for a command. A function
+    #: in place of a type receives the exception, and returns whether to retry it. By default, all failures are
+    #: retried. With this option, nothing else is retried except for `Retry`: timeouts and crashes are retried only if
     #: `tiflow.TaskFailed` itself is listed. This option requires `retries`.
     retry_on: Failure | Sequence[Failure] | None
     #: The delay before the first retry, as a duration. The delay doubles with each retry, up to `backoff_max`. The
@@ -184,6 +189,10 @@ class Options(TypedDict, total=False):
     #: Key-value pairs by which you can filter lists of jobs, such as ``{"team": "billing"}``. By default, no labels
     #: are added.
     labels: Mapping[str, str] | None
+    #: Short texts that travel with one call, such as ``{"request-id": "7f3a"}``. The task reads them from
+    #: ``tiflow.current().headers``, and the steps and children of a workflow inherit them. `Middleware` usually sets
+    #: them. A call can have 32 headers with 8,192 characters in all. Anyone who can see the job can read its headers.
+    headers: Mapping[str, str] | None
     #: The time limit for the whole job, as a duration counted from its submission or from the end of its `delay`. The
     #: job fails if it has not ended by then. By default, there is no limit.
     deadline: Duration | None
@@ -250,6 +259,19 @@ def _retry_on(value: Any, key: str) -> tuple[int | str, ...]:
 
 
 _TASK_FAILED_NAMES = dict.fromkeys(("TaskFailed", "tiflow.TaskFailed", "tiflow:TaskFailed"), TASK_FAILED)
+
+
+def check_headers(headers: dict[str, str], key: str = "headers") -> dict[str, str]:
+    """Return the headers of a call. Raises InvalidArgument."""
+    Length(0, HEADERS_MAX).check(key, headers)
+    text = "".join((*headers, *headers.values()))
+    if len(text) > HEADERS_CHARS_MAX:
+        raise InvalidArgument(
+            f"{key}: can have {HEADERS_CHARS_MAX} characters in all, got {len(text)}; pass large values as arguments"
+        )
+    if not text.isprintable():
+        raise InvalidArgument(f"{key} = {show(headers)}: must be printable text; encode it, for example as JSON")
+    return headers
 
 
 def _unique(value: str, key: str) -> str:
@@ -374,6 +396,7 @@ JOB_KINDS = {
     "project": OptionKind(str),
     "priority": _number(0, 100),
     "labels": OptionKind(dict[str, str]),
+    "headers": OptionKind(dict[str, str], check_headers),
     "deadline": _duration(1),
     "expires": _duration(1),
     "max_failures": _number(0, TASKS_PER_JOB_MAX),
@@ -416,7 +439,7 @@ _OF_WORKFLOWS = frozenset({"packages", "image", "env", "limit", "concurrency", "
 TASK = Place("a task", _CALL | _JOB | frozenset(SCHEDULE_KINDS))
 SUBMIT = Place(
     "submit and map",
-    _CALL - {"outputs", "gang"} | {"project", "priority", "labels", "keep"},
+    _CALL - {"outputs", "gang"} | {"project", "priority", "labels", "headers", "keep"},
     "use start or start_map, which create a job",
     has_many_task_specs=True,
 )
@@ -471,6 +494,8 @@ def check_options(options: Mapping[str, Any], place: Place, key_of: Callable[[st
             raise InvalidArgument(f"{key} = {shown}: must map variables to values; packages go into `packages`")
         if name == "packages" and isinstance(value, os.PathLike):
             value = os.path.abspath(os.path.expanduser(value))  # a string without a slash would be a name
+        if name == "retry_on":
+            value = without_retry_functions(value)
         if name not in FOLLOW_UPS:
             value = plain(value, key)
             check_type(key, value, KINDS[name].type)
@@ -482,6 +507,22 @@ def check_options(options: Mapping[str, Any], place: Place, key_of: Callable[[st
     return given
 
 
+def retry_functions(retry_on: object) -> list[Callable[[BaseException], object]]:
+    """Return the functions in the option `retry_on`, as the user has written it."""
+    entries = retry_on if isinstance(retry_on, list | tuple | set | frozenset) else [retry_on]
+    return [entry for entry in entries if callable(entry) and not isinstance(entry, type)]
+
+
+def without_retry_functions(retry_on: Any) -> Any:
+    """Return the option `retry_on` with RETRY_FUNCTION in place of its functions."""
+    functions = retry_functions(retry_on)
+    if not functions:
+        return retry_on
+    if callable(retry_on):
+        return [RETRY_FUNCTION]
+    return [RETRY_FUNCTION, *(entry for entry in retry_on if entry not in functions)]
+
+
 _CELERY_OPTIONS = {
     "acks_late": "remove it, because a call always runs again if its executor is lost",
     "autoretry_for": "use retry_on together with retries",
@@ -489,6 +530,7 @@ _CELERY_OPTIONS = {
     "countdown": "use delay",
     "eta": "use delay",
     "queue": "use selectors to choose executors, or priority to order calls",
+    "max_retries": "use retries",
     "rate_limit": 'write limit=tiflow.Limit("mail", rate="10/s")',
     "soft_time_limit": "use timeout and grace",
     "time_limit": "use timeout",

@@ -14,6 +14,7 @@ from tiflow.spec.keys import derive_key
 from tiflow.spec.model import (
     KEPT_TEXT_CHARS_MAX,
     TEXT_CHARS_MAX,
+    TIMEOUT_MS_MAX,
     Blob,
     InputJob,
     JobSpec,
@@ -275,6 +276,7 @@ class RemoteStep(Record, frozen=True):
     #: why a first attempt in the workflow's process has failed, which uses up a retry; "" if there was none
     failure: Annotated[str, Meta(max_length=ERROR_CHARS_MAX)] = ""
     run_us: RunTime = 0  #: of that attempt
+    retry_after_ms: Annotated[int, Meta(ge=0, le=TIMEOUT_MS_MAX)] = 0  #: the delay that the attempt has asked for
 
 
 class StepRequest(Record, frozen=True):

@@ -40,6 +40,7 @@ from tiflow.spec.model import (
     TaskSpec,
     encoded_bytes,
 )
+from tiflow.spec.options import check_headers
 from tiflow.spec.packages import check_packages
 from tiflow.spec.rules import Between, Length, check_fields, check_id
 from tiflow.spec.secrets import check_secrets
@@ -97,6 +98,8 @@ def check_job_fields(spec: JobSpec) -> None:
     for key, value in spec.labels.items():
         check_id("labels", key)
         Length(0, LABEL_CHARS_MAX).check(f"labels.{key}", value)
+    if spec.headers:
+        check_headers(spec.headers)
 
 
 def _check_one(spec: JobSpec, check: Callable[[TaskSpec], None]) -> None:

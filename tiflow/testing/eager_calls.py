@@ -12,7 +12,8 @@ from hashlib import sha256
 from typing import Any, TypeVar
 
 from tiflow.base.task_variables import call_variables
-from tiflow.python import calls, running
+from tiflow.python import calls, middleware, running
+from tiflow.python.raised import CallFailed, Raised
 from tiflow.replay.data import WorkerStore
 from tiflow.spec.model import INLINE_BYTES_MAX, Blob, TaskSpec
 from tiflow.spec.steps import Data
@@ -45,13 +46,18 @@ class MemoryStore(WorkerStore):
 def call_function(function: Callable[..., Any], arguments: bytes) -> bytes:
     """Call a task with its own copy of the pickled (args, kwargs), and return its encoded result."""
     args, kwargs = pickle.loads(arguments)
+    if middleware.installed:
+        function = middleware.surrounded(function)
     try:
         value = running.run(function, *args, **kwargs)
     except SystemExit as error:
         if error.code:
             raise
         value = None
-    return calls.encode(value)
+    try:
+        return calls.encode(value)
+    except Exception as error:  # noqa: BLE001  whatever a __reduce__ raises
+        raise CallFailed(Raised.capture(error), final=True) from None
 
 
 def attempt_variables(job_id: str, job_key: str, index: int, attempt: int) -> dict[str, str]:

@@ -19,7 +19,7 @@ from tiflow.client.outcomes import OutcomeReader
 from tiflow.client.threads import resolve
 from tiflow.client.workflows.submission import pickling_arguments
 from tiflow.errors import FailedPrecondition, InvalidArgument, TaskFailed
-from tiflow.python import calls, commands, runner, running, workflows
+from tiflow.python import calls, commands, middleware, runner, running, workflows
 from tiflow.python.encoding import result_for_command
 from tiflow.python.future import Future, JobFuture
 from tiflow.python.limits import KeyReader, with_own_limit
@@ -194,6 +194,7 @@ class _Runner:
     def submit(self, function: Function, arguments: Iterable[Arguments]) -> list[Any]:
         if running.shared_call.get() is None and not function.is_command:  # the caller is the test, and not a task
             runner.refuse_submit_in_app(function)
+        function = middleware.with_headers(function, "submit")
         given = check_options(options_for(function, SUBMIT), SUBMIT)
         keys, futures = KeyReader(function, given), []
         valid: dict[_EagerFuture, bytes] = {}  #: with the pickled arguments
@@ -229,12 +230,14 @@ class _Runner:
             self._failed.append((f"a call of {function.__name__}", future))
 
     def start(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Job[Any]:
+        function = middleware.with_headers(function, "start")
         return self._start(function, [(args, kwargs)], is_call=not function.is_workflow)
 
     def start_map(self, function: Function, iterables: Sequence[Iterable[Any]], kwargs: dict[str, Any]) -> Job[Any]:
         for items in iterables:
             if isinstance(items, str | bytes):
                 raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
+        function = middleware.with_headers(function, "start_map")
         return self._start(function, ((args, kwargs) for args in zip(*iterables, strict=True)), is_call=False)
 
     def _start(self, function: Function, arguments: Iterable[Arguments], *, is_call: bool) -> Job[Any]:

@@ -6,6 +6,7 @@ linear in the number of steps. A wait inside `with` or before `finally` is the e
 process there, and this module pauses the thread.
 """
 
+import json
 import pickle
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -20,23 +21,25 @@ from tiflow.errors import Rejected, TaskFailed
 from tiflow.master.work import payloads, step_requests, steps
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.step_requests import CheckedSteps
+from tiflow.python import middleware, running
 from tiflow.python.commands import line_of, replacement_of
 from tiflow.python.encoding import call_parts
 from tiflow.python.handlers import stack_has_handlers
 from tiflow.python.raised import CallFailed, Raised
+from tiflow.python.runner import name_of
 from tiflow.python.running import Leaving, WorkflowAttempt
 from tiflow.python.workflows import WorkflowItem
 from tiflow.replay.entry import run_job, run_step
 from tiflow.sched.actions import attempts
 from tiflow.sched.actions.attempts import Report
-from tiflow.sched.actions.lookup import key_of, leased_call
+from tiflow.sched.actions.lookup import key_of, leased_call, options_of
 from tiflow.sched.actions.workflows import LeaseHolder
 from tiflow.sched.leader import Action
 from tiflow.sched.state.calls import Call, Code, Kind, Outcome
 from tiflow.sched.state.state import State
 from tiflow.spec import steps as records
 from tiflow.spec.failures import is_retried
-from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, Python, TaskSpec
+from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, Python, RetryPolicy, TaskSpec
 from tiflow.spec.steps import StepReply, StepRequest
 from tiflow.testing.eager_calls import MemoryStore, as_attempt, attempt_variables, call_function
 from tiflow.testing.eager_scheduler import EXECUTOR, Scheduler, plain_job, plain_task_spec
@@ -97,6 +100,10 @@ class EagerExecutor:
             location = location_of(self.scheduler.state, call)
             job, index = location.job, location.index
             variables = attempt_variables(job.request.id, key_of(self.scheduler.state, job), index, call.attempt)
+            headers = options_of(self.scheduler.state, call).headers or options_of(self.scheduler.state, job).headers
+        has_retries = work.task_spec.retry.allows_retry(call.failures + 1)
+        variables["TIFLOW_LAST_ATTEMPT"] = "" if has_retries else "1"
+        variables["TIFLOW_HEADERS"] = json.dumps(dict(headers))
         if not work.arguments:
             process = self.paused.pop(call.uid, None)
             if process is not None and process.is_outdated():
@@ -107,13 +114,24 @@ class EagerExecutor:
             )
 
         assert call.count == 1, "no run time is reported, so the scheduler grants the items of a map one by one"
+        arguments = work.arguments[index if call.kind is Kind.ITEMS else 0]
+        return as_attempt(variables, work.task_spec, partial(self._call, work, arguments, has_retries))
+
+    def _call(self, work: EagerWork, arguments: bytes, has_retries: bool) -> Outcome:
         try:
-            run = partial(call_function, work.function, work.arguments[index if call.kind is Kind.ITEMS else 0])
-            return self.outcome_of(as_attempt(variables, work.task_spec, run))
+            with running.at_end_of_task():
+                return self.outcome_of(call_function(work.function, arguments))
         except KeyboardInterrupt:
             raise
+        except CallFailed as failure:
+            return self.failure_of(failure.raised, is_final=failure.final)
         except BaseException as error:  # noqa: BLE001  whatever the user raises
-            return self.failure_of(Raised.capture(error), is_final=not _is_retried(error, work.task_spec))
+            if isinstance(work.task_spec.work, Python):
+                retry = work.task_spec.retry if has_retries else None
+                will_retry = middleware.judge_failure(name_of(work.function), work.function, error, retry)
+            else:
+                will_retry = _is_command_retried(error, work.task_spec.retry)
+            return self.failure_of(Raised.capture(error), is_final=not will_retry)
 
     def outcome_of(self, data: bytes, error: str = "") -> Outcome:
         return steps.stored(records.StepOutcome(self.store.keep(data, DURABLE_INLINE_BYTES_MAX), error))
@@ -122,9 +140,8 @@ class EagerExecutor:
         return replace(self.outcome_of(raised.encode(), raised.description), is_final=is_final)
 
 
-def _is_retried(error: BaseException, task: TaskSpec) -> bool:
-    retry = task.retry
-    if isinstance(task.work, Python) or not isinstance(error, TaskFailed) or not retry.retry_on:
+def _is_command_retried(error: BaseException, retry: RetryPolicy) -> bool:
+    if not isinstance(error, TaskFailed) or not retry.retry_on:
         return is_retried(error, retry)
     return error.exit_code in retry.retry_on or (error.exit_code <= 0 and retry.retries_crashes)
 
@@ -235,6 +252,7 @@ class _Process:
         """Commit a request. Its calls are granted only when the function waits, so it can still cancel them."""
         child = request.child and plain_job(request.child)
         plain = replace(request, task_specs=tuple(map(plain_task_spec, request.task_specs)), child=child, linger_ms=0)
+        plain = replace(plain, calls=tuple(replace(call, retry_after_ms=0) for call in request.calls))
         with self._scheduler.lock:
             admitted = step_requests.admit_steps(self._scheduler.state, self._call, plain)
             if admitted.has_changes or request.awaits:

@@ -57,8 +57,8 @@ async def count_nested():
 
 def note_connection():
     """Return how many connections of earlier calls are still open."""
-    connection.settings_dict["CONN_MAX_AGE"] = 0
     Order.objects.count()
+    connection.close_at = time.monotonic()  # as if its CONN_MAX_AGE had passed
     still_open = sum(map(_is_open, used))
     used.append(connection.connection)
     return still_open

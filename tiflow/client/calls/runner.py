@@ -22,7 +22,7 @@ from tiflow.client.shipping.uploads import Upload
 from tiflow.client.submission import check_imported, check_traveling, checked_options
 from tiflow.client.workflows import submission as workflow_submission
 from tiflow.errors import FailedPrecondition
-from tiflow.python import texts
+from tiflow.python import middleware, texts
 from tiflow.python.commands import line_of
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.pickling import pickler
@@ -58,6 +58,8 @@ class ClusterRunner:
     def submit(self, function: Function, calls: Iterable[Arguments]) -> list[Any]:
         if function.is_command:
             return self._submit_command(function, calls)
+        if middleware.installed:
+            function = middleware.with_headers(function, "submit")
         reusable: Reusable | None = function._reusable
         if reusable is None or not reusable.is_current(function, self.queue):
             reusable = function._reusable = Reusable(function, partial(self._prepare_task, function))
@@ -236,6 +238,8 @@ class ClusterRunner:
         named = self._deployed.find(function)
         if named is not None:
             return named.start(*args, **kwargs)
+        if middleware.installed:
+            function = middleware.with_headers(function, "start")
         if function.is_workflow:
             return workflow_submission.submit(self.client, function, args, kwargs)
         options = options_for(function, START)
@@ -247,5 +251,7 @@ class ClusterRunner:
         named = self._deployed.find(function)
         if named is not None:
             return named.start_map(*iterables, **kwargs)
+        if middleware.installed:
+            function = middleware.with_headers(function, "start_map")
         options, of_caller = options_for(function, START), function.caller_options
         return starting.start_map(self.client, function.target, iterables, kwargs, options, of_caller=of_caller)

@@ -71,6 +71,7 @@ class Assignment(Struct, frozen=True):
     devices: tuple[int, ...] = ()  #: the leader's numbers for the GPUs of the tasks; see `devices`
     template: DecodedTemplate | None = None
     is_whole_job: bool = False  #: whether no other task of its job follows, except for another attempt
+    headers: str = ""  #: the option `headers` as a JSON object; "": there are none
 
     def mask(self) -> Mask:
         return Mask(self.spec.secrets, self.secrets)
@@ -136,6 +137,7 @@ class CallEnd(Struct, frozen=True):
     stopped: bool = False
     cpu_us: int = 0
     memory_bytes: int = 0
+    retry_after_ms: int = 0
 
 
 def call_id(number: int, index: int) -> int:

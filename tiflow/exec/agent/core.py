@@ -99,6 +99,7 @@ class _Unreported(Struct):
     used: Used
     error: str = ""  #: "": the task has succeeded
     final: bool = False
+    retry_after_ms: int = 0
 
 
 class _Placement(Struct):
@@ -414,6 +415,7 @@ class Agent:
         *,
         exception: Result | None = None,
         exit_code: int = 0,
+        retry_after_ms: int = 0,
         **used: Unpack[Used],
     ) -> list[Action]:
         """Record that the next task of the batch failed. `exception` is the exception that it raised."""
@@ -423,7 +425,8 @@ class Agent:
             return actions
         if batch.next >= batch.stopped_from:
             return actions + self.stopped(slot, number, run_us, now, **used)
-        actions += self._report_failure(batch, _Unreported(run_us, used, error, final), exception, exit_code)
+        failure = _Unreported(run_us, used, error, final, retry_after_ms)
+        actions += self._report_failure(batch, failure, exception, exit_code)
         self._record(batch, 1, "failed", run_us, used, error)
         self._advance(batch, 1, run_us, now)
         return actions
@@ -619,7 +622,7 @@ class Agent:
         index = placement.assignment.start
         end = partial(self.outbox.ended, placement_id, index, index + 1, run_us=task.run_us, **task.used)
         if task.error:
-            end("failed", error=task.error, final=task.final, exception=result)
+            end("failed", error=task.error, final=task.final, retry_after_ms=task.retry_after_ms, exception=result)
         elif result is not None:
             self.outbox.succeeded(placement_id, index, [result], task.run_us, **task.used)
         else:
@@ -698,7 +701,7 @@ class Agent:
             actions = self._report_success(batch, [end.result], end.run_us, used)
         else:
             kind, error = "failed", end.error
-            failure = _Unreported(end.run_us, used, end.error, end.final)
+            failure = _Unreported(end.run_us, used, end.error, end.final, end.retry_after_ms)
             actions = self._report_failure(batch, failure, end.exception, end.exit_code)
         self._record(batch, 1, kind, end.run_us, used, error)
         self._drop_if_done(call.assignment.placement)
@@ -1283,6 +1286,7 @@ class Agent:
             error=task.error,
             exit_code=code,
             final=task.final,
+            retry_after_ms=task.retry_after_ms,
             exception=exception,
             run_us=task.run_us,
             **task.used,
@@ -1299,6 +1303,7 @@ class Agent:
         error: str = "",
         exit_code: int = 0,
         final: bool = False,
+        retry_after_ms: int = 0,
         exception: Result | None = None,
         step: int = 0,
         run_us: int = 0,
@@ -1315,6 +1320,7 @@ class Agent:
                 error=error,
                 exit_code=batch.placement.code_of(kind) or exit_code,
                 final=final,
+                retry_after_ms=retry_after_ms,
                 exception=exception,
                 step=step,
                 run_us=run_us,

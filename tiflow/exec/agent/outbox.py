@@ -18,6 +18,7 @@ BATCH_REPORTS_MAX = 512
 BATCH_BYTES_MAX = 1 << 20
 
 _placement_of = attrgetter("placement")
+_outcome_of = attrgetter("kind", "error", "exit_code", "final", "retry_after_ms", "exception")
 
 
 class Used(TypedDict, total=False):
@@ -44,6 +45,7 @@ class PendingReport(Struct, array_like=True):
     bytes: int = 64  #: approximate size on the wire
     exception: Result | None = None  #: the exception that each of the failed tasks raised
     step: int = 0
+    retry_after_ms: int = 0
 
 
 class ReportBatch(Struct, frozen=True):
@@ -111,6 +113,7 @@ class Outbox:
         error: str = "",
         exit_code: int = 0,
         final: bool = False,
+        retry_after_ms: int = 0,
         exception: Result | None = None,
         step: int = 0,
         run_us: int = 0,
@@ -123,7 +126,7 @@ class Outbox:
         )
         report.exception = exception
         report.bytes += 4 * len(error) + _size(exception or b"")
-        report.step = step
+        report.step, report.retry_after_ms = step, retry_after_ms
         self._end(report)
 
     def take(self) -> ReportBatch:
@@ -212,11 +215,4 @@ def _size(result: Result) -> int:
 
 
 def _may_merge(last: PendingReport, report: PendingReport) -> bool:
-    return (last.kind, last.results is None, last.error, last.exit_code, last.final, last.exception) == (
-        report.kind,
-        report.results is None,
-        report.error,
-        report.exit_code,
-        report.final,
-        report.exception,
-    )
+    return (last.results is None) == (report.results is None) and _outcome_of(last) == _outcome_of(report)

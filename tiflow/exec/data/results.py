@@ -44,6 +44,7 @@ class End(Struct, array_like=True, frozen=True):
     exception: Result | None = None  #: the exception that the task raised
     trace: Annotated[str, Meta(max_length=TRACEBACK_CHARS_MAX)] = ""  #: the agent adds it to the task's log
     is_fault: bool = False  #: whether the executor has caused the failure, for example by a full disk
+    retry_after_ms: Count = 0  #: see `Raised.retry_after_ms`
 
     @property
     def exit_code(self) -> int:

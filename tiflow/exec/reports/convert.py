@@ -69,6 +69,7 @@ def assignment(
         is_ready=known.is_ready,
         template=known,
         is_whole_job=message.is_whole_job,
+        headers=message.headers,
     )
 
 
@@ -88,6 +89,7 @@ def event(report: PendingReport) -> pb.TaskEvent:
         error=report.error,
         exit_code=report.exit_code,
         final=report.final,
+        retry_after_ms=report.retry_after_ms,
         step=report.step,
         run_us=report.run_us,
         cpu_us=report.cpu_us,

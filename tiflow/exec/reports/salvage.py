@@ -96,7 +96,7 @@ def _reports_of(box: str, batch: _SalvagedBatch, part: _Tasks, ends: list[End]) 
             report = PendingReport(
                 part.placement, at, at + 1, "failed", error=end.error, exit_code=end.exit_code, final=end.final
             )
-            report.exception = end.exception
+            report.exception, report.retry_after_ms = end.exception, end.retry_after_ms
         report.run_us, report.cpu_us, report.memory_bytes = end.run_us, end.cpu_us, end.memory_bytes
         found.append(report)
     return found

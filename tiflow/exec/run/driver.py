@@ -196,6 +196,8 @@ def identity_variables(run: Run) -> dict[str, str]:
     scheduled_at = scheduled_zone = ""
     if assignment.spec.scheduled:
         scheduled_at, scheduled_zone = assignment.spec.scheduled.local, assignment.spec.scheduled.timezone
+    attempts = assignment.spec.retry.attempts
+    is_last_attempt = attempts is None or 0 < attempts <= assignment.failures + 1
     return {
         "TIFLOW_JOB_ID": names.bare(assignment.job_id),
         "TIFLOW_PROJECT": names.project_in(assignment.job_id),
@@ -204,6 +206,8 @@ def identity_variables(run: Run) -> dict[str, str]:
         "TIFLOW_INDEX": str(run.start),
         "TIFLOW_ITEM_KEY": item_key(run.items[0]) if has_item_key else "",
         "TIFLOW_ATTEMPT": str(assignment.attempt),
+        "TIFLOW_LAST_ATTEMPT": "1" if is_last_attempt else "",
+        "TIFLOW_HEADERS": assignment.headers,
         "TIFLOW_FENCE": str(assignment.placement),
         "TIFLOW_SCHEDULED_AT": scheduled_at,
         "TIFLOW_SCHEDULED_ZONE": scheduled_zone,

@@ -166,6 +166,7 @@ class PythonDriver(Driver[WorkerProcess]):
             now(),
             exception=end.exception,
             exit_code=end.exit_code,
+            retry_after_ms=end.retry_after_ms,
             **used,
         )
 

@@ -294,6 +294,7 @@ class _Channel:
             end.run_us,
             error=end.error and cut(box.explain(end.error, spec.directory)),
             final=end.final,
+            retry_after_ms=end.retry_after_ms,
             exception=end.exception,
             exit_code=end.exit_code,
             stopped=end.stopped,

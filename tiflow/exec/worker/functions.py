@@ -15,9 +15,10 @@ from tiflow.errors import InvalidArgument
 from tiflow.exec.agent.mask import Mask
 from tiflow.exec.worker.modules import Modules, shadowed
 from tiflow.exec.worker.pages import MemoryPages
-from tiflow.python import code, hints, texts
+from tiflow.python import code, hints, middleware, texts
 from tiflow.python.encoding import ARGUMENTS, CALL, JSON, SCALARS, call_parts, encode_plain, json_text_of
 from tiflow.python.pickling import packing
+from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import check_named, is_async, undecorated
 from tiflow.python.running import WorkflowAttempt, WorkflowHost, importing, run
 from tiflow.spec.data.packs import Pack
@@ -335,8 +336,11 @@ def warm_up(example: Batch) -> None:
 
 
 def _result(function: Callable[..., object], args: Sequence[Any], kwargs: dict[str, Any], batch: Batch) -> bytes:
-    """Call the function and encode its return value; see `calls.encode`. Raises the errors of pickling, too."""
-    return encode_result(run(undecorated(function), *args, **kwargs), batch)
+    """Call the function and encode its return value; see `calls.encode`. Raises CallFailed, too."""
+    function = undecorated(function)
+    if middleware.installed:
+        function = middleware.surrounded(function)
+    return encode_result(run(function, *args, **kwargs), batch)
 
 
 def encode_result(value: object, batch: Batch) -> bytes:
@@ -348,6 +352,13 @@ def encode_result(value: object, batch: Batch) -> bytes:
 
     try:
         return calls.encode(value, is_readable=not batch.spec.is_attached, has_text=batch.has_texts)
-    except Exception as error:  # whatever a __reduce__ raises
+    except Exception as error:  # noqa: BLE001  whatever a __reduce__ raises
         error.add_note(f"tiflow: the result, of type {type(value).__name__}, cannot be pickled")
-        raise
+        middleware.log_failure(name_in(batch), error)
+        # The function has done its work, which another attempt would only repeat.
+        raise CallFailed(Raised.capture(error, batch.mask if batch.spec.secrets else None), final=True) from None
+
+
+def name_in(batch: Batch) -> str:
+    """Return the name of the function of a batch, without its module."""
+    return str(getattr(batch.spec.work, "function", "")).rpartition(":")[2]

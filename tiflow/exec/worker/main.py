@@ -7,12 +7,14 @@ send their requests to the leader through the socket, and read the replies.
 """
 
 import faulthandler
+import importlib
 import logging
 import mmap
 import os
 import select
 import signal
 import struct
+import sys
 import threading
 import time
 from collections.abc import Callable, Collection
@@ -34,10 +36,10 @@ from tiflow.exec.worker.functions import Batch, BatchTasks, Functions, Template
 from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits
 from tiflow.exec.worker.sent_directory import SentDirectory
 from tiflow.exec.worker.streams import Streams
-from tiflow.python import handlers, loop_state, running, texts
+from tiflow.python import handlers, loop_state, middleware, running, texts
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.raised import CallFailed, Raised, user_traceback
-from tiflow.spec.failures import STOP_REASONS, CannotRun, cut, is_retried
+from tiflow.spec.failures import STOP_REASONS, CannotRun, cut
 from tiflow.spec.keys import item_key
 from tiflow.spec.model import (
     DURABLE_INLINE_BYTES_MAX,
@@ -243,6 +245,7 @@ class Worker:
         self._paths: dict[str, str] = {}  #: see `task_paths`
         self._sent: SentDirectory | None = None  #: the same object as `_work_dir`, if the job has sent files
         self._has_files = False  #: whether `_sent` is ready for the calls of a shared worker
+        self._has_django = False  #: whether the middleware for Django is installed
         self._meter = Meter()
         self._tasks = 0
         self._logged = 0, 0  #: the uid of the last job that has raised, and the size of its exceptions
@@ -769,6 +772,9 @@ class Worker:
         found = self.functions.find(batch, index, process)
         if self.fd < 0:  # a child that an import or an initializer has forked
             exit_process()
+        if "django.db" in sys.modules and not self._has_django and running.has_django():
+            self._has_django = True
+            importlib.import_module("tiflow.django.workers").install()
         if self._sent is not None and not self._has_files:
             self._sent.keep_imports()
         self._has_files = batch.is_shared
@@ -782,9 +788,10 @@ class Worker:
 
     def _run_task(self, batch: Batch, index: int) -> End:
         self._began_ns = time.monotonic_ns()
-        is_calling = True
+        is_calling, task = True, None
         try:
             function, arguments = self.load(batch, index, self)
+            task = arguments[0]
             running.keep_context()
             self._began_ns = time.monotonic_ns()  # without the import time, which the next tasks do not have
             older = self._older_threads = unfinished.threads.copy()
@@ -810,25 +817,46 @@ class Worker:
             if self.is_leaving:
                 return self._left
             run_us = (time.monotonic_ns() - self._began_ns) // 1_000
-            return self.failure(self._batch, index, error, run_us, is_calling=is_calling, is_stopped=self.stopped)
+            reason = self.stop_reason
+            return self.failure(self._batch, index, task, error, run_us, is_calling=is_calling, stop_reason=reason)
 
     def failure(
-        self, batch: Batch, index: int, error: BaseException, run_us: int, *, is_calling: bool, is_stopped: bool
+        self,
+        batch: Batch,
+        index: int,
+        task: object,
+        error: BaseException,
+        run_us: int,
+        *,
+        is_calling: bool,
+        stop_reason: str | None,
     ) -> End:
-        """Return the End of a task that has raised an exception. `is_calling`: whether the user's code raised it."""
+        """Log the exception of a task, and return its End.
+
+        Args:
+            task: What `Functions.find` has found; None if the task could not be loaded.
+            is_calling: Whether the user's code has raised the exception.
+        """
+        name, retry = functions.name_in(batch), batch.spec.retry
+        has_retries = retry.allows_retry(batch.failures + 1)
         if isinstance(error, CannotRun | ResultTooLarge):
+            middleware.log_failure(name, error)
             return End(None, run_us, cut(batch.mask(str(error))), final=True)
         if isinstance(error, _NoFiles) or (isinstance(error, OSError) and not is_calling):
             return self._fail(End(b"", run_us), batch.mask(str(error)), is_fault=True)
         mask = batch.mask if batch.spec.secrets else None
-        if is_stopped:
+        if stop_reason == "timeout":
+            middleware.log_failure(name, error, will_retry=has_retries and retry.retries_crashes, verb="timed out")
+        if stop_reason is not None:
             return End(None, run_us, stopped=True, trace=user_traceback(error, mask))
         if isinstance(error, CallFailed):
             raised, final = error.raised, error.final
         else:
-            raised, final = Raised.capture(error, mask), not is_retried(error, batch.spec.retry)
-        end = End(None, run_us, raised.description, final, trace=raised.trace)
-        return replace(end, exception=self._write_exception(batch, index, raised))
+            final = not middleware.judge_failure(name, task, error, retry if has_retries else None)
+            raised = Raised.capture(error, mask)
+        exception = self._write_exception(batch, index, raised)
+        end = End(None, run_us, raised.description, final, exception=exception, trace=raised.trace)
+        return replace(end, retry_after_ms=raised.retry_after_ms)
 
     def _write_exception(self, batch: Batch, index: int, raised: Raised) -> Result:
         data = raised.encode()

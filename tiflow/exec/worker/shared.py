@@ -29,7 +29,7 @@ from tiflow.exec.data.results import End
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker import functions, main, streams
 from tiflow.exec.worker import shared_protocol as protocol
-from tiflow.python import loop_state, progress, running
+from tiflow.python import loop_state, middleware, progress, running
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.pickling import script
 from tiflow.python.runner import check_async, name_of
@@ -165,6 +165,7 @@ class _WorkerCall:
         if batch.spec.keys_by_item and batch.items:
             self._variables["TIFLOW_ITEM_KEY"] = item_key(batch.items[index - batch.start])
         self._loaded: tuple[Callable[..., bytes], tuple[Any, ...]] | BaseException
+        self._function: object = None  #: of a task, once it is loaded
         self._cancelable: asyncio.Task[Any] | None = None  #: the task that runs the user's coroutine now
         self._left = End(None, 0)  #: the End of a step that is leaving
         self._unsent = [bytearray(), bytearray()]  #: incomplete lines of stdout and stderr
@@ -231,8 +232,9 @@ class _WorkerCall:
                 exit_process(error)
             if self.is_leaving:
                 return self._left
-            task = self._batch, self._index
-            return self._worker.failure(*task, error, self._run_us(), is_calling=is_calling, is_stopped=self.stopped)
+            reason = self._shared.stop_reasons.get((self._batch.placement, self._index))
+            task = self._batch, self._index, self._function
+            return self._worker.failure(*task, error, self._run_us(), is_calling=is_calling, stop_reason=reason)
 
     async def _call(self) -> bytes:
         """Return the encoded result."""
@@ -248,6 +250,9 @@ class _WorkerCall:
             return await self._in_thread(entry, *arguments)
         function, args, kwargs, batch = arguments
         check_async(name_of(function), function)
+        self._function = function
+        if middleware.installed:
+            function = middleware.surrounded(function, is_async=True)
         try:
             value = await self._await(running.run_async(function, *args, **kwargs))
             data = functions.encode_result(value, batch)

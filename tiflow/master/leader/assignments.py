@@ -2,6 +2,7 @@
 
 from collections.abc import Hashable
 
+from msgspec import json
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
@@ -76,6 +77,9 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedTaskS
         project = state.projects.get(job.request.project)
         if seat.resources or (project is not None and project.slots_max):
             message.seat = seat.id
+    for overrides in (job.request.overrides, call.request.overrides):
+        if overrides is not None and overrides.values.headers:
+            message.headers = json.encode(dict(overrides.values.headers)).decode()
     if arguments.items:
         message.items = items_slice(arguments.items, first, first + call.count)
     if lease.left != (1 << call.count) - 1:

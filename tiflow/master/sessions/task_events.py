@@ -22,6 +22,7 @@ from tiflow.spec.model import (
     NOT_STARTED,
     RUN_ALONE,
     TIMED_OUT,
+    TIMEOUT_MS_MAX,
     BatchResult,
     Blob,
     Command,
@@ -117,7 +118,8 @@ def _failure(call: Call, task: TaskSpec, event: pb.TaskEvent) -> Outcome:
     message = cut(event.error[:ERROR_CHARS_MAX]) or f"exit code {exit_code}"
     if exit_code >= NOT_STARTED:
         exit_code = 0
-    return Outcome(code, values, blobs, message, exit_code, is_final)
+    retry_after_ms = min(event.retry_after_ms, TIMEOUT_MS_MAX)
+    return Outcome(code, values, blobs, message, exit_code, is_final, retry_after_ms=retry_after_ms)
 
 
 def _is_excluded(call: Call, task: TaskSpec, exit_code: int) -> bool:

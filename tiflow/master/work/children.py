@@ -34,8 +34,9 @@ def admit_child(state: State, parent: Call, spec: JobSpec, *, is_owned: bool) ->
     if schedule_of(job_id[: 3 * NAME_CHARS_MAX]) in state.schedules:
         raise InvalidArgument(f"id = {job_id}: is reserved for the runs of a schedule; use another")
 
-    labels = {key: value for key, value in options_of(state, parent).labels if key == "version"}
-    spec = replace(spec, id=job_id, project=project, labels=labels | spec.labels)
+    of_parent = options_of(state, parent)
+    labels = {key: value for key, value in of_parent.labels if key == "version"} | spec.labels
+    spec = replace(spec, id=job_id, project=project, labels=labels, headers=dict(of_parent.headers) | spec.headers)
     template = _deployed_template(state, parent, spec.task)
     # A started job follows the current version. If a deploy has removed its function, it keeps its parent's code.
     if template is not None and (is_owned or template.name in state.index.current):

@@ -36,7 +36,7 @@ from tiflow.spec.options import START, check_options, parsed
 from tiflow.spec.rules import ID_CHARS, Between, InProject
 
 #: These options often differ in each call, so they are checked each time, and the other options stay in the cache.
-_VARYING = frozenset({"unique", "delay", "labels"})
+_VARYING = frozenset({"unique", "delay", "labels", "headers"})
 _is_id = re.compile(ID_CHARS).fullmatch
 _DIGEST = Between(1, (1 << 63) - 1)
 _ANY_ITEM = items_encode([None])
@@ -220,6 +220,9 @@ def _with_varying(request: CallRequest, varying: Mapping[str, Any]) -> CallReque
     if "labels" in varying:
         values, encoded = options.job_options(spec, ["labels"]), _encode(labels)
         _checked_labels.add(encoded, values, 4 * len(encoded))
+        request = replace(request, overrides=options.with_values(request.overrides, values))
+    if "headers" in given:
+        values = {"headers": tuple(given["headers"].items())}
         request = replace(request, overrides=options.with_values(request.overrides, values))
     if "delay" in varying:
         delay_ms, start_at_ms = parsed(given, "delay") if "delay" in given else (0, 0)

@@ -27,6 +27,7 @@ from tiflow.spec.names import bare
 JOB_OPTIONS = {
     "priority": "priority",
     "labels": "labels",
+    "headers": "headers",
     "deadline_ms": "job_timeout_ms",
     "expires_ms": "queue_timeout_ms",
     "max_failures": "max_failures",
@@ -48,6 +49,7 @@ _NAMES_OF_PATH = {
     "on_failure": (),
     "on_success": (),
 }
+_PAIRS = ("labels", "headers")  #: dictionaries in a job, and tuples of pairs in `CallOptions`
 _DEFAULTS = CallOptions()
 _NO_SETTINGS = TaskSpec(Python("app:function"))
 _decode_call = msgpack.Decoder(model.CallDetails).decode
@@ -120,8 +122,8 @@ def _belongs_to_code(selector: Selector, task: TaskSpec) -> bool:
 def job_options(spec: JobSpec, names: Iterable[str] = JOB_OPTIONS) -> dict[str, Any]:
     """Return these fields of `CallOptions` for a job."""
     values = {name: getattr(spec, JOB_OPTIONS[name]) for name in names}
-    if "labels" in values:
-        values["labels"] = tuple(spec.labels.items())
+    for name in values.keys() & _PAIRS:
+        values[name] = tuple(values[name].items())
     return values
 
 
@@ -223,5 +225,6 @@ def _with_part(whole: Any, source: Any, part: str) -> Any:
 def with_job_options(spec: JobSpec, options: CallOptions) -> JobSpec:
     """The inverse of `job_options`."""
     fields = {field: getattr(options, name) for name, field in JOB_OPTIONS.items()}
-    fields["labels"] = dict(options.labels)
+    for name in _PAIRS:
+        fields[name] = dict(fields[name])
     return replace(spec, **fields)

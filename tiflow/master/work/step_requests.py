@@ -327,7 +327,8 @@ def _source_of(state: State, start: parts.Step, archived: InputSource | None) ->
 def _begin_work(state: State, holder: LeaseHolder, spec: StepSpec, remote: RemoteStep | None, work: Admitted) -> None:
     failure, run_us = None, 0
     if remote is not None and remote.failure:
-        failure, run_us = calls.Outcome(Code.RAISED, message=remote.failure), remote.run_us
+        failure = calls.Outcome(Code.RAISED, message=remote.failure, retry_after_ms=remote.retry_after_ms)
+        run_us = remote.run_us
     version = "" if spec.kind == START else state.calls[holder.uid].version
     admission.store(state, work, Level.ADDED if failure is None else Level.DONE, version)
     if spec.kind == START:

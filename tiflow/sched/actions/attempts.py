@@ -256,7 +256,7 @@ def retry_or_close(state: State, call: Call, outcome: Outcome) -> None:
         if outcome.is_final or (is_limited and call.failures > options.retries):
             calls.close(state, call, outcome)
         else:
-            _wait_again(state, call, backoff_ms(call, options, call.failures))
+            _wait_again(state, call, outcome.retry_after_ms or backoff_ms(call, options, call.failures))
     else:
         _wait_again(state, replace(call, is_alone=call.is_alone or code is Code.RUN_ALONE), 0)
 

@@ -110,6 +110,7 @@ class Outcome(Record, frozen=True):
     #: The code of the underlying failure: of the input for INPUT_FAILED, or of the cleanup of a canceled workflow.
     caused_by: Code | None = None
     rank: int | None = None  #: in a gang, the member whose attempt ended in this way
+    retry_after_ms: Millis = 0  #: the delay that a failed attempt has asked for; 0 if the backoff applies
 
 
 class Cause(Record, frozen=True):

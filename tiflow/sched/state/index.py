@@ -9,6 +9,7 @@ from bisect import bisect_left
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
+from functools import lru_cache
 from operator import attrgetter
 from typing import Any, TypeAlias
 
@@ -51,6 +52,8 @@ _identity_of = attrgetter("request", "request_bytes", "owner", "position")
 #: In a job that has only been queued so far, the fields from `Call.owner` on still have their defaults.
 _LATER_FIELDS = slice(Call.__struct_fields__.index("owner"), None)
 _LATER_DEFAULTS = astuple(Call(0, CallRequest(""), 0))[_LATER_FIELDS]
+#: Returns one object for equal keys, so that the table of the steps and their indexes do not each hold a copy.
+shared_step_key = lru_cache(maxsize=1_024)(tuple[int, int])
 
 
 class Timer(IntEnum):
@@ -420,15 +423,14 @@ class Index:
         for step, sign in ((old, -1), (new, 1)):
             if step is None:
                 continue
-            key = (step.uid, step.number)
+            key = shared_step_key((step.uid, step.number))
             self.parts.update((step.uid, "steps", key), sign)
             self.charge(step.project, sign * step.size_bytes)
             self.step_order.update((step.uid, step.order, step.number), sign)
             if step.outcome is None:
-                self._count_open_step(step, sign)
+                self._count_open_step(step, key, sign)
 
-    def _count_open_step(self, step: Step, sign: int) -> None:
-        key = (step.uid, step.number)
+    def _count_open_step(self, step: Step, key: tuple[int, int], sign: int) -> None:
         self.open_steps.update(key, sign)
         if step.spec.wait_ms is not None:
             self.wall_timers.update((step.began_at_ms + step.spec.wait_ms, Timer.SLEEP, key), sign)

@@ -51,6 +51,7 @@ class CallOptions(Record, frozen=True):
     max_failures: int = 0
     keep_ms: Millis | None = None
     labels: tuple[tuple[str, str], ...] = ()
+    headers: tuple[tuple[str, str], ...] = ()  #: only a caller sets them, so no template has any
     on_failure: FollowUp | None = None
     on_success: FollowUp | None = None
 

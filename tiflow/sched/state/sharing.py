@@ -5,6 +5,7 @@ from functools import lru_cache
 from msgspec.structs import force_setattr
 
 from tiflow.sched.state.calls import Call, PastAttempt
+from tiflow.sched.state.index import shared_step_key
 from tiflow.sched.state.queues import lane_of
 from tiflow.sched.state.state import State
 from tiflow.sched.state.table import Change
@@ -54,7 +55,7 @@ def share_values(state: State, changes: dict[str, list[Change]]) -> None:
             force_setattr(call, "started_at_ms", _shared_number(call.started_at_ms))
             attempts += call.attempts
 
-    for _, old, step in changes.get("steps", ()):
+    for position, (_, old, step) in enumerate(changes.get("steps", ())):
         if step is None:
             continue
         attempts += step.attempts
@@ -63,6 +64,7 @@ def share_values(state: State, changes: dict[str, list[Change]]) -> None:
             continue
         if step.uid in state.calls:
             force_setattr(step, "uid", state.calls[step.uid].uid)
+            changes["steps"][position] = shared_step_key((step.uid, step.number)), None, step
         force_setattr(step, "size_bytes", _shared_number(step.size_bytes))
         force_setattr(step, "project", _shared_text(step.project))
         force_setattr(step, "began_at_ms", _shared_number(step.began_at_ms))
@@ -73,10 +75,11 @@ def share_values(state: State, changes: dict[str, list[Change]]) -> None:
         if spec.kind in (SIGNAL, SLEEP):  # a wait has no arguments, so it is usually the same in each workflow
             force_setattr(step, "spec", _shared_spec(spec))
 
-    for _, _, workflow in changes.get("workflows", ()):
+    for position, (_, old, workflow) in enumerate(changes.get("workflows", ())):
         if workflow is not None and workflow.uid in state.calls:
             force_setattr(workflow, "uid", state.calls[workflow.uid].uid)
             force_setattr(workflow, "size_bytes", _shared_number(workflow.size_bytes))
+            changes["workflows"][position] = workflow.uid, old, workflow
 
     for attempt in attempts:
         force_setattr(attempt, "executor", _shared_text(attempt.executor))

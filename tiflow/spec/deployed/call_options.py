@@ -28,6 +28,7 @@ from tiflow.spec.options import (
     WORKFLOW,
     check_options,
     plain,
+    retry_functions,
     with_call_options,
 )
 
@@ -50,7 +51,7 @@ KEYS_MAX = 50_000  #: different keys of one argument of a map; they are stored w
 #: values, each of which would otherwise make a template. The other options describe the code, or have few values.
 TRAVELING = frozenset(
     {"priority", "labels", "timeout", "grace", "retries", *NEED_RETRIES, "cpu", "memory", "gpu", "selectors"}
-    | {"ulimits", "keep_warm", *_MERGED}
+    | {"headers", "ulimits", "keep_warm", *_MERGED}
 )
 TRAVELING_BYTES_MAX = 1 << 10  #: larger options go into a template
 _RETRY = frozenset({"retries", *NEED_RETRIES})
@@ -90,6 +91,8 @@ def check_caller_options(options: Mapping[str, Any]) -> dict[str, Any]:
             )
     if "concurrency" in options:
         raise InvalidArgument("concurrency: belongs to the deployed function; change it with `tiflow limit set`")
+    if "retry_on" in options and retry_functions(options["retry_on"]):
+        raise InvalidArgument("retry_on: a call by name cannot send a function; set it in the decorator, and deploy")
     for name in _MERGED:
         if name in options and options[name] is None:
             raise InvalidArgument(f"{name} = None: a call by name can only add entries; remove it")

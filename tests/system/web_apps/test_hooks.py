@@ -1,0 +1,165 @@
+"""Middleware, error reports and retries, with the real Django, Sentry SDK and OpenTelemetry SDK."""
+
+import json
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from opentelemetry.sdk.trace import TracerProvider
+
+import tiflow
+import tiflow.opentelemetry
+from tests.support.apps import write_app
+from tests.support.cluster import Cluster, eventually
+from tiflow.django.workers import THREADS_MAX
+
+
+class App:
+    def __init__(self, client: tiflow.Client, notes: Path) -> None:
+        self.client = client
+        self._notes = notes
+
+    def __getattr__(self, name: str):
+        return self.client.function(f"shop/{name}")
+
+    def notes(self, kind: str, job: tiflow.Job | None = None) -> list[dict]:
+        notes = map(json.loads, self._notes.read_text().splitlines())
+        return [note for note in notes if note["kind"] == kind and (job is None or note["job"] == job.id)]
+
+
+@pytest.fixture(scope="module")
+def app(tmp_path_factory: pytest.TempPathFactory) -> Iterator[App]:
+    root, notes = tmp_path_factory.mktemp("app"), tmp_path_factory.mktemp("notes") / "notes"
+    write_app(root, "", settings=f'setup = "tasks:setup"\nenv = {{ NOTES = "{notes}" }}')
+    shutil.copy(Path(__file__).with_name("hooked_tasks.py"), root / "tasks.py")
+    with Cluster(masters=1, executors=1, slots=2) as cluster:
+        client = cluster.client()
+        client.apps.deploy(root)
+        yield App(client, notes)
+
+
+class RequestId(tiflow.Middleware):
+    def __init__(self) -> None:
+        self.count = 0
+
+    def before_call(self, call) -> None:
+        self.count += 1
+        call.headers["request-id"] = f"{call.method} {call.name} {self.count}"
+
+
+def test_the_headers_of_a_caller_reach_only_its_own_call(app: App, request: pytest.FixtureRequest):
+    assert app.whose.options(headers={"request-id": "by hand"}).start().result() == "by hand"
+    assert app.whose.start().result() is None
+    request.addfinalizer(tiflow.use(RequestId()))
+
+    jobs = [app.whose.start(), app.whose_async.start(), app.whose_shared.start(), app.whose_shared.start_map([1, 2])]
+
+    expected = ["start whose 1", "start whose_async 2", "start whose_shared 3", ["start_map whose_shared 4"] * 2]
+    assert tiflow.gather(jobs) == expected
+    assert app.parent.start().result() == ["start parent 5"] * 5
+
+
+def test_the_functions_of_a_script_get_headers_and_their_own_retry_on(app: App, request: pytest.FixtureRequest):
+    class Busy(Exception):
+        pass
+
+    @tiflow.task(retries=5, backoff=0, retry_on=[KeyError, lambda error: isinstance(error, Busy)])
+    def whose(errors=()):
+        attempt = tiflow.current()
+        if attempt.attempt <= len(errors):
+            raise errors[attempt.attempt - 1]
+        return attempt.headers["request-id"]
+
+    @tiflow.workflow
+    def flow():
+        return whose([Busy, KeyError])
+
+    request.addfinalizer(tiflow.use(RequestId()))
+    with tiflow.connect(app.client._masters.addresses):
+        calls = [whose.submit([Busy]), whose.submit(), *whose.map([(), ()]), whose.start([Busy]), whose.start()]
+        calls += [whose.start_map([()]), flow.start(), flow.start()]
+        expected = ["submit whose 1", "submit whose 2", "submit whose 3", "submit whose 3", "start whose 4"]
+        expected += ["start whose 5", ["start_map whose 6"], "start flow 7", "start flow 8"]
+        assert tiflow.gather(calls) == expected
+        with pytest.raises(ValueError, match=r"^$"):
+            whose.submit([Busy, ValueError]).result()
+
+
+def test_a_trace_continues_in_steps_and_children(app: App, request: pytest.FixtureRequest):
+    provider = TracerProvider()
+    request.addfinalizer(tiflow.use(tiflow.opentelemetry.Tracing(provider)))
+    with provider.get_tracer("view").start_as_current_span("view") as view:
+        job = app.parent.start()
+    job.result()
+
+    spans = [span for span in app.notes("span") if span["trace"] == view.context.trace_id]
+    assert [span["name"] for span in spans] == [f"process whose{end}" for end in ("", "_async", "_shared", "", "")]
+    assert len({span["parent"] for span in spans}) == 1
+    assert spans[0]["attributes"] == {
+        "messaging.system": "tiflow",
+        "messaging.destination.name": "whose",
+        "messaging.operation.name": "process",
+        "messaging.operation.type": "process",
+        "messaging.message.id": job.id,
+        "tiflow.attempt": 1,
+        "tiflow.step": 1,
+    }
+
+
+@pytest.mark.parametrize(
+    ("name", "args", "error", "function", "subject"),
+    [
+        ("divide", [0], "ZeroDivisionError", "divide", "divide failed"),
+        ("hang", [], "TaskStopped", "hang", "hang timed out"),
+        ("fails_in_a_step", [], "ZeroDivisionError", "divide", "divide failed"),
+        ("fails_itself", [], "KeyError", "fails_itself", "fails_itself failed"),
+    ],
+)
+def test_a_final_failure_reaches_sentry_and_the_admins_once(app: App, name, args, error, function, subject):
+    job = getattr(app, name).options(**{"hang": {"grace": "1m"}}.get(name, {})).start(*args)
+
+    assert job.wait().state == "failed"
+    (event,), (mail,) = app.notes("sentry", job), app.notes("mail", job)
+    assert event["type"] == error
+    assert function in event["functions"]
+    assert mail["subject"] == f"[Django] ERROR: {subject}"
+
+
+def test_middleware_sees_the_arguments_and_the_exception_but_cannot_hide_a_failure(app: App):
+    job = app.divide.start(0)
+
+    with pytest.raises(ZeroDivisionError):
+        job.result()
+    seen = {"kind": "swallowed", "job": job.id, "name": "divide", "args": [0], "error": "division by zero"}
+    assert app.notes("swallowed", job) == [seen] * 2
+
+
+@pytest.mark.parametrize("name", ["push", "push_in_a_step"])
+def test_a_task_chooses_its_retries_and_their_delay(app: App, name: str):
+    """The backoff is an hour, so only the delay of `Retry` lets these jobs end."""
+    exhausted = getattr(app, name).start(["again"] * 3)
+    excluded = getattr(app, name).start(["again", "permanent"])
+    included = getattr(app, name).start(["temporary"])
+
+    with pytest.raises(tiflow.Retry, match="no `retries` left"):
+        exhausted.result(timeout=60)
+    assert [note["is_last"] for note in app.notes("attempt", exhausted)] == [False, False, True]
+    with pytest.raises(ValueError, match="permanent"):
+        excluded.result(timeout=60)
+    eventually(lambda: "retry" in str(included.info().waiting))
+
+
+@pytest.mark.parametrize("name", ["returns_a_lock", "lock_in_a_step"])
+def test_a_result_that_cannot_be_stored_does_not_repeat_the_work(app: App, name: str):
+    job = getattr(app, name).start()
+
+    with pytest.raises(TypeError, match="lock"):
+        job.result()
+    assert len(app.notes("run", job)) == len(app.notes("sentry", job)) == 1
+
+
+def test_waiting_async_calls_share_a_few_database_connections(app: App):
+    calls = 3 * THREADS_MAX
+
+    assert set(app.deliver.start_map([calls] * calls).result(timeout=60)) == {THREADS_MAX}

@@ -1,0 +1,79 @@
+"""Continues the caller's trace in tasks, steps and child workflows. This needs the package opentelemetry-api.
+
+Install it in callers and in worker processes, after you have configured your tracer provider::
+
+    import tiflow.opentelemetry
+
+    tiflow.use(tiflow.opentelemetry.Tracing())
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from opentelemetry import context, propagate, trace
+
+import tiflow
+
+if TYPE_CHECKING:  # these types would load the whole client
+    from tiflow.types import IncomingCall, OutgoingCall
+
+__all__ = ["Tracing"]
+
+
+class Tracing(tiflow.Middleware):
+    """Records a span for sending each call, and a span for each attempt of a task or a step.
+
+    The spans follow OpenTelemetry's semantic conventions for messaging, in which a function is a destination. The
+    steps of a workflow, and those of its children, belong to the span that has started the workflow.
+
+    Args:
+        tracer_provider: By default, the global provider.
+    """
+
+    def __init__(self, tracer_provider: trace.TracerProvider | None = None) -> None:
+        self._tracer = trace.get_tracer("tiflow", tiflow.__version__, tracer_provider)
+
+    def before_call(self, call: "OutgoingCall") -> None:
+        attributes = _attributes(call.name, call.method, "send")
+        with self._tracer.start_as_current_span(
+            f"{call.method} {call.name}", kind=trace.SpanKind.PRODUCER, attributes=attributes
+        ):
+            propagate.inject(call.headers)
+
+    @contextmanager
+    def around(self, attempt: "IncomingCall") -> Iterator[None]:
+        current = tiflow.current()
+        attributes = _attributes(attempt.name, "process", "process")
+        attributes |= {"messaging.message.id": current.job_id, "tiflow.attempt": current.attempt}
+        if current.step:
+            attributes["tiflow.step"] = current.step
+        token = context.attach(propagate.extract(attempt.headers))  # this includes the caller's baggage
+        try:
+            with self._tracer.start_as_current_span(
+                f"process {attempt.name}", kind=trace.SpanKind.CONSUMER, attributes=attributes
+            ) as span:
+                yield from _noting_errors(span)
+        finally:
+            context.detach(token)
+
+
+def _noting_errors(span: trace.Span) -> Iterator[None]:
+    try:
+        yield
+    except BaseException as error:
+        reason = tiflow.current().stop_reason
+        if reason is not None:  # OpenTelemetry itself notes only ordinary exceptions
+            span.set_status(trace.StatusCode.ERROR, f"stopped: {reason}")
+        if reason is not None or isinstance(error, Exception):
+            span.set_attribute("error.type", reason or type(error).__qualname__)
+        raise
+
+
+def _attributes(name: str, operation: str, kind: str) -> dict[str, str | int]:
+    return {
+        "messaging.system": "tiflow",
+        "messaging.destination.name": name,
+        "messaging.operation.name": operation,
+        "messaging.operation.type": kind,
+    }

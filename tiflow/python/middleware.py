@@ -1,0 +1,248 @@
+"""What happens around each call: the user's middleware, and the log record of a failed attempt.
+
+Callers check `installed` first, so a program without middleware calls no function of this module until a task fails.
+"""
+
+import functools
+import inspect
+import logging
+import sys
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    nullcontext,
+    suppress,
+)
+from dataclasses import dataclass
+from types import MethodType
+from typing import Any, TypeVar
+
+from msgspec import json
+
+from tiflow.base.task_variables import task_variables
+from tiflow.errors import InvalidArgument
+from tiflow.python import running
+from tiflow.python.runner import Function, layers, name_of
+from tiflow.spec.failures import Retry, cause_of, describe, is_retried
+from tiflow.spec.model import RetryPolicy
+
+F = TypeVar("F")
+
+LOGGER = "tiflow.task"
+
+
+@dataclass
+class OutgoingCall:
+    """A call that is about to be sent, as `Middleware.before_call` receives it.
+
+    Attributes:
+        name: The name of the task or the workflow.
+        method: ``"start"``, ``"start_map"`` or ``"submit"``, which also stands for `map`.
+        headers: The option `headers`, to which middleware may add. All items of a map share these headers.
+    """
+
+    name: str
+    method: str
+    headers: dict[str, str]
+
+
+@dataclass(frozen=True)
+class IncomingCall:
+    """A call that is about to run, as `Middleware.around` receives it. `tiflow.current` describes its attempt.
+
+    Attributes:
+        name: The name of the task.
+        args: Its positional arguments.
+        kwargs: Its keyword arguments.
+        headers: The headers that its caller has set. A step has the headers of its workflow.
+    """
+
+    name: str
+    args: tuple[Any, ...]
+    kwargs: Mapping[str, Any]
+    headers: Mapping[str, str]
+
+
+class Middleware:
+    """Code that runs before each call is sent, and around each attempt of a task. Install it with `tiflow.use`.
+
+    Override only the methods that you need. Commands and plain calls of a task outside a workflow bypass middleware.
+
+    Example::
+
+        class RequestId(tiflow.Middleware):
+            def before_call(self, call):
+                call.headers["request-id"] = request_id.get()
+
+            @contextlib.contextmanager
+            def around(self, attempt):
+                request_id.set(attempt.headers.get("request-id"))
+                try:
+                    yield
+                finally:
+                    session.remove()
+    """
+
+    def before_call(self, call: OutgoingCall) -> None:
+        """Prepare a call in the process that makes it. An exception reaches the caller, and nothing is sent.
+
+        A workflow does not call this method. Its steps and children inherit the workflow's own headers.
+        """
+
+    def around(self, attempt: IncomingCall) -> AbstractContextManager[object]:
+        """Return a context manager that surrounds one attempt of a task or a step, in its worker process.
+
+        The context manager sees the task's exception, including the `TaskStopped` of a timeout. It can raise another
+        exception, such as `Retry`, but it cannot turn a failure into a success. The function of a workflow is not
+        surrounded, because it is replayed.
+        """
+        return nullcontext()
+
+    def around_async(self, attempt: IncomingCall) -> AbstractAsyncContextManager[object]:
+        """Like `around`, for an ``async def`` task. By default, this uses `around`."""
+        return _as_async(self.around(attempt))
+
+
+@asynccontextmanager
+async def _as_async(manager: AbstractContextManager[object]) -> AsyncIterator[None]:
+    with manager:
+        yield
+
+
+installed: list[Middleware] = []  #: the outermost first
+
+
+def use(middleware: Middleware) -> Callable[[], None]:
+    """Install middleware for all calls in this process. Middleware that is installed earlier is further outside.
+
+    Callers and worker processes each need this call. Make it in a module that the modules of your tasks import, such
+    as the ``__init__.py`` of their package, or in the function that the option `setup` names. Worker processes do
+    not run your script, so a call in the script affects only `Middleware.before_call`.
+
+    Returns:
+        A function that removes the middleware again, for tests.
+
+    Raises:
+        TypeError: The argument is not an instance of `Middleware`.
+    """
+    if not isinstance(middleware, Middleware):
+        raise TypeError(f"tiflow.use needs an instance of tiflow.Middleware, got {middleware!r:.80}")
+    installed.append(middleware)
+    return functools.partial(installed.remove, middleware)
+
+
+# ---- in the caller
+
+
+def headers_for(name: str, method: str, given: Mapping[str, str] | None) -> dict[str, str]:
+    """Return the headers of a call after all middleware has seen it. `given` is the caller's own option."""
+    call = OutgoingCall(name, method, dict(given or {}))
+    for middleware in installed:
+        middleware.before_call(call)
+    return call.headers
+
+
+def with_headers(function: F, method: str) -> F:
+    """Return a task or a workflow with the headers of one call. Raises InvalidArgument."""
+    assert isinstance(function, Function)
+    if function.is_command:
+        return function
+    headers = headers_for(function.__name__, method, function.explicit_options.get("headers"))
+    if not headers:
+        return function
+    return function.options(headers=headers)  # type: ignore[attr-defined, no-any-return]
+
+
+def refuse_headers(options: Mapping[str, Any]) -> None:
+    """Raise InvalidArgument if the options of a decorator have headers."""
+    if "headers" in options:
+        raise InvalidArgument("headers: belong to a single call; pass them to .options(...), or use middleware")
+
+
+# ---- in the worker process
+
+
+def own_headers() -> dict[str, str]:
+    """Return the headers of the running call."""
+    headers: dict[str, str] = json.decode(task_variables().get("TIFLOW_HEADERS") or "{}")
+    return headers
+
+
+def surrounded(function: Callable[..., Any], *, is_async: bool = False) -> Callable[..., Any]:
+    """Return a callable for `running.run` that makes a call within all middleware."""
+    if is_async or _is_async_def(function):
+        return functools.partial(_call_async, function)
+    return functools.partial(_call, function)
+
+
+def _is_async_def(function: object) -> bool:
+    """A plain wrapper around an async function may block, so it does not count."""
+    for layer in layers(function):
+        if not isinstance(layer, Function | functools.partial | MethodType):
+            return inspect.iscoroutinefunction(layer)
+    return False
+
+
+def _call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    call = IncomingCall(name_of(function), args, kwargs, own_headers())
+    with ExitStack() as stack:
+        for middleware in installed:
+            stack.enter_context(middleware.around(call))
+        try:
+            return running.run(function, *args, **kwargs)
+        except BaseException as error:
+            suppressed = error
+            raise
+    raise suppressed
+
+
+async def _call_async(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    call = IncomingCall(name_of(function), args, kwargs, own_headers())
+    async with AsyncExitStack() as stack:
+        for middleware in installed:
+            await stack.enter_async_context(middleware.around_async(call))
+        try:
+            return await running.run_async(function, *args, **kwargs)
+        except BaseException as error:
+            suppressed = error
+            raise
+    raise suppressed
+
+
+def judge_failure(name: str, function: object, error: BaseException, retry: RetryPolicy | None) -> bool:
+    """Log the exception of a task or a step, and return whether the call will be retried.
+
+    Args:
+        retry: None in the last attempt.
+    """
+    if retry is None and isinstance(cause_of(error), Retry):
+        note = "tiflow: the task asks for a retry, but has no `retries` left"
+        if error.__context__ is not None:
+            note += f"; it was handling {describe(error.__context__)}"
+        error.add_note(note)
+    tasks = (layer for layer in layers(function) if isinstance(layer, Function))
+    retry_functions = next((task._retry_functions for task in tasks), ())
+    will_retry = retry is not None and is_retried(error, retry, retry_functions)
+    log_failure(name, error, will_retry=will_retry)
+    return will_retry
+
+
+def log_failure(name: str, error: BaseException, *, will_retry: bool = False, verb: str = "failed") -> None:
+    """Pass an exception to `logging` and Sentry. Only a final failure is an error, which alerts people."""
+    logger = logging.getLogger(LOGGER)
+    if not logger.handlers:
+        logger.addHandler(logging.NullHandler())  # the job's log has the traceback already
+    job_id = task_variables().get("TIFLOW_JOB_ID", "")
+    level, message = logging.ERROR, f"%s {verb}"
+    if will_retry:
+        level, message = logging.WARNING, f"%s {verb}, and will be retried"
+    if not will_retry and "sentry_sdk" in sys.modules:
+        # Since version 3, Sentry makes no events of log records. Older versions skip the record as a duplicate.
+        with suppress(Exception):
+            sys.modules["sentry_sdk"].capture_exception(error, tags={"tiflow.function": name, "tiflow.job": job_id})
+    with suppress(Exception):  # a broken handler must not change the outcome
+        logger.log(level, message, name, exc_info=error, extra={"job_id": job_id, "headers": own_headers()})
