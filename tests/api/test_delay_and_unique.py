@@ -1,6 +1,7 @@
 """The options `delay` and `unique`, and queues of calls, on a cluster."""
 
 import operator
+import time
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -9,7 +10,7 @@ import pytest
 
 import tiflow
 from tests.support.calls import start_command
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, eventually
 from tiflow.errors import InvalidArgument
 
 pytestmark = pytest.mark.tier(2)
@@ -64,3 +65,48 @@ def test_more_calls_than_the_planner_sees_all_run(client: tiflow.Client):
     jobs = [negate.start(number) for number in range(250)]
 
     assert tiflow.gather(jobs, timeout=120) == [-number for number in range(250)]
+
+
+@tiflow.task
+def hold(directory: str, name: str, starts: str = "") -> str:
+    """Run until the test creates the file "go"."""
+    if starts:
+        assert hold.options(unique=directory).start(directory, starts).is_new
+    Path(directory, name).touch()
+    while not Path(directory, "go").exists():
+        time.sleep(0.01)
+    return name
+
+
+def test_a_job_waits_behind_a_running_job_which_cannot_be_withdrawn(
+    client: tiflow.Client, cluster: Cluster, tmp_path: Path
+):
+    keyed, directory = hold.options(unique=str(tmp_path)), str(tmp_path)
+    first = keyed.start(directory, "first", starts="second")
+    eventually((tmp_path / "first").exists)
+    second = keyed.options(if_exists="queue").start(directory, "dropped")
+    assert (first.is_new, second.is_new, second == first) == (True, False, False)
+    assert second.info().waiting == (f"it waits for job {first.id}, which has the same unique key",)
+
+    assert second.cancel(running=False).state == "canceled"
+    cluster.cli("job", "cancel", first.id, "--no-running")
+    third = keyed.options(if_exists="queue").start(directory, "third")
+    (tmp_path / "go").touch()
+    assert tiflow.gather([first, third], timeout=60) == ["first", "third"]
+    assert not (tmp_path / "second").exists()
+
+
+def test_an_ordered_limit_keeps_its_order_across_retries(client: tiflow.Client, tmp_path: Path):
+    @tiflow.task(limit=tiflow.Limit("ledger", key="path", ordered=True), retries=1, backoff=0.2)
+    def append(path: str, number: int) -> None:
+        if number == 0 and tiflow.current().attempt == 1:
+            raise ConnectionError
+        with open(path, "a") as file:
+            file.write(str(number))
+
+    path = str(tmp_path / "ledger")
+    jobs = [append.start_map([path] * 3, range(3)), append.options(priority=90).start(path, 3)]
+    tiflow.gather(jobs, timeout=60)
+    assert Path(path).read_text() == "0123"
+    with pytest.raises(InvalidArgument, match="limit ledger is ordered"):
+        append.submit(path, 4).result(timeout=60)

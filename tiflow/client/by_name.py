@@ -74,12 +74,13 @@ class NamedFunction:
     def start(self, /, *args: Any, **kwargs: Any) -> Job[Any]:
         """Start a job that makes this call, and return it. Each attempt runs the app's current version.
 
-        If a job with the given `id` already makes the same call with equal arguments, that job is returned.
+        If a job with the given `id` already makes the same call with equal arguments, that job is returned, and its
+        `Job.is_new` is False.
 
         Raises:
             NotFound: The app or the function is not deployed.
             InvalidArgument: The arguments do not match the function's signature, or cannot be pickled.
-            AlreadyExists: A job with the same `id` has a different function or different arguments.
+            AlreadyExists: A job with the same `id` has a different function or different arguments, or was canceled.
             Unavailable, OutcomeUnknown: No leader answered in time. Retry the call with ``id=error.job_id``.
         """
         digest = self._digest(args, kwargs) if "id" in self._options else 0

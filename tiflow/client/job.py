@@ -68,6 +68,9 @@ class Job(HasFuture[R_co]):
     _client: Connection = field(compare=False, repr=False)
     id: str  #: the job id, prefixed with `PROJECT:` if the job is not in the client's current project
     uid: int  #: unique number of the job; a later job with the same id has a different uid
+    #: True if the `start` that returned this object has created the job. False if the call has joined an existing job
+    #: with the same `unique` key or `id`, and for a job that was looked up.
+    is_new: bool = field(default=False, compare=False, repr=False)
     _cluster: frozenset[str] = field(init=False, repr=False)  #: jobs of different clusters are never equal
 
     def __post_init__(self) -> None:
@@ -392,14 +395,20 @@ class Job(HasFuture[R_co]):
 
     # ---- changing
 
-    def cancel(self, *, reason: str = "", force: bool = False) -> JobInfo:
+    def cancel(self, *, reason: str = "", force: bool = False, running: bool = True) -> JobInfo:
         """Cancel the job, and record the `reason` in its history. Has no effect on a job that has ended.
 
         Running tasks receive SIGTERM, and then SIGKILL after their grace period. Use `wait` to wait for them to stop.
         In a workflow, `tiflow.Canceled` is then raised, and the workflow can clean up during its `grace` period.
         `force` skips that cleanup, or cuts it short.
+
+        With ``running=False``, the job is canceled only if it has not begun. The returned state tells you what has
+        happened. ``"canceled"`` means that the job will not begin. ``"canceling"`` means that the job was already
+        sent to an executor: it either ends as canceled without having begun, or continues, and `wait` tells you
+        which. In any other state, the job has begun and continues as usual, including its retries. A map has begun
+        once its first task was sent to an executor.
         """
-        return self._client._masters.call(api.CancelJob(self.id, reason, self.uid, force))
+        return self._client._masters.call(api.CancelJob(self.id, reason, self.uid, force, running))
 
     def pause(self, *, reason: str = "") -> JobInfo:
         """Stop starting the job's tasks, and record the `reason` in its history. Has no effect on an ended job.

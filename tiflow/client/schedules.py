@@ -172,7 +172,7 @@ class Schedules:
         """
         with ids.SubmissionToken() as token:
             job = self._masters.call(api.TriggerSchedule(name, token, self._client._clock.now_ms()))
-        return Job(self._client, job.id, job.uid)
+        return Job(self._client, job.id, job.uid, is_new=True)
 
     def backfill(
         self,

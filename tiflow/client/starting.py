@@ -414,7 +414,7 @@ def create_job(
         with ids.SubmissionToken() as token:
             try:
                 job = send(job_id, token, now_ms)
-                return Job(client, job.id, job.uid)
+                return Job(client, job.id, job.uid, bool(job.is_new))
             except AlreadyExists:
                 if id:  # a generated id is simply replaced
                     raise

@@ -38,6 +38,7 @@ _SET_BY_DJANGO = {
     "priority": "write @task(priority=...)",
     "delay": "write task.using(run_after=...)",
     "id": "each result has an id of its own",
+    "if_exists": "each enqueue needs a result of its own; use @tiflow.task",
     "unique": "each enqueue needs a result of its own; use @tiflow.task",
 }
 _STATUSES = {

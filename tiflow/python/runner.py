@@ -299,6 +299,8 @@ def options_for(function: Function, place: Place) -> dict[str, Any]:
     if not options:
         return {}
     kept = {*place.options, *function.caller_options, "gang"}
+    if options.get("unique") is None and "if_exists" not in function.caller_options:
+        kept.discard("if_exists")
     return {name: value for name, value in options.items() if name in kept}
 
 

@@ -131,8 +131,8 @@ class StartedJob(StepInput, Summarized, HasFuture[Any]):
     whose result the function never needs takes only one step.
     """
 
-    def __init__(self, waiter: "Waiter", number: int, name: str, id: str) -> None:
-        self.number, self.id = number, id
+    def __init__(self, waiter: "Waiter", number: int, name: str, id: str, is_new: bool) -> None:
+        self.number, self.id, self.is_new = number, id, is_new
         self._waiter, self._name = waiter, name
         self._future: StepFuture | None = None
         waiter.jobs.add(self)
@@ -156,8 +156,8 @@ class StartedJob(StepInput, Summarized, HasFuture[Any]):
 
     def __getattr__(self, name: str) -> Never:
         raise AttributeError(
-            f"in a workflow, a job has only id and result, because {name} could differ in a replay; pass the id to a "
-            "task, and use client.job(id) there"
+            f"in a workflow, a job has only id, is_new and result, because {name} could differ in a replay; pass the "
+            "id to a task, and use client.job(id) there"
         )
 
     def __hash__(self) -> int:

@@ -419,7 +419,7 @@ class Replay:
         future = self._start_child(function, args, kwargs, START)
         future.result()
         step = self.ledger.steps[future.number]
-        return StartedJob(self._waiter, future.number, step.spec.name, names.bare(step.child_id))
+        return StartedJob(self._waiter, future.number, step.spec.name, names.bare(step.child_id), not step.has_joined)
 
     def start_map(self, function: Function, iterables: Any, kwargs: Any) -> Never:
         if function.explicit_options.get("gang"):

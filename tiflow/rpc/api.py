@@ -239,6 +239,7 @@ class CancelJob(Request[JobInfo], frozen=True):
     reason: Text = ""  #: for the history of the job
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
     force: bool = False  #: whether a workflow and its children end without cleaning up
+    running: bool = True  #: with False, a job that has begun is not canceled
 
 
 class DeleteJob(Request[None], frozen=True):
@@ -446,6 +447,7 @@ class StartNews(Struct, frozen=True, array_like=True):
     reports_end: bool = False  #: in a reply, whether the news of the job's end will follow
     #: the encoded result of a call that has succeeded; None if the client must read the outcome with `WatchJob`
     value: bytes | None = None
+    is_new: bool = False  #: in a reply, see `Job.is_new`
 
 
 class StartJobs(Request[StartNews], frozen=True):

@@ -212,9 +212,10 @@ class SchedulerLeader:
         self._next_deadlock_slice_ms = state.clock.now_ms + DEADLOCK_SLICE_EVERY_MS
 
     def _may_have_deadlock(self) -> bool:
-        """Whether a search is worthwhile. Every deadlock contains a queued call, and begins with a log entry."""
+        """Whether a search is worthwhile. A deadlock has a call in a queue or a line, and begins with an entry."""
         state = self._state
-        return bool(state.index.lanes and (self._deadlock_cursor or self._searched_revision != state.revision))
+        has_news = self._deadlock_cursor or self._searched_revision != state.revision
+        return bool(has_news and (state.index.lanes or state.places))
 
     def _run_chores(self, transaction: Transaction, writes: int) -> None:
         """`writes` is the number of rows that the chores need to keep up. They get these even in a late entry."""

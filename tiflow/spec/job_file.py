@@ -83,6 +83,7 @@ JobFile: Any = defstruct("JobFile", _OPTION_FIELDS, bases=(TasksFile,), module=_
 JOB_FIELDS = {
     "id": "id",
     "unique": "unique",
+    "if_exists": "if_exists",
     "project": "project",
     "priority": "priority",
     "labels": "labels",

@@ -19,7 +19,6 @@ from hashlib import sha256
 
 from msgspec import Raw, msgpack
 
-from tiflow.base.values import show
 from tiflow.errors import AlreadyExists, FailedPrecondition
 
 KEY_CHARS = 32
@@ -43,13 +42,6 @@ def first_fence(wall_ms: int) -> int:
     return min(wall_ms * FENCES_PER_MS, FIRST_FENCE_MAX)
 
 
-def holder_is_stopping(job_id: str, unique: str) -> FailedPrecondition:
-    return FailedPrecondition(
-        f"job {job_id} has the same key (unique = {show(unique)}) and is being stopped, so nothing was started; "
-        "wait for that job to end, then try again"
-    )
-
-
 def key_was_reused(job_id: str) -> FailedPrecondition:
     return FailedPrecondition(
         f"this idempotency key was already used for job {job_id} with a different request, so nothing was started; "
@@ -62,3 +54,7 @@ def id_is_taken(job_id: str, difference: str = "") -> AlreadyExists:
         f'job {job_id} already exists{difference}; get it with client.job("{job_id}") or `tiflow job get {job_id}`. '
         "To start a second job, use another id, or delete the first job after it has ended"
     )
+
+
+def id_was_canceled(job_id: str) -> AlreadyExists:
+    return id_is_taken(job_id, ", and was canceled or is being stopped")

@@ -21,7 +21,7 @@ from tiflow.spec.limits import WINDOW_MS_MAX, LimitSpec, LimitUse, Rate, check_l
 from tiflow.spec.model import Python, TaskSpec
 from tiflow.spec.rules import check_fields
 
-_FIELDS = {"name": str, "concurrency": int, "rate": str, "key": str}
+_FIELDS = {"name": str, "concurrency": int, "rate": str, "key": str, "ordered": bool}
 _RATE = re.compile(r"(\d{1,9}) ?/ ?(\d[\d.]*)?(ms|[smhd])")
 _ITEM_KEY = re.compile(r"\{item(?:\.([^{}]+))?\}")
 
@@ -30,7 +30,7 @@ _ITEM_KEY = re.compile(r"\{item(?:\.([^{}]+))?\}")
 class Limit:
     """A named cap on concurrency or rate that applies across all clients, jobs and executors of a project.
 
-    If neither `concurrency` nor `rate` is given, the object refers to an existing limit.
+    Without `concurrency`, `rate` and `ordered`, the object refers to an existing limit.
 
     Example::
 
@@ -45,6 +45,13 @@ class Limit:
         rate: The number of attempts that may start per time window, such as ``"10/s"``, ``"100/m"`` or ``"5/10s"``.
         key: The name of one of the function's parameters. Each value of that argument is counted separately. In
             commands and job files, the key is ``"{item}"`` or ``"{item.FIELD}"``.
+        ordered: Run the calls of each key one at a time, in the order in which the cluster has accepted them,
+            whatever their functions and priorities are. A call holds back the later calls of its key until it has
+            ended, so also while it is delayed or paused, or waits for its arguments or for a retry. After a final
+            failure, the next call runs, and `Job.retry` puts the failed call at the end of the line. Calls that were
+            accepted before the limit became ordered are not ordered. Use such a limit with `start`, with the steps of
+            a workflow, or with `start_map` for up to 1,000 items. `submit`, `map` and schedules refuse it. A call
+            must not wait for a job that still needs the same key, because that job's calls would stand behind it.
 
     Raises:
         InvalidArgument: An argument is invalid.
@@ -55,6 +62,7 @@ class Limit:
     concurrency: int | None = None
     rate: str | None = None
     key: str | None = None
+    ordered: bool = False
 
     def __post_init__(self) -> None:
         parse_limits(as_table(self), "Limit")
@@ -62,7 +70,10 @@ class Limit:
 
 def as_table(limit: Limit) -> dict[str, Any]:
     """Return a limit as a table of a job file."""
-    return {name: value for name, value in asdict(limit).items() if value is not None}
+    table = {name: value for name, value in asdict(limit).items() if value is not None}
+    if limit.ordered is False:
+        del table["ordered"]
+    return table
 
 
 def parse_rate(text: str, key: str) -> Rate:
@@ -95,7 +106,9 @@ def _parse_limit(entry: str | Mapping[str, Any], key: str) -> LimitSpec:
     rate = None
     if "rate" in table:
         rate = parse_rate(table["rate"], f"{key}.rate")
-    limit = LimitSpec(table["name"], table.get("concurrency", 0), rate, table.get("key", ""))
+    ordered = table.get("ordered", False)
+    concurrency = table.get("concurrency", 1 if ordered else 0)
+    limit = LimitSpec(table["name"], concurrency, rate, table.get("key", ""), ordered)
     check_limit(limit, f"{key}.")
     return limit
 

@@ -8,6 +8,7 @@ from hashlib import blake2b
 from typing import Annotated
 
 from tiflow.base.values import show_duration
+from tiflow.errors import InvalidArgument
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.record import Record
 from tiflow.spec.rules import Between, Length, check_fields
@@ -45,6 +46,12 @@ class LimitSpec(Record, frozen=True):
     #: where the keys come from, such as an argument name; "" if the limit has no keys. Masters only display this
     #: field
     key: Annotated[str, Length(0, NAME_CHARS_MAX)] = ""
+    ordered: bool = False  #: whether the calls of each key run in the order in which the cluster has accepted them
+
+    @property
+    def values(self) -> tuple[int, Rate | None, bool]:
+        """What all definitions of one limit must agree on."""
+        return self.concurrency, self.rate, self.ordered
 
     @property
     def is_reference(self) -> bool:
@@ -90,10 +97,20 @@ def check_limit(limit: LimitSpec, at: str = "limit.") -> None:
         raise InvalidField(f"{at}name", "must consist of printable characters", limit.name)
     if limit.rate is not None:
         check_fields(limit.rate, f"{at}rate.")
+    if limit.ordered and limit.concurrency != 1:
+        reason = "must be 1 in an ordered limit, whose calls run one after another; remove it"
+        raise InvalidField(f"{at}concurrency", reason, limit.concurrency)
     if limit.is_reference and not limit.name:
         raise InvalidField(f"{at}name", "is missing; specify an existing limit, or set concurrency or rate")
     if limit.name.startswith(JOB_PREFIX):
         raise InvalidField(f"{at}name", f"must not begin with {JOB_PREFIX}, which is reserved", limit.name)
+
+
+def cannot_be_submitted(name: str) -> InvalidArgument:
+    return InvalidArgument(
+        f"limit {name} is ordered, but submit and map send calls in batches that can overtake each other; use start "
+        "or start_map"
+    )
 
 
 def check_uses(uses: tuple[LimitUse, ...], count: int) -> None:

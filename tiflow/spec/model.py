@@ -3,7 +3,7 @@
 Records are immutable and compared by content.
 """
 
-from typing import Annotated, NamedTuple, TypeAlias
+from typing import Annotated, Literal, NamedTuple, TypeAlias
 
 from msgspec import Meta, Struct, msgpack
 from msgspec.structs import replace
@@ -492,6 +492,9 @@ class CallDetails(Record, frozen=True):
     digest: Annotated[int, Between(0, (1 << 63) - 1)] = 0
 
 
+IfExists: TypeAlias = Literal["join", "queue", "replace"]
+
+
 class JobSpec(Record, frozen=True):
     """The description of a job, as submitted. `load_job` reads one from a file."""
 
@@ -525,13 +528,14 @@ class JobSpec(Record, frozen=True):
     delay_ms: Annotated[Millis, Between(0, DELAY_MS_MAX)] = 0
     #: an alternative to `delay_ms`: the earliest time at which the job may start; 0 means no delay
     start_at_ms: Annotated[Millis, Between(0, START_AT_MS_MAX)] = 0
-    #: if the project has an unfinished job with this key, a submission returns that job; "" means no key
+    #: if the project has an unfinished job with this key, `if_exists` decides what happens; "" means no key
     unique: Annotated[str, Length(0, UNIQUE_CHARS_MAX)] = ""
     arguments: Annotated[str, Length(0, TEXT_CHARS_MAX)] = ""  #: a preview of the arguments of a call or a workflow
     #: for a map, the names of the function's first positional parameters, used in the previews of its items
     parameters: Annotated[tuple[str, ...], Length(0, LABELS_MAX)] = ()
     #: for a call by name, the preview of the parameters that receive `tiflow.SCHEDULED`. A deploy may change it
     scheduled_arguments: Annotated[str, Length(0, TEXT_CHARS_MAX)] = ""
+    if_exists: IfExists = "join"  #: what happens if an unfinished job has the same `unique` key
 
     @property
     def scheduled(self) -> ScheduledTime | None:

@@ -35,6 +35,7 @@ from tiflow.spec.model import (
     TIMEOUT_MS_MAX,
     UNIQUE_CHARS_MAX,
     Files,
+    IfExists,
     JobSpec,
     PlacementPolicy,
     Python,
@@ -78,7 +79,8 @@ class Options(TypedDict, total=False):
     #: default is 1 second. This option requires `retries`.
     backoff: Duration | None
     #: The longest delay between two attempts, as a duration. The default is 5 minutes, or `backoff` if that is
-    #: longer. This option requires `retries`.
+    #: longer. Delays that reach this maximum are spread over its last 10 %, so that calls which have failed together
+    #: do not retry together. This option requires `retries`.
     backoff_max: Duration | None
     #: The maximum run time of each attempt, as a duration counted from the start of the function or the command. An
     #: attempt that runs longer is stopped and counts as a failure. By default, there is no limit.
@@ -170,10 +172,18 @@ class Options(TypedDict, total=False):
 
     #: The id of the job, which must be unique in its project. By default, an id is generated.
     id: str | None
-    #: A key that prevents duplicate jobs in a project. While a job with this key is unfinished, `start` returns that
-    #: job instead of starting another one, even if the function, the arguments or the other options differ. If
-    #: that job is being stopped, `start` raises `FailedPrecondition`. By default, a job has no key.
+    #: A key that prevents duplicate jobs in a project. Jobs with the same key never run at the same time, even if
+    #: their functions differ. While such a job is unfinished, `if_exists` decides what `start` does. By default, a
+    #: job has no key.
     unique: str | None
+    #: What `start` does if an unfinished job has the same `unique` key. ``"join"`` (the default) returns that job,
+    #: and discards the new arguments and options. ``"queue"`` joins only a job that is not on an executor yet, and
+    #: otherwise starts a job that waits behind it, so at most one job runs and one waits. ``"replace"`` cancels that
+    #: job, and starts a job that runs once it has stopped; with `delay`, this debounces calls or moves a reminder.
+    #: `Job.is_new` is False if the call has joined a job. A job that is being canceled is never joined. A job that
+    #: starts a job with its own key neither joins nor cancels itself, so the new job waits behind it. This option
+    #: requires `unique`.
+    if_exists: Literal["join", "queue", "replace"] | None
     #: Postpones the start of the job, either by a duration or until a given time. A time is a datetime or an ISO 8601
     #: string, and must include a time zone. By default, the job starts as soon as possible.
     delay: Duration | datetime | None
@@ -370,6 +380,7 @@ CALL_KINDS = {
 JOB_KINDS = {
     "id": OptionKind(str),
     "unique": OptionKind(str, _unique),
+    "if_exists": OptionKind(IfExists),
     "delay": OptionKind(float | str, _delay),
     "project": OptionKind(str),
     "priority": _number(0, 100),

@@ -208,6 +208,7 @@ class RecordedStep(Record, frozen=True):
     started_at_ms: Millis = 0  #: start of the first attempt of a call; 0 if no attempt has started
     ran_ms: Millis = 0  #: run time of its attempts that have ended
     running_since_ms: Millis = 0  #: start of the running attempt; 0 if no attempt is known to be running
+    has_joined: bool = False  #: whether a START step has joined an existing job
 
     @property
     def due_at_ms(self) -> Millis | None:

@@ -34,7 +34,7 @@ from tiflow.spec.data.items import items_encode, job_text
 from tiflow.spec.failures import CannotRun, describe
 from tiflow.spec.job_file import job_spec
 from tiflow.spec.limit_option import parse_limits
-from tiflow.spec.limits import LimitUse
+from tiflow.spec.limits import LimitUse, cannot_be_submitted
 from tiflow.spec.model import Command, JobSpec, Python
 from tiflow.spec.options import FOLLOW_UPS, START, SUBMIT, WORKFLOW, check_options
 from tiflow.spec.steps import GRACE
@@ -198,6 +198,9 @@ class _Runner:
         keys, futures = KeyReader(function, given), []
         valid: dict[_EagerFuture, bytes] = {}  #: with the pickled arguments
         spec = _spec_of(function, given, is_call=False)
+        for use in spec.task.limits:
+            if use.limit.ordered:
+                raise cannot_be_submitted(use.limit.name)
         for args, kwargs in arguments:
             if function.is_command:
                 commands.check_call(function, args, kwargs)
@@ -258,8 +261,8 @@ class _Runner:
         else:
             work.arguments = pickles
         digest = _digest_of(pickles, has_inputs=bool(input_uids)) if spec.id else 0
-        job = self._masters.start(_with_items(spec, items), work, digest, list(input_uids))
-        return Job(self._client, job.request.id, job.uid)
+        receipt = self._masters.start(_with_items(spec, items), work, digest, list(input_uids))
+        return Job(self._client, receipt.job_id, receipt.uid, receipt.is_new)
 
     def _pickled(self, function: Function, arguments: Arguments, input_uids: dict[int, None]) -> bytes:
         """Pickle arguments, and add the jobs among them to `input_uids`.
@@ -325,7 +328,7 @@ def _spec_of(function: Function, given: dict[str, Any], *, is_call: bool) -> Job
         work = checked = commands.line_of(function).work()
     spec = job_spec(build_task_spec(checked, applied), applied, is_call=is_call)
     submission.check(replace(spec, id=spec.id or "any"))
-    # The limits are only needed to enforce the rule that a plain call must not bypass them.
+    # The limits are only needed to enforce their rules, such as that a plain call must not bypass them.
     limits = parse_limits(with_own_limit(given, function).get("limit", []), "limit")
     task = replace(spec.task, work=work, limits=tuple(map(LimitUse, limits)))
     if function.is_workflow:

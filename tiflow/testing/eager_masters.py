@@ -11,6 +11,7 @@ from typing import Any
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tiflow.base.task_variables import task_variables
 from tiflow.errors import FailedPrecondition
 from tiflow.master.views import history, results, tasks
 from tiflow.master.views.jobs import full_error, job_info
@@ -21,6 +22,7 @@ from tiflow.sched.actions import archive, jobs, workflows
 from tiflow.sched.actions.inputs import InputSource, inputs_of
 from tiflow.sched.actions.lookup import find_job
 from tiflow.sched.state.calls import Call, Code, Kind, Outcome, Phase
+from tiflow.sched.state.cluster import Receipt
 from tiflow.sched.state.state import State
 from tiflow.spec.model import JobSpec, KeptResult
 from tiflow.spec.steps import AWAIT
@@ -48,7 +50,7 @@ class EagerMasters:
 
     # ---- running jobs
 
-    def start(self, spec: JobSpec, work: EagerWork, digest: int = 0, input_uids: Sequence[int] = ()) -> Call:
+    def start(self, spec: JobSpec, work: EagerWork, digest: int = 0, input_uids: Sequence[int] = ()) -> Receipt:
         """Start a job, and run it as far as possible. With a `digest` of the arguments, a repeat returns the job."""
         self._read.update(input_uids)  # the job takes over their failures
         spec = replace(plain_job(spec, work.function), id=spec.id or f"eager-{next(self._numbers)}")
@@ -58,20 +60,21 @@ class EagerMasters:
         if self._began_now and spec.start_at_ms <= _now_ms():  # the caller may have read the real clock
             self.scheduler.now_ms = max(self.scheduler.now_ms, spec.start_at_ms)
 
-        def start(state: State) -> Call:
+        def start(state: State) -> Receipt:
             token = jobs.Token("eager", state.revision + 1, state.clock.now_ms)
-            uid = admission.start(state, admitted, token).uid
-            self.executor.work.setdefault(uid, work)
-            return state.calls[uid]
+            starter = state.index.jobs.get(task_variables().get("TIFLOW_JOB_ID", ""), 0)
+            receipt = admission.start(state, replace(admitted, starter=starter), token)
+            self.executor.work.setdefault(receipt.uid, work)
+            return receipt
 
-        job: Call = self.executor.commit(start)
-        return job
+        receipt: Receipt = self.executor.commit(start)
+        return receipt
 
     def submit(self, spec: JobSpec, work: EagerWork) -> list[bytes]:
         """Run a map that is not listed among the jobs. Return the encoded value or exception of each item."""
-        job = self.start(replace(spec, id=f"calls-{next(self._numbers)}"), work)
+        receipt = self.start(replace(spec, id=f"calls-{next(self._numbers)}"), work)
         with self.scheduler.lock:
-            job = self._state.calls[job.uid]
+            job = self._state.calls[receipt.uid]
             ended = [results.outcome_at(self._state, job, index) for index in range(job.count)]
             self.executor.commit(partial(archive.delete_job, job_id=job.request.id))
         del self.executor.work[job.uid]
@@ -133,7 +136,8 @@ class EagerMasters:
             case api.WaitJobs():
                 return self._wait(request)
             case api.CancelJob():
-                self.executor.commit(partial(jobs.cancel, job_id=request.id, uid=request.uid, force=request.force))
+                cancel = jobs.cancellation(force=request.force, running=request.running)
+                self.executor.commit(partial(cancel, job_id=request.id, uid=request.uid))
                 with self.scheduler.lock:
                     return job_info(self._state, self._find(request.id, request.uid))
             case api.SendSignal():

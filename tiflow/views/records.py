@@ -192,6 +192,8 @@ class JobInfo(Struct, frozen=True):
     failed_input: str = ""  #: id of the failed or canceled job among the arguments that kept this job from running
     failed_input_task: int = 0  #: the first task that needs `failed_input`
     failed_input_exit_code: int = 0  #: the `TaskFailed.exit_code` of `failed_input`
+    #: only in the reply to a start: False if the request has joined an existing job instead of creating this one
+    is_new: bool | None = None
 
     @property
     def call(self) -> str:

@@ -24,6 +24,7 @@ def _limits(project):
         LimitSpec(f"{project}:each", concurrency=1, key="customer"),
         LimitSpec(f"{project}:rate", rate=Rate(3, RATE_WINDOW_MS)),
         LimitSpec(f"{project}:rate-each", rate=Rate(2, RATE_WINDOW_MS), key="customer"),
+        LimitSpec(f"{project}:line", concurrency=1, key="customer", ordered=True),
         LimitSpec(f"{project}:flows", concurrency=2),
     )
     return {spec.name: spec for spec in specs}
@@ -46,6 +47,8 @@ _SCRIPTS = {
     "async-capped": {"calls_per_worker": 2, "limits": ("cap",)},
     "capped": {"limits": ("cap",)},
     "keyed": {"limits": ("each",)},
+    "ordered": {"limits": ("line",)},
+    "ordered-capped": {"limits": ("cap", "line"), "calls_per_worker": 2},
     "rated": {"limits": ("rate",)},
     "limited": {"limits": ("cap", "each", "rate-each")},
     "fraction": {"resources": (("gpu", 400),)},

@@ -16,6 +16,8 @@ from tests.sim.sched.workflows import SIGNAL_NAME, draw_program, with_templates
 from tests.sim.sched.world import ACTIVITIES
 from tests.unit.sched.support import own
 from tiflow.errors import FailedPrecondition, Unavailable
+from tiflow.master.views.jobs import job_state
+from tiflow.master.work.options import with_values
 from tiflow.sched.actions import archive, executors, jobs, limits, maps, retries, submissions, templates, workflows
 from tiflow.sched.actions.admin import projects
 from tiflow.sched.actions.inputs import InputSource
@@ -88,20 +90,27 @@ class Clients:
 
     # ---- new work
 
-    def start_call(self):
-        yield from self._start_job(self.rng.choice(self.world.weather.functions))
+    def start_call(self, **fields):
+        yield from self._start_job(self.rng.choice(self.world.weather.functions), **fields)
 
-    def start_map(self):
+    def start_map(self, **fields):
         function = self.rng.choice(self.world.weather.functions)
         sizes = (0, 1, 3, 6, 70) if function.endswith("short") else (0, 1, 3, 6)
-        yield from self._start_job(function, items=self.rng.choice(sizes))
+        yield from self._start_job(function, items=self.rng.choice(sizes), **fields)
+
+    def start_duplicates(self):
+        """Start several jobs with one key in quick succession."""
+        start = self.rng.choice((self.start_call, self.start_call, self.start_map, self.start_workflow))
+        for _ in range(3):
+            self.spawn(start(unique="c"))
+            yield self.rng.choice((0, 20, 200))
 
     def start_gang(self):
         yield from self._start_job(self.rng.choice(("gang", "app/gang")), items=self.rng.randint(1, catalog.GANG_MAX))
 
-    def start_workflow(self):
+    def start_workflow(self, **fields):
         program = draw_program(self.rng, self.world.weather.functions)
-        yield from self._start_job(self.rng.choice(("flow", "capped-flow", "app/flow")), program=program)
+        yield from self._start_job(self.rng.choice(("flow", "capped-flow", "app/flow")), program=program, **fields)
 
     def _start_job(self, function, **fields):
         project = self._some_project()
@@ -111,8 +120,14 @@ class Clients:
             fields["delay_ms"] = self.rng.randint(1, 1_500)
         if self.world.chance(0.5):
             fields["overrides"] = self._some_options(project, is_task=function in catalog.TASKS)
+        if "unique" in fields:
+            if_exists = self.rng.choice(("join", "queue", "replace"))
+            fields["overrides"] = with_values(fields.get("overrides"), {"if_exists": if_exists})
         recent = [work for work in self.oracle.created[-10:] if work.request.id and not work.request.client]
         candidates = [job for job in recent if job.request.project == project]
+        if function.startswith("ordered"):  # it must not wait for a workflow, whose steps may stand behind it
+            candidates = [job for job in candidates if not (job.program or job.sources or job.request.unique)]
+            fields.pop("unique", None)
         yield from self._start(*self._new_work(project, function, candidates, is_job=True, **fields))
 
     def _some_project(self):
@@ -161,7 +176,7 @@ class Clients:
         """Return whether a new job was started."""
         client = self._idle_names.pop() if self._idle_names else f"client-{work.name}"
         token = jobs.Token(client, next(self._numbers), self.masters.state.clock.now_ms)
-        start = partial(jobs.start, request=work.request, token=token, sources=sources)
+        start = partial(_start_and_check_join, request=work.request, token=token, sources=sources)
         reply = yield Message(partial(with_templates, request=work.request, action=start))
         self._idle_names.append(client)
         if reply.error is not None:
@@ -267,6 +282,15 @@ class Clients:
             cancel = partial(jobs.cancel, job_id=job.name, force=force)
             yield Message(cancel, partial(_set_halted, job, is_final))
 
+    def withdraw(self):
+        """Start a job, and cancel it unless it has begun, which it may be doing just now."""
+        function = self.rng.choice(self.world.weather.functions)
+        job, sources = self._new_work(self._some_project(), function, [], is_job=True)
+        if (yield from self._start(job, sources)):
+            yield self.rng.choice((0, 0, 50))
+            job.may_be_withdrawn = True
+            yield Message(partial(jobs.withdraw, job_id=job.name))
+
     def pause(self):
         for job in self._some_job(lambda job: not job.outcome and not job.may_be_canceled):
             yield self.pausing(job, is_paused=True)
@@ -324,7 +348,7 @@ class Clients:
 
     def _count_retry(self, job, lost, _):
         self.world.note("retries", job)
-        job.is_halted = False
+        job.is_halted, job.was_retried = False, True
         for item in job.items:
             item.failures, item.is_canceled = 0, False
         for item in lost:
@@ -431,6 +455,17 @@ class Clients:
 
 def setting_project(project):
     return Message(partial(projects.set_project, project=project))
+
+
+def _start_and_check_join(state, request, token, sources):
+    """A job may begin or be canceled right after it was joined, so only the action itself can tell."""
+    earlier = state.receipts.get(token.client)
+    receipt = jobs.start(state, request, token, sources)
+    if receipt is not earlier and not receipt.is_new:
+        job, if_exists = state.calls[receipt.uid], request.overrides.values.if_exists
+        require(job_state(state, job) in ("waiting", "running", "pausing", "paused"), request.id, f"has joined {job}")
+        require(if_exists == "join" or (if_exists == "queue" and not job.attempt), request.id, f"has joined {job}")
+    return receipt
 
 
 def _add_batch(state, ticket, batch):

@@ -61,6 +61,8 @@ class Work(Struct, eq=False):
     outcome: object = None  #: as the state has last shown it
     not_before_ms: int = 0  #: wall clock
     may_be_canceled: bool = False
+    may_be_withdrawn: bool = False  #: whether it may be canceled for as long as no attempt has begun
+    was_retried: bool = False
     is_halted: bool = False  #: whether it is paused or canceled, so that none of its calls may be granted
     is_acknowledged: bool = False
     has_left: bool = False  #: whether it was archived or deleted
@@ -114,6 +116,7 @@ class Oracle:
         self._recorded = {}  #: by the name of a step, its outcome
         self._holders = defaultdict(dict)  #: by bucket and by work and index, the fence and the allowance
         self._starts = defaultdict(list)  #: by bucket, the time, the fence and the allowance
+        self._newest_ordered = {}  #: by project and customer, the uid and the index of the newest attempt
         self._scheduled_times = set()
         self._latest_wall_ms = 0
 
@@ -153,6 +156,8 @@ class Oracle:
             require(
                 not any(item.running for other in others for item in other.items), attempt, "another run is active"
             )
+        self._check_unique(attempt)
+        self._check_order(attempt)
         self._check_key(attempt)
         self._check_inputs(attempt)
         self._check_room(attempt)
@@ -177,6 +182,30 @@ class Oracle:
     def _release_limits(self, work, index):
         for holders in self._holders.values():
             holders.pop((work, index), None)
+
+    def _with_same_key(self, work):
+        """Return the other jobs that have the `unique` key of a job."""
+        key = (work.request.project, work.request.unique)
+        same = [other for other in self.created if (other.request.project, other.request.unique) == key]
+        return [other for other in same if other is not work and other.request.unique]
+
+    def _check_unique(self, attempt):
+        work = attempt.grant.work
+        if not work.request.unique:
+            return
+        for other in self._with_same_key(work):
+            require(not any(item.running for item in other.items), attempt, f"overlaps with {other}")
+            require(other.uid > work.uid or other.outcome is not None, attempt, f"runs before {other} has ended")
+
+    def _check_order(self, attempt):
+        """The calls of a customer begin in the order of their creation, unless a user has retried one of them."""
+        work = attempt.grant.work
+        if work.was_retried or not any(limit.ordered for limit in attempt.grant.options.limits):
+            return
+        self.world.note("ordered", attempt)
+        line, rank = (work.request.project, work.customers[attempt.index]), (work.uid, attempt.index)
+        require(rank >= self._newest_ordered.get(line, rank), attempt, "runs after a later call of its customer")
+        self._newest_ordered[line] = rank
 
     def _check_key(self, attempt):
         work, key = attempt.grant.work, attempt.dispatch.key
@@ -356,6 +385,11 @@ class Oracle:
         options = CallOptions() if work.request.overrides is None else work.request.overrides.values
         if code is Code.SUCCEEDED:
             return True
+        if code is Code.CANCELED and work.may_be_withdrawn and not work.items[0].fence:
+            self.world.note("withdrawn", work)
+            return True
+        if code in CANCELLATIONS and call.request.unique and self._may_be_replaced(work):
+            return True
         if code in CANCELLATIONS or code is Code.CLIENT_GONE:
             return work.may_be_canceled or self._may_lose_owner(work) or bool(work.sources)
         if code in _FAILURES:
@@ -371,6 +405,10 @@ class Oracle:
             Code.TOO_MANY_STEPS: work.program and self.world.weather.bounds.steps_max < 10,
         }
         return bool(reasons.get(code))
+
+    def _may_be_replaced(self, work):
+        newer = [other for other in self._with_same_key(work) if other.uid > work.uid]
+        return any(other.request.overrides.values.if_exists == "replace" for other in newer)
 
     def _may_lose_owner(self, work):
         owner = work.owner

@@ -2,7 +2,7 @@
 
 from tests.sim.raft.planted import Edit, Plant
 from tiflow.sched import entries
-from tiflow.sched.actions import attempts, executors, gangs, jobs, results, retries, settling
+from tiflow.sched.actions import attempts, calls, executors, gangs, jobs, results, retries, settling
 from tiflow.sched.actions.workflows import history, rounds
 from tiflow.sched.plan import fit, gpus
 from tiflow.sched.plan.planner import Planner
@@ -33,6 +33,18 @@ PLANTS = {
         (Edit(retries, "reopen", "jobs.with_inputs(state, job, inputs.relink_failures(state, job))", "job"),),
         changes={"activities": ("start_call", "retry", "cancel"), "failure_rate": 0.3},
         seeds=(3,),
+    ),
+    "queue-joins-a-running-job": Plant(
+        (Edit(jobs, "join_or_make_way", "or not job.started_at_ms", "or True"),),
+        changes={"activities": ("start_duplicates",)},
+    ),
+    "retry-is-overtaken": Plant(
+        (Edit(calls, "wait", " or call.uid in state.places", ""),),
+        changes=_CALLS | {"functions": ("ordered",), "failure_rate": 0.3},
+    ),
+    "running-job-withdrawn": Plant(
+        (Edit(jobs, "withdraw", "lease is None and not job.attempt", "lease is None or not lease.begun"),),
+        changes={"activities": ("withdraw",)},
     ),
     # chores
     "drain-reassigns-at-once": Plant(

@@ -13,12 +13,14 @@ from tiflow.sched.state.cluster import Bounds
 #: what users do, with the relative frequency; `clients.Clients` has a method for each
 ACTIVITIES = {
     "start_call": 8,
+    "start_duplicates": 2,
     "start_map": 4,
     "start_gang": 2,
     "start_workflow": 6,
     "submit": 2,
     "signal": 4,
     "cancel": 2,
+    "withdraw": 2,
     "pause": 2,
     "retry": 3,
     "recompute": 2,

@@ -185,16 +185,48 @@ def test_a_start_does_not_join_a_workflow_that_is_cleaning_up(tiflow_eager):
 
     @tiflow.workflow
     def starter():
-        sync.options(unique="key").start()
+        job = sync.options(unique="key").start()
+        tiflow.sleep(0.1)  # the answer must survive a replay
+        return job.id, job.is_new
 
     old = sync.options(unique="key").start()
     old.cancel()
-    with pytest.raises(FailedPrecondition, match=f"job {old.id} has the same key"):
-        sync.options(unique="key").start()
-    with pytest.raises(tiflow.errors.TaskFailed, match=f"job {old.id} has the same key"):
-        starter.start().result()
+    new_id, is_new = starter.start().result()
+    assert (is_new, tiflow_eager.job(new_id).info().state) == (True, "waiting")
+    assert starter.start().result() == (new_id, False)
     tiflow_eager.skip_time("1s")
-    assert sync.options(unique="key").start() != old
+    assert (old.info().state, tiflow_eager.job(new_id).info().state) == ("canceled", "running")
+
+
+@pytest.mark.parametrize("if_exists", ["join", "queue", "replace"])
+def test_a_job_that_starts_itself_with_its_own_key_runs_again(tiflow_eager, if_exists):
+    rounds = []
+
+    @tiflow.task(if_exists=if_exists)
+    def poll(number):
+        if number < 3:
+            poll.options(unique="poll").start(number + 1)
+        rounds.append(number)
+
+    poll.options(unique="poll").start(1).result()
+    assert rounds == [1, 2, 3]
+    assert poll.start(3).is_new  # the decorator's option is only a default
+
+
+def test_a_delayed_job_is_replaced_or_withdrawn(tiflow_eager):
+    remind = echo.options(delay="1h", unique="key", if_exists="replace")
+    old, new = remind.start(1), remind.start(2)
+    assert f"replaced by job {new.id}" in [event.message for event in old.history().events]
+    assert (old.info().state, new.is_new) == ("canceled", True)
+    assert new.cancel(running=False).state == "canceled"
+    with pytest.raises(tiflow.errors.InvalidArgument, match="force: applies only"):
+        new.cancel(running=False, force=True)
+    with pytest.raises(tiflow.errors.InvalidArgument, match=r"if_exists.*no effect without unique"):
+        echo.options(if_exists="queue").start(1)
+    with pytest.raises(tiflow.errors.InvalidArgument, match="limit line is ordered"):
+        echo.options(limit=tiflow.Limit("line", ordered=True)).submit(1)
+    with pytest.raises(tiflow.errors.InvalidArgument, match="must be 1 in an ordered limit"):
+        tiflow.Limit("line", concurrency=2, ordered=True)
 
 
 def test_workflows_have_steps_children_signals_and_timeouts(tiflow_eager):

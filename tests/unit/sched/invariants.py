@@ -4,6 +4,7 @@ from collections import Counter
 from itertools import pairwise
 from typing import Any
 
+from tiflow.sched.actions.lookup import earlier_call, jobs_with_key
 from tiflow.sched.plan.fit import capacity_of
 from tiflow.sched.state import sizes
 from tiflow.sched.state.calls import ENDED, Call, Kind, Phase, Role
@@ -19,6 +20,8 @@ def check(state: State) -> None:
     assert not state.archive_changes
     for call in state.calls.values():
         _check_call(state, call)
+    for uid in state.places:
+        assert (state.calls[uid].outcome, state.calls[uid].count) == (None, 1)
     _check_executors(state)
     _check_maps(state)
     _check_workflows(state)
@@ -64,7 +67,11 @@ def _check_call(state: State, call: Call) -> None:
     if call.request.id:
         assert state.index.jobs[call.request.id] == call.uid
     if call.request.unique and phase not in ENDED:
-        assert state.index.unique[call.request.project, call.request.unique] == call.uid
+        assert call in jobs_with_key(state, call.request)
+    if earlier_call(state, call) is None:
+        assert phase is not Phase.AWAITING_EARLIER or _has_chore(state, call.uid, Work.PROCEED), call
+    else:
+        assert phase not in (Phase.QUEUED, Phase.RUNNING, Phase.OPEN), f"{call} overtakes an earlier call"
     if call.kind is not Kind.WORKFLOW:
         assert lease is not None or not call.holds, call
     if lease is not None:

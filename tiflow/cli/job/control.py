@@ -37,7 +37,8 @@ reason_option = click.option("--reason", default="", help="Reason to record in t
 @selection_options
 @reason_option
 @click.option("--force", is_flag=True, help="Stop workflows without cleanup, even if they are already cleaning up.")
-def cancel(reason: str, force: bool, **options: Any) -> int:
+@click.option("--running/--no-running", default=True, help="Also cancel jobs that have begun. Default: yes.")
+def cancel(reason: str, force: bool, running: bool, **options: Any) -> int:
     """Cancel jobs.
 
     Running tasks receive SIGTERM, and SIGKILL after their grace period. In a workflow, tiflow.Canceled is then
@@ -47,6 +48,7 @@ def cancel(reason: str, force: bool, **options: Any) -> int:
     Examples:
       tiflow job cancel nightly train-9 --reason "wrong input"
       tiflow job cancel order-7 --force
+      tiflow job cancel reminder-7 --no-running
       tiflow job cancel --all --project research --state paused
       tiflow job list --search test- -q | tiflow job cancel -
     """
@@ -54,10 +56,14 @@ def cancel(reason: str, force: bool, **options: Any) -> int:
     def outcome(job: JobInfo) -> str:
         if job.state in ("succeeded", "failed"):
             return f"job {job.id} had already {job.state}, so nothing has changed"
+        if not running and job.state not in ("canceling", "canceled"):
+            return f"job {job.id} has already begun, so it continues"
         return _state(job)
 
     action = FORCED_CANCEL if force else CANCEL
-    return select(action, **options).apply(lambda job: job.cancel(reason=reason, force=force), outcome)
+    return select(action, **options).apply(
+        lambda job: job.cancel(reason=reason, force=force, running=running), outcome
+    )
 
 
 @command()

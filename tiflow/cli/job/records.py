@@ -8,6 +8,7 @@ from msgspec import Struct
 class JobIdentity(Struct, frozen=True):
     id: str
     uid: int
+    is_new: bool  #: False if the command has joined an existing job
 
 
 class SentSignal(Struct, frozen=True):

@@ -126,8 +126,10 @@ def run(
             raise click.UsageError("--dry-run needs a job file or a command")
         else:
             job = _start_function(qualified(words[0], project), [*words[1:], *after_dashes], job_id, sets)
+        if not job.is_new:
+            note(f"joined the existing job {job.id} instead of starting a new one")
         if detach:
-            print_outcome(JobIdentity(job.id, job.uid), job.id)
+            print_outcome(JobIdentity(job.id, job.uid, job.is_new), job.id)
             return 0
         prints_logs = is_command and output != "-" and not shows_data()
         info = _wait(job, prints_logs)
@@ -183,8 +185,7 @@ def _start_from(old_id: str, job_id: str, sets: Sequence[str]) -> Job[Any]:
 
 
 def _trigger(schedule: str) -> Job[Any]:
-    started = connect().schedules.trigger(schedule)
-    job = connect().job(started.id, uid=started.uid)
+    job = connect().schedules.trigger(schedule)
     with suppress(TiflowError):  # the run has started, so its id must be printed
         for event in job.history().events:
             if event.kind == "warning":
@@ -215,12 +216,11 @@ def _start_function(name: str, words: Sequence[str], job_id: str, sets: Sequence
     except TypeError as error:
         raise InvalidArgument(f"--set: {error}") from None
     try:
-        started = function._start_words(args, kwargs)
+        return function._start_words(args, kwargs)
     except (Unavailable, OutcomeUnknown) as error:
         if error.job_id:
             echo(f"to repeat the command without starting a second job, add --id {error.job_id}", err=True)
         raise
-    return connect().job(started.id, uid=started.uid)
 
 
 def _show_check(info: JobInfo) -> None:
@@ -236,7 +236,8 @@ def _show_check(info: JobInfo) -> None:
 
 
 def _wait(job: Job[Any], prints_logs: bool) -> JobInfo:
-    note(f"started job {job.id}")
+    if job.is_new:
+        note(f"started job {job.id}")
     outlast_outages()
     try:
         if prints_logs:

@@ -116,7 +116,7 @@ class StartStream(CallStream):
                 started = await self._start_plain_call(message.call, caller, is_looping)
             if started is None:
                 job = await self._answer(request, caller)
-                started = job.uid, job.id
+                started = job.uid, job.id, bool(job.is_new)
         except Unauthenticated:
             raise
         except Rejected as error:
@@ -124,19 +124,19 @@ class StartStream(CallStream):
             self.wakeup.set()
             return type(request).__name__, error.code
 
-        uid, job_id = started
+        uid, job_id, is_new = started
         reports_end = request.waiter is None and self._await_end(uid)  # a waiting task must give up its slot
         template = ""
         if message.job is not None and uid in self._machine.state.calls:
             template = names.qualified(self._machine.state.calls[uid].request.function, DEFAULT_PROJECT)
-        self._reply = api.StartNews(uid, job_id, template=template, reports_end=reports_end)
+        self._reply = api.StartNews(uid, job_id, template=template, reports_end=reports_end, is_new=is_new)
         self.wakeup.set()
         return type(request).__name__, "OK"
 
     async def _start_plain_call(
         self, call: api.StartCall, caller: Caller, is_looping: bool
-    ) -> tuple[int, str] | None:
-        """Start a call that needs nothing special, and return its uid and its id.
+    ) -> tuple[int, str, bool] | None:
+        """Start a call that needs nothing special, and return its uid, its id and whether the job is new.
 
         Return None for any other call, and after a rejection. The ordinary handler then finds the exact answer.
         """
@@ -169,7 +169,7 @@ class StartStream(CallStream):
             if outcome:
                 subject = f"{job_id} from {function}"
                 context.audit.record(principal, caller.peer, "StartCall", outcome, subject, project)
-        return receipt.uid, names.shown(job_id)
+        return receipt.uid, names.shown(job_id), receipt.is_new
 
     def _await_end(self, uid: int) -> bool:
         """Arrange to tell the client the end of a job. Return False if the client must ask."""

@@ -101,7 +101,7 @@ class JobService:
     async def start(self, admitted: Admitted, token: Token, waiter: api.CallingTask | None = None) -> Receipt:
         """Start a job. `waiter` is the task whose client starts it. See `admission.start` for the errors."""
         if waiter is not None:
-            admitted = self._with_priority_of(waiter, admitted)
+            admitted = replace(self._with_priority_of(waiter, admitted), starter=waiter.job_uid)
         archived = await self._archived_holder(admitted.request.id)
         if admitted.sources:
             context, uids = self._context, [source.uid for source in admitted.sources]
@@ -137,9 +137,10 @@ class JobService:
     async def started_info(self, receipt: Receipt) -> JobInfo:
         """Return the reply to a start. If the request is a repeat, the job may be archived or deleted."""
         try:
-            return job_info(*await self._context.find(self._context.state, receipt.job_id, receipt.uid))
+            info = job_info(*await self._context.find(self._context.state, receipt.job_id, receipt.uid))
         except (NotFound, Unavailable):
-            return JobInfo(receipt.job_id, receipt.uid)
+            info = JobInfo(receipt.job_id, receipt.uid)
+        return replace(info, is_new=receipt.is_new)
 
     # ---- reading
 
@@ -288,7 +289,7 @@ class JobService:
     # ---- changing an unfinished job
 
     async def cancel_job(self, request: api.CancelJob, caller: Caller) -> JobInfo:
-        return await self._control(request, caller, jobs.cancel, force=request.force)
+        return await self._control(request, caller, jobs.cancellation(force=request.force, running=request.running))
 
     async def pause_job(self, request: api.PauseJob, caller: Caller) -> JobInfo:
         return await self._control(request, caller, jobs.set_paused, is_paused=True)

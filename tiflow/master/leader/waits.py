@@ -253,6 +253,8 @@ def _check_limits(state: State, caller: Call, job_uid: int) -> None:
     """Raise FailedPrecondition if a job waits for a limit that the caller, or its workflow, holds."""
     if not state.index.held or job_uid not in state.calls:
         return
+    if job_uid in state.places:
+        limits.check_not_held(state, caller, state.places[job_uid].buckets)
     for call in queued_calls(state, state.calls[job_uid]):
         if not call.holds:
             limits.check_not_held(state, caller, limits.buckets_of(options_of(state, call), call.keys))

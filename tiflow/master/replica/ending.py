@@ -21,6 +21,7 @@ _ACTIONS_OF_SCHEDULER = frozenset[Callable[..., Any]](
         executors.drain,
         executors.expire,
         jobs.cancel,
+        jobs.withdraw,
         joining.close_joining,
         maps.cancel_items,
         projects.delete_project,

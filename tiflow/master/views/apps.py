@@ -153,4 +153,6 @@ def _limit_text(limit: LimitSpec) -> str:
         parts.append(f"{limit.rate.count} starts in {limit.rate.window_ms / 1_000:g} s")
     if limit.key:
         parts.append(f"per {limit.key}")
+    if limit.ordered:
+        parts.append("ordered")
     return ", ".join(parts)

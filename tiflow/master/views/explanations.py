@@ -17,12 +17,12 @@ from tiflow.master.views.jobs import task_counts
 from tiflow.master.work.input_jobs import responsible_input
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.outcomes import limit_text
-from tiflow.sched.actions.lookup import find_project, options_of, template_of
+from tiflow.sched.actions.lookup import earlier_call, find_project, options_of, template_of
 from tiflow.sched.actions.quotas import memory_quota
 from tiflow.sched.actions.schedules.runs import first_active
 from tiflow.sched.plan import explain, fit, gpus
 from tiflow.sched.plan.fit import Conditions, Demand, Obstacle, Reason
-from tiflow.sched.state.calls import Call, Code, Kind, Phase
+from tiflow.sched.state.calls import HELD_BACK, Call, Code, Kind, Phase
 from tiflow.sched.state.cluster import Executor
 from tiflow.sched.state.loads import Load
 from tiflow.sched.state.options import CallOptions
@@ -38,8 +38,7 @@ NAMES_MAX = 5  #: reserved executors that an explanation lists by name
 ROWS_MAX = 200  #: calls or steps of a job that are searched for one that waits
 STEP_CALLS_MAX = 10  #: steps of a workflow that are explained
 
-_HELD_PHASES = (Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.AWAITING_TURN)
-_STUCK_PHASES = (Phase.QUEUED, Phase.BACKING_OFF)
+_STUCK_PHASES = (Phase.QUEUED, Phase.BACKING_OFF, Phase.AWAITING_EARLIER)
 _NOT_RESERVED = "room that is not reserved for "
 
 
@@ -73,7 +72,7 @@ def explain_job(state: State, conditions: Conditions, job: Call, clock: Clock) -
     if job.is_paused:
         if counts.waiting:
             yield _held_explanation(subject, _Held("paused", "the job is paused"))
-    elif job.phase in _HELD_PHASES:
+    elif job.phase in HELD_BACK:
         yield _held_explanation(subject._replace(text=""), _held_by_phase(state, job, clock))
     elif job.kind is Kind.WORKFLOW:
         yield from _explain_workflow(state, conditions, job, subject, clock)
@@ -137,7 +136,7 @@ def _explain_call(
             yield _explain_queued(state, call, found, subject, clock)
     elif call.phase is Phase.BACKING_OFF:
         yield _held_explanation(subject, _held_by_backoff(state, call, clock))
-    elif call.phase in _HELD_PHASES:
+    elif call.phase in HELD_BACK:
         yield _held_explanation(subject, _held_by_phase(state, call, clock))
 
 
@@ -150,6 +149,8 @@ def _held_by_phase(state: State, call: Call, clock: Clock) -> _Held:
         return _Held("delay", f"the job is delayed, and starts in {left}", f"its delay (starts in {left})")
     if call.phase is Phase.AWAITING_INPUTS:
         return _held_by_inputs(state, call)
+    if call.phase is Phase.AWAITING_EARLIER:
+        return _held_by_earlier(state, call)
 
     active = first_active(state, call.request.schedule)
     if active is not None and (active.stop is not None or active.cleanup_from):
@@ -157,6 +158,16 @@ def _held_by_phase(state: State, call: Call, clock: Clock) -> _Held:
         return _Held("delay", text, "the previous run to stop")
     text = f"the run starts when the earlier runs of schedule {bare(call.request.schedule)} have ended"
     return _Held("delay", text, "the earlier runs of its schedule")
+
+
+def _held_by_earlier(state: State, call: Call) -> _Held:
+    earlier = earlier_call(state, call)
+    if earlier is None:  # it has only just ended
+        return _Held("inputs", "it waits for an earlier call")
+    what = f"job {bare(location_of(state, earlier).job.request.id)}"
+    if call.request.unique and earlier.request.unique == call.request.unique:
+        return _Held("inputs", f"it waits for {what}, which has the same unique key", what)
+    return _Held("inputs", f"its limit is ordered, so it waits for an earlier call in {what}", what)
 
 
 def _held_by_inputs(state: State, call: Call) -> _Held:

@@ -39,6 +39,7 @@ _KINDS_OF_NOTES = {
     Event.PAUSED: "paused",
     Event.RESUMED: "resumed",
     Event.CANCELED: "canceling",
+    Event.REPLACED: "canceling",
     Event.RETRIED: "retried",
     Event.UPGRADED: "updated",
     Event.RESTORED: "restored",
@@ -134,6 +135,8 @@ def note_text(note: Note) -> tuple[str, str]:
             message = f"from step {note.text}"
         case Event.UPGRADED:
             message = f"to version {note.text}"
+        case Event.REPLACED:
+            message = f"replaced by job {note.text}"
         case Event.FOLLOWED_UP:
             message = f"started job {note.text}"
         case Event.FOLLOW_UP_REFUSED:

@@ -60,9 +60,19 @@ def job_info(state: State, job: Call) -> JobInfo:
         failed_input, failed_input_task, failed_input_exit_code = _failed_input(state, job)
 
     begun = job.lease.begun if job.lease is not None else 0
+    is_withdrawn = job.lease is not None and job.lease.withdrawal is not None
     noted_at_ms = job.notes[-1].at_ms if job.notes else 0
     # These are all integers, whose hash is the same on every master.
-    of_row = (job.phase, job.attempt, begun, job.is_paused, job.stop is None, len(job.notes), noted_at_ms)
+    of_row = (
+        job.phase,
+        job.attempt,
+        begun,
+        job.is_paused,
+        job.stop is None,
+        is_withdrawn,
+        len(job.notes),
+        noted_at_ms,
+    )
     of_counts = (counts.total, counts.succeeded, counts.failed, counts.waiting, counts.running)
     return JobInfo(
         id=request.id,
@@ -104,6 +114,8 @@ def job_state(state: State, job: Call) -> str:
     if job.outcome is not None:
         return ENDED_STATES[job.phase]
     if job.cleanup_from or (job.stop is not None and job.stop.code is not Code.SUCCEEDED):
+        return "canceling"
+    if job.lease is not None and job.lease.withdrawal is not None and not job.lease.begun:
         return "canceling"
     if job.is_paused and (job.lease is not None or job.uid in state.index.owned_running):
         return "pausing"

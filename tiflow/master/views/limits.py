@@ -23,7 +23,7 @@ from tiflow.master.work.locations import location_of
 from tiflow.sched.actions.jobs import end_of_delay
 from tiflow.sched.actions.limits import is_key_hidden, keys_of
 from tiflow.sched.plan.fit import Demand, demand_of
-from tiflow.sched.state.calls import Call, Phase
+from tiflow.sched.state.calls import HELD_BACK, Call, Phase
 from tiflow.sched.state.cluster import LimitRow
 from tiflow.sched.state.index import Bucket
 from tiflow.sched.state.queues import Lane
@@ -36,9 +36,7 @@ READS_MAX = 5_000  #: queues and items whose keys one answer reads, besides READ
 READS_MIN = 20
 BUCKETS_MAX = 2_000  #: how many of the newest buckets with holders, and with starts, one answer reads
 ROWS_MAX = 10  #: keys and callers of one limit
-_NOT_YET_QUEUED = frozenset(
-    {Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.BACKING_OFF, Phase.PAUSED, Phase.AWAITING_TURN}
-)
+_NOT_YET_QUEUED = HELD_BACK | {Phase.BACKING_OFF, Phase.PAUSED}
 
 
 class _Use(Struct):

@@ -21,14 +21,14 @@ from tiflow.daemon.offload import INLINE_BYTES_MAX
 from tiflow.errors import FailedPrecondition
 from tiflow.master.work import options, payloads
 from tiflow.master.work.cache import Cache
-from tiflow.sched.actions import jobs, limits
+from tiflow.sched.actions import calls, jobs, limits
 from tiflow.sched.actions.admin.secrets import find_secret
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.jobs import Token
 from tiflow.sched.actions.lookup import find_template
 from tiflow.sched.actions.quotas import Level, check_quota
 from tiflow.sched.actions.templates import put_template
-from tiflow.sched.state.calls import Call, CallRequest, Phase
+from tiflow.sched.state.calls import Call, CallRequest
 from tiflow.sched.state.cluster import Receipt, Template
 from tiflow.sched.state.options import CallOptions, FollowUp
 from tiflow.sched.state.state import State
@@ -37,7 +37,7 @@ from tiflow.spec.arguments import Arguments, encode_arguments
 from tiflow.spec.deployed.apps import DESCRIBE_APP, deployed_work
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_task_specs, changed, follow_ups
-from tiflow.spec.keys import derive_key, id_is_taken
+from tiflow.spec.keys import derive_key, id_is_taken, id_was_canceled
 from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import (
     TOKEN_CHARS_MAX,
@@ -70,6 +70,7 @@ class Admitted(Struct, frozen=True):
     needs_function: bool = False
     sources: tuple[InputSource, ...] = ()  #: the jobs among its arguments; see `input_jobs.find_sources`
     checks_deploy: bool = False  #: whether it claims to be the job that imports a new version of an app
+    starter: int = 0  #: the uid of the job whose task makes the request
 
 
 def admit(spec: JobSpec, by: str) -> Admitted:
@@ -148,6 +149,8 @@ def _admit_job(spec: JobSpec, by: str) -> Admitted:
     validate.check_job(spec, validate.check_task_spec if is_by_name else validate.check_tasks)
     if spec.has_submitted_calls or spec.client_ttl_ms:
         raise InvalidField("open", "applies only to workflows; use submit or map for calls that belong to a client")
+    if spec.if_exists != "join" and not spec.unique:
+        raise needs_unique(spec.if_exists)
     _check_limits_agree(spec)
     task = spec.task
     project, arguments = spec.project, _arguments_of(task, spec.parameters)
@@ -174,6 +177,10 @@ def _admit_job(spec: JobSpec, by: str) -> Admitted:
     request = replace(request, function=templates[0].name, overrides=options.with_values(own, values))
     request = with_tasks(request, arguments, _keys_of(task))
     return Admitted(tuple(templates), request, secrets, own is not None, sources_of(arguments.input_jobs))
+
+
+def needs_unique(if_exists: str) -> InvalidField:
+    return InvalidField("if_exists", "has no effect without unique; add a key, or remove it", if_exists)
 
 
 def _admit_by_name(spec: JobSpec, request: CallRequest, arguments: Arguments) -> Admitted:
@@ -209,7 +216,7 @@ def _check_limits_agree(spec: JobSpec) -> None:
             if not limit.name or limit.is_reference:
                 continue
             other = defined.setdefault(limit.name, limit)
-            if (other.concurrency, other.rate, bool(other.key)) != (limit.concurrency, limit.rate, bool(limit.key)):
+            if (other.values, bool(other.key)) != (limit.values, bool(limit.key)):
                 raise FailedPrecondition(
                     f"limit {limit.name}: the job defines it twice with different values; define it once, or use two "
                     "names"
@@ -330,6 +337,8 @@ def _follow_up_of(spec: JobSpec, job_id: str, templates: list[Template]) -> Foll
     task = spec.task
     if deployed_work(spec) is not None:
         return FollowUp(_deployed_name(spec), delay_ms=spec.delay_ms, start_at_ms=spec.start_at_ms)
+    if spec.if_exists != "join":
+        raise InvalidField("if_exists", "does not apply to a follow-up, which starts once; remove it", spec.if_exists)
     template = _template_of(task, spec.project, job_id)
     values = options.job_options(spec) | follow_up_options(spec, job_id, templates)
     template = replace(template, options=replace(template.options, **values), blobs=blobs_of(task.attachments))
@@ -470,15 +479,26 @@ def start(
     else:
         earlier = None
     if earlier is not None:
-        return Receipt(token.client, token.number, earlier.uid, earlier.request.id, False, 0)
+        return Receipt(
+            token.client, token.number, earlier.uid, earlier.request.id, _has_started(state, token, earlier), 0
+        )
     level = Level.NEW
-    if admitted.checks_deploy and (request.project, DESCRIBE_APP) not in state.index.unique:
+    if admitted.checks_deploy and not state.index.unique.with_prefix((request.project, DESCRIBE_APP), 1):
         # A full project can deploy a fix. Anyone can make that claim, so the key admits only one such job at a time.
         request = replace(request, unique=DESCRIBE_APP)
         level = Level.RUNNING
     if admitted.templates or admitted.secrets or admitted.needs_function:
         store(state, admitted, level)
-    return jobs.start(state, request, token, sources or admitted.sources, level)
+    return jobs.start(state, request, token, sources or admitted.sources, level, admitted.starter)
+
+
+def _has_started(state: State, token: Token, job: Call) -> bool:
+    """Whether an earlier copy of a request has created a job.
+
+    The scheduler drops old receipts to make room, but the key of a job still identifies its request.
+    """
+    key = derive_key(state.cluster_row.origin, token.client, token.number)
+    return token.is_idempotency_key and job.request.key == key
 
 
 def _earlier_job(state: State, request: CallRequest, token: Token, holder: Call | None) -> Call | None:
@@ -492,16 +512,17 @@ def _earlier_job(state: State, request: CallRequest, token: Token, holder: Call 
     """
     if holder is None:
         joined = state.calls.get(state.taken_ids[request.id].uid)
-        if joined is None or not request.unique:
+        if joined is None or joined.request.unique != request.unique:
             raise id_is_taken(request.id)
+        if calls.is_given_up(joined):
+            raise id_was_canceled(request.id)
         return joined
-    # The scheduler drops old receipts to make room, but the key of a job still identifies its request.
-    if token.is_idempotency_key:
-        if holder.request.key == derive_key(state.cluster_row.origin, token.client, token.number):
-            return holder
-        if token.client in state.receipts:
-            return None
-    if request.unique and state.index.unique.get((request.project, request.unique)) == holder.uid:
+    if _has_started(state, token, holder):
+        return holder
+    if token.is_idempotency_key and token.client in state.receipts:
+        return None
+    has_key = request.unique and holder.request.unique == request.unique and holder.outcome is None
+    if has_key and jobs.if_exists_of(state, request) == "join":
         return None
     if is_generated_id(request.id):  # after AlreadyExists, the client would start the same work with another id
         jobs.check_not_forgotten(state, request, token, state.receipts.get(token.client))
@@ -509,6 +530,6 @@ def _earlier_job(state: State, request: CallRequest, token: Token, holder: Call 
         raise id_is_taken(request.id)
     if (holder.request.function, holder.request.digest) != (request.function, request.digest):
         raise id_is_taken(request.id, " with a different function or different arguments")
-    if holder.phase is Phase.CANCELED or holder.stop is not None or holder.cleanup_from:
-        raise id_is_taken(request.id, ", and was canceled or is being stopped")
+    if calls.is_given_up(holder):
+        raise id_was_canceled(request.id)
     return holder

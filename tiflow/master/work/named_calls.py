@@ -133,6 +133,8 @@ def admit_call(
     request = _with_arguments(checked, template, arguments, checked.parameters or parameters)
     if varying is not None:
         request = _with_varying(request, varying)
+    if "if_exists" in given and given["if_exists"] and not request.unique:
+        raise admission.needs_unique(given["if_exists"])
     if job_id:
         _check_id(job_id, template.project)
     digest = 0

@@ -31,6 +31,7 @@ JOB_OPTIONS = {
     "expires_ms": "queue_timeout_ms",
     "max_failures": "max_failures",
     "keep_ms": "keep_ms",
+    "if_exists": "if_exists",
 }
 #: the fields of `CallOptions` that stand for a path in `CallDetails.explicit`; only executors act on any other path
 _NAMES_OF_PATH = {

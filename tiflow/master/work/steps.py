@@ -72,6 +72,8 @@ def record_of(row: parts.Step) -> RecordedStep:
     step = RecordedStep(
         row.spec, row.order, row.began_at_ms, 0, outcome_of(row), row.ended_at_ms, child_id=row.job_id
     )
+    if row.outcome == parts.JOINED:
+        return replace(step, has_joined=True)
     if row.call and not row.job_id:
         return replace(step, index=row.number)
     return step

@@ -7,7 +7,8 @@ connection breaks repeats its request, so each action recognizes a repeat.
 
 Begin with `calls`, which has the life cycle that all other modules use. A call then passes through these modules:
 
-1. `jobs` or `submissions` creates it, after checking `quotas` and linking its `inputs`.
+1. `jobs` or `submissions` creates it, after checking `quotas` and linking its `inputs`. If it has an
+   ordered limit, `ordering` puts it in line.
 2. `grants` gives it a lease, once the planner has found room. It then holds its `limits`.
 3. `attempts` records the executor's report, and retries or ends the call. `executors` ends the leases of lost
    executors.

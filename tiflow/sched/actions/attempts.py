@@ -10,7 +10,7 @@ from tiflow.sched.actions import calls, faults, limits
 from tiflow.sched.actions.lookup import leased_call, options_of
 from tiflow.sched.actions.quotas import is_short_of_memory
 from tiflow.sched.state import sizes
-from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, Code, Kind, Lease, Outcome, PastAttempt, Phase
+from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, Code, Event, Kind, Lease, Outcome, PastAttempt, Phase
 from tiflow.sched.state.cluster import RunTime
 from tiflow.sched.state.options import UNLIMITED_RETRIES, CallOptions
 from tiflow.sched.state.parts import Chore, Work
@@ -174,6 +174,9 @@ def _end_attempt(state: State, call: Call, lease: Lease, report: Report, outcome
     has_steps = call.kind is Kind.WORKFLOW and state.workflows[call.uid].order > 0
     if outcome.code is Code.GIVEN_BACK and not (lease.begun & report.items or has_steps):
         call = _as_if_never_granted(call, lease)
+        if lease.withdrawal is not None and call.stop is None:
+            call = calls.with_note(state, call, Event.CANCELED, *lease.withdrawal)
+            call = replace(call, stop=Outcome(Code.CANCELED))
     else:
         call = without_lease(state, call, _attempt_of(state, call, lease, report, outcome))
     if report.step and call.kind is Kind.WORKFLOW:
@@ -296,8 +299,9 @@ def backoff_ms(call: Call, options: CallOptions, failures: int) -> Millis:
     """Return how long a call waits after this many failures.
 
     The time doubles with each failure. Up to 10 % are added, to spread the retries of calls that have failed
-    together.
+    together. The doubling stops early enough to leave room for these 10 % below `backoff_max`.
     """
     jitter = crc32(b"%d/%d" % (call.uid, call.attempt)) % 1_001
-    wait_ms = (options.backoff_ms << min(failures - 1, 40)) * (10_000 + jitter) // 10_000
-    return min(wait_ms, max(options.backoff_max_ms, options.backoff_ms))
+    doubled_ms = options.backoff_ms << min(failures - 1, 40)
+    longest_ms = max(options.backoff_max_ms, options.backoff_ms)
+    return min(doubled_ms, longest_ms * 10 // 11) * (10_000 + jitter) // 10_000

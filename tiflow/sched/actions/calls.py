@@ -13,9 +13,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from tiflow.sched.actions import limits, results
-from tiflow.sched.actions.lookup import on_failure_of, options_of, template_of
+from tiflow.sched.actions.lookup import earlier_call, first_in_lines, on_failure_of, options_of, template_of
 from tiflow.sched.actions.quotas import has_much_code
-from tiflow.sched.state.calls import CANCELLATIONS, ENDED, Call, Code, Event, Kind, Note, Outcome, Phase
+from tiflow.sched.state.calls import CANCELLATIONS, ENDED, HELD_BACK, Call, Code, Event, Kind, Note, Outcome, Phase
 from tiflow.sched.state.index import OWNER_KINDS
 from tiflow.sched.state.parts import WHOLE, Chore, ResultRange, Work
 from tiflow.sched.state.sharing import shared_keys
@@ -55,6 +55,8 @@ def wait(state: State, call: Call) -> Call:
         phase = Phase.SUSPENDED
     elif is_paused:
         phase = Phase.PAUSED
+    elif (call.request.unique or call.uid in state.places) and earlier_call(state, call) is not None:
+        phase = Phase.AWAITING_EARLIER
     elif call.request.schedule and not call.has_turn:
         phase = Phase.AWAITING_TURN
         call = replace(call, deadline_at_ms=0, expires_at_ms=0)  # they begin again with its turn
@@ -186,7 +188,25 @@ def end(state: State, call: Call, outcome: Outcome) -> Call:
         archive_at_ms=archive_at_ms,
         **_NO_LONGER_WAITING,
     )
-    return state.calls.put(ended)
+    state.calls.put(ended)
+    if request.unique or call.uid in state.places:
+        _leave_lines(state, ended)
+    return ended
+
+
+def _leave_lines(state: State, ended: Call) -> None:
+    """Let the calls proceed that were next behind a call. A chore does that, because they may end in turn."""
+    place = state.places.get(ended.uid)
+    if place is not None:
+        state.places.delete(ended.uid)
+    for uid in first_in_lines(state, ended.request, place):
+        state.chores.put(Chore(uid, Work.PROCEED))
+
+
+def proceed(state: State, uid: int) -> None:
+    call = state.calls.get(uid)
+    if call is not None and call.phase is Phase.AWAITING_EARLIER:
+        wait(state, call)
 
 
 def _is_open_submission(state: State, call: Call) -> bool:
@@ -226,6 +246,13 @@ def _free_template(state: State, name: str) -> None:
 def is_unsettled(state: State, call: Call) -> bool:
     """Whether a call has ended, but its owner and its dependents do not know that yet."""
     return (call.uid, Work.SETTLE, WHOLE, "") in state.chores
+
+
+def is_given_up(job: Call) -> bool:
+    """Whether a job was canceled or is being stopped, so that nobody can count on it to do its work."""
+    if job.lease is not None and job.lease.withdrawal is not None and not job.lease.begun:
+        return True
+    return job.phase is Phase.CANCELED or job.stop is not None or bool(job.cleanup_from)
 
 
 def has_job_options(call: Call) -> bool:
@@ -268,4 +295,4 @@ def is_held_by_owner(state: State, call: Call) -> bool:
         return False
     if owner.kind is Kind.WORKFLOW and state.workflows[owner.uid].rewind is not None:
         return True  # an upgrade is replacing the call
-    return owner.is_paused or owner.phase in (Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.AWAITING_TURN, Phase.PAUSED)
+    return owner.is_paused or owner.phase is Phase.PAUSED or owner.phase in HELD_BACK

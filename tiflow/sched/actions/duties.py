@@ -50,6 +50,8 @@ def do_chore(state: State, key: ChoreKey) -> None:
             executors.review_slice(state, chore)
         case Work.PASS_TURN:
             runs.pass_turn(state, state.calls[chore.uid].request.schedule)
+        case Work.PROCEED:
+            calls.proceed(state, chore.uid)
         case Work.REWIND_SCHEDULES:
             firing.rewind_slice(state)
 

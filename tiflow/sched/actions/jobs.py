@@ -1,28 +1,31 @@
 """Creates calls, and lets users start, cancel, pause, resume and delete jobs."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
+from operator import attrgetter
 
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
-from tiflow.sched.actions import calls, inputs, limits
+from tiflow.sched.actions import calls, inputs, limits, ordering
 from tiflow.sched.actions.inputs import InputSource
-from tiflow.sched.actions.lookup import find_job, find_template, options_of
+from tiflow.sched.actions.lookup import find_job, find_template, jobs_with_key, options_of
 from tiflow.sched.actions.quotas import Level, check_quota
 from tiflow.sched.state import sizes
-from tiflow.sched.state.calls import ENDED, Call, CallRequest, Code, Event, Kind, Outcome, Phase
+from tiflow.sched.state.calls import ENDED, Call, CallRequest, Code, Event, Kind, Outcome
 from tiflow.sched.state.cluster import Receipt, TakenId, Template
 from tiflow.sched.state.options import DEFAULT_PRIORITY, CallOptions, Overrides, overridden
 from tiflow.sched.state.parts import Map, WorkflowRow
 from tiflow.sched.state.state import State
 from tiflow.spec.gangs import GANG_TASKS_MAX
-from tiflow.spec.keys import derive_key, holder_is_stopping, id_is_taken, key_was_reused
-from tiflow.spec.model import Millis
+from tiflow.spec.keys import derive_key, id_is_taken, key_was_reused
+from tiflow.spec.model import IfExists, Millis
 from tiflow.spec.rules import is_generated_id
 
 _RECEIPT_STEP_MS = 1_000  #: receipts expire at multiples of this time, so most starts need not move a timer
 _encode = msgpack.Encoder().encode
+_limit_id = attrgetter("name")
 
 
 class Token(Struct, frozen=True):
@@ -39,13 +42,18 @@ class Token(Struct, frozen=True):
 
 
 def start(
-    state: State, request: CallRequest, token: Token, sources: Sequence[InputSource] = (), level: Level = Level.NEW
+    state: State,
+    request: CallRequest,
+    token: Token,
+    sources: Sequence[InputSource] = (),
+    level: Level = Level.NEW,
+    starter: int = 0,
 ) -> Receipt:
-    """Start a job that belongs to the cluster, or join the unfinished job that has the same `unique` key.
+    """Start a job that belongs to the cluster, or join an existing job. See `join_or_make_way`.
 
     Raises:
         AlreadyExists: Another job has the id.
-        FailedPrecondition: The job with the `unique` key is being stopped, or the request may be an old repeat.
+        FailedPrecondition: The request may be an old repeat.
         NotFound: The function, the project, a limit or an input does not exist.
         QuotaExceeded: The project has no room for the job.
     """
@@ -55,7 +63,7 @@ def start(
     if receipt is not None and receipt.number == token.number:
         return receipt
     check_not_forgotten(state, request, token, receipt)
-    job = find_same_job(state, request)
+    job = join_or_make_way(state, request, starter)
     is_new = job is None
     if job is None:
         if token.is_idempotency_key:  # its sender may repeat it to a restored cluster, where it gets another uid
@@ -105,24 +113,52 @@ def _drop_oldest_receipt(state: State) -> None:
         state.cluster.put(replace(state.cluster_row, receipts_from_ms=written_before_ms))
 
 
-def find_same_job(state: State, request: CallRequest) -> Call | None:
-    """Return the job that does the work of a request: the job with its `unique` key, or with its id and arguments.
+def join_or_make_way(state: State, request: CallRequest, starter: int) -> Call | None:
+    """Return the existing job that does the work of a request, or None if the request needs a new job.
 
-    Raises:
-        FailedPrecondition: The job with the key is being stopped, so it would never do the work.
+    That job has the id and the arguments of the request, or it has the `unique` key and `if_exists` lets the request
+    join it. With "replace", the jobs that have the key are canceled instead. A new job waits until they have ended.
+
+    Args:
+        starter: The uid of the job that makes the request, or 0. It neither joins nor replaces itself or its parents.
     """
-    if request.unique and (request.project, request.unique) in state.index.unique:
-        holder = state.calls[state.index.unique[request.project, request.unique]]
-        if holder.stop is not None or holder.cleanup_from:
-            raise holder_is_stopping(holder.request.id, request.unique)
-        return holder
-    if not request.digest or request.id not in state.index.jobs:
+    if request.digest and request.id in state.index.jobs:
+        job = state.calls[state.index.jobs[request.id]]
+        is_same_call = (job.request.function, job.request.digest) == (request.function, request.digest)
+        if is_same_call and not calls.is_given_up(job):
+            return job
+    if not request.unique:
         return None
-    job = state.calls[state.index.jobs[request.id]]
-    is_canceled = job.phase is Phase.CANCELED or job.stop is not None or job.cleanup_from
-    if is_canceled or (job.request.function, job.request.digest) != (request.function, request.digest):
-        return None
-    return job
+    others = [job for job in jobs_with_key(state, request) if not _is_within(state, starter, job)]
+    if_exists = if_exists_of(state, request)
+    for job in reversed(others):
+        if if_exists == "replace":
+            _replace(state, job, request)
+        elif not calls.is_given_up(job) and (if_exists == "join" or not job.started_at_ms):
+            return job
+    return None
+
+
+def if_exists_of(state: State, request: CallRequest) -> IfExists:
+    if request.overrides is not None and "if_exists" in request.overrides.names:
+        return request.overrides.values.if_exists
+    template = state.index.current.get(request.function)
+    if template is None:  # it is not stored yet, so it is the template of a script, which has no options of jobs
+        return "join"
+    return template.options.if_exists
+
+
+def _is_within(state: State, uid: int, job: Call) -> bool:
+    """Whether a call is a job, or one of its descendants."""
+    while uid != job.uid and uid in state.calls:
+        uid = state.calls[uid].owner
+    return uid == job.uid
+
+
+def _replace(state: State, job: Call, request: CallRequest) -> None:
+    if job.stop is None and not job.cleanup_from:
+        job = calls.with_note(state, job, Event.REPLACED, request.by, request.id)
+        cancel_call(state, job, Outcome(Code.CANCELED))
 
 
 def create(
@@ -141,8 +177,6 @@ def create(
     """
     if request.id and (request.id in state.index.jobs or request.id in state.taken_ids):
         raise id_is_taken(request.id)
-    if request.unique and (request.project, request.unique) in state.index.unique:
-        raise FailedPrecondition(f"job {request.id}: another unfinished job has the key {request.unique!r}")
     if request.function in state.index.scheduled and owner is None and not (request.client or request.schedule):
         request = replace(request, schedule=state.index.scheduled[request.function])  # it waits for its turn
     template = find_template(state, request, owner.version if owner is not None else "")
@@ -166,6 +200,9 @@ def create(
         call = replace(call, count=request.items)
     if options.limits:
         _check_keys(state, call, template, options, owner)
+    is_ordered = not state.index.ordered_limits.isdisjoint(map(_limit_id, options.limits))
+    if is_ordered:
+        ordering.check_can_be_ordered(state, call, options, level)
 
     if options.gang and call.kind is Kind.MAP:
         _check_gang(call, options)
@@ -182,9 +219,11 @@ def create(
     if level < Level.RUNNING and call.kind is not Kind.SUBMISSIONS:
         items = call.count
     check_quota(state, request.project, level, sizes.CALL_BYTES + call.request_bytes, jobs, items)
-    if call.kind is Kind.CALL:
-        return calls.wait(state, call)
-    return store_owner(state, call)
+    store = calls.wait if call.kind is Kind.CALL else store_owner
+    call = store(state, call)
+    if is_ordered:
+        return ordering.line_up(state, call, template)
+    return call
 
 
 def _kind_of(request: CallRequest, template: Template, options: CallOptions) -> Kind:
@@ -302,6 +341,15 @@ def new_items(state: State, owner: Call, start: int, stop: int) -> Call:
 # ---- what users do with a job
 
 
+def cancellation(*, force: bool, running: bool) -> Callable[..., None]:
+    """Return the action for the arguments of `Job.cancel`. Raises InvalidArgument."""
+    if running:
+        return partial(cancel, force=force)
+    if force:
+        raise InvalidArgument("force: applies only to a job that has begun, which running=False spares; remove one")
+    return withdraw
+
+
 def cancel(state: State, job_id: str, uid: int = 0, *, by: str = "", reason: str = "", force: bool = False) -> None:
     """Cancel a job. With `force`, a workflow and its children do not clean up. Raises NotFound."""
     job = find_job(state, job_id, uid)
@@ -309,6 +357,23 @@ def cancel(state: State, job_id: str, uid: int = 0, *, by: str = "", reason: str
         return
     job = calls.with_note(state, job, Event.CANCELED, by, reason)
     cancel_call(state, job, Outcome(Code.KILLED if force else Code.CANCELED))
+
+
+def withdraw(state: State, job_id: str, uid: int = 0, *, by: str = "", reason: str = "") -> None:
+    """Cancel a job unless it has begun. Raises NotFound.
+
+    Executors do not report the start of a short call, so only the executor knows whether a job with a lease has
+    begun. It is asked to give the job back, and the answer decides.
+    """
+    job = find_job(state, job_id, uid)
+    lease = job.lease
+    if job.uid in state.maps and job.started_at_ms:
+        return
+    if lease is None and not job.attempt:
+        cancel(state, job_id, uid, by=by, reason=reason)
+    elif lease is not None and job.attempt == 1 and not lease.begun and lease.withdrawal is None:
+        lease = replace(lease, withdrawal=(by, reason[: calls.NOTE_CHARS_MAX]))
+        calls.interrupt(state, state.calls.put(replace(job, lease=lease)), Code.GIVEN_BACK)
 
 
 def cancel_call(state: State, call: Call, outcome: Outcome) -> None:

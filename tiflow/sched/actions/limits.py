@@ -129,7 +129,7 @@ def _new_limit(state: State, project: str, spec: LimitSpec) -> LimitRow:
 def _check_compatible(state: State, limit: LimitRow, spec: LimitSpec, app: str) -> None:
     declared, name = limit.declared, bare(limit.id)
     other_apps = [other for other in limit.apps if other != app]
-    has_same_values = (declared.concurrency, declared.rate) == (spec.concurrency, spec.rate)
+    has_same_values = declared.values == spec.values
     if app and other_apps and not spec.is_reference and not has_same_values:
         raise FailedPrecondition(
             f"limit {name}: app {bare(other_apps[0])} declares it with other values; declare it in one app and refer "

@@ -6,7 +6,7 @@ from tiflow.errors import NotFound
 from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, CallRequest, Kind
 from tiflow.sched.state.cluster import Project, Template
 from tiflow.sched.state.options import CallOptions, FollowUp, overridden
-from tiflow.sched.state.parts import Step
+from tiflow.sched.state.parts import Place, Step
 from tiflow.sched.state.state import State
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import DEFAULT_PROJECT
@@ -86,6 +86,31 @@ def rows_of_items(state: State, uid: int, start: int, stop: int, most: int) -> l
     keys += owned.with_prefix((uid,), most, (start + 1,))
     rows = [state.calls[row_uid] for _, _, row_uid in keys]
     return [row for row in rows if row.position < stop and start < row.position + row.count]
+
+
+def jobs_with_key(state: State, request: CallRequest) -> list[Call]:
+    """Return the unfinished jobs that have the `unique` key of a request, oldest first. There are only a few."""
+    return [state.calls[uid] for _, _, uid in state.index.unique.with_prefix((request.project, request.unique))]
+
+
+def first_in_lines(state: State, request: CallRequest, place: Place | None) -> list[int]:
+    """Return the uids of the oldest job with a request's key, and of the first call in each line of a place."""
+    index = state.index
+    entries: list[tuple[object, object, int]] = []
+    if request.unique:
+        entries += index.unique.with_prefix((request.project, request.unique), 1)
+    if place is not None:
+        for bucket in place.buckets:
+            entries += index.lines.with_prefix((bucket,), 1)
+    return [uid for _, _, uid in entries]
+
+
+def earlier_call(state: State, call: Call) -> Call | None:
+    """Return a call that must end before this call can run; None if there is no such call."""
+    for uid in first_in_lines(state, call.request, state.places.get(call.uid)):
+        if uid != call.uid:
+            return state.calls[uid]
+    return None
 
 
 def template_of(state: State, call: Call) -> Template | None:

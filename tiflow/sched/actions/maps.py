@@ -6,9 +6,9 @@ from msgspec.structs import replace
 
 from tiflow.base import bitsets
 from tiflow.errors import Unavailable
-from tiflow.sched.actions import calls, inputs, jobs, results
-from tiflow.sched.actions.lookup import options_of, rows_of_items
-from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome, Phase
+from tiflow.sched.actions import calls, inputs, jobs, ordering, results
+from tiflow.sched.actions.lookup import options_of, rows_of_items, template_of
+from tiflow.sched.state.calls import CANCELLATIONS, HELD_BACK, Call, Code, Kind, Outcome, Phase
 from tiflow.sched.state.parts import CHUNK_ITEMS, Chore, Map, ResultRange, Work
 from tiflow.sched.state.state import State
 from tiflow.spec.arguments import decode_arguments
@@ -93,8 +93,7 @@ def end_if_done(state: State, owner: Call) -> None:
         return
     if owner.kind is Kind.MAP:
         progress = state.maps[owner.uid]
-        is_held_back = owner.phase in (Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.AWAITING_TURN)
-        if is_held_back and not progress.canceled:  # a map without items waits like any other
+        if owner.phase in HELD_BACK and not progress.canceled:  # a map without items waits like any other
             return
         if owner.stop is None or progress.succeeded == progress.count:
             calls.end(state, owner, _outcome_of(progress))
@@ -178,6 +177,7 @@ def requeue_slice(state: State, uid: int) -> None:
     state.maps.put(replace(progress, unqueued=tuple(later)))
     for range_start, range_stop in ranges:
         results.unmark(state, uid, range_start, range_stop)
-        calls.wait(state, replace(jobs.new_items(state, owner, range_start, range_stop), attempt=progress.attempt))
+        items = replace(jobs.new_items(state, owner, range_start, range_stop), attempt=progress.attempt)
+        ordering.line_up(state, calls.wait(state, items), template_of(state, items))
     if later:
         state.chores.put(Chore(uid, Work.REQUEUE_ITEMS))

@@ -6,8 +6,8 @@ from msgspec.structs import replace
 
 from tiflow.base import bitsets
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
-from tiflow.sched.actions import calls, inputs, jobs, results
-from tiflow.sched.actions.lookup import find_job, options_of
+from tiflow.sched.actions import calls, inputs, jobs, ordering, results
+from tiflow.sched.actions.lookup import find_job, jobs_with_key, options_of, template_of
 from tiflow.sched.actions.quotas import Level, check_quota
 from tiflow.sched.actions.repairs import retrying
 from tiflow.sched.actions.repairs.retrying import PLAIN_RETRY, WorkflowRetry
@@ -179,11 +179,11 @@ def reopen(state: State, job: Call, token: str, by: str = "", text: str = "") ->
         QuotaExceeded: The project has too many unfinished jobs.
     """
     request = job.request
-    if request.unique and (request.project, request.unique) in state.index.unique:
-        holder = state.calls[state.index.unique[request.project, request.unique]]
+    holders = jobs_with_key(state, request)
+    if holders:
         raise FailedPrecondition(
-            f"job {request.id} cannot run again now, because job {holder.request.id} has the same key and has not "
-            "ended; wait for that job, or cancel it"
+            f"job {request.id} cannot run again now, because job {holders[0].request.id} has the same key and has "
+            "not ended; wait for that job, or cancel it"
         )
     if jobs.end_of_delay(job) > state.clock.wall_ms and not job.started_at_ms:
         raise FailedPrecondition(
@@ -207,7 +207,7 @@ def reopen(state: State, job: Call, token: str, by: str = "", text: str = "") ->
     )
     job = jobs.with_deadlines(job, options_of(state, job), state.clock.now_ms)
     job = jobs.with_inputs(state, job, inputs.relink_failures(state, job))
-    return calls.wait(state, job)
+    return ordering.line_up(state, calls.wait(state, job), template_of(state, job))
 
 
 def _note_of_end(job: Call) -> Note:

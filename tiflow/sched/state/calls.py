@@ -39,9 +39,12 @@ class Phase(IntEnum):
     FAILED = 12
     CANCELED = 13
     SKIPPED = 14
+    AWAITING_EARLIER = 15  #: the earlier jobs with its `unique` key, and the calls ahead of its `Place`, end
 
 
 ENDED = frozenset({Phase.SUCCEEDED, Phase.FAILED, Phase.CANCELED, Phase.SKIPPED})
+#: The phases in which a job waits for its time or for other jobs. The items of such a map wait too.
+HELD_BACK = frozenset({Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.AWAITING_TURN, Phase.AWAITING_EARLIER})
 
 
 class Code(IntEnum):
@@ -190,6 +193,9 @@ class Lease(Record, frozen=True):
     is_first_holder: bool = False  #: whether this lease has acquired `Call.holds`, and so counts against their rates
     is_ready: bool = False  #: for a member of a gang, whether the executor has prepared it
     is_stalled: bool = False  #: whether blocked items wait for room for their values, which suspends their timeout
+    #: Who has asked to cancel the job unless it has begun, and their reason. If the executor gives the attempt back,
+    #: the job is canceled. Otherwise the request has no effect, and disappears with the lease.
+    withdrawal: tuple[str, str] | None = None
 
 
 class PastAttempt(Record, frozen=True):
@@ -221,6 +227,7 @@ class Event(IntEnum):
     STARTED = 10  #: an earlier start, which a restore has removed from the other fields
     ENDED = 11  #: an earlier end, which a retry has removed from the other fields; the text is the name of its phase
     FOLLOW_UP_REFUSED = 7  #: the project had no memory left, or the follow-up's function no longer exists
+    REPLACED = 8  #: the text is the id of the job with the same `unique` key that has canceled this job
     BUILDING = 20  #: the text is the name of the executor that builds the job's environment
 
 

@@ -239,7 +239,7 @@ class Receipt(Record, frozen=True):
     number: int
     uid: int
     job_id: str
-    is_new: bool  #: False if the call has joined a job with the same `unique` key
+    is_new: bool  #: False if the call has joined a job with the same `unique` key or id
     check_at_ms: Millis
 
 

@@ -17,7 +17,7 @@ from msgspec.structs import astuple
 
 from tiflow.sched.state import sizes
 from tiflow.sched.state.access import Secret
-from tiflow.sched.state.calls import ENDED, Call, CallRequest, Kind, Lease, Phase, Role, Seat
+from tiflow.sched.state.calls import ENDED, HELD_BACK, Call, CallRequest, Kind, Lease, Phase, Role, Seat
 from tiflow.sched.state.cluster import (
     App,
     Drain,
@@ -33,7 +33,7 @@ from tiflow.sched.state.cluster import (
 )
 from tiflow.sched.state.loads import SUSPECT_LOSSES, Load, SeatUse, add_to
 from tiflow.sched.state.options import CallOptions
-from tiflow.sched.state.parts import Chore, Chunk, Input, Page, Signal, Step, Work
+from tiflow.sched.state.parts import Chore, Chunk, Input, Page, Place, Signal, Step, Work
 from tiflow.sched.state.queues import Lane, Queue, lane_of
 from tiflow.sched.state.schedules import Backfill, DeletedSchedule, Schedule
 from tiflow.sched.state.sorted_set import SortedSet
@@ -43,9 +43,7 @@ from tiflow.spec.steps import SIGNAL
 Bucket: TypeAlias = tuple[str, str]  #: one counter of a limit: the id of the limit, and a key or ""
 ChoreKey: TypeAlias = tuple[int, Work, int, str]
 OWNER_KINDS = frozenset({Kind.MAP, Kind.SUBMISSIONS})  #: the kinds that never run
-_WAITING = frozenset(
-    {Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.BACKING_OFF, Phase.PAUSED, Phase.QUEUED, Phase.AWAITING_TURN}
-)
+_WAITING = HELD_BACK | {Phase.BACKING_OFF, Phase.PAUSED, Phase.QUEUED}
 #: the fields that `Index._count_identity` reads, except for the version
 _identity_of = attrgetter("request", "request_bytes", "owner", "position")
 #: In a job that has only been queued so far, the fields from `Call.owner` on still have their defaults.
@@ -111,7 +109,8 @@ class Index:
 
     def __init__(self) -> None:
         self.jobs: dict[str, int] = {}  #: uids by id
-        self.unique: dict[tuple[str, str], int] = {}  #: by project and key, the uid of the job that has not ended
+        #: Project, key and uid of the jobs that have not ended. Of the jobs with one key, only the oldest can run.
+        self.unique: SortedSet[tuple[str, str, int]] = SortedSet()
         self.clients: SortedSet[tuple[str, int]] = SortedSet()  #: client and uid of the submissions that are open
         self.ended: SortedSet[tuple[Millis, int]] = SortedSet()  #: `archive_at_ms` and uid of the ended jobs
         self.counts = Counter[tuple[str, Phase]]()  #: calls and items by function and phase
@@ -153,6 +152,8 @@ class Index:
         self.held = Counter[Bucket]()  #: what counts against the concurrency
         self.held_by_limit = Counter[str]()
         self.suspended_holders: SortedSet[tuple[Bucket, int]] = SortedSet()  #: with the uid of the workflow
+        self.lines: SortedSet[tuple[Bucket, int, int]] = SortedSet()  #: with the ticket and the uid of each `Place`
+        self.ordered_limits: set[str] = set()
         self.unbegun = Counter[Bucket]()  #: grants whose start is not reported yet; they count against the rate
         self.starts: dict[Bucket, list[Millis]] = {}  #: sorted, with one entry for each attempt
 
@@ -283,7 +284,7 @@ class Index:
             if phase is Phase.QUEUED:
                 self._count_queued(call, sign)
         if request.unique:
-            _set_entry(self.unique, (request.project, request.unique), call.uid, sign)
+            self.unique.update((request.project, request.unique, call.uid), sign)
         if request.client:
             self.clients.update((request.client, call.uid), sign)
         for bucket in call.holds:
@@ -416,6 +417,11 @@ class Index:
             self.dependents.update((row.source, row.position, key), sign)
             add_to(self.dependent_counts, row.source, sign)
 
+    def count_place(self, place: Place, sign: int) -> None:
+        self.charge(place.project, sign * sizes.ROW_BYTES)
+        for bucket in place.buckets:
+            self.lines.update((bucket, place.ticket, place.uid), sign)
+
     def move_step(self, old: Step | None, new: Step | None) -> None:
         for step, sign in ((old, -1), (new, 1)):
             if step is None:
@@ -471,6 +477,10 @@ class Index:
         self.usage[limit.project].limits += sign
         self.charge(limit.project, sign * sizes.ROW_BYTES)
         self._count_timer(limit.check_at_ms, Timer.LIMIT, limit.id, sign)
+        if sign > 0 and limit.declared.ordered:
+            self.ordered_limits.add(limit.id)
+        else:
+            self.ordered_limits.discard(limit.id)
 
     def count_starts(self, starts: Starts, sign: int) -> None:
         self.charge(starts.project, sign * sizes.ROW_BYTES)

@@ -5,7 +5,7 @@ from typing import Any, Literal, TypeAlias
 from msgspec.structs import replace
 
 from tiflow.spec.limits import LimitSpec
-from tiflow.spec.model import GRACE_MS, Blob, Millis, Selector
+from tiflow.spec.model import GRACE_MS, Blob, IfExists, Millis, Selector
 from tiflow.spec.record import Record
 
 #: Pairs of a resource and an amount, sorted by name: cpu and gpu in thousandths, memory in bytes, others in units.
@@ -50,6 +50,7 @@ class CallOptions(Record, frozen=True):
     expires_ms: Millis = 0
     max_failures: int = 0
     keep_ms: Millis | None = None
+    if_exists: IfExists = "join"
     labels: tuple[tuple[str, str], ...] = ()
     on_failure: FollowUp | None = None
     on_success: FollowUp | None = None

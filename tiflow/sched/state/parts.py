@@ -13,6 +13,7 @@ from tiflow.spec.steps import Renewal, StepSpec
 
 CHUNK_ITEMS = 4_096
 WHOLE = -1  #: as the position of a source, means the outcome of the call itself
+JOINED = Outcome(message="joined")  #: the outcome of a step that has joined an existing job instead of starting one
 
 
 class Gang(Record, frozen=True):
@@ -107,6 +108,18 @@ class Input(Record, frozen=True):
     job_id: str = ""  #: of a job among the arguments, without its project; only for messages
 
 
+class Place(Record, frozen=True):
+    """Where a call stands in the lines of its ordered limits. The row is deleted when the call ends.
+
+    A call has the same ticket in all its lines, so the call with the lowest ticket is always free to run.
+    """
+
+    uid: int
+    ticket: int  #: higher than the ticket of any earlier place
+    buckets: tuple[tuple[str, str], ...]
+    project: str = DEFAULT_PROJECT
+
+
 class Rewind(Record, frozen=True):
     """Which steps a retry or an upgrade deletes, so that the next replay begins them again."""
 
@@ -194,6 +207,7 @@ class Work(IntEnum):
     PASS_TURN = 8  #: let the next run proceed in the queue that the call has joined
     REWIND_SCHEDULES = 9  #: compute the next times again, because the wall clock was set back
     REWIND = 10  #: delete the steps that a retry or an upgrade repeats
+    PROCEED = 11  #: let a call proceed, because an earlier call that it was waiting for has ended
 
 
 class Chore(Record, frozen=True):

@@ -28,6 +28,7 @@ class Bulk(Parameters, frozen=True):
     expect: api.Count | None = None
     reason: api.Text = ""
     force: bool = False  #: for cancel: whether workflows end without cleaning up
+    running: bool = True  #: for cancel: with false, jobs that have begun are not canceled
 
 
 class BulkResult(Struct, frozen=True):
@@ -70,7 +71,7 @@ async def change_jobs(call: RouteRequest) -> BulkResult:
             elif bulk.action == "retry":
                 request = api.RetryJob(id, call.token(), uid=uid)
             elif bulk.action == "cancel":
-                request = api.CancelJob(id, bulk.reason, uid, bulk.force)
+                request = api.CancelJob(id, bulk.reason, uid, bulk.force, bulk.running)
             elif bulk.action == "upgrade":
                 request = api.UpgradeJob(id, call.token(), uid=uid)
             else:

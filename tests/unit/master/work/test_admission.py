@@ -320,6 +320,17 @@ def test_an_id_that_has_joined_a_job_does_not_start_the_work_again():
     assert start(cluster, JobSpec("second", TASK, unique="key")).uid == holder.uid
 
 
+def test_a_repeated_id_does_not_return_a_canceled_job_that_it_had_joined():
+    cluster = Cluster()
+    start(cluster, JobSpec("first", TASK, unique="key"))
+    start(cluster, JobSpec("second", TASK, unique="key"))
+    with pytest.raises(AlreadyExists):  # the id cannot name the new job that "replace" asks for
+        start(cluster, JobSpec("first", TASK, unique="key", if_exists="replace"))
+    assert start(cluster, JobSpec("third", TASK, unique="key", if_exists="replace")).request.id == "third"
+    with pytest.raises(AlreadyExists, match="was canceled"):
+        start(cluster, JobSpec("second", TASK, unique="key"))
+
+
 def test_only_a_newly_generated_id_needs_no_search_of_the_archive():
     generated = new_id("f", Random(1), WALL_MS)
     assert not admission.may_be_archived(generated, WALL_MS + 1_000)

@@ -129,14 +129,16 @@ def test_a_unique_key_belongs_to_one_unfinished_job_of_a_project() -> None:
     assert (cluster.run(joining).uid, cluster.run(joining).is_new) == (first, False)
 
     cluster.run(jobs.cancel, cluster.id_of(first))
-    with pytest.raises(FailedPrecondition, match="being stopped"):
-        cluster.start(unique="key")
+    second = cluster.start(unique="key")
+    assert cluster[second].phase is Phase.AWAITING_EARLIER
     cluster.report(first, Code.STOPPED)
-    with pytest.raises(AlreadyExists):
-        cluster.start(unique="key", id="joined")
-    assert cluster.start(unique="key") != first
+    assert cluster[second].phase is Phase.RUNNING
+    assert cluster.start(unique="key") == second
     with pytest.raises(FailedPrecondition, match="same key"):
         cluster.run(retries.retry, cluster.id_of(first), 0, "token")
+    cluster.report(second)
+    with pytest.raises(AlreadyExists):
+        cluster.start(unique="key", id="joined")
 
 
 def test_a_taken_id_returns_its_job_only_for_the_same_call_that_will_be_done() -> None:

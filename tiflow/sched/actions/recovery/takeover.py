@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition
-from tiflow.sched.actions import calls, inputs, jobs
+from tiflow.sched.actions import calls, inputs, jobs, ordering
 from tiflow.sched.actions.lookup import options_of, template_of
 from tiflow.sched.actions.recovery.code import Rows, restore_code
 from tiflow.sched.actions.recovery.sources import restore_input
@@ -63,8 +63,9 @@ def restore_receipts(state: State, receipts: Iterable[Receipt]) -> None:
 def restore_job(state: State, rows: Rows, *, obstacle: str = "") -> Call:
     """Restore a job from its rows in the tables `calls`, `inputs` and `templates`, and return it.
 
-    Restore jobs in the order of their uids, so that the source of an input comes first. A job is paused if it cannot
-    simply continue: if it is a workflow, whose steps would all run again, or if its app must be deployed first.
+    Restore jobs in the order of their uids, so that the source of an input comes first, and ordered limits keep their
+    order. A job is paused if it cannot simply continue: if it is a workflow, whose steps would all run again, or if
+    its app must be deployed first.
 
     Args:
         obstacle: What the job needs that was lost, such as blobs or secrets. This pauses the job too, and becomes the
@@ -95,16 +96,15 @@ def restore_job(state: State, rows: Rows, *, obstacle: str = "") -> Call:
     job = jobs.with_inputs(state, job, sum(row.outcome is None for row in inputs.inputs_of(state, job.uid)))
 
     job = calls.with_note(state, job, Event.RESTORED, text=obstacle)
-    if job.kind is Kind.CALL:
-        return calls.wait(state, job)
-    return jobs.store_owner(state, job)
+    store = calls.wait if job.kind is Kind.CALL else jobs.store_owner
+    job = store(state, job)
+    saved = (template for template in rows.get("templates", ()) if template.name == job.request.function)
+    return ordering.line_up(state, job, next(saved, None))
 
 
 def _at_beginning(state: State, lost: Call) -> Call:
     """Return a job without its progress. A job that was being stopped ends at once."""
-    request, stop = lost.request, lost.stop
-    if (request.project, request.unique) in state.index.unique:  # the database has missed the end of one of the two
-        request = replace(request, unique="")
+    stop = lost.stop
     if lost.cleanup_from:
         stop = Outcome(Code.CANCELED)
     # An older parent has had its turn, and may have ended without seeing this child. A younger parent has adopted
@@ -118,7 +118,7 @@ def _at_beginning(state: State, lost: Call) -> Call:
         notes += (Note(Event.STARTED, lost.started_at_ms),)
     return Call(
         lost.uid,
-        request,
+        lost.request,
         lost.submitted_at_ms,
         lost.request_bytes,
         lost.kind,

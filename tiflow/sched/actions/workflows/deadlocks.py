@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from typing import Any, TypeAlias
 
 from tiflow.sched.actions import calls, inputs, limits
-from tiflow.sched.actions.lookup import options_of, template_of
+from tiflow.sched.actions.lookup import earlier_call, options_of, template_of
 from tiflow.sched.state.calls import Call, Code, Outcome, Phase
 from tiflow.sched.state.index import Bucket
 from tiflow.sched.state.parts import WHOLE, Input
@@ -102,13 +102,13 @@ def _waits_of(state: State, uid: int) -> Waits:
             if call.uid in seen:
                 continue
             seen.add(call.uid)
-            if call.phase is not Phase.QUEUED:
+            buckets = []
+            if call.phase in (Phase.QUEUED, Phase.AWAITING_EARLIER):
+                buckets = _full_buckets(state, call)
+            if buckets:
+                waits.append(buckets)
+            else:
                 pending.append(_awaited_calls(state, call))
-                continue
-            buckets = _full_buckets(state, call)
-            if not buckets:
-                return []
-            waits.append(buckets)
     return waits
 
 
@@ -117,6 +117,8 @@ def _awaited_calls(state: State, call: Call) -> Iterator[Call | None]:
     if call.phase is Phase.AWAITING_INPUTS:  # it needs all its inputs, so one stuck input is enough
         missing = next(row for row in inputs.inputs_of(state, call.uid) if row.outcome is None)
         yield _call_of_input(state, missing)
+    elif call.phase is Phase.AWAITING_EARLIER:
+        yield earlier_call(state, call)
     elif call.phase is not Phase.SUSPENDED or state.workflows[call.uid].is_deleting_steps:
         yield None
     elif state.workflows[call.uid].awaits == ANY:

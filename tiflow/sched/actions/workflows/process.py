@@ -17,9 +17,9 @@ from tiflow.sched.actions.quotas import Level
 from tiflow.sched.actions.workflows import children, history, signals
 from tiflow.sched.actions.workflows.steps import add_step, end_owned, end_step, new_step
 from tiflow.sched.state.calls import CANCELLATIONS, Call, CallRequest, Code, Kind, Outcome, PastAttempt, Phase
-from tiflow.sched.state.parts import Chore, Step, Work
+from tiflow.sched.state.parts import JOINED, Chore, Step, Work
 from tiflow.sched.state.state import State
-from tiflow.spec.keys import derive_key
+from tiflow.spec.keys import derive_key, id_was_canceled
 from tiflow.spec.model import Millis
 from tiflow.spec.steps import END, SIGNAL, StepSpec
 
@@ -113,10 +113,17 @@ def start_job(state: State, holder: LeaseHolder, spec: StepSpec, request: CallRe
     if not request.id or request.client:
         raise InvalidArgument(f"step {spec.number} starts a job, so it needs an id and cannot belong to a client")
     request = _request_of_step(state, workflow, spec, request)
-    job = children.find_earlier(state, request) or jobs.find_same_job(state, request)
+    job = children.find_earlier(state, request)
+    if job is not None and calls.is_given_up(job):
+        raise id_was_canceled(request.id)
+    if job is None:
+        job = jobs.join_or_make_way(state, request, workflow.uid)
     if job is None:
         job = jobs.create(state, replace(request, is_replayed=True), level=Level.ADDED)
-    step = replace(new_step(state, workflow, spec), outcome=Outcome(), call=job.uid, job_id=job.request.id)
+    outcome = Outcome()
+    if job.request.key != request.key:
+        outcome = JOINED
+    step = replace(new_step(state, workflow, spec), outcome=outcome, call=job.uid, job_id=job.request.id)
     add_step(state, step, Level.ADDED)
 
 
