@@ -366,6 +366,8 @@ class Oracle:
     def _observe_outcome(self, state, old, call):
         work, outcome = self._by_uid[call.uid], call.outcome
         work.outcome = outcome
+        if call.cleanup_from and call.request.unique and self._may_be_replaced(work):
+            work.may_be_canceled, work.is_halted = True, False  # a cleanup ends a pause
         if outcome is None or (old is not None and old.outcome == outcome and old.ended_at_ms == call.ended_at_ms):
             return
         self.world.note(f"ended: {outcome.code.name}", work)

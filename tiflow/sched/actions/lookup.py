@@ -6,7 +6,7 @@ from tiflow.errors import NotFound
 from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, CallRequest, Kind
 from tiflow.sched.state.cluster import Project, Template
 from tiflow.sched.state.options import CallOptions, FollowUp, overridden
-from tiflow.sched.state.parts import Place, Step
+from tiflow.sched.state.parts import LinePlace, Step
 from tiflow.sched.state.state import State
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import DEFAULT_PROJECT
@@ -93,7 +93,7 @@ def jobs_with_key(state: State, request: CallRequest) -> list[Call]:
     return [state.calls[uid] for _, _, uid in state.index.unique.with_prefix((request.project, request.unique))]
 
 
-def first_in_lines(state: State, request: CallRequest, place: Place | None) -> list[int]:
+def first_in_lines(state: State, request: CallRequest, place: LinePlace | None) -> list[int]:
     """Return the uids of the oldest job with a request's key, and of the first call in each line of a place."""
     index = state.index
     entries: list[tuple[object, object, int]] = []

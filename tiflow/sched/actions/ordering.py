@@ -1,6 +1,6 @@
 """Ordered limits, which run the calls of each key in the order in which the cluster has accepted them.
 
-Each bucket of such a limit has a line. A call takes a `Place` at the end of its lines when it is created, or when a
+Each bucket of such a limit has a line. A call takes a `LinePlace` at the end of its lines when it is created, or when a
 user retries it. It keeps that place until it ends, so also during a delay, a pause or a backoff. `calls.wait` queues
 only a call that is first in all its lines, and the planner therefore knows nothing about the order.
 
@@ -19,7 +19,7 @@ from tiflow.sched.state.calls import Call, CallRequest, Kind
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.index import Bucket
 from tiflow.sched.state.options import CallOptions, overridden
-from tiflow.sched.state.parts import WHOLE, Place
+from tiflow.sched.state.parts import WHOLE, LinePlace
 from tiflow.sched.state.state import State
 from tiflow.spec.limits import cannot_be_submitted
 from tiflow.spec.names import bare
@@ -102,7 +102,7 @@ def _take_place(state: State, call: Call, template: Template, options: CallOptio
         buckets = tuple(bucket for bucket in limits.buckets_of(options, keys) if bucket[0] in ordered)
         if call.owner in state.workflows and not state.cluster_row.is_restoring:
             _check_not_awaited(state, call, buckets)
-        state.places.put(Place(call.uid, state.new_uid(), buckets, call.request.project))
+        state.places.put(LinePlace(call.uid, state.new_uid(), buckets, call.request.project))
     calls.wait(state, call)
 
 

@@ -39,7 +39,7 @@ class Phase(IntEnum):
     FAILED = 12
     CANCELED = 13
     SKIPPED = 14
-    AWAITING_EARLIER = 15  #: the earlier jobs with its `unique` key, and the calls ahead of its `Place`, end
+    AWAITING_EARLIER = 15  #: the earlier jobs with its `unique` key, and the calls ahead of its `LinePlace`, end
 
 
 ENDED = frozenset({Phase.SUCCEEDED, Phase.FAILED, Phase.CANCELED, Phase.SKIPPED})

@@ -33,7 +33,7 @@ from tiflow.sched.state.cluster import (
 )
 from tiflow.sched.state.loads import SUSPECT_LOSSES, Load, SeatUse, add_to
 from tiflow.sched.state.options import CallOptions
-from tiflow.sched.state.parts import Chore, Chunk, Input, Page, Place, Signal, Step, Work
+from tiflow.sched.state.parts import Chore, Chunk, Input, LinePlace, Page, Signal, Step, Work
 from tiflow.sched.state.queues import Lane, Queue, lane_of
 from tiflow.sched.state.schedules import Backfill, DeletedSchedule, Schedule
 from tiflow.sched.state.sorted_set import SortedSet
@@ -152,7 +152,9 @@ class Index:
         self.held = Counter[Bucket]()  #: what counts against the concurrency
         self.held_by_limit = Counter[str]()
         self.suspended_holders: SortedSet[tuple[Bucket, int]] = SortedSet()  #: with the uid of the workflow
-        self.lines: SortedSet[tuple[Bucket, int, int]] = SortedSet()  #: with the ticket and the uid of each `Place`
+        self.lines: SortedSet[tuple[Bucket, int, int]] = (
+            SortedSet()
+        )  #: with the ticket and the uid of each `LinePlace`
         self.ordered_limits: set[str] = set()
         self.unbegun = Counter[Bucket]()  #: grants whose start is not reported yet; they count against the rate
         self.starts: dict[Bucket, list[Millis]] = {}  #: sorted, with one entry for each attempt
@@ -417,7 +419,7 @@ class Index:
             self.dependents.update((row.source, row.position, key), sign)
             add_to(self.dependent_counts, row.source, sign)
 
-    def count_place(self, place: Place, sign: int) -> None:
+    def count_place(self, place: LinePlace, sign: int) -> None:
         self.charge(place.project, sign * sizes.ROW_BYTES)
         for bucket in place.buckets:
             self.lines.update((bucket, place.ticket, place.uid), sign)

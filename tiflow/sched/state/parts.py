@@ -108,7 +108,7 @@ class Input(Record, frozen=True):
     job_id: str = ""  #: of a job among the arguments, without its project; only for messages
 
 
-class Place(Record, frozen=True):
+class LinePlace(Record, frozen=True):
     """Where a call stands in the lines of its ordered limits. The row is deleted when the call ends.
 
     A call has the same ticket in all its lines, so the call with the lowest ticket is always free to run.

@@ -29,7 +29,7 @@ from tiflow.sched.state.cluster import (
     Unarchiving,
 )
 from tiflow.sched.state.index import ChoreKey, Index
-from tiflow.sched.state.parts import Chore, Chunk, Input, Map, Page, Place, Signal, Step, WorkflowRow
+from tiflow.sched.state.parts import Chore, Chunk, Input, LinePlace, Map, Page, Signal, Step, WorkflowRow
 from tiflow.sched.state.schedules import Backfill, DeletedSchedule, Schedule
 from tiflow.sched.state.table import Change, Row, Table, Write
 from tiflow.spec.keys import first_fence
@@ -78,7 +78,7 @@ class State:
         self.chunks: Table[tuple[int, int], Chunk] = self._table("chunks", Chunk, "uid", "number")
         self.pages: Table[tuple[int, int], Page] = self._table("pages", Page, "uid", "number")
         self.inputs: Table[tuple[int, int, int], Input] = self._table("inputs", Input, "uid", "step", "number")
-        self.places: Table[int, Place] = self._table("places", Place, "uid")
+        self.places: Table[int, LinePlace] = self._table("places", LinePlace, "uid")
         self.workflows: Table[int, WorkflowRow] = self._table("workflows", WorkflowRow, "uid")
         self.steps: Table[tuple[int, int], Step] = self._table("steps", Step, "uid", "number")
         self.signals: Table[tuple[int, str], Signal] = self._table("signals", Signal, "uid", "token")

@@ -47,7 +47,7 @@ def test_the_backoff_doubles_up_to_its_maximum_and_survives_an_election() -> Non
     cluster.join()
     cluster.function(retries=-1, backoff_ms=1_000, backoff_max_ms=5_000)
     uid = cluster.start()
-    for wait_ms in (1_000, 2_000, 4_000, 5_000):
+    for wait_ms in (1_000, 2_000, 4_000, 4_545):  # with 10 % of jitter, the last one reaches 5_000
         cluster.report(uid, Code.RAISED)
         cluster.elect()
         cluster.advance(wait_ms - 1)
