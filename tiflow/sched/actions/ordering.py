@@ -1,8 +1,8 @@
 """Ordered limits, which run the calls of each key in the order in which the cluster has accepted them.
 
-Each bucket of such a limit has a line. A call takes a `LinePlace` at the end of its lines when it is created, or when a
-user retries it. It keeps that place until it ends, so also during a delay, a pause or a backoff. `calls.wait` queues
-only a call that is first in all its lines, and the planner therefore knows nothing about the order.
+Each bucket of such a limit has a line. A call takes a `LinePlace` at the end of its lines when it is created, or
+when a user retries it. It keeps that place until it ends, so also during a delay, a pause or a backoff. `calls.wait`
+queues only a call that is first in all its lines, and the planner therefore knows nothing about the order.
 
 A call that was accepted before its limit became ordered never takes a place. It would stand behind later calls, which
 may be waiting for its result.
