@@ -69,7 +69,7 @@ class WorkerConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
 
     #: tasks after which a worker process is recycled; 0: unlimited
     tasks_max: Annotated[int, rules.Between(0, 1 << 40)] = 100_000
-    #: growth of the resident memory after which a worker process is recycled
+    #: leaked memory after which a worker process is replaced; see `tiflow.exec.worker.lifetime`
     growth_max: Annotated[Size, SettingRange("1MiB", "1024TiB")] = Size("512MiB")
 
 

@@ -5,6 +5,8 @@ import gzip
 import hashlib
 import os
 import signal
+from collections import Counter
+from functools import partial
 
 import grpc
 import grpc.aio
@@ -308,20 +310,19 @@ async def test_worker_processes_are_recycled_after_some_tasks_and_no_task_is_los
     await leader.until(lambda: len(leader.ends()) == 1_000)
 
     assert {end.kind for end in leader.ends().values()} == {"succeeded"}
-    assert len(set(leader.results(1).values())) >= 1_000 / (50 + 512)
+    assert max(Counter(leader.results(1).values()).values()) == 50
 
 
-async def test_a_worker_process_that_grew_is_recycled(start, leader, tasks):
-    await start(leader, worker={"growth-max": "100MiB"})
+async def test_a_worker_process_is_recycled_when_its_growth_repeats(start, leader, tasks):
+    await start(leader, worker={"growth-max": "20MiB"})
 
-    leader.assign(python(1, "tasks:pid", path=[tasks]))
-    await leader.until(lambda: len(leader.ends()) == 1)
-    leader.assign(python(2, "tasks:leak", path=[tasks], items=msgpack.encode([200]), job_uid=1))
-    await leader.until(lambda: len(leader.ends()) == 2)
-    leader.assign(python(3, "tasks:pid", path=[tasks], job_uid=1))
-    await leader.until(lambda: len(leader.ends()) == 3)
+    for number, mib in enumerate([0, 40, 0, 40, 0], start=1):
+        leader.assign(python(number, "tasks:leak", path=[tasks], items=msgpack.encode([mib]), job_uid=1))
+        await leader.until(partial(leader.ends, number))
 
-    assert leader.results(1)[0] == leader.results(2)[0] != leader.results(3)[0]
+    *pids, last = (leader.results(number)[0] for number in range(1, 6))
+    assert len(set(pids)) == 1
+    assert last not in pids
 
 
 @pytest.mark.tier(2)

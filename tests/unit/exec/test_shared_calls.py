@@ -1,5 +1,7 @@
 """A real executor with a fake leader: what belongs to an async call, and what belongs to its process."""
 
+from functools import partial
+
 import pytest
 
 from tests.unit.exec.conftest import TASK_TIMEOUT_MS, TIMED_OUT, alive
@@ -20,6 +22,31 @@ async def hangs(i):
 
 async def pid(i):
     return os.getpid()
+
+KEPT, STEPS = [], threading.Semaphore(0)
+
+async def step(i):
+    await asyncio.sleep(0.06)  # longer than the interval between measurements
+    STEPS.release()
+    return os.getpid()
+
+def load_in_steps():
+    for _ in range(6):
+        STEPS.acquire()
+        KEPT.append(b"x" * (10 << 20))
+
+async def model(i):
+    await asyncio.to_thread(load_in_steps)
+    return os.getpid()
+
+async def waits(i):
+    if (HERE / "up").exists():
+        await asyncio.Event().wait()
+    (HERE / "up").touch()
+
+async def leak(i):
+    KEPT.append(b"x" * (10 << 20))
+    return await step(i)
 
 async def refresh():
     await asyncio.to_thread(int)
@@ -61,3 +88,22 @@ async def test_the_asyncio_tasks_of_a_plain_setup_run_during_async_calls(start, 
     await leader.until(leader.ends)
 
     assert leader.results(1) == {0: "fresh"}
+
+
+async def test_a_process_that_is_never_idle_is_replaced_for_a_leak_but_not_for_a_model(start, leader, call):
+    async def pid_of(placement: int, name: str) -> int:
+        leader.assign(call(placement, name, **SHARED))
+        await leader.until(partial(leader.ends, placement))
+        return leader.results(placement)[0]
+
+    await start(leader, slots=2, worker={"growth-max": "15MiB"})
+    await pid_of(1, "waits")
+    first = await pid_of(2, "step")
+    leader.assign(call(3, "waits", **SHARED), call(4, "model", **SHARED))
+
+    assert {await pid_of(placement, "step") for placement in range(10, 18)} == {first}
+    await leader.until(partial(leader.ends, 4))
+    pids = [await pid_of(placement, "leak") for placement in range(20, 26)]
+
+    assert pids[0] == first != pids[-1]
+    assert not leader.ends(3)  # the old process lets its calls end

@@ -31,6 +31,7 @@ from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker import env_entry, functions, task_paths, unfinished
 from tiflow.exec.worker.functions import Batch, BatchTasks, Functions, Template
+from tiflow.exec.worker.lifetime import Lifetime
 from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits
 from tiflow.exec.worker.sent_directory import SentDirectory
 from tiflow.exec.worker.streams import Streams
@@ -116,7 +117,7 @@ class Settings(Struct, frozen=True):
     result_bytes_max: int
     env: dict[str, str] = {}
     tasks_max: int = 0  #: number of tasks after which the process is recycled; 0: unlimited
-    growth_bytes_max: int = 0  #: growth of resident memory since the first batch that causes recycling; 0: unlimited
+    growth_bytes_max: int = 0  #: leaked memory after which the process is replaced, see `lifetime`; 0: unlimited
     results_url: str = ""  #: URL of the shared store for large results; "": they are stored below data_dir
     # set by the guardian
     box: str = ""
@@ -244,7 +245,7 @@ class Worker:
         self._sent: SentDirectory | None = None  #: the same object as `_work_dir`, if the job has sent files
         self._has_files = False  #: whether `_sent` is ready for the calls of a shared worker
         self._meter = Meter()
-        self._tasks = 0
+        self.lifetime = Lifetime(settings.tasks_max or 1 << 62, settings.growth_bytes_max)
         self._logged = 0, 0  #: the uid of the last job that has raised, and the size of its exceptions
         self._variables: dict[str, str] = {}  #: environment variables of the last template
         self._encoded_variables: dict[bytes, bytes] = {}  #: the same, as `os.environ` stores them
@@ -259,7 +260,6 @@ class Worker:
         self.is_leaving = False  #: see `running.WorkflowHost`
         self._told = 0  #: calls of `tell` by this process
         self._leaves = 0  #: calls of `leave` by the current task
-        self._rss_before = 0  #: resident memory after the first batch, in bytes
         self.fd = fd  #: socket to the agent; -1 in children of tasks
         self._stream = open(fd, "rb", closefd=False)  # noqa: SIM115
         self._memory = memory
@@ -274,6 +274,7 @@ class Worker:
         self._template: Template | None = None  #: of the last message
         self._number = 0  #: number of the first batch of that message
         self._batch: Batch  #: the current one; a parked workflow ends in a later batch than it has begun in
+        self._function = ""  #: the name of that batch's function
         self._began_ns = 0  #: when the current task began, not counting the time for which it has yielded
         self._filled = 0  #: the own copy of FILLED
         self._notify_ns = 0  #: when the agent should learn of the Ends so far
@@ -358,8 +359,8 @@ class Worker:
         """See `running.WorkflowHost`."""
         if self.words[PARKED] != MAY_PARK or self.stopped or self._holds_something():
             return None
-        self._tasks += 1
-        self._become_idle(is_spent=False)
+        self.lifetime.calls_left -= 1
+        self._become_idle(self._function)
         if self.words[RECYCLE] or not self._streams.check():
             return None
         self._end_parked_task()
@@ -519,7 +520,8 @@ class Worker:
                 return  # the batch is not completed: the agent takes the rest back when this process has exited
             if tasks is last or end is None or not self._may_go_on(end, began_ns):
                 break
-        self._become_idle(is_spent=batch.spec.isolated)
+        self._become_idle(self._function)
+        self.words[RECYCLE] |= batch.spec.isolated
         self.words[DONE] = self._number
         os.write(self.fd, b".")
 
@@ -527,7 +529,7 @@ class Worker:
         """Whether the call of another job may follow a call that has ended."""
         if type(end.result or end.exception) is KeptResult:
             return False  # the next call would store its result under the same name
-        if 0 < self._settings.tasks_max <= self._tasks or self._is_bound_to_job():
+        if self._is_bound_to_job():
             return False
         return boot_ns() - began_ns < BATCH_S * 1e9  # slower calls are worth spreading over the slots
 
@@ -542,7 +544,7 @@ class Worker:
         for index in range(batch.start, last + 1):
             if self._sent is not None:
                 self._sent.refresh()
-            if not self._is_reusable():
+            if not self.takes_calls():
                 return None  # a new process runs the rest
             if self._left_threads:
                 self._check_left_threads()
@@ -561,7 +563,7 @@ class Worker:
                     _set_variables({"TIFLOW_ITEM_KEY": item_key(batch.items[index - batch.start])})
             result = self._run_stoppable_task(batch, index)
             batch = self._batch
-            self._tasks += 1
+            self.lifetime.calls_left -= 1
             streams.flush()  # before the agent can read its End
             is_intact = streams.check()
             has_files = not is_intact or work_dir.go_back() or has_outputs
@@ -614,22 +616,26 @@ class Worker:
             self._meter.begin()
         self.functions.check_code(batch)
 
-    def end_shared(self, calls_total: int) -> None:
-        """Clean up after the last of the calls that have run side by side."""
+    def end_shared(self, function: str) -> None:
+        """Clean up after the last of the calls that have run side by side, which was a call of `function`."""
         assert self._work_dir is not None
         with suppress(OSError):  # no single call is to blame
             self._files.flush(search=False, may_have_raised=False)
             if self._work_dir.go_back():
                 self._work_dir.clear()
-        self._tasks, self._has_files = calls_total, False
-        self._become_idle(is_spent=False)
+        self._has_files = False
+        self._become_idle(function)
+
+    def measure_shared(self, function: str) -> None:
+        """Look for a leak after a call of a function, while other calls are running."""
+        self.lifetime.measure(function, self._meter.resident_bytes(), is_idle=False)
 
     def with_usage(self, end: End) -> End:
         """Add the CPU time since the last call of this method, and the peak memory."""
         cpu_us, memory_bytes = self._meter.read()
         return replace(end, cpu_us=cpu_us, memory_bytes=memory_bytes)
 
-    def _become_idle(self, *, is_spent: bool) -> None:
+    def _become_idle(self, function: str) -> None:
         words = self.words
         if self.functions.modules is not None:
             self.functions.modules.note_imports()
@@ -637,7 +643,8 @@ class Worker:
         if self._left_threads:
             self._check_left_threads()
         words[LEFTOVERS] = self._is_bound_to_job()
-        words[RECYCLE] = is_spent or self._must_recycle()
+        self.lifetime.measure(function, words[RESIDENT], is_idle=True)
+        words[RECYCLE] = not self.takes_calls()
 
     def _is_bound_to_job(self) -> bool:
         """Whether a task has left child processes or threads, which must end with its job."""
@@ -649,20 +656,17 @@ class Worker:
         self._left_threads.intersection_update(unfinished.threads.copy().values())
         self.words[THREADS] = bool(self._left_threads)
 
-    def _is_reusable(self) -> bool:
+    def takes_calls(self) -> bool:
+        """Whether this process may begin another call. Otherwise it is replaced once it is idle."""
+        if self.lifetime.calls_left <= 0 or self.lifetime.is_leaking:
+            return False
         if loop_state.loop is not None and loop_state.loop.is_closed():  # with the connections and tasks of `setup`
             return False
         return self.functions.is_reusable and (self._sent is None or not self._sent.is_spent)
 
-    def _must_recycle(self) -> bool:
-        if 0 < self._settings.tasks_max <= self._tasks or not self._is_reusable():
-            return True
-        rss = self.words[RESIDENT]
-        self._rss_before = self._rss_before or rss
-        return 0 < self._settings.growth_bytes_max < rss - self._rss_before
-
     def _start_batch(self, batch: Batch, *, is_new_template: bool) -> None:
-        self._batch = batch
+        assert type(batch.spec.work) is Python
+        self._batch, self._function = batch, batch.spec.work.function
         running.task_spec = batch.spec
         self._mask = batch.mask
         texts.mask_secrets = batch.mask if batch.spec.secrets else None

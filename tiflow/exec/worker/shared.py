@@ -40,6 +40,7 @@ from tiflow.spec.model import CALLS_PER_WORKER_MAX, DURABLE_INLINE_BYTES_MAX, Py
 T = TypeVar("T")
 
 MEASURE_NS = 50_000_000  #: the usage of calls that end within this interval is measured once
+LOAD_NS_MAX = 30_000_000_000  #: how long the search for a leak waits for a call that may be loading a model
 RECEIVE_BYTES = 1 << 18
 WAITS = "tiflow: this call waits for the work that it has left running in asyncio.to_thread"
 
@@ -61,12 +62,13 @@ class SharedWorker:
         self.loop.set_default_executor(pool)
         self.threads = _Threads(pool)
         self.calls: dict[int, _WorkerCall] = {}  #: by id
-        self.calls_total = 0
         self.stop_reasons: dict[tuple[int, int], str] = {}  #: of the stopped calls, by placement and index
         self._received = bytearray(worker.take_unread())
         self.sending = threading.RLock()  # a finalizer may print
         self._is_closed = False
         self._measure_ns = 0  #: when the usage is measured next
+        self._loading: _WorkerCall | None = None  #: see `_look_for_leak`
+        self._loading_until_ns = 0
 
     def serve(self) -> Never:
         """Run calls until the agent closes the socket, and exit."""
@@ -124,8 +126,8 @@ class SharedWorker:
         worker.begin_shared(batch)
         calls = []
         for index in range(batch.start, batch.stop):
-            if worker.functions.is_reusable:
-                self.calls_total += 1
+            if worker.takes_calls():
+                worker.lifetime.calls_left -= 1
                 call = _WorkerCall(self, begin, index)
                 self.calls[call.id] = call
                 calls.append((call, call.load()))
@@ -136,13 +138,31 @@ class SharedWorker:
             call.task = self.loop.create_task(call.run(), context=context)
 
     def end(self, call: "_WorkerCall", end: End) -> None:
+        is_last, is_due = len(self.calls) == 1, boot_ns() >= self._measure_ns
+        if is_last:
+            self._loading = None
+            self.worker.end_shared(call.function)
+        elif is_due or call is self._loading:
+            self._look_for_leak(call)
         del self.calls[call.id]
-        if not self.calls:
-            self.worker.end_shared(self.calls_total)
-        if not self.calls or boot_ns() >= self._measure_ns:
+        if is_last or is_due:
             self._measure_ns = boot_ns() + MEASURE_NS
             end = self.worker.with_usage(end)
         self.send(protocol.Ended(call.id, end))  # type: ignore[arg-type]
+
+    def _look_for_leak(self, ended: "_WorkerCall") -> None:
+        """Measure the memory at the end of a call.
+
+        A model that is loaded while other calls end would look like a leak, which grows with each of them. So the
+        measurement waits for the oldest call that works in a thread, or whose function is new in this process."""
+        if self._loading is None:
+            known = self.worker.lifetime.largest_growth
+            suspects = (call for call in self.calls.values() if call.thread_work or call.function not in known)
+            self._loading = next(suspects, ended)
+            self._loading_until_ns = boot_ns() + LOAD_NS_MAX
+        if self._loading is ended or boot_ns() >= self._loading_until_ns:
+            self.worker.measure_shared(self._loading.function)
+            self._loading = None
 
 
 class _WorkerCall:
@@ -150,7 +170,10 @@ class _WorkerCall:
 
     def __init__(self, shared: SharedWorker, begin: protocol.Begin, index: int) -> None:
         batch = begin.batch
+        assert isinstance(batch.spec.work, Python)
         self.id = call_id(batch.number, index)
+        self.function = batch.spec.work.function
+        self.thread_work: set[Future[Any]] = set()  #: see `_thread_work`
         self.task: asyncio.Task[None] | None = None  #: the event loop keeps only a weak reference
         #: replies from the leader; None means that the call is being stopped
         self.replies: SimpleQueue[bytes | None] = SimpleQueue()
@@ -184,11 +207,10 @@ class _WorkerCall:
             return copy_context()
 
     async def run(self) -> None:
-        work: set[Future[Any]] = set()
-        _thread_work.set(work)
+        _thread_work.set(self.thread_work)
         end = await self._outcome()
         # Only the work up to now counts, because an asyncio task that the call has left may add work forever.
-        unfinished = [future for future in work.copy() if not future.done()]
+        unfinished = [future for future in self.thread_work.copy() if not future.done()]
         if unfinished:
             await self._wait_for_threads(unfinished, end)
         progress.writer.free((self._batch.placement, self._index))
