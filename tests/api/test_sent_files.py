@@ -116,6 +116,20 @@ def test_tasks_that_only_add_files_share_a_process(cluster: Cluster, project: Pa
     assert len(set(job.results())) < 20
 
 
+def test_a_log_file_keeps_the_process_warm_unless_it_may_be_an_output(cluster: Cluster, project: Path):
+    handler = "logging.handlers.RotatingFileHandler('logs/app.log', maxBytes=8, backupCount=1)"
+    at_import = f"import logging.handlers; os.mkdir('logs'); logging.root.addHandler({handler})"
+    write({"m.py": f"{HELPERS}{at_import}\ndef f(i): logging.warning(i); return os.getpid()"})
+    client = cluster.client()
+
+    warm = start_map(client, "m:f", range(40), working_dir=".")
+    assert len(set(warm.results())) < 20
+
+    kept = start_map(client, "m:f", range(3), working_dir=".", outputs=["logs"], env={"OTHER": "process"})
+    kept.result()
+    assert outputs(client, kept) == {(index, "logs/app.log"): b"%d\n" % index for index in range(3)}
+
+
 def test_an_edit_that_keeps_size_and_time_is_an_output(cluster: Cluster, project: Path):
     write({"m.py": f"{HELPERS}def f(i): edit(i, 'new')", "a": "old", "b": "old"})
     argv = ["sh", "-c", 'touch -r "$0" time; printf new > "$0"; touch -r time "$0"', "{item}"]

@@ -2,15 +2,19 @@
 
 Each task must find the copy in the same state as the first task of the process did: the files that were sent, plus
 the changes made by loading the function. Files that a task adds are removed. Any other change is not undone, because
-the process may have the file open or cached. The process is replaced instead.
+the process may have the file open or cached. The process is replaced instead. Log files are the exception: they may
+grow, if their `logging` handlers were created while the function was loaded, and if the job has no `outputs`.
 
 Comparing all files takes far longer than a short task, so inotify(7) is used to detect changes.
 """
 
+import logging
 import os
 import select
 import stat
+import struct
 import sys
+from collections.abc import Iterator
 from contextlib import suppress
 from operator import attrgetter
 from types import ModuleType
@@ -26,6 +30,7 @@ from tiflow.python import running
 from tiflow.spec.data import packs
 
 _CHANGES = 0xFCE  #: all inotify events except reads
+_EVENT = struct.Struct("iIII")  #: an inotify event: the watch, the mask, a cookie, and the size of the name after it
 _stop_of = attrgetter("stop")  #: 0 for a pack that all tasks share
 
 #: by name: the mode, the inode and, except for directories, the size and the time of the last change
@@ -48,7 +53,9 @@ class SentDirectory:
         self._has_loaded = False
         self._has_imported = False  #: whether the running function has imported a module of the copy
         self.is_spent = False  #: whether this process must not run another task
-        self._watcher = _Watcher()
+        self._logs: set[str] = set()  #: names of the log files
+        self._has_outputs = False
+        self._watcher = _Watcher(self._logs)
 
     def refresh(self) -> None:
         """Handle the changes since the last task, which may come from a thread or a child that it has left behind."""
@@ -66,7 +73,9 @@ class SentDirectory:
             self._expect(self._scan())
             if batch.spec.files is not None and batch.spec.files.working_dir:
                 running.working_dir = self._inside
-        self._before_load = None
+        self._before_load, self._has_outputs = None, bool(batch.spec.outputs)
+        if self._has_outputs:  # an output must not contain what other tasks have logged
+            self._logs.clear()
         own = self._inputs_of(batch, index) if any(map(_stop_of, batch.packs)) else []
         if own:
             unpacking.unpack(own, self.root, batch.reserve_bytes)
@@ -93,6 +102,9 @@ class SentDirectory:
             kept = {name: found for name, found in now.items() if name not in own}
             self._expect(kept | {name: self._state[name] for name in own if name in self._state})
             self._watcher.is_stale = bool(own)
+        if not self._has_outputs:
+            self._logs |= _log_files(self._inside)
+            self.spared |= self._logs
         if self._new_modules() or is_first:
             self.is_spent |= _maps_for_writing(self._inside)  # inotify does not report such writes
 
@@ -114,9 +126,9 @@ class SentDirectory:
         with suppress(OSError):
             self._watcher.forget_events()
             now = self._scan(only_expected=True)
-            if not self._state.items() <= now.items():
+            if any(name not in self._logs for name, _ in self._state.items() - now.items()):
                 return
-            added = now.keys() - self._state.keys()
+            added = now.keys() - self._state.keys() - self._logs
             made = added.difference(self._before_load or ())
             may_be_needed = self._has_imported or not self._has_loaded
             if may_be_needed and any(packs.BYTECODE_DIR not in name.split("/") for name in made):
@@ -152,7 +164,7 @@ class SentDirectory:
 
     def _expect(self, state: State) -> None:
         self._state = state
-        self._watcher.watch([f"{self.root}/{name}" for name, found in state.items() if stat.S_ISDIR(found[0])])
+        self._watcher.watch(self.root, [name for name, found in state.items() if stat.S_ISDIR(found[0])])
 
     def _scan(self, *, only_expected: bool = False) -> State:
         """Return the state of the files. With `only_expected`, skip the contents of new directories."""
@@ -171,6 +183,13 @@ def _identity(status: os.stat_result) -> tuple[int, ...]:
     if stat.S_ISDIR(status.st_mode):
         return status.st_mode, status.st_ino
     return status.st_mode, status.st_ino, status.st_size, status.st_ctime_ns  # a task can set the modification time
+
+
+def _log_files(inside: str) -> set[str]:
+    """Return the names of the files in a directory that belong to handlers of `logging`."""
+    handlers = [reference() for reference in logging._handlerList]  # type: ignore[attr-defined]
+    paths = [os.path.realpath(one.baseFilename) for one in handlers if isinstance(one, logging.FileHandler)]
+    return {path.removeprefix(inside) for path in paths if path.startswith(inside)}
 
 
 def _has_removed_file_open(inside: str) -> bool:
@@ -197,16 +216,23 @@ def _by_task(pack: str) -> dict[int, list[Packed]]:
 class _Watcher:
     """Detects changes in directories. Once an inotify limit is reached, it always reports a change."""
 
-    def __init__(self) -> None:
+    def __init__(self, ignored: set[str]) -> None:
         self.is_stale = False  #: whether there are changes whose events were dropped
+        self._ignored = ignored  #: names of files whose changes do not count
+        self._directories: dict[int, str] = {}  #: their names, by watch
         self._fd: int = libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
         self._works = False
         self._poll = select.poll()
         if self._fd >= 0:
             self._poll.register(self._fd, select.POLLIN)
 
-    def watch(self, directories: list[str]) -> None:
-        self._works = all(libc.inotify_add_watch(self._fd, os.fsencode(one), _CHANGES) >= 0 for one in directories)
+    def watch(self, root: str, directories: list[str]) -> None:
+        for name in directories:
+            number = libc.inotify_add_watch(self._fd, os.fsencode(f"{root}/{name}"), _CHANGES)
+            self._directories[number] = name
+            self._works = number >= 0
+            if not self._works:
+                break
         self.forget_events()
 
     def forget_events(self) -> None:
@@ -216,4 +242,14 @@ class _Watcher:
                 pass
 
     def has_events(self) -> bool:
-        return self.is_stale or not self._works or bool(self._poll.poll(0))
+        while self._works and not self.is_stale and self._poll.poll(0):
+            self.is_stale = not self._ignored or not self._ignored.issuperset(self._changed_names())
+        return self.is_stale or not self._works
+
+    def _changed_names(self) -> Iterator[str]:
+        data, start = os.read(self._fd, 1 << 16), 0
+        while start < len(data):
+            number, _, _, size = _EVENT.unpack_from(data, start)
+            start += _EVENT.size + size
+            name = os.fsdecode(data[start - size : start].rstrip(b"\0"))
+            yield os.path.join(self._directories.get(number, ""), name)
