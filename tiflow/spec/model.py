@@ -414,6 +414,14 @@ class TaskSpec(Record, frozen=True):
         return cpu_milli and max(1, cpu_milli // 1_000)
 
     @property
+    def gpu_function(self) -> str:
+        """The name of the function if it reserves a GPU, otherwise "". Such a function shares its worker processes
+        with no other function, because what it keeps on a device stays there until the process exits."""
+        if type(self.work) is Python and self.resources.get("gpu"):
+            return self.work.function
+        return ""
+
+    @property
     def has_pages(self) -> bool:
         """Whether the items are in attachments."""
         return any(one.role == "items" for one in self.attachments)

@@ -94,7 +94,7 @@ class Options(TypedDict, total=False):
     #: reservation only decides where the call fits; use `ulimits` to stop calls that use too much memory.
     memory: int | str | None
     #: The number of GPUs to assign to each call: a whole number of devices, or a fraction of one device such as
-    #: ``0.25``. The default is 0.
+    #: ``0.25``. Different functions that reserve a GPU never share a worker process. The default is 0.
     gpu: float | None
     #: Custom resources to reserve for each call, such as ``{"license": 1}``. A call runs only on an executor that has
     #: these amounts free. By default, no custom resources are reserved.

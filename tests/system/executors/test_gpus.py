@@ -156,6 +156,20 @@ def test_a_warm_process_keeps_its_device_and_has_exited_before_another_program_g
     beside.end()
 
 
+def test_two_functions_that_reserve_a_gpu_have_their_own_warm_processes(cluster: Cluster):
+    def transcribe():
+        return os.getpid()
+
+    def summarize():
+        return os.getpid()
+
+    with cluster.client():
+        tasks = [tiflow.task(function, gpu=1) for function in (transcribe, summarize)]
+        pids = [task.submit().result(60) for task in tasks * 2]
+
+    assert pids[0] == pids[2] != pids[1] == pids[3]
+
+
 def test_a_task_keeps_its_device_while_it_waits_and_is_told_about_a_deadlock(cluster: Cluster):
     @tiflow.task(gpu=1)
     def inner():

@@ -81,7 +81,8 @@ class Templates:
             shipped = _remember(self._shipped, files_key, self._ship(path, current, project, files, modules))
         base = shipped.task_spec
         others = {key: value for key, value in options.items() if key not in _SHIPPED}
-        task = with_call_options(replace(base, work=replace(base.work, main=main)), others, current_directory())
+        work = replace(base.work, function=name, main=main)  # executors tell functions apart by name
+        task = with_call_options(replace(base, work=work), others, current_directory())
         if "selectors" in others:  # the user's selectors have replaced the selector for the Python version
             task = replace(task, selectors=task.selectors + base.selectors)
         return _remember(self._complete, key, _checked(name, task, shipped.upload, options))

@@ -313,8 +313,10 @@ def _key(assignment: Assignment) -> object:
     # Calls that run one at a time get a dedicated process. If other calls could take that process, the next call
     # would have to load its cached objects again in a different process.
     serial = [use.limit.name for use in spec.limits if use.limit.concurrency == 1 and not use.limit.key]
+    gpu = spec.resources.get("gpu")
     return (
         (work.program, assignment.project, work.path, spec.directory, files, spec.packages, spec.setup),
         (assignment.container, spec.env, assignment.variables, spec.secrets, assignment.secrets),
-        (spec.threads, spec.ulimits, spec.resources.get("gpu"), bool(assignment.worker), serial),
+        (spec.threads, spec.ulimits, bool(assignment.worker), serial),
+        gpu and (gpu, spec.gpu_function),
     )
