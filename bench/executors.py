@@ -209,12 +209,11 @@ def memory(tasks: int) -> Table:
     The first round does not count: a worker copies pages that it shares with its guardian when it writes to them.
     """
     table = Table("process", "MB before", "MB after", "growth", title=f"{tasks:,} no-op tasks, run again")
-    config = {"worker": {"tasks-max": 0}}
-    with Cluster(masters=3, executors=2, executor_config=config) as cluster:
+    with Cluster(masters=3, executors=2) as cluster:
         client = cluster.client()
         seen: list[dict[str, float]] = []
         for _ in range(3):
-            job = start_map(client, "marks:echo", range(tasks), path=WORK)
+            job = start_map(client, "marks:echo", range(tasks), path=WORK, recycle_after=1_000_000_000)
             assert job.wait(timeout=600).succeeded == tasks
             client.job(job.id).delete()
             time.sleep(2)  # until the projector and the journal are idle

@@ -60,7 +60,7 @@ def test_a_direct_call_runs_the_program_here(tmp_path: Path):
         (lambda: tiflow.command(["true"], result="stderr"), InvalidArgument, 'must be "stdout"'),
         (lambda: tiflow.command(["true"], items=[1]), TypeError, "to start_map"),
         (lambda: tiflow.command(["true"], setup="a:b"), InvalidArgument, "setup: does not apply to a command"),
-        (lambda: show.options(isolated=True), InvalidArgument, "isolated: does not apply to a command"),
+        (lambda: show.options(recycle_after=1), InvalidArgument, "recycle_after: does not apply to a command"),
         (lambda: show.start(), TypeError, "needs an argument"),
         (lambda: show.submit("a", "b"), TypeError, "takes one positional argument"),
         (lambda: show.start_map(["a"], level=9), TypeError, "takes one positional argument"),

@@ -455,9 +455,9 @@ def test_the_cached_value_of_a_step_reaches_neither_a_replay_nor_the_next_job(lo
 
 
 @pytest.mark.tier(2)
-def test_the_steps_of_an_isolated_workflow_have_new_processes():
+def test_the_steps_of_a_workflow_that_recycles_after_each_call_have_new_processes():
     pid = tiflow.task(os.getpid)
-    job = run.options(isolated=True).start(lambda: [pid(), pid(), pid.submit().result(), pid.submit().result()])
+    job = run.options(recycle_after=1).start(lambda: [pid(), pid(), pid.submit().result(), pid.submit().result()])
 
     assert len(set(job.result(timeout=LONG_S))) == 4
 

@@ -116,6 +116,16 @@ def test_tasks_that_only_add_files_share_a_process(cluster: Cluster, project: Pa
     assert len(set(job.results())) < 20
 
 
+def test_a_forked_replacement_finds_the_files_as_the_import_has_left_them(cluster: Cluster, project: Path):
+    body = "seen = os.listdir('out'), get('data'); put('out/x' if i % 4 else 'data', '2'); return BORN, *seen"
+    write({"m.py": f"{HELPERS}os.mkdir('out')\nBORN = os.getpid()\ndef f(i): {body}", "data": "1"})
+
+    results = list(start_map(cluster.client(), "m:f", range(1, 13), working_dir=".", recycle_after=1).results())
+
+    assert [list(result[1:]) for result in results] == [[[], "1"]] * 12
+    assert len({result[0] for result in results}) < 12
+
+
 def test_a_log_file_keeps_the_process_warm_unless_it_may_be_an_output(cluster: Cluster, project: Path):
     handler = "logging.handlers.RotatingFileHandler('logs/app.log', maxBytes=8, backupCount=1)"
     at_import = f"import logging.handlers; os.mkdir('logs'); logging.root.addHandler({handler})"
@@ -247,12 +257,14 @@ def test_calls_run_the_modules_that_this_process_has_imported(cluster: Cluster, 
         version = tiflow.task(edited.version)
         assert version.submit().result() == 1
         write({f"{name}.py": text.format(22)})
-        assert tiflow.gather([version.submit(), version.options(isolated=True).submit(), version.start()]) == [1] * 3
+        assert (
+            tiflow.gather([version.submit(), version.options(recycle_after=1).submit(), version.start()]) == [1] * 3
+        )
 
         version = tiflow.task(importlib.reload(edited).version)
         assert version.submit().result() == 22
         os.remove(f"{name}.py")  # as on a machine of its own
-        assert version.options(isolated=True).submit().result() == 22
+        assert version.options(recycle_after=1).submit().result() == 22
 
 
 def test_a_schedule_keeps_the_code_of_its_last_update(cluster: Cluster, project: Path):

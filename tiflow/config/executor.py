@@ -67,8 +67,6 @@ _OVERRIDES = SHARED_OVERRIDES | {
 class WorkerConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """The worker processes that run `python` tasks, one per slot."""
 
-    #: tasks after which a worker process is recycled; 0: unlimited
-    tasks_max: Annotated[int, rules.Between(0, 1 << 40)] = 100_000
     #: leaked memory after which a worker process is replaced; see `tiflow.exec.worker.lifetime`
     growth_max: Annotated[Size, SettingRange("1MiB", "1024TiB")] = Size("512MiB")
 

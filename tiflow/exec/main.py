@@ -248,7 +248,6 @@ def _task_settings(config: ExecutorConfig, data_dir: str, user: task_user.TaskUs
         log_bytes_max=config.log_bytes_max,
         result_bytes_max=config.result_bytes_max,
         env=passed | config.env,
-        tasks_max=config.worker.tasks_max,
         growth_bytes_max=config.worker.growth_max.bytes,
         results_url=config.results.store,
     )

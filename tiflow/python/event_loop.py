@@ -4,6 +4,8 @@
 The asyncio tasks that `setup` starts belong to the process, and run whenever an async call runs."""
 
 import asyncio
+import os
+import select
 import sys
 import time
 from collections.abc import Coroutine
@@ -26,6 +28,16 @@ def current() -> asyncio.AbstractEventLoop:
         loop_state.loop.set_task_factory(_new_task)
     asyncio.set_event_loop(loop_state.loop)  # an earlier call may have used `asyncio.run`, which unsets it
     return loop_state.loop
+
+
+def adopt_after_fork(loop: asyncio.AbstractEventLoop) -> None:
+    """Give an inherited event loop, which has no connections, its own epoll instance instead of its parent's."""
+    selector = loop._selector  # type: ignore[attr-defined]
+    with select.epoll() as own:
+        for fd in selector.get_map():
+            own.register(fd, select.EPOLLIN)
+        os.dup2(own.fileno(), selector.fileno(), inheritable=False)
+    asyncio.set_event_loop(loop)
 
 
 def has_tasks() -> bool:

@@ -16,6 +16,8 @@ from tiflow.spec.failures import describe, traceback_of
 
 BUFFERS = (io.BufferedWriter, io.BufferedRandom)
 
+_frozen_files: list[Any] = []  #: the file objects that the garbage collector no longer lists
+
 
 def exit_code(error: BaseException | None) -> int:
     """Return the exit code of a program that ends with `error`."""
@@ -45,7 +47,14 @@ def exit_process(error: BaseException | None = None, *, join_threads: bool = Tru
 
 def open_files() -> list[Any]:
     """Return the file objects of this process. It is slow: it visits all objects."""
-    return [one for one in gc.get_objects() if issubclass(type(one), _io._IOBase)]
+    return _frozen_files + [one for one in gc.get_objects() if issubclass(type(one), _io._IOBase)]
+
+
+def freeze_objects() -> None:
+    """Hide all present objects from the garbage collector, so that a forked process need not visit and copy them."""
+    gc.collect()
+    _frozen_files[:] = open_files()
+    gc.freeze()
 
 
 def _close_files() -> None:

@@ -72,7 +72,7 @@ def dependent_task_spec(owner: TaskSpec, work: Work, options: Mapping[str, Any])
             task,
             setup=task.setup or owner.setup,
             keep_warm_ms=task.keep_warm_ms if "keep_warm" in options else owner.keep_warm_ms,
-            isolated=options.get("isolated", owner.isolated),
+            recycle_after=options.get("recycle_after", owner.recycle_after),
         )
     if packages == owner.packages:
         roles.append("packages")

@@ -132,7 +132,7 @@ class Replay:
     def call(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Return the value of a step. The step runs in this process if that makes no difference to it."""
         master, traits = self._attempt.spec, specs.traits_of(function)
-        if traits.options is None or master.isolated or master.ulimits != _UNLIMITED:
+        if traits.options is None or master.recycle_after == 1 or master.ulimits != _UNLIMITED:
             return self._submit(function, args, kwargs, is_plain=True).result()
         spec = self._next(CALL, traits, args, kwargs)
         if spec.number not in self.ledger.steps:

@@ -65,6 +65,7 @@ DELAY_MS_MAX = 3_650 * DAY_MS
 START_AT_MS_MAX = 253_402_214_400_000  #: the last day of the year 9999, after which Python has no dates
 UNIQUE_CHARS_MAX = 256
 KEEP_WARM_MS = 600_000
+RECYCLE_AFTER_MAX = 1_000_000_000
 GRACE_MS = 5_000
 GRACE_MS_MAX = 3_600_000
 LABELS_MAX = 64  #: labels per job
@@ -393,7 +394,8 @@ class TaskSpec(Record, frozen=True):
     setup: str = ""  #: module:function that each worker process calls once, before it imports the code of the tasks
     #: time for which an idle worker process waits for the next call of its program
     keep_warm_ms: Annotated[Millis, Between(0, DAY_MS)] = KEEP_WARM_MS
-    isolated: bool = False  #: whether each call runs in a new process
+    #: calls after which a worker process is replaced by a fork; 0: the option is not set
+    recycle_after: Annotated[int, Between(0, RECYCLE_AFTER_MAX)] = 0
     #: limits that each task acquires together before it starts. A workflow holds them from its start to its end
     limits: tuple[LimitUse, ...] = ()
     #: async calls that may share one worker process, its slot and its `resources`
@@ -479,7 +481,7 @@ TASK_FIELDS = {
     "setup": "setup",
     "calls_per_worker": "calls_per_worker",
     "keep_warm": "keep_warm_ms",
-    "isolated": "isolated",
+    "recycle_after": "recycle_after",
     "gang": "gang",
     "preemptible": "preemptible",
     "show_values": "show_values",

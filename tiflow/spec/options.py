@@ -28,6 +28,7 @@ from tiflow.spec.model import (
     DELAY_MS_MAX,
     GRACE_MS_MAX,
     KEEP_MS_MAX,
+    RECYCLE_AFTER_MAX,
     START_AT_MS_MAX,
     TASK_FAILED,
     TASK_FIELDS,
@@ -156,8 +157,12 @@ class Options(TypedDict, total=False):
     #: How long an idle worker process waits for the next call before it exits, as a duration. The default is 10
     #: minutes.
     keep_warm: Duration | None
-    #: If True, each call runs in a new process. The default is False, which reuses worker processes.
-    isolated: bool | None
+    #: The number of calls after which a worker process is replaced. With 1, each call runs in a new process. The new
+    #: process is forked from one that has already imported your code and called `setup`, so values that were created
+    #: on import, such as a random id, are the same in each replacement. If the imports leave a thread or a connection
+    #: open, each replacement imports your code again, and says so in the call's log. Calls with different values
+    #: never share a process. By default, a process is replaced after 100,000 calls, without such a fork.
+    recycle_after: int | None
     #: If True, all tasks of a `start_map` job or of a job file start together and restart together. Each task
     #: receives ``RANK`` and the other environment variables that ``torch.distributed`` reads. The default is False.
     gang: bool | None
@@ -362,7 +367,7 @@ CALL_KINDS = {
     "concurrency": _number(1, TASKS_PER_JOB_MAX),
     "calls_per_worker": _number(1, CALLS_PER_WORKER_MAX),
     "keep_warm": _duration(0, DAY_MS),
-    "isolated": OptionKind(bool),
+    "recycle_after": _number(1, RECYCLE_AFTER_MAX),
     "gang": OptionKind(bool),
     "preemptible": OptionKind(bool),
     "show_values": OptionKind(bool),
@@ -406,7 +411,7 @@ class Place(NamedTuple):
 
 
 _CALL, _JOB = frozenset(CALL_KINDS), frozenset(JOB_KINDS)
-_PROCESS = frozenset({"setup", "keep_warm", "isolated"})
+_PROCESS = frozenset({"setup", "keep_warm", "recycle_after"})
 NEED_RETRIES = ("retry_on", "backoff", "backoff_max")  #: options that have no effect without `retries`
 _RETRY = frozenset({"retries", *NEED_RETRIES})
 _NEEDS = frozenset({"cpu", "memory", "gpu", "resources", "selectors", "placement", "grace"})
@@ -488,6 +493,7 @@ _CELERY_OPTIONS = {
     "bind": "remove it and the parameter self; tiflow.current() describes the running attempt",
     "countdown": "use delay",
     "eta": "use delay",
+    "max_tasks_per_child": "use recycle_after",
     "queue": "use selectors to choose executors, or priority to order calls",
     "rate_limit": 'write limit=tiflow.Limit("mail", rate="10/s")',
     "soft_time_limit": "use timeout and grace",
@@ -545,8 +551,12 @@ def _check_together(given: Mapping[str, Any], place: Place, key_of: Callable[[st
             f"{show(given['backoff'])}"
         )
     if given.get("calls_per_worker", 1) > 1:
-        for name in ("isolated", "outputs"):
-            if given.get(name):
+        conflicts = {
+            f"{key_of('recycle_after')} = 1": given.get("recycle_after") == 1,
+            "outputs": given.get("outputs"),
+        }
+        for name, is_set in conflicts.items():
+            if is_set:
                 raise InvalidArgument(
                     f"{key_of('calls_per_worker')} = {given['calls_per_worker']}: conflicts with {name}, which "
                     "requires a separate process for each call; remove one of them"

@@ -344,7 +344,7 @@ def _check_shared_process(task: TaskSpec) -> None:
     if not isinstance(work, Python):
         raise InvalidField(key, "only the calls of an async def task can share a process", task.calls_per_worker)
     conflicts = {
-        "isolated": task.isolated,
+        "recycle_after = 1": task.recycle_after == 1,
         "outputs": task.outputs,
         "inputs that differ between calls": any(map(placeholders.has_any, files.inputs)),
         "placement.max_per_executor": task.placement.max_per_executor,

@@ -189,7 +189,6 @@ def test_errors_on_the_command_line_of_a_master(overrides: dict[str, Any], parts
         ("[labels]\n'a b' = 'c'", {}, ["labels: the label name"]),
         ("drain-timeout = '400d'", {}, ['drain-timeout = "400d"', "must be"]),
         ("log-bytes-max = 1", {}, ["log-bytes-max = 1", "between 65536 and"]),
-        ("[worker]\ntasks-max = -1", {}, ["worker.tasks-max = -1", "between 0 and"]),
         ("[worker]\ngrowth-max = '1XB'", {}, ['worker.growth-max = "1XB"', "is not a size"]),
         ("[retention]\nlogs-size = '1KiB'", {}, ['retention.logs-size = "1KiB"', "must be between 1MiB and"]),
         ("[retention]\ndisk-reserve = ''", {}, ['retention.disk-reserve = ""', "is not a size"]),

@@ -63,7 +63,7 @@ def test_a_call_that_differs_does_not_follow(difference):
 
 @pytest.mark.parametrize(
     "options",
-    [{"isolated": True}, {"outputs": ("*",)}, {"work": Python("m:f")}, {"work": replace(WORK, runs_as="step")}],
+    [{"recycle_after": 1}, {"outputs": ("*",)}, {"work": Python("m:f")}, {"work": replace(WORK, runs_as="step")}],
 )
 def test_some_templates_have_no_followers(options):
     (run,) = leased().assign(calls(2, **options), 0.0)

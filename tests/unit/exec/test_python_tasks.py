@@ -304,9 +304,9 @@ async def test_processes_that_tasks_leave_behind_end_with_their_job(start, leade
 
 
 async def test_worker_processes_are_recycled_after_some_tasks_and_no_task_is_lost(start, leader, tasks):
-    await start(leader, slots=2, worker={"tasks-max": 50})
+    await start(leader, slots=2)
 
-    leader.assign(python(1, "tasks:pid", 1_000, path=[tasks]))
+    leader.assign(python(1, "tasks:pid", 1_000, path=[tasks], recycle_after=50))
     await leader.until(lambda: len(leader.ends()) == 1_000)
 
     assert {end.kind for end in leader.ends().values()} == {"succeeded"}
@@ -518,8 +518,8 @@ async def test_a_task_does_not_wait_for_the_idle_thread_of_joblib(start, leader,
 
 @pytest.mark.parametrize("reason", ["job ended", "recycled", "executor stopped"])
 async def test_a_worker_process_exits_like_a_program(start, leader, tasks, endings, reason):
-    executor = await start(leader, worker={"tasks-max": int(reason == "recycled")})
-    leader.assign(endings(1, "register", grace_ms=60_000))
+    executor = await start(leader)
+    leader.assign(endings(1, "register", grace_ms=60_000, recycle_after=int(reason == "recycled")))
     await leader.until(leader.ends)
 
     if reason == "job ended":

@@ -82,7 +82,7 @@ async def test_only_jobs_of_one_program_share_a_process(start, leader, run):
     first = await run("born")
 
     assert await run("born", "b") != first
-    assert len({*first, *await run("born", isolated=True)}) == 3
+    assert len({*await run("pid"), *await run("pid", recycle_after=1)}) == 3
     await run("born", keep_warm_ms=0)
     assert await run("born") != first
     assert await run("born") == await run("born")

@@ -30,7 +30,7 @@ def test_an_explicit_backoff_wins_over_the_default_limit():
 
 @pytest.mark.parametrize(
     ("name", "value", "place"),
-    [("id", "x", options.SUBMIT), ("cron", "* * * * *", options.START), ("isolated", True, options.COMMAND)],
+    [("id", "x", options.SUBMIT), ("cron", "* * * * *", options.START), ("recycle_after", 1, options.COMMAND)],
 )
 def test_an_option_that_cannot_apply_is_refused_by_name(name, value, place):
     with pytest.raises(InvalidArgument, match=f"{name}: does not apply to"):

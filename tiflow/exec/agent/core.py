@@ -1338,7 +1338,7 @@ def _may_lead(run: Run) -> bool:
     spec, work = call.spec, call.spec.work
     if call.template is None or call.stop - call.start > 1 or run.devices:
         return False
-    return type(work) is Python and work.runs_as == "task" and not (spec.isolated or spec.outputs)
+    return type(work) is Python and work.runs_as == "task" and not (spec.recycle_after == 1 or spec.outputs)
 
 
 def _may_follow(call: Assignment, first: Assignment) -> bool:

@@ -221,6 +221,18 @@ def kill_group(pid: int, signum: int) -> bool:
     return True
 
 
+def exit_like(status: int) -> Never:
+    """Exit with the same code or signal as a child. `status` comes from wait(2)."""
+    code = os.waitstatus_to_exitcode(status)
+    if code < 0:
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        with contextlib.suppress(OSError):  # SIGKILL has no other handler
+            signal.signal(-code, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {-code})
+        os.kill(os.getpid(), -code)
+    os._exit(code)
+
+
 def kill_tree(pid: int) -> set[int]:
     """Kill a process and then its descendants, parents first, so that killed processes cannot fork. Return the pids.
     Processes that lose their parent meanwhile may be missed; the next call finds them."""

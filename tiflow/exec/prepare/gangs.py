@@ -49,7 +49,7 @@ class Gangs:
             host, port = await self._join(api.JoinGang(assignment.placement, port))
         variables = gang_variables(assignment.spec.count, host, port)
         # a process keeps the connections and the rank of its first round
-        spec = replace(assignment.spec, isolated=True)
+        spec = replace(assignment.spec, recycle_after=1)
         return replace(assignment, spec=spec, variables=assignment.variables | variables)
 
     def release_unless(self, is_needed: Callable[[int], bool]) -> None:

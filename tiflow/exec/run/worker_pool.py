@@ -81,7 +81,7 @@ class WorkerPool:
 
     def _has_room_to_park(self, assignment: Assignment) -> bool:
         spec = assignment.spec
-        if not spec.is_workflow or spec.isolated or spec.outputs or not spec.keep_warm_ms:
+        if not spec.is_workflow or spec.recycle_after == 1 or spec.outputs or not spec.keep_warm_ms:
             return False
         return sum(bool(process.parked_job) for process in self._idle) < PARKED_MAX
 
@@ -100,7 +100,7 @@ class WorkerPool:
 
     def _idle_for(self, assignment: Assignment, key: object) -> list[WorkerProcess]:
         """Return the idle processes that can run the tasks of an assignment, the most recently used one first."""
-        if assignment.spec.isolated or assignment.spec.gang:
+        if assignment.spec.gang:
             return []
         now_s, found = now(), []
         for process in reversed(self._idle):
@@ -317,6 +317,6 @@ def _key(assignment: Assignment) -> object:
     return (
         (work.program, assignment.project, work.path, spec.directory, files, spec.packages, spec.setup),
         (assignment.container, spec.env, assignment.variables, spec.secrets, assignment.secrets),
-        (spec.threads, spec.ulimits, bool(assignment.worker), serial),
+        (spec.threads, spec.ulimits, spec.recycle_after, bool(assignment.worker), serial),
         gpu and (gpu, spec.gpu_function),
     )

@@ -532,7 +532,9 @@ class WorkerProcess:
         if self._logged is not None:
             self._close_logs()
         self._logs.clear()
-        self._words[worker.TOLD] = 0
+        self._words[worker.TOLD] = self._told = 0  # a new copy counts its requests from the start
+        if self._words[worker.RENEWS]:
+            self.template = None
         if self._call_id:
             self._step_calls.forget(self._call_id)
         self._received.clear()

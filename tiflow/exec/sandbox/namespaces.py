@@ -4,7 +4,6 @@ OSError. (bubblewrap could only start programs, but a worker process is a fork o
 import errno
 import fcntl
 import os
-import resource
 import select
 import signal
 import socket
@@ -192,14 +191,7 @@ def _stand_in(child: int, needless: Collection[int]) -> Never:
         # SIGTERM goes to this process group, which a program such as `timeout` leaves
         if signal.sigwait({signal.SIGCHLD, signal.SIGTERM}) == signal.SIGTERM and os.getpgid(child) == child:
             procs.kill_group(child, signal.SIGTERM)
-    code = os.waitstatus_to_exitcode(status)
-    if code < 0:
-        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-        with suppress(OSError):  # SIGKILL has no other handler
-            signal.signal(-code, signal.SIG_DFL)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, {-code})
-        os.kill(os.getpid(), -code)
-    os._exit(code)
+    procs.exit_like(status)
 
 
 def _close(fds: Collection[int]) -> None:

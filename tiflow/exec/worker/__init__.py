@@ -7,7 +7,7 @@ a socket, and writes their outcomes to memory that it shares with the agent (see
     shared, shared_protocol    the loop and the messages of a process whose async calls run side by side
     functions, calls, pages    find or unpickle the function of a task, and its arguments
     modules                    the import path, and whether the imported modules are still current
-    lifetime                   decides when a process is replaced
+    lifetime, preloading       decide when a process is replaced, and fork its replacement after the imports
     streams                    keeps the output of consecutive tasks apart
     resources, task_paths      limits, usage, the working directory, and search paths
     sent_directory             restores the copy of the job's files between tasks

@@ -5,12 +5,14 @@ which includes its imports, and the largest of the later ones, which may be a mo
 other growth counts as leaked. The rule is the same for plain calls and for async calls that share their process.
 """
 
+CALLS_MAX = 100_000  #: for tasks without `recycle_after`
+
 
 class Lifetime:
     """What is left of the life of a process. It begins no further call once `calls_left` is 0 or it `is_leaking`."""
 
-    def __init__(self, calls_max: int, growth_bytes_max: int) -> None:
-        self.calls_left = calls_max
+    def __init__(self, recycle_after: int, growth_bytes_max: int) -> None:
+        self.calls_left = recycle_after or CALLS_MAX
         #: While calls are running, this is only a suspicion, because the memory may belong to these calls. The
         #: process lets them end, and the measurement after the last one decides.
         self.is_leaking = False

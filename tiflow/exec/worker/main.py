@@ -13,6 +13,7 @@ import os
 import select
 import signal
 import struct
+import sys
 import threading
 import time
 from collections.abc import Callable, Collection
@@ -32,6 +33,7 @@ from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker import env_entry, functions, task_paths, unfinished
 from tiflow.exec.worker.functions import Batch, BatchTasks, Functions, Template
 from tiflow.exec.worker.lifetime import Lifetime
+from tiflow.exec.worker.preloading import CopyEnded, Preloader
 from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits
 from tiflow.exec.worker.sent_directory import SentDirectory
 from tiflow.exec.worker.streams import Streams
@@ -67,6 +69,10 @@ LEAVES_MAX = 32  #: how often a workflow may catch `Leaving` and try another ste
 #: Makes `faulthandler` write the stacks of all threads to stderr. A process without a handler ignores this signal, so
 #: it cannot kill a worker that is still starting, or the programs that a task runs.
 STACK_SIGNAL = signal.SIGURG
+NOT_PRELOADED = (
+    "tiflow: each new worker process must import your code again, because the imports or `setup` have left {}; "
+    "create it on first use instead\n"
+)
 
 #: words at the beginning of the shared memory
 POSITION = 0  #: batch number << 32 | index of the current or last task
@@ -98,7 +104,10 @@ STAGE = 21  #: set by the worker: LOADING before STARTED_NS, and RUNNING after i
 YIELDS = 22  #: set by the worker before each request: whether other tasks may use its slot until the reply
 PARKED = 23  #: set by the agent before a batch to MAY_PARK or 0, and by the worker before DONE to IS_PARKED
 MAY_PARK, IS_PARKED = 1, 2
-WORDS = 24
+#: Set by a copy before DONE, instead of RECYCLE: it exits, and the next batch needs its template again, because the
+#: preloader receives it. The preloader resets the word before each fork. See `preloading`.
+RENEWS = 24
+WORDS = 25
 ENDS_AT = WORDS * 8
 TOLD_AT = (
     SHARED_BYTES // 2
@@ -116,7 +125,6 @@ class Settings(Struct, frozen=True):
     log_bytes_max: int
     result_bytes_max: int
     env: dict[str, str] = {}
-    tasks_max: int = 0  #: number of tasks after which the process is recycled; 0: unlimited
     growth_bytes_max: int = 0  #: leaked memory after which the process is replaced, see `lifetime`; 0: unlimited
     results_url: str = ""  #: URL of the shared store for large results; "": they are stored below data_dir
     # set by the guardian
@@ -209,7 +217,10 @@ def serve(fd: int, memory_fd: int, settings: Settings) -> "Worker":
             break
         if body == SHARE:
             return worker
-        worker.run(*_decode_message(body))
+        try:
+            worker.run(*_decode_message(body))
+        except CopyEnded:
+            worker.take_over()
     return exit_process(join_threads=not worker.stopped)
 
 
@@ -245,7 +256,12 @@ class Worker:
         self._sent: SentDirectory | None = None  #: the same object as `_work_dir`, if the job has sent files
         self._has_files = False  #: whether `_sent` is ready for the calls of a shared worker
         self._meter = Meter()
-        self.lifetime = Lifetime(settings.tasks_max or 1 << 62, settings.growth_bytes_max)
+        self.lifetime = Lifetime(0, settings.growth_bytes_max)
+        self._preloader: Preloader | None = None  #: only with `recycle_after`, in the preloader and in its copies
+        self._may_fork = False  #: whether this is a preloader, in which no call has run or failed
+        self._is_forking = False  #: whether a new child is a copy, and not the child of a task
+        self._is_copy = False
+        self.is_renewing = False  #: whether this is a copy that has set RENEWS, and must `exit_for_renewal`
         self._logged = 0, 0  #: the uid of the last job that has raised, and the size of its exceptions
         self._variables: dict[str, str] = {}  #: environment variables of the last template
         self._encoded_variables: dict[bytes, bytes] = {}  #: the same, as `os.environ` stores them
@@ -308,6 +324,8 @@ class Worker:
     def _detach_child(self) -> None:
         """Detach a child process that a task has forked: it must not read batches or keep the socket open, and
         SIGTERM must end it. The number of the descriptor is forgotten: further children may reuse it."""
+        if self._is_forking:
+            return
         if signal.getsignal(signal.SIGTERM) == self._on_sigterm:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         self._restore_sigterm()
@@ -521,9 +539,12 @@ class Worker:
             if tasks is last or end is None or not self._may_go_on(end, began_ns):
                 break
         self._become_idle(self._function)
-        self.words[RECYCLE] |= batch.spec.isolated
+        if self._is_copy:
+            self._offer_renewal()
         self.words[DONE] = self._number
         os.write(self.fd, b".")
+        if self.is_renewing:
+            self.exit_for_renewal()
 
     def _may_go_on(self, end: End, began_ns: int) -> bool:
         """Whether the call of another job may follow a call that has ended."""
@@ -538,8 +559,6 @@ class Worker:
         words, memory, streams, work_dir = self.words, self._memory, self._streams, self._work_dir
         assert work_dir is not None
         has_outputs, last = bool(batch.spec.outputs), batch.stop - 1
-        if batch.spec.isolated:
-            last = batch.start
         has_item_keys = batch.spec.keys_by_item and bool(batch.items)
         for index in range(batch.start, last + 1):
             if self._sent is not None:
@@ -625,6 +644,8 @@ class Worker:
                 self._work_dir.clear()
         self._has_files = False
         self._become_idle(function)
+        if self._is_copy:
+            self._offer_renewal()
 
     def measure_shared(self, function: str) -> None:
         """Look for a leak after a call of a function, while other calls are running."""
@@ -664,6 +685,55 @@ class Worker:
             return False
         return self.functions.is_reusable and (self._sent is None or not self._sent.is_spent)
 
+    def _fork_copy(self) -> None:
+        """Continue the current call in a copy of this process, if that is safe. Raises CopyEnded in the preloader."""
+        assert self._preloader is not None
+        obstacle = self._preloader.obstacle()
+        if obstacle:
+            sys.stderr.write(NOT_PRELOADED.format(obstacle))
+            return
+        self._streams.flush()  # or every copy would write the buffers again
+        self._files.flush(search=True, may_have_raised=False)
+        self.words[RENEWS], self._is_forking = False, True
+        try:
+            self._is_copy = self._preloader.fork(lambda: self.words[RENEWS])
+        finally:
+            self._is_forking = False
+        if not self._is_copy:
+            return
+        self._pid, self._meter = os.getpid(), Meter()
+        if self._sent is not None:
+            self._sent.watch_separately()
+        if self.stopped:  # the signal may have arrived just before the fork
+            os.kill(self._pid, signal.SIGTERM)
+        self._preloader.unblock_signals()
+
+    def _offer_renewal(self) -> None:
+        """Let the preloader replace this idle copy, if necessary. Leftovers of tasks end only with the worker."""
+        if self.words[RECYCLE] and not self.words[LEFTOVERS]:
+            self.is_renewing = True
+            self.words[RENEWS], self.words[RECYCLE] = True, False
+
+    def exit_for_renewal(self) -> Never:
+        """End a copy. The next call waits for that, so its time limit must not run yet."""
+        assert self._preloader is not None
+        self.words[STAGE] = Stage.LOADING
+        self._preloader.spare_shared_objects()
+        self._exit_within(self._batch.spec.grace_ms / 1_000, join_threads=True)
+
+    def take_over(self) -> None:
+        """Prepare the preloader for the next message, after its copy and all descendants of the copy are gone."""
+        assert self._preloader is not None
+        assert self._work_dir is not None
+        self._stoppable = self._has_files = False
+        self._may_fork = True
+        self.lifetime = Lifetime(self._batch.spec.recycle_after, self._settings.growth_bytes_max)
+        self.words[THREADS], self.words[RESIDENT] = False, self._meter.resident_bytes()
+        if not self._preloader.clean_up():
+            self.retire()
+        if self._work_dir.go_back():
+            self._work_dir.clear()
+
     def _start_batch(self, batch: Batch, *, is_new_template: bool) -> None:
         assert type(batch.spec.work) is Python
         self._batch, self._function = batch, batch.spec.work.function
@@ -693,6 +763,9 @@ class Worker:
                 # A plain `setup` may create asyncio tasks, too. The loop's descriptors must not look like open files.
                 event_loop.current()
             self._files.watch()
+            self.lifetime = Lifetime(batch.spec.recycle_after, self._settings.growth_bytes_max)
+            if batch.spec.recycle_after and not batch.spec.gang:  # a member of a gang always gets a new worker
+                self._preloader, self._may_fork = Preloader(self._settings.box), True
         if is_new_template:
             self._adopt_variables(batch)
         elif not self._encoded_variables.items() <= _variables.items():  # an earlier task has changed some
@@ -764,7 +837,8 @@ class Worker:
     def load(
         self, batch: Batch, index: int, process: running.WorkflowHost
     ) -> tuple[Callable[..., bytes], tuple[Any, ...]]:
-        """Provide the files of a task, and return as `Functions.find` does."""
+        """Provide the files of a task, and return as `Functions.find` does. A preloader raises CopyEnded instead."""
+        may_fork, self._may_fork = self._may_fork, False
         if self._sent is not None and not self._has_files:
             try:
                 self._sent.begin(batch, index)
@@ -778,6 +852,8 @@ class Worker:
         self._has_files = batch.is_shared
         if self.functions.modules is not None:
             self.functions.modules.note_imports()
+        if may_fork:
+            self._fork_copy()
         if self._kept_children is None:
             self._kept_children = unfinished.children()
         self.words[STARTED_NS] = boot_ns()
@@ -808,6 +884,8 @@ class Worker:
             if has_new_threads:
                 self._join_threads(batch, older.values())
             return End(self.result_of(self._batch, index, value), (time.monotonic_ns() - self._began_ns) // 1_000)
+        except CopyEnded:
+            raise
         except BaseException as error:  # noqa: BLE001  also SystemExit: it must not end the worker process
             if self.fd < 0:
                 exit_process(error.__context__ if isinstance(error, CannotRun) else error)

@@ -62,6 +62,12 @@ class SentDirectory:
         if self._state and self._watcher.has_events():
             self.clear()
 
+    def watch_separately(self) -> None:
+        """Call this in a forked process, so that it does not take the events that its parent needs."""
+        is_stale, self._watcher = self._watcher.is_stale, _Watcher(self._logs)
+        self._expect(self._state)
+        self._watcher.is_stale = is_stale
+
     def begin(self, batch: Batch, index: int) -> None:
         """Provide the files of a task, and enter the directory. Raises OSError."""
         self.is_spent = True  # until the copy is complete

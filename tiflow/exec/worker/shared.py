@@ -29,6 +29,7 @@ from tiflow.exec.data.results import End
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker import functions, main, streams
 from tiflow.exec.worker import shared_protocol as protocol
+from tiflow.exec.worker.preloading import CopyEnded
 from tiflow.python import loop_state, progress, running
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.pickling import script
@@ -79,8 +80,15 @@ class SharedWorker:
             file = io.TextIOWrapper(_Stream(number + 1), "utf-8", "backslashreplace", write_through=True)
             setattr(sys, name, file)
         while not self._is_closed:
-            for body in protocol.take_frames(self._received):
-                self._handle(_decode(body))
+            try:
+                for body in protocol.take_frames(self._received):
+                    self._handle(_decode(body))
+            except CopyEnded:  # the copy has handled everything that was received
+                self.calls.clear()
+                self._received.clear()
+                self.worker.take_over()
+            if self.worker.is_renewing and not self._received:  # the preloader must find only whole messages
+                self.worker.exit_for_renewal()
             self._run_until_message()
         exit_process()
 
@@ -132,7 +140,7 @@ class SharedWorker:
                 self.calls[call.id] = call
                 calls.append((call, call.load()))
             else:
-                worker.words[main.RECYCLE] = True
+                worker.words[main.RECYCLE] = not worker.is_renewing
                 self.send(protocol.Refused(call_id(batch.number, index)))
         for call, context in calls:
             call.task = self.loop.create_task(call.run(), context=context)
@@ -149,6 +157,8 @@ class SharedWorker:
             self._measure_ns = boot_ns() + MEASURE_NS
             end = self.worker.with_usage(end)
         self.send(protocol.Ended(call.id, end))  # type: ignore[arg-type]
+        if self.worker.is_renewing:
+            self.loop.stop()
 
     def _look_for_leak(self, ended: "_WorkerCall") -> None:
         """Measure the memory at the end of a call.
@@ -202,6 +212,8 @@ class _WorkerCall:
             stack.enter_context(script.own_copy())
             try:
                 self._loaded = self._worker.load(self._batch, self._index, self)
+            except CopyEnded:
+                raise
             except BaseException as error:  # noqa: BLE001  the outcome of the call
                 self._loaded = error
             return copy_context()

@@ -271,7 +271,16 @@ def process_key(task: TaskSpec, project: str) -> str:
     files = [one.blob for one in task.attachments if one.role in ("pack", "packages")]
     code = project, work.program, work.path, task.directory, task.files, files, task.packages, task.image
     serial = [use.limit.name for use in task.limits if use.limit.concurrency == 1 and not use.limit.key]
-    settings = task.setup, task.env, task.secrets, task.threads, task.ulimits, serial, task.gpu_function
+    settings = (
+        task.setup,
+        task.env,
+        task.secrets,
+        task.threads,
+        task.ulimits,
+        task.recycle_after,
+        serial,
+        task.gpu_function,
+    )
     seat = task.resources, task.selectors, task.calls_per_worker, task.preemptible
     return blake2b(_encode((code, settings, seat)), digest_size=16).hexdigest()
 

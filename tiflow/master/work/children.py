@@ -19,7 +19,7 @@ from tiflow.spec.validate import check_starts_at_once
 
 #: The fields that a child takes from its parent (see `python.specs.dependent_task_spec`), apart from those of the
 #: app.
-_INHERITED = ("setup", "keep_warm_ms", "isolated", "show_values")
+_INHERITED = ("setup", "keep_warm_ms", "recycle_after", "show_values")
 _names = Cache[tuple[str, str], dict[str, str]]()  #: by app and version, the names of the functions by their targets
 
 

@@ -60,7 +60,7 @@ def with_retry_defaults(task: TaskSpec) -> TaskSpec:
 
 
 def needs_own_process(task: TaskSpec) -> bool:
-    return bool(task.isolated or task.outputs or task.placement.max_per_executor)
+    return bool(task.recycle_after == 1 or task.outputs or task.placement.max_per_executor)
 
 
 def stored_secrets(sources: Iterable[str]) -> tuple[str, ...]:
@@ -203,7 +203,7 @@ def with_overrides(task: TaskSpec, options: CallOptions, overrides: Overrides) -
 
 
 def _with_path(task: TaskSpec, source: TaskSpec, path: str) -> TaskSpec:
-    """Copy a field such as "isolated", or a part of a field such as "env.MODE", from another task spec."""
+    """Copy a field such as "recycle_after", or a part of a field such as "env.MODE", from another task spec."""
     field, _, part = path.partition(".")
     value = getattr(source, field)
     if part:

@@ -148,7 +148,7 @@ def test_a_caller_cannot_replace_the_selectors_of_the_app_or_the_concurrency_of_
 def test_an_isolated_call_does_not_share_a_process_in_a_later_version():
     cluster = Cluster()
     deploy(cluster, "a")
-    job = call(cluster, isolated=True)
+    job = call(cluster, recycle_after=1)
     deploy(cluster, "b", send=function(calls_per_worker=10))
     assert task_spec_of(cluster, job).calls_per_worker == options_of(cluster.state, job).calls_per_worker == 1
 
