@@ -21,6 +21,7 @@ import grpc.aio
 import pytest
 from msgspec import msgpack
 
+import tiflow
 from tests.support import calls, imports
 from tests.support.calls import start_command
 from tests.support.cluster import EARLY, SLOWDOWN, Cluster
@@ -397,3 +398,16 @@ def test_a_task_at_level_strict_can_use_its_cluster(top: Path):
         job = start_command(cluster.client(), [sys.executable, "-c", code], result="stdout", retries=0)
 
         assert list(job.results()) == ["3\n"]
+
+        def litter():
+            found = [name for name in os.listdir(tempfile.gettempdir()) if name.startswith("litter")]
+            tempfile.mkstemp(prefix="litter")
+            return os.getpid(), (os.getppid(), os.getuid(), found)
+
+        with cluster.client():
+            forked = tiflow.task(litter, recycle_after=1)
+            (first_pid, first), (second_pid, second) = (forked.submit().result(WAIT_S) for _ in range(2))
+
+        assert first_pid != second_pid
+        assert first == second  # the replacement is in the same box, whose /tmp was emptied
+        assert first[1] != 0
