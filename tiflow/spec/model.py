@@ -67,6 +67,7 @@ DELAY_MS_MAX = 3_650 * DAY_MS
 START_AT_MS_MAX = 253_402_214_400_000  #: the last day of the year 9999, after which Python has no dates
 UNIQUE_CHARS_MAX = 256
 KEEP_WARM_MS = 600_000
+RECYCLE_AFTER_MAX = 1_000_000_000
 GRACE_MS = 5_000
 GRACE_MS_MAX = 3_600_000
 LABELS_MAX = 64  #: labels per job
@@ -396,7 +397,8 @@ class TaskSpec(Record, frozen=True):
     setup: str = ""  #: module:function that each worker process calls once, before it imports the code of the tasks
     #: time for which an idle worker process waits for the next call of its program
     keep_warm_ms: Annotated[Millis, Between(0, DAY_MS)] = KEEP_WARM_MS
-    isolated: bool = False  #: whether each call runs in a new process
+    #: calls after which a worker process is replaced by a fork; 0: the option is not set
+    recycle_after: Annotated[int, Between(0, RECYCLE_AFTER_MAX)] = 0
     #: limits that each task acquires together before it starts. A workflow holds them from its start to its end
     limits: tuple[LimitUse, ...] = ()
     #: async calls that may share one worker process, its slot and its `resources`
@@ -415,6 +417,14 @@ class TaskSpec(Record, frozen=True):
         """The default of THREAD_VARIABLES: the whole cores of the resource `cpu`, and at least 1. 0 without `cpu`."""
         cpu_milli = self.resources.get("cpu", 0)
         return cpu_milli and max(1, cpu_milli // 1_000)
+
+    @property
+    def gpu_function(self) -> str:
+        """The name of the function if it reserves a GPU, otherwise "". Such a function shares its worker processes
+        with no other function, because what it keeps on a device stays there until the process exits."""
+        if type(self.work) is Python and self.resources.get("gpu"):
+            return self.work.function
+        return ""
 
     @property
     def has_pages(self) -> bool:
@@ -474,7 +484,7 @@ TASK_FIELDS = {
     "setup": "setup",
     "calls_per_worker": "calls_per_worker",
     "keep_warm": "keep_warm_ms",
-    "isolated": "isolated",
+    "recycle_after": "recycle_after",
     "gang": "gang",
     "preemptible": "preemptible",
     "show_values": "show_values",
