@@ -55,6 +55,7 @@ def options_page() -> Iterator[str]:
         "Options of each call": options.CALL_KINDS,
         "Options of the whole job": options.JOB_KINDS,
         "Options of schedules": options.SCHEDULE_KINDS,
+        "Options of deployed functions": options.DEPLOY_KINDS,
     }
     for title, names in sections.items():
         rows = [(f"`{name}`", one_line(text), places(name)) for name, text in descriptions.items() if name in names]
@@ -63,7 +64,7 @@ def options_page() -> Iterator[str]:
 
 
 def places(option: str) -> str:
-    if option in options.SCHEDULE_KINDS:
+    if option in options.SCHEDULE_KINDS | options.DEPLOY_KINDS:
         return "deployed functions"
     candidates = {
         "`submit`": options.SUBMIT,

@@ -528,3 +528,22 @@ def test_keyword_arguments_may_have_the_names_of_our_own_parameters(connected: t
     with connected.executor() as pool:
         calls = [echo.submit(**named), echo.start(**named), steps.start(**named), pool.submit(echo, **named)]
         assert tiflow.gather(calls, LONG_S) == [named] * 4
+
+
+@pytest.mark.parametrize("method", ["submit", "start", "map", "start_map"])
+def test_wrong_arguments_fail_in_the_caller(client: tiflow.Client, method: str):
+    def pair(first, second=0, *, mode): ...
+
+    @functools.wraps(pair)
+    def injecting(first):
+        pair(first, mode="fast")
+
+    call = getattr(tiflow.task(pair), method)
+    for _ in range(2):
+        with pytest.raises(tiflow.errors.InvalidArgument, match=r"pair\(.*\): needs an argument for mode"):
+            call([1])
+    with pytest.raises(tiflow.errors.InvalidArgument, match="has no parameter mood"):
+        call([1], mode=1, mood=2)
+    with pytest.raises(tiflow.errors.InvalidArgument, match="takes at most 2"):
+        tiflow.workflow(pair).start(1, 2, 3, mode=1)
+    getattr(tiflow.task(injecting), method)([1])

@@ -79,6 +79,8 @@ LINES = (
     Line("job cancel stuck long", list[_Job]),
     Line("job delete copy", records.DeletedJob),
     Line("deploy job.toml --id nightly --cron @daily", _Schedule),
+    Line("app pause shop", AppInfo),
+    Line("app resume shop", AppInfo),
     Line("app rollback shop {version}", Deployment),
     Line("app delete shop --force", Deleted),
     Line("job run -d --schedule nightly", JobIdentity),

@@ -18,8 +18,8 @@ from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
 from tiflow.python.encoding import call_item, json_item, plain_arguments
 from tiflow.python.pickling import pickler
+from tiflow.python.pickling.app_classes import describe_classes
 from tiflow.python.runner import (
-    APP_VARIABLE,
     Function,
     check_iterables,
     find_by_name,
@@ -31,7 +31,7 @@ from tiflow.python.texts import describe_arguments
 from tiflow.rpc import api
 from tiflow.spec import names
 from tiflow.spec.data.items import items_count
-from tiflow.spec.deployed.apps import check_app_name
+from tiflow.spec.deployed.apps import APP_VARIABLE, check_app_name
 from tiflow.spec.deployed.call_options import (
     KEY_PARTS_MAX,
     KEYS_MAX,
@@ -89,11 +89,11 @@ class NamedFunction:
             return self._send(_of_one_call(plain, args, kwargs, digest))
         with self._upload() as upload:
             attachments, packer = Attachments(), CallPacker(upload, takes_jobs=True)
-            with pickler.only_importable():
+            with pickler.only_importable() as classes:
                 pickled = submission.pickle_item(submission.ArgumentsItem(args, kwargs), None, None, packer)
             arguments = _of_one_call(call_item(0, attachments.encode(pickled, 0)), args, kwargs, digest)
             arguments = replace(arguments, attachments=attachments.result(), input_jobs=attachments.input_jobs())
-            return self._send(arguments, upload)
+            return self._send(replace(arguments, classes=describe_classes(classes)), upload)
 
     async def astart(self, /, *args: Any, **kwargs: Any) -> Job[Any]:
         """Like `start`, without blocking the event loop."""
@@ -113,7 +113,7 @@ class NamedFunction:
         ]
         with self._upload() as upload:
             attachments, packer = Attachments(), CallPacker(upload, submission.ITEM_BYTES_MAX, takes_jobs=True)
-            with pickler.only_importable():
+            with pickler.only_importable() as classes:
                 blocks, _ = submission.encode_items(starting.map_items(sources, kwargs), None, packer, attachments)
             count = items_count(blocks)
             task = TaskSpec(Python("app:function"), count, blocks, attachments=attachments.result())
@@ -125,7 +125,8 @@ class NamedFunction:
             arguments = api.EncodedArguments(
                 task.items, len(columns), tuple(kwargs), task.attachments, count, keys, digest=digest
             )
-            return self._send(replace(arguments, input_jobs=attachments.input_jobs()), upload)
+            arguments = replace(arguments, input_jobs=attachments.input_jobs(), classes=describe_classes(classes))
+            return self._send(arguments, upload)
 
     def _start_words(self, args: Sequence[str], kwargs: Mapping[str, str]) -> Job[Any]:
         """Like `start`, with the words of a command line; see `json_arguments.Word`."""
@@ -225,9 +226,10 @@ class DeployedFunctions:
 def _named_function(client: Connection, app: str, function: Function) -> NamedFunction:
     check_app_name(APP_VARIABLE, names.bare(app))
     target = f"{function.__module__}:{function.__qualname__}"
-    if function.__module__ == "__main__":  # a module of the app may run as a script
-        target = ""
-    return NamedFunction(client, f"{app}/{function.__name__}", check_caller_options(_own_options(function)), target)
+    name = function.explicit_options.get("name", function.__name__)
+    if function.__module__ == "__main__" and "name" in function.explicit_options:
+        target = ""  # a module of the app may run as a script, and the name identifies its function
+    return NamedFunction(client, f"{app}/{name}", check_caller_options(_own_options(function)), target)
 
 
 def _own_options(function: Function) -> dict[str, Any]:

@@ -10,8 +10,9 @@ from django.db import transaction
 
 from tiflow.errors import InvalidArgument
 from tiflow.python.pickling import pickler
-from tiflow.python.runner import APP_VARIABLE, Function
+from tiflow.python.runner import Function
 from tiflow.python.signatures import check_arguments
+from tiflow.spec.deployed.apps import APP_VARIABLE
 from tiflow.spec.failures import describe
 
 

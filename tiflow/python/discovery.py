@@ -10,26 +10,31 @@ import inspect
 import os
 import pkgutil
 import sys
-from collections.abc import Iterable, Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain, islice
 from types import ModuleType
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
-from msgspec import Struct, msgpack
+from msgspec import Meta, Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.python import django_connections, running
+from tiflow.python.pickling.app_classes import classes_below
 from tiflow.python.raised import Raised
-from tiflow.python.runner import Function
-from tiflow.python.signatures import parameters_of
+from tiflow.python.runner import Function, options_for
+from tiflow.python.signatures import parameters_of, unchecked_constraints
 from tiflow.python.workflows import is_workflow
-from tiflow.spec.deployed.apps import SUMMARY_CHARS_MAX
+from tiflow.spec.deployed.apps import SUMMARY_CHARS_MAX, qualified_name
 from tiflow.spec.deployed.signatures import DEFAULT_CHARS_MAX, Parameter
 from tiflow.spec.limit_option import parse_limits
 from tiflow.spec.model import JobSpec
-from tiflow.spec.options import FOLLOW_UPS, plain
+from tiflow.spec.options import FOLLOW_UPS, TASK, plain
 
 FOLLOW_UP_RULE = "in an app, it must be a workflow, a URL, or a command that is installed on the executors"
+_WARNINGS_MAX, _VARIABLES_MAX, _LINE_CHARS_MAX = 20, 1_000, 500
+_Line = Annotated[str, Meta(max_length=_LINE_CHARS_MAX)]
 
 
 class Found(Struct, frozen=True):
@@ -49,11 +54,20 @@ class Description(Struct, frozen=True):
     functions: dict[str, Found] = {}
     error: str = ""
     traceback: str = ""
+    classes: dict[int, int] = {}  #: see `AppVersion.classes`
+    variables: Annotated[tuple[_Line, ...], Meta(max_length=_VARIABLES_MAX)] = ()  #: see `Deployment.variables`
+    warnings: Annotated[tuple[_Line, ...], Meta(max_length=_WARNINGS_MAX)] = ()
 
 
-def describe_app(modules: list[str]) -> bytes:
-    """Import the modules of an app, and return a `Description` in msgpack."""
-    for name in modules:
+def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> bytes:
+    """Import the modules of an app, and return a `Description` in msgpack.
+
+    Args:
+        modules: The modules for each entry of `modules` in [tool.tiflow].
+        old_names: The names of the functions in the current version, by their targets.
+    """
+    variables = sorted(name for name in os.environ if not name.startswith("TIFLOW_"))
+    for name in chain(*modules.values()):
         try:
             with running.importing():
                 importlib.import_module(name)
@@ -63,10 +77,28 @@ def describe_app(modules: list[str]) -> bytes:
             return msgpack.encode(Description(error=reason, traceback=raised.trace))
     try:
         _check_django_paths()
-        functions = {name: _describe(function) for name, function in find_functions(modules).items()}
+        found = find_functions(modules)
+        names = _names_of(found, old_names)
+        functions = {name: _describe(found[target], names) for target, name in names.items()}
     except (InvalidArgument, TypeError) as error:
         return msgpack.encode(Description(error=str(error)))
-    return msgpack.encode(Description(functions))
+    warnings = (
+        f"{target}: JSON arguments are not checked against {constraint}; check the value in the function"
+        for target, function in found.items()
+        if not isinstance(function.function, str)
+        for constraint in unchecked_constraints(function)
+    )
+    description = Description(
+        dict(sorted(functions.items())),
+        classes=classes_below(running.working_dir),
+        variables=_lines(variables, _VARIABLES_MAX),
+        warnings=_lines(warnings, _WARNINGS_MAX),
+    )
+    return msgpack.encode(description)
+
+
+def _lines(texts: Iterable[str], most: int) -> tuple[str, ...]:
+    return tuple(_line(text, _LINE_CHARS_MAX) for text in islice(texts, most))
 
 
 def _check_django_paths() -> None:
@@ -99,40 +131,59 @@ def _django_paths() -> Iterator[tuple[str, str]]:
         yield "MEDIA_ROOT", storage.get("OPTIONS", {}).get("location", settings.MEDIA_ROOT)
 
 
-def find_functions(modules: Iterable[str]) -> dict[str, Function]:
-    """Import modules, and return their tasks, workflows and follow-up workflows by name.
+def find_functions(modules: Mapping[str, Iterable[str]]) -> dict[str, Function]:
+    """Import modules, and return their tasks, workflows and follow-up workflows by their targets.
 
     Raises:
-        InvalidArgument: Two functions have the same name, or a module defines no task or workflow.
+        InvalidArgument: An entry of `modules` has no task or workflow.
         TypeError: A function has another decorator above the tiflow decorator.
     """
     pending = []
-    for name in modules:
-        own = list(_functions_in(importlib.import_module(name)))
+    for entry, matched in modules.items():
+        own = [function for name in matched for function in _functions_in(importlib.import_module(name))]
         if not own:
             raise InvalidArgument(
-                f"modules: {name} defines no task or workflow; put @tiflow.task or @tiflow.workflow above a function "
-                "at its top level, or remove the module from the list"
+                f"modules: {entry} defines no task or workflow; put @tiflow.task or @tiflow.workflow above a "
+                "function at its top level, or remove the module from the list"
             )
         pending += own
     found: dict[str, Function] = {}
     while pending:
         function = pending.pop()
-        known = found.get(function.__name__)
+        known = found.get(_target(function))
         if known is None:
             function.check_outermost()
-            found[function.__name__] = function
+            found[_target(function)] = function
             pending += _follow_ups(function).values()
-        elif _target(known) != _target(function):
-            raise InvalidArgument(
-                f"{_target(function)} and {_target(known)} would both be deployed as {function.__name__}; rename one "
-                "of them"
-            )
         elif known.explicit_options != function.explicit_options:
             raise InvalidArgument(
                 f"{_target(function)} would be deployed twice with different options; set them in its decorator"
             )
     return dict(sorted(found.items()))
+
+
+def _names_of(functions: Mapping[str, Function], old_names: Mapping[str, str]) -> dict[str, str]:
+    """Return the name under which each function is deployed, by its target. Raises InvalidArgument.
+
+    Waiting calls and schedules refer to a function by its name, so a function keeps its name when another function
+    with the same name appears or disappears.
+    """
+    chosen = {one.explicit_options.get("name") for one in functions.values()}
+    counts = Counter(one.__name__ for one in functions.values() if "name" not in one.explicit_options)
+    targets: dict[str, str] = {}
+    for target, function in functions.items():
+        name, old_name = function.__name__, old_names.get(target)
+        qualified = qualified_name(function.__module__, name)
+        if "name" in function.explicit_options:
+            name = function.explicit_options["name"]
+        elif old_name == qualified or name in chosen or (counts[name] > 1 and old_name != name):
+            name = qualified
+        if name in targets:
+            raise InvalidArgument(
+                f"{targets[name]} and {target} would both be deployed as {name}; set another name= for one of them"
+            )
+        targets[name] = target
+    return {target: name for name, target in targets.items()}
 
 
 def _functions_in(module: ModuleType) -> Iterator[Function]:
@@ -161,7 +212,7 @@ def _target(function: Function) -> str:
     return f"{function.__module__}:{function.__qualname__}"
 
 
-def _describe(function: Function) -> Found:
+def _describe(function: Function, names: Mapping[str, str]) -> Found:
     target = _target(function)
     try:
         imported = pkgutil.resolve_name(target)
@@ -169,8 +220,8 @@ def _describe(function: Function) -> Found:
         raise InvalidArgument(
             f"{target}: workers cannot import it by this name; define it with `def` at the top level of its module"
         ) from None
-    follow_ups: dict[Any, str] = {key: workflow.__name__ for key, workflow in _follow_ups(function).items()}
-    options = {key: plain(value) for key, value in function.explicit_options.items() if key not in follow_ups}
+    follow_ups: dict[Any, str] = {key: names[_target(workflow)] for key, workflow in _follow_ups(function).items()}
+    options = {key: plain(value) for key, value in options_for(function, TASK).items() if key not in follow_ups}
     for key in FOLLOW_UPS:
         if isinstance(options.get(key), JobSpec) or callable(options.get(key)):
             raise InvalidArgument(f"{target}: {key}: {FOLLOW_UP_RULE}")

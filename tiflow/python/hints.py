@@ -12,7 +12,7 @@ from functools import cache
 
 from tiflow.errors import TaskFailed
 from tiflow.python import django_connections, running
-from tiflow.python.runner import APP_VARIABLE
+from tiflow.spec.deployed.apps import APP_VARIABLE
 from tiflow.spec.model import TaskSpec
 from tiflow.spec.packages import describe
 

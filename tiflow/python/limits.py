@@ -8,8 +8,9 @@ from typing import Any
 
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
-from tiflow.python.runner import APP_VARIABLE, Function, layers, name_of
+from tiflow.python.runner import Function, layers, name_of, options_of
 from tiflow.spec import names
+from tiflow.spec.deployed.apps import APP_VARIABLE, QUALIFIED_VARIABLE, qualified_name
 from tiflow.spec.limit_option import key_of, key_of_item, parse_limits
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.options import plain
@@ -41,7 +42,10 @@ def _limit_name(function: Any) -> str:
     if name.endswith("<lambda>"):
         raise InvalidArgument("concurrency: a lambda has no name for its limit; use def, or a tiflow.Limit")
     if app := os.environ.get(APP_VARIABLE):
-        return f"{names.bare(app)}/{name_of(function)}"
+        deployed = qualified_name(module, name_of(function))
+        if deployed not in os.environ.get(QUALIFIED_VARIABLE, "").split():
+            deployed = options_of(function).get("name", name_of(function))
+        return f"{names.bare(app)}/{deployed}"
     code = getattr(list(layers(function))[-1], "__code__", None)
     if module == "__main__" and code is not None:
         stem = os.path.splitext(os.path.basename(code.co_filename))[0]

@@ -20,19 +20,23 @@ from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Never, Protocol, Self, TypeAlias
 from weakref import WeakSet
 
+from msgspec import json
+
 from tiflow.base.values import duration_ms
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
 from tiflow.python.scheduled import with_scheduled
+from tiflow.spec.deployed.apps import APP_VARIABLE, DEFAULTS_VARIABLE
+from tiflow.spec.deployed.signatures import VAR_KEYWORD, VAR_POSITIONAL, Parameter, check_fit
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Millis
-from tiflow.spec.options import CALL_KINDS, Place
+from tiflow.spec.options import CALL_KINDS, NEED_RETRIES, Place
 from tiflow.spec.steps import WAIT_MS_MAX
 
 Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]  #: the positional and keyword arguments of one call
 
-APP_VARIABLE = "TIFLOW_APP"  #: if it is set, `start` calls the functions of this app by name
 WRAPPERS_MAX = 100  #: depth to which decorators and partials are followed
+SHAPES_MAX = 100  #: see `Function._shapes`
 #: what to write instead of the methods of a Celery task
 _CELERY_METHODS = {
     "delay": "{}.start(...)",
@@ -50,6 +54,7 @@ class Function:
     Attributes:
         explicit_options: The options that were given. Subclasses check them.
         caller_options: The options that were set after decoration, even to None. A call by name sends only these.
+        unset_options: The names of the options that were set to None, so that the app's defaults do not apply.
     """
 
     __slots__ = (
@@ -58,9 +63,11 @@ class Function:
         "_as_step",
         "_method",
         "_reusable",
+        "_shapes",
         "_wrapped",
         "caller_options",
         "explicit_options",
+        "unset_options",
     )
     is_workflow = False
     is_command = False
@@ -71,10 +78,16 @@ class Function:
         merged = {**options_of(function), **options}
         self.explicit_options = {name: value for name, value in merged.items() if value is not None}
         self.caller_options: dict[str, Any] = {}
+        self.unset_options = tuple(sorted(merged.keys() - self.explicit_options.keys()))
+        #: The calls that are known to fit the function, each as the number of positional arguments and the keywords.
+        #: Callers look here before they call `check_arguments`, so that a correct call costs next to nothing.
+        self._shapes: set[tuple[int | str, ...]] = set()
         self._reusable: Any = None  #: what the client has prepared for the newest `submit` or `start`
         self._as_step: Any = None  #: what a replay has derived from the options
         if isinstance(function, Function):
             self.caller_options = {**function.caller_options, **options}
+            self.unset_options += function.unset_options
+            self._shapes = function._shapes
             function = function._origin
         self._wrapped = function  #: another `Function`, if this object is a copy of it with different options
         if isinstance(function, str):
@@ -118,6 +131,19 @@ class Function:
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         return self.run_here(*args, **kwargs)
 
+    def check_arguments(self, positional: int, keywords: Collection[str]) -> None:
+        """Raise InvalidArgument if Python would refuse to call the function with such arguments."""
+        function = self.function
+        if not self.is_command and not isinstance(function, str):
+            try:  # a decorator may pass other arguments than it receives, so the outermost signature counts
+                declared = inspect.signature(function, follow_wrapped=False).parameters.values()
+            except (TypeError, ValueError):  # some built-in functions have no signature
+                pass
+            else:
+                check_fit(self.__name__, list(map(plain_parameter, declared)), positional, keywords)
+        if len(self._shapes) < SHAPES_MAX:
+            self._shapes.add((positional, *keywords))
+
     def check_outermost(self) -> None:
         """Raise TypeError if another decorator is above this one, because the cluster would skip that decorator."""
         named = find_by_name(self)
@@ -157,7 +183,7 @@ class Function:
     def __reduce__(self) -> str | tuple[Any, ...]:
         if self.__module__ != "__main__" and find_by_name(self) is self:
             return self.__qualname__
-        state = self._wrapped, self.explicit_options, self.caller_options, vars(self)
+        state = self._wrapped, self.explicit_options, self.caller_options, self.unset_options, vars(self)
         return _new, (type(self),), state, None, None, _set_state
 
     def __repr__(self) -> str:
@@ -179,12 +205,22 @@ class _Method(functools.partial[Any]):
 def _new(kind: type[Function]) -> Function:
     made = object.__new__(kind)
     made._reusable = made._as_step = None
+    made._shapes = set()
     return made
 
 
 def _set_state(made: Function, state: tuple[Any, ...]) -> None:
-    made._wrapped, made.explicit_options, made.caller_options, attributes = state
+    made._wrapped, made.explicit_options, made.caller_options, made.unset_options, attributes = state
     vars(made).update(attributes)
+    # Each replay loads the tasks of a script again, and should not have to check the most common call again.
+    if type(made._wrapped) is FunctionType and not made._wrapped.__code__.co_kwonlyargcount:
+        made._shapes.add((made._wrapped.__code__.co_argcount,))
+
+
+def plain_parameter(parameter: inspect.Parameter) -> Parameter:
+    """Describe a parameter without its type hint and its default."""
+    is_required = parameter.default is parameter.empty and parameter.kind not in (VAR_POSITIONAL, VAR_KEYWORD)
+    return Parameter(parameter.name, int(parameter.kind), is_required)
 
 
 def callable_of(function: Callable[..., Any] | str) -> Callable[..., Any]:
@@ -294,8 +330,18 @@ def options_for(function: Function, place: Place) -> dict[str, Any]:
 
     The options of a decorator are defaults, so those that cannot apply here are left out. The options of the caller
     all stay, and are refused if they cannot apply. So is `gang`, because a member of a gang cannot run alone.
+
+    In the processes of an app, the app's `defaults` lie beneath the options of each Python task. Other callers need
+    not know them, because the deployed function has them.
     """
-    options = function.explicit_options
+    options, defaults = function.explicit_options, eager_defaults
+    if running.task_spec is not None and DEFAULTS_VARIABLE in running.task_spec.env:
+        defaults = json.decode(running.task_spec.env[DEFAULTS_VARIABLE])
+    if defaults and not (function.is_workflow or function.is_command):
+        unset = set(function.unset_options)
+        if "retries" in unset:
+            unset.update(NEED_RETRIES)
+        options = {name: value for name, value in defaults.items() if name not in unset} | options
     if not options:
         return {}
     kept = {*place.options, *function.caller_options, "gang"}
@@ -372,6 +418,7 @@ serves_coroutine: ContextVar[bool] = ContextVar("serves_coroutine", default=Fals
 eager_to_thread: Callable[[Callable[[], Any]], Awaitable[Any]] | None = None
 #: in eager mode: what a test runs instead of tasks and workflows
 replacements: dict[Function, Callable[..., Any]] = {}
+eager_defaults: Mapping[str, Any] = {}  #: in eager mode: `defaults` of the app in the current directory
 wall_time: Callable[[], float] = time.time  #: eager mode simulates this clock
 
 

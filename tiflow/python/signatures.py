@@ -9,24 +9,23 @@ import typing
 from collections import abc, deque
 from collections.abc import Callable
 from enum import Enum
-from functools import lru_cache, partial
+from functools import lru_cache, partial, reduce
 from pathlib import PurePath
 from typing import Any, get_args, get_origin
 
 import msgspec
+from msgspec.structs import replace
 
-from tiflow.errors import InvalidArgument
-from tiflow.python.runner import Function, layers
+from tiflow.python.runner import Function, layers, plain_parameter
 from tiflow.spec.deployed.call_options import argument_keys
-from tiflow.spec.deployed.json_arguments import SCALARS, convert_arguments, json_text, parse_arguments
+from tiflow.spec.deployed.json_arguments import SCALARS, Constructors, convert_arguments, json_text, parse_arguments
 from tiflow.spec.deployed.signatures import (
     VAR_KEYWORD,
     VAR_POSITIONAL,
     Hint,
     Parameter,
     RecordField,
-    match_arguments,
-    signature_text,
+    check_fit,
 )
 
 _SCALAR_KINDS: dict[Any, str] = {wanted: kind for kind, (wanted, _) in SCALARS.items()} | {PurePath: "path"}
@@ -36,7 +35,9 @@ _ARRAY_KINDS: dict[Any, str] = {
     frozenset: "frozenset",
 }
 _MAPPINGS = (dict, abc.Mapping, abc.MutableMapping)
-_QUALIFIERS = (typing.Annotated, typing.Required, typing.NotRequired, typing.Final)
+#: the library that checks a constraint in `Annotated`, by the package that defines the constraint
+_CHECKED_BY = {"msgspec": "msgspec", **dict.fromkeys(("pydantic", "annotated_types"), "pydantic")}
+_QUALIFIERS = (typing.Required, typing.NotRequired, typing.Final)
 _ANYTHING = (Parameter("args", VAR_POSITIONAL), Parameter("kwargs", VAR_KEYWORD))
 
 
@@ -45,43 +46,43 @@ def parameters_of(function: Callable[..., Any]) -> tuple[Parameter, ...]:
     return _describe(function)[0]
 
 
+def unchecked_constraints(function: Callable[..., Any]) -> list[str]:
+    """Describe the constraints in the type hints of a function that `from_json` cannot check."""
+    return _describe(function)[2]
+
+
 def check_arguments(function: Function, args: abc.Sequence[Any], kwargs: abc.Mapping[str, Any]) -> None:
     """Raise InvalidArgument if the masters would refuse a call of the deployed function."""
-    if isinstance(function.function, str):
-        return
-    parameters = parameters_of(function.function)
-    try:
-        match_arguments(parameters, len(args), kwargs)
-    except InvalidArgument as error:
-        raise InvalidArgument(f"{function.__name__}{signature_text(parameters)}: {error}") from None
+    if not isinstance(function.function, str):
+        check_fit(function.__name__, parameters_of(function.function), len(args), kwargs)
 
 
 def from_json(function: Callable[..., Any], text: bytes) -> tuple[list[Any], dict[str, Any]]:
     """Convert the JSON ``[args, kwargs]`` to the arguments of a function. Raises InvalidArgument."""
-    parameters, constructors = _describe(function)
+    parameters, constructors, _ = _describe(function)
     return convert_arguments(parameters, *parse_arguments(text), constructors)
 
 
 @lru_cache(1_024)
-def _describe(function: Callable[..., Any]) -> tuple[tuple[Parameter, ...], dict[str, Callable[[Any], Any]]]:
-    """Return the parameters of a function, and the constructors of the classes in their hints."""
+def _describe(function: Callable[..., Any]) -> tuple[tuple[Parameter, ...], Constructors, list[str]]:
+    """Return the parameters of a function, the constructors for their hints, and `unchecked_constraints`."""
     try:
         signature = inspect.signature(function)
     except ValueError:  # some built-in functions have no signature
-        return _ANYTHING, {}
+        return _ANYTHING, {}, []
     namespace = getattr(list(layers(function))[-1], "__globals__", {})
-    parameters = []
+    parameters, unchecked = [], []
     constructors: dict[str, Callable[[Any], Any]] = {}
     for one in signature.parameters.values():
         hints = _Hints(constructors)
-        is_required = one.default is one.empty and one.kind not in (VAR_POSITIONAL, VAR_KEYWORD)
         hint = hints.of(one.annotation, namespace)
         if one.default is None and hint.kind != "any":  # `day: date = None` is common
             hint = Hint("union", parts=(hint, Hint("none")))
         (keys,) = argument_keys([[one.default]])
         default_key = keys[0] if keys else None
-        parameters.append(Parameter(one.name, int(one.kind), is_required, hint, hints.records, default_key))
-    return tuple(parameters), constructors
+        parameters.append(replace(plain_parameter(one), hint=hint, records=hints.records, default_key=default_key))
+        unchecked += [f"{name} in the type hint of {one.name}" for name in dict.fromkeys(hints.unchecked)]
+    return tuple(parameters), constructors, unchecked
 
 
 class _Hints:
@@ -89,6 +90,7 @@ class _Hints:
 
     def __init__(self, constructors: dict[str, Callable[[Any], Any]]) -> None:
         self.records: dict[str, tuple[RecordField, ...]] = {}
+        self.unchecked: list[str] = []  #: the kinds of metadata in `Annotated` that nothing here can check
         self._constructors = constructors
         self._expanding: list[Any] = []  #: the aliases and strings that are being resolved
 
@@ -105,6 +107,8 @@ class _Hints:
         if isinstance(annotation, typing.NewType):
             return self.of(annotation.__supertype__, namespace)
         origin, args = get_origin(annotation) or annotation, get_args(annotation)
+        if origin is typing.Annotated and args:
+            return self._constrained(self.of(args[0], namespace), args[0], args[1:])
         if origin in _QUALIFIERS and args:
             return self.of(args[0], namespace)
         if origin is typing.Literal:
@@ -125,6 +129,31 @@ class _Hints:
         if args:  # the fields of a generic class would lose their types
             return Hint("unsupported", str(annotation)[:200])
         return self._class(origin)
+
+    def _constrained(self, hint: Hint, annotation: Any, metadata: tuple[Any, ...]) -> Hint:
+        """Add the constraints of ``Annotated[annotation, *metadata]`` to the hint of `annotation`."""
+        by_library: dict[str, list[Any]] = {}
+        for one in metadata:
+            library = _CHECKED_BY.get(type(one).__module__.partition(".")[0], "")
+            if hasattr(one, "__get_pydantic_core_schema__"):
+                library = "pydantic"
+            if not isinstance(one, str) and not hasattr(one, "documentation"):  # these only describe the value
+                by_library.setdefault(library, []).append(one)
+
+        checks = []
+        if hint.constraint:  # of an alias
+            checks.append(self._constructors[hint.constraint])
+        for library, constraints in by_library.items():
+            check = _check_with(library, typing.Annotated[annotation, *constraints])
+            if check is None:
+                self.unchecked += [type(one).__name__ for one in constraints]
+            else:
+                checks.append(check)
+        if not checks:
+            return hint
+        key = str(len(self._constructors))
+        self._constructors[key] = lambda value: reduce(lambda checked, check: check(checked), checks, value)
+        return replace(hint, constraint=key)
 
     def _resolve(self, annotation: Any, namespace: dict[str, Any]) -> Hint:
         if annotation in self._expanding:  # a recursive alias, as for JSON itself
@@ -171,6 +200,30 @@ class _Hints:
         )
         self._expanding = outer
         return Hint("record", name)
+
+
+def _check_with(library: str, annotation: Any) -> Callable[[Any], Any] | None:
+    """Return a function that validates a value with a library, and raises ValueError; None if there is no way."""
+    try:
+        if library == "msgspec":
+            msgspec.json.Decoder(annotation)  # refuses a constraint that does not apply to the type
+            return partial(msgspec.convert, type=annotation)
+        if library == "pydantic":
+            from pydantic import TypeAdapter
+
+            return partial(_check_with_pydantic, TypeAdapter(annotation))
+    except Exception:  # noqa: BLE001  pydantic is not installed, or the library does not support the type
+        return None
+    return None
+
+
+def _check_with_pydantic(adapter: Any, value: Any) -> Any:
+    from pydantic import ValidationError
+
+    try:
+        return adapter.validate_python(value)
+    except ValidationError as error:  # its own text has several lines
+        raise ValueError(error.errors()[0]["msg"]) from None
 
 
 def _fields_of(kind: Any) -> list[tuple[str, Any, bool]] | None:

@@ -258,7 +258,10 @@ class Replay:
             spec = ledger.next(kind, traits.name, scalars_digest(values))
         else:
             spec = self._next_with_objects(kind, traits.name, values, (args, kwargs))
-        if spec.number in ledger.steps or not traits.given.get("show_values", self._attempt.spec.show_values):
+        show_values = traits.show_values
+        if show_values is None:
+            show_values = self._attempt.spec.show_values
+        if spec.number in ledger.steps or not show_values:
             return spec
         return replace(
             spec, arguments=texts.join_arguments(traits.parameters, texts.describe_arguments(args, kwargs))

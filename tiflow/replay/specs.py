@@ -43,6 +43,7 @@ class StepTraits:
         self.options: Mapping[str, Any] | None = None
         self.retry: RetryPolicy | None = None
         options = options_for(task, STEP)
+        self.show_values: bool | None = options.get("show_values")
         if not (task.is_command or task.is_workflow) and _LOCAL_OPTIONS.issuperset(options):
             self.options = check_options(options, STEP)
             if self.options.get("retries"):

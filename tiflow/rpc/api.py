@@ -22,6 +22,7 @@ from tiflow.security import tokens
 from tiflow.security.principal import ADMIN, EXECUTOR, JOIN, METRICS, OPERATOR, SUBMITTER, TASK, VIEWER, Principal
 from tiflow.security.rights import MASTERS_ONLY, Right
 from tiflow.security.tokens import DEFAULT_TTL_S, TokenInfo
+from tiflow.spec.arguments import ARGUMENT_CLASSES_MAX
 from tiflow.spec.data.blobs import (
     BLOBS_PER_REQUEST,
     BlobLeaseStatus,
@@ -159,6 +160,7 @@ class EncodedArguments(Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     digest: Annotated[int, Meta(ge=0)] = 0
     functions: tuple[bytes, ...] = ()  #: see `Arguments.functions`
     input_jobs: tuple[InputJob, ...] = ()
+    classes: Annotated[tuple[tuple[Text, Count], ...], Meta(max_length=ARGUMENT_CLASSES_MAX)] = ()  #: see `Arguments`
 
 
 class StartCall(Request[JobInfo], frozen=True):
@@ -657,6 +659,18 @@ class RollbackApp(Request[Deployment], frozen=True):
     token: Text
     replaces: Count
     dry_run: bool = False
+
+
+class PauseApp(Request[AppInfo], frozen=True):
+    """Start no more calls of an app. The calls that are running continue, and `AppInfo.running` counts them."""
+
+    right = Right(SUBMITTER, app="name")
+    name: Text
+
+
+class ResumeApp(Request[AppInfo], frozen=True):
+    right = Right(SUBMITTER, app="name")
+    name: Text
 
 
 class GetApp(Request[AppInfo], frozen=True):

@@ -58,6 +58,8 @@ class Task(Function, Generic[P, R]):
         """
         runner = replay_runner()
         if runner is not None:
+            if (len(args), *kwargs) not in self._shapes:
+                self.check_arguments(len(args), kwargs)
             return runner.call(self, args, kwargs)  # type: ignore[no-any-return]
         check_plain_call(self)
         if not in_plain_workflow.get():
@@ -82,10 +84,12 @@ class Task(Function, Generic[P, R]):
 
         Raises:
             FailedPrecondition: No cluster is configured or connected.
-            InvalidArgument: An option does not apply to `submit`.
+            InvalidArgument: An option does not apply to `submit`, or the arguments do not match the function.
         """
         if self._reusable is None:  # otherwise the client repeats the check if the function's name was rebound
             self.check_outermost()
+        if (len(args), *kwargs) not in self._shapes:
+            self.check_arguments(len(args), kwargs)
         future: Future[Any] = current_runner().submit(self, [(args, kwargs)])[0]
         return future
 
@@ -103,6 +107,8 @@ class Task(Function, Generic[P, R]):
         stopped. Some of them may already have run.
         """
         check_iterables("map", iterables)
+        if (len(iterables), *kwargs) not in self._shapes:
+            self.check_arguments(len(iterables), kwargs)
         calls = ((row, kwargs) for row in zip(*iterables, strict=True))
         if all(type(one) in (*_CONTAINERS, FutureList) for one in iterables):
             return FutureList(self._runner().submit(self, list(calls)))
@@ -123,9 +129,11 @@ class Task(Function, Generic[P, R]):
 
         Raises:
             FailedPrecondition: No cluster is configured or connected.
-            InvalidArgument: An option is invalid, or an argument cannot be pickled.
+            InvalidArgument: An option is invalid, or the arguments do not match the function or cannot be pickled.
             AlreadyExists: Another job has the same `id`.
         """
+        if (len(args), *kwargs) not in self._shapes:
+            self.check_arguments(len(args), kwargs)
         return self._runner().start(self, args, kwargs)
 
     @overload
@@ -149,12 +157,14 @@ class Task(Function, Generic[P, R]):
         errors as `start`.
         """
         check_iterables("start_map", iterables)
+        if (len(iterables), *kwargs) not in self._shapes:
+            self.check_arguments(len(iterables), kwargs)
         return self._runner().start_map(self, iterables, kwargs)
 
     def options(self, **options: Unpack[Options]) -> Self:
         """Return a copy of the task with other options, as in ``fetch.options(priority=90).submit(url)``.
 
-        Pass None to restore the default of an option.
+        Pass None to restore tiflow's default of an option, even if the app has another one in `defaults`.
         """
         if "retries" in options and options["retries"] is None:
             options = dict.fromkeys(NEED_RETRIES) | options  # type: ignore[assignment]

@@ -74,10 +74,12 @@ class Workflow(Function, Generic[P, T]):
 
         Raises:
             FailedPrecondition: No cluster is configured or connected.
-            InvalidArgument: An option is invalid, or an argument cannot be pickled.
+            InvalidArgument: An option is invalid, or the arguments do not match the function or cannot be pickled.
             AlreadyExists: Another job has the same `id`.
         """
         runner = self._replay() or current_runner()
+        if (len(args), *kwargs) not in self._shapes:
+            self.check_arguments(len(args), kwargs)
         job: Job[T] = runner.start(self, args, kwargs)
         return job
 
@@ -97,6 +99,8 @@ class Workflow(Function, Generic[P, T]):
             raise FailedPrecondition(
                 f"only a workflow on the cluster can submit {self.__name__}; write {self.__name__}.start()"
             )
+        if (len(args), *kwargs) not in self._shapes:
+            self.check_arguments(len(args), kwargs)
         future: Future[T] = runner.submit(self, [(args, kwargs)])[0]
         return future
 

@@ -124,6 +124,8 @@ RIGHTS: Final = {
     "GET /api/v1/apps": _VIEW,
     "GET /api/v1/apps/{name}": _VIEW,
     "POST /api/v1/apps/{name}/rollback": _SUBMIT,
+    "POST /api/v1/apps/{name}/pause": _SUBMIT,
+    "POST /api/v1/apps/{name}/resume": _SUBMIT,
     "GET /api/v1/apps/{name}/functions/{function}": _VIEW,
     "GET /api/v1/schedules": _VIEW,
     "POST /api/v1/schedules": _SUBMIT,

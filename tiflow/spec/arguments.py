@@ -5,6 +5,8 @@ from msgspec import msgpack
 from tiflow.spec.model import Attachment, InputJob
 from tiflow.spec.record import Record
 
+ARGUMENT_CLASSES_MAX = 16
+
 
 class Arguments(Record, frozen=True):
     """The arguments of a call, or of all items of a map."""
@@ -21,6 +23,9 @@ class Arguments(Record, frozen=True):
     functions: tuple[bytes, ...] = ()
     keys_by_item: bool = False  #: see `TaskSpec.keys_by_item`; only the masters set it
     input_jobs: tuple[InputJob, ...] = ()  #: in the order of the call's inputs
+    #: In a call of a deployed function, the first classes in its pickles, so that a deploy can warn of a change. Each
+    #: has its module:QualName and a checksum of its fields (`tiflow.python.pickling.app_classes`).
+    classes: tuple[tuple[str, int], ...] = ()
 
 
 encode_arguments = msgpack.Encoder().encode

@@ -19,6 +19,7 @@ from tiflow.base.arguments import check_type
 from tiflow.base.counting import DEPTH_MAX, TOO_DEEP
 from tiflow.base.values import duration_ms, parse_bytes, show, suggest
 from tiflow.errors import InvalidArgument
+from tiflow.spec.deployed.apps import check_function_name
 from tiflow.spec.images import full_name, with_selector
 from tiflow.spec.limit_option import Limit, as_table, parse_limits, with_limits
 from tiflow.spec.model import (
@@ -213,6 +214,11 @@ class Options(TypedDict, total=False):
     #: ``"run-once"`` starts a single run in place of all of them.
     missed: Literal["skip", "run-once"] | None
 
+    #: The name under which the function is deployed, so that it is called as ``APP/NAME``. The default is the name
+    #: of the function. If several functions of an app have the same name, the function that was deployed under that
+    #: name keeps it, and the others are named after their modules, as in ``orders.tasks.cleanup``.
+    name: str | None
+
 
 # ---- the values of the options
 
@@ -310,6 +316,11 @@ def _label(value: str, key: str) -> str:
     return value
 
 
+def _function_name(value: str, key: str) -> str:
+    check_function_name(value, key)
+    return value
+
+
 def _placement(value: Mapping[str, Any], key: str) -> PlacementPolicy:
     policy = PlacementPolicy(**_table(_PLACEMENT, value, key))
     check_fields(policy, f"{key}.")
@@ -387,7 +398,8 @@ SCHEDULE_KINDS = {
     "overlap": OptionKind(Literal["skip", "allow", "replace"]),
     "missed": OptionKind(Literal["skip", "run-once"]),
 }
-KINDS = CALL_KINDS | JOB_KINDS | SCHEDULE_KINDS
+DEPLOY_KINDS = {"name": OptionKind(str, _function_name)}
+KINDS = CALL_KINDS | JOB_KINDS | SCHEDULE_KINDS | DEPLOY_KINDS
 FOLLOW_UPS = ("on_failure", "on_success")
 
 
@@ -413,7 +425,7 @@ _NEEDS = frozenset({"cpu", "memory", "gpu", "resources", "selectors", "placement
 _FILES = frozenset({"ulimits", "secrets", "working_dir", "inputs"})
 _OF_WORKFLOWS = frozenset({"packages", "image", "env", "limit", "concurrency", "show_values"})
 
-TASK = Place("a task", _CALL | _JOB | frozenset(SCHEDULE_KINDS))
+TASK = Place("a task", frozenset(KINDS))
 SUBMIT = Place(
     "submit and map",
     _CALL - {"outputs", "gang"} | {"project", "priority", "labels", "keep"},
@@ -435,7 +447,7 @@ WORKFLOW = Place(
     _NEEDS | _FILES | _PROCESS | _OF_WORKFLOWS | _JOB - {"max_failures"},
     "set it on the tasks of the workflow instead; deadline limits the time of the whole workflow",
 )
-DEPLOY = WORKFLOW._replace(options=WORKFLOW.options | frozenset(SCHEDULE_KINDS))
+DEPLOY = WORKFLOW._replace(options=WORKFLOW.options | frozenset(SCHEDULE_KINDS | DEPLOY_KINDS))
 
 
 def check_options(options: Mapping[str, Any], place: Place, key_of: Callable[[str], str] = str) -> dict[str, Any]:
@@ -500,6 +512,7 @@ _REMEDIES = {
     "calls_per_worker": "only the calls of an async def task can share a process",
     "gang": "the tasks of a gang are one job, so use start_map or a job file",
     "max_failures": "it counts the failed tasks of one job, so use start_map or a job file",
+    "name": "it names a deployed function, so set it in the decorator; `id` names a job",
     "output": "the output is in the logs of the job",
     "outputs": "only a task that runs as its own job keeps files, so set it on a task, and use start or start_map",
     **dict.fromkeys(SCHEDULE_KINDS, "deploy the app or the job file to run it on a schedule"),

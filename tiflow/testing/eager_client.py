@@ -12,6 +12,7 @@ from typing import Any, Never, cast
 from msgspec.structs import replace
 
 from tiflow.client import connect, submission
+from tiflow.client.apps import settings
 from tiflow.client.client import Client
 from tiflow.client.fetch import StoredResult
 from tiflow.client.job import Job
@@ -28,7 +29,7 @@ from tiflow.python.pickling.input_jobs import Placeholder, load_result
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Arguments, Function, callable_of, options_for
 from tiflow.python.signatures import check_arguments
-from tiflow.python.specs import build_task_spec
+from tiflow.python.specs import build_task_spec, current_directory
 from tiflow.replay.digests import exact_digest
 from tiflow.spec.data.items import items_encode, job_text
 from tiflow.spec.failures import CannotRun, describe
@@ -53,7 +54,7 @@ def eager(*, now: datetime | None = None) -> Iterator["EagerClient"]:
     `start`, `submit` and `map` run their calls before they return, and `tiflow.connect` returns the client of the
     block. Arguments, results and exceptions are copied as on a cluster, and retries do not wait. Timeouts of tasks,
     limits, resources, `secrets`, `setup` and follow-ups have no effect. Commands run in child processes, and `env`
-    applies only to them.
+    applies only to them. If the current directory belongs to an app, tasks get the `defaults` of that app.
 
     Delays, sleeps, `deadline`, `expires` and the timeouts of waits follow a simulated clock. It begins at `now`,
     which needs a time zone, and moves only when the test waits for a job or calls `EagerClient.skip_time`.
@@ -69,7 +70,12 @@ def eager(*, now: datetime | None = None) -> Iterator["EagerClient"]:
     """
     if now is not None and now.tzinfo is None:
         raise InvalidArgument(f"now = {now}: has no time zone; add one")
+    directory = current_directory()
+    defaults = {}
+    if directory and settings.find_root(directory) is not None:
+        defaults = settings.read_settings(directory).defaults
     client = EagerClient(now)
+    outer_defaults, runner.eager_defaults = runner.eager_defaults, defaults
     outer, connect.substitute = connect.substitute, client
     outer_hooks = runner.eager_to_thread, runner.wall_time, runner.replacements
     runner.eager_to_thread, runner.replacements = to_test_thread, {}
@@ -81,7 +87,7 @@ def eager(*, now: datetime | None = None) -> Iterator["EagerClient"]:
             error.add_note(f"tiflow: before this, {name} failed: {describe(failure)}")
         raise
     finally:
-        connect.substitute = outer
+        connect.substitute, runner.eager_defaults = outer, outer_defaults
         runner.eager_to_thread, runner.wall_time, runner.replacements = outer_hooks
     unread = client._runner.unread()
     if unread:

@@ -98,6 +98,9 @@ class AppInfo(Struct, frozen=True):
     functions: tuple[FunctionInfo, ...]  #: the functions of the current version, ordered by name
     versions: tuple[VersionInfo, ...]  #: the current version, and then the earlier ones, newest first
     jobs: int  #: number of unfinished jobs of the app's functions
+    paused: bool = False  #: whether the app is paused, so that its new and waiting calls do not run
+    #: number of calls that are on an executor, including steps and the calls that tasks have submitted
+    running: int = 0
 
 
 class Change(Struct, frozen=True):
@@ -116,4 +119,8 @@ class Deployment(Struct, frozen=True):
     version: str  #: id of the version that is current now
     previous: str  #: id of the version that was current before, which may be the same; "" if the app is new
     changes: tuple[Change, ...] = ()  #: the differences between these versions
-    warnings: tuple[str, ...] = ()  #: the waiting calls that this version cannot run, by function, with the remedy
+    #: the waiting calls that this version may be unable to run, and the constraints that it cannot check
+    warnings: tuple[str, ...] = ()
+    older_workflows: int = 0  #: number of unfinished workflows that keep another version
+    #: names of the environment variables that tasks get, without those of tiflow; empty unless the app was imported
+    variables: tuple[str, ...] = ()

@@ -128,6 +128,8 @@ ROUTES = (
     direct("GET", "apps", "List apps", api.ListApps, key="apps"),
     direct("GET", "apps/{name}", "Get an app with its functions and versions", api.GetApp),
     direct("POST", "apps/{name}/rollback", "Make an earlier version current", api.RollbackApp, (409, 429)),
+    direct("POST", "apps/{name}/pause", "Pause an app, so that its new and waiting calls do not run", api.PauseApp),
+    direct("POST", "apps/{name}/resume", "Resume a paused app", api.ResumeApp),
     direct("GET", "apps/{name}/functions/{function}", "Get a function with its recent calls and failures",
            api.GetFunction),
     direct("GET", "schedules", "List schedules", api.ListSchedules, key="schedules"),

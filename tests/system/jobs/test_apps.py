@@ -170,6 +170,8 @@ def test_limits_follow_the_code_and_stay_paused(cluster: Cluster, tmp_path: Path
         (WORD.format("eager") + "word.start()", "", "was not deployed"),
         (WORD.format("new"), 'selectors = ["gpu"]', "no executor matches"),
         (WORD.format("new"), 'module = "x"', "did you mean modules?"),
+        (WORD.format("new"), "defaults = { timeout = 'soon' }", "defaults.timeout"),
+        (WORD.format("new"), "defaults = { unique = 'x' }", "defaults.unique: does not apply to all tasks"),
     ],
 )
 def test_a_broken_version_does_not_become_current(
@@ -365,3 +367,135 @@ async def report(region: str, at=tiflow.SCHEDULED): return ['{}', region, at.hou
         client.schedules.create("none", "regions/report", "@daily")
     with pytest.raises(InvalidArgument, match="must be in the project"):
         client.schedules.create("theirs", "red:regions/report", "@daily")
+
+
+CLEANUP = """
+import tiflow
+from tiflow.python import running
+
+@tiflow.task(concurrency=1)
+def cleanup():
+    return __name__, running.task_spec.limits[0].limit.name
+
+@tiflow.task(name=__name__ + "-nested")
+def nested():
+    return cleanup.submit().result(), cleanup.start().result()
+"""
+
+
+def test_a_second_function_with_the_same_name_takes_over_no_calls(cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+    (tmp_path / "pyproject.toml").write_text('[tool.tiflow]\napp = "twins"\nmodules = ["*.tasks"]')
+    with pytest.raises(InvalidArgument, match="matches no deployed module"):
+        client.apps.deploy(tmp_path)
+
+    def deploy(module: str, code: str) -> list[str]:
+        (tmp_path / module).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / module).write_text(code)
+        assert client.apps.deploy(tmp_path).warnings == ()
+        return [one.name for one in client.apps.get("twins").functions if "nested" not in one.name]
+
+    (tmp_path / "empty").mkdir()
+    (tmp_path / "empty/tasks.py").touch()
+    (tmp_path / "tasks.py").write_text("raise ValueError('no pattern matches this module')")
+    assert deploy("users/tasks.py", CLEANUP) == ["cleanup"]
+    client.apps.pause("twins")
+    waiting = client.function("twins/cleanup").start()
+    assert deploy("shop/orders/tasks/__init__.py", CLEANUP) == ["cleanup", "shop.orders.tasks.cleanup"]
+    client.apps.resume("twins")
+
+    assert waiting.result() == ("users.tasks", "twins/cleanup")
+    expected = ("shop.orders.tasks", "twins/shop.orders.tasks.cleanup")
+    assert client.function("twins/shop.orders.tasks-nested").start().result() == (expected, expected)
+    assert deploy("users/tasks.py", "") == ["shop.orders.tasks.cleanup"]
+
+
+DEFAULTS = """
+from typing import Annotated
+from tiflow.python import running
+
+def seen():
+    return running.task_spec.timeout_ms, running.task_spec.retry.attempts
+
+@tiflow.task
+def plain(): return seen()
+
+@tiflow.task(timeout=None, retries=1)
+def own(size: Annotated[int, range(9)] = 0): return seen()
+
+@tiflow.task
+def submitting(): return plain.submit().result(), own.submit().result()
+
+@tiflow.workflow
+def stepping(): return plain(), own.submit().result()
+
+@tiflow.task
+def flaky():
+    assert tiflow.current().attempt == 4
+"""
+
+
+def test_defaults_apply_wherever_a_task_runs(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    settings = 'defaults = { timeout = "5m", retries = 3, labels = { cost = "$5" } }\nenv = { MODE = "live" }'
+    done = cluster.cli("deploy", str(write_app(tmp_path, DEFAULTS, app="usual", settings=settings)), check=True)
+    assert re.search("tasks get only these environment variables: .*MODE, .*PATH", done.stdout)
+    assert "tasks:own: JSON arguments are not checked against range in the type hint of size" in done.stderr
+
+    def run(name: str):
+        return cluster.client().function(f"usual/{name}").start().result()
+
+    assert (run("plain"), run("own")) == run("submitting") == run("stepping") == ((300_000, 4), (0, 2))
+    monkeypatch.chdir(tmp_path)
+    with testing.eager():
+        runpy.run_path("tasks.py", run_name="usual")["flaky"].start().result()
+
+
+PAUSING = """
+import os, pathlib, time
+
+@tiflow.task
+def note(path): pathlib.Path(path).touch()
+
+@tiflow.task
+def hold(directory, name):
+    note(f"{directory}/{name}-began")
+    while not os.path.exists(f"{directory}/go"):
+        time.sleep(0.02)
+
+@tiflow.task
+def submitting(directory):
+    hold(directory, "task")
+    note.submit(f"{directory}/submitted").result()
+
+@tiflow.workflow
+def flow(directory):
+    hold(directory, "step")
+    note(f"{directory}/second-step")
+
+@tiflow.workflow
+def remote(directory):
+    note.submit(hold.submit(directory, "remote").exception() or f"{directory}/second-remote").result()
+"""
+
+
+def test_a_paused_app_finishes_its_running_calls_and_holds_the_others(cluster: Cluster, tmp_path: Path):
+    client, notes = cluster.client(), tmp_path / "notes"
+    notes.mkdir()
+    client.apps.deploy(write_app(tmp_path / "app", PAUSING, app="still"))
+    jobs = [client.function(f"still/{name}").start(str(notes)) for name in ("submitting", "flow", "remote")]
+    eventually(lambda: len(list(notes.glob("*-began"))) == 3)
+
+    with pytest.raises(TimeoutError, match="waiting for the running calls of app still"):
+        client.apps.pause("still", wait=True, timeout=0)
+    jobs.append(client.function("still/note").start(str(notes / "new")))
+    (notes / "go").touch()
+    assert "paused (running calls: 0)" in cluster.cli("app", "pause", "still", "--wait", check=True).stdout
+
+    assert jobs[0].result() is None
+    for job in jobs[1:]:
+        assert "app still is paused" in job.info().waiting[0]
+    assert not [*notes.glob("second-*"), *notes.glob("new")]
+    assert Http.of(cluster)("GET", "apps/still")["paused"]
+    assert not Http.of(cluster)("POST", "apps/still/resume")["paused"]
+    assert [job.result() for job in jobs] == [None] * 4
+    assert len(list(notes.glob("second-*"))) == 2

@@ -16,6 +16,7 @@ import tiflow
 from tests.support.apps import write_app
 from tests.support.cluster import Cluster, eventually
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unavailable
+from tiflow.types import Deployment
 
 pytestmark = pytest.mark.tier(2)
 
@@ -63,12 +64,12 @@ class Shop:
     directory: Path
     name: str
 
-    def deploy(self, word: str = "one", order: str = "Order", echo: str = "echo") -> None:
+    def deploy(self, word: str = "one", order: str = "Order", echo: str = "echo") -> Deployment:
         (self.directory / f"{self.name}.py").write_text(TASKS.format(word=word, order=order, echo=echo))
         (self.directory / "pyproject.toml").write_text(
             f'[tool.tiflow]\napp = "{self.name}"\nmodules = ["{self.name}"]\n'
         )
-        self.client.apps.deploy(self.directory)
+        return self.client.apps.deploy(self.directory)
 
     @property
     def tasks(self):
@@ -120,7 +121,12 @@ def test_a_call_whose_function_or_class_is_gone_fails_and_can_be_retried(shop: S
     shop.tasks.echo.options(limit=gate).start().result()
     shop.client.limits.set(shop.name, paused=True)
     jobs = [task.options(limit=gate).start(order) for task in (shop.tasks.echo, shop.tasks.where)]
-    shop.deploy(order="Purchase", echo="repeat")
+    assert shop.deploy("same classes").warnings == ()
+    deployment = shop.deploy(order="Purchase", echo="repeat")
+    assert f"where: the class {shop.name}:Order was removed, renamed or moved; 1 of" in str(deployment.warnings)
+    file = shop.directory / f"{shop.name}.py"
+    file.write_text(file.read_text().replace("Purchase", "Order").replace("price:", "cost:"))
+    assert ":Order has other fields; 1 of" in str(shop.client.apps.deploy(shop.directory, dry_run=True).warnings)
     shop.client.limits.set(shop.name, paused=False)
     for job, name in zip(jobs, ("echo: the app", "Order"), strict=True):
         with pytest.raises(tiflow.TaskFailed, match=name):
@@ -140,7 +146,7 @@ def test_a_workflow_and_its_children_keep_their_version_until_a_retry(shop: Shop
     first = suspended()
     shop.deploy("broken")
     second = suspended()
-    shop.deploy("three")
+    assert shop.deploy("three").older_workflows == 2
     for job in (first, second):
         job.signal("go")
     assert first.result() == [date(2026, 3, 1), "one", "one"]

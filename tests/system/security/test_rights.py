@@ -50,7 +50,8 @@ ALLOWED = {
     "submitter": ".*(Job|Schedule|Backfill)"
     "|Acknowledge(All)?|GetStack"
     "|RerunLost|OpenCalls|SubmitCalls|StartJobs|IsHolderDown"
-    "|(Deploy|Rollback|Delete)App|(Keep|Find|Read|Write)Blobs|GetArguments|RenewLeases|SendSignal|UpgradeJob|SetLimit|StartCall",
+    "|(Deploy|Rollback|Pause|Resume|Delete)App"
+    "|(Keep|Find|Read|Write)Blobs|GetArguments|RenewLeases|SendSignal|UpgradeJob|SetLimit|StartCall",
     "operator": "SetProject|(Drain|Undrain|Acknowledge)Executor|RaftTransfer|HoldCluster",
     "admin": "DeleteProject|RaftSnapshot|FinalizeUpgrade|BackupCluster|(Create|List)Tokens?|Revoke.*"
     "|CloseJoining|GetAuthority|.*Secrets?|RotateSecretKey|Report(Master|Executor)",

@@ -5,16 +5,17 @@ import enum
 import json
 from datetime import date, timedelta
 from decimal import Decimal
-from typing import Literal, NamedTuple, TypedDict
+from typing import Annotated, Literal, NamedTuple, TypedDict
 from unittest.mock import Mock
 from uuid import UUID
 
+import msgspec
 import pydantic
 import pytest
 
 from tiflow.errors import InvalidArgument
 from tiflow.master.api.calls import STEPS_MAX
-from tiflow.python.signatures import from_json, parameters_of
+from tiflow.python.signatures import from_json, parameters_of, unchecked_constraints
 from tiflow.spec.deployed import json_arguments
 from tiflow.spec.deployed.json_arguments import TooCostly, convert_arguments, parse_arguments
 from tiflow.spec.deployed.signatures import Hint, Parameter, RecordField, check_hints
@@ -259,3 +260,32 @@ def test_the_leader_hashes_no_numbers_that_a_caller_has_chosen():
 def test_incomplete_hints_cannot_be_deployed(hint: Hint):
     with pytest.raises(InvalidArgument, match="incomplete type hint"):
         check_hints(Parameter("value", records={"Row": (RecordField("field", hint),)}), "take.value")
+
+
+@dataclasses.dataclass
+class Refund:
+    cents: pydantic.PositiveInt
+
+
+@pytest.mark.parametrize(
+    ("hint", "good", "bad", "message"),
+    [
+        (pydantic.PositiveInt, "5", "-5", "value = -5: .* greater than 0"),
+        (pydantic.PositiveInt | None, "null", "0", "greater than 0"),
+        (Annotated[str, pydantic.Field(pattern="^a"), "a comment"], '"ab"', '"ba"', "should match pattern"),
+        (Annotated[list[Point], msgspec.Meta(max_length=1)], '[{"x": 1}]', '[{"x": 1}, {"x": 2}]', "length <= 1"),
+        (list[Refund], '[{"cents": 1}]', '[{"cents": -1}]', r"value\[0\].cents = -1"),
+    ],
+)
+def test_constraints_hold_before_the_function_runs(hint, good: str, bad: str, message: str):
+    function = taking(hint)
+    from_json(function, f"[[{good}], {{}}]".encode())
+    with pytest.raises(InvalidArgument, match=message):
+        from_json(function, f"[[{bad}], {{}}]".encode())
+    assert unchecked_constraints(function) == []
+
+
+def test_constraints_that_cannot_be_checked_are_named():
+    function = taking(list[Annotated[Decimal, range(5), msgspec.Meta(gt=0)]])
+
+    assert unchecked_constraints(function) == [f"{name} in the type hint of value" for name in ("range", "Meta")]

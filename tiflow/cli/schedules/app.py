@@ -1,4 +1,4 @@
-"""`tiflow app`: inspects, rolls back and deletes apps."""
+"""`tiflow app`: inspects, pauses, rolls back and deletes apps."""
 
 from functools import partial
 
@@ -8,7 +8,7 @@ from tiflow.base import terminal
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import APP
-from tiflow.cli.common.options import dry_run_option
+from tiflow.cli.common.options import DurationType, dry_run_option
 from tiflow.cli.common.output import echo, note, print_data, print_fields, print_table, when
 from tiflow.cli.common.several import delete_each, for_each
 from tiflow.spec.names import bare
@@ -21,7 +21,7 @@ names_argument = click.argument("names", nargs=-1, required=True, type=APP, meta
 
 @click.group(cls=Group)
 def app() -> None:
-    """Inspect, roll back and delete apps.
+    """Inspect, pause, roll back and delete apps.
 
     `tiflow deploy` creates and changes apps.
 
@@ -46,9 +46,10 @@ def list_() -> None:
         note("no apps; `tiflow deploy` deploys the app in the current directory")
         return
     rows = [
-        (one.name, one.version, when(one.versions[0].deployed_at_ms), len(one.functions), one.jobs) for one in apps
+        (one.name, _state(one), one.version, when(one.versions[0].deployed_at_ms), len(one.functions), one.jobs)
+        for one in apps
     ]
-    print_table(("NAME", "VERSION", "DEPLOYED", "FUNCTIONS", "ACTIVE"), rows)
+    print_table(("NAME", "STATE", "VERSION", "DEPLOYED", "FUNCTIONS", "ACTIVE"), rows)
 
 
 @app.command(reads=True, stale=True)
@@ -72,6 +73,39 @@ def get(names: tuple[str, ...]) -> int:
         return apps.get(name)
 
     return for_each(names, read, _print_details, spaced=True)
+
+
+@app.command()
+@click.argument("name", type=APP)
+@click.option("--wait", is_flag=True, help="Wait until no call of the app is running.")
+@click.option("--timeout", "timeout_s", type=DurationType(), help="With --wait, fail after this time.")
+def pause(name: str, wait: bool, timeout_s: float | None) -> None:
+    """Pause an app, for example to migrate its database.
+
+    Running calls finish, and workflows stop before their next step. New calls and scheduled runs are accepted, and
+    wait until you resume the app. The app stays paused after a deploy, a rollback or a timeout of this command.
+
+    \b
+    Example: tiflow app pause shop --wait --timeout 10m
+    """
+    if timeout_s is not None and not wait:
+        raise click.UsageError("--timeout needs --wait")
+    info = connect().apps.pause(name, wait=wait, timeout=timeout_s)
+    if not print_data(info):
+        echo(f"app {info.name}: paused (running calls: {info.running})")
+
+
+@app.command()
+@click.argument("name", type=APP)
+def resume(name: str) -> None:
+    """Resume a paused app.
+
+    \b
+    Example: tiflow app resume shop
+    """
+    info = connect().apps.resume(name)
+    if not print_data(info):
+        echo(f"app {info.name}: resumed")
 
 
 @app.command()
@@ -119,8 +153,20 @@ def print_deployment(deployment: Deployment, *, dry_run: bool = False, err: bool
         if change.detail:
             line += f": {change.detail}"
         echo(line, err=err)
+    if deployment.variables:
+        echo(f"tasks get only these environment variables: {', '.join(deployment.variables)}", err=err)
+        echo("  add others with `env` or `secrets` in [tool.tiflow], or with `pass-env` on the executors", err=err)
+    if deployment.older_workflows:
+        count = deployment.older_workflows
+        echo(f"workflows that remain on older versions: {count:,}; `tiflow job upgrade` moves them", err=err)
     for warning in deployment.warnings:
         echo(f"warning: {warning}", err=True)
+
+
+def _state(info: AppInfo) -> str:
+    if not info.paused:
+        return "active"
+    return "pausing" if info.running else "paused"
 
 
 def _print_details(info: AppInfo | FunctionDetails) -> None:
@@ -180,7 +226,14 @@ def _print_function(info: FunctionDetails) -> None:
 
 def _print_app(info: AppInfo) -> None:
     print_fields(
-        [("app", info.name), ("project", info.project), ("version", info.version), ("active jobs", info.jobs)]
+        [
+            ("app", info.name),
+            ("state", _state(info)),
+            ("project", info.project),
+            ("version", info.version),
+            ("active jobs", info.jobs),
+            ("running calls", info.running),
+        ]
     )
     echo()
     functions = [

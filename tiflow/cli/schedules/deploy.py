@@ -60,6 +60,9 @@ def deploy(
     Credentials and files that git ignores are left out with a warning. List such a file in `inputs` of [tool.tiflow]
     to deploy it, or in .tiflowignore to end the warning.
 
+    The output names the environment variables that tasks get. Tasks do not get the variables of this shell, or the
+    other variables of an executor, so settings that read such variables take their defaults.
+
     A job file must set `cron`, and may set `timezone`, `overlap` and `missed`. The options below override these keys.
     Deploying the file again replaces the job and all of its settings.
 

@@ -4,6 +4,7 @@ The app's code and the executor may be hostile, so the outcome of the job is rea
 """
 
 from contextlib import suppress
+from typing import Any
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -12,7 +13,8 @@ from tiflow.client import starting
 from tiflow.client.connection import Connection
 from tiflow.client.job import Job
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
-from tiflow.python.discovery import Description, Found
+from tiflow.python.discovery import Description
+from tiflow.python.encoding import ARGUMENTS
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec.data.items import items_encode
@@ -23,17 +25,17 @@ from tiflow.spec.selectors import can_match, matches
 _KEEP_MS = 3_600_000  #: long enough to read the logs of a check that has failed
 
 
-def find_functions(
-    client: Connection, app: str, project: str, version: AppVersion, timeout_ms: Millis
-) -> dict[str, Found]:
-    """Import the modules of a version in a job, and return their functions. The blobs must be in the cluster.
+def describe(
+    client: Connection, app: str, project: str, version: AppVersion, args: list[Any], timeout_ms: Millis
+) -> Description:
+    """Run `describe_app(*args)` in a job with the code of a version. The blobs must be in the cluster.
 
     Raises:
         InvalidArgument: The code cannot be imported. A note of the error has the traceback.
         FailedPrecondition: No executor can run the job, or it has not ended in time.
     """
     _check_executors(client, app, version)
-    job = _start(client, app, project, version, timeout_ms)
+    job = _start(client, app, project, version, args, timeout_ms)
     try:
         job.wait(timeout_ms / 1_000)
         description = _read_description(job)
@@ -50,7 +52,7 @@ def find_functions(
         if description.traceback:
             error.add_note(description.traceback.rstrip())
         raise error
-    return description.functions
+    return description
 
 
 def _check_executors(client: Connection, app: str, version: AppVersion) -> None:
@@ -65,11 +67,13 @@ def _check_executors(client: Connection, app: str, version: AppVersion) -> None:
     )
 
 
-def _start(client: Connection, app: str, project: str, version: AppVersion, timeout_ms: Millis) -> Job[bytes]:
+def _start(
+    client: Connection, app: str, project: str, version: AppVersion, args: list[Any], timeout_ms: Millis
+) -> Job[bytes]:
     assert isinstance(version.code.work, Python)
     # With the program of the version, the process stays warm for the first call.
     work = Python(DESCRIBE_APP, version.code.work.path, program=version.program)
-    items = items_encode([list(version.modules)])
+    items = items_encode([msgpack.Ext(ARGUMENTS, msgpack.encode([args, {}]))])
     # With a preview, a worker would pickle a result that contains a secret, in order to attach a masked text.
     task = replace(version.code, work=work, items=items, show_values=False)
     spec = JobSpec(

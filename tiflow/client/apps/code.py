@@ -2,17 +2,27 @@
 
 import hashlib
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from fnmatch import fnmatchcase
+from itertools import chain
 
 from msgspec import json
 from msgspec.structs import replace
 
 from tiflow.client.apps.files import explaining_errors
-from tiflow.client.apps.settings import AppSettings
+from tiflow.client.apps.settings import MODULES_MAX, AppSettings
 from tiflow.client.shipping import ship
 from tiflow.client.shipping.packing import AttachmentPacker, SentFile
 from tiflow.client.shipping.uploads import Upload
-from tiflow.spec.deployed.apps import VERSION_ID_CHARS, AppVersion
+from tiflow.errors import InvalidArgument
+from tiflow.python.discovery import Found
+from tiflow.spec.deployed.apps import (
+    APP_VARIABLE,
+    DEFAULTS_VARIABLE,
+    QUALIFIED_VARIABLE,
+    VERSION_ID_CHARS,
+    AppVersion,
+)
 from tiflow.spec.model import Files, Python, TaskSpec
 from tiflow.spec.options import with_call_options
 
@@ -20,15 +30,45 @@ from tiflow.spec.options import with_call_options
 _ROOT = "/app"
 
 
-def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload) -> AppVersion:
+def find_modules(settings: AppSettings, sources: Sequence[SentFile]) -> dict[str, list[str]]:
+    """Return the modules for each entry of `modules`. A pattern is compared with the deployed files, so it matches no
+    installed package. Raises InvalidArgument."""
+    root = "src/" if _has_src(sources) else ""
+    deployed = set()
+    for source in sources:
+        parts = source.name.removeprefix(root).removesuffix(".py").removesuffix("/__init__").split("/")
+        if source.name.endswith(".py") and all(map(str.isidentifier, parts)) and parts[-1] != "__main__":
+            deployed.add(".".join(parts))
+    modules = {entry: [entry] for entry in settings.modules}
+    for entry in settings.modules:
+        if "*" not in entry:
+            continue
+        modules[entry] = sorted(name for name in deployed if fnmatchcase(name, entry))
+        if not modules[entry]:
+            raise InvalidArgument(f'modules: "{entry}" matches no deployed module; correct it, or remove it')
+    if sum(map(len, modules.values())) > MODULES_MAX:
+        raise InvalidArgument(f"modules: must match at most {MODULES_MAX} modules; use narrower patterns")
+    return modules
+
+
+def _has_src(sources: Sequence[SentFile]) -> bool:
+    names = {source.name for source in sources}
+    return "src" in names and "src/__init__.py" not in names
+
+
+def ship_code(
+    settings: AppSettings, sources: Sequence[SentFile], modules: Mapping[str, list[str]], upload: Upload
+) -> AppVersion:
     """Add the files of an app to an upload. Return its version, still without functions. Raises TiflowError."""
     options = {key: value for key, value in settings.options.items() if key != "inputs"}
-    options["env"] = dict(sorted({**options.get("env", {}), "TIFLOW_APP": settings.name}.items()))
+    env = {**options.get("env", {}), APP_VARIABLE: settings.name}
+    if settings.defaults:  # executors would expand a dollar sign
+        env[DEFAULTS_VARIABLE] = json.encode(settings.defaults).decode().replace("$", r"\u0024")
+    options["env"] = dict(sorted(env.items()))
     packer = AttachmentPacker(upload)
     with explaining_errors():
         packer.add_shared(sources, f"app {settings.name}")
-    names = {source.name for source in sources}
-    has_src = "src" in names and "src/__init__.py" not in names
+    has_src = _has_src(sources)
     work = Python("", (".", "src") if has_src else (".",))
     task = with_call_options(TaskSpec(work), options, str(settings.root))
     task = replace(
@@ -37,7 +77,17 @@ def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload
     )
     task = replace(task, attachments=(*task.attachments, *packer.attachments))
     content = json.encode([settings.modules, task], order="deterministic")
-    return AppVersion(hashlib.sha256(content).hexdigest()[:VERSION_ID_CHARS], task, modules=settings.modules)
+    imported = tuple(sorted(set(chain(*modules.values()))))
+    return AppVersion(hashlib.sha256(content).hexdigest()[:VERSION_ID_CHARS], task, modules=imported)
+
+
+def with_names(version: AppVersion, functions: Mapping[str, Found]) -> AppVersion:
+    """Return a version whose tasks know which of its functions are named after their modules."""
+    qualified = [name for name, function in functions.items() if "." in name and "name" not in function.options]
+    if not qualified:
+        return version
+    env = version.code.env | {QUALIFIED_VARIABLE: " ".join(qualified)}
+    return replace(version, code=replace(version.code, env=env))
 
 
 def with_packages(task: TaskSpec, settings: AppSettings, upload: Upload) -> TaskSpec:

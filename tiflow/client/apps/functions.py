@@ -31,6 +31,7 @@ from tiflow.spec.parse import parse_packages
 from tiflow.spec.steps import GRACE
 
 _DEPLOYED_TASK = START._replace(name="a deployed task", options=START.options | frozenset(SCHEDULE_KINDS))
+_NOT_OF_JOBS = ("name", "output")  #: `output` is for `submit`
 #: the options that a deployed function cannot have, and what to do instead
 _REFUSED = {
     "id": "each call has its own id; pass it to options(id=...)",
@@ -72,7 +73,7 @@ def _job(settings: AppSettings, found: Mapping[str, Found], name: str, upload: U
     for key, remedy in _REFUSED.items():
         if key in function.options:
             raise InvalidArgument(f"{key}: does not apply to a deployed function, because {remedy}")
-    options = {key: value for key, value in function.options.items() if key != "output"}  # it is for `submit`
+    options = {key: value for key, value in function.options.items() if key not in _NOT_OF_JOBS}
     given = check_options(options, DEPLOY if function.is_workflow else _DEPLOYED_TASK)
     deployed = f"{settings.name}/{name}"
     work = Python(deployed, deployed=deployed)  # `concurrency` is named after it

@@ -1,6 +1,7 @@
 """The sub-client `client.apps`."""
 
 import os
+import time
 from datetime import timedelta
 
 from msgspec.structs import replace
@@ -9,11 +10,13 @@ from tiflow.base import ids
 from tiflow.base.arguments import check_type
 from tiflow.base.values import duration_ms
 from tiflow.client.connection import Connection
-from tiflow.errors import FailedPrecondition, NotFound
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
 from tiflow.rpc import api
 from tiflow.spec import names
 from tiflow.spec.model import DAY_MS, DEFAULT_PROJECT
 from tiflow.views.apps import AppInfo, Deployment, FunctionDetails
+
+_POLL_S = 0.2  #: how often `pause` asks whether calls are still running
 
 
 class Apps:
@@ -69,15 +72,19 @@ class Apps:
             known = None
         sources = files.list_files(app, project)
         with client._new_upload(project) as upload:
-            version = code.ship_code(app, sources, upload)
+            modules = code.find_modules(app, sources)
+            version = code.ship_code(app, sources, modules, upload)
             upload.flush()  # even if the version is current, because its files may have been lost with their machines
             if known is not None and known.version == version.id:
                 return Deployment(known.name, version.id, version.id)
-            found = check.find_functions(client, app.name, project, version, timeout_ms)
-            version = replace(version, functions=functions.build_functions(app, sources, found, upload))
+            old_names = {one.target: one.name for one in known.functions} if known else {}
+            found = check.describe(client, app.name, project, version, [modules, old_names], timeout_ms)
+            built = functions.build_functions(app, sources, found.functions, upload)
+            version = replace(code.with_names(version, found.functions), functions=built, classes=found.classes)
             upload.flush()
             replaces = known.revision if known else 0
-            return client._masters.call(api.DeployApp(name, version, ids.new_uid(client._rng), replaces, dry_run))
+            done = client._masters.call(api.DeployApp(name, version, ids.new_uid(client._rng), replaces, dry_run))
+        return replace(done, warnings=done.warnings + found.warnings, variables=found.variables)
 
     def get(self, name: str) -> AppInfo:
         """Return an app with its functions and versions. Raises NotFound."""
@@ -117,6 +124,47 @@ class Apps:
             version = app.versions[1].id
         token = ids.new_uid(self._client._rng)
         return self._client._masters.call(api.RollbackApp(name, version, token, app.revision, dry_run))
+
+    def pause(self, name: str, *, wait: bool = False, timeout: float | str | timedelta | None = None) -> AppInfo:
+        """Start no more calls of an app, for example during a database migration, and return the app.
+
+        Running calls finish, together with the calls that they submit. Workflows stop before their next step. New
+        calls and scheduled runs are accepted, and wait until `resume`; their `expires` and `deadline` keep counting.
+        A running task that waits for such a job cannot finish. The app stays paused after a deploy or a rollback.
+
+        Args:
+            wait: Return only when no call of the app is running.
+            timeout: How long to wait. Default: no limit.
+
+        Raises:
+            NotFound: There is no such app.
+            TimeoutError: Calls are still running after `timeout`. The app stays paused.
+            FailedPrecondition: Somebody has resumed the app during the wait.
+        """
+        check_type("name", name, str)
+        timeout_s = float("inf")
+        if timeout is not None:
+            if not wait:
+                raise InvalidArgument("timeout: has no effect without wait=True")
+            timeout_s = duration_ms(timeout, "timeout", 0, DAY_MS) / 1_000
+        until_s = time.monotonic() + timeout_s
+        app = self._client._masters.call(api.PauseApp(name))
+        while wait and app.paused and app.running:
+            if time.monotonic() >= until_s:
+                raise TimeoutError(
+                    f"timed out after {timeout_s:g} s waiting for the running calls of app {name} ({app.running}); "
+                    "the app stays paused, and `tiflow job list --state running` lists the jobs"
+                )
+            time.sleep(_POLL_S)
+            app = self.get(name)
+        if not app.paused:
+            raise FailedPrecondition(f"app {name} was resumed in the meantime; pause it again")
+        return app
+
+    def resume(self, name: str) -> AppInfo:
+        """Let the calls of a paused app run again, and return the app. Raises NotFound."""
+        check_type("name", name, str)
+        return self._client._masters.call(api.ResumeApp(name))
 
     def delete(self, name: str, *, force: bool = False) -> None:
         """Delete an app with its versions and schedules.

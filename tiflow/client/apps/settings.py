@@ -10,12 +10,18 @@ from tiflow.base.toml import read_toml
 from tiflow.base.values import show, suggest
 from tiflow.errors import InvalidArgument
 from tiflow.spec.deployed.apps import check_app_name
-from tiflow.spec.options import START, check_options
+from tiflow.spec.options import DEPLOY_KINDS, SCHEDULE_KINDS, START, TASK, check_options
 
 FILE_NAME = "pyproject.toml"
 MODULES_MAX = 1_000
 _OPTIONS = ("project", "setup", "env", "secrets", "packages", "image", "selectors", "inputs")
-_KEYS = ("app", "modules", *_OPTIONS)
+_KEYS = ("app", "modules", "defaults", *_OPTIONS)
+#: the options that describe a single function or a single call, and so cannot be in `defaults`
+_NO_DEFAULTS = {
+    *("id", "unique", "delay", "limit", "concurrency", "calls_per_worker", "gang", "outputs", "working_dir"),
+    *DEPLOY_KINDS,
+    *SCHEDULE_KINDS,
+}
 _EXAMPLE = 'add a table [tool.tiflow] with app = "shop" and modules = ["shop.tasks"]'
 
 
@@ -27,6 +33,7 @@ class AppSettings:
     name: str
     modules: tuple[str, ...]
     options: dict[str, Any]  #: as `check_options` returns them
+    defaults: dict[str, Any]  #: the options for all tasks, likewise
 
 
 def find_root(directory: str | os.PathLike[str]) -> Path | None:
@@ -79,8 +86,24 @@ def _parse(root: Path, table: Any) -> AppSettings:
     if len(table["modules"]) > MODULES_MAX:
         raise InvalidArgument(f"modules: must have at most {MODULES_MAX} entries; split the app")
     for module in table["modules"]:
-        if not all(map(str.isidentifier, module.split("."))) or module.endswith(".py"):
-            raise InvalidArgument(f'modules: {show(module)} must be a dotted module name, such as "shop.tasks"')
+        if not all(map(str.isidentifier, module.replace("*", "x").split("."))) or module.endswith(".py"):
+            raise InvalidArgument(
+                f'modules: {show(module)} must be a dotted module name such as "shop.tasks", or "*.tasks"'
+            )
     check_type("inputs", table.get("inputs", []), list[str])
     options = check_options({key: table.get(key) for key in _OPTIONS}, START)
-    return AppSettings(root, table["app"], tuple(sorted(set(table["modules"]))), options)
+    return AppSettings(root, table["app"], tuple(sorted(set(table["modules"]))), options, _defaults(table))
+
+
+def _defaults(table: dict[str, Any]) -> dict[str, Any]:
+    check_type("defaults", table.get("defaults", {}), dict[str, Any])
+    defaults = {key.replace("-", "_"): value for key, value in table.get("defaults", {}).items()}
+    for key in defaults:
+        if key in _OPTIONS:
+            raise InvalidArgument(f"defaults.{key}: applies to the whole app; move it out of defaults")
+        if key in _NO_DEFAULTS:
+            raise InvalidArgument(f"defaults.{key}: does not apply to all tasks; set it in a decorator")
+    try:
+        return check_options(defaults, TASK, "defaults.{}".format)
+    except TypeError as error:
+        raise InvalidArgument(f"defaults: {error}") from None

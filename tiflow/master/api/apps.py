@@ -11,7 +11,7 @@ from tiflow.master.api.jobs import JobService
 from tiflow.master.context import Context
 from tiflow.master.monitoring.activity import PERIOD_MS, SHOWN, Activity
 from tiflow.master.views import functions as views
-from tiflow.master.views.apps import app_info, call_warnings, changes, function_info
+from tiflow.master.views.apps import app_info, call_warnings, changes, function_info, running_calls
 from tiflow.master.work import apps, payloads
 from tiflow.master.work.apps import AdmittedVersion, find_app
 from tiflow.master.work.named_calls import find_function
@@ -72,8 +72,10 @@ class AppService:
         Length(1, TOKEN_CHARS_MAX).check("token", request.token)
         name, version, previous = request.name, admitted.version, _replaced_version(state, request)
         changed_parts = await offload(lambda: changes(names.bare(name), previous, version))
-        functions = {template.name: template for template in admitted.functions}
-        warnings = await call_warnings(self._context.state, self._context.job_index, name, functions)
+        job_index = self._context.job_index
+        warnings = await call_warnings(self._context.state, job_index, admitted, previous)
+        workflows = job_index.started_workflows(name)
+        older = workflows.total() - workflows[version.id]
 
         def deploy(state: State) -> None:
             apps.deploy(state, admitted, request.token, request.replaces, caller.name)
@@ -82,7 +84,15 @@ class AppService:
             self._proposer.dry_run(deploy)
         else:
             await self._proposer.propose(deploy)
-        return Deployment(name, version.id, previous.id if previous else "", changed_parts, warnings)
+        return Deployment(name, version.id, previous.id if previous else "", changed_parts, warnings, older)
+
+    async def pause_app(self, request: api.PauseApp, caller: Caller) -> AppInfo:
+        await self._proposer.propose(templates.set_paused, request.name, is_paused=True)
+        return await self.get_app(api.GetApp(request.name), caller)
+
+    async def resume_app(self, request: api.ResumeApp, caller: Caller) -> AppInfo:
+        await self._proposer.propose(templates.set_paused, request.name, is_paused=False)
+        return await self.get_app(api.GetApp(request.name), caller)
 
     async def delete_app(self, request: api.DeleteApp, caller: Caller) -> None:
         find_app(await self._context.read(), request.name)
@@ -93,17 +103,17 @@ class AppService:
     async def list_apps(self, request: api.ListApps, caller: Caller) -> list[AppInfo]:
         await self._context.job_index.catch_up()
         state = await self._context.read()
-        infos = []
+        infos, running = [], running_calls(state)
         async for name in in_slices(sorted(state.apps)):
             app = state.apps.get(name)  # it may have been deployed or deleted in the meantime
             if app is not None and caller.principal.sees(app.project):
-                infos.append(app_info(state, app, self._context.job_index))
+                infos.append(app_info(state, app, self._context.job_index, running))
         return infos
 
     async def get_app(self, request: api.GetApp, caller: Caller) -> AppInfo:
         await self._context.job_index.catch_up()
         state = await self._context.read()
-        info = app_info(state, find_app(state, request.name), self._context.job_index)
+        info = app_info(state, find_app(state, request.name), self._context.job_index, running_calls(state))
         now_ms = self._proposer.wall_ms()
         from_ms = (now_ms // PERIOD_MS + 1 - SHOWN) * PERIOD_MS
         functions, queued = [], views.queued_calls(state)

@@ -154,7 +154,7 @@ class StartStream(CallStream):
         outcome = UNKNOWN
         try:
             if call.target:
-                named_calls.find_function(state, function, call.target)
+                function = named_calls.find_function(state, function, call.target).name
             admitted = named_calls.admit_call(state, function, arguments, call.options, principal.name, job_id)
             token = admission.token_of(call.token, log_time_of(call.token_at_ms, clock), job_id)
             starting = proposer.propose(admission.start, admitted=admitted, token=token)

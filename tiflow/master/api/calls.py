@@ -22,8 +22,8 @@ from tiflow.sched.state.state import State
 from tiflow.security.principal import Caller
 from tiflow.spec import names
 from tiflow.spec.deployed.call_options import argument_keys
-from tiflow.spec.deployed.calls import check_arguments
 from tiflow.spec.deployed.json_arguments import TooCostly, convert_arguments, json_digest, parse_arguments
+from tiflow.spec.deployed.signatures import check_fit
 from tiflow.spec.keys import key_was_reused
 from tiflow.views.records import JobInfo
 
@@ -112,7 +112,7 @@ def _from_json(template: Template, text: bytes, steps_max: int, *, needs_digest:
     if has_too_many_values(text):
         raise InvalidArgument(f"{name}: the arguments must have at most {VALUES_MAX} values; pass a URL instead")
     args, kwargs = parse_arguments(text)
-    check_arguments(name, function, len(args), tuple(kwargs))
+    check_fit(name, function.parameters, len(args), tuple(kwargs))
     try:
         args, kwargs = convert_arguments(function.parameters, args, kwargs, steps_max=steps_max)
     except InvalidArgument as error:

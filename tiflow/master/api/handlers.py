@@ -110,6 +110,8 @@ class Services:
             api.GetApp: self.apps.get_app,
             api.GetFunction: self.apps.get_function,
             api.ListApps: self.apps.list_apps,
+            api.PauseApp: self.apps.pause_app,
+            api.ResumeApp: self.apps.resume_app,
             api.DeleteApp: self.apps.delete_app,
             api.CreateSchedule: self.schedules.create_schedule,
             api.GetSchedule: self.schedules.get_schedule,

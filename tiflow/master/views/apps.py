@@ -7,10 +7,12 @@ from typing import Any, NamedTuple
 from tiflow.base import terminal
 from tiflow.master.views.job_index import JobIndex, Shape
 from tiflow.master.work import payloads
+from tiflow.master.work.apps import AdmittedVersion
+from tiflow.sched.state.calls import Phase
 from tiflow.sched.state.cluster import App, Template
 from tiflow.sched.state.state import State
 from tiflow.spec import packages
-from tiflow.spec.deployed.apps import AppFunction, AppVersion, schedule_name
+from tiflow.spec.deployed.apps import APP_VARIABLE, AppFunction, AppVersion, app_of, class_key, schedule_name
 from tiflow.spec.deployed.signatures import signature_text
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.names import bare
@@ -19,7 +21,8 @@ from tiflow.views.apps import AppInfo, Change, FunctionInfo, VersionInfo
 WARNINGS_MAX = 20  #: in the reply to a deploy
 
 
-def app_info(state: State, app: App, job_index: JobIndex) -> AppInfo:
+def app_info(state: State, app: App, job_index: JobIndex, running: Counter[str]) -> AppInfo:
+    """`running` is the result of `running_calls`."""
     releases = [state.releases[app.name, version] for version in app.versions]
     current, jobs = releases[0], job_index.jobs_of_app(app.name)
     jobs[current.version] += jobs.pop("", 0)
@@ -31,26 +34,69 @@ def app_info(state: State, app: App, job_index: JobIndex) -> AppInfo:
         function_info(name.partition("/")[2], payloads.function_of(state.templates[name, current.version]))
         for name in sorted(current.functions)
     )
-    return AppInfo(app.name, app.project, current.version, app.deploy, functions, versions, jobs.total())
+    return AppInfo(
+        app.name,
+        app.project,
+        current.version,
+        app.deploy,
+        functions,
+        versions,
+        jobs.total(),
+        paused=app.is_paused,
+        running=running[app.name],
+    )
+
+
+def running_calls(state: State) -> Counter[str]:
+    """Count the calls that are on an executor by the key of their app, including steps and submitted calls."""
+    running = Counter[str]()
+    for (function, phase), count in state.index.counts.items():
+        if phase is not Phase.RUNNING:
+            continue
+        if payloads.is_deployed(function):
+            running[function.partition("/")[0]] += count
+        elif function in state.index.current:
+            template = state.index.current[function]
+            running[app_of(payloads.task_spec_of_template(state, template), template.project)] += count
+    return running
 
 
 async def call_warnings(
-    state: State, job_index: JobIndex, app: str, templates: Mapping[str, Template]
+    state: State, job_index: JobIndex, new: AdmittedVersion, old: AppVersion | None
 ) -> tuple[str, ...]:
-    """Return `Deployment.warnings` before a deploy. `app` is the key of the app, and `templates` are the functions of
-    the new version by their keys."""
+    """Return `Deployment.warnings` before the version `new` replaces the version `old`."""
     await job_index.catch_up()
-    problems = Counter[str]()
-    for shape, calls in job_index.waiting_calls(app).items():
+    templates = {template.name: template for template in new.functions}
+    problems, classes = Counter[str](), Counter[str]()
+    for shape, calls in job_index.waiting_calls(new.release.app).items():
         problem = _problem_of(state, shape, templates)
         if problem:
             problems[problem] += calls
+        for change in _class_changes(shape, old, new.version):
+            classes[change] += calls
 
-    return tuple(
+    of_functions = tuple(
         f"{problem}; {calls:,} of its waiting calls will fail in this version. Deploy a version that keeps the "
         "function and gives new parameters a default, and use `tiflow job retry` for calls that have failed by then"
         for problem, calls in problems.most_common(WARNINGS_MAX)
     )
+    of_classes = tuple(
+        f"{change}; {calls:,} of its waiting calls carry the old class, and may fail in this version. Keep the class "
+        "able to load old objects until these calls have run, for example by giving new fields a default"
+        for change, calls in classes.most_common(WARNINGS_MAX)
+    )
+    return of_functions + of_classes
+
+
+def _class_changes(shape: Shape, old: AppVersion | None, new: AppVersion) -> Iterator[str]:
+    """Describe the classes in the arguments of waiting calls that a new version has changed. A class that neither
+    version lists belongs to a package, or to a module that the app imports later."""
+    for name, fields in shape.classes:
+        key, subject = class_key(name), f"{bare(shape.function)}: the class {name[:200]}"
+        if new.classes.get(key, fields) != fields:
+            yield f"{subject} has other fields"
+        elif key not in new.classes and old is not None and key in old.classes:
+            yield f"{subject} was removed, renamed or moved"
 
 
 def _problem_of(state: State, shape: Shape, templates: Mapping[str, Template]) -> str:
@@ -130,7 +176,7 @@ def _parts(app: str, version: AppVersion) -> Iterator[tuple[tuple[str, str], _Pa
     files = [attachment for attachment in code.attachments if attachment.role != "packages"]
     if files:
         yield ("app", "files"), _Part(terminal.size(_size_bytes(version)), files)
-    env = {name: value for name, value in code.env.items() if name != "TIFLOW_APP"}
+    env = {name: value for name, value in code.env.items() if not name.startswith(APP_VARIABLE)}
     settings = {
         "env": _Part(", ".join(env), env),
         "secrets": _Part(", ".join(code.secrets), code.secrets),

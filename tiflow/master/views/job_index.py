@@ -30,6 +30,7 @@ class Shape(NamedTuple):
     function: str
     positional: int
     keywords: tuple[str, ...]
+    classes: tuple[tuple[str, int], ...] = ()
 
 
 class _Envelope(Struct):
@@ -37,6 +38,7 @@ class _Envelope(Struct):
 
     positional: int = 0
     keywords: tuple[str, ...] = ()
+    classes: tuple[tuple[str, int], ...] = ()
 
 
 _decode_envelope = msgpack.Decoder(_Envelope).decode
@@ -69,6 +71,7 @@ class JobIndex:
         self._notification_counts = Counter[tuple[str, str]]()  #: by project and state
         self._delayed_items = Counter[str]()  #: by project
         self._app_jobs: dict[str, dict[str, int]] = {}  #: by app and version
+        self._workflows = Counter[tuple[str, str]]()  #: those that have started, by app and version
         self._shapes = Counter[Shape]()
         self._map_shapes: dict[int, Shape] = {}
 
@@ -141,11 +144,13 @@ class JobIndex:
         add_to(self._app_jobs.setdefault(app, {}), job.version, sign)
         if not self._app_jobs[app]:
             del self._app_jobs[app]
+        if job.version and job.kind is Kind.WORKFLOW:
+            add_to(self._workflows, (app, job.version), sign)
         if job.version or job.owner or request.cause is not None:
             return  # it keeps its version, or its arguments are not checked
 
         envelope = _decode_envelope(request.arguments) if request.arguments else _Envelope()
-        shape = Shape(request.function, envelope.positional, envelope.keywords)
+        shape = Shape(request.function, envelope.positional, envelope.keywords, envelope.classes)
         if job.kind is not Kind.MAP:
             add_to(self._shapes, shape, sign)
         elif sign > 0:
@@ -209,6 +214,11 @@ class JobIndex:
         """Return the number of unfinished jobs by version. The jobs under "" will get the current version."""
         self._index()
         return Counter(self._app_jobs.get(app, {}))
+
+    def started_workflows(self, app: str) -> Counter[str]:
+        """Return the number of unfinished workflows by the version that they keep."""
+        self._index()
+        return Counter({version: count for (name, version), count in self._workflows.items() if name == app})
 
     def waiting_calls(self, app: str) -> Counter[Shape]:
         """Return the number of calls that wait for the current version of an app, by how they were called."""

@@ -34,7 +34,7 @@ from tiflow.sched.state.options import CallOptions, FollowUp
 from tiflow.sched.state.state import State
 from tiflow.spec import model, names, validate
 from tiflow.spec.arguments import Arguments, encode_arguments
-from tiflow.spec.deployed.apps import DESCRIBE_APP, deployed_work
+from tiflow.spec.deployed.apps import DESCRIBE_APP, app_of, deployed_work
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_task_specs, changed, follow_ups
 from tiflow.spec.keys import derive_key, id_is_taken
@@ -257,6 +257,8 @@ def _template_of(task: TaskSpec, project: str, job_id: str = "") -> Template:
         project=project,
         process_key=process_key(shared, project),
     )
+    if not shared.is_attached:
+        template = replace(template, app=app_of(shared, project))
     return _templates.add(key, _named(template), 2 * len(template.payload))
 
 

@@ -5,7 +5,6 @@ from msgspec.structs import replace
 from tiflow.errors import InvalidArgument
 from tiflow.master.work import admission, payloads
 from tiflow.master.work.admission import Admitted
-from tiflow.master.work.cache import Cache
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import Template
@@ -20,7 +19,6 @@ from tiflow.spec.validate import check_starts_at_once
 #: The fields that a child takes from its parent (see `python.specs.dependent_task_spec`), apart from those of the
 #: app.
 _INHERITED = ("setup", "keep_warm_ms", "isolated", "show_values")
-_names = Cache[tuple[str, str], dict[str, str]]()  #: by app and version, the names of the functions by their targets
 
 
 def admit_child(state: State, parent: Call, spec: JobSpec, *, is_owned: bool) -> Admitted:
@@ -49,11 +47,7 @@ def _deployed_template(state: State, parent: Call, task: TaskSpec) -> Template |
     release = state.releases.get(key)
     if release is None or not isinstance(task.work, Python):
         return None
-    by_target = _names.get(key)
-    if by_target is None:
-        templates = (state.templates[name, release.version] for name in release.functions)
-        by_target = {payloads.function_of(template).target: template.name for template in templates}
-        _names.add(key, by_target, 200 * len(by_target))
+    by_target = payloads.names_by_target(state, release)
     return state.templates.get((by_target.get(task.work.function, ""), release.version))
 
 

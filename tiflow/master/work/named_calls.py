@@ -21,7 +21,7 @@ from tiflow.master.work.cache import Cache
 from tiflow.python import texts
 from tiflow.rpc.api import EncodedArguments
 from tiflow.sched.state.calls import CallRequest
-from tiflow.sched.state.cluster import Template
+from tiflow.sched.state.cluster import App, Template
 from tiflow.sched.state.state import State
 from tiflow.spec import model, names, validate
 from tiflow.spec.arguments import Arguments
@@ -60,7 +60,8 @@ def find_function(state: State, name: str, target: str = "") -> Template:
     """Return the current template of a deployed function, or the template of a script, given its key.
 
     Args:
-        target: module:qualname of the function, if the caller has its code.
+        target: module:qualname of the function, if the caller has its code. It decides, because the caller does not
+            know whether the deployed name of the function includes its module.
 
     Raises:
         NotFound: The app or the function does not exist, or no version of the function has this target.
@@ -77,21 +78,42 @@ def find_function(state: State, name: str, target: str = "") -> Template:
     if not slash:
         raise InvalidArgument(f"function = {bare_name[:200]}: must be APP/FUNCTION; `tiflow app list` lists the apps")
     app = find_app(state, app_key)
+    if target:
+        found = _function_with_target(state, app, target)
+        if found is not None:
+            return found
     if template is None:
         known = sorted(other.partition("/")[2] for other in state.releases[app.name, app.versions[0]].functions)
         remedy = suggest(function, known, "its functions are:")
         if target:
             remedy += f" (if it is new, list {target.partition(':')[0]} in `modules` and run `tiflow deploy`)"
         raise NotFound(f"{bare_name[:200]}: the app {names.bare(app_key)} has no such function; {remedy}")
-
-    for version in app.versions:  # an old caller may know the function under the module of an earlier version
-        older = state.templates.get((name, version))
-        if older is not None and payloads.function_of(older).target == target:
-            return template
     raise NotFound(
         f"{bare_name} is {payloads.function_of(template).target}, but the caller expects {target}; deploy the "
         f'caller\'s function, or use client.function("{bare_name}")'
     )
+
+
+def _function_with_target(state: State, app: App, target: str) -> Template | None:
+    """Return the current template of the function that a caller knows as module:qualname; None if there is none.
+
+    Raises:
+        InvalidArgument: The caller runs a module of the app as a script, and several functions may be meant.
+    """
+    module, _, qualname = target.partition(":")
+    for version in app.versions:  # an old caller may know the function under the module of an earlier version
+        by_target = payloads.names_by_target(state, state.releases[app.name, version])
+        if module == "__main__":
+            candidates = [other for other in by_target if other.endswith(f":{qualname}")]
+            if len(candidates) > 1:
+                raise InvalidArgument(
+                    f"app {names.bare(app.name)} has several functions called {qualname}, and a script does not know "
+                    "its own module; import the function, or set name= in its decorator"
+                )
+            return state.index.current[by_target[candidates[0]]] if candidates else None
+        if target in by_target:
+            return state.index.current.get(by_target[target])
+    return None
 
 
 def admit_call(
@@ -255,6 +277,8 @@ def _with_arguments(
     elif arguments.texts and checked.task_spec.show_values:
         request = replace(request, preview=texts.join_arguments(parameters, arguments.texts))
     encoded = Arguments(items, arguments.attachments, arguments.positional, arguments.keywords, shown_parameters)
+    if arguments.classes:
+        encoded = replace(encoded, classes=arguments.classes)
     if arguments.functions:
         if not checked.task_spec.is_attached:
             raise InvalidArgument("functions: apply only to the calls of submit and map")

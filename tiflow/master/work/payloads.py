@@ -25,7 +25,8 @@ from tiflow.sched.state.state import State
 from tiflow.spec import model
 from tiflow.spec.arguments import Arguments, decode_arguments
 from tiflow.spec.deployed.apps import AppFunction, AppVersion, with_code
-from tiflow.spec.deployed.calls import check_arguments, scheduled_arguments
+from tiflow.spec.deployed.calls import scheduled_arguments
+from tiflow.spec.deployed.signatures import check_fit
 from tiflow.spec.follow_ups import DEPTH_MAX
 from tiflow.spec.model import TEXT_CHARS_MAX, JobSpec, Program, Python, TaskSpec
 from tiflow.spec.names import bare
@@ -41,6 +42,7 @@ _versions = Cache[bytes, AppVersion]()
 _task_specs = Cache[Hashable, TaskSpec](64 << 20)
 _overridden_specs = Cache[Hashable, tuple[TaskSpec, TaskSpec]]()  #: with the task spec of the template
 _mismatches = Cache[Hashable, str]()
+_names = Cache[Hashable, dict[str, str]]()
 _map_arguments = Cache[bytes, Arguments](64 << 20)
 
 
@@ -67,6 +69,16 @@ def version_of(state: State, release: Release) -> AppVersion:
     for name in release.functions:
         functions[name.partition("/")[2]] = function_of(state.templates[name, release.version])
     return replace(code_of(release), functions=functions)
+
+
+def names_by_target(state: State, release: Release) -> dict[str, str]:
+    """Return the names of the templates of a version, by the module:qualname of their functions."""
+    key = (release.version, release.functions)  # an app that was deleted may return with other names
+    known = _names.get(key)
+    if known is not None:
+        return known
+    names = {function_of(state.templates[name, release.version]).target: name for name in release.functions}
+    return _names.add(key, names, 200 * len(names))
 
 
 # ---- code and options
@@ -152,7 +164,7 @@ def mismatch_of(template: Template, positional: int, keywords: tuple[str, ...]) 
         return mismatch
     mismatch = ""
     try:
-        check_arguments(bare(template.name), function_of(template), positional, keywords)
+        check_fit(bare(template.name), function_of(template).parameters, positional, keywords)
     except InvalidArgument as error:
         mismatch = str(error)
     return _mismatches.add(key, mismatch, len(template.payload) + sum(map(len, keywords)))

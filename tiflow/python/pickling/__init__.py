@@ -8,4 +8,6 @@ script's globals and classes in it.
 In a worker process, `script` and `classes` rebuild the client's `__main__`. They start again only if a manifest shows
 that the script has changed. `initializer` protects what the initializer of an executor has changed there.
 Results and nested calls contain the variables as they arrived; `states` undoes the changes that calls made in place.
+
+A call of a deployed function names its classes instead, and `app_classes` lets a deploy notice that they change.
 """

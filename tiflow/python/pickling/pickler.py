@@ -46,18 +46,20 @@ _SUBCLASSES = "__subclasses__"
 _OWN_MODULES = frozenset({__name__, script.__name__, reducers.__name__, packing.__name__, "cloudpickle.cloudpickle"})
 
 
-_needs_names: ContextVar[bool] = ContextVar("needs_names", default=False)
+_named_classes: ContextVar[set[type] | None] = ContextVar("named_classes", default=None)  #: see `only_importable`
 _groups: dict[bytes, list[dict[str, bytes]]] = {}  #: see `Manifest`; by the hash of a function's pickle
 
 
 @contextmanager
-def only_importable() -> Iterator[None]:
-    """Within the block, functions and classes that would be pickled with their code raise PicklingError."""
-    token = _needs_names.set(True)
+def only_importable() -> Iterator[set[type]]:
+    """Within the block, functions and classes that would be pickled with their code raise PicklingError. The
+    yielded set collects the classes that the pickles name."""
+    named: set[type] = set()
+    token = _named_classes.set(named)
     try:
-        yield
+        yield named
     finally:
-        _needs_names.reset(token)
+        _named_classes.reset(token)
 
 
 class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -234,6 +236,9 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return packing.input_at, (len(self._writer.package.inputs) - 1,)
 
     def _reduce_class(self, cls: type) -> Any:
+        named = _named_classes.get()
+        if named is not None:
+            named.add(cls)
         reduced = super().reducer_override(cls)
         if not _is_by_value(reduced):
             return reduced
@@ -295,7 +300,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def _reduce_definition(self, definition: script.Definition, owner: Mapping[str, Any], reduced: Any) -> Any:
         if not _is_by_value(reduced):
             return reduced
-        if _needs_names.get():
+        if _named_classes.get() is not None:
             raise pickle.PicklingError(
                 f"{definition.__qualname__} cannot be imported, and a call by name sends no code; define it at the "
                 "top of a module of the app"

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from tiflow.errors import AlreadyExists, NotFound, ResourceExhausted
 from tiflow.sched.actions import attempts, calls, faults
 from tiflow.sched.actions.attempts import Report
+from tiflow.sched.actions.lookup import is_app_paused
 from tiflow.sched.state.calls import Call, Code, Outcome
 from tiflow.sched.state.cluster import Drain, Ending, Executor
 from tiflow.sched.state.parts import Chore, Work
@@ -157,5 +158,5 @@ def _review_lease(state: State, call: Call, executor: Executor | None) -> None:
         return
     current = state.index.current.get(call.request.function)
     is_outdated = call.version and not call.is_pinned and (current is None or current.version != call.version)
-    if is_outdated and lease.begun != lease.left:
+    if lease.begun != lease.left and (is_outdated or is_app_paused(state, call)):
         calls.interrupt(state, call, Code.GIVEN_BACK)

@@ -111,6 +111,12 @@ def options_of(state: State, call: Call) -> CallOptions:
     return overridden(options, call.request.overrides)
 
 
+def is_app_paused(state: State, call: Call) -> bool:
+    """Whether a call belongs to an app that is paused. See `Template.app`."""
+    template = template_of(state, call)
+    return template is not None and template.app in state.index.paused_apps
+
+
 def on_failure_of(state: State, job: Call) -> FollowUp | None:
     """Return the follow-up for a job's failure. If a deploy has removed the function, its last version decides."""
     function = job.request.function

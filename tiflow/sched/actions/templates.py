@@ -105,9 +105,24 @@ def deploy(state: State, release: Release, templates: Sequence[Template], replac
     _unlist(state, release.app, older[kept:])
     for uid in list(state.index.loads):
         executors.review_leases(state, uid)  # calls that have not begun must get the new version
-    app = state.apps.put(App(release.app, (release.version, *older[:kept]), state.new_uid(), release.project))
+    versions, is_paused = (release.version, *older[:kept]), release.app in state.index.paused_apps
+    app = state.apps.put(App(release.app, versions, state.new_uid(), release.project, is_paused))
     follow_app(state, app.name, old_functions)
     return app
+
+
+def set_paused(state: State, name: str, *, is_paused: bool) -> None:
+    """Pause or resume an app. Attempts that have begun continue, and a workflow continues until its next step.
+
+    No waiting call changes, because the planner skips the calls of a paused app.
+
+    Raises:
+        NotFound: There is no such app.
+    """
+    state.apps.put(replace(find_app(state, name), is_paused=is_paused))
+    if is_paused:
+        for uid in list(state.index.loads):
+            executors.review_leases(state, uid)  # executors must give back the calls that have not begun
 
 
 def delete_app(state: State, name: str, replaces: int, *, force: bool = False) -> None:
@@ -166,6 +181,7 @@ def _store_version(state: State, release: Release, templates: Sequence[Template]
         if not template.name.startswith(f"{release.app}/"):
             raise InvalidArgument(f"function {template.name[:200]} does not belong to app {bare(release.app)}")
         row = replace(template, version=release.version, project=release.project, is_current=False, check_at_ms=0)
+        row = replace(row, app=release.app)
         rows.append(replace(row, size_bytes=len(_encode(row))))
         total_bytes += sizes.CALL_BYTES + rows[-1].size_bytes
     check_code_quota(state, release.project, total_bytes)

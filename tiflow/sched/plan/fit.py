@@ -36,6 +36,7 @@ class Reason(Enum):
     """Why a call cannot start. The comments name the subject of the obstacle."""
 
     # These reasons hold on every executor.
+    APP_PAUSED = auto()  #: the app
     PROJECT_MEMORY = auto()  #: the project
     PROJECT_STALLED = auto()  #: the project, many of whose tasks wait for room for their values
     PROJECT_SLOTS = auto()  #: the project
@@ -134,6 +135,8 @@ def demand_of(state: State, lane: Lane) -> Demand | None:
 
 def lane_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obstacle | None:
     """Return what keeps all queues of a lane from starting on any executor."""
+    if demand.template.app in state.index.paused_apps:
+        return Obstacle(Reason.APP_PAUSED, demand.template.app)
     project = find_project(state, demand.lane.project)
     if state.index.usage[project.name].memory_bytes > memory_quota(state, project):
         return Obstacle(Reason.PROJECT_MEMORY, project.name, state.clock.now_ms + MEMORY_CHECK_MS)

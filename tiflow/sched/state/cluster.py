@@ -90,6 +90,9 @@ class Template(Record, frozen=True):
     check_at_ms: Millis = 0
     #: A digest that is equal for templates whose async calls may share a process; "" if it shares with no other.
     process_key: str = ""
+    #: The app whose pause holds its calls back; "" if there is none. It is also set for the steps and the jobs of the
+    #: app's workflows, but not for the calls that a task submits, because that task could never end without them.
+    app: str = ""
 
 
 class Release(Record, frozen=True):
@@ -112,6 +115,7 @@ class App(Record, frozen=True):
     versions: tuple[str, ...]  #: the current version first, then the versions that are kept for rollbacks
     deploy: int  #: differs after each deploy
     project: str = DEFAULT_PROJECT
+    is_paused: bool = False
 
 
 class RunTime(Record, frozen=True):

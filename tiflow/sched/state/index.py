@@ -160,6 +160,7 @@ class Index:
         #: By the key of a template, the number of rows that refer to it. The version "" means whichever is current.
         self.template_uses = Counter[tuple[str, str]]()
         self.limit_uses = Counter[str]()
+        self.paused_apps: dict[str, None] = {}
 
         self.scheduled: dict[str, str] = {}  #: by deployed function, the name of the schedule that it declares
         self.planned_schedules: SortedSet[tuple[Millis, str]] = SortedSet()  #: `planned_at_ms` and name
@@ -466,6 +467,8 @@ class Index:
 
     def count_app(self, app: App, sign: int) -> None:
         self.usage[app.project].apps += sign
+        if app.is_paused:
+            _set_entry(self.paused_apps, app.name, None, sign)
 
     def count_limit(self, limit: LimitRow, sign: int) -> None:
         self.usage[limit.project].limits += sign

@@ -9,11 +9,12 @@ pickle. See decision 68 for the rationale.
 import re
 from collections.abc import Iterator
 from typing import Annotated
+from zlib import crc32
 
 from msgspec import Raw, json
 from msgspec.structs import replace
 
-from tiflow.spec import model
+from tiflow.spec import model, names
 from tiflow.spec.deployed.signatures import Parameter
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_task_specs, changed
@@ -24,9 +25,14 @@ from tiflow.spec.record import Record
 from tiflow.spec.rules import Length, OneOf
 
 DESCRIBE_APP = "tiflow.python.discovery:describe_app"  #: the function of the job that checks a new version
+APP_VARIABLE = "TIFLOW_APP"  #: if it is set, `start` calls the functions of this app by name
+#: These variables tell the tasks of an app what the decorators in its code do not say: `defaults` as JSON, and the
+#: names that include a module (see `qualified_name`), separated by spaces.
+DEFAULTS_VARIABLE, QUALIFIED_VARIABLE = "TIFLOW_APP_DEFAULTS", "TIFLOW_APP_QUALIFIED"
 APP_NAME_CHARS_MAX = 39  #: the app name, a dot and a function name must fit into a schedule name
 FUNCTION_NAME_CHARS_MAX = 60
 FUNCTIONS_MAX = 1_000  #: per version
+CLASSES_MAX = 10_000  #: per version
 PARAMETERS_MAX = 255
 SUMMARY_CHARS_MAX = 300
 VERSION_BYTES_MAX = 2 << 20  #: size of a version in the log; its files are blobs
@@ -87,6 +93,8 @@ class AppVersion(Record, frozen=True):
     code: TaskSpec
     functions: Annotated[dict[str, AppFunction], Length(0, FUNCTIONS_MAX)] = {}  #: by name, without the app
     modules: tuple[str, ...] = ()  #: the modules in which the functions were found
+    #: By the `class_key` of each class in the app's modules, a checksum of its fields. The names would be too large.
+    classes: Annotated[dict[int, int], Length(0, CLASSES_MAX)] = {}
 
     @property
     def program(self) -> Program:
@@ -149,6 +157,27 @@ def deployed_work(spec: JobSpec) -> Python | None:
     return None
 
 
+def app_of(task: TaskSpec, project: str) -> str:
+    """Return the key of the app whose work a task spec does; "" if there is none.
+
+    The checks of a deploy and of an upgrade do not count, because they must also run while the app is paused.
+    """
+    is_check = isinstance(task.work, Python) and (task.work.function == DESCRIBE_APP or task.work.checks is not None)
+    if is_check or APP_VARIABLE not in task.env:
+        return ""
+    return names.key_of(project, task.env[APP_VARIABLE])
+
+
+def qualified_name(module: str, name: str) -> str:
+    """Return the deployed name of a function whose own name is taken. A name that is too long loses its beginning."""
+    return f"{module}.{name}"[-FUNCTION_NAME_CHARS_MAX:].lstrip(".")
+
+
+def class_key(name: str) -> int:
+    """Return the key in `AppVersion.classes` for module:QualName."""
+    return crc32(name.encode(errors="replace"))
+
+
 def schedule_name(app: str, function: str) -> str:
     """Return the key of a function's schedule, given the key of its app.
 
@@ -165,8 +194,8 @@ def check_app_name(key: str, name: str) -> None:
         raise InvalidField(key, reason, name)
 
 
-def check_function_name(name: str) -> None:
+def check_function_name(name: str, key: str = "function") -> None:
     """Raise InvalidField unless this is a valid function name, without an app prefix."""
     if not _is_function_name(name) or len(name) > FUNCTION_NAME_CHARS_MAX:
-        reason = f"must be 1 to {FUNCTION_NAME_CHARS_MAX} ASCII letters, digits or '_'; rename the function"
-        raise InvalidField("function", reason, name)
+        reason = f"must be 1 to {FUNCTION_NAME_CHARS_MAX} ASCII letters, digits, '_', '.' or '-'; set another name="
+        raise InvalidField(key, reason, name)

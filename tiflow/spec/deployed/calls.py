@@ -6,20 +6,11 @@ the version with which an attempt is granted, so code never runs with the option
 
 from collections.abc import Collection
 
-from tiflow.errors import InvalidArgument
 from tiflow.spec.deployed.apps import AppFunction
-from tiflow.spec.deployed.signatures import match_arguments, signature_text
+from tiflow.spec.deployed.signatures import match_arguments
 from tiflow.spec.model import TEXT_CHARS_MAX, ScheduledTime
 
 OUTDATED = "outdated"  #: the reason that the leader gives when it takes back unstarted tasks of an older version
-
-
-def check_arguments(name: str, function: AppFunction, positional: int, keywords: Collection[str]) -> None:
-    """Raise InvalidArgument unless the function takes arguments with these positions and names."""
-    try:
-        match_arguments(function.parameters, positional, keywords)
-    except InvalidArgument as error:
-        raise InvalidArgument(f"{name}{signature_text(function.parameters)[:300]}: {error}") from None
 
 
 def scheduled_arguments(

@@ -30,6 +30,7 @@ from tiflow.spec.deployed.signatures import VAR_KEYWORD, VAR_POSITIONAL, Hint, P
 T = TypeVar("T")
 
 #: Constructors by `Hint.name`. Each takes the JSON text of a choice, the fields of a record, or the value of a model.
+#: There is also one for each `Hint.constraint`, which takes a converted value, and raises ValueError to refuse it.
 Constructors: TypeAlias = Mapping[str, Callable[[Any], Any]]
 
 #: the scalar types, and how each must be written in JSON
@@ -240,8 +241,14 @@ class _Converter:
         index: T = self._indexes[key]
         return index
 
-    def _convert(self, value: Any, hint: Hint, path: _Path) -> Any:
+    def _convert(self, value: Any, hint: Hint, path: _Path, *, is_constrained: bool = True) -> Any:
         self._spend(1)
+        if hint.constraint and is_constrained and self._constructors is not None:
+            converted = self._convert(value, hint, path, is_constrained=False)
+            try:
+                return self._constructors[hint.constraint](converted)
+            except ValueError as error:
+                raise _must_be(path, value, partial("valid for its type hint: {}".format, error)) from None
         if hint.kind in SCALARS:
             return self._scalar(value, hint.kind, path)
         if hint.kind == "any":

@@ -35,6 +35,7 @@ class Hint(Record, frozen=True):
     name: str = ""  #: the class, as module:QualName
     parts: "tuple[Hint, ...]" = ()
     choices: tuple[str, ...] = ()  #: as JSON
+    constraint: str = ""  #: identifies the constraints in an `Annotated`, which only a worker can check
 
 
 class RecordField(Record, frozen=True):
@@ -100,6 +101,14 @@ def match_arguments(parameters: Sequence[Parameter], positional: int, keywords: 
     if missing:
         raise InvalidArgument(f"needs an argument for {', '.join(missing)}")
     return matched
+
+
+def check_fit(name: str, parameters: Sequence[Parameter], positional: int, keywords: Collection[str]) -> None:
+    """Raise InvalidArgument unless the function `name` takes arguments with these positions and names."""
+    try:
+        match_arguments(parameters, positional, keywords)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{name}{signature_text(parameters)[:300]}: {error}") from None
 
 
 def signature_text(parameters: Sequence[Parameter]) -> str:

@@ -116,3 +116,25 @@ def test_the_templates_of_finished_calls_do_not_fill_a_project() -> None:
         cluster.advance(1_000)
 
     assert len(cluster.state.templates) < 15
+
+
+def test_a_paused_app_finishes_what_has_begun_and_starts_nothing_even_after_a_deploy() -> None:
+    cluster = Cluster()
+    cluster.join(slots=2)
+    cluster.deploy("v1", F)
+    begun, granted = cluster.start("app/f"), cluster.start("app/f")
+    cluster.report(begun, None)
+
+    cluster.run(templates.set_paused, "app", is_paused=True)
+    assert [call.lease.stop for call in cluster.running()] == [None, Code.GIVEN_BACK]
+    cluster.report(granted, Code.GIVEN_BACK)
+    cluster.report(begun, Code.RAISED)
+    cluster.deploy("v2", F)
+    cluster.elect()
+    cluster.function()
+    other = cluster.start()
+    assert [call.uid for call in cluster.running()] == [other]
+
+    cluster.report(other, Code.SUCCEEDED)
+    cluster.run(templates.set_paused, "app", is_paused=False)
+    assert [call.uid for call in cluster.running()] == [begun, granted]

@@ -5,7 +5,7 @@ from operator import attrgetter
 from msgspec import Struct
 
 from tiflow.base.parts import in_parts
-from tiflow.sched.actions.lookup import leased_call
+from tiflow.sched.actions.lookup import is_app_paused, leased_call
 from tiflow.sched.state.calls import Call, Kind, Outcome
 from tiflow.sched.state.parts import Step
 from tiflow.sched.state.state import State
@@ -30,14 +30,16 @@ class Update(Struct, frozen=True):
 def read(state: State, uid: int, fence: int, after: int) -> Update | None:
     """Return the steps that have begun or ended after the order `after`; None if the process must exit.
 
-    A process exits between two steps if its workflow is paused or its executor is drained, because nothing is
-    interrupted there.
+    A process exits between two steps if its workflow or its app is paused or its executor is drained, because
+    nothing is interrupted there.
     """
     workflow = leased_call(state, uid, fence)
     if workflow is None or workflow.lease is None or workflow.kind is not Kind.WORKFLOW:
         return None
     executor = state.executors[workflow.lease.seat.executor]
     if is_outdated(state, workflow) or workflow.is_paused or executor.name in state.drains:
+        return None
+    if state.index.paused_apps and is_app_paused(state, workflow):
         return None
     progress = state.workflows[uid]
     if after > progress.order:

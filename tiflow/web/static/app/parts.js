@@ -15,6 +15,11 @@ export function measured(stats, key) {
   return stats[key] === null ? "–" : duration(stats[key]);
 }
 
+export function stateOf({ paused, running }) {
+  if (!paused) return "active";
+  return running ? "pausing" : "paused";
+}
+
 export const scheduleName = (app, name) => `${app}.${name}`;
 
 /** Links to the schedule and the limits of a function. */

@@ -1,7 +1,7 @@
 // An app: how are its functions doing, which version is current, and what still runs on the others?
 import { html } from "../vendor/preact.js";
 import { pathOf, send, useData } from "../api.js";
-import { LIVE, Rules, measured, rate } from "../app/parts.js";
+import { LIVE, Rules, measured, rate, stateOf } from "../app/parts.js";
 import { Action, confirm } from "../confirm.js";
 import { paged, unseen } from "../controls.js";
 import { bytes, capital, number, plural, timeOfDay } from "../format.js";
@@ -41,6 +41,23 @@ async function rollBack(app, version) {
   } catch ({ message }) {
     toast.value = `Cannot roll back: ${message}`;
   }
+}
+
+const PAUSE = {
+  verb: "Pause",
+  done: "Paused",
+  effect: "Running calls finish. New calls and scheduled runs are accepted, and wait until you resume the app.",
+};
+const RESUME = { verb: "Resume", done: "Resumed", effect: "Waiting calls may start again." };
+
+function PauseOrResume({ app: { name, paused } }) {
+  const { verb, done, effect } = paused ? RESUME : PAUSE;
+  async function run(_, key) {
+    await send("POST", pathOf("apps", name, verb.toLowerCase()), {}, key);
+    return `${done} ${name}`;
+  }
+  const onClick = () => confirm({ title: `${verb} ${name}?`, text: effect, verb, run });
+  return html`<${Action} needs="submitter" text=${verb} of=${name} onClick=${onClick} />`;
 }
 
 function Functions({ app }) {
@@ -91,6 +108,7 @@ function Details({ app }) {
       <span>Deployed <${Time} ms=${app.versions[0].deployed_at_ms} /></span>
       <span>Project ${app.project}</span>
       <span>${plural(app.jobs, "active job")}</span>
+      <span>${plural(app.running, "running call")}</span>
     </p>
     <${Functions} app=${app} />
     <${Versions} app=${app} />`;
@@ -99,6 +117,9 @@ function Details({ app }) {
 export default function App({ name }) {
   useStyle("apps");
   const answer = useData(pathOf("apps", name), LIVE);
-  return html`<${Heading} parent="apps" title=${name} command="tiflow app get ${name}" />
+  const state = answer.data?.paused ? stateOf(answer.data) : undefined;
+  return html`<${Heading} parent="apps" title=${name} state=${state} command="tiflow app get ${name}">
+      ${answer.data && html`<${PauseOrResume} app=${answer.data} />`}
+    <//>
     ${loaded(answer, (app) => html`<${Details} app=${app} />`)}`;
 }

@@ -1,13 +1,15 @@
 // Which apps are deployed, in which version, and how busy are they?
 import { html } from "../vendor/preact.js";
 import { useData } from "../api.js";
+import { stateOf } from "../app/parts.js";
 import { paged } from "../controls.js";
 import { number } from "../format.js";
 import { href } from "../route.js";
-import { Empty, Heading, Name, Table, Time, loaded } from "../ui.js";
+import { Empty, Heading, Name, State, Table, Time, loaded } from "../ui.js";
 
 const COLUMNS = [
   ["App", "", (app) => html`<${Name} href=${href("apps", app.name)} text=${app.name} />`],
+  ["State", "w3", (app) => html`<${State} of=${stateOf(app)} />`],
   ["Version", "w4 wide", (app) => html`<code>${app.version}</code>`],
   ["Deployed", "w2 muted wide", (app) => html`<${Time} ms=${app.versions[0].deployed_at_ms} />`],
   ["By", "w4 muted wide", (app) => app.versions[0].by || "–"],
