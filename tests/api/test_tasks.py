@@ -531,7 +531,7 @@ def test_keyword_arguments_may_have_the_names_of_our_own_parameters(connected: t
 
 
 @pytest.mark.parametrize("method", ["submit", "start", "map", "start_map"])
-def test_wrong_arguments_fail_in_the_caller(client: tiflow.Client, method: str):
+def test_wrong_arguments_fail_in_the_caller(connected: tiflow.Client, method: str):
     def pair(first, second=0, *, mode): ...
 
     @functools.wraps(pair)
