@@ -133,6 +133,11 @@ def test_a_rollback_and_a_bulk_retry_repair_failed_calls(person: Person, visit, 
     expect(dialog).to_contain_text("Change app files")
     dialog.get_by_role("button", name="Roll back").press("Enter")
     person.sees(f"Version {good}")
+    for verb in ("Pause", "Resume"):
+        person.chooses(f"{verb} pay")
+        dialog.get_by_role("button", name=verb).press("Enter")
+        person.sees(f"{verb}d pay")
+        assert client.apps.get("pay").paused == (verb == "Pause")
 
     person.chooses("charge", "link")
     person.sees("Failed 3 100 %", "3 \N{MULTIPLICATION SIGN} ValueError: <img src=x> card … was declined")

@@ -200,7 +200,7 @@ def f(): ...
 from tiflow.python import discovery
 honest = discovery._describe
 changes = json.load(open("changes.json"))
-discovery._describe = lambda function: msgspec.structs.replace(honest(function), **changes)
+discovery._describe = lambda *args: msgspec.structs.replace(honest(*args), **changes)
 """
 
 

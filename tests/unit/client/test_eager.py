@@ -294,3 +294,16 @@ def test_a_call_waits_for_the_jobs_among_its_arguments_and_fails_with_them():
         assert tiflow.gather(jobs) == [2, [1, 2], [4]]
         with pytest.raises(ZeroDivisionError):
             skipped.result()
+
+
+def test_a_step_with_wrong_arguments_fails_in_its_workflow_instead_of_being_retried():
+    @tiflow.task(retries=3)
+    def step(needed): ...
+
+    @tiflow.workflow
+    def flow():
+        with pytest.raises(tiflow.errors.InvalidArgument, match="needs an argument for needed"):
+            step()
+
+    with tiflow.testing.eager():
+        flow.start().result()

@@ -358,3 +358,19 @@ def test_the_hint_of_a_field_has_the_documented_limit():
     admit(send=with_field_hint(27))
     with pytest.raises(InvalidArgument, match=r"version\.functions\.send\.parameters\.records\.m:Order"):
         admit(send=with_field_hint(28))
+
+
+def test_a_caller_with_the_code_reaches_its_own_function_or_none():
+    cluster = Cluster()
+    deploy(cluster)
+    assert named_calls.find_function(cluster.state, "shop/send", "__main__:send").name == "shop/send"
+
+    other = {"other.send": replace(function("other.send"), target="other:send")}
+    deploy(cluster, "b", send=function(), **other)
+    assert named_calls.find_function(cluster.state, "shop/send", "other:send").name == "shop/other.send"
+    with pytest.raises(InvalidArgument, match="several functions called send"):
+        named_calls.find_function(cluster.state, "shop/send", "__main__:send")
+
+    deploy(cluster, "c", **other)
+    with pytest.raises(NotFound, match="has no such function"):
+        named_calls.find_function(cluster.state, "shop/send", "m:send")
