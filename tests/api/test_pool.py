@@ -424,7 +424,7 @@ def test_a_pool_without_references_ends(client: tiflow.Client):
 def test_waiting_for_a_future_can_time_out(pool, hold, tmp_path: Path):
     first, _ = fill(hold, tmp_path)
 
-    with pytest.raises(TimeoutError):
+    with pytest.raises(TimeoutError, match=r"^timed out after 0\.05 s waiting for a call of hold$"):
         first.result(timeout=0.05)
     with pytest.raises(TimeoutError):
         list(as_completed([first], timeout=0.05))

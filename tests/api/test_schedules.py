@@ -40,7 +40,7 @@ def test_schedules_on_the_command_line(cluster: Cluster, tmp_path: Path):
     assert "next at " in cluster.cli("schedule", "resume", "nightly", check=True).stdout
     cluster.cli("schedule", "delete", "nightly", check=True)
     gone = cluster.cli("schedule", "get", "nightly")
-    assert (gone.returncode, "schedule tenant:nightly not found" in gone.stderr) == (3, True)
+    assert (gone.returncode, "schedule nightly not found" in gone.stderr) == (3, True)
     assert cluster.client().job(run).info().state == "succeeded", "its jobs are kept"
 
 

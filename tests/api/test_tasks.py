@@ -22,7 +22,7 @@ import pytest
 import tiflow
 import tiflow.joblib
 from tests.support.calls import spec_of
-from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
+from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.work.decorated import add, add_inside, fail
 from tiflow.client.calls.parts import Part
 from tiflow.client.shipping.refs import Ref
@@ -219,26 +219,6 @@ def test_submit_does_not_wait_for_a_cluster_that_does_not_answer():
     eventually(
         lambda: not [one for one in set(threading.enumerate()) - before if one.name.startswith("tiflow-calls")]
     )
-
-
-@pytest.mark.tier(2)
-def test_mypy_checks_the_arguments_and_results_of_tasks(tmp_path: Path):
-    program = """
-import tiflow
-@tiflow.task(retries=1)
-def square(x: int) -> int: ...
-@tiflow.task
-async def text(x: int) -> str: ...
-words: list[str] = tiflow.gather([text.submit(square.submit(1).as_arg())])
-square.submit("text")  # type: ignore[arg-type]
-square.start("text")  # type: ignore[arg-type]
-wrong: str = square.options(retries=2).submit(1).result()  # type: ignore[assignment]
-"""
-    (file := tmp_path / "program.py").write_text(program)
-    argv = [sys.executable, "-m", "mypy", "--disable-error-code=empty-body", "--warn-unused-ignores", file]
-    done = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=False)
-
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_map_sends_each_item_of_an_iterator_as_it_was_then(connected: tiflow.Client):

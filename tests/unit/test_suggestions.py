@@ -30,6 +30,11 @@ def test_only_a_few_short_names_are_compared(search):
     assert max(map(len, compared)) == 60
 
 
+def test_the_plural_of_a_name_is_suggested_first():
+    with pytest.raises(TypeError, match=r"did you mean retries\?"):
+        tiflow.task(retry=3)(abs)
+
+
 def test_a_union_does_not_search_for_each_value(search):
     hint = Hint("union", parts=(Hint("record", "m:Order"), Hint()))
     parameter = Parameter("args", VAR_POSITIONAL, hint=hint, records={"m:Order": (RecordField("price"),)})

@@ -236,6 +236,9 @@ def similar_names(name: str, known: Iterable[str]) -> list[str]:
     characters = set(name)
     short = (one for one in islice(known, _SEARCHED_MAX) if len(one) <= _SIMILAR_CHARS_MAX)
     ranked = sorted(short, key=lambda one: len(characters.symmetric_difference(one)))
+    plural = name.removesuffix("y") + "ies"
+    if plural in ranked:  # difflib finds `retry` closer to `retry_on` than to `retries`
+        return [plural]
     return get_close_matches(name, ranked[:_COMPARED_MAX], n=2)
 
 

@@ -60,6 +60,7 @@ class NamedFunction:
     name: str
     _options: Mapping[str, Any] = field(default_factory=dict)
     _target: str = field(default="", repr=False)  #: see `StartCall.target`
+    _local: Function | None = field(default=None, repr=False, compare=False)  #: the caller's copy, if it has one
 
     def options(self, **options: Unpack[Options]) -> "NamedFunction":
         """Return the same function with options that override the deployed options.
@@ -69,7 +70,7 @@ class NamedFunction:
             InvalidArgument: An option is invalid, or can only be set by a deploy.
         """
         merged = check_caller_options({**self._options, **options})
-        return NamedFunction(self._client, self.name, merged, self._target)
+        return NamedFunction(self._client, self.name, merged, self._target, self._local)
 
     def start(self, /, *args: Any, **kwargs: Any) -> Job[Any]:
         """Start a job that makes this call, and return it. Each attempt runs the app's current version.
@@ -90,7 +91,9 @@ class NamedFunction:
         with self._upload() as upload:
             attachments, packer = Attachments(), CallPacker(upload, takes_jobs=True)
             with pickler.only_importable():
-                pickled = submission.pickle_item(submission.ArgumentsItem(args, kwargs), None, None, packer)
+                pickled = submission.pickle_item(
+                    submission.ArgumentsItem(args, kwargs), None, self._local, None, packer
+                )
             arguments = _of_one_call(call_item(0, attachments.encode(pickled, 0)), args, kwargs, digest)
             arguments = replace(arguments, attachments=attachments.result(), input_jobs=attachments.input_jobs())
             return self._send(arguments, upload)
@@ -114,7 +117,8 @@ class NamedFunction:
         with self._upload() as upload:
             attachments, packer = Attachments(), CallPacker(upload, submission.ITEM_BYTES_MAX, takes_jobs=True)
             with pickler.only_importable():
-                blocks, _ = submission.encode_items(starting.map_items(sources, kwargs), None, packer, attachments)
+                items = starting.map_items(sources, kwargs)
+                blocks, _ = submission.encode_items(items, self._local, None, packer, attachments)
             count = items_count(blocks)
             task = TaskSpec(Python("app:function"), count, blocks, attachments=attachments.result())
             task = ship.with_pages(task, upload)
@@ -227,7 +231,8 @@ def _named_function(client: Connection, app: str, function: Function) -> NamedFu
     target = f"{function.__module__}:{function.__qualname__}"
     if function.__module__ == "__main__":  # a module of the app may run as a script
         target = ""
-    return NamedFunction(client, f"{app}/{function.__name__}", check_caller_options(_own_options(function)), target)
+    options = check_caller_options(_own_options(function))
+    return NamedFunction(client, f"{app}/{function.__name__}", options, target, function)
 
 
 def _own_options(function: Function) -> dict[str, Any]:

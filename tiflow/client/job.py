@@ -37,11 +37,13 @@ from tiflow.views.steps import JobSteps, job_steps
 if TYPE_CHECKING:
     from tiflow.client.shipping import ship
     from tiflow.python import calls
+    from tiflow.python.pickling import culprits
     from tiflow.rpc import tiflow_pb2 as pb
     from tiflow.spec import job_file
 else:  # most commands do not need them
     ship = Deferred("tiflow.client.shipping.ship")
     calls = Deferred("tiflow.python.calls")
+    culprits = Deferred("tiflow.python.pickling.culprits")
     pb = Deferred("tiflow.rpc.tiflow_pb2")
     job_file = Deferred("tiflow.spec.job_file")
 
@@ -193,6 +195,9 @@ class Job(HasFuture[R_co]):
         """Return a future for `result`. It needs no thread of its own, and canceling it does not cancel the job."""
         return self._client._job_waiter.add(self.uid, self.result)
 
+    def _label(self) -> str:
+        return f"job {self.id}"
+
     def _as_input(self) -> tuple[str, int, Any]:
         project = names.project_in(self.id, self._client.project or DEFAULT_PROJECT)
         return names.bare(self.id), self.uid, self._client._new_upload(project)
@@ -321,7 +326,7 @@ class Job(HasFuture[R_co]):
         since: float | str | timedelta = 0,
         timestamps: bool = False,
     ) -> Iterator[LogChunk]:
-        """Yield the output of a task.
+        """Yield the output of a task. Yields nothing if the task wrote nothing, or if its log has expired.
 
         A workflow function starts a new attempt after each wait. `StepInfo.attempt` tells you which attempt ran a
         step's call.
@@ -343,7 +348,7 @@ class Job(HasFuture[R_co]):
                 time.
 
         Raises:
-            NotFound: The task or its output does not exist. The message explains why.
+            NotFound: The task does not exist, has not started, or ran on an executor that is gone.
         """
         since_ms = round(_seconds(since, "since") * 1_000)
         job = self.info()
@@ -504,7 +509,7 @@ class Job(HasFuture[R_co]):
         try:
             data = calls.encode(value)
         except Exception as error:  # a user's __reduce__ may raise anything
-            raise InvalidArgument(f"the value cannot be pickled: {describe(error)}") from error
+            raise InvalidArgument(f"{culprits.describe_value('the value', value)}: {describe(error)}") from error
         if len(data) > INLINE_BYTES_MAX:
             raise InvalidArgument(f"value: must have at most {INLINE_BYTES_MAX} bytes, got {len(data)}; send its URL")
         token = ids.new_uid(self._client._rng) if key is None else signal_token(name, key)

@@ -13,7 +13,6 @@ from tiflow.base.startup import Deferred
 from tiflow.errors import NotFound, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.executor_calls import (
-    NoOutputReason,
     alive_first,
     at_attempt,
     latest_attempt,
@@ -34,12 +33,6 @@ else:  # most commands do not need it
 POLL_S = 0.5
 
 
-class NoOutput(NotFound):
-    """No executor has any output for the task."""
-
-    reason: NoOutputReason
-
-
 class LogChunk(Struct, frozen=True):
     """A part of a task's output. It may end in the middle of a line."""
 
@@ -52,7 +45,7 @@ class LogChunk(Struct, frozen=True):
 def read_logs(
     masters: MasterChannel, channels: ExecutorChannels, id: str, request: pb.LogsRequest
 ) -> Iterator[LogChunk]:
-    """Yield the output of a task of job `id`. Raises NotFound if there is none, or Unavailable."""
+    """Yield the output of a task of job `id`. Raises NotFound if it has not run or is lost, or Unavailable."""
     rests: dict[str, pb.LogsRequest] = {}  #: uid of an executor → request for what was not yielded yet
     while True:
         task = _task(masters, id, request)
@@ -83,10 +76,13 @@ def read_logs(
             if unanswered is not None:
                 raise unanswered
             gone = [executor.name for executor in masters.call(api.ListExecutors()) if executor.state == "gone"]
-            reason = why_no_output(_task(masters, id, request), request.attempt, gone)
-            missing = NoOutput(f"task {request.index} of job {id} has no output: {reason.text}")
-            missing.reason = reason
-            raise missing
+            task = _task(masters, id, request)
+            if task is None and request.index:
+                masters.call(api.GetJobStory(id, request.index, uid=request.job_uid))  # raises if it does not exist
+            reason = why_no_output(task, request.attempt, gone)
+            if reason.is_empty:
+                return
+            raise NotFound(f"task {request.index} of job {id} has no output: {reason.text}")
         time.sleep(POLL_S)
 
 

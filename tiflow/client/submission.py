@@ -20,7 +20,7 @@ from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.python import calls, running, texts, versions
 from tiflow.python.encoding import call_item, encode_plain, plain_arguments
-from tiflow.python.pickling import pickler
+from tiflow.python.pickling import culprits, pickler
 from tiflow.python.specs import current_directory
 from tiflow.rpc.api import ListExecutors
 from tiflow.rpc.to_masters import MasterChannel
@@ -123,7 +123,7 @@ def python_work(
         raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
     packer, attachments = CallPacker(upload, ITEM_BYTES_MAX, takes_jobs=takes_jobs), Attachments()
     work, pickled = function_work(function, path, packer, attachments, may_change=not isinstance(items, Sized))
-    blocks, has_pickles = encode_items(items, pickled, packer, attachments)
+    blocks, has_pickles = encode_items(items, function, pickled, packer, attachments)
     if has_pickles or pickled is not None:
         work = replace(work, main=pickler.dump_main(), python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
         work = replace(work, input_jobs=attachments.input_jobs())
@@ -149,7 +149,11 @@ def function_work(
 
 
 def encode_items(
-    items: Iterable[Any], pickled: calls.PickledFunction | None, packer: CallPacker, attachments: Attachments
+    items: Iterable[Any],
+    function: object,
+    pickled: calls.PickledFunction | None,
+    packer: CallPacker,
+    attachments: Attachments,
 ) -> tuple[tuple[bytes, ...], bool]:
     """Return the blocks of the items, and whether any of them is pickled. Their blobs are added to `attachments`."""
     is_complete, source = isinstance(items, Sequence), iter(items)
@@ -160,7 +164,7 @@ def encode_items(
         nonlocal by_value
         data = _plain_item(item)
         if data is None or len(data) > ITEM_BYTES_MAX:
-            by_value, dumped = True, attachments.encode(pickle_item(item, index, pickled, packer), index)
+            by_value, dumped = True, attachments.encode(pickle_item(item, index, function, pickled, packer), index)
             data = msgpack.encode(call_item(0, dumped, texts.describe_arguments(*_arguments_in(item))))
         return Raw(data)
 
@@ -198,19 +202,23 @@ def _plain_item(item: object) -> bytes | None:
     return plain and msgpack.encode(plain)
 
 
-def pickle_item(item: object, index: int | None, function: calls.PickledFunction | None, packer: CallPacker) -> Any:
-    """Pickle the arguments of a call. `index` is None unless the call is part of a map. Raises InvalidArgument."""
+def pickle_item(
+    item: object, index: int | None, function: object, pickled: calls.PickledFunction | None, packer: CallPacker
+) -> Any:
+    """Pickle the arguments of a call. `index` is None unless the call is part of a map. Raises InvalidArgument,
+    which names the argument by its parameter if `function` has a signature."""
     name = "the arguments" if index is None else f"items[{index}]"
     args, kwargs = _arguments_in(item)
     parts = item if type(item) is list or type(item) is tuple else (*args, *kwargs.values())
     try:
-        if function is None:
+        if pickled is None:
             return calls.dump_item((args, kwargs), packer, name, parts)
-        return function.dump_item((args, kwargs), parts)
+        return pickled.dump_item((args, kwargs), parts)
     except TiflowError:
         raise
     except Exception as error:  # a user's __reduce__ may raise anything
-        raise InvalidArgument(f"{name} cannot be pickled: {describe(error)}") from error
+        problem = culprits.describe_arguments(function, args, kwargs, f"call {index}" if index else "")
+        raise InvalidArgument(f"{problem}: {describe(error)}") from error
 
 
 def _reference(
@@ -227,7 +235,8 @@ def _reference(
         except TiflowError:
             raise
         except Exception as error:  # as above
-            raise InvalidArgument(f"function = {function!r}: cannot be pickled: {describe(error)}") from error
+            problems = [describe(error), *pickler.describe_problem_globals(function)]
+            raise InvalidArgument(f"function = {function!r}: cannot be pickled: {'; '.join(problems)}") from error
         pickled.warn_of_copies()
         return f"{module_name}:{name}", pickled, program.import_path()
     file = getattr(sys.modules[module_name], "__file__", None)

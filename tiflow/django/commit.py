@@ -9,7 +9,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 
 from tiflow.errors import InvalidArgument
-from tiflow.python.pickling import pickler
+from tiflow.python.pickling import culprits, pickler
 from tiflow.python.runner import APP_VARIABLE, Function
 from tiflow.python.signatures import check_arguments
 from tiflow.spec.failures import describe
@@ -59,7 +59,7 @@ def start_on_commit(task: Any, /, *args: Any, **kwargs: Any) -> str:
     try:
         args, kwargs = pickle.loads(pickler.dumps((args, kwargs)))
     except Exception as error:  # a user's __reduce__ may raise anything
-        raise InvalidArgument(f"the arguments cannot be pickled: {describe(error)}") from error
+        raise InvalidArgument(f"{culprits.describe_arguments(task, args, kwargs)}: {describe(error)}") from error
     id = str(task.explicit_options.get("id", id))
     with_id = task.options(id=id)  # type: ignore[attr-defined]
     transaction.on_commit(lambda: with_id.start(*args, **kwargs))

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from tiflow.python import json_copy, texts, versions
 from tiflow.python.encoding import PICKLED, RAISED, NoJson, Pickled, encode_plain
-from tiflow.python.pickling import pickler, singletons
+from tiflow.python.pickling import culprits, pickler, singletons
 from tiflow.python.pickling.constant_functions import FunctionSnapshot, snapshot_of
 from tiflow.python.pickling.packing import Fetch, NeedsPackage, Package, content, expand
 from tiflow.python.pickling.reducers import MAIN_NAMES, hides_directory
@@ -44,7 +44,13 @@ _constant_pickles: dict[tuple[int, bool], tuple[bytes, pickler.Pickler, Function
 
 def dumps(value: object) -> bytes:
     """Pickle a result. Simple values take the faster standard pickler."""
-    return pickle.dumps(value, pickle.HIGHEST_PROTOCOL) if type(value) in _SIMPLE else pickler.dump_result(value)
+    if type(value) in _SIMPLE:
+        return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
+    try:
+        return pickler.dump_result(value)
+    except Exception as error:  # whatever a __reduce__ raises
+        error.add_note(f"tiflow: {culprits.describe_value('the result', value)}")
+        raise
 
 
 class Packer(Protocol):

@@ -1,10 +1,11 @@
 """The only future class that users see. Workers import this module, so it must not load the client or asyncio."""
 
 import threading
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from concurrent import futures as standard
 from contextlib import suppress
-from typing import Any, Generic, TypeVar, cast
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from tiflow.python.runner import wait_ms
 from tiflow.python.running import check_may_block
@@ -12,6 +13,7 @@ from tiflow.python.running import check_may_block
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
+LABELS_MAX = 3  #: how many futures the error of a timeout names
 ANSWER_S = 1.0  #: extra time after a wait's timeout for the masters to say whether a job has ended
 
 
@@ -22,7 +24,24 @@ def seconds_of(timeout: Any) -> float | None:
     return wait_ms(timeout, "timeout") / 1_000
 
 
-class HasFuture(Generic[T_co]):
+def timed_out(timeout_s: float, labels: Sequence[str]) -> TimeoutError:
+    """Return the error of a wait. `labels` has a phrase such as "job nightly" for each future that is not done."""
+    named = list(dict.fromkeys(labels))[:LABELS_MAX]
+    awaited = ", ".join(named)
+    if len(labels) > len(named):
+        awaited += f" and {len(labels) - len(named)} more"
+    return TimeoutError(f"timed out after {timeout_s:g} s waiting for {awaited}")
+
+
+class HasResult(Generic[T_co]):
+    """The base class of futures and jobs. Without it, mypy infers `list[object]` for a list that contains both."""
+
+    def _label(self) -> str:
+        """Return the phrase for `timed_out`."""
+        return "a call"
+
+
+class HasFuture(HasResult[T_co]):
     """The base class of jobs, which can be used like futures in waits and as arguments of calls."""
 
     def _as_future(self) -> "JobFuture":
@@ -34,12 +53,18 @@ class HasFuture(Generic[T_co]):
         raise NotImplementedError
 
 
-class Future(standard.Future[T]):
+class Future(standard.Future[T], HasResult[T]):
     """The eventual outcome of a call or a signal.
 
     This is a `concurrent.futures.Future` that can also be awaited. If it is passed to a task, the task starts once
     the future is done, and receives its value.
     """
+
+    if TYPE_CHECKING:  # the subclasses accept any duration
+
+        def result(self, timeout: float | str | timedelta | None = None) -> T: ...
+
+        def exception(self, timeout: float | str | timedelta | None = None) -> BaseException | None: ...
 
     def as_arg(self) -> T:
         """Return this future, typed as its value, so that a type checker accepts it as the argument of a task."""

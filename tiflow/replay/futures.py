@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import Canceled, FailedPrecondition
 from tiflow.python import calls
-from tiflow.python.future import Future, HasFuture
+from tiflow.python.future import Future, HasFuture, timed_out
 from tiflow.python.runner import wait_ms
 from tiflow.python.texts import Summarized
 from tiflow.python.workflows import StepInput
@@ -337,11 +337,17 @@ class Waiter:
             elif (number := ended.popleft()) == timer:
                 self.expired[timer] = ledger.count
                 self.given_up.update(dict.fromkeys(left, ledger.count))
-                raise _timed_out(timeout_ms or 0, len(left), signals)
+                labels = [f"signal {one.name}" for one in signals]
+                labels += map(self._label_of, sorted(left))
+                raise timed_out((timeout_ms or 0) / 1_000, labels)
             else:
                 future = left.pop(number)
             self.seen.setdefault(number, ledger.count)
             yield future
+
+    def _label_of(self, number: int) -> str:
+        spec = self._ledger.steps[number].spec
+        return f"step {number} ({spec.name or spec.kind})"
 
     def _first_signal(self, offered: dict[int, SignalFuture], ended: deque[int]) -> int:
         """Return the step of the signal that arrived first, or 0 if another step ended before any signal.
@@ -396,10 +402,3 @@ class Waiter:
         except BaseException as error:  # noqa: BLE001  what the step has raised
             self._ledger.check_caller()  # the store may have told the process to leave
             return None, error
-
-
-def _timed_out(timeout_ms: Millis, steps: int, signals: Sequence[SignalFuture]) -> TimeoutError:
-    awaited = [f"signal {name}" for name in dict.fromkeys(future.name for future in signals)]
-    if steps:
-        awaited.append(f"{steps} of its steps")
-    return TimeoutError(f"the workflow timed out after {timeout_ms / 1_000:g} s waiting for {', '.join(awaited)}")

@@ -16,6 +16,7 @@ from tiflow.errors import AlreadyExists, Canceled, FailedPrecondition, TaskStopp
 from tiflow.python import commands, progress, running, texts, workflows
 from tiflow.python.calls import encode
 from tiflow.python.limits import KeyReader, with_own_limit
+from tiflow.python.pickling import culprits
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import Arguments, Function, callable_of, options_for, undecorated, workflow_threads
 from tiflow.python.running import Continuing, WorkflowAttempt, WorkflowHost
@@ -146,7 +147,7 @@ class Replay:
         """Run a new step. Return its outcome if the ledger does not have the step yet; see `Ledger.record_later`."""
         arguments: bytes | Arguments = given
         if not (traits.binds_nothing and SCALARS.issuperset(map(type, (*given[0], *given[1].values())))):
-            dumped = self._dump(spec, (*given, self.ledger.callers.shared_variables()))
+            dumped = self._dump(spec, task, (*given, self.ledger.callers.shared_variables()))
             if dumped is None:
                 return None
             arguments, spec = dumped[0], replace(spec, needs=dumped[1])
@@ -281,16 +282,18 @@ class Replay:
             return replace(spec, uncompared=tuple(sorted(digest.uncompared)[:UNCOMPARED_MAX]))
         return spec
 
-    def _dump(self, spec: StepSpec, value: object) -> tuple[bytes, tuple[int, ...]] | None:
+    def _dump(self, spec: StepSpec, function: Any, given: tuple[Any, ...]) -> tuple[bytes, tuple[int, ...]] | None:
+        """Pickle a tuple that begins with the args and the kwargs of a step. Return None if the step has failed."""
         try:
-            return workflows.dump(value)
+            return workflows.dump(given)
         except Exception as error:  # noqa: BLE001  whatever the user's __reduce__ raises
+            culprits.note_arguments(error, function, *given[:2])
             self._fail(spec, error)
             return None
 
     def _add(self, spec: StepSpec, function: Any, options: Mapping[str, Any], given: Any, keys: Any) -> None:
         """Add a call to the next request."""
-        dumped = self._dump(spec, given)
+        dumped = self._dump(spec, function, given)
         if dumped is None:
             return
         spec_number = self._task_spec_for(spec, function, options)
@@ -301,7 +304,7 @@ class Replay:
 
     def _add_command(self, spec: StepSpec, task: Function, options: Mapping[str, Any], args: Any, keys: Any) -> None:
         """Like `_add`. No Python code runs before a command, so the replay itself reads the futures in its item."""
-        dumped = self._dump(spec, args)
+        dumped = self._dump(spec, task, (args, {}))
         if dumped is None:
             return
         pickled, needs = dumped
@@ -310,7 +313,7 @@ class Replay:
         if needs and not self._wait_for_inputs(spec, needs):
             return
         try:
-            item = commands.encode_item(self._load(pickled))
+            item = commands.encode_item(self._load(pickled)[0])
         except Exception as error:  # noqa: BLE001  as above
             self._fail(spec, error)
             return
@@ -390,7 +393,7 @@ class Replay:
         """Start another job, once the futures among its arguments have ended."""
         spec = self._next(kind, specs.traits_of(function), args, kwargs)
         if spec.number not in self.ledger.steps:
-            dumped = self._dump(spec, (args, kwargs))
+            dumped = self._dump(spec, function, (args, kwargs))
             if dumped is not None and self._wait_for_inputs(spec, dumped[1]):
                 self._start(spec, function, dumped[0])
         self._inputs[spec.number] = self.ledger.steps[spec.number].spec.needs
@@ -465,7 +468,7 @@ class Replay:
 
     def end_round(self, arguments: Any, end: Callable[[], str]) -> Never:
         """Record the arguments of the next round, which begins when this process has left."""
-        pickled, _ = workflows.dump(self.finish(arguments, end))
+        pickled, _ = workflows.dump(self.finish(arguments, end, "continue_as_new: (args, kwargs)"))
         spec = self.ledger.next(CONTINUE)
         if spec.number not in self.ledger.steps:
             spec = replace(spec, unclaimed=self._waiter.unreceived())
@@ -480,13 +483,18 @@ class Replay:
         self.flush()
         self._waiter.wait_for_all([number for number in self.ledger.running() if number <= self.ledger.count])
 
-    def finish(self, value: Any, end: Callable[[], str]) -> Any:
+    def finish(self, value: Any, end: Callable[[], str], name: str = "the result") -> Any:
         """Wait for all steps, and return the value with its futures resolved. Raises the first step exception that
-        was never retrieved. `end` describes how the function ended, for the error if it ended too early."""
+        was never retrieved. `end` describes how the function ended, for the error if it ended too early. `name`
+        names the value in errors."""
         self.ledger.check_caller()
         pickled, numbers = b"", tuple[int, ...]()
         if type(value) not in (type(None), bool, int, float, str, bytes):
-            pickled, numbers = workflows.dump(value)  # first, because the future of a signal may begin a step
+            try:
+                pickled, numbers = workflows.dump(value)  # first, because the future of a signal may begin a step
+            except Exception as error:  # whatever a __reduce__ raises
+                error.add_note(f"tiflow: {culprits.describe_value(name, value)}")
+                raise
         self.ledger.check_complete(end)
         self._wait_for_steps(numbers)
         if numbers:

@@ -28,12 +28,14 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
+#: covariant, because pyright types an `async def` function with a subclass of the `Coroutine` in the overloads
+R_co = TypeVar("R_co", covariant=True)
 V = TypeVar("V")  #: the value of an `async def` function, whose calls return a coroutine
 
 _CONTAINERS = (list, tuple, range, dict, set, frozenset)  #: iterating over these runs no user code
 
 
-class Task(Function, Generic[P, R]):
+class Task(Function, Generic[P, R_co]):
     """A function that can run on the cluster. Created by `tiflow.task` and `tiflow.command`.
 
     Futures, jobs and references in the arguments are replaced by their values, even inside lists and objects. The
@@ -43,14 +45,14 @@ class Task(Function, Generic[P, R]):
     __slots__ = ()
     _place = TASK
 
-    def __init__(self, function: Callable[P, R] | str, options: Options) -> None:
+    def __init__(self, function: Callable[P, R_co] | str, options: Options) -> None:
         super().__init__(function, options)
         given = check_options({**self.explicit_options, **options}, self._place)
         KeyReader(self, given)  # check now, so that errors point to the line with the mistake
         if "calls_per_worker" in self.explicit_options and not isinstance(self.function, str):
             check_async(self.__name__, self.function, InvalidArgument)
 
-    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R_co:
         """Run the function in this process, ignoring its options. In a workflow, the call is a recorded step.
 
         Raises:
@@ -73,7 +75,7 @@ class Task(Function, Generic[P, R]):
     @overload
     def submit(self: "Task[P, Coroutine[Any, Any, V]]", /, *args: P.args, **kwargs: P.kwargs) -> "Future[V]": ...
     @overload
-    def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> Future[R]: ...
+    def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> Future[R_co]: ...
     def submit(self, /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Run the function on the cluster, and return a future.
 
@@ -94,7 +96,7 @@ class Task(Function, Generic[P, R]):
         self: "Task[P, Coroutine[Any, Any, V]]", /, *iterables: Iterable[Any], **kwargs: Any
     ) -> "list[Future[V]]": ...
     @overload
-    def map(self, /, *iterables: Iterable[Any], **kwargs: Any) -> list[Future[R]]: ...
+    def map(self, /, *iterables: Iterable[Any], **kwargs: Any) -> list[Future[R_co]]: ...
     def map(self, /, *iterables: Iterable[Any], **kwargs: Any) -> list[Future[Any]]:
         """Submit a call for each item of the iterables, and return the futures in order.
 
@@ -111,7 +113,7 @@ class Task(Function, Generic[P, R]):
     @overload
     def start(self: "Task[P, Coroutine[Any, Any, V]]", /, *args: P.args, **kwargs: P.kwargs) -> "Job[V]": ...
     @overload
-    def start(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[R]": ...
+    def start(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[R_co]": ...
     def start(self, /, *args: Any, **kwargs: Any) -> Any:
         """Start a job that makes this call, and return the `Job`. The job keeps running if this process exits.
 
@@ -131,7 +133,7 @@ class Task(Function, Generic[P, R]):
     @overload
     async def astart(self: "Task[P, Coroutine[Any, Any, V]]", /, *args: P.args, **kwargs: P.kwargs) -> "Job[V]": ...
     @overload
-    async def astart(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[R]": ...
+    async def astart(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[R_co]": ...
     async def astart(self, /, *args: Any, **kwargs: Any) -> Any:
         """Like `start`, without blocking the event loop."""
         return await start_in_thread(self.start, args, kwargs)  # connecting may block, too
@@ -141,7 +143,7 @@ class Task(Function, Generic[P, R]):
         self: "Task[P, Coroutine[Any, Any, V]]", /, *iterables: Iterable[Any], **kwargs: Any
     ) -> "Job[list[V]]": ...
     @overload
-    def start_map(self, /, *iterables: Iterable[Any], **kwargs: Any) -> "Job[list[R]]": ...
+    def start_map(self, /, *iterables: Iterable[Any], **kwargs: Any) -> "Job[list[R_co]]": ...
     def start_map(self, /, *iterables: Iterable[Any], **kwargs: Any) -> Any:
         """Start a job that makes a call for each item of the iterables, and return the `Job`.
 

@@ -9,11 +9,11 @@ from datetime import timedelta
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar, overload
 
 from tiflow.errors import CallCanceled
-from tiflow.python.future import ANSWER_S, Future, HasFuture, JobFuture, seconds_of
+from tiflow.python.future import ANSWER_S, Future, HasFuture, HasResult, JobFuture, seconds_of, timed_out
 from tiflow.python.runner import replay_runner
 
 T = TypeVar("T")
-Waitable: TypeAlias = standard.Future[T] | HasFuture[T]
+Waitable: TypeAlias = standard.Future[T] | HasResult[T]
 W = TypeVar("W", bound=Waitable[Any])
 Timeout: TypeAlias = float | str | timedelta | None
 
@@ -142,7 +142,13 @@ def _in_time(left: dict[Any, Any], timeout_s: float | None) -> Iterator[standard
             future.asked.wait(until_s - time.monotonic())
         yield from standard.as_completed([future for future in jobs if future.running() or future.done()])
         if left:
-            raise
+            raise timed_out(timeout_s or 0, list(map(_label_of, left.values()))) from None
+
+
+def _label_of(one: object) -> str:
+    if isinstance(one, HasResult):
+        return one._label()
+    return "a future of another library"
 
 
 def _check_may_wait(futures: Iterable[Any]) -> None:

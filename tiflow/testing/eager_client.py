@@ -23,7 +23,7 @@ from tiflow.python import calls, commands, runner, running, workflows
 from tiflow.python.encoding import result_for_command
 from tiflow.python.future import Future, JobFuture
 from tiflow.python.limits import KeyReader, with_own_limit
-from tiflow.python.pickling import pickler
+from tiflow.python.pickling import culprits, pickler
 from tiflow.python.pickling.input_jobs import Placeholder, load_result
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Arguments, Function, callable_of, options_for
@@ -205,7 +205,7 @@ class _Runner:
             futures.append(future)
             with self._resolving(function, future):
                 keys.keys(args, kwargs)
-                valid[future] = pickler.dumps((args, kwargs), _value_of)
+                valid[future] = _pickle_submitted(function, args, kwargs)
         if not valid:
             return futures
 
@@ -278,7 +278,7 @@ class _Runner:
             commands.check_job_item(function, source.id, is_map=source.info().is_map)
             return _JobInItem(source.id, source.uid)
 
-        with pickling_arguments(replacement_of) as value_of:
+        with pickling_arguments(function, *arguments, replacement_of) as value_of:
             return pickler.dumps(arguments, value_of)
 
     def unread(self) -> list[tuple[str, BaseException]]:
@@ -292,6 +292,15 @@ class _Runner:
             raised = Raised.decode(data) if data else Raised(error_text)
             found.append((f"job {info.id} ({info.function})", raised.load()))
         return found
+
+
+def _pickle_submitted(function: Function, args: Sequence[Any], kwargs: dict[str, Any]) -> bytes:
+    """Raises the exceptions of the futures among the arguments, and the errors of pickling with a note."""
+    try:
+        return pickler.dumps((args, kwargs), _value_of)
+    except Exception as error:  # whatever a __reduce__ raises
+        culprits.note_arguments(error, function, args, kwargs)
+        raise
 
 
 class _JobInItem(Placeholder):

@@ -203,7 +203,8 @@ class RestRoute(Struct, frozen=True):
             return error_response(error)
         except TimeoutError:
             kind = Unavailable if self.method == "GET" else OutcomeUnknown
-            return error_response(kind(f"no answer within {ANSWER_S_MAX:.0f} s; repeat the request"))
+            problem = f"timed out after {ANSWER_S_MAX:.0f} s waiting for the leader or an executor"
+            return error_response(kind(f"{problem}; repeat the request"))
         except Exception as bug:
             log.exception(
                 "request_failed",

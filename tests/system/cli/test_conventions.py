@@ -28,8 +28,8 @@ def cluster() -> Iterator[Cluster]:
 def test_an_earlier_attempt_is_not_shown_as_the_latest(cluster: Cluster):
     done = cluster.cli("job", "logs", "a", "--task", "1")
 
-    assert (done.returncode, done.stdout) == (3, "")
-    assert "that was attempt 2" in done.stderr
+    assert (done.returncode, done.stdout) == (0, "")
+    assert "wrote nothing in this attempt" in done.stderr
     assert cluster.cli("job", "logs", "a", "--task", "1", "--previous").stdout == "early\n"
     with pytest.raises(urllib.error.HTTPError, match="404"):
         cluster.get("m1", "/api/v1/jobs/a/logs?task=1")

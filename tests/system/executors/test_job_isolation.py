@@ -1,7 +1,6 @@
 """A program that changes the state of its processes does not affect later programs on the same executor."""
 
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -13,7 +12,6 @@ from tests.support.cluster import REPOSITORY, Cluster
 from tests.support.work.rude import POLITE, RUDE
 from tiflow.client.client import Client
 from tiflow.client.shipping import program
-from tiflow.errors import NotFound
 
 WORK = REPOSITORY / "tests/support/work"
 
@@ -24,9 +22,7 @@ def outcome(client: Client, name: str) -> Any:
     job = start_map(client, "rude:be_polite", [name], path=WORK, retries=0, outputs=[])
     job.wait(timeout=60)
     (result,) = job.results(details=True)
-    output = []
-    with suppress(NotFound):  # it wrote nothing
-        output = sorted((chunk.stream, chunk.data) for chunk in job.logs())
+    output = sorted((chunk.stream, chunk.data) for chunk in job.logs())
     return result.value, result.error, output
 
 

@@ -88,8 +88,7 @@ def test_a_failed_gang_points_at_the_member_that_broke_it(new_cluster):
     job.wait(120)
 
     assert f"tiflow job logs {job.id} --task 1" in cluster.cli("job", "get", job.id).stderr
-    with pytest.raises(tiflow.NotFound, match="it wrote nothing, or its log was removed"):  # e2 has never run it
-        list(job.logs(2, attempt=1))
+    assert list(job.logs(2, attempt=1)) == []  # e2 has never run it, so no output is lost
 
 
 def test_a_workflow_is_told_how_to_start_a_gang_and_that_starts_it_once(cluster: Cluster, tmp_path: Path):

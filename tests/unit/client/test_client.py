@@ -202,7 +202,8 @@ def test_local_functions_and_items_that_are_not_plain_are_pickled(client: Client
     (call,) = msgpack.decode(master.specs[item.id].task.items[0])
     assert script.Loader().load(call_parts(call.data)[2]) == (((1, 2),), {})
     with pytest.raises(
-        InvalidArgument, match=r"items\[1\] cannot be pickled: TypeError: cannot pickle '_thread\.lock'"
+        InvalidArgument,
+        match=r"argument x of call 1, of type lock, cannot be pickled: TypeError: cannot pickle '_thread\.lock'",
     ):
         start_map(client, math.floor, [1, threading.Lock()])
 

@@ -17,7 +17,7 @@ from tiflow.cli.common.output import byte_printer, echo, iso_time, note, print_r
 from tiflow.cli.job.records import LogRecord
 from tiflow.cli.job.task_list import PAGE, each_task
 from tiflow.client.job import Job, watch
-from tiflow.client.logs import LogChunk, NoOutput
+from tiflow.client.logs import LogChunk
 from tiflow.errors import InvalidArgument, NotFound, Unavailable
 from tiflow.views.attempts import JobHistory
 from tiflow.views.records import JobInfo, TaskInfo
@@ -44,6 +44,8 @@ class LogPrinter:
         self._names_tasks = False
         for chunk in self._chunks(task, attempt, follow):
             self._print(task, chunk)
+        if not self._has_printed:
+            note(f"task {task} wrote nothing in this attempt, or its log has expired; --attempt N shows another one")
 
     def print_tasks(self, tasks: Iterable[TaskInfo], attempt: int, previous: bool) -> int:
         """Print one task after the other. Return the exit code."""
@@ -138,12 +140,10 @@ class LogPrinter:
         return chunks
 
     def _print(self, task: int, part: "LogChunk | Exception") -> None:
-        if isinstance(part, NoOutput) and part.reason.is_empty:
-            return
         if isinstance(part, NotFound | Unavailable):
             self._is_incomplete = True
-            reason = part.reason.text if isinstance(part, NoOutput) else part
-            echo(f"warning: task {task}: {reason}", err=True)
+            prefix = "" if isinstance(part, NotFound) else f"task {task}: "
+            echo(f"warning: {prefix}{part}", err=True)
             return
         if isinstance(part, Exception):
             raise part

@@ -62,10 +62,11 @@ def tasks(job_id: str, state: tuple[str, ...], executor: str, start: int, limit:
       tiflow job tasks nightly --state failed,canceled --executor e7
       tiflow job tasks nightly --start 500 --limit 20
     """
-    states = {one.strip().lower() for text in state for one in text.split(",")}
-    unknown = states - set(STATES)
+    words = [one.strip() for text in state for one in text.split(",")]
+    states = {word.lower() for word in words}
+    unknown = [word for word in words if word.lower() not in STATES]
     if unknown:
-        raise InvalidArgument(f"--state = {min(unknown)!r}: must be one of {', '.join(STATES)}")
+        raise InvalidArgument(f"--state = {unknown[0]!r}: must be one of {', '.join(STATES)}")
     job = connect().job(job_id)
     first_page = 1 if states or executor else limit  # with a filter, this request only validates the options
     rows = job.tasks(start=start, limit=first_page)

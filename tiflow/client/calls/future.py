@@ -20,7 +20,7 @@ from tiflow.client.shipping.refs import InputFuture, Ref
 from tiflow.client.threads import WAIT_S_MAX
 from tiflow.errors import CallCanceled, TaskFailed, escape
 from tiflow.python import calls
-from tiflow.python.future import seconds_of
+from tiflow.python.future import seconds_of, timed_out
 from tiflow.python.running import check_may_block
 from tiflow.spec.failures import describe
 
@@ -171,6 +171,11 @@ class CallFuture(InputFuture):
         with _lock_of(self):
             while self._state == _PENDING and (left_s := until_s - time.monotonic()) > 0:
                 self._condition.wait(min(left_s, WAIT_S_MAX))  # in steps, so that Ctrl-C is noticed
+        if self._state == _PENDING:
+            raise timed_out(timeout_s or 0, [self._label()])
+
+    def _label(self) -> str:
+        return f"a call of {self.function_name}"
 
     def _check_may_wait(self) -> None:
         if self._state == _PENDING:

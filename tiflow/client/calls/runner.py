@@ -25,7 +25,7 @@ from tiflow.errors import FailedPrecondition
 from tiflow.python import texts
 from tiflow.python.commands import line_of
 from tiflow.python.limits import KeyReader, with_own_limit
-from tiflow.python.pickling import pickler
+from tiflow.python.pickling import culprits, pickler
 from tiflow.python.runner import Arguments, Function, callable_of, options_for, refuse_submit_in_app
 from tiflow.spec.deployed.call_options import traveling
 from tiflow.spec.model import DEFAULT_PROJECT
@@ -150,6 +150,8 @@ class ClusterRunner:
                     pickled.pickled, pickled.dump_arguments(args, kwargs), future, prepared.template, keys
                 )
             except Exception as error:  # noqa: BLE001  whatever the user's __reduce__ raises
+                if pickled is not None:  # otherwise the function is to blame
+                    culprits.note_arguments(error, prepared.function, args, kwargs)
                 for note in pickler.describe_problem_globals(prepared.function):
                     error.add_note(note)
                 queue.finish(future, error)

@@ -14,7 +14,7 @@ from tiflow.base.startup import Deferred
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.python import calls, future
-from tiflow.python.pickling import packing, pickler
+from tiflow.python.pickling import culprits, packing, pickler
 from tiflow.python.pickling.input_jobs import Placeholder
 from tiflow.python.pickling.packing import Package
 from tiflow.python.texts import Summarized
@@ -79,7 +79,7 @@ def put(value: T, upload: Upload, bytes_max: int = HANDLE_BYTES_MAX) -> Ref[T]:
     except TiflowError:
         raise
     except Exception as error:  # a user's __reduce__ may raise anything
-        raise InvalidArgument(f"the value cannot be pickled: {describe(error)}") from error
+        raise InvalidArgument(f"{culprits.describe_value('the value', value)}: {describe(error)}") from error
     if package.inputs:
         raise InvalidArgument("the value contains a handle or a future; pass these to tasks without `put`")
     handle = Ref[T](package, upload)

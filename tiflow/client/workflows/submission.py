@@ -19,7 +19,7 @@ from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.python import calls, code, running, texts, versions, workflows
 from tiflow.python.limits import KeyReader
-from tiflow.python.pickling import classes, manifest, pickler
+from tiflow.python.pickling import classes, culprits, manifest, pickler
 from tiflow.python.pickling.reducers import without_script_directory
 from tiflow.python.runner import Function, callable_of
 from tiflow.python.specs import build_task_spec, current_directory
@@ -90,7 +90,7 @@ class _Description:
 
 def submit(client: Connection, job: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Job[Any]:
     upload = starting.upload_for(client, job.explicit_options)
-    item, input_jobs = arguments_of(args, kwargs, upload)
+    item, input_jobs = arguments_of(job, args, kwargs, upload)
     known: _Description | None = job._reusable
     if known is None or not known.is_current(job):
         known = job._reusable = _Description(job, upload)
@@ -106,7 +106,7 @@ def submit(client: Connection, job: Function, args: tuple[Any, ...], kwargs: Map
 
 
 def arguments_of(
-    args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Upload
+    workflow: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Upload
 ) -> tuple[WorkflowItem, tuple[InputJob, ...]]:
     """Return the item of a workflow, and the jobs for which the masters must wait.
 
@@ -129,13 +129,15 @@ def arguments_of(
             return data
         return upload.add(data)
 
-    with pickling_arguments(replacement_of) as value_of:
+    with pickling_arguments(workflow, args, kwargs, replacement_of) as value_of:
         item = job_arguments(args, kwargs, keep, value_of)
     return item, tuple(map(InputJob, uids))
 
 
 @contextmanager
-def pickling_arguments(read: Callable[[Any], Any]) -> Iterator[Callable[[Any], Any]]:
+def pickling_arguments(
+    function: Function, args: Sequence[Any], kwargs: Mapping[str, Any], read: Callable[[Any], Any]
+) -> Iterator[Callable[[Any], Any]]:
     """Turn the errors of pickling into InvalidArgument. The block gets a wrapper of `read`, which returns the value
     of a future or a job; the exceptions of `read` stay as they are."""
     failures: list[Exception] = []
@@ -152,7 +154,7 @@ def pickling_arguments(read: Callable[[Any], Any]) -> Iterator[Callable[[Any], A
     except Exception as error:  # a user's __reduce__ may raise anything
         if failures or isinstance(error, TiflowError):
             raise
-        raise InvalidArgument(f"the arguments cannot be pickled: {describe(error)}") from error
+        raise InvalidArgument(f"{culprits.describe_arguments(function, args, kwargs)}: {describe(error)}") from error
 
 
 def _value_of(source: Any) -> Any:

@@ -346,8 +346,4 @@ def encode_result(value: object, batch: Batch) -> bytes:
             return data
     from tiflow.python import calls
 
-    try:
-        return calls.encode(value, is_readable=not batch.spec.is_attached, has_text=batch.has_texts)
-    except Exception as error:  # whatever a __reduce__ raises
-        error.add_note(f"tiflow: the result, of type {type(value).__name__}, cannot be pickled")
-        raise
+    return calls.encode(value, is_readable=not batch.spec.is_attached, has_text=batch.has_texts)

@@ -62,7 +62,7 @@ class AppService:
         find_app(state, request.name)
         admitted = apps.stored_version(state, request.name, request.version)
         if admitted is None:
-            name = names.shown(request.name)
+            name = request.name
             raise NotFound(f"app {name} has no version {request.version[:80]}; `tiflow app get {name}` lists them")
         return await self._make_current(state, request, admitted, caller)
 

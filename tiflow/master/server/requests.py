@@ -17,6 +17,7 @@ from tiflow.errors import (
     NotLeader,
     OutcomeUnknown,
     PermissionDenied,
+    Rejected,
     Throttled,
     TiflowError,
     Unauthenticated,
@@ -35,7 +36,7 @@ from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.auth.rate_limits import Allowance, RateLimits
 from tiflow.master.context import Context, reads_stale
 from tiflow.master.replica.proposer import request_bytes
-from tiflow.master.views.naming import with_keys, with_names
+from tiflow.master.views.naming import restore_name, with_keys, with_names
 from tiflow.rpc.api import (
     STALE_READS,
     CloneJob,
@@ -129,17 +130,17 @@ class RequestRouter:
 
     async def _answer_here(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> bytes:
         self._check_leader(kind)
-        request = with_keys(await decode(kind, data), caller)
-        reply = await self._handle(request, caller)
+        reply = await self._handle(await decode(kind, data), caller)
         return encode(with_names(reply, caller.current_project))
 
     async def answer_decoded(self, request: Request[T], caller: Caller) -> T:
         """On the leader, answer a request that is a part of a message which has passed `take_turn`."""
-        reply: T = await _guarded(type(request), lambda: self._handle(with_keys(request, caller), caller))
+        reply: T = await _guarded(type(request), lambda: self._handle(request, caller))
         return with_names(reply, caller.current_project)
 
-    async def _handle(self, request: Request[Any], caller: Caller) -> Any:
+    async def _handle(self, given: Request[Any], caller: Caller) -> Any:
         """Check the object of a request, and return the reply or the stream of replies."""
+        request = with_keys(given, caller)
         kind, principal, outcome = type(request), caller.principal, UNKNOWN
         right, reply = kind.right, None
         about = subject_of(self._context.state, right, request) if right.is_audited or not kind.reads else None
@@ -153,6 +154,8 @@ class RequestRouter:
             return reply
         except TiflowError as error:
             outcome = UNKNOWN if isinstance(error, OutcomeUnknown) else error.code
+            if isinstance(error, Rejected):
+                restore_name(error, given, request, caller.current_project)
             raise
         finally:
             is_routine = principal.kind == MASTER and not right.role
@@ -182,7 +185,7 @@ class RequestRouter:
             nonlocal parts
             if parts is None:
                 self._check_leader(kind)
-                parts = await self._handle(with_keys(await decode(kind, data), caller), caller)
+                parts = await self._handle(await decode(kind, data), caller)
             part = await anext(parts, None)
             if part is None:
                 return None

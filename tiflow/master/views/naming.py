@@ -1,14 +1,16 @@
 """Converts the job ids and schedule names in requests to keys, and those in replies back; see `spec.names`.
 
-A request declares its names in its `Right`. A reply needs a row in `_FIELDS`.
+A request declares its names in its `Right`. A reply needs a row in `_FIELDS`. The code behind this layer writes keys
+in its errors, and `restore_name` converts those.
 """
 
+import re
 from operator import attrgetter
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from tiflow.errors import InvalidArgument
+from tiflow.errors import InvalidArgument, Rejected
 from tiflow.rpc import api
 from tiflow.security.principal import Caller, Principal
 from tiflow.spec import names
@@ -88,6 +90,30 @@ def with_keys(request: Any, caller: Caller) -> Any:
         if hasattr(request, "new_id"):
             request = _with(request, "new_id", names.new_key("id", request.new_id, names.project_in(key)))
     return request
+
+
+def restore_name(error: Rejected, given: Any, with_key: Any, current: str) -> None:
+    """Make an error quote a name as the caller wrote it, given the request before and after `with_keys`."""
+    right = given.right
+    paths = ["spec.id"] if right.spec and not right.schedule else [right.job or right.schedule or right.app]
+    if hasattr(given, "new_id"):
+        paths.append("new_id")
+    for path in filter(None, paths):
+        name, key = attrgetter(path)(given), attrgetter(path)(with_key)
+        # An option may have put a new job into another project, where the caller needs the key to find it.
+        means_key = ":" in name or names.project_in(key) == current
+        if name and name != key and means_key:
+            error.args = (_with_name(str(error), key.partition("/")[0], name.partition("/")[0]),)
+
+
+def _with_name(text: str, key: str, name: str) -> str:
+    if ":" in key:
+        return text.replace(key, name)
+    # A key of the default project may be an ordinary word, so it is recognized only as the subject of the error.
+    subject = re.search(rf"(?:^(?={re.escape(key)}/)|\b(?:job|schedule|app) )({re.escape(key)})(?![\w.-])", text)
+    if subject is None:
+        return text
+    return text[: subject.start(1)] + name + text[subject.end(1) :]
 
 
 def _own_project(principal: Principal, project: str) -> str:

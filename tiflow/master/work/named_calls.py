@@ -82,15 +82,15 @@ def find_function(state: State, name: str, target: str = "") -> Template:
         remedy = suggest(function, known, "its functions are:")
         if target:
             remedy += f" (if it is new, list {target.partition(':')[0]} in `modules` and run `tiflow deploy`)"
-        raise NotFound(f"{bare_name[:200]}: the app {names.bare(app_key)} has no such function; {remedy}")
+        raise NotFound(f"{name[:400]}: the app {app_key} has no such function; {remedy}")
 
     for version in app.versions:  # an old caller may know the function under the module of an earlier version
         older = state.templates.get((name, version))
         if older is not None and payloads.function_of(older).target == target:
             return template
     raise NotFound(
-        f"{bare_name} is {payloads.function_of(template).target}, but the caller expects {target}; deploy the "
-        f'caller\'s function, or use client.function("{bare_name}")'
+        f"{name} is {payloads.function_of(template).target}, but the caller expects {target}; deploy the "
+        f'caller\'s function, or use client.function("{name}")'
     )
 
 

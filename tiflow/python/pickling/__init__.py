@@ -3,7 +3,7 @@
 In the client, `pickler` extends cloudpickle with `reducers` and `singletons`, and `constant_functions` skips this
 work for a function that has not changed. `packing` handles pickles that are too large for the log, or that refer to
 futures, and `input_jobs` stands in for the results of jobs. Each pickle of a call ends with a `manifest` of the
-script's globals and classes in it.
+script's globals and classes in it. If pickling fails, `culprits` finds the part of the value that is to blame.
 
 In a worker process, `script` and `classes` rebuild the client's `__main__`. They start again only if a manifest shows
 that the script has changed. `initializer` protects what the initializer of an executor has changed there.

@@ -19,7 +19,7 @@ def find_job(state: State, job_id: str, uid: int = 0) -> Call:
     """Return a job. With a `uid`, a newer job with the same id is not returned. Raises NotFound."""
     found = state.index.jobs.get(job_id)
     if found is None or uid not in (0, found):
-        raise NotFound(f"job {job_id[:200]} not found; `tiflow job list` lists the jobs of all your projects")
+        raise NotFound(f"job {job_id[:260]} not found; `tiflow job list` lists the jobs of all your projects")
     return state.calls[found]
 
 

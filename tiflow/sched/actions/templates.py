@@ -119,13 +119,13 @@ def delete_app(state: State, name: str, replaces: int, *, force: bool = False) -
     """
     app = find_app(state, name)
     if replaces != app.deploy:
-        raise FailedPrecondition(f"app {bare(name)} was deployed again in the meantime, so it was not deleted")
+        raise FailedPrecondition(f"app {name} was deployed again in the meantime, so it was not deleted")
     functions = {function for version in app.versions for function in state.releases[name, version].functions}
     phases = [phase for phase in Phase if phase not in ENDED]
     unfinished = sum(state.index.counts[function, phase] for function in functions for phase in phases)
     if unfinished and not force:
         raise FailedPrecondition(
-            f"app {bare(name)} has unfinished calls ({unfinished}); wait for them, cancel them, or delete it with "
+            f"app {name} has unfinished calls ({unfinished}); wait for them, cancel them, or delete it with "
             "--force (force=True)"
         )
     _withdraw(state, app)
@@ -137,9 +137,7 @@ def delete_app(state: State, name: str, replaces: int, *, force: bool = False) -
 def find_app(state: State, name: str) -> App:
     app = state.apps.get(name)
     if app is None:
-        raise NotFound(
-            f"app {bare(name)[:140]} not found; `tiflow deploy` deploys it, and `tiflow app list` lists apps"
-        )
+        raise NotFound(f"app {name[:260]} not found; `tiflow deploy` deploys it, and `tiflow app list` lists apps")
     return app
 
 

@@ -223,9 +223,9 @@ async def _submit(call: RouteRequest, id: str, request: api.Request[JobInfo], el
             return _existing(await call.ask(request))
     except (TimeoutError, OutcomeUnknown) as cause:
         remedy = "the same idempotency key" if call.key else f"the id {id}"
+        reason = str(cause) or "timed out waiting for the leader"
         error = OutcomeUnknown(
-            f"job {id} may have started ({str(cause) or 'no answer in time'}); it is safe to repeat the request "
-            f"with {remedy}"
+            f"job {id} may have started ({reason}); it is safe to repeat the request with {remedy}"
         )
         error.job_id = id
         raise error from None

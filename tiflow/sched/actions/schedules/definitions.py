@@ -26,7 +26,7 @@ def find_schedule(state: State, name: str) -> Schedule:
     """Return a schedule. Raises NotFound."""
     schedule = state.schedules.get(name)
     if schedule is None:
-        raise NotFound(f"schedule {name[:140]} not found; `tiflow schedule list` lists the schedules")
+        raise NotFound(f"schedule {name[:260]} not found; `tiflow schedule list` lists the schedules")
     return schedule
 
 
