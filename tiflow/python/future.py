@@ -36,6 +36,10 @@ def timed_out(timeout_s: float, labels: Sequence[str]) -> TimeoutError:
 class HasResult(Generic[T_co]):
     """The base class of futures and jobs. Without it, mypy infers `list[object]` for a list that contains both."""
 
+    if TYPE_CHECKING:
+
+        def result(self, timeout: float | str | timedelta | None = None) -> T_co: ...
+
     def _label(self) -> str:
         """Return the phrase for `timed_out`."""
         return "a call"

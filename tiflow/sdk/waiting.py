@@ -6,18 +6,24 @@ from collections.abc import Generator, Iterable, Iterator
 from concurrent import futures as standard
 from contextlib import closing, suppress
 from datetime import timedelta
-from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar, overload
+from typing import Any, Generic, NamedTuple, Protocol, TypeAlias, TypeVar, overload
 
 from tiflow.errors import CallCanceled
 from tiflow.python.future import ANSWER_S, Future, HasFuture, HasResult, JobFuture, seconds_of, timed_out
 from tiflow.python.runner import replay_runner
 
 T = TypeVar("T")
-Waitable: TypeAlias = standard.Future[T] | HasResult[T]
-W = TypeVar("W", bound=Waitable[Any])
+T_co = TypeVar("T_co", covariant=True)
+W = TypeVar("W", bound="Waitable[Any]")
 Timeout: TypeAlias = float | str | timedelta | None
 
 _CONDITIONS = (standard.ALL_COMPLETED, standard.FIRST_COMPLETED, standard.FIRST_EXCEPTION)
+
+
+class Waitable(Protocol[T_co]):
+    """A future, also from the standard library, or a job."""
+
+    def result(self, timeout: float | None = None) -> T_co: ...
 
 
 class Waited(NamedTuple, Generic[W]):

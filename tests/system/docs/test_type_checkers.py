@@ -15,6 +15,7 @@ BLOCK = re.compile(r"(?:Save this as\s+`(\w+\.py)`:\n\n)?```python\n(.*?)```", r
 #: Both checkers report a `type: ignore` that is not needed, so each such line must be an error.
 PROGRAM = """
 import asyncio
+import concurrent.futures
 from datetime import timedelta
 from typing import assert_type
 
@@ -48,6 +49,7 @@ async def main() -> None:
     assert_type(tiflow.gather([text.start(1)]), list[str])
     assert_type(tiflow.gather([text.submit(1), text.start(1)]), list[str])
     assert_type(tiflow.gather(text.map([1]), return_exceptions=True), list[str | BaseException])
+    assert_type(tiflow.gather([concurrent.futures.Future[int]()]), list[int])
     assert_type(next(tiflow.as_completed(text.map([1]))), Future[str])
     assert_type(tiflow.wait([text.start(1)]).done, set[Job[str]])
     assert_type(text.submit(1).as_arg(), str)
