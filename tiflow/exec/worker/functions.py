@@ -353,7 +353,6 @@ def encode_result(value: object, batch: Batch) -> bytes:
     try:
         return calls.encode(value, is_readable=not batch.spec.is_attached, has_text=batch.has_texts)
     except Exception as error:  # noqa: BLE001  whatever a __reduce__ raises
-        error.add_note(f"tiflow: the result, of type {type(value).__name__}, cannot be pickled")
         middleware.log_failure(name_in(batch), error)
         # The function has done its work, which another attempt would only repeat.
         raise CallFailed(Raised.capture(error, batch.mask if batch.spec.secrets else None), final=True) from None
