@@ -5,6 +5,7 @@ from tiflow.client.job_list import JobList
 from tiflow.client.logs import LogChunk
 from tiflow.client.results import Result
 from tiflow.python.running import CurrentAttempt
+from tiflow.replay.events import JobEnd
 from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
 from tiflow.spec.model import JobSpec
@@ -78,6 +79,7 @@ __all__ = [
     "GridColumn",
     "HoldInfo",
     "JobDetails",
+    "JobEnd",
     "JobErrors",
     "JobEvent",
     "JobHistory",

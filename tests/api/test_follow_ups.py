@@ -1,12 +1,16 @@
-"""`on-failure` and `on-success` with secrets, commands and job files."""
+"""`on-failure` and `on-success` with functions, secrets, commands and job files."""
 
 import json
+import os
+import time
 from collections.abc import Iterator
+from datetime import date
 from pathlib import Path
 
 import pytest
 
 import tiflow
+from tests.support.apps import write_app
 from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
 from tests.support.webhooks import Receiver, receiving
@@ -51,3 +55,96 @@ def test_secrets_commands_and_jobs_follow_a_job(cluster: Cluster, receiver: Rece
     event = json.loads((tmp_path / "event.json").read_text())
     assert (event["state"], event["started_at_ms"], "expires" in event["error"]) == ("failed", None, True)
     client.secrets.delete("default/hook")
+
+
+def follow_up_of(client: tiflow.Client, job: tiflow.Job, *, deletes: bool = False):
+    job.wait(timeout=60)
+    follow_up = client.job(eventually(lambda: job.info().follow_up).id)
+    if deletes:
+        job.delete()
+    return follow_up
+
+
+def summary(event):
+    return event["reason"], type(event["exception"]), event["args"], event["kwargs"]
+
+
+def test_a_task_receives_the_arguments_and_the_error_of_the_call_that_it_follows(cluster: Cluster):
+    class Unloadable:
+        def __reduce__(self):
+            return int, ("not a number",)
+
+    def fail(how, *args, **kwargs):
+        if how == "crash":
+            os._exit(1)
+        if how == "timeout":
+            time.sleep(60)
+        raise LookupError(how)
+
+    with cluster.client() as client:
+        handler = tiflow.task(lambda event: summary(event))
+        task, day = tiflow.task(fail, on_failure=handler), date(2030, 1, 2)
+        earlier = tiflow.task(abs).start(1)
+        cases = [
+            (task.start("raise", day, more=[1]), ("exception", LookupError, ("raise", day), {"more": [1]})),
+            (task.start("crash"), ("crash", tiflow.TaskFailed, ("crash",), {})),
+            (task.options(timeout=0.1).start("timeout", 1), ("timeout", tiflow.TaskFailed, ("timeout", 1), {})),
+            (task.start("raise", earlier), ("exception", LookupError, ("raise", earlier.id), {})),
+            (task.start("raise", "x" * 100_000), ("exception", LookupError, ("raise", "x" * 100_000), {})),
+            (task.start(Unloadable()), ("other", tiflow.TaskFailed, None, None)),
+            (task.start_map(["raise"]), ("other", tiflow.TaskFailed, None, None)),
+            (tiflow.command(["false"], on_failure=handler).start(), ("other", tiflow.TaskFailed, (), {})),
+            (tiflow.workflow(fail, on_failure=handler).start("no", day), ("exception", LookupError, ("no", day), {})),
+        ]
+        for job, expected in cases:
+            assert follow_up_of(client, job).result(timeout=60) == expected
+
+
+def test_a_deployed_function_runs_with_converted_and_large_arguments_of_a_deleted_job(cluster: Cluster, tmp_path: Path):
+    code = """
+from datetime import date
+
+@tiflow.task(delay=0.2)
+def mark(event):
+    return event["function"], event["attempts"], event["args"], str(event["exception"]), event["traceback"]
+
+@tiflow.task(retries=1, backoff=0, on_failure=mark)
+def export(day: date):
+    raise ValueError("no rows")
+
+@tiflow.workflow
+def nightly():
+    return export.start(b"x" * 2_000_000).id
+"""
+    client = cluster.client()
+    client.apps.deploy(write_app(tmp_path, code))
+    from_words = client.function("shop/export")._start_words(["2030-01-02"], {})
+    from_workflow = client.job(client.function("shop/nightly").start().result(timeout=60))
+
+    for job, argument in ((from_words, date(2030, 1, 2)), (from_workflow, b"x" * 2_000_000)):
+        *event, traceback = follow_up_of(client, job, deletes=True).result(timeout=60)
+        assert event == ["shop/export", 2, (argument,), "no rows"]
+        assert "in export" in traceback
+    client.apps.delete("shop")
+
+
+def test_a_workflow_sees_the_same_event_in_each_replay(cluster: Cluster, tmp_path: Path):
+    late, gate = tmp_path / "late", tmp_path / "gate"
+
+    class Late:
+        def __reduce__(self):
+            return os.listdir, (str(late),)
+
+    @tiflow.workflow
+    def handler(event):
+        first = tiflow.task(lambda event: event["args"])(event)
+        tiflow.task(os.listdir)(gate)
+        return first, event["args"]
+
+    with cluster.client() as client:
+        follow_up = follow_up_of(client, tiflow.task(len, on_failure=handler).start(Late()))
+        assert follow_up.wait(timeout=60).state == "failed"
+        late.mkdir()
+        gate.mkdir()
+        follow_up.retry()
+        assert follow_up.result(timeout=60) == (None, None)

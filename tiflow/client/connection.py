@@ -32,7 +32,7 @@ from tiflow.client.start_streams import StartStreams
 from tiflow.client.target import choose, is_in_task
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.python import running
-from tiflow.python.runner import serves_coroutine
+from tiflow.python.runner import APP_VARIABLE, serves_coroutine
 from tiflow.rpc.api import CallingTask
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_executors import ExecutorChannels
@@ -115,10 +115,12 @@ class Connection:
             tls = Tls.given(**paths)
         except InvalidArgument as error:
             raise InvalidArgument(f"context {name}: {error}") if name else error from None
+        is_of_web_server = bool(os.environ.get(APP_VARIABLE)) and not is_in_task()
         self._masters = MasterChannel(
             addresses,
             _seconds(timeout),
             refused_s=refused_s,
+            fails_fast=is_of_web_server and refused_s is None and timeout == TIMEOUT_S,
             tls=tls,
             token=chosen.token,
             token_file=chosen.token_file,

@@ -1,18 +1,31 @@
 """`start_on_commit`, which starts a call once a database transaction has committed."""
 
+import inspect
+import itertools
+import logging
 import os
 import pickle
 import uuid
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from django.core.exceptions import ImproperlyConfigured
-from django.db import transaction
+from django.db import DEFAULT_DB_ALIAS, connections
 
 from tiflow.errors import InvalidArgument
 from tiflow.python.pickling import pickler
 from tiflow.python.runner import APP_VARIABLE, Function
 from tiflow.python.signatures import check_arguments
 from tiflow.spec.failures import describe
+
+#: For each database connection, the starts that wait for a commit, in order. Only Django's list of hooks keeps a start
+#: alive, so a start disappears from here when its transaction or its savepoint is rolled back.
+_waiting: "WeakKeyDictionary[Any, WeakValueDictionary[int, _Start]]" = WeakKeyDictionary()
+_numbers = itertools.count()
+
+log = logging.getLogger(__name__)
 
 
 def require_app(task_name: str) -> None:
@@ -26,28 +39,48 @@ def require_app(task_name: str) -> None:
         )
 
 
-def start_on_commit(task: Any, /, *args: Any, **kwargs: Any) -> str:
-    """Start a call when the current transaction of the default database commits, or now if there is none.
+def start_on_commit(task: Any, /, *args: Any, using: str | None = None, **kwargs: Any) -> str:
+    """Start a call when the open database transaction commits, or now if there is none.
 
     Nothing starts if the transaction is rolled back. The arguments are checked and copied now, so that a mistake
-    still rolls the transaction back. Cluster errors are raised after the commit, and a process that dies just after
-    the commit starts nothing. If the call must never be lost, store the returned id in the same transaction.
+    still rolls the transaction back. Cluster errors are raised after the commit, once all other calls of the
+    transaction have been started. A process that dies just after the commit starts nothing. If the call must never be
+    lost, store the returned id in the same transaction.
 
     Args:
         task: A tiflow task or workflow, or a Django task whose backend is `Backend`.
+        using: The alias of the database to wait for. It is needed only if several databases have an open
+            transaction. If the task has a parameter with this name, pass that argument by position.
 
     Returns:
         The id that the job will have. With the option `unique`, the call may join a job with another id instead.
 
     Raises:
         ImproperlyConfigured: TIFLOW_APP is not set, and the task has no `setup` option.
-        InvalidArgument: The arguments do not match the function's signature, or cannot be pickled.
+        InvalidArgument: The arguments do not match the function's signature, or cannot be pickled. Or several
+            databases have an open transaction, and `using` is not set.
         TypeError: `task` is not a task, or an argument of a Django task is not a JSON value.
     """
-    id = uuid.uuid4().hex
     if hasattr(type(task), "tiflow_task"):
-        transaction.on_commit(task.get_backend().prepare(task, args, kwargs, id))
-        return id
+        function, id = task.tiflow_task, uuid.uuid4().hex
+        start = task.get_backend().prepare(task, args, kwargs, id)
+    else:
+        function = task
+        id, start = _prepare(task, args, kwargs)
+    if using is None:
+        connection = _connection_to_wait_for()
+    else:
+        _check_using(function, args)
+        connection = connections[using]
+    if connection is None:
+        start()
+    else:
+        connection.on_commit(_Start(connection, f"{function.__name__} (job {id})", start))
+    return id
+
+
+def _prepare(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[str, Callable[[], Any]]:
+    """Check a call of a tiflow task and copy its arguments. Return its id, and a function that starts it."""
     if not isinstance(task, Function):
         raise TypeError(
             f"start_on_commit needs a task, or a Django task with tiflow's backend, got {task!r:.80}; write "
@@ -60,7 +93,69 @@ def start_on_commit(task: Any, /, *args: Any, **kwargs: Any) -> str:
         args, kwargs = pickle.loads(pickler.dumps((args, kwargs)))
     except Exception as error:  # a user's __reduce__ may raise anything
         raise InvalidArgument(f"the arguments cannot be pickled: {describe(error)}") from error
-    id = str(task.explicit_options.get("id", id))
+    id = str(task.explicit_options.get("id", uuid.uuid4().hex))
     with_id = task.options(id=id)  # type: ignore[attr-defined]
-    transaction.on_commit(lambda: with_id.start(*args, **kwargs))
-    return id
+    return id, partial(with_id.start, *args, **kwargs)
+
+
+def _check_using(function: Function, args: Sequence[Any]) -> None:
+    """Raise InvalidArgument if the caller may have meant `using` as an argument of the task."""
+    signature = inspect.signature(function)
+    if "using" in signature.parameters and "using" not in signature.bind_partial(*args).arguments:
+        raise InvalidArgument(
+            f"using: names the database to wait for, and is not passed to {function.__name__}; pass the task's own "
+            "argument `using` by position"
+        )
+
+
+def _connection_to_wait_for() -> Any:
+    """Return the connection that has an open transaction, or None. Raises InvalidArgument if there are several."""
+    opened = [one for one in connections.all(initialized_only=True) if _has_transaction(one)]
+    own = [one for one in opened if not _has_only_transaction_of_test(one)]
+    if len(own) > 1:
+        aliases = " and ".join(repr(one.alias) for one in own)
+        raise InvalidArgument(
+            f"using: is missing, and the databases {aliases} each have an open transaction; name the one to wait "
+            f"for, as in start_on_commit(task, ..., using={own[0].alias!r})"
+        )
+    if own:
+        return own[0]
+    if not opened:
+        return None
+    return min(opened, key=lambda one: one.alias != DEFAULT_DB_ALIAS)
+
+
+def _has_transaction(connection: Any) -> bool:
+    return bool(connection.in_atomic_block or (connection.connection is not None and not connection.get_autocommit()))
+
+
+def _has_only_transaction_of_test(connection: Any) -> bool:
+    """A `TestCase` opens a transaction in each of its databases, which the same code does not have in production."""
+    blocks = connection.atomic_blocks
+    return bool(blocks) and all(getattr(block, "_from_testcase", False) for block in blocks)
+
+
+class _Start:
+    """A commit hook. Django drops all later hooks if one raises, so only the last start of a transaction raises."""
+
+    def __init__(self, connection: Any, name: str, start: Callable[[], Any]) -> None:
+        self._name, self._start = name, start
+        self._errors: list[Exception] = []  #: of this start and of the earlier starts of its transaction
+        self._number = next(_numbers)
+        self._waiting = _waiting.setdefault(connection, WeakValueDictionary())
+        self._waiting[self._number] = self
+
+    def __call__(self) -> None:
+        self._waiting.pop(self._number, None)
+        try:
+            self._start()
+        except Exception as error:
+            log.exception("the start of %s has failed after the commit", self._name)
+            self._errors.append(error)
+        if not self._errors:
+            return
+        for number, later in self._waiting.items():
+            if number > self._number:
+                later._errors = self._errors
+                return
+        raise self._errors[0]

@@ -22,14 +22,14 @@ from tiflow.python import django_connections, running
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Function
 from tiflow.python.signatures import parameters_of
-from tiflow.python.workflows import is_workflow
+from tiflow.python.workflows import follow_ups_of
 from tiflow.spec.deployed.apps import SUMMARY_CHARS_MAX
 from tiflow.spec.deployed.signatures import DEFAULT_CHARS_MAX, Parameter
 from tiflow.spec.limit_option import parse_limits
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import FOLLOW_UPS, plain
 
-FOLLOW_UP_RULE = "in an app, it must be a workflow, a URL, or a command that is installed on the executors"
+FOLLOW_UP_RULE = "in an app, it must be a task, a workflow, a URL, or a command that is installed on the executors"
 
 
 class Found(Struct, frozen=True):
@@ -39,8 +39,9 @@ class Found(Struct, frozen=True):
     is_workflow: bool
     parameters: tuple[Parameter, ...]
     options: dict[str, Any]  #: as a job file would have them, without `follow_ups`
-    follow_ups: dict[Literal["on_failure", "on_success"], str]  #: the names of the workflows in these options
+    follow_ups: dict[Literal["on_failure", "on_success"], str]  #: the names of the functions in these options
     summary: str  #: the first paragraph of its docstring
+    on_abort: str = ""  #: see `AppFunction`
 
 
 class Description(Struct, frozen=True):
@@ -100,7 +101,7 @@ def _django_paths() -> Iterator[tuple[str, str]]:
 
 
 def find_functions(modules: Iterable[str]) -> dict[str, Function]:
-    """Import modules, and return their tasks, workflows and follow-up workflows by name.
+    """Import modules, and return their tasks, workflows and follow-ups by name.
 
     Raises:
         InvalidArgument: Two functions have the same name, or a module defines no task or workflow.
@@ -122,7 +123,9 @@ def find_functions(modules: Iterable[str]) -> dict[str, Function]:
         if known is None:
             function.check_outermost()
             found[function.__name__] = function
-            pending += _follow_ups(function).values()
+            pending += follow_ups_of(function).values()
+            if hasattr(function, "tiflow_on_abort"):
+                pending.append(function.tiflow_on_abort)
         elif _target(known) != _target(function):
             raise InvalidArgument(
                 f"{_target(function)} and {_target(known)} would both be deployed as {function.__name__}; rename one "
@@ -152,11 +155,6 @@ def _functions_in(module: ModuleType) -> Iterator[Function]:
         yield value
 
 
-def _follow_ups(function: Function) -> dict[str, Function]:
-    options = function.explicit_options
-    return {key: options[key] for key in FOLLOW_UPS if is_workflow(options.get(key))}
-
-
 def _target(function: Function) -> str:
     return f"{function.__module__}:{function.__qualname__}"
 
@@ -169,7 +167,7 @@ def _describe(function: Function) -> Found:
         raise InvalidArgument(
             f"{target}: workers cannot import it by this name; define it with `def` at the top level of its module"
         ) from None
-    follow_ups: dict[Any, str] = {key: workflow.__name__ for key, workflow in _follow_ups(function).items()}
+    follow_ups: dict[Any, str] = {key: other.__name__ for key, other in follow_ups_of(function).items()}
     options = {key: plain(value) for key, value in function.explicit_options.items() if key not in follow_ups}
     for key in FOLLOW_UPS:
         if isinstance(options.get(key), JobSpec) or callable(options.get(key)):
@@ -181,7 +179,10 @@ def _describe(function: Function) -> Found:
         for parameter in _without_unused_defaults(parameters_of(signed), options)
     )
     summary = (inspect.getdoc(inspect.unwrap(signed)) or "").partition("\n\n")[0]
-    return Found(target, function.is_workflow, parameters, options, follow_ups, _line(summary, SUMMARY_CHARS_MAX))
+    found = Found(target, function.is_workflow, parameters, options, follow_ups, _line(summary, SUMMARY_CHARS_MAX))
+    if hasattr(function, "tiflow_on_abort"):
+        return replace(found, on_abort=function.tiflow_on_abort.__name__)
+    return found
 
 
 def _written_defaults(function: Any) -> dict[str, str]:

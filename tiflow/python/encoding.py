@@ -7,6 +7,7 @@ str keys. Everything else is a msgpack extension. Only workers and clients load 
              ARGUMENTS           [args, kwargs], all of them plain
              CALL                the position in `Python.functions`, texts for users, and the pickle of (args, kwargs)
              JSON                the JSON text [args, kwargs], or its blob, to be converted by type hints
+             EVENT               the `EncodedEvent` that the masters pass to a follow-up
     outcome  a plain value       the result
              PICKLED             the pickle of the result, with a JSON copy for other readers (`json_copy`)
              RAISED              the exception (`tiflow.python.raised`)
@@ -22,7 +23,7 @@ from tiflow.spec.data.items import JOB_RESULTS_BYTES_MAX
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Blob
 
-PICKLED, RAISED, ARGUMENTS, CALL, JSON = 1, 2, 3, 4, 5  #: types of the msgpack extensions
+PICKLED, RAISED, ARGUMENTS, CALL, JSON, EVENT = 1, 2, 3, 4, 5, 6  #: types of the msgpack extensions
 _HEAD_BYTES = 6  #: of a CALL: four for the position, and two for the size of the texts
 
 SCALARS = frozenset({type(None), bool, int, float, str, bytes})

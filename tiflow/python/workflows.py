@@ -43,6 +43,7 @@ class WorkflowItem(Struct, omit_defaults=True, forbid_unknown_fields=True):
     #: What a step adds to the number of its task's attempt to get its own. It counts the attempts that were lost with
     #: the workflow's processes, and takes away `StepReply.attempt_floor`.
     earlier: int = 0
+    event: bytes = b""  #: for a follow-up, the `EncodedEvent` that replaces its arguments
 
     def attachments(self, index: int) -> tuple[Attachment, ...]:
         return (Attachment(self.pickled, "value", index, index + 1),) if isinstance(self.pickled, Blob) else ()
@@ -147,13 +148,22 @@ def is_workflow(value: object) -> TypeGuard[Function]:
     return isinstance(value, Function) and value.is_workflow
 
 
+def follow_ups_of(function: Function) -> dict[str, Function]:
+    """Return the tasks and workflows in the options `on_failure` and `on_success` of a function."""
+    found = {}
+    for key in FOLLOW_UPS:
+        value = function.explicit_options.get(key)
+        if isinstance(value, Function) and not value.is_command:
+            found[key] = value
+    return found
+
+
 def with_jobs(workflow: Function, spec_of: Callable[[Function], JobSpec]) -> dict[str, Any]:
-    """Return the options for the job of a function, with specs for the workflows in `on_failure` and `on_success`."""
+    """Return the options for the job of a function, with specs for the functions in `on_failure` and `on_success`."""
     place = WORKFLOW if workflow.is_workflow else START
     options = options_for(workflow, place)
-    for key in FOLLOW_UPS:
-        if key in options and is_workflow(options[key]):
-            options[key] = spec_of(options[key])
+    if not options.keys().isdisjoint(FOLLOW_UPS):
+        options |= {key: spec_of(follow_up) for key, follow_up in follow_ups_of(workflow).items()}
     given = check_options(options, place)
     if workflow.is_workflow:
         given.setdefault("grace", GRACE)

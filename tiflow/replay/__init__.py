@@ -6,6 +6,7 @@ recorded while the function continues, but the next step begins only once it is 
 an ordinary call. `tiflow.master.work.step_requests` is the leader's side of these requests.
 
     entry      what a worker process calls, both for the function of a workflow and for a step in a task of its own
+    events     the event that a task or a workflow receives as a follow-up
     replay     the `Runner` of a workflow: turns calls into steps, and decides how the job ends
     futures    the futures of steps and signals, and waits that give the same answer in each replay
     ledger     the recorded steps, the requests to the leader, and the check that a replay takes the same steps

@@ -1,7 +1,7 @@
 """Stores the large values of steps."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
 from functools import cache, partial
@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from tiflow.base.task_variables import call_variables
 from tiflow.errors import NotFound, OutcomeUnknown, ResourceExhausted, TiflowError, Unavailable
-from tiflow.python import texts
-from tiflow.python.pickling import packing
+from tiflow.python import calls, texts
+from tiflow.python.pickling import manifest, packing, script
 from tiflow.python.raised import Raised
 from tiflow.python.running import WorkflowAttempt, WorkflowHost
 from tiflow.replay.ledger import ask
@@ -50,6 +50,11 @@ class WorkerStore:
                 return packing.read_file(self._blob_dir, data)
         return self._with_retries(partial(_download, self._project, data))
 
+    @staticmethod
+    def download(project: str, blob: Blob) -> Any:
+        """Like `read`, but raise TiflowError instead of waiting or failing the task."""
+        return _context_for_clients().run(_download, project, blob)
+
     def success(self, encoded: bytes) -> StepOutcome:
         data = self.keep(encoded)
         text = texts.result_text(encoded) if isinstance(data, Blob) else ""
@@ -80,6 +85,26 @@ class WorkerStore:
         upload.flush()
         self._uploads.append(upload)
         return blob
+
+
+def load_call(pickled: bytes, fetch: packing.Fetch) -> Any:
+    """Load the pickle or the package of arguments that a client has encoded for a task."""
+    if pickled[:1] != packing.PACKED:
+        return _load(pickled)
+    package = packing.decode(pickled, fetch)
+    buffers = [fetch(blob) for blob in package.buffers]
+    packing.set_inputs([calls.unpack(one, fetch) for one in package.inputs])
+    try:
+        return _load(packing.content(package, fetch), buffers, package.skipped)
+    finally:
+        packing.set_inputs(())
+
+
+def _load(pickled: bytes, buffers: Sequence[Any] = (), skipped: int = 0) -> Any:
+    if manifest.groups_in(pickled):  # the call of a script's task brings variables, which later calls must not see
+        script.replace_main()
+        script.current().is_spent = True
+    return script.Loader().load(pickled, buffers, skipped)
 
 
 def _context_for_clients() -> Context:

@@ -2,7 +2,6 @@
 
 import gc
 import inspect
-import json
 import os
 import pickle
 import traceback
@@ -16,19 +15,19 @@ from msgspec import convert, msgpack
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import Canceled, TaskStopped
 from tiflow.python import calls, handlers, hints, progress, running
-from tiflow.python.pickling import input_jobs, packing, script
+from tiflow.python.pickling import input_jobs, packing
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import layers, workflow_runner
 from tiflow.python.running import Continuing, WorkflowAttempt, WorkflowHost
 from tiflow.python.workflows import WorkflowItem
+from tiflow.replay import events
 from tiflow.replay.check import CheckLedger
-from tiflow.replay.data import WorkerStore
+from tiflow.replay.data import WorkerStore, load_call
 from tiflow.replay.ledger import Ledger, ask
 from tiflow.replay.perform import attempt_of_job, perform, run
 from tiflow.replay.replay import Replay
 from tiflow.spec import names
 from tiflow.spec.failures import CannotRun
-from tiflow.spec.follow_ups import EVENT_VARIABLE
 from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, CheckedRun, Python
 from tiflow.spec.steps import JOB_CANCELED, RecordedStep, StepOutcome, StepRequest, Verdict
 
@@ -106,8 +105,9 @@ def _first_arguments(
         jobs = (attempt.spec.checks or attempt.spec.work).input_jobs
         with input_jobs.providing(jobs, store.read), input_jobs.recording(replay.input), _loading_arguments():
             args, kwargs = _unpickle(store.read(item.pickled), store)
-    if attempt.spec.cause is not None and _takes_argument(function):  # the job is an `on_failure` handler
-        args = [json.loads(os.environ[EVENT_VARIABLE])]
+    if item.event and events.takes_event(function):
+        with _loading_arguments():
+            args = [events.event_for_workflow(item.event, replay.input, store)]
     return args, kwargs
 
 
@@ -134,13 +134,7 @@ def _unpickle(pickled: bytes, store: WorkerStore) -> Any:
     """Load a pickle, or the package of a call by name."""
     if pickled[:1] != packing.PACKED:
         return pickle.loads(pickled)
-    package = packing.decode(pickled, store.read)
-    buffers = [store.read(blob) for blob in package.buffers]
-    packing.set_inputs([calls.unpack(one, store.read) for one in package.inputs])
-    try:
-        return script.Loader().load(packing.content(package, store.read), buffers, package.skipped)
-    finally:
-        packing.set_inputs(())
+    return load_call(pickled, store.read)
 
 
 def check_job(
@@ -224,10 +218,6 @@ def _where_defined(function: Callable[..., Any]) -> str:
     if not inspect.isfunction(innermost):
         return ""
     return f" at {os.path.basename(innermost.__code__.co_filename)}:{innermost.__code__.co_firstlineno}"
-
-
-def _takes_argument(function: Callable[..., Any]) -> bool:
-    return any(one.kind < one.KEYWORD_ONLY for one in inspect.signature(function).parameters.values())
 
 
 def run_step(

@@ -152,7 +152,7 @@ def _call_by_name(work: Python, function: Function, given: Mapping[str, Any]) ->
 
 
 def _job_options(attempt: WorkflowAttempt, function: Function, id: str) -> dict[str, Any]:
-    given = with_jobs(function, lambda follow_up: child(attempt, follow_up, WorkflowItem()))
+    given = with_jobs(function, lambda follow_up: started(attempt, follow_up, (), {}, "", bytes))
     if given.get("project", attempt.project) != attempt.project:
         reason = f"a child belongs to the project of its parent, {attempt.project}; remove it, or start it in a task"
         raise InvalidField("project", reason, given["project"])

@@ -127,6 +127,13 @@ def is_ours(error: CallError) -> bool:
     return ERROR_KEY in dict(error.trailing_metadata() or ())
 
 
+def is_refusal(error: CallError) -> bool:
+    """Whether a connection could not be made, for a reason other than a timeout."""
+    details = error.details() or ""
+    return details.startswith(UNSENT) and _CONNECT_TIMEOUT not in details
+
+
+_CONNECT_TIMEOUT = "connection attempt timed out"
 OTHER_HOST = (
     "the server's certificate is not valid for the host in its address; use a host that the certificate contains, or "
     "create one for this host (`tiflow cert issue --host`)"
@@ -139,7 +146,7 @@ def reason(details: str) -> str:
     for words in ("Connection refused", "Deadline Exceeded", "Connection reset", "Socket closed"):
         if words.lower() in details.lower():
             return {"Deadline Exceeded": "no answer in time"}.get(words, words.lower())
-    if "connection attempt timed out" in details:
+    if _CONNECT_TIMEOUT in details:
         return "no answer in time"
     if "http1.x server" in details or "Failed parsing HTTP/2" in details:
         return "the server does not support gRPC (is this the HTTP port of a master, 10250 by default?)"

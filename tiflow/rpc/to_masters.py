@@ -32,7 +32,7 @@ from tiflow.rpc.channel import Channel
 from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.leader_search import Backoff, LeaderSearch
 from tiflow.rpc.metadata import AUTHORIZATION, PROJECT, RENEWS, STALE, USER, own_name
-from tiflow.rpc.status import CallError, StatusCode, from_rpc_error, is_ours, no_answer
+from tiflow.rpc.status import CallError, StatusCode, from_rpc_error, is_ours, is_refusal, no_answer
 from tiflow.security.tls import Tls, shown_authorities, trust_by_fingerprint
 from tiflow.security.tokens import ClientToken
 
@@ -43,6 +43,7 @@ ATTEMPT_S_MAX = 5.0  #: time limit per attempt, so that a silent host leaves tim
 FIRST_ATTEMPT_S_MAX = 2.0  #: time limit per attempt while some masters have not been tried yet
 STREAM_S_MAX = 10.0  #: time after which a stream is reopened, because a silent stream may be dead
 SLOW_S = 2.0  #: time after which the user is told why a call is waiting
+FAST_REFUSED_S = 1.0  #: `refused_s` of a channel that `fails_fast`
 BREAKS_MAX = 2
 BACKOFF_S_MIN, BACKOFF_S_MAX = 0.05, 0.5  #: the sum of the pauses in one round of attempts
 #: minimum number of calls, and minimum time, between two searches for the leader
@@ -73,6 +74,9 @@ class MasterChannel:
         addresses: Addresses of some or all masters.
         timeout_s: Time after which a call fails if no master answers.
         refused_s: Time after which a call fails if all masters refuse the connection. Default: `timeout_s`.
+        fails_fast: Whether web requests wait for the calls. A call then fails after FAST_REFUSED_S if no connection
+            can be made, and at once if another call has just failed in that way. A master that is merely slow, or
+            that has no leader, still gets `timeout_s`.
         tls: Certificates for TLS. Default: the CA whose fingerprint is in the token, if it has one.
         token: See `ClientToken`. A client with a certificate uses a token only if it is passed here.
         token_file: The file with the token of `context`.
@@ -89,6 +93,7 @@ class MasterChannel:
         timeout_s: float = TIMEOUT_S,
         *,
         refused_s: float | None = None,
+        fails_fast: bool = False,
         tls: Tls | None = None,
         token: str = "",
         token_file: str = "",
@@ -103,6 +108,10 @@ class MasterChannel:
         self._masters_file = masters_file
         self.timeout_s = timeout_s
         self.refused_s = timeout_s if refused_s is None else refused_s
+        self.fails_fast = fails_fast
+        if fails_fast:
+            self.refused_s = FAST_REFUSED_S
+        self.down_until_s = 0.0  #: with `fails_fast`: until then, a call tries each master only once
         self.given_tls = self._tls = tls  #: `given_tls` does not include the CA that a token names
         has_certificate = tls is not None and tls.cert_path
         self.context = context
@@ -400,6 +409,7 @@ class _Attempts:
         self._began = time.monotonic()
         self._answer: TiflowError | None = None  #: the last error from a master, for example that there is no leader
         self.may_have_succeeded = False  #: whether an attempt has an unknown outcome
+        self._may_be_up = False  #: whether an attempt has timed out, or has lost a connection that it had made
         master.follow_move()
         self._begin_search()
 
@@ -424,6 +434,7 @@ class _Attempts:
 
     def succeeded(self, address: str) -> None:
         self._master.has_answered = True
+        self._master.down_until_s = 0.0
         if address != self._first:  # otherwise a search for the leader may have found a better address
             self._master.preferred = self._first = address
 
@@ -448,6 +459,7 @@ class _Attempts:
             finally:
                 del error
         self.may_have_succeeded |= isinstance(error, OutcomeUnknown)
+        self._may_be_up |= not is_refusal(failure)
         self._master.follow_move()
         if self._master.addresses != self._known:
             self._begin_search()
@@ -492,7 +504,14 @@ class _Attempts:
     def _refused_long_enough(self) -> bool:
         if self._answer or self.may_have_succeeded or self._untried:
             return False
-        return time.monotonic() - self._began >= self._master.refused_s
+        master, now_s = self._master, time.monotonic()
+        if master.fails_fast and self._may_be_up:
+            return False
+        if now_s - self._began < master.refused_s and now_s >= master.down_until_s:
+            return False
+        if master.fails_fast:
+            master.down_until_s = now_s + FAST_REFUSED_S
+        return True
 
     def _all_are_distrusted(self) -> bool:
         """Whether no master has an acceptable certificate, so that another attempt is useless."""

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 from urllib.parse import urlsplit
 
+from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from tiflow.errors import InvalidArgument
@@ -115,8 +116,26 @@ def is_url(url: Any) -> bool:
         return False
 
 
+# ---- events
+
+
+class EncodedEvent(Struct, frozen=True):
+    """The item of a Python function that runs as a follow-up. `tiflow.replay.events` loads it."""
+
+    fields: dict[str, Any]  #: the values that need no loading
+    arguments: bytes | None = None  #: the encoded `Arguments` of the job; None if they are not available
+    is_workflow: bool = False  #: whether these are the arguments of a workflow
+    exception: bytes = b""  #: the encoded `Result` with the exception of the job, if it has raised one
+
+
 def event_variables(cause: FollowUpEvent, job_key: str, project: str) -> dict[str, str]:
     """Return the environment variables of the tasks of the follow-up with this key."""
+    event = event_fields(cause, job_key, project)
+    return {EVENT_VARIABLE: json.dumps(event), f"{EVENT_VARIABLE}_TEXT": event["text"]}
+
+
+def event_fields(cause: FollowUpEvent, job_key: str, project: str) -> dict[str, Any]:
+    """Return the JSON values that the follow-up with this key receives."""
     what = {"succeeded": "has finished", "failed": "has failed"}.get(cause.state)
     text = f"Job {cause.job_id} {what}" if what else f"Schedule {cause.schedule} could not start its job"
     if cause.error:
@@ -124,5 +143,4 @@ def event_variables(cause: FollowUpEvent, job_key: str, project: str) -> dict[st
     text = text.replace("\0", "")
     fields = {name: None if value == 0 else value for name, value in asdict(cause).items()}
     fields |= {"job_id": bare(cause.job_id), "schedule": bare(cause.schedule)}
-    event = {"delivery_id": job_key, "text": text, "project": project, **fields}
-    return {EVENT_VARIABLE: json.dumps(event), f"{EVENT_VARIABLE}_TEXT": text}
+    return {"delivery_id": job_key, "text": text, "project": project, **fields}

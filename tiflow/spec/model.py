@@ -344,6 +344,7 @@ class FollowUpEvent(Record, frozen=True):
     submitted_at_ms: Millis = 0
     started_at_ms: Millis = 0
     ended_at_ms: Millis = 0
+    reason: str = ""  #: why the job has failed: "exception", "timeout", "crash" or "other"; "" after a success
 
 
 class ScheduledTime(Record, frozen=True):

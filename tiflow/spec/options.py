@@ -196,9 +196,12 @@ class Options(TypedDict, total=False):
     #: How long the job is kept after it ends, as a duration. The default comes from the masters' settings: normally 7
     #: days after a success and 30 days after a failure.
     keep: Duration | None
-    #: A URL to notify, or a command, job or workflow to run, when the job fails. By default, nothing happens.
+    #: A URL to notify, or a task, workflow, command or job to run, when the job has failed after its last retry. By
+    #: default, nothing happens. A task or a workflow receives a `tiflow.types.JobEnd`, which has the arguments of the
+    #: call and its error.
     on_failure: FollowUp | None
-    #: A URL to notify, or a command, job or workflow to run, when the job succeeds. By default, nothing happens.
+    #: A URL to notify, or a task, workflow, command or job to run, when the job succeeds. By default, nothing
+    #: happens.
     on_success: FollowUp | None
 
     #: A cron expression, such as ``"30 2 * * *"``, that runs a deployed function on a schedule. By default, the

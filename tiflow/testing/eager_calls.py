@@ -41,6 +41,9 @@ class MemoryStore(WorkerStore):
             return self._blobs[data]
         return data
 
+    def download(self, project: str, blob: Blob) -> bytes:  # type: ignore[override]
+        return self._blobs[blob]
+
 
 def call_function(function: Callable[..., Any], arguments: bytes) -> bytes:
     """Call a task with its own copy of the pickled (args, kwargs), and return its encoded result."""

@@ -52,8 +52,8 @@ def eager(*, now: datetime | None = None) -> Iterator["EagerClient"]:
 
     `start`, `submit` and `map` run their calls before they return, and `tiflow.connect` returns the client of the
     block. Arguments, results and exceptions are copied as on a cluster, and retries do not wait. Timeouts of tasks,
-    limits, resources, `secrets`, `setup` and follow-ups have no effect. Commands run in child processes, and `env`
-    applies only to them.
+    limits, resources, `secrets` and `setup` have no effect. Commands run in child processes, and `env` applies only
+    to them. `on_failure` and `on_success` apply if they are tasks or workflows, and a workflow has not started the job.
 
     Delays, sleeps, `deadline`, `expires` and the timeouts of waits follow a simulated clock. It begins at `now`,
     which needs a time zone, and moves only when the test waits for a job or calls `EagerClient.skip_time`.
@@ -252,6 +252,8 @@ class _Runner:
             pickles.append(self._pickled(function, (args, kwargs), input_uids))
 
         work = _work_of(function, spec)
+        for key, follow_up in workflows.follow_ups_of(function).items():
+            work.follow_ups[key] = _follow_up_of(follow_up)
         items: list[Any] = [None] * len(pickles)
         if function.is_workflow:
             items = [workflows.WorkflowItem(pickled=self._masters.executor.store.keep(pickles[0]))]
@@ -313,6 +315,12 @@ def _work_of(function: Function, spec: JobSpec) -> EagerWork:
     if function.is_command:
         return EagerWork(command_function(function, task), task)
     return EagerWork(callable_of(function), task)
+
+
+def _follow_up_of(function: Function) -> EagerWork:
+    place = WORKFLOW if function.is_workflow else START
+    given = check_options(options_for(function, place), place)
+    return _work_of(function, _spec_of(function, given, is_call=not function.is_workflow))
 
 
 def _spec_of(function: Function, given: dict[str, Any], *, is_call: bool) -> JobSpec:

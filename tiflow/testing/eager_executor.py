@@ -21,21 +21,26 @@ from tiflow.master.work import payloads, step_requests, steps
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.step_requests import CheckedSteps
 from tiflow.python.commands import line_of, replacement_of
-from tiflow.python.encoding import call_parts
+from tiflow.python.encoding import call_item, call_parts
 from tiflow.python.handlers import stack_has_handlers
+from tiflow.python.pickling import pickler
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.running import Leaving, WorkflowAttempt
 from tiflow.python.workflows import WorkflowItem
+from tiflow.replay import events
 from tiflow.replay.entry import run_job, run_step
 from tiflow.sched.actions import attempts
 from tiflow.sched.actions.attempts import Report
 from tiflow.sched.actions.lookup import key_of, leased_call
 from tiflow.sched.actions.workflows import LeaseHolder
 from tiflow.sched.leader import Action
-from tiflow.sched.state.calls import Call, Code, Kind, Outcome
+from tiflow.sched.state.calls import Call, Cause, Code, Kind, Outcome
 from tiflow.sched.state.state import State
 from tiflow.spec import steps as records
+from tiflow.spec.arguments import Arguments, encode_arguments
+from tiflow.spec.data.items import items_encode
 from tiflow.spec.failures import is_retried
+from tiflow.spec.follow_ups import EncodedEvent
 from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, Python, TaskSpec
 from tiflow.spec.steps import StepReply, StepRequest
 from tiflow.testing.eager_calls import MemoryStore, as_attempt, attempt_variables, call_function
@@ -52,6 +57,8 @@ class EagerWork:
     arguments: Sequence[bytes] = ()  #: unless it is a workflow or a step: for each task, the pickle of (args, kwargs)
     functions: dict[Any, Callable[..., Any]] = field(default_factory=dict)  #: see `running.WorkflowAttempt`
     waits: int = 0  #: how often the workflow was suspended
+    follow_ups: dict[str, "EagerWork"] = field(default_factory=dict)  #: by the name of their option
+    event: bytes = b""  #: for a workflow that runs as a follow-up, see `WorkflowItem`
 
 
 class EagerExecutor:
@@ -92,6 +99,8 @@ class EagerExecutor:
 
     def _attempt(self, call: Call, granted: deque[Call]) -> Outcome | None:
         """Run one attempt. Return None if its lease has ended, because a workflow was suspended."""
+        if call.request.cause is not None and call.uid not in self.work:
+            self.work[call.uid] = self._work_of_follow_up(call, call.request.cause)
         work = self.work[call.owner if call.kind is Kind.ITEMS else call.uid]
         with self.scheduler.lock:
             location = location_of(self.scheduler.state, call)
@@ -114,6 +123,22 @@ class EagerExecutor:
             raise
         except BaseException as error:  # noqa: BLE001  whatever the user raises
             return self.failure_of(Raised.capture(error), is_final=not _is_retried(error, work.task_spec))
+
+    def _work_of_follow_up(self, call: Call, cause: Cause) -> EagerWork:
+        with self.scheduler.lock:
+            state = self.scheduler.state
+            followed = self.work[state.index.jobs[cause.job_id]]
+            (item,) = msgpack.decode(payloads.with_event(state, call, key_of(state, call), Arguments()).items[0])
+        event = msgpack.decode(item.data, type=EncodedEvent)
+        if event.arguments is not None and not event.is_workflow:  # the scheduler has never seen them
+            items = items_encode([call_item(0, followed.arguments[0])])
+            event = replace(event, arguments=encode_arguments(Arguments(items)))
+        work = followed.follow_ups["on_failure" if cause.reason else "on_success"]
+        data = msgpack.encode(event)
+        if call.kind is Kind.WORKFLOW:
+            return EagerWork(work.function, work.task_spec, event=data)
+        arguments = events.arguments_for_task(work.function, data, self.store.download)
+        return EagerWork(work.function, work.task_spec, [pickler.dumps(arguments)])
 
     def outcome_of(self, data: bytes, error: str = "") -> Outcome:
         return steps.stored(records.StepOutcome(self.store.keep(data, DURABLE_INLINE_BYTES_MAX), error))
@@ -177,6 +202,8 @@ class _Process:
             state = self._scheduler.state
             job_key = key_of(state, location_of(state, call).job)
             (item,) = msgpack.decode(payloads.arguments_of(state, call).items[0], type=list[WorkflowItem])
+        if work.event:
+            item = WorkflowItem(event=work.event)
         project = call.request.project
         attempt = WorkflowAttempt(
             work.task_spec, call.attempt, call.failures, job_key, 0, project, functions=work.functions

@@ -22,10 +22,11 @@ from tiflow.sched.actions.inputs import InputSource, inputs_of
 from tiflow.sched.actions.lookup import find_job
 from tiflow.sched.state.calls import Call, Code, Kind, Outcome, Phase
 from tiflow.sched.state.state import State
+from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import JobSpec, KeptResult
 from tiflow.spec.steps import AWAIT
 from tiflow.testing.eager_executor import EagerExecutor, EagerWork
-from tiflow.testing.eager_scheduler import Scheduler, plain_job
+from tiflow.testing.eager_scheduler import Scheduler, plain_job, plain_task_spec
 from tiflow.views.records import JobInfo, JobPage, JobUpdate
 
 NEEDS_CLUSTER = "is not available in eager mode; test it on a cluster, for example with the fixture tiflow_cluster"
@@ -52,6 +53,9 @@ class EagerMasters:
         """Start a job, and run it as far as possible. With a `digest` of the arguments, a repeat returns the job."""
         self._read.update(input_uids)  # the job takes over their failures
         spec = replace(plain_job(spec, work.function), id=spec.id or f"eager-{next(self._numbers)}")
+        for key, follow_up in work.follow_ups.items():
+            task = replace(plain_task_spec(follow_up.task_spec, follow_up.function), items=items_encode([{}]))
+            spec = replace(spec, **{key: JobSpec("", task, open=task.is_workflow, is_call=not task.is_workflow)})
         admitted = admission.admit(spec, "eager")
         admitted = replace(admitted, request=replace(admitted.request, digest=digest))
         admitted = replace(admitted, sources=tuple(map(InputSource, input_uids)))

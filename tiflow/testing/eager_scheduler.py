@@ -121,6 +121,6 @@ def plain_task_spec(task: TaskSpec, function: Callable[..., Any] | None = None) 
 
 
 def plain_job(spec: JobSpec, function: Callable[..., Any] | None = None) -> JobSpec:
-    """Like `plain_task_spec`, for a job."""
+    """Like `plain_task_spec`, for a job without its follow-ups."""
     task = plain_task_spec(spec.task, function)
     return replace(spec, task=task, keep_ms=None, on_failure=None, on_success=None)

@@ -62,6 +62,7 @@ def test_the_failure_of_a_scheduled_run_is_delivered_after_all_masters_were_kill
         "project": "default",
         "state": "failed",
         "error": error,
+        "reason": "other",
         "schedule": "nightly",
     }
     seen = [cluster.log(name) for name in (*cluster.masters, *cluster.executors)]

@@ -302,6 +302,23 @@ def test_an_error_without_any_master_contains_the_addresses_and_the_remedy(virtu
     assert 0.2 <= round(virtual_time.slept_s, 6) < 1, "it does not wait as long as for masters that may be up"
 
 
+def test_a_web_server_learns_at_once_that_all_masters_refuse_but_waits_for_an_election(
+    master: Any, virtual_time: VirtualTime, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setenv("TIFLOW_APP", "shop")
+    with Client("127.0.0.1:1,127.0.0.1:2") as client:
+        for _ in range(10):
+            with pytest.raises(Unavailable, match="connection refused"):
+                client.function("shop/send").start()
+    assert 1 <= round(virtual_time.slept_s, 6) < 2
+
+    for error in (NotLeader(None), lose_connection):
+        master.errors, before_s = [error] * 15, virtual_time.slept_s
+        with Client(f"127.0.0.1:1,{master.address}") as client:
+            assert client.jobs() == ()
+        assert virtual_time.slept_s - before_s > 2
+
+
 @pytest.mark.usefixtures("virtual_time")
 def test_an_error_without_a_leader_says_so(master: Any):
     master.errors = [NotLeader(None)] * 100

@@ -294,3 +294,19 @@ def test_a_call_waits_for_the_jobs_among_its_arguments_and_fails_with_them():
         assert tiflow.gather(jobs) == [2, [1, 2], [4]]
         with pytest.raises(ZeroDivisionError):
             skipped.result()
+
+
+@pytest.mark.parametrize("decorator", [tiflow.task, tiflow.workflow])
+def test_a_function_follows_a_job_and_receives_its_arguments(decorator):
+    handler = decorator(lambda event: (event["reason"], type(event["exception"]), event["args"], event["kwargs"]))
+    hooks = {"on_failure": handler, "on_success": handler}
+    with eager() as client:
+        assert divide.options(**hooks).start(1, b=0).wait().state == "failed"
+        assert next(iter(client.jobs())).id.startswith("eager-1.on-failure")
+        divide.options(**hooks).start(1, 1)
+        tiflow.workflow(lambda a, b: a / b, **hooks).start(2, 0).wait()
+        assert [client.job(job.id).result() for job in client.jobs() if job.follows] == [
+            ("exception", ZeroDivisionError, (2, 0), {}),
+            ("", type(None), (1, 1), {}),
+            ("exception", ZeroDivisionError, (1,), {"b": 0}),
+        ]

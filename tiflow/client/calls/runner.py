@@ -27,10 +27,11 @@ from tiflow.python.commands import line_of
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.pickling import pickler
 from tiflow.python.runner import Arguments, Function, callable_of, options_for, refuse_submit_in_app
+from tiflow.python.workflows import follow_ups_of
 from tiflow.spec.deployed.call_options import traveling
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.names import project_in
-from tiflow.spec.options import JOB_KINDS, START, SUBMIT
+from tiflow.spec.options import FOLLOW_UPS, JOB_KINDS, START, SUBMIT
 
 CLOSED = "the connection to the cluster is closed; call tiflow.connect() again"
 
@@ -231,6 +232,9 @@ class ClusterRunner:
             queue.detach(FailedPrecondition(self._refusal))
 
     def start(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        if not function.explicit_options.keys().isdisjoint(FOLLOW_UPS) and self._must_send_follow_ups(function):
+            with workflow_submission.sending_follow_ups(self.client, function) as complete:
+                return self.start(complete, args, kwargs)
         if function.is_command:
             return starting.start_command(self.client, function, args, kwargs)
         named = self._deployed.find(function)
@@ -242,6 +246,9 @@ class ClusterRunner:
         return starting.start_call(self.client, function.target, args, kwargs, options, function.caller_options)
 
     def start_map(self, function: Function, iterables: Sequence[Iterable[Any]], kwargs: dict[str, Any]) -> Any:
+        if self._must_send_follow_ups(function):
+            with workflow_submission.sending_follow_ups(self.client, function) as complete:
+                return self.start_map(complete, iterables, kwargs)
         if function.is_command:
             return starting.start_command_map(self.client, function, iterables, kwargs)
         named = self._deployed.find(function)
@@ -249,3 +256,9 @@ class ClusterRunner:
             return named.start_map(*iterables, **kwargs)
         options, of_caller = options_for(function, START), function.caller_options
         return starting.start_map(self.client, function.target, iterables, kwargs, options, of_caller=of_caller)
+
+    def _must_send_follow_ups(self, function: Function) -> bool:
+        """Whether functions of this program follow a job. Those of a deployed function are deployed with it."""
+        if not follow_ups_of(function):
+            return False
+        return function.is_command or self._deployed.find(function) is None

@@ -172,7 +172,21 @@ def _version_of(modules: bytes, functions: tuple[bytes, ...], files: str = "") -
     return hashlib.sha256(modules + script + files.encode()).hexdigest()[:8]
 
 
+@contextmanager
+def sending_follow_ups(client: Connection, function: Function) -> Iterator[Function]:
+    """Yield a copy of a function that has jobs in place of the functions that follow it. The cluster keeps the data
+    of these jobs until the block ends."""
+    with starting.upload_for(client, function.explicit_options) as upload:
+        specs = {key: _follow_up_of(upload, other) for key, other in workflows.follow_ups_of(function).items()}
+        upload.flush()
+        yield function.options(**specs)  # type: ignore[attr-defined]
+
+
 def _follow_up_of(upload: Upload, job: Function) -> JobSpec:
+    if not job.is_workflow:
+        given = workflows.with_jobs(job, partial(_follow_up_of, upload))
+        work, items, attachments = submission.python_work(job.target, [submission.ArgumentsItem((), {})], None, upload)
+        return in_project(starting.PythonJob(work, items, attachments, given, {}).spec(), upload.project, "")
     described = _Description(job, upload)
     return _spec_of(described.work, described.attachments, described.given, WorkflowItem(), upload)
 

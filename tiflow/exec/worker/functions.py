@@ -16,7 +16,7 @@ from tiflow.exec.agent.mask import Mask
 from tiflow.exec.worker.modules import Modules, shadowed
 from tiflow.exec.worker.pages import MemoryPages
 from tiflow.python import code, hints, texts
-from tiflow.python.encoding import ARGUMENTS, CALL, JSON, SCALARS, call_parts, encode_plain, json_text_of
+from tiflow.python.encoding import ARGUMENTS, CALL, EVENT, JSON, SCALARS, call_parts, encode_plain, json_text_of
 from tiflow.python.pickling import packing
 from tiflow.python.runner import check_named, is_async, undecorated
 from tiflow.python.running import WorkflowAttempt, WorkflowHost, importing, run
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
 CODES_MAX = 8  #: versions of `Python.code` that stay unpacked; each workflow of a program has its own
 DURABLE = "tiflow.replay.entry:run_task"
+LOAD_EVENT = "tiflow.replay.events:arguments_for_task"
 PAUSED = (
     "tiflow: the asyncio tasks that setup has started run only during async calls, and pause during this call; "
     "if this call needs them, make its function async, or do their work in a thread\n"
@@ -200,6 +201,10 @@ class Functions:
             self._warn_if_plain(work.function, function)
         if kind == JSON:
             arguments = self._from_json(work, function, item)
+        elif kind == EVENT:
+            load: Callable[..., Arguments] = self._find(LOAD_EVENT)
+            with importing():
+                arguments = load(function, item.data)
         if arguments is None:
             arguments = _decode(item.data) if kind == ARGUMENTS else ((item,), {})
         return _result, (function, *arguments, batch)
@@ -218,6 +223,8 @@ class Functions:
     def _of_call_by_name(self, work: Python, function: Callable[..., Any], item: msgpack.Ext) -> dict[str, Any]:
         """Return the fields of a `WorkflowItem` for arguments that were encoded as for a task, because the caller may
         not know it calls a workflow. A pickle may refer to jobs, so only the replay may load it."""
+        if item.code == EVENT:
+            return {"event": item.data}
         if item.code == CALL:
             return {"pickled": call_parts(item.data)[2]}
         args, kwargs = self._from_json(work, function, item) if item.code == JSON else _decode(item.data)

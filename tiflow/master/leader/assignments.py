@@ -35,6 +35,9 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedTaskS
         if refusal:
             raise InvalidArgument(refusal)
 
+    if call.request.cause is not None:
+        arguments = payloads.with_event(state, call, key_of(state, call), arguments)
+
     job, index = call, 0
     if not call.request.id:
         location = location_of(state, call)

@@ -329,17 +329,19 @@ def _follow_up_of(spec: JobSpec, job_id: str, templates: list[Template]) -> Foll
     """A follow-up has no overrides, so its template also has the options of its job, and the blobs of its items."""
     task = spec.task
     if deployed_work(spec) is not None:
-        return FollowUp(_deployed_name(spec), delay_ms=spec.delay_ms, start_at_ms=spec.start_at_ms)
+        return FollowUp(_deployed_name(spec), delay_ms=spec.delay_ms, start_at_ms=spec.start_at_ms, takes_event=True)
     template = _template_of(task, spec.project, job_id)
     values = options.job_options(spec) | follow_up_options(spec, job_id, templates)
     template = replace(template, options=replace(template.options, **values), blobs=blobs_of(task.attachments))
     templates.append(_named(template))
 
     items = _items_of(spec)
-    if items == 1 and getattr(task.work, "function", "") == WEBHOOK:
+    if items == 1 and template.is_notification:
         items = None  # its only item is the URL
     request = with_tasks(CallRequest(""), _arguments_of(task, spec.parameters), _keys_of(task))
-    return FollowUp(templates[-1].name, request.arguments, request.limit_keys, items, spec.delay_ms, spec.start_at_ms)
+    takes_event = isinstance(task.work, Python) and items is None and not template.is_notification
+    name = templates[-1].name
+    return FollowUp(name, request.arguments, request.limit_keys, items, spec.delay_ms, spec.start_at_ms, takes_event)
 
 
 # ---- tasks

@@ -10,6 +10,7 @@ from tiflow.sched.actions.admin.secrets import find_secret
 from tiflow.sched.actions.quotas import Level
 from tiflow.sched.state import cluster
 from tiflow.sched.state.cluster import App, Release, Template
+from tiflow.sched.state.options import FollowUp
 from tiflow.sched.state.state import State
 from tiflow.spec import cron, names, validate
 from tiflow.spec.deployed import apps
@@ -112,6 +113,8 @@ def _template_of(app: str, version: AppVersion, name: str, follow_ups: list[Temp
     function, key = version.functions[name], f"{app}/{name}"
     job = function.job
     values = options.job_options(job) | admission.follow_up_options(job, key, follow_ups)
+    if function.on_abort:
+        values["on_abort"] = FollowUp(f"{app}/{function.on_abort}", takes_event=True)
     task = apps.with_code(job.task, version)
     task_options = options.task_options(task, job.project, key)
     parameters = []

@@ -10,12 +10,13 @@ Every function here also accepts the state of an archived job, and a call whose 
 from collections.abc import Hashable
 
 from msgspec import msgpack
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.master.work.cache import Cache
 from tiflow.master.work.options import JOB_OPTIONS, with_job_options, with_overrides
 from tiflow.master.work.outcomes import cause_text
+from tiflow.python.encoding import EVENT
 from tiflow.sched.actions.limits import decode_keys
 from tiflow.sched.actions.lookup import options_of, template_of
 from tiflow.sched.state.calls import Call, CallRequest, Cause, Code, Kind
@@ -24,9 +25,10 @@ from tiflow.sched.state.options import FollowUp
 from tiflow.sched.state.state import State
 from tiflow.spec import model
 from tiflow.spec.arguments import Arguments, decode_arguments
+from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import AppFunction, AppVersion, with_code
 from tiflow.spec.deployed.calls import check_arguments, scheduled_arguments
-from tiflow.spec.follow_ups import DEPTH_MAX
+from tiflow.spec.follow_ups import DEPTH_MAX, EncodedEvent, event_fields
 from tiflow.spec.model import TEXT_CHARS_MAX, JobSpec, Program, Python, TaskSpec
 from tiflow.spec.names import bare
 
@@ -246,7 +248,7 @@ def call_of_request(state: State, request: CallRequest) -> Call:
 def _spec_of_follow_up(state: State, follow_up: FollowUp | None, project: str, depth: int) -> JobSpec | None:
     if follow_up is None or depth > DEPTH_MAX:
         return None
-    return spec_of_request(state, CallRequest(**asdict(follow_up), project=project), depth)
+    return spec_of_request(state, CallRequest.of_follow_up(follow_up, project), depth)
 
 
 def _with_tasks(task: TaskSpec, request: CallRequest, arguments: Arguments) -> TaskSpec:
@@ -273,4 +275,22 @@ def cause_of(cause: Cause, error: str) -> model.FollowUpEvent:
     elif cause.outcome.code is Code.SUCCEEDED:
         state = "succeeded"
     times_ms = (cause.submitted_at_ms, cause.started_at_ms, cause.ended_at_ms)
-    return model.FollowUpEvent(state, cause.job_id, error, cause.schedule, *times_ms)
+    return model.FollowUpEvent(state, cause.job_id, error, cause.schedule, *times_ms, cause.reason)
+
+
+def with_event(state: State, job: Call, key: str, arguments: Arguments) -> Arguments:
+    """Return the event as the arguments of a follow-up that takes it, and otherwise `arguments`. `key` is the key of
+    the job. The event needs no attachments, because a blob that is lost must not keep the function from running."""
+    cause = job.request.cause
+    if cause is None or cause.call is None:
+        return arguments
+    call = cause.call
+    fields = event_fields(cause_of(cause, cause_text(cause)), key, job.request.project)
+    fields |= {"attempts": call.attempts, "function": "", "target": ""}
+    if is_deployed(call.function):
+        fields["function"] = bare(call.function)
+        template = state.templates.get((call.function, job.version))
+        if template is not None:
+            fields["target"] = function_of(template).target
+    event = EncodedEvent(fields, call.arguments, call.is_workflow, call.exception)
+    return Arguments(items_encode([msgpack.Ext(EVENT, msgpack.encode(event))]))

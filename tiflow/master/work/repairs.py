@@ -248,7 +248,7 @@ def check_spec(state: State, change: WorkflowRepair, key: str) -> JobSpec:
     `state` may be that of an archived job, so the caller passes the `key` of the workflow.
     """
     job, from_step, work = change.move.job, change.move.rewind.from_step, _work_of(change.task_spec)
-    arguments = payloads.arguments_of(state, job)
+    arguments = payloads.with_event(state, job, key, payloads.arguments_of(state, job))
     digest = derive_key(key, retrying.digest_of(state, job, work.program.id), job.ended_at_ms, from_step)
     received = with_results(state, job, change.task_spec, arguments.input_jobs)
     checked = CheckedRun(job.request.id, job.uid, key, from_step, _work_of(received).input_jobs)

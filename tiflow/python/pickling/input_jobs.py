@@ -28,6 +28,7 @@ _sent: ContextVar[dict[int, Callable[[], Any]] | None] = ContextVar("sent_result
 #: Returns a result that the masters have not sent, given the uid of its job and the function that reads it.
 Recorder: TypeAlias = Callable[[int, Callable[[], Any]], Any]
 _recorder: ContextVar[Recorder | None] = ContextVar("recorder", default=None)
+_gives_ids = ContextVar("gives_ids", default=False)
 
 
 @dataclass(frozen=True)
@@ -62,8 +63,20 @@ def recording(recorder: Recorder) -> Iterator[None]:
         _recorder.reset(reset)
 
 
+@contextmanager
+def as_ids() -> Iterator[None]:
+    """Let the pickles that are loaded in the block get the ids of jobs instead of their results."""
+    reset = _gives_ids.set(True)
+    try:
+        yield
+    finally:
+        _gives_ids.reset(reset)
+
+
 def load_result(job_id: str, uid: int) -> Any:
     """Return the result of a job. Do not rename this: the pickles of stored jobs refer to it."""
+    if _gives_ids.get():
+        return job_id
     load = (_sent.get() or {}).get(uid)
     if load is not None:
         return load()

@@ -1,65 +1,106 @@
 """Starts the call that `on_failure` or `on_success` names. Once started, a follow-up is an ordinary job."""
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from tiflow.errors import Rejected
 from tiflow.sched.actions import calls, jobs
 from tiflow.sched.actions.lookup import key_of, on_failure_of, options_of
 from tiflow.sched.actions.quotas import Level
-from tiflow.sched.state.calls import Call, CallRequest, Cause, Event, Outcome, Phase
+from tiflow.sched.state.calls import Call, CallRequest, Cause, Code, Event, FollowedCall, Kind, Outcome, Phase
 from tiflow.sched.state.options import FollowUp
 from tiflow.sched.state.state import State
 from tiflow.spec.follow_ups import DEPTH_MAX
 from tiflow.spec.keys import derive_key
 
 _NAME_CHARS_MAX = 100  #: of the ended job's id in the id of its follow-up, which leaves room for the suffix
+_REASONS = {
+    Code.SUCCEEDED: "",
+    Code.TIMED_OUT: "timeout",
+    Code.DEADLINE_PASSED: "timeout",
+    Code.EXPIRED: "timeout",
+    Code.CRASHED: "crash",
+    Code.EXECUTOR_FAULT: "crash",
+    Code.LOST: "crash",
+}
 
 
 def follow(state: State, job: Call) -> None:
-    """Start the follow-up of a job that has ended, if it has one, and note that in the job's history."""
-    options, request, outcome = options_of(state, job), job.request, job.outcome
-    assert outcome is not None
+    """Start the follow-ups of a job that has ended, if it has any, and note that in the job's history."""
+    options = options_of(state, job)
     if job.phase is Phase.SUCCEEDED and options.on_success and not job.has_reported_success:
-        follow_up, trigger, count = options.on_success, "success", 1
-        job = replace(job, has_reported_success=True)
-    elif job.phase in (Phase.FAILED, Phase.SKIPPED) and (on_failure := on_failure_of(state, job)):
-        follow_up, trigger, count = on_failure, "failure", job.reported_failures + 1
-        job = replace(job, reported_failures=count)
-    else:
+        _start_after(state, replace(job, has_reported_success=True), options.on_success, "success", 1)
+    if job.phase not in (Phase.FAILED, Phase.SKIPPED):
         return
 
-    summary = Outcome(outcome.code, message=outcome.message, exit_code=outcome.exit_code)
-    depth = 1 if request.cause is None else request.cause.depth + 1
-    cause = Cause(
+    count = job.reported_failures + 1
+    job = replace(job, reported_failures=count)
+    if options.on_abort and job.kind is Kind.CALL and _reason_of(job) != "exception":
+        job = _start_after(state, job, options.on_abort, "abort", count)
+    on_failure = on_failure_of(state, job)
+    if on_failure:
+        _start_after(state, job, on_failure, "failure", count)
+
+
+def _start_after(state: State, job: Call, follow_up: FollowUp, trigger: str, count: int) -> Call:
+    """Start one follow-up. Store the job with a note, and return it."""
+    request = request_of(follow_up, job.request, derive_key(key_of(state, job), trigger, count), _cause_of(job))
+    id_prefix = f"{job.request.id[:_NAME_CHARS_MAX]}.on-{trigger}"
+    started = None
+    if follow_up.takes_event:  # the copies must not fill the project so far that no call is granted anymore
+        started = start(state, _with_values_of(job, request), id_prefix, Level.RUNNING)
+    if started is None:
+        started = start(state, request, id_prefix)
+    if started is None:
+        return state.calls.put(calls.with_note(state, job, Event.FOLLOW_UP_REFUSED))
+    return state.calls.put(calls.with_note(state, job, Event.FOLLOWED_UP, text=started.request.id))
+
+
+def _cause_of(job: Call) -> Cause:
+    request, outcome = job.request, job.outcome
+    assert outcome is not None
+    return Cause(
         request.id,
-        summary,
+        Outcome(outcome.code, message=outcome.message, exit_code=outcome.exit_code),
         request.schedule,
         job.submitted_at_ms,
         job.started_at_ms,
         job.ended_at_ms,
-        depth,
+        depth=1 if request.cause is None else request.cause.depth + 1,
+        reason=_reason_of(job),
     )
-    follow_up_request = request_of(follow_up, request, derive_key(key_of(state, job), trigger, count), cause)
-    started = start(state, follow_up_request, f"{request.id[:_NAME_CHARS_MAX]}.on-{trigger}")
-    if started is None:
-        state.calls.put(calls.with_note(state, job, Event.FOLLOW_UP_REFUSED))
-    else:
-        state.calls.put(calls.with_note(state, job, Event.FOLLOWED_UP, text=started.request.id))
+
+
+def _reason_of(job: Call) -> str:
+    """Return `FollowUpEvent.reason`. RAISED is also the code of an exit code, and of code that cannot be imported."""
+    assert job.outcome is not None
+    if job.outcome.code is Code.RAISED and job.outcome.values:
+        return "exception"
+    return _REASONS.get(job.outcome.code, "other")
+
+
+def _with_values_of(job: Call, request: CallRequest) -> CallRequest:
+    """Return the request of a follow-up with copies of the arguments and the exception of the job."""
+    assert job.outcome is not None
+    assert request.cause is not None
+    if job.kind not in (Kind.CALL, Kind.WORKFLOW):
+        return request
+    call = FollowedCall(job.request.function, job.attempt, job.kind is Kind.WORKFLOW, job.request.arguments)
+    blobs = job.request.blobs
+    if request.cause.reason == "exception":
+        call = replace(call, exception=job.outcome.values[0])
+        blobs += job.outcome.blobs
+    return replace(request, cause=replace(request.cause, call=call), blobs=blobs)
 
 
 def request_of(follow_up: FollowUp, followed: CallRequest, key: str, cause: Cause) -> CallRequest:
     """Return the request of a follow-up, without its id."""
-    return CallRequest(
-        **asdict(follow_up),
-        project=followed.project,
-        by=followed.by,
-        key=key,
-        cause=cause,
-        scheduled=followed.scheduled,
-    )
+    if follow_up.takes_event:
+        cause = replace(cause, call=FollowedCall(followed.function))
+    request = CallRequest.of_follow_up(follow_up, followed.project)
+    return replace(request, by=followed.by, key=key, cause=cause, scheduled=followed.scheduled)
 
 
-def start(state: State, request: CallRequest, id_prefix: str) -> Call | None:
+def start(state: State, request: CallRequest, id_prefix: str, level: Level = Level.DONE) -> Call | None:
     """Start a follow-up, and return it; None if that is impossible.
 
     The quotas of jobs and tasks do not apply, because the follow-up may be reporting that a quota is used up.
@@ -69,7 +110,7 @@ def start(state: State, request: CallRequest, id_prefix: str) -> Call | None:
         return None
     since = len(state.journal)
     try:
-        return jobs.create(state, replace(request, id=f"{id_prefix}-{state.new_uid():x}"), level=Level.DONE)
+        return jobs.create(state, replace(request, id=f"{id_prefix}-{state.new_uid():x}"), level=level)
     except Rejected:
         state.undo(since)
         return None

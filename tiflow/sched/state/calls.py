@@ -6,7 +6,7 @@ the API differ only in `Call.owner`, and a job is a call that has an id.
 
 from enum import IntEnum
 
-from tiflow.sched.state.options import DEFAULT_PRIORITY, Overrides, Resources
+from tiflow.sched.state.options import DEFAULT_PRIORITY, FollowUp, Overrides, Resources
 from tiflow.spec.model import DEFAULT_PROJECT, Blob, Millis, ScheduledTime
 from tiflow.spec.record import Record
 
@@ -112,6 +112,17 @@ class Outcome(Record, frozen=True):
     rank: int | None = None  #: in a gang, the member whose attempt ended in this way
 
 
+class FollowedCall(Record, frozen=True):
+    """What a Python function learns about the job that it follows. This is a copy, because that job may be retried or
+    deleted before the function runs. The blobs that it refers to are in `CallRequest.blobs` of the follow-up."""
+
+    function: str  #: the name of a template
+    attempts: int = 0
+    is_workflow: bool = False
+    arguments: bytes | None = None  #: None for a map, and if the project had no room for the copy
+    exception: bytes = b""  #: the only one of `Outcome.values`, if the call has raised an exception
+
+
 class Cause(Record, frozen=True):
     """The event that has started a follow-up."""
 
@@ -122,6 +133,8 @@ class Cause(Record, frozen=True):
     started_at_ms: Millis = 0
     ended_at_ms: Millis = 0
     depth: int = 1  #: the position of the follow-up in a chain of follow-ups
+    reason: str = ""  #: see `FollowUpEvent.reason`
+    call: FollowedCall | None = None  #: set exactly if the follow-up `takes_event`
 
 
 class CallRequest(Record, frozen=True):
@@ -148,6 +161,19 @@ class CallRequest(Record, frozen=True):
     schedule: str = ""  #: for a run of a schedule, the name of the schedule
     scheduled: ScheduledTime | None = None  #: also set in the steps, children and follow-ups of a run
     is_replayed: bool = False  #: whether a workflow has started this job; see `TaskSpec.is_replayed`
+
+    @classmethod
+    def of_follow_up(cls, follow_up: FollowUp, project: str) -> "CallRequest":
+        """Return the request of a follow-up, without the fields that depend on the job that it follows."""
+        return cls(
+            follow_up.function,
+            follow_up.arguments,
+            project=project,
+            limit_keys=follow_up.limit_keys,
+            items=follow_up.items,
+            delay_ms=follow_up.delay_ms,
+            start_at_ms=follow_up.start_at_ms,
+        )
 
 
 class Seat(Record, frozen=True):

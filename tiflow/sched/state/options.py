@@ -15,7 +15,7 @@ UNLIMITED_RETRIES = -1
 
 
 class FollowUp(Record, frozen=True):
-    """The job that `on_failure` or `on_success` starts. The fields are those of `CallRequest`."""
+    """The job that `on_failure` or `on_success` starts. See `CallRequest` for the fields without a comment."""
 
     function: str  #: the name of a template, which also lists the blobs of `arguments`
     arguments: bytes = b""
@@ -23,6 +23,7 @@ class FollowUp(Record, frozen=True):
     items: int | None = None
     delay_ms: Millis = 0
     start_at_ms: Millis = 0
+    takes_event: bool = False  #: whether it is a Python function, which receives the event instead of `arguments`
 
 
 class CallOptions(Record, frozen=True):
@@ -53,6 +54,7 @@ class CallOptions(Record, frozen=True):
     labels: tuple[tuple[str, str], ...] = ()
     on_failure: FollowUp | None = None
     on_success: FollowUp | None = None
+    on_abort: FollowUp | None = None  #: see `AppFunction.on_abort`
 
     #: Those of `selectors` and `limits` that a caller cannot replace, such as the selectors of the function's app,
     #: and the limit that its option `concurrency` has created.

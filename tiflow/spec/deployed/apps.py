@@ -58,6 +58,9 @@ class AppFunction(Record, frozen=True):
     options: bytes = b"{}"  #: the options of the decorator as a JSON object, as `check_options` returns them
     timing: Timing | None = None
     summary: Annotated[str, Length(0, SUMMARY_CHARS_MAX)] = ""  #: the first paragraph of its docstring
+    #: Another function of the app, which follows each call that fails without an exception, in addition to any
+    #: `on_failure`. An integration sets this to do what its code in the call's own process could not do anymore.
+    on_abort: Annotated[str, Length(0, FUNCTION_NAME_CHARS_MAX)] = ""
 
     @property
     def is_workflow(self) -> bool:

@@ -99,7 +99,7 @@ def check_caller_options(options: Mapping[str, Any]) -> dict[str, Any]:
             given[name] = plain(given[name], name)
             if not isinstance(given[name], str | list | dict):
                 raise InvalidArgument(
-                    f"{name}: must be a URL, a command as a list, or a dict, in a call by name; to use a workflow, "
+                    f"{name}: must be a URL, a command as a list, or a dict, in a call by name; to use a function, "
                     "set it in the decorator"
                 )
     return dict.fromkeys(options.keys() & START.options) | given

@@ -6,6 +6,7 @@ import pytest
 
 from tests.unit.sched.support import Cluster, own
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
+from tiflow.spec.model import Blob
 from tiflow.sched.actions import jobs, retries
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import key_of
@@ -183,6 +184,18 @@ def test_each_failure_and_the_first_success_start_one_follow_up_with_its_own_key
     follow_ups = cluster.drain_work()
     assert [call.request.cause.outcome.code for call in follow_ups] == [Code.RAISED, Code.RAISED, Code.SUCCEEDED]
     assert len({key_of(cluster.state, call) for call in follow_ups}) == 3
+
+
+def test_a_function_that_follows_a_job_keeps_its_arguments_and_their_blobs() -> None:
+    cluster, blobs = Cluster(), (Blob("a" * 64, 1),)
+    cluster.join(slots=4)
+    cluster.function("notify")
+    cluster.function(on_failure=FollowUp("notify"), on_abort=FollowUp("notify", takes_event=True))
+    cluster.report(cluster.start(arguments=b"values", blobs=blobs), Code.CRASHED)
+
+    function, command = sorted((call.request for call in cluster.drain_work()), key=lambda request: request.id)
+    assert (function.cause.reason, function.cause.call.arguments, function.blobs) == ("crash", b"values", blobs)
+    assert (command.cause.call, command.blobs) == (None, ())
 
 
 def test_a_chain_of_follow_ups_ends() -> None:

@@ -153,7 +153,7 @@ def _report(state: State, schedule: Schedule, run: CallRequest, failure: Outcome
     previous = state.calls.get(state.index.jobs.get(schedule.follow_up, 0))
     if follow_up is None or (previous is not None and previous.outcome is None):
         return
-    cause = Cause(outcome=failure, schedule=schedule.name, ended_at_ms=state.clock.wall_ms)
+    cause = Cause(outcome=failure, schedule=schedule.name, ended_at_ms=state.clock.wall_ms, reason="other")
     request = follow_ups.request_of(follow_up, run, derive_key(run.key, "not-started", 1), cause)
     started = follow_ups.start(state, request, f"{schedule.name}.on-failure")
     if started is not None:

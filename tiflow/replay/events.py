@@ -1,0 +1,163 @@
+"""Loads the event that a task or a workflow receives when it runs as `on_failure` or `on_success`.
+
+The masters send the arguments and the exception of the ended job as they have stored them. Loading these values may
+fail, often for the reason for which the job has failed. The function then runs without them.
+"""
+
+import inspect
+import logging
+import pkgutil
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypedDict, cast
+
+from msgspec import convert, msgpack
+
+from tiflow.errors import RemoteError, TaskFailed, TaskStopped
+from tiflow.python import encoding
+from tiflow.python.pickling import input_jobs
+from tiflow.python.pickling.packing import Fetch
+from tiflow.python.raised import Raised
+from tiflow.python.signatures import from_json
+from tiflow.python.workflows import WorkflowItem
+from tiflow.replay.data import WorkerStore, load_call
+from tiflow.spec.arguments import decode_arguments
+from tiflow.spec.failures import describe
+from tiflow.spec.follow_ups import EncodedEvent
+from tiflow.spec.model import Blob, decode_exception
+
+#: Larger arguments are not loaded, because they may be the reason why the call has run out of memory.
+ARGUMENTS_BYTES_MAX = 64 << 20
+
+log = logging.getLogger(__name__)
+
+
+class JobEnd(TypedDict):
+    """The dict that a task or a workflow receives when it runs as `on_failure` or `on_success`.
+
+    It remains valid if the job is retried or deleted, and a workflow sees the same event in each replay. URLs and
+    commands receive the keys from `delivery_id` to `ended_at_ms` as JSON.
+    """
+
+    delivery_id: str  #: the same in all attempts of this follow-up, and different for every other follow-up
+    text: str  #: a sentence that describes the outcome
+    project: str  #: the project of the job
+    job_id: str  #: the id of the job; "" if a schedule could not start it
+    state: str  #: "failed", "succeeded", or "not-started" if a schedule could not start the job
+    #: why the job has failed: "exception"; "timeout", also for `deadline` and `expires`; "crash", if its process was
+    #: killed or its executor was lost; or "other". It is "" after a success
+    reason: str
+    error: str  #: the error as text; "" after a success
+    schedule: str  #: the schedule that started the job, or ""
+    submitted_at_ms: int | None  #: when the job was submitted
+    started_at_ms: int | None  #: when its first attempt began; None if it never ran
+    ended_at_ms: int | None  #: when it ended
+    attempts: int  #: how often the call was attempted; 0 for a map
+    function: str  #: APP/FUNCTION if the job has called a deployed function; otherwise ""
+    target: str  #: module:qualified.name of that function; "" if the app no longer has it
+    #: the positional arguments of the call, with the id of each job among them in place of its result. None for a
+    #: map, and if the arguments exceed 64 MiB or cannot be loaded, which the log of the follow-up explains
+    args: tuple[Any, ...] | None
+    kwargs: dict[str, Any] | None  #: the keyword arguments of the call; None if `args` is None
+    #: what the call has raised, or a `RemoteError` if that cannot be loaded. It is a `TaskFailed` if the reason is not
+    #: "exception", and None after a success
+    exception: BaseException | None
+    traceback: str  #: the traceback of that exception in the process of the call, or ""
+
+
+def takes_event(function: Callable[..., Any]) -> bool:
+    return any(one.kind < one.KEYWORD_ONLY for one in inspect.signature(function).parameters.values())
+
+
+def arguments_for_task(
+    function: Callable[..., Any], data: bytes, download: Callable[[str, Blob], Any] = WorkerStore.download
+) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the arguments with which a worker calls a task, given an `EncodedEvent`."""
+    if not takes_event(function):
+        return (), {}
+    event = msgpack.decode(data, type=EncodedEvent)
+    return (_completed(event, _try_parts(event, download)),), {}
+
+
+def event_for_workflow(data: bytes, record: input_jobs.Recorder, store: WorkerStore) -> JobEnd:
+    """Load an `EncodedEvent`. The first run records which parts it could load, and each replay loads those parts."""
+    event = msgpack.decode(data, type=EncodedEvent)
+    names = record(0, lambda: list(_try_parts(event, store.download)))
+    return _completed(event, {name: _LOADERS[name](event, store.read) for name in names})
+
+
+def _try_parts(event: EncodedEvent, download: Callable[[str, Blob], Any]) -> dict[str, dict[str, Any]]:
+    """Return the keys of the event that each loader provides, for the loaders that succeed."""
+    parts = {}
+    for name, load in _LOADERS.items():
+        try:
+            parts[name] = load(event, partial(download, event.fields["project"]))
+        except (Exception, SystemExit) as error:  # noqa: BLE001  a pickle or an import may raise anything
+            if isinstance(error, TaskStopped):
+                raise
+            log.warning("the %s of job %s cannot be loaded: %s", name, event.fields["job_id"], describe(error))
+    return parts
+
+
+def _completed(event: EncodedEvent, parts: dict[str, dict[str, Any]]) -> JobEnd:
+    fields = event.fields | {"args": None, "kwargs": None, "exception": None, "traceback": ""}
+    if fields["reason"] == "exception":
+        fields["exception"] = RemoteError(fields["error"])
+    elif fields["reason"]:
+        fields["exception"] = TaskFailed(fields["error"], fields["job_id"])
+    for part in parts.values():
+        fields |= part
+    return cast("JobEnd", fields)
+
+
+def _load_exception(event: EncodedEvent, fetch: Fetch) -> dict[str, Any]:
+    if not event.exception:
+        return {}
+    data = decode_exception(event.exception)
+    if not isinstance(data, bytes):
+        data = fetch(data.blob)
+    raised = Raised.decode(data)
+    return {"exception": raised.load(), "traceback": raised.trace}
+
+
+def _load_arguments(event: EncodedEvent, fetch: Fetch) -> dict[str, Any]:
+    if event.arguments is None:
+        raise ValueError("the job was not a single call, or its project had no room for a copy")
+    blocks: Any = ()
+    if event.arguments:
+        arguments = decode_arguments(event.arguments)
+        size_bytes = sum(attachment.blob.size_bytes for attachment in arguments.attachments)
+        if size_bytes > ARGUMENTS_BYTES_MAX:
+            raise ValueError(f"they have {size_bytes} bytes, and an event can have at most {ARGUMENTS_BYTES_MAX}")
+        blocks = arguments.items or [fetch(one.blob) for one in arguments.attachments if one.role == "items"]
+    if not blocks:
+        return {"args": (), "kwargs": {}}
+    (item,) = msgpack.decode(blocks[0])
+    with input_jobs.as_ids():
+        args, kwargs = _load_item(event, item, fetch)
+    return {"args": tuple(args), "kwargs": kwargs}
+
+
+def _load_item(event: EncodedEvent, item: Any, fetch: Fetch) -> Any:
+    """Return (args, kwargs). `tiflow.python.encoding` describes the kinds of items."""
+
+    def read(data: bytes | Blob) -> bytes:
+        return bytes(fetch(data)) if isinstance(data, Blob) else data
+
+    if not isinstance(item, msgpack.Ext):
+        if not event.is_workflow:
+            return (item,), {}
+        given = convert(item, WorkflowItem)
+        if given.pickled:
+            return load_call(read(given.pickled), fetch)
+        return given.args, given.kwargs
+    if item.code == encoding.ARGUMENTS:
+        return msgpack.decode(item.data)
+    if item.code == encoding.CALL:
+        return load_call(encoding.call_parts(item.data)[2], fetch)
+    if item.code == encoding.JSON and event.fields["target"]:
+        return from_json(pkgutil.resolve_name(event.fields["target"]), read(encoding.json_text_of(item)))
+    raise ValueError("they depend on a function or on a job that is not available here")
+
+
+_LOADERS = {"arguments": _load_arguments, "exception": _load_exception}
