@@ -1,11 +1,12 @@
 """The backend for Django's tasks API. A Django task is a function of the deployed app, and a task result is a job."""
 
+import asyncio
+import copy
 import functools
 import inspect
 import math
 import socket
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
@@ -19,17 +20,21 @@ from msgspec import msgpack
 from tiflow.django import tasks_api
 from tiflow.django.commit import require_app
 from tiflow.django.tasks_api import TaskResultStatus, normalize_json, signals
-from tiflow.errors import InvalidArgument, NotFound
+from tiflow.errors import InvalidArgument, NotFound, TaskFailed
+from tiflow.python import runner, running
 from tiflow.python.encoding import ARGUMENTS, encode_plain
 from tiflow.python.raised import remote_traceback
 from tiflow.python.signatures import check_arguments
 from tiflow.sdk.current import current
 from tiflow.sdk.task import Task
+from tiflow.sdk.task import task as tiflow_task
+from tiflow.spec.failures import is_retried
 from tiflow.spec.model import INLINE_BYTES_MAX
 from tiflow.spec.options import TASK, Options, check_options
 
 if TYPE_CHECKING:
     from tiflow.client.job import Job
+    from tiflow.replay.events import JobEnd
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -37,6 +42,7 @@ _OPTIONS = "tiflow_options"  #: the function attribute in which `options` stores
 _SET_BY_DJANGO = {
     "priority": "write @task(priority=...)",
     "delay": "write task.using(run_after=...)",
+    "headers": "set them in middleware",
     "id": "each result has an id of its own",
     "unique": "each enqueue needs a result of its own; use @tiflow.task",
 }
@@ -145,11 +151,12 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
                 f"the arguments of {task.name} must be JSON of at most {INLINE_BYTES_MAX >> 10} KiB, with strings as "
                 "keys and integers of 64 bits; store them, and pass their id"
             )
-        started = task.tiflow_task.options(id=id, **self._job_options(task))
+        given = self._job_options(task)
 
         def enqueue() -> Any:
-            job = started.start(*args, **kwargs)
-            result = _new_result(task, job.id, args, kwargs, enqueued_at=timezone.now())
+            headers = _headers_of(task, int(runner.wall_time() * 1_000))
+            job = task.tiflow_task.options(id=id, **given, headers=headers).start(*args, **kwargs)
+            result = _new_result(task, job.id, args, kwargs, enqueued_at=_enqueued_at(headers))
             signals.task_enqueued.send(type(self), task_result=result)
             return result
 
@@ -158,14 +165,9 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
     def _job_options(self, task: Any) -> dict[str, Any]:
         given = dict(self._queue_options.get(task.queue_name, {}))
         given["priority"] = 50 + int(math.copysign(math.ceil(abs(task.priority) / 2), task.priority))
-        labels = {
-            "django-task": task.module_path,
-            "queue": task.queue_name,
-            "django-priority": str(int(task.priority)),
-        }
+        labels = {"django-task": task.module_path, "queue": task.queue_name}
         if task.run_after is not None:
             given["delay"] = task.run_after.astimezone(UTC)  # without USE_TZ, it is a local time
-            labels["run-after"] = task.run_after.isoformat()
         own = task.tiflow_task.explicit_options.get("labels", {})
         return given | {"labels": {**own, **given.get("labels", {}), **labels}}
 
@@ -179,8 +181,9 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
 
         try:
             job = current_client().job(result_id)
-            info = job.info()
-            task = self._task_of(info.labels)
+            info = job.info(spec=True)
+            assert info.spec is not None
+            task = self._task_of(info.labels, info.spec.headers)
             args, kwargs = _arguments_of(job)
         except (NotFound, InvalidArgument) as error:
             raise tasks_api.TaskResultDoesNotExist(result_id) from error
@@ -190,7 +193,7 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
             args,
             kwargs,
             status=TaskResultStatus[_STATUSES.get(info.state, "RUNNING")],
-            enqueued_at=_time(info.submitted_at_ms),
+            enqueued_at=_enqueued_at(info.spec.headers),
             started_at=_time(info.started_at_ms),
             finished_at=_time(info.ended_at_ms),
         )
@@ -208,7 +211,7 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
                 _set(result, _return_value=value)
         return result
 
-    def _task_of(self, labels: Mapping[str, str]) -> Any:
+    def _task_of(self, labels: Mapping[str, str], headers: Mapping[str, str]) -> Any:
         """Return the task as it was enqueued. Raises NotFound."""
         module = labels.get("django-task", "").rpartition(".")[0]
         if not module:
@@ -219,9 +222,45 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
             raise NotFound(f"the task of the job does not exist anymore: {error}") from None
         if not isinstance(task, DjangoTask):
             raise NotFound("the job is not a Django task")
-        run_after = datetime.fromisoformat(labels["run-after"]) if "run-after" in labels else None
-        priority = int(labels["django-priority"])
-        return task.using(priority=priority, queue_name=labels["queue"], run_after=run_after, backend=self.alias)
+        return _as_enqueued(task, headers)
+
+
+# ---- what travels with a call
+
+
+def _headers_of(task: Any, enqueued_at_ms: int) -> dict[str, str]:
+    headers = {
+        "django-backend": task.backend,
+        "django-queue": task.queue_name,
+        "django-priority": str(int(task.priority)),
+        "django-enqueued-at": str(enqueued_at_ms),
+    }
+    if task.run_after is not None:
+        headers["django-run-after"] = task.run_after.isoformat()
+    return headers
+
+
+def _as_enqueued(task: Any, headers: Mapping[str, str]) -> Any:
+    """Return a task with the values that its caller has set with ``using``. A call by name has no such headers."""
+    if "django-backend" not in headers:
+        return task
+    values = {"queue_name": headers["django-queue"], "priority": int(headers["django-priority"])}
+    if "django-run-after" in headers:
+        values["run_after"] = datetime.fromisoformat(headers["django-run-after"])
+    if headers["django-backend"] in settings.TASKS:
+        values["backend"] = headers["django-backend"]
+    task = copy.copy(task)  # `using` would refuse a queue that the settings of this process no longer list
+    _set(task, **values)
+    return task
+
+
+def _enqueued_at(headers: Mapping[str, str]) -> datetime | None:
+    if "django-enqueued-at" not in headers:
+        return None
+    return _time(int(headers["django-enqueued-at"]))
+
+
+# ---- in the worker process
 
 
 @functools.cache
@@ -229,51 +268,106 @@ def _tiflow_task(function: Callable[..., Any], takes_context: bool) -> Task[...,
     """Wrap a Django task's function in a tiflow task that passes the context and sends Django's signals."""
 
     def call(*args: Any, **kwargs: Any) -> Any:
-        with _attempt(function, args, kwargs) as result:
-            context = [tasks_api.TaskContext(task_result=result)] * takes_context
-            _set(result, _return_value=normalize_json(function(*context, *args, **kwargs)))
-        return result.return_value
+        attempt = _Attempt(function, args, kwargs)
+        try:
+            attempt.begin()
+            return attempt.succeed(function(*attempt.context, *args, **kwargs))
+        except (Exception, SystemExit) as error:
+            attempt.fail(error)
+            raise
 
     async def call_async(*args: Any, **kwargs: Any) -> Any:
-        attempt = _attempt(function, args, kwargs)
-        result = await sync_to_async(attempt.__enter__)()  # the receivers of signals may query the database
+        attempt = _Attempt(function, args, kwargs)
         try:
-            context = [tasks_api.TaskContext(task_result=result)] * takes_context
-            _set(result, _return_value=normalize_json(await function(*context, *args, **kwargs)))
-        except Exception as error:
-            await sync_to_async(attempt.__exit__)(type(error), error, error.__traceback__)
+            await sync_to_async(attempt.begin)()  # the receivers of signals may query the database
+            value = await function(*attempt.context, *args, **kwargs)
+            return await sync_to_async(attempt.succeed)(value)
+        except (Exception, SystemExit, asyncio.CancelledError) as error:
+            await sync_to_async(attempt.fail)(error)
             raise
-        await sync_to_async(attempt.__exit__)(None, None, None)
-        return result.return_value
 
     wrapper: Any = call_async if inspect.iscoroutinefunction(function) else call
     functools.update_wrapper(wrapper, function, updated=())
     wrapper.__qualname__ = f"{function.__qualname__}.tiflow_task"
+    wrapper.tiflow_on_abort = django_task_aborted
     signature = inspect.signature(function)
     wrapper.__signature__ = signature.replace(parameters=list(signature.parameters.values())[takes_context:])
     return Task(wrapper, getattr(function, _OPTIONS, {}))  # type: ignore[arg-type]
 
 
-@contextmanager
-def _attempt(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Iterator[Any]:
-    """Yield the task result of the running attempt, built without asking the masters, and send Django's signals."""
-    task, attempt, now = import_string(f"{function.__module__}.{function.__qualname__}"), current(), timezone.now()
-    result = _new_result(
-        task, attempt.job_id, [], {}, status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now
-    )
+class _Attempt:
+    """The task result of the running attempt, built without asking the masters, and Django's signals for it.
+
+    `task_finished` is sent only if the outcome is final. After a timeout or a crash, `django_task_aborted` sends it.
+    """
+
+    def __init__(self, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        self._current, now = current(), timezone.now()
+        task = import_string(f"{function.__module__}.{function.__qualname__}")
+        self._result = _result_in_worker(task, self._current.job_id, args, kwargs)
+        _set(self._result, status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now)
+        self._result.worker_ids.extend([""] * (self._current.attempt - 1) + [socket.gethostname()])
+        self.context = []  #: the arguments that precede those of the call
+        if task.takes_context:
+            self.context.append(tasks_api.TaskContext(task_result=self._result))
+
+    def begin(self) -> None:
+        _send(signals.task_started, self._result)
+
+    def succeed(self, value: Any) -> Any:
+        value = normalize_json(value)
+        if self._current.stop_reason is None:
+            _set(self._result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=value)
+            _send(signals.task_finished, self._result)
+        return value
+
+    def fail(self, error: BaseException) -> None:
+        """Call this while the exception is being handled, because Django's own receiver logs it."""
+        if isinstance(error, SystemExit) and not error.code:  # the job succeeds, unless it was stopped
+            self.succeed(None)
+        elif self._current.stop_reason is None and not self._will_retry(error):
+            _send_failure(self._result, error, timezone.now())
+
+    def _will_retry(self, error: BaseException) -> bool:
+        spec = running.own_task_spec()
+        if spec is None or self._current.is_last_attempt:
+            return False
+        return is_retried(error, spec.retry, self._result.task.tiflow_task._retry_functions)
+
+
+@tiflow_task
+def django_task_aborted(event: "JobEnd") -> None:
+    """Send Django's signal task_finished for a task that has timed out, crashed or never started."""
+    task = import_string(event["target"].replace(":", ".").removesuffix(".tiflow_task"))
+    result = _result_in_worker(task, event["job_id"], event["args"] or (), event["kwargs"] or {})
+    started_at = _time(event["started_at_ms"])
+    _set(result, started_at=started_at, last_attempted_at=started_at)
+    result.worker_ids.extend([""] * event["attempts"])
+    try:
+        raise TaskFailed(event["error"], event["job_id"])
+    except TaskFailed as error:
+        _send_failure(result, error, _time(event["ended_at_ms"]))
+
+
+def _result_in_worker(task: Any, id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    headers = current().headers
+    result = _new_result(_as_enqueued(task, headers), id, [], {}, enqueued_at=_enqueued_at(headers))
     # The constructor accepts only JSON values, but REST and the command line convert arguments by their type hints.
     _set(result, args=list(args), kwargs=dict(kwargs))
-    result.worker_ids.extend([""] * (attempt.attempt - 1) + [socket.gethostname()])
-    signals.task_started.send(Backend, task_result=result)
-    try:
-        yield result
-    except Exception as error:
-        result.errors.append(_task_error(error))
-        _set(result, status=TaskResultStatus.FAILED, finished_at=timezone.now())
-        signals.task_finished.send(Backend, task_result=result)
-        raise
-    _set(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now())
-    signals.task_finished.send(Backend, task_result=result)
+    return result
+
+
+def _send_failure(result: Any, error: BaseException, finished_at: datetime | None) -> None:
+    result.errors.append(_task_error(error))
+    _set(result, status=TaskResultStatus.FAILED, finished_at=finished_at, _return_value=None)
+    _send(signals.task_finished, result)
+
+
+def _send(signal: Any, result: Any) -> None:
+    signal.send(type(result.task.get_backend()), task_result=result)
+
+
+# ---- task results
 
 
 def _arguments_of(job: "Job[Any]") -> tuple[list[Any], dict[str, Any]]:

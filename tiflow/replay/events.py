@@ -35,8 +35,8 @@ log = logging.getLogger(__name__)
 class JobEnd(TypedDict):
     """The dict that a task or a workflow receives when it runs as `on_failure` or `on_success`.
 
-    It remains valid if the job is retried or deleted, and a workflow sees the same event in each replay. URLs and
-    commands receive the keys from `delivery_id` to `ended_at_ms` as JSON.
+    It remains valid if the job is retried or deleted, and a workflow sees the same event in each replay. The
+    function inherits the `headers` of the job. URLs and commands receive the keys from `delivery_id` to `ended_at_ms` as JSON.
     """
 
     delivery_id: str  #: the same in all attempts of this follow-up, and different for every other follow-up

@@ -3,19 +3,21 @@
 import asyncio
 import os
 import time
+from contextlib import suppress
 from datetime import date, timedelta
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, transaction
+from django.dispatch import receiver
 from django.utils import timezone
 from shop.models import Order
 
 import tiflow
 import tiflow.django
 from tiflow.django import start_on_commit
-from tiflow.django.tasks_api import TaskResultDoesNotExist
+from tiflow.django.tasks_api import TaskResultDoesNotExist, signals
 from tiflow.errors import InvalidArgument
 
 try:
@@ -43,6 +45,30 @@ async def count_orders():
 @task
 def year_of(day: date):
     return day.year
+
+
+@tiflow.task
+def alert(event):
+    Order.objects.create(customer=f"{event['job_id']} alert {event['reason']}", quantity=1)
+
+
+@task
+@tiflow.django.options(timeout=1, on_failure=alert)
+def abort(how):
+    if how == "kill":
+        os.kill(os.getpid(), 9)
+    if how == "raise":
+        raise LookupError
+    with suppress(SystemExit):
+        time.sleep(60)
+
+
+@receiver(signals.task_finished)
+def note_abort(task_result, **_):
+    if task_result.task.name == "abort":
+        kind = task_result.errors and task_result.errors[0].exception_class.__name__
+        words = task_result.id, "signal", task_result.status, kind, task_result.task.queue_name, *task_result.args
+        Order.objects.create(customer=" ".join(map(str, words)), quantity=1)
 
 
 @tiflow.task
@@ -145,8 +171,24 @@ def check_eager():
     assert asyncio.run(count_nested.astart()).result() == (0, 0)
 
 
+def check_aborts():
+    reasons = {"kill": "crash", "sleep": "timeout", "raise": "exception"}
+    expected = []
+    for how, reason in reasons.items():
+        id = abort.using(queue_name="mail").enqueue(how).id
+        kind = "LookupError" if how == "raise" else "TaskFailed"
+        expected += [f"{id} alert {reason}", f"{id} signal FAILED {kind} mail {how}"]
+    notes = Order.objects.filter(customer__regex=" (alert|signal) ").values_list("customer", flat=True)
+    deadline_s = time.monotonic() + 120
+    while len(notes.all()) < len(expected) or not all(job.ended for job in tiflow.connect().jobs()):
+        assert time.monotonic() < deadline_s
+        time.sleep(0.1)
+    assert sorted(notes.all()) == sorted(expected)
+
+
 def check_cluster():
     check_backend()
+    check_aborts()
     assert tiflow.connect().function("shop/year_of")._start_words(["2030-05-01"], {}).result() == 2030
     for function in (query, query_async, query_shared):
         deadline_s = time.monotonic() + 120

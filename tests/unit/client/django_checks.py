@@ -1,5 +1,8 @@
 """Checks of `tiflow.django` in eager mode. `test_django.py` runs them in a new process, because they set up Django."""
 
+import sys
+from datetime import UTC, datetime
+from importlib import import_module
 from importlib.util import find_spec
 
 import django
@@ -20,7 +23,32 @@ settings.configure(
 )
 django.setup()
 
-started = []
+tasks = import_module("django.tasks" if find_spec("django.tasks") else "django_tasks")
+started, finished = [], []
+
+
+def on_finished(task_result, **_):
+    finished.append((task_result.status, task_result.attempts, sys.exc_info()[0]))
+
+
+import_module(f"{tasks.__name__}.signals").task_finished.connect(on_finished)
+
+
+@tasks.task(takes_context=True)
+def describe(context):
+    result = context.task_result
+    return [result.task.priority, result.task.queue_name, str(result.task.run_after), str(result.enqueued_at)]
+
+
+@tasks.task
+@tiflow.django.options(retries=2, retry_on=LookupError)
+async def fail(name):
+    raise {"lookup": LookupError, "value": ValueError}[name]
+
+
+@tasks.task
+def leave():
+    sys.exit("failed")
 
 
 @tiflow.task
@@ -71,9 +99,23 @@ def check_that_a_failed_start_is_raised_after_the_others():
     assert started == ["first", "invoice", "parcel", "next"]
 
 
+def check_that_a_result_and_a_context_show_how_the_task_was_enqueued():
+    run_after = datetime(2100, 1, 1, tzinfo=UTC)
+    result = describe.using(priority=7, queue_name="mail", run_after=run_after).enqueue()
+    assert describe.get_result(result.id) == result
+    assert tiflow.connect().job(result.id).result() == [7, "mail", str(run_after), str(result.enqueued_at)]
+
+
+def check_that_only_a_final_failure_is_signaled():
+    for result in (fail.enqueue("lookup"), fail.enqueue("value"), leave.enqueue()):
+        result.refresh()
+    assert finished == [("FAILED", 3, LookupError), ("FAILED", 1, ValueError), ("FAILED", 1, SystemExit)]
+
+
 def main():
     for name, check in globals().items():
         if name.startswith("check_"):
             started.clear()
+            finished.clear()
             with eager():
                 check()

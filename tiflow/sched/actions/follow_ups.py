@@ -7,7 +7,7 @@ from tiflow.sched.actions import calls, jobs
 from tiflow.sched.actions.lookup import key_of, on_failure_of, options_of
 from tiflow.sched.actions.quotas import Level
 from tiflow.sched.state.calls import Call, CallRequest, Cause, Code, Event, FollowedCall, Kind, Outcome, Phase
-from tiflow.sched.state.options import FollowUp
+from tiflow.sched.state.options import CallOptions, FollowUp, Overrides
 from tiflow.sched.state.state import State
 from tiflow.spec.follow_ups import DEPTH_MAX
 from tiflow.spec.keys import derive_key
@@ -46,6 +46,9 @@ def _start_after(state: State, job: Call, follow_up: FollowUp, trigger: str, cou
     request = request_of(follow_up, job.request, derive_key(key_of(state, job), trigger, count), _cause_of(job))
     id_prefix = f"{job.request.id[:_NAME_CHARS_MAX]}.on-{trigger}"
     started = None
+    headers = options_of(state, job).headers
+    if follow_up.takes_event and headers:
+        request = replace(request, overrides=Overrides(("headers",), CallOptions(headers=headers)))
     if follow_up.takes_event:  # the copies must not fill the project so far that no call is granted anymore
         started = start(state, _with_values_of(job, request), id_prefix, Level.RUNNING)
     if started is None:
@@ -71,11 +74,14 @@ def _cause_of(job: Call) -> Cause:
 
 
 def _reason_of(job: Call) -> str:
-    """Return `FollowUpEvent.reason`. RAISED is also the code of an exit code, and of code that cannot be imported."""
-    assert job.outcome is not None
-    if job.outcome.code is Code.RAISED and job.outcome.values:
+    """Return `FollowUpEvent.reason`."""
+    outcome = job.outcome
+    assert outcome is not None
+    if outcome.code is Code.RAISED and outcome.values:  # a command has only an exit code
         return "exception"
-    return _REASONS.get(job.outcome.code, "other")
+    if outcome.code is Code.CRASHED and outcome.is_final and not outcome.exit_code:
+        return "other"  # the process is alive, but cannot run the call, for example because an import has failed
+    return _REASONS.get(outcome.code, "other")
 
 
 def _with_values_of(job: Call, request: CallRequest) -> CallRequest:
