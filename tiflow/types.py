@@ -4,6 +4,7 @@ from tiflow.client.files import TaskFile
 from tiflow.client.job_list import JobList
 from tiflow.client.logs import LogChunk
 from tiflow.client.results import Result
+from tiflow.python.middleware import IncomingCall, OutgoingCall
 from tiflow.python.running import CurrentAttempt
 from tiflow.replay.events import JobEnd
 from tiflow.security.principal import Principal
@@ -78,6 +79,7 @@ __all__ = [
     "GridCell",
     "GridColumn",
     "HoldInfo",
+    "IncomingCall",
     "JobDetails",
     "JobEnd",
     "JobErrors",
@@ -93,6 +95,7 @@ __all__ = [
     "LogChunk",
     "MasterInfo",
     "Options",
+    "OutgoingCall",
     "ParameterInfo",
     "PeriodInfo",
     "PlacedTask",
