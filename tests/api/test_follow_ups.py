@@ -100,7 +100,9 @@ def test_a_task_receives_the_arguments_and_the_error_of_the_call_that_it_follows
             assert follow_up_of(client, job).result(timeout=60) == expected
 
 
-def test_a_deployed_function_runs_with_converted_and_large_arguments_of_a_deleted_job(cluster: Cluster, tmp_path: Path):
+def test_a_deployed_function_runs_with_converted_and_large_arguments_of_a_deleted_job(
+    cluster: Cluster, tmp_path: Path
+):
     code = """
 from datetime import date
 

@@ -6,6 +6,7 @@ import functools
 import inspect
 import math
 import socket
+import uuid
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack
@@ -151,16 +152,24 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
                 f"the arguments of {task.name} must be JSON of at most {INLINE_BYTES_MAX >> 10} KiB, with strings as "
                 "keys and integers of 64 bits; store them, and pass their id"
             )
-        given = self._job_options(task)
+        return functools.partial(self._start, task, args, kwargs, id)
 
-        def enqueue() -> Any:
-            headers = _headers_of(task, int(runner.wall_time() * 1_000))
-            job = task.tiflow_task.options(id=id, **given, headers=headers).start(*args, **kwargs)
-            result = _new_result(task, job.id, args, kwargs, enqueued_at=_enqueued_at(headers))
+    def _start(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], id: str | None) -> Any:
+        from tiflow.client import connect
+
+        headers = _headers_of(task, int(runner.wall_time() * 1_000))
+        given = self._job_options(task) | {"headers": headers}
+
+        def announce(job_id: str) -> Any:
+            result = _new_result(task, job_id, args, kwargs, enqueued_at=_enqueued_at(headers))
             signals.task_enqueued.send(type(self), task_result=result)
             return result
 
-        return enqueue
+        if connect.substitute is None:
+            return announce(task.tiflow_task.options(id=id, **given).start(*args, **kwargs).id)
+        result = announce(id or uuid.uuid4().hex)  # in eager mode, `start` runs the task, whose signals must follow
+        task.tiflow_task.options(id=result.id, **given).start(*args, **kwargs)
+        return result
 
     def _job_options(self, task: Any) -> dict[str, Any]:
         given = dict(self._queue_options.get(task.queue_name, {}))

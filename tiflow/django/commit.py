@@ -20,8 +20,8 @@ from tiflow.python.runner import APP_VARIABLE, Function
 from tiflow.python.signatures import check_arguments
 from tiflow.spec.failures import describe
 
-#: For each database connection, the starts that wait for a commit, in order. Only Django's list of hooks keeps a start
-#: alive, so a start disappears from here when its transaction or its savepoint is rolled back.
+#: For each database connection, the starts that wait for a commit, in order. Only Django's list of hooks keeps a
+#: start alive, so a start disappears from here when its transaction or its savepoint is rolled back.
 _waiting: "WeakKeyDictionary[Any, WeakValueDictionary[int, _Start]]" = WeakKeyDictionary()
 _numbers = itertools.count()
 

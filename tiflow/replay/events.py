@@ -36,7 +36,8 @@ class JobEnd(TypedDict):
     """The dict that a task or a workflow receives when it runs as `on_failure` or `on_success`.
 
     It remains valid if the job is retried or deleted, and a workflow sees the same event in each replay. The
-    function inherits the `headers` of the job. URLs and commands receive the keys from `delivery_id` to `ended_at_ms` as JSON.
+    function inherits the `headers` of the job. URLs and commands receive the keys from `delivery_id` to
+    `ended_at_ms` as JSON.
     """
 
     delivery_id: str  #: the same in all attempts of this follow-up, and different for every other follow-up
@@ -59,8 +60,8 @@ class JobEnd(TypedDict):
     #: map, and if the arguments exceed 64 MiB or cannot be loaded, which the log of the follow-up explains
     args: tuple[Any, ...] | None
     kwargs: dict[str, Any] | None  #: the keyword arguments of the call; None if `args` is None
-    #: what the call has raised, or a `RemoteError` if that cannot be loaded. It is a `TaskFailed` if the reason is not
-    #: "exception", and None after a success
+    #: what the call has raised, or a `RemoteError` if that cannot be loaded. It is a `TaskFailed` if the reason is
+    #: not "exception", and None after a success
     exception: BaseException | None
     traceback: str  #: the traceback of that exception in the process of the call, or ""
 
@@ -92,7 +93,7 @@ def _try_parts(event: EncodedEvent, download: Callable[[str, Blob], Any]) -> dic
     for name, load in _LOADERS.items():
         try:
             parts[name] = load(event, partial(download, event.fields["project"]))
-        except (Exception, SystemExit) as error:  # noqa: BLE001  a pickle or an import may raise anything
+        except (Exception, SystemExit) as error:
             if isinstance(error, TaskStopped):
                 raise
             log.warning("the %s of job %s cannot be loaded: %s", name, event.fields["job_id"], describe(error))

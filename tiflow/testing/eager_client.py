@@ -53,7 +53,8 @@ def eager(*, now: datetime | None = None) -> Iterator["EagerClient"]:
     `start`, `submit` and `map` run their calls before they return, and `tiflow.connect` returns the client of the
     block. Arguments, results and exceptions are copied as on a cluster, and retries do not wait. Timeouts of tasks,
     limits, resources, `secrets` and `setup` have no effect. Commands run in child processes, and `env` applies only
-    to them. `on_failure` and `on_success` apply if they are tasks or workflows, and a workflow has not started the job.
+    to them. `on_failure` and `on_success` apply if they are tasks or workflows, except to the jobs that a
+    workflow starts.
 
     Delays, sleeps, `deadline`, `expires` and the timeouts of waits follow a simulated clock. It begins at `now`,
     which needs a time zone, and moves only when the test waits for a job or calls `EagerClient.skip_time`.

@@ -1,4 +1,4 @@
-"""Checks of `tiflow.django` in eager mode. `test_django.py` runs them in a new process, because they set up Django."""
+"""Checks of `tiflow.django` in eager mode. `test_django.py` runs them in a new process, as they set up Django."""
 
 import sys
 from datetime import UTC, datetime
@@ -17,7 +17,9 @@ from tiflow.errors import AlreadyExists, InvalidArgument
 from tiflow.testing import eager
 
 settings.configure(
-    DATABASES={alias: {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"} for alias in ("default", "orders")},
+    DATABASES={
+        alias: {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"} for alias in ("default", "orders")
+    },
     INSTALLED_APPS=[] if find_spec("django.tasks") else ["django_tasks"],
     TASKS={"default": {"BACKEND": "tiflow.django.Backend", "QUEUES": []}},
 )
@@ -31,7 +33,8 @@ def on_finished(task_result, **_):
     finished.append((task_result.status, task_result.attempts, sys.exc_info()[0]))
 
 
-import_module(f"{tasks.__name__}.signals").task_finished.connect(on_finished)
+signals = import_module(f"{tasks.__name__}.signals")
+signals.task_finished.connect(on_finished)
 
 
 @tasks.task(takes_context=True)
@@ -60,7 +63,7 @@ def check_that_a_start_waits_for_the_database_with_the_open_transaction():
     with transaction.atomic(using="orders"):
         start_on_commit(note, "only")
         with transaction.atomic():
-            with pytest.raises(InvalidArgument, match="using: is missing.*'orders'"):
+            with pytest.raises(InvalidArgument, match=r"using: is missing.*'orders'"):
                 start_on_commit(note, "ambiguous")
             with pytest.raises(InvalidArgument, match="by position"):
                 start_on_commit(note, "unclear", using="orders")
@@ -110,6 +113,13 @@ def check_that_only_a_final_failure_is_signaled():
     for result in (fail.enqueue("lookup"), fail.enqueue("value"), leave.enqueue()):
         result.refresh()
     assert finished == [("FAILED", 3, LookupError), ("FAILED", 1, ValueError), ("FAILED", 1, SystemExit)]
+
+
+def check_that_a_task_is_enqueued_before_it_finishes():
+    signals.task_enqueued.connect(on_finished)
+    describe.enqueue()
+    signals.task_enqueued.disconnect(on_finished)
+    assert finished == [("READY", 0, None), ("SUCCESSFUL", 1, None)]
 
 
 def main():

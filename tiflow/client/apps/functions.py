@@ -56,7 +56,9 @@ def _function(settings: AppSettings, found: Mapping[str, Found], name: str, uplo
         options = json.encode({**function.options, **function.follow_ups}, order="deterministic")
     except (InvalidArgument, TypeError) as error:  # TypeError: an unknown option, or a value that JSON lacks
         raise InvalidArgument(f"{function.target}: {error}") from None
-    return AppFunction(function.target, job, function.parameters, options, timing, function.summary, function.on_abort)
+    return AppFunction(
+        function.target, job, function.parameters, options, timing, function.summary, function.on_abort
+    )
 
 
 def _job(settings: AppSettings, found: Mapping[str, Found], name: str, upload: Upload, depth: int) -> JobSpec:

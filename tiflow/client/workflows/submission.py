@@ -185,7 +185,9 @@ def sending_follow_ups(client: Connection, function: Function) -> Iterator[Funct
 def _follow_up_of(upload: Upload, job: Function) -> JobSpec:
     if not job.is_workflow:
         given = workflows.with_jobs(job, partial(_follow_up_of, upload))
-        work, items, attachments = submission.python_work(job.target, [submission.ArgumentsItem((), {})], None, upload)
+        work, items, attachments = submission.python_work(
+            job.target, [submission.ArgumentsItem((), {})], None, upload
+        )
         return in_project(starting.PythonJob(work, items, attachments, given, {}).spec(), upload.project, "")
     described = _Description(job, upload)
     return _spec_of(described.work, described.attachments, described.given, WorkflowItem(), upload)

@@ -6,12 +6,12 @@ import pytest
 
 from tests.unit.sched.support import Cluster, own
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
-from tiflow.spec.model import Blob
 from tiflow.sched.actions import jobs, retries
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import key_of
 from tiflow.sched.state.calls import CallRequest, Code, Phase
 from tiflow.sched.state.options import FollowUp
+from tiflow.spec.model import Blob
 
 PHASES = [Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.QUEUED, Phase.BACKING_OFF, Phase.RUNNING]
 
