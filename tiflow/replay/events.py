@@ -55,9 +55,10 @@ class JobEnd(TypedDict):
     ended_at_ms: int | None  #: when it ended
     attempts: int  #: how often the call was attempted; 0 for a map
     function: str  #: APP/FUNCTION if the job has called a deployed function; otherwise ""
-    target: str  #: module:qualified.name of that function; "" if the app no longer has it
+    target: str  #: where that function is defined, as module:qualified.name; "" if the app no longer has it
     #: the positional arguments of the call, with the id of each job among them in place of its result. None for a
-    #: map, and if the arguments exceed 64 MiB or cannot be loaded, which the log of the follow-up explains
+    #: map, and if the arguments exceed 64 MiB or cannot be loaded, which the log of the follow-up explains. For
+    #: example, a class that a script defines may be missing here; define such classes in a module
     args: tuple[Any, ...] | None
     kwargs: dict[str, Any] | None  #: the keyword arguments of the call; None if `args` is None
     #: what the call has raised, or a `RemoteError` if that cannot be loaded. It is a `TaskFailed` if the reason is
