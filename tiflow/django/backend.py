@@ -45,6 +45,7 @@ _SET_BY_DJANGO = {
     "delay": "write task.using(run_after=...)",
     "headers": "set them in middleware",
     "id": "each result has an id of its own",
+    "if_exists": "each enqueue needs a result of its own; use @tiflow.task",
     "unique": "each enqueue needs a result of its own; use @tiflow.task",
 }
 _STATUSES = {

@@ -16,8 +16,9 @@ from django.db import DEFAULT_DB_ALIAS, connections
 
 from tiflow.errors import InvalidArgument
 from tiflow.python.pickling import pickler
-from tiflow.python.runner import APP_VARIABLE, Function
+from tiflow.python.runner import Function
 from tiflow.python.signatures import check_arguments
+from tiflow.spec.deployed.apps import APP_VARIABLE
 from tiflow.spec.failures import describe
 
 #: For each database connection, the starts that wait for a commit, in order. Only Django's list of hooks keeps a

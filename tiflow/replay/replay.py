@@ -132,7 +132,7 @@ class Replay:
     def call(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Return the value of a step. The step runs in this process if that makes no difference to it."""
         master, traits = self._attempt.spec, specs.traits_of(function)
-        if traits.options is None or master.isolated or master.ulimits != _UNLIMITED:
+        if traits.options is None or master.recycle_after == 1 or master.ulimits != _UNLIMITED:
             return self._submit(function, args, kwargs, is_plain=True).result()
         spec = self._next(CALL, traits, args, kwargs)
         if spec.number not in self.ledger.steps:
@@ -259,7 +259,10 @@ class Replay:
             spec = ledger.next(kind, traits.name, scalars_digest(values))
         else:
             spec = self._next_with_objects(kind, traits.name, values, (args, kwargs))
-        if spec.number in ledger.steps or not traits.given.get("show_values", self._attempt.spec.show_values):
+        show_values = traits.show_values
+        if show_values is None:
+            show_values = self._attempt.spec.show_values
+        if spec.number in ledger.steps or not show_values:
             return spec
         return replace(
             spec, arguments=texts.join_arguments(traits.parameters, texts.describe_arguments(args, kwargs))
@@ -420,7 +423,7 @@ class Replay:
         future = self._start_child(function, args, kwargs, START)
         future.result()
         step = self.ledger.steps[future.number]
-        return StartedJob(self._waiter, future.number, step.spec.name, names.bare(step.child_id))
+        return StartedJob(self._waiter, future.number, step.spec.name, names.bare(step.child_id), not step.has_joined)
 
     def start_map(self, function: Function, iterables: Any, kwargs: Any) -> Never:
         if function.explicit_options.get("gang"):

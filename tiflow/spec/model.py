@@ -3,7 +3,7 @@
 Records are immutable and compared by content.
 """
 
-from typing import Annotated, NamedTuple, TypeAlias
+from typing import Annotated, Literal, NamedTuple, TypeAlias
 
 from msgspec import Meta, Struct, msgpack
 from msgspec.structs import replace
@@ -67,6 +67,7 @@ DELAY_MS_MAX = 3_650 * DAY_MS
 START_AT_MS_MAX = 253_402_214_400_000  #: the last day of the year 9999, after which Python has no dates
 UNIQUE_CHARS_MAX = 256
 KEEP_WARM_MS = 600_000
+RECYCLE_AFTER_MAX = 1_000_000_000
 GRACE_MS = 5_000
 GRACE_MS_MAX = 3_600_000
 LABELS_MAX = 64  #: labels per job
@@ -397,7 +398,8 @@ class TaskSpec(Record, frozen=True):
     setup: str = ""  #: module:function that each worker process calls once, before it imports the code of the tasks
     #: time for which an idle worker process waits for the next call of its program
     keep_warm_ms: Annotated[Millis, Between(0, DAY_MS)] = KEEP_WARM_MS
-    isolated: bool = False  #: whether each call runs in a new process
+    #: calls after which a worker process is replaced by a fork; 0: the option is not set
+    recycle_after: Annotated[int, Between(0, RECYCLE_AFTER_MAX)] = 0
     #: limits that each task acquires together before it starts. A workflow holds them from its start to its end
     limits: tuple[LimitUse, ...] = ()
     #: async calls that may share one worker process, its slot and its `resources`
@@ -416,6 +418,14 @@ class TaskSpec(Record, frozen=True):
         """The default of THREAD_VARIABLES: the whole cores of the resource `cpu`, and at least 1. 0 without `cpu`."""
         cpu_milli = self.resources.get("cpu", 0)
         return cpu_milli and max(1, cpu_milli // 1_000)
+
+    @property
+    def gpu_function(self) -> str:
+        """The name of the function if it reserves a GPU, otherwise "". Such a function shares its worker processes
+        with no other function, because what it keeps on a device stays there until the process exits."""
+        if type(self.work) is Python and self.resources.get("gpu"):
+            return self.work.function
+        return ""
 
     @property
     def has_pages(self) -> bool:
@@ -475,7 +485,7 @@ TASK_FIELDS = {
     "setup": "setup",
     "calls_per_worker": "calls_per_worker",
     "keep_warm": "keep_warm_ms",
-    "isolated": "isolated",
+    "recycle_after": "recycle_after",
     "gang": "gang",
     "preemptible": "preemptible",
     "show_values": "show_values",
@@ -494,6 +504,9 @@ class CallDetails(Record, frozen=True):
     overrides: TaskSpec | None = None  #: holds the values of the `explicit` fields
     #: is the same for equal arguments, even if their encodings differ; 0 if it is unknown, or the id was generated
     digest: Annotated[int, Between(0, (1 << 63) - 1)] = 0
+
+
+IfExists: TypeAlias = Literal["join", "queue", "replace"]
 
 
 class JobSpec(Record, frozen=True):
@@ -529,7 +542,7 @@ class JobSpec(Record, frozen=True):
     delay_ms: Annotated[Millis, Between(0, DELAY_MS_MAX)] = 0
     #: an alternative to `delay_ms`: the earliest time at which the job may start; 0 means no delay
     start_at_ms: Annotated[Millis, Between(0, START_AT_MS_MAX)] = 0
-    #: if the project has an unfinished job with this key, a submission returns that job; "" means no key
+    #: if the project has an unfinished job with this key, `if_exists` decides what happens; "" means no key
     unique: Annotated[str, Length(0, UNIQUE_CHARS_MAX)] = ""
     arguments: Annotated[str, Length(0, TEXT_CHARS_MAX)] = ""  #: a preview of the arguments of a call or a workflow
     #: for a map, the names of the function's first positional parameters, used in the previews of its items
@@ -537,6 +550,7 @@ class JobSpec(Record, frozen=True):
     #: for a call by name, the preview of the parameters that receive `tiflow.SCHEDULED`. A deploy may change it
     scheduled_arguments: Annotated[str, Length(0, TEXT_CHARS_MAX)] = ""
     headers: Annotated[dict[str, str], Length(0, HEADERS_MAX)] = {}  #: see the option of this name
+    if_exists: IfExists = "join"  #: what happens if an unfinished job has the same `unique` key
 
     @property
     def scheduled(self) -> ScheduledTime | None:

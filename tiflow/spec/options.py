@@ -19,6 +19,7 @@ from tiflow.base.arguments import check_type
 from tiflow.base.counting import DEPTH_MAX, TOO_DEEP
 from tiflow.base.values import duration_ms, parse_bytes, show, suggest
 from tiflow.errors import InvalidArgument
+from tiflow.spec.deployed.apps import check_function_name
 from tiflow.spec.images import full_name, with_selector
 from tiflow.spec.limit_option import Limit, as_table, parse_limits, with_limits
 from tiflow.spec.model import (
@@ -30,6 +31,7 @@ from tiflow.spec.model import (
     HEADERS_CHARS_MAX,
     HEADERS_MAX,
     KEEP_MS_MAX,
+    RECYCLE_AFTER_MAX,
     RETRY_FUNCTION,
     START_AT_MS_MAX,
     TASK_FAILED,
@@ -38,6 +40,7 @@ from tiflow.spec.model import (
     TIMEOUT_MS_MAX,
     UNIQUE_CHARS_MAX,
     Files,
+    IfExists,
     JobSpec,
     PlacementPolicy,
     Python,
@@ -83,7 +86,8 @@ class Options(TypedDict, total=False):
     #: default is 1 second. This option requires `retries`.
     backoff: Duration | None
     #: The longest delay between two attempts, as a duration. The default is 5 minutes, or `backoff` if that is
-    #: longer. This option requires `retries`.
+    #: longer. Delays that reach this maximum are spread over its last 10 %, so that calls which have failed together
+    #: do not retry together. This option requires `retries`.
     backoff_max: Duration | None
     #: The maximum run time of each attempt, as a duration counted from the start of the function or the command. An
     #: attempt that runs longer is stopped and counts as a failure. By default, there is no limit.
@@ -99,7 +103,7 @@ class Options(TypedDict, total=False):
     #: reservation only decides where the call fits; use `ulimits` to stop calls that use too much memory.
     memory: int | str | None
     #: The number of GPUs to assign to each call: a whole number of devices, or a fraction of one device such as
-    #: ``0.25``. The default is 0.
+    #: ``0.25``. Different functions that reserve a GPU never share a worker process. The default is 0.
     gpu: float | None
     #: Custom resources to reserve for each call, such as ``{"license": 1}``. A call runs only on an executor that has
     #: these amounts free. By default, no custom resources are reserved.
@@ -161,8 +165,13 @@ class Options(TypedDict, total=False):
     #: How long an idle worker process waits for the next call before it exits, as a duration. The default is 10
     #: minutes.
     keep_warm: Duration | None
-    #: If True, each call runs in a new process. The default is False, which reuses worker processes.
-    isolated: bool | None
+    #: The number of calls after which a worker process is replaced. With 1, each call runs in a new process. The new
+    #: process is forked from one that has already imported your code and called `setup`, so values that were created
+    #: on import, such as a random id or your own random generator, are the same in each replacement. If the imports
+    #: leave a thread or a connection open, each replacement imports your code again, and says so in the call's log.
+    #: Calls with different values of this option never share a process. By default, a process is replaced after
+    #: 100,000 calls, without such a fork.
+    recycle_after: int | None
     #: If True, all tasks of a `start_map` job or of a job file start together and restart together. Each task
     #: receives ``RANK`` and the other environment variables that ``torch.distributed`` reads. The default is False.
     gang: bool | None
@@ -175,10 +184,18 @@ class Options(TypedDict, total=False):
 
     #: The id of the job, which must be unique in its project. By default, an id is generated.
     id: str | None
-    #: A key that prevents duplicate jobs in a project. While a job with this key is unfinished, `start` returns that
-    #: job instead of starting another one, even if the function, the arguments or the other options differ. If
-    #: that job is being stopped, `start` raises `FailedPrecondition`. By default, a job has no key.
+    #: A key that prevents duplicate jobs in a project. Jobs with the same key never run at the same time, even if
+    #: their functions differ. While such a job is unfinished, `if_exists` decides what `start` does. By default, a
+    #: job has no key.
     unique: str | None
+    #: What `start` does if an unfinished job has the same `unique` key. ``"join"`` (the default) returns that job,
+    #: and discards the new arguments and options. ``"queue"`` joins only a job that is not on an executor yet, and
+    #: otherwise starts a job that waits behind it, so at most one job runs and one waits. ``"replace"`` cancels that
+    #: job, and starts a job that runs once it has stopped; with `delay`, this debounces calls or moves a reminder.
+    #: `Job.is_new` is False if the call has joined a job. A job that is being canceled is never joined. A job that
+    #: starts a job with its own key neither joins nor cancels itself, so the new job waits behind it. This option
+    #: requires `unique`.
+    if_exists: Literal["join", "queue", "replace"] | None
     #: Postpones the start of the job, either by a duration or until a given time. A time is a datetime or an ISO 8601
     #: string, and must include a time zone. By default, the job starts as soon as possible.
     delay: Duration | datetime | None
@@ -224,6 +241,11 @@ class Options(TypedDict, total=False):
     #: What happens to runs that were due while the cluster was down. ``"skip"`` (the default) skips them, and
     #: ``"run-once"`` starts a single run in place of all of them.
     missed: Literal["skip", "run-once"] | None
+
+    #: The name under which the function is deployed, so that it is called as ``APP/NAME``. The default is the name
+    #: of the function. If several functions of an app have the same name, the function that was deployed under that
+    #: name keeps it, and the others are named after their modules, as in ``orders.tasks.cleanup``.
+    name: str | None
 
 
 # ---- the values of the options
@@ -335,6 +357,11 @@ def _label(value: str, key: str) -> str:
     return value
 
 
+def _function_name(value: str, key: str) -> str:
+    check_function_name(value, key)
+    return value
+
+
 def _placement(value: Mapping[str, Any], key: str) -> PlacementPolicy:
     policy = PlacementPolicy(**_table(_PLACEMENT, value, key))
     check_fields(policy, f"{key}.")
@@ -387,7 +414,7 @@ CALL_KINDS = {
     "concurrency": _number(1, TASKS_PER_JOB_MAX),
     "calls_per_worker": _number(1, CALLS_PER_WORKER_MAX),
     "keep_warm": _duration(0, DAY_MS),
-    "isolated": OptionKind(bool),
+    "recycle_after": _number(1, RECYCLE_AFTER_MAX),
     "gang": OptionKind(bool),
     "preemptible": OptionKind(bool),
     "show_values": OptionKind(bool),
@@ -395,6 +422,7 @@ CALL_KINDS = {
 JOB_KINDS = {
     "id": OptionKind(str),
     "unique": OptionKind(str, _unique),
+    "if_exists": OptionKind(IfExists),
     "delay": OptionKind(float | str, _delay),
     "project": OptionKind(str),
     "priority": _number(0, 100),
@@ -413,7 +441,8 @@ SCHEDULE_KINDS = {
     "overlap": OptionKind(Literal["skip", "allow", "replace"]),
     "missed": OptionKind(Literal["skip", "run-once"]),
 }
-KINDS = CALL_KINDS | JOB_KINDS | SCHEDULE_KINDS
+DEPLOY_KINDS = {"name": OptionKind(str, _function_name)}
+KINDS = CALL_KINDS | JOB_KINDS | SCHEDULE_KINDS | DEPLOY_KINDS
 FOLLOW_UPS = ("on_failure", "on_success")
 
 
@@ -432,14 +461,14 @@ class Place(NamedTuple):
 
 
 _CALL, _JOB = frozenset(CALL_KINDS), frozenset(JOB_KINDS)
-_PROCESS = frozenset({"setup", "keep_warm", "isolated"})
+_PROCESS = frozenset({"setup", "keep_warm", "recycle_after"})
 NEED_RETRIES = ("retry_on", "backoff", "backoff_max")  #: options that have no effect without `retries`
 _RETRY = frozenset({"retries", *NEED_RETRIES})
 _NEEDS = frozenset({"cpu", "memory", "gpu", "resources", "selectors", "placement", "grace"})
 _FILES = frozenset({"ulimits", "secrets", "working_dir", "inputs"})
 _OF_WORKFLOWS = frozenset({"packages", "image", "env", "limit", "concurrency", "show_values"})
 
-TASK = Place("a task", _CALL | _JOB | frozenset(SCHEDULE_KINDS))
+TASK = Place("a task", frozenset(KINDS))
 SUBMIT = Place(
     "submit and map",
     _CALL - {"outputs", "gang"} | {"project", "priority", "labels", "headers", "keep"},
@@ -461,7 +490,7 @@ WORKFLOW = Place(
     _NEEDS | _FILES | _PROCESS | _OF_WORKFLOWS | _JOB - {"max_failures"},
     "set it on the tasks of the workflow instead; deadline limits the time of the whole workflow",
 )
-DEPLOY = WORKFLOW._replace(options=WORKFLOW.options | frozenset(SCHEDULE_KINDS))
+DEPLOY = WORKFLOW._replace(options=WORKFLOW.options | frozenset(SCHEDULE_KINDS | DEPLOY_KINDS))
 
 
 def check_options(options: Mapping[str, Any], place: Place, key_of: Callable[[str], str] = str) -> dict[str, Any]:
@@ -532,6 +561,8 @@ _CELERY_OPTIONS = {
     "bind": "remove it and the parameter self; tiflow.current() describes the running attempt",
     "countdown": "use delay",
     "eta": "use delay",
+    "isolated": "write recycle_after=1",
+    "max_tasks_per_child": "use recycle_after",
     "queue": "use selectors to choose executors, or priority to order calls",
     "max_retries": "use retries",
     "rate_limit": 'write limit=tiflow.Limit("mail", rate="10/s")',
@@ -545,6 +576,7 @@ _REMEDIES = {
     "calls_per_worker": "only the calls of an async def task can share a process",
     "gang": "the tasks of a gang are one job, so use start_map or a job file",
     "max_failures": "it counts the failed tasks of one job, so use start_map or a job file",
+    "name": "it names a deployed function, so set it in the decorator; `id` names a job",
     "output": "the output is in the logs of the job",
     "outputs": "only a task that runs as its own job keeps files, so set it on a task, and use start or start_map",
     **dict.fromkeys(SCHEDULE_KINDS, "deploy the app or the job file to run it on a schedule"),
@@ -590,8 +622,12 @@ def _check_together(given: Mapping[str, Any], place: Place, key_of: Callable[[st
             f"{show(given['backoff'])}"
         )
     if given.get("calls_per_worker", 1) > 1:
-        for name in ("isolated", "outputs"):
-            if given.get(name):
+        conflicts = {
+            f"{key_of('recycle_after')} = 1": given.get("recycle_after") == 1,
+            "outputs": given.get("outputs"),
+        }
+        for name, is_set in conflicts.items():
+            if is_set:
                 raise InvalidArgument(
                     f"{key_of('calls_per_worker')} = {given['calls_per_worker']}: conflicts with {name}, which "
                     "requires a separate process for each call; remove one of them"

@@ -12,6 +12,7 @@ from typing import Any, Never, cast
 from msgspec.structs import replace
 
 from tiflow.client import connect, submission
+from tiflow.client.apps import settings
 from tiflow.client.client import Client
 from tiflow.client.fetch import StoredResult
 from tiflow.client.job import Job
@@ -28,13 +29,13 @@ from tiflow.python.pickling.input_jobs import Placeholder, load_result
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Arguments, Function, callable_of, options_for
 from tiflow.python.signatures import check_arguments
-from tiflow.python.specs import build_task_spec
+from tiflow.python.specs import build_task_spec, current_directory
 from tiflow.replay.digests import exact_digest
 from tiflow.spec.data.items import items_encode, job_text
 from tiflow.spec.failures import CannotRun, describe
 from tiflow.spec.job_file import job_spec
 from tiflow.spec.limit_option import parse_limits
-from tiflow.spec.limits import LimitUse
+from tiflow.spec.limits import LimitUse, cannot_be_submitted
 from tiflow.spec.model import Command, JobSpec, Python
 from tiflow.spec.options import FOLLOW_UPS, START, SUBMIT, WORKFLOW, check_options
 from tiflow.spec.steps import GRACE
@@ -54,7 +55,7 @@ def eager(*, now: datetime | None = None) -> Iterator["EagerClient"]:
     block. Arguments, results and exceptions are copied as on a cluster, and retries do not wait. Timeouts of tasks,
     limits, resources, `secrets` and `setup` have no effect. Commands run in child processes, and `env` applies only
     to them. `on_failure` and `on_success` apply if they are tasks or workflows, except to the jobs that a
-    workflow starts.
+    workflow starts. If the current directory belongs to an app, tasks get the `defaults` of that app.
 
     Delays, sleeps, `deadline`, `expires` and the timeouts of waits follow a simulated clock. It begins at `now`,
     which needs a time zone, and moves only when the test waits for a job or calls `EagerClient.skip_time`.
@@ -70,7 +71,12 @@ def eager(*, now: datetime | None = None) -> Iterator["EagerClient"]:
     """
     if now is not None and now.tzinfo is None:
         raise InvalidArgument(f"now = {now}: has no time zone; add one")
+    directory = current_directory()
+    defaults = {}
+    if directory and settings.find_root(directory) is not None:
+        defaults = settings.read_settings(directory).defaults
     client = EagerClient(now)
+    outer_defaults, runner.eager_defaults = runner.eager_defaults, defaults
     outer, connect.substitute = connect.substitute, client
     outer_hooks = runner.eager_to_thread, runner.wall_time, runner.replacements
     runner.eager_to_thread, runner.replacements = to_test_thread, {}
@@ -82,7 +88,7 @@ def eager(*, now: datetime | None = None) -> Iterator["EagerClient"]:
             error.add_note(f"tiflow: before this, {name} failed: {describe(failure)}")
         raise
     finally:
-        connect.substitute = outer
+        connect.substitute, runner.eager_defaults = outer, outer_defaults
         runner.eager_to_thread, runner.wall_time, runner.replacements = outer_hooks
     unread = client._runner.unread()
     if unread:
@@ -200,6 +206,9 @@ class _Runner:
         keys, futures = KeyReader(function, given), []
         valid: dict[_EagerFuture, bytes] = {}  #: with the pickled arguments
         spec = _spec_of(function, given, is_call=False)
+        for use in spec.task.limits:
+            if use.limit.ordered:
+                raise cannot_be_submitted(use.limit.name)
         for args, kwargs in arguments:
             if function.is_command:
                 commands.check_call(function, args, kwargs)
@@ -264,8 +273,8 @@ class _Runner:
         else:
             work.arguments = pickles
         digest = _digest_of(pickles, has_inputs=bool(input_uids)) if spec.id else 0
-        job = self._masters.start(_with_items(spec, items), work, digest, list(input_uids))
-        return Job(self._client, job.request.id, job.uid)
+        receipt = self._masters.start(_with_items(spec, items), work, digest, list(input_uids))
+        return Job(self._client, receipt.job_id, receipt.uid, receipt.is_new)
 
     def _pickled(self, function: Function, arguments: Arguments, input_uids: dict[int, None]) -> bytes:
         """Pickle arguments, and add the jobs among them to `input_uids`.
@@ -337,7 +346,7 @@ def _spec_of(function: Function, given: dict[str, Any], *, is_call: bool) -> Job
         work = checked = commands.line_of(function).work()
     spec = job_spec(build_task_spec(checked, applied), applied, is_call=is_call)
     submission.check(replace(spec, id=spec.id or "any"))
-    # The limits are only needed to enforce the rule that a plain call must not bypass them.
+    # The limits are only needed to enforce their rules, such as that a plain call must not bypass them.
     limits = parse_limits(with_own_limit(given, function).get("limit", []), "limit")
     task = replace(spec.task, work=work, limits=tuple(map(LimitUse, limits)))
     if function.is_workflow:

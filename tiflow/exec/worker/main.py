@@ -33,6 +33,8 @@ from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker import env_entry, functions, task_paths, unfinished
 from tiflow.exec.worker.functions import Batch, BatchTasks, Functions, Template
+from tiflow.exec.worker.lifetime import Lifetime
+from tiflow.exec.worker.preloading import CopyEnded, Preloader
 from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits
 from tiflow.exec.worker.sent_directory import SentDirectory
 from tiflow.exec.worker.streams import Streams
@@ -68,6 +70,10 @@ LEAVES_MAX = 32  #: how often a workflow may catch `Leaving` and try another ste
 #: Makes `faulthandler` write the stacks of all threads to stderr. A process without a handler ignores this signal, so
 #: it cannot kill a worker that is still starting, or the programs that a task runs.
 STACK_SIGNAL = signal.SIGURG
+NOT_PRELOADED = (
+    "tiflow: each new worker process must import your code again, because the imports or `setup` have left {}; "
+    "create it on first use instead\n"
+)
 
 #: words at the beginning of the shared memory
 POSITION = 0  #: batch number << 32 | index of the current or last task
@@ -99,7 +105,10 @@ STAGE = 21  #: set by the worker: LOADING before STARTED_NS, and RUNNING after i
 YIELDS = 22  #: set by the worker before each request: whether other tasks may use its slot until the reply
 PARKED = 23  #: set by the agent before a batch to MAY_PARK or 0, and by the worker before DONE to IS_PARKED
 MAY_PARK, IS_PARKED = 1, 2
-WORDS = 24
+#: Set by a copy before DONE, instead of RECYCLE: it exits, and the next batch needs its template again, because the
+#: preloader receives it. The preloader resets the word before each fork. See `preloading`.
+RENEWS = 24
+WORDS = 25
 ENDS_AT = WORDS * 8
 TOLD_AT = (
     SHARED_BYTES // 2
@@ -117,8 +126,7 @@ class Settings(Struct, frozen=True):
     log_bytes_max: int
     result_bytes_max: int
     env: dict[str, str] = {}
-    tasks_max: int = 0  #: number of tasks after which the process is recycled; 0: unlimited
-    growth_bytes_max: int = 0  #: growth of resident memory since the first batch that causes recycling; 0: unlimited
+    growth_bytes_max: int = 0  #: leaked memory after which the process is replaced, see `lifetime`; 0: unlimited
     results_url: str = ""  #: URL of the shared store for large results; "": they are stored below data_dir
     # set by the guardian
     box: str = ""
@@ -210,7 +218,10 @@ def serve(fd: int, memory_fd: int, settings: Settings) -> "Worker":
             break
         if body == SHARE:
             return worker
-        worker.run(*_decode_message(body))
+        try:
+            worker.run(*_decode_message(body))
+        except CopyEnded:
+            worker.take_over()
     return exit_process(join_threads=not worker.stopped)
 
 
@@ -247,7 +258,12 @@ class Worker:
         self._has_files = False  #: whether `_sent` is ready for the calls of a shared worker
         self._has_django = False  #: whether the middleware for Django is installed
         self._meter = Meter()
-        self._tasks = 0
+        self.lifetime = Lifetime(0, settings.growth_bytes_max)
+        self._preloader: Preloader | None = None  #: only with `recycle_after`, in the preloader and in its copies
+        self._may_fork = False  #: whether this is a preloader, in which no call has run or failed
+        self._is_forking = False  #: whether a new child is a copy, and not the child of a task
+        self._is_copy = False
+        self.is_renewing = False  #: whether this is a copy that has set RENEWS, and must `exit_for_renewal`
         self._logged = 0, 0  #: the uid of the last job that has raised, and the size of its exceptions
         self._variables: dict[str, str] = {}  #: environment variables of the last template
         self._encoded_variables: dict[bytes, bytes] = {}  #: the same, as `os.environ` stores them
@@ -262,7 +278,6 @@ class Worker:
         self.is_leaving = False  #: see `running.WorkflowHost`
         self._told = 0  #: calls of `tell` by this process
         self._leaves = 0  #: calls of `leave` by the current task
-        self._rss_before = 0  #: resident memory after the first batch, in bytes
         self.fd = fd  #: socket to the agent; -1 in children of tasks
         self._stream = open(fd, "rb", closefd=False)  # noqa: SIM115
         self._memory = memory
@@ -277,6 +292,7 @@ class Worker:
         self._template: Template | None = None  #: of the last message
         self._number = 0  #: number of the first batch of that message
         self._batch: Batch  #: the current one; a parked workflow ends in a later batch than it has begun in
+        self._function = ""  #: the name of that batch's function
         self._began_ns = 0  #: when the current task began, not counting the time for which it has yielded
         self._filled = 0  #: the own copy of FILLED
         self._notify_ns = 0  #: when the agent should learn of the Ends so far
@@ -310,6 +326,8 @@ class Worker:
     def _detach_child(self) -> None:
         """Detach a child process that a task has forked: it must not read batches or keep the socket open, and
         SIGTERM must end it. The number of the descriptor is forgotten: further children may reuse it."""
+        if self._is_forking:
+            return
         if signal.getsignal(signal.SIGTERM) == self._on_sigterm:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         self._restore_sigterm()
@@ -361,8 +379,8 @@ class Worker:
         """See `running.WorkflowHost`."""
         if self.words[PARKED] != MAY_PARK or self.stopped or self._holds_something():
             return None
-        self._tasks += 1
-        self._become_idle(is_spent=False)
+        self.lifetime.calls_left -= 1
+        self._become_idle(self._function)
         if self.words[RECYCLE] or not self._streams.check():
             return None
         self._end_parked_task()
@@ -522,15 +540,19 @@ class Worker:
                 return  # the batch is not completed: the agent takes the rest back when this process has exited
             if tasks is last or end is None or not self._may_go_on(end, began_ns):
                 break
-        self._become_idle(is_spent=batch.spec.isolated)
+        self._become_idle(self._function)
+        if self._is_copy:
+            self._offer_renewal()
         self.words[DONE] = self._number
         os.write(self.fd, b".")
+        if self.is_renewing:
+            self.exit_for_renewal()
 
     def _may_go_on(self, end: End, began_ns: int) -> bool:
         """Whether the call of another job may follow a call that has ended."""
         if type(end.result or end.exception) is KeptResult:
             return False  # the next call would store its result under the same name
-        if 0 < self._settings.tasks_max <= self._tasks or self._is_bound_to_job():
+        if self._is_bound_to_job():
             return False
         return boot_ns() - began_ns < BATCH_S * 1e9  # slower calls are worth spreading over the slots
 
@@ -539,13 +561,11 @@ class Worker:
         words, memory, streams, work_dir = self.words, self._memory, self._streams, self._work_dir
         assert work_dir is not None
         has_outputs, last = bool(batch.spec.outputs), batch.stop - 1
-        if batch.spec.isolated:
-            last = batch.start
         has_item_keys = batch.spec.keys_by_item and bool(batch.items)
         for index in range(batch.start, last + 1):
             if self._sent is not None:
                 self._sent.refresh()
-            if not self._is_reusable():
+            if not self.takes_calls():
                 return None  # a new process runs the rest
             if self._left_threads:
                 self._check_left_threads()
@@ -564,7 +584,7 @@ class Worker:
                     _set_variables({"TIFLOW_ITEM_KEY": item_key(batch.items[index - batch.start])})
             result = self._run_stoppable_task(batch, index)
             batch = self._batch
-            self._tasks += 1
+            self.lifetime.calls_left -= 1
             streams.flush()  # before the agent can read its End
             is_intact = streams.check()
             has_files = not is_intact or work_dir.go_back() or has_outputs
@@ -617,22 +637,28 @@ class Worker:
             self._meter.begin()
         self.functions.check_code(batch)
 
-    def end_shared(self, calls_total: int) -> None:
-        """Clean up after the last of the calls that have run side by side."""
+    def end_shared(self, function: str) -> None:
+        """Clean up after the last of the calls that have run side by side, which was a call of `function`."""
         assert self._work_dir is not None
         with suppress(OSError):  # no single call is to blame
             self._files.flush(search=False, may_have_raised=False)
             if self._work_dir.go_back():
                 self._work_dir.clear()
-        self._tasks, self._has_files = calls_total, False
-        self._become_idle(is_spent=False)
+        self._has_files = False
+        self._become_idle(function)
+        if self._is_copy:
+            self._offer_renewal()
+
+    def measure_shared(self, function: str) -> None:
+        """Look for a leak after a call of a function, while other calls are running."""
+        self.lifetime.measure(function, self._meter.resident_bytes(), is_idle=False)
 
     def with_usage(self, end: End) -> End:
         """Add the CPU time since the last call of this method, and the peak memory."""
         cpu_us, memory_bytes = self._meter.read()
         return replace(end, cpu_us=cpu_us, memory_bytes=memory_bytes)
 
-    def _become_idle(self, *, is_spent: bool) -> None:
+    def _become_idle(self, function: str) -> None:
         words = self.words
         if self.functions.modules is not None:
             self.functions.modules.note_imports()
@@ -640,7 +666,8 @@ class Worker:
         if self._left_threads:
             self._check_left_threads()
         words[LEFTOVERS] = self._is_bound_to_job()
-        words[RECYCLE] = is_spent or self._must_recycle()
+        self.lifetime.measure(function, words[RESIDENT], is_idle=True)
+        words[RECYCLE] = not self.takes_calls()
 
     def _is_bound_to_job(self) -> bool:
         """Whether a task has left child processes or threads, which must end with its job."""
@@ -652,20 +679,66 @@ class Worker:
         self._left_threads.intersection_update(unfinished.threads.copy().values())
         self.words[THREADS] = bool(self._left_threads)
 
-    def _is_reusable(self) -> bool:
+    def takes_calls(self) -> bool:
+        """Whether this process may begin another call. Otherwise it is replaced once it is idle."""
+        if self.lifetime.calls_left <= 0 or self.lifetime.is_leaking:
+            return False
         if loop_state.loop is not None and loop_state.loop.is_closed():  # with the connections and tasks of `setup`
             return False
         return self.functions.is_reusable and (self._sent is None or not self._sent.is_spent)
 
-    def _must_recycle(self) -> bool:
-        if 0 < self._settings.tasks_max <= self._tasks or not self._is_reusable():
-            return True
-        rss = self.words[RESIDENT]
-        self._rss_before = self._rss_before or rss
-        return 0 < self._settings.growth_bytes_max < rss - self._rss_before
+    def _fork_copy(self) -> None:
+        """Continue the current call in a copy of this process, if that is safe. Raises CopyEnded in the preloader."""
+        assert self._preloader is not None
+        obstacle = self._preloader.obstacle()
+        if obstacle:
+            sys.stderr.write(NOT_PRELOADED.format(obstacle))
+            return
+        self._streams.flush()  # or every copy would write the buffers again
+        self._files.flush(search=True, may_have_raised=False)
+        self.words[RENEWS], self._is_forking = False, True
+        try:
+            self._is_copy = self._preloader.fork(lambda: self.words[RENEWS])
+        finally:
+            self._is_forking = False
+        if not self._is_copy:
+            return
+        self._pid, self._meter = os.getpid(), Meter()
+        if self._sent is not None:
+            self._sent.watch_separately()
+        if self.stopped:  # the signal may have arrived just before the fork
+            os.kill(self._pid, signal.SIGTERM)
+        self._preloader.unblock_signals()
+
+    def _offer_renewal(self) -> None:
+        """Let the preloader replace this idle copy, if necessary. Leftovers of tasks end only with the worker."""
+        if self.words[RECYCLE] and not self.words[LEFTOVERS]:
+            self.is_renewing = True
+            self.words[RENEWS], self.words[RECYCLE] = True, False
+
+    def exit_for_renewal(self) -> Never:
+        """End a copy. The next call waits for that, so its time limit must not run yet."""
+        assert self._preloader is not None
+        self.words[STAGE] = Stage.LOADING
+        self._preloader.spare_shared_objects()
+        self._exit_within(self._batch.spec.grace_ms / 1_000, join_threads=True)
+
+    def take_over(self) -> None:
+        """Prepare the preloader for the next message, after its copy and all descendants of the copy are gone."""
+        assert self._preloader is not None
+        assert self._work_dir is not None
+        self._stoppable = self._has_files = False
+        self._may_fork = True
+        self.lifetime = Lifetime(self._batch.spec.recycle_after, self._settings.growth_bytes_max)
+        self.words[THREADS], self.words[RESIDENT] = False, self._meter.resident_bytes()
+        if not self._preloader.clean_up():
+            self.retire()
+        if self._work_dir.go_back():
+            self._work_dir.clear()
 
     def _start_batch(self, batch: Batch, *, is_new_template: bool) -> None:
-        self._batch = batch
+        assert type(batch.spec.work) is Python
+        self._batch, self._function = batch, batch.spec.work.function
         running.task_spec = batch.spec
         self._mask = batch.mask
         texts.mask_secrets = batch.mask if batch.spec.secrets else None
@@ -692,6 +765,9 @@ class Worker:
                 # A plain `setup` may create asyncio tasks, too. The loop's descriptors must not look like open files.
                 event_loop.current()
             self._files.watch()
+            self.lifetime = Lifetime(batch.spec.recycle_after, self._settings.growth_bytes_max)
+            if batch.spec.recycle_after and not batch.spec.gang:  # a member of a gang always gets a new worker
+                self._preloader, self._may_fork = Preloader(self._settings.box), True
         if is_new_template:
             self._adopt_variables(batch)
         elif not self._encoded_variables.items() <= _variables.items():  # an earlier task has changed some
@@ -763,7 +839,8 @@ class Worker:
     def load(
         self, batch: Batch, index: int, process: running.WorkflowHost
     ) -> tuple[Callable[..., bytes], tuple[Any, ...]]:
-        """Provide the files of a task, and return as `Functions.find` does."""
+        """Provide the files of a task, and return as `Functions.find` does. A preloader raises CopyEnded instead."""
+        may_fork, self._may_fork = self._may_fork, False
         if self._sent is not None and not self._has_files:
             try:
                 self._sent.begin(batch, index)
@@ -780,6 +857,8 @@ class Worker:
         self._has_files = batch.is_shared
         if self.functions.modules is not None:
             self.functions.modules.note_imports()
+        if may_fork:
+            self._fork_copy()
         if self._kept_children is None:
             self._kept_children = unfinished.children()
         self.words[STARTED_NS] = boot_ns()
@@ -811,6 +890,8 @@ class Worker:
             if has_new_threads:
                 self._join_threads(batch, older.values())
             return End(self.result_of(self._batch, index, value), (time.monotonic_ns() - self._began_ns) // 1_000)
+        except CopyEnded:
+            raise
         except BaseException as error:  # noqa: BLE001  also SystemExit: it must not end the worker process
             if self.fd < 0:
                 exit_process(error.__context__ if isinstance(error, CannotRun) else error)

@@ -5,7 +5,7 @@ from typing import Any, Literal, TypeAlias
 from msgspec.structs import replace
 
 from tiflow.spec.limits import LimitSpec
-from tiflow.spec.model import GRACE_MS, Blob, Millis, Selector
+from tiflow.spec.model import GRACE_MS, Blob, IfExists, Millis, Selector
 from tiflow.spec.record import Record
 
 #: Pairs of a resource and an amount, sorted by name: cpu and gpu in thousandths, memory in bytes, others in units.
@@ -51,6 +51,7 @@ class CallOptions(Record, frozen=True):
     expires_ms: Millis = 0
     max_failures: int = 0
     keep_ms: Millis | None = None
+    if_exists: IfExists = "join"
     labels: tuple[tuple[str, str], ...] = ()
     headers: tuple[tuple[str, str], ...] = ()  #: only a caller sets them, so no template has any
     on_failure: FollowUp | None = None
