@@ -32,13 +32,14 @@ from tiflow.client.start_streams import StartStreams
 from tiflow.client.target import choose, is_in_task
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.python import running
-from tiflow.python.runner import APP_VARIABLE, serves_coroutine
+from tiflow.python.runner import serves_coroutine
 from tiflow.rpc.api import CallingTask
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import TIMEOUT_S, MasterChannel
 from tiflow.security.tls import Tls
 from tiflow.security.tokens import find_saved_ca
+from tiflow.spec.deployed.apps import APP_VARIABLE
 
 if TYPE_CHECKING:  # most commands do not need them
     from tiflow.client.local_cluster import LocalCluster
