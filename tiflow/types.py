@@ -6,6 +6,7 @@ from tiflow.client.logs import LogChunk
 from tiflow.client.results import Result
 from tiflow.python.middleware import IncomingCall, OutgoingCall
 from tiflow.python.running import CurrentAttempt
+from tiflow.replay.events import JobEnd
 from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
 from tiflow.spec.model import JobSpec
@@ -80,6 +81,7 @@ __all__ = [
     "HoldInfo",
     "IncomingCall",
     "JobDetails",
+    "JobEnd",
     "JobErrors",
     "JobEvent",
     "JobHistory",

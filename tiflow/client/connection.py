@@ -39,6 +39,7 @@ from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import TIMEOUT_S, MasterChannel
 from tiflow.security.tls import Tls
 from tiflow.security.tokens import find_saved_ca
+from tiflow.spec.deployed.apps import APP_VARIABLE
 
 if TYPE_CHECKING:  # most commands do not need them
     from tiflow.client.local_cluster import LocalCluster
@@ -115,10 +116,12 @@ class Connection:
             tls = Tls.given(**paths)
         except InvalidArgument as error:
             raise InvalidArgument(f"context {name}: {error}") if name else error from None
+        is_of_web_server = bool(os.environ.get(APP_VARIABLE)) and not is_in_task()
         self._masters = MasterChannel(
             addresses,
             _seconds(timeout),
             refused_s=refused_s,
+            fails_fast=is_of_web_server and refused_s is None and timeout == TIMEOUT_S,
             tls=tls,
             token=chosen.token,
             token_file=chosen.token_file,

@@ -24,14 +24,14 @@ from tiflow.python.pickling.app_classes import classes_below
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Function, options_for
 from tiflow.python.signatures import parameters_of, unchecked_constraints
-from tiflow.python.workflows import is_workflow
+from tiflow.python.workflows import follow_ups_of
 from tiflow.spec.deployed.apps import SUMMARY_CHARS_MAX, qualified_name
 from tiflow.spec.deployed.signatures import DEFAULT_CHARS_MAX, Parameter
 from tiflow.spec.limit_option import parse_limits
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import FOLLOW_UPS, TASK, plain, without_retry_functions
 
-FOLLOW_UP_RULE = "in an app, it must be a workflow, a URL, or a command that is installed on the executors"
+FOLLOW_UP_RULE = "in an app, it must be a task, a workflow, a URL, or a command that is installed on the executors"
 _WARNINGS_MAX, _VARIABLES_MAX, _LINE_CHARS_MAX = 20, 1_000, 500
 _Line = Annotated[str, Meta(max_length=_LINE_CHARS_MAX)]
 
@@ -43,8 +43,9 @@ class Found(Struct, frozen=True):
     is_workflow: bool
     parameters: tuple[Parameter, ...]
     options: dict[str, Any]  #: as a job file would have them, without `follow_ups`
-    follow_ups: dict[Literal["on_failure", "on_success"], str]  #: the names of the workflows in these options
+    follow_ups: dict[Literal["on_failure", "on_success"], str]  #: the names of the functions in these options
     summary: str  #: the first paragraph of its docstring
+    on_abort: str = ""  #: see `AppFunction`
 
 
 class Description(Struct, frozen=True):
@@ -131,7 +132,7 @@ def _django_paths() -> Iterator[tuple[str, str]]:
 
 
 def find_functions(modules: Mapping[str, Iterable[str]]) -> dict[str, Function]:
-    """Import modules, and return their tasks, workflows and follow-up workflows by their targets.
+    """Import modules, and return their tasks, workflows and follow-ups by their targets.
 
     Raises:
         InvalidArgument: An entry of `modules` has no task or workflow.
@@ -153,7 +154,9 @@ def find_functions(modules: Mapping[str, Iterable[str]]) -> dict[str, Function]:
         if known is None:
             function.check_outermost()
             found[_target(function)] = function
-            pending += _follow_ups(function).values()
+            pending += follow_ups_of(function).values()
+            if hasattr(function, "tiflow_on_abort"):
+                pending.append(function.tiflow_on_abort)
         elif known.explicit_options != function.explicit_options:
             raise InvalidArgument(
                 f"{_target(function)} would be deployed twice with different options; set them in its decorator"
@@ -202,11 +205,6 @@ def _functions_in(module: ModuleType) -> Iterator[Function]:
         yield value
 
 
-def _follow_ups(function: Function) -> dict[str, Function]:
-    options = function.explicit_options
-    return {key: options[key] for key in FOLLOW_UPS if is_workflow(options.get(key))}
-
-
 def _target(function: Function) -> str:
     return f"{function.__module__}:{function.__qualname__}"
 
@@ -219,7 +217,7 @@ def _describe(function: Function, names: Mapping[str, str]) -> Found:
         raise InvalidArgument(
             f"{target}: workers cannot import it by this name; define it with `def` at the top level of its module"
         ) from None
-    follow_ups: dict[Any, str] = {key: names[_target(workflow)] for key, workflow in _follow_ups(function).items()}
+    follow_ups: dict[Any, str] = {key: names[_target(other)] for key, other in follow_ups_of(function).items()}
     options = {key: plain(value) for key, value in options_for(function, TASK).items() if key not in follow_ups}
     for key in FOLLOW_UPS:
         if isinstance(options.get(key), JobSpec) or callable(options.get(key)):
@@ -233,7 +231,10 @@ def _describe(function: Function, names: Mapping[str, str]) -> Found:
         for parameter in _without_unused_defaults(parameters_of(signed), options)
     )
     summary = (inspect.getdoc(inspect.unwrap(signed)) or "").partition("\n\n")[0]
-    return Found(target, function.is_workflow, parameters, options, follow_ups, _line(summary, SUMMARY_CHARS_MAX))
+    found = Found(target, function.is_workflow, parameters, options, follow_ups, _line(summary, SUMMARY_CHARS_MAX))
+    if hasattr(function, "tiflow_on_abort"):
+        return replace(found, on_abort=names[_target(function.tiflow_on_abort)])
+    return found
 
 
 def _written_defaults(function: Any) -> dict[str, str]:

@@ -214,7 +214,7 @@ discovery._describe = lambda *args: msgspec.structs.replace(honest(*args), **cha
         ({"packages": "local.txt"}, "token.txt is not among the deployed files"),
         ({"packages": "~/venv"}, "files of the client cannot be read"),
         ({"inputs": ["ignored.txt"]}, "does not apply to a deployed function"),
-        ({"on_failure": "../private/job.toml"}, "must be a workflow"),
+        ({"on_failure": "../private/job.toml"}, "must be a task, a workflow"),
         ({"on_failure": {"argv": ["true"], "working_dir": "../private"}}, "working-dir: needs a client"),
         ({"on_success": {"argv": ["true"], "stdin_file": "~/token.txt"}}, "stdin-file: needs a client"),
         ({"on_success": {"argv": ["true"], "inputs": ["ignored.txt"]}}, "inputs: needs a client"),

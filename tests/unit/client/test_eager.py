@@ -339,3 +339,19 @@ def test_a_step_with_wrong_arguments_fails_in_its_workflow_instead_of_being_retr
 
     with tiflow.testing.eager():
         flow.start().result()
+
+
+@pytest.mark.parametrize("decorator", [tiflow.task, tiflow.workflow])
+def test_a_function_follows_a_job_and_receives_its_arguments(decorator):
+    handler = decorator(lambda event: (event["reason"], type(event["exception"]), event["args"], event["kwargs"]))
+    hooks = {"on_failure": handler, "on_success": handler}
+    with eager() as client:
+        assert divide.options(**hooks).start(1, b=0).wait().state == "failed"
+        assert next(iter(client.jobs())).id.startswith("eager-1.on-failure")
+        divide.options(**hooks).start(1, 1)
+        tiflow.workflow(lambda a, b: a / b, **hooks).start(2, 0).wait()
+        assert [client.job(job.id).result() for job in client.jobs() if job.follows] == [
+            ("exception", ZeroDivisionError, (2, 0), {}),
+            ("", type(None), (1, 1), {}),
+            ("exception", ZeroDivisionError, (1,), {"b": 0}),
+        ]

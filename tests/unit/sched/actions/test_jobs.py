@@ -11,6 +11,7 @@ from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import key_of
 from tiflow.sched.state.calls import CallRequest, Code, Phase
 from tiflow.sched.state.options import FollowUp
+from tiflow.spec.model import Blob
 
 PHASES = [Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.QUEUED, Phase.BACKING_OFF, Phase.RUNNING]
 
@@ -185,6 +186,18 @@ def test_each_failure_and_the_first_success_start_one_follow_up_with_its_own_key
     follow_ups = cluster.drain_work()
     assert [call.request.cause.outcome.code for call in follow_ups] == [Code.RAISED, Code.RAISED, Code.SUCCEEDED]
     assert len({key_of(cluster.state, call) for call in follow_ups}) == 3
+
+
+def test_a_function_that_follows_a_job_keeps_its_arguments_and_their_blobs() -> None:
+    cluster, blobs = Cluster(), (Blob("a" * 64, 1),)
+    cluster.join(slots=4)
+    cluster.function("notify")
+    cluster.function(on_failure=FollowUp("notify"), on_abort=FollowUp("notify", takes_event=True))
+    cluster.report(cluster.start(arguments=b"values", blobs=blobs), Code.CRASHED)
+
+    function, command = sorted((call.request for call in cluster.drain_work()), key=lambda request: request.id)
+    assert (function.cause.reason, function.cause.call.arguments, function.blobs) == ("crash", b"values", blobs)
+    assert (command.cause.call, command.blobs) == (None, ())
 
 
 def test_a_chain_of_follow_ups_ends() -> None:

@@ -1,0 +1,131 @@
+"""Checks of `tiflow.django` in eager mode. `test_django.py` runs them in a new process, as they set up Django."""
+
+import sys
+from datetime import UTC, datetime
+from importlib import import_module
+from importlib.util import find_spec
+
+import django
+import pytest
+from django.conf import settings
+from django.db import transaction
+from django.test import TestCase
+
+import tiflow
+from tiflow.django import start_on_commit
+from tiflow.errors import AlreadyExists, InvalidArgument
+from tiflow.testing import eager
+
+settings.configure(
+    DATABASES={
+        alias: {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"} for alias in ("default", "orders")
+    },
+    INSTALLED_APPS=[] if find_spec("django.tasks") else ["django_tasks"],
+    TASKS={"default": {"BACKEND": "tiflow.django.Backend", "QUEUES": []}},
+)
+django.setup()
+
+tasks = import_module("django.tasks" if find_spec("django.tasks") else "django_tasks")
+started, finished = [], []
+
+
+def on_finished(task_result, **_):
+    finished.append((task_result.status, task_result.attempts, sys.exc_info()[0]))
+
+
+signals = import_module(f"{tasks.__name__}.signals")
+signals.task_finished.connect(on_finished)
+
+
+@tasks.task(takes_context=True)
+def describe(context):
+    result = context.task_result
+    return [result.task.priority, result.task.queue_name, str(result.task.run_after), str(result.enqueued_at)]
+
+
+@tasks.task
+@tiflow.django.options(retries=2, retry_on=LookupError)
+async def fail(name):
+    raise {"lookup": LookupError, "value": ValueError}[name]
+
+
+@tasks.task
+def leave():
+    sys.exit("failed")
+
+
+@tiflow.task
+def note(value, using=None):
+    started.append(value)
+
+
+def check_that_a_start_waits_for_the_database_with_the_open_transaction():
+    with transaction.atomic(using="orders"):
+        start_on_commit(note, "only")
+        with transaction.atomic():
+            with pytest.raises(InvalidArgument, match=r"using: is missing.*'orders'"):
+                start_on_commit(note, "ambiguous")
+            with pytest.raises(InvalidArgument, match="by position"):
+                start_on_commit(note, "unclear", using="orders")
+            start_on_commit(note, "outer", None, using="orders")
+            start_on_commit(note, "inner", None, using="default")
+        assert started == ["inner"]
+    start_on_commit(note, "now")
+    assert started == ["inner", "only", "outer", "now"]
+
+
+def check_that_the_transactions_of_a_test_case_are_not_ambiguous():
+    class Case(TestCase):
+        databases = frozenset({"default", "orders"})
+
+    Case.setUpClass()
+    with Case.captureOnCommitCallbacks(execute=True):
+        start_on_commit(note, "default")
+    with Case.captureOnCommitCallbacks(using="orders", execute=True), transaction.atomic(using="orders"):
+        start_on_commit(note, "orders")
+    Case.tearDownClass()
+    assert started == ["default", "orders"]
+
+
+def check_that_a_failed_start_is_raised_after_the_others():
+    taken = note.options(id="taken")
+    taken.start("first")
+    with pytest.raises(AlreadyExists), transaction.atomic():  # noqa: PT012
+        start_on_commit(taken, "refused")
+        start_on_commit(note, "invoice")
+        start_on_commit(note, "parcel")
+        with transaction.atomic():
+            start_on_commit(note, "rolled back")
+            transaction.set_rollback(True)
+    with transaction.atomic():
+        start_on_commit(note, "next")
+    assert started == ["first", "invoice", "parcel", "next"]
+
+
+def check_that_a_result_and_a_context_show_how_the_task_was_enqueued():
+    run_after = datetime(2100, 1, 1, tzinfo=UTC)
+    result = describe.using(priority=7, queue_name="mail", run_after=run_after).enqueue()
+    assert describe.get_result(result.id) == result
+    assert tiflow.connect().job(result.id).result() == [7, "mail", str(run_after), str(result.enqueued_at)]
+
+
+def check_that_only_a_final_failure_is_signaled():
+    for result in (fail.enqueue("lookup"), fail.enqueue("value"), leave.enqueue()):
+        result.refresh()
+    assert finished == [("FAILED", 3, LookupError), ("FAILED", 1, ValueError), ("FAILED", 1, SystemExit)]
+
+
+def check_that_a_task_is_enqueued_before_it_finishes():
+    signals.task_enqueued.connect(on_finished)
+    describe.enqueue()
+    signals.task_enqueued.disconnect(on_finished)
+    assert finished == [("READY", 0, None), ("SUCCESSFUL", 1, None)]
+
+
+def main():
+    for name, check in globals().items():
+        if name.startswith("check_"):
+            started.clear()
+            finished.clear()
+            with eager():
+                check()
