@@ -1,19 +1,23 @@
 """What a worker process installs once it has loaded Django. Each call is treated as Django treats a request."""
 
+import asyncio
 import logging
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from contextvars import Context, copy_context
-from operator import attrgetter
+from contextvars import ContextVar, copy_context
+from typing import Any
+from weakref import WeakSet
 
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django.db import connections, reset_queries
+from django.db.backends.signals import connection_created
 from django.utils.log import AdminEmailHandler
 
 from tiflow.python.middleware import LOGGER, IncomingCall, Middleware, installed
 
-#: Each thread has its own connections, so this also bounds the connections of a process to each database.
-THREADS_MAX = 16
+CONNECTED_CALLS_MAX = 16  #: async calls of one process that keep their connections while they wait
+
+_current_call: ContextVar["_AsyncCall | None"] = ContextVar("current_call", default=None)
 
 
 def install() -> None:
@@ -24,35 +28,44 @@ def install() -> None:
             logging.getLogger(LOGGER).addHandler(handler)
 
 
-class _QueryThread:
-    """The thread in which `sync_to_async` runs the queries of some async calls."""
+class _AsyncCall:
+    """The connections of one async call, which belong to the thread in which `sync_to_async` runs its queries."""
 
     def __init__(self) -> None:
-        self.calls = 0
-        self._owner = ThreadSensitiveContext()  # the thread lives as long as this object
-        self._variables = Context()  #: what asgiref has set in order to choose the thread
+        self.loop = asyncio.get_running_loop()
+        self.has_ended = False
+        self._context = copy_context()
+        self._cursors: WeakSet[Any] = WeakSet()
+        self._releasing: asyncio.Task[None] | None = None  #: the event loop keeps only a weak reference
 
-    async def join(self) -> None:
-        """Use this thread for the rest of the present asyncio task."""
-        if not self._variables:
-            before = copy_context()
-            await self._owner.__aenter__()  # type: ignore[no-untyped-call]
-            for variable, value in copy_context().items():
-                if variable not in before:
-                    self._variables.run(variable.set, value)
-        for variable, value in self._variables.items():
-            variable.set(value)
+    def note_cursor(self, execute: Callable[..., Any], sql: str, params: Any, many: bool, context: Any) -> Any:
+        """A wrapper for `connection.execute_wrappers`."""
+        self._cursors.add(context["cursor"])
+        return execute(sql, params, many, context)
+
+    def release(self) -> None:
+        """Close the connections once the call's thread is idle. Django connects again for the next query."""
+        self._releasing = self.loop.create_task(sync_to_async(self._close_unused)(), context=self._context.copy())
+
+    def _close_unused(self) -> None:
+        if self._cursors:  # the call may still read from a cursor, as `aiterator` does
+            return
+        for connection in connections.all(initialized_only=True):
+            if connection.connection is not None and connection.get_autocommit():
+                connection.close()
 
 
 class DatabaseConnections(Middleware):
     """Closes the connections that have outlived their `CONN_MAX_AGE` or have broken, before and after each call.
 
-    Async calls share a few threads for their queries. With a thread for each call, as under ASGI, a process with
-    hundreds of waiting calls would use up the connections of its database.
+    As under ASGI, each async call has its own thread and connections, so no call waits for the queries of another or
+    sees its session. Hundreds of waiting calls would use up the connections of a database, so whenever one call too
+    many connects, the call that has connected first gives its connections up.
     """
 
     def __init__(self) -> None:
-        self._threads = [_QueryThread() for _ in range(THREADS_MAX)]
+        self._connected: dict[_AsyncCall, None] = {}  #: in the order in which they have connected
+        connection_created.connect(self._on_connection)
 
     @contextmanager
     def around(self, attempt: IncomingCall) -> Iterator[None]:
@@ -64,24 +77,38 @@ class DatabaseConnections(Middleware):
 
     @asynccontextmanager
     async def around_async(self, attempt: IncomingCall) -> AsyncIterator[None]:
-        thread = min(self._threads, key=attrgetter("calls"))
-        thread.calls += 1
-        try:
-            await thread.join()
-            await sync_to_async(_close_old)(is_shared=thread.calls > 1)
-            yield
-        finally:
-            thread.calls -= 1
-            await sync_to_async(_close_old)(is_shared=thread.calls > 0)
+        async with ThreadSensitiveContext():
+            call = _AsyncCall()
+            _current_call.set(call)
+            try:
+                yield
+            finally:
+                call.has_ended = True
+                self._connected.pop(call, None)
+                await sync_to_async(connections.close_all)()
+
+    def _on_connection(self, connection: Any, **_: Any) -> None:
+        """This runs in the thread that has connected."""
+        call = _current_call.get()
+        if call is None or call.has_ended:
+            return
+        if call.note_cursor not in connection.execute_wrappers:
+            # not at the end, which Django removes after `with connection.execute_wrapper(...)`
+            connection.execute_wrappers.insert(0, call.note_cursor)
+        call.loop.call_soon_threadsafe(self._note_connected, call)
+
+    def _note_connected(self, call: _AsyncCall) -> None:
+        if call.has_ended:
+            return
+        self._connected[call] = None
+        if len(self._connected) > CONNECTED_CALLS_MAX:
+            oldest = next(iter(self._connected))
+            del self._connected[oldest]
+            oldest.release()
 
 
-def _close_old(*, is_shared: bool = False) -> None:
-    """With `is_shared`, another call may be reading from a cursor, so only broken connections are closed."""
+def _close_old() -> None:
     reset_queries()  # with DEBUG, Django remembers them
     for connection in connections.all(initialized_only=True):
-        if connection.in_atomic_block:  # a step may run inside a transaction of its workflow
-            continue
-        if not is_shared:
+        if not connection.in_atomic_block:  # a step may run inside a transaction of its workflow
             connection.close_if_unusable_or_obsolete()
-        elif connection.errors_occurred and connection.connection is not None and not connection.is_usable():
-            connection.close()

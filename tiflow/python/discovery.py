@@ -19,7 +19,7 @@ from msgspec import Meta, Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
-from tiflow.python import running
+from tiflow.python import middleware, running
 from tiflow.python.pickling.app_classes import classes_below
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Function, options_for
@@ -57,6 +57,7 @@ class Description(Struct, frozen=True):
     classes: dict[int, int] = {}  #: see `AppVersion.classes`
     variables: Annotated[tuple[_Line, ...], Meta(max_length=_VARIABLES_MAX)] = ()  #: see `Deployment.variables`
     warnings: Annotated[tuple[_Line, ...], Meta(max_length=_WARNINGS_MAX)] = ()
+    middleware_modules: Annotated[tuple[_Line, ...], Meta(max_length=_VARIABLES_MAX)] = ()  #: in the order of import
 
 
 def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> bytes:
@@ -93,6 +94,7 @@ def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> by
         classes=classes_below(running.working_dir),
         variables=_lines(variables, _VARIABLES_MAX),
         warnings=_lines(warnings, _WARNINGS_MAX),
+        middleware_modules=tuple(middleware.installing_modules),
     )
     return msgpack.encode(description)
 
@@ -141,7 +143,7 @@ def find_functions(modules: Mapping[str, Iterable[str]]) -> dict[str, Function]:
     pending = []
     for entry, matched in modules.items():
         own = [function for name in matched for function in _functions_in(importlib.import_module(name))]
-        if not own:
+        if not own and middleware.installing_modules.keys().isdisjoint(matched):
             raise InvalidArgument(
                 f"modules: {entry} defines no task or workflow; put @tiflow.task or @tiflow.workflow above a "
                 "function at its top level, or remove the module from the list"
@@ -222,6 +224,8 @@ def _describe(function: Function, names: Mapping[str, str]) -> Found:
     for key in FOLLOW_UPS:
         if isinstance(options.get(key), JobSpec) or callable(options.get(key)):
             raise InvalidArgument(f"{target}: {key}: {FOLLOW_UP_RULE}")
+    for key, other in follow_ups_of(function).items():
+        _check_takes_event(other, f"{target}: {key}")
     if "retry_on" in options:
         options["retry_on"] = without_retry_functions(options["retry_on"])
     signed = imported if isinstance(function.function, str) else function
@@ -235,6 +239,18 @@ def _describe(function: Function, names: Mapping[str, str]) -> Found:
     if hasattr(function, "tiflow_on_abort"):
         return replace(found, on_abort=names[_target(function.tiflow_on_abort)])
     return found
+
+
+def _check_takes_event(follow_up: Function, key: str) -> None:
+    """Raise InvalidArgument if a follow-up needs more than one argument. It would fail just when it is needed."""
+    if isinstance(follow_up.function, str) or follow_up.is_command:
+        return
+    required = [parameter.name for parameter in parameters_of(follow_up) if parameter.is_required]
+    if len(required) > 1:
+        raise InvalidArgument(
+            f"{key}: {follow_up.__name__} needs {', '.join(required)}, but receives only one argument, the event; "
+            "see tiflow.types.JobEnd"
+        )
 
 
 def _written_defaults(function: Any) -> dict[str, str]:

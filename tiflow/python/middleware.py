@@ -7,6 +7,7 @@ import functools
 import inspect
 import logging
 import sys
+import traceback
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import (
     AbstractAsyncContextManager,
@@ -17,9 +18,10 @@ from contextlib import (
     nullcontext,
     suppress,
 )
+from contextvars import Context, copy_context
 from dataclasses import dataclass
 from types import MethodType
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 from msgspec import json
 
@@ -33,6 +35,9 @@ from tiflow.spec.model import RetryPolicy
 F = TypeVar("F")
 
 LOGGER = "tiflow.task"
+#: The attribute in which an exception takes the context variables of its task to `log_failure`. Middleware has
+#: usually reset them by then, but the log record needs values such as a request id.
+_CONTEXT = "_tiflow_context"
 
 
 @dataclass
@@ -114,14 +119,16 @@ async def _as_async(manager: AbstractContextManager[object]) -> AsyncIterator[No
 
 
 installed: list[Middleware] = []  #: the outermost first
+installing_modules: dict[str, None] = {}  #: the modules whose import has called `use`, in that order
 
 
 def use(middleware: Middleware) -> Callable[[], None]:
     """Install middleware for all calls in this process. Middleware that is installed earlier is further outside.
 
-    Callers and worker processes each need this call. Make it in a module that the modules of your tasks import, such
-    as the ``__init__.py`` of their package, or in the function that the option `setup` names. Worker processes do
-    not run your script, so a call in the script affects only `Middleware.before_call`.
+    Callers and worker processes each need this call. In an app, make it while a module is imported, and list that
+    module in `modules`; every worker process then imports it. Otherwise, make it in a module that your tasks import,
+    or in the function that the option `setup` names. Worker processes do not run your script, so a call in the script
+    affects only `Middleware.before_call`.
 
     Returns:
         A function that removes the middleware again, for tests.
@@ -132,6 +139,12 @@ def use(middleware: Middleware) -> Callable[[], None]:
     if not isinstance(middleware, Middleware):
         raise TypeError(f"tiflow.use needs an instance of tiflow.Middleware, got {middleware!r:.80}")
     installed.append(middleware)
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        if frame.f_code is running.run.__code__:  # `setup` or a task is making this call
+            break
+        if frame.f_code.co_name == "<module>":
+            installing_modules[frame.f_globals.get("__name__", "")] = None
+            break
     return functools.partial(installed.remove, middleware)
 
 
@@ -168,6 +181,9 @@ def refuse_headers(options: Mapping[str, Any]) -> None:
 
 def own_headers() -> dict[str, str]:
     """Return the headers of the running call."""
+    step = running.current()
+    if step is not None:
+        return dict(step.headers)
     headers: dict[str, str] = json.decode(task_variables().get("TIFLOW_HEADERS") or "{}")
     return headers
 
@@ -187,30 +203,50 @@ def _is_async_def(function: object) -> bool:
     return False
 
 
+class _Failure:
+    """Surrounds all middleware, and passes on the exception of the task even if middleware has suppressed it."""
+
+    def __init__(self) -> None:
+        self._error: BaseException | None = None
+        self._context: Context | None = None
+
+    def note(self, error: BaseException) -> None:
+        self._error, self._context = error, copy_context()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        raised = error if error is not None else self._error
+        if raised is not None and self._context is not None:
+            vars(raised)[_CONTEXT] = self._context
+        if error is None and raised is not None:
+            raise raised
+
+
 def _call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     call = IncomingCall(name_of(function), args, kwargs, own_headers())
-    with ExitStack() as stack:
+    with _Failure() as failure, ExitStack() as stack:
         for middleware in installed:
             stack.enter_context(middleware.around(call))
         try:
             return running.run(function, *args, **kwargs)
         except BaseException as error:
-            suppressed = error
+            failure.note(error)
             raise
-    raise suppressed
 
 
 async def _call_async(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     call = IncomingCall(name_of(function), args, kwargs, own_headers())
-    async with AsyncExitStack() as stack:
-        for middleware in installed:
-            await stack.enter_async_context(middleware.around_async(call))
-        try:
-            return await running.run_async(function, *args, **kwargs)
-        except BaseException as error:
-            suppressed = error
-            raise
-    raise suppressed
+    with _Failure() as failure:
+        async with AsyncExitStack() as stack:
+            for middleware in installed:
+                await stack.enter_async_context(middleware.around_async(call))
+            try:
+                return await running.run_async(function, *args, **kwargs)
+            except BaseException as error:
+                failure.note(error)
+                raise
 
 
 def judge_failure(name: str, function: object, error: BaseException, retry: RetryPolicy | None) -> bool:
@@ -219,7 +255,9 @@ def judge_failure(name: str, function: object, error: BaseException, retry: Retr
     Args:
         retry: None in the last attempt.
     """
-    if retry is None and isinstance(cause_of(error), Retry):
+    cause = cause_of(error)
+    if retry is None and isinstance(cause, Retry) and not cause.is_spent:
+        cause.is_spent = True
         note = "tiflow: the task asks for a retry, but has no `retries` left"
         if error.__context__ is not None:
             note += f"; it was handling {describe(error.__context__)}"
@@ -233,6 +271,11 @@ def judge_failure(name: str, function: object, error: BaseException, retry: Retr
 
 def log_failure(name: str, error: BaseException, *, will_retry: bool = False, verb: str = "failed") -> None:
     """Pass an exception to `logging` and Sentry. Only a final failure is an error, which alerts people."""
+    context = vars(error).pop(_CONTEXT, None) or copy_context()
+    context.run(_log_failure, name, error, will_retry, verb)
+
+
+def _log_failure(name: str, error: BaseException, will_retry: bool, verb: str) -> None:
     logger = logging.getLogger(LOGGER)
     if not logger.handlers:
         logger.addHandler(logging.NullHandler())  # the job's log has the traceback already

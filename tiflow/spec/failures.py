@@ -8,7 +8,7 @@ from datetime import timedelta
 
 from tiflow.base.values import duration_ms
 from tiflow.errors import redact
-from tiflow.spec.model import ERROR_CHARS_MAX, TIMEOUT_MS_MAX, RetryPolicy
+from tiflow.spec.model import ERROR_CHARS_MAX, RETRY_FUNCTION, TIMEOUT_MS_MAX, RetryPolicy
 
 CANCELED, DRAINED = "canceled", "drained"
 #: what a stopped function or command can be told; see `CurrentAttempt.stop_reason`
@@ -39,6 +39,7 @@ class Retry(Exception):
     """
 
     after_ms = 0  #: 0 if the backoff applies
+    is_spent = False  #: whether its call has failed with it; then it does not also retry a task that reads the result
 
     def __init__(self, reason: str = "", *, after: float | str | timedelta | None = None) -> None:
         super().__init__(reason)
@@ -67,11 +68,13 @@ def is_retried(
 ) -> bool:
     """Whether `retry_on`, which has these functions, includes an exception. The number of attempts is ignored."""
     cause = cause_of(error)
-    if not policy.retry_on or isinstance(cause, Retry):
+    if not policy.retry_on or (isinstance(cause, Retry) and not cause.is_spent):
         return True
     kinds = {*type(error).__mro__, *type(cause).__mro__}
     if any(_names(str(name), kind) for name in policy.retry_on for kind in kinds):
         return True
+    if RETRY_FUNCTION not in policy.retry_on:  # the caller has replaced the option
+        return False
     for function in functions:
         try:
             if function(cause):
@@ -85,7 +88,7 @@ def is_retried(
 def retry_after_ms(error: BaseException) -> int:
     """Return the delay that an exception asks for, or 0."""
     cause = cause_of(error)
-    if isinstance(cause, Retry):
+    if isinstance(cause, Retry) and not cause.is_spent:
         return cause.after_ms
     return 0
 

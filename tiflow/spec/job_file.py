@@ -226,7 +226,7 @@ def _follow_up(value: Any, key: str, directory: Path | None, priority: int, dept
         value = with_dashes(value)
     value = plain(value)
     if not isinstance(value, str | list | dict):
-        raise InvalidArgument(f"{key} = {value!r:.80}: must be a URL, a command as a list, a job file or a JobSpec")
+        raise InvalidArgument(f"{key} = {value!r:.80}: must be a task, a workflow, a URL, a command or a job file")
     if value == "":
         return None
     if depth > DEPTH_MAX:

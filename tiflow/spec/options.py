@@ -468,7 +468,8 @@ _NEEDS = frozenset({"cpu", "memory", "gpu", "resources", "selectors", "placement
 _FILES = frozenset({"ulimits", "secrets", "working_dir", "inputs"})
 _OF_WORKFLOWS = frozenset({"packages", "image", "env", "limit", "concurrency", "show_values"})
 
-TASK = Place("a task", frozenset(KINDS))
+#: The `defaults` of an app may provide `retries`, so only a call or a deploy can tell that it is missing.
+TASK = Place("a task", frozenset(KINDS), is_retried=True)
 SUBMIT = Place(
     "submit and map",
     _CALL - {"outputs", "gang"} | {"project", "priority", "labels", "headers", "keep"},

@@ -170,6 +170,8 @@ def test_limits_follow_the_code_and_stay_paused(cluster: Cluster, tmp_path: Path
         (WORD.format("eager") + "word.start()", "", "was not deployed"),
         (WORD.format("new"), 'selectors = ["gpu"]', "no executor matches"),
         (WORD.format("new"), 'module = "x"', "did you mean modules?"),
+        ("@tiflow.task(backoff=1)\ndef f(): ...", "", "backoff: has no effect without retries"),
+        ("@tiflow.task\ndef hook(a, b): ...\n@tiflow.task(on_failure=hook)\ndef f(): ...", "", "hook needs a, b"),
         (WORD.format("new"), "defaults = { timeout = 'soon' }", "defaults.timeout"),
         (WORD.format("new"), "defaults = { unique = 'x' }", "defaults.unique: does not apply to all tasks"),
     ],
@@ -429,7 +431,7 @@ def submitting(): return plain.submit().result(), own.submit().result()
 @tiflow.workflow
 def stepping(): return plain(), own.submit().result()
 
-@tiflow.task
+@tiflow.task(retry_on=AssertionError)
 def flaky():
     assert tiflow.current().attempt == 4
 """

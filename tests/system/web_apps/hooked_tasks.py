@@ -15,7 +15,7 @@ import sentry_sdk
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.mail.backends.base import BaseEmailBackend
-from django.db import connection
+from django.db import connection, connections
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor, SpanExporter
 
@@ -23,7 +23,7 @@ import tiflow
 import tiflow.opentelemetry
 
 request_id = ContextVar("request_id")
-waiting = []
+waiting, released = [], threading.Event()
 
 
 def note(kind, **fields):
@@ -33,7 +33,7 @@ def note(kind, **fields):
 
 class Mail(BaseEmailBackend):
     def send_messages(self, messages):
-        note("mail", subject=messages[0].subject)
+        note("mail", subject=messages[0].subject, request_id=request_id.get(None))
 
 
 class Transport(sentry_sdk.transport.Transport):
@@ -54,11 +54,14 @@ class Exporter(SpanExporter):
 class RequestId(tiflow.Middleware):
     @contextmanager
     def around(self, attempt):
+        assert attempt.name != "describe_app"
         request_id.set(attempt.headers.get("request-id"))
         try:
             yield
         except ArithmeticError as error:
             note("swallowed", name=attempt.name, args=attempt.args, error=str(error))
+        finally:
+            request_id.set(None)
 
 
 def setup():
@@ -145,10 +148,25 @@ def lock_in_a_step():
     returns_a_lock()
 
 
+def query(number):
+    """Return a cursor that has not been read yet, but only for the first call."""
+    connection.tenant = number
+    cursor = connection.cursor()
+    cursor.execute("select 7")
+    waiting.append(connections["default"])
+    if number == 0:
+        return cursor
+    return None
+
+
 @tiflow.task(calls_per_worker=100)
-async def deliver(calls):
-    """Query, and wait until all calls have done so."""
-    waiting.append(await sync_to_async(lambda: connection.cursor().connection)())
-    while len(waiting) < calls:  # noqa: ASYNC110
+async def deliver(number, calls, open_max):
+    """Query, and wait until all calls have done so and most have lost their connections."""
+    cursor = await sync_to_async(query)(number)
+    while not released.is_set():
+        if len(waiting) == calls and sum(one.connection is not None for one in waiting) <= open_max:
+            released.set()
         await asyncio.sleep(0.01)
-    return len(set(map(id, waiting)))
+    if cursor is not None:
+        assert await sync_to_async(cursor.fetchone)() == (7,)
+    return await sync_to_async(lambda: connection.cursor().execute("select 1") and connection.tenant)()

@@ -12,7 +12,15 @@ import tiflow
 import tiflow.opentelemetry
 from tests.support.apps import write_app
 from tests.support.cluster import Cluster, eventually
-from tiflow.django.workers import THREADS_MAX
+from tiflow.django.workers import CONNECTED_CALLS_MAX
+
+MIDDLEWARE = """
+class Refuse(tiflow.Middleware):
+    def around(self, attempt):
+        raise KeyError(attempt.name)
+
+tiflow.use(Refuse())
+"""
 
 
 class App:
@@ -127,12 +135,13 @@ def test_a_final_failure_reaches_sentry_and_the_admins_once(app: App, name, args
 
 
 def test_middleware_sees_the_arguments_and_the_exception_but_cannot_hide_a_failure(app: App):
-    job = app.divide.start(0)
+    job = app.divide.options(headers={"request-id": "7"}).start(0)
 
     with pytest.raises(ZeroDivisionError):
         job.result()
     seen = {"kind": "swallowed", "job": job.id, "name": "divide", "args": [0], "error": "division by zero"}
     assert app.notes("swallowed", job) == [seen] * 2
+    assert [mail["request_id"] for mail in app.notes("mail", job)] == ["7"]
 
 
 @pytest.mark.parametrize("name", ["push", "push_in_a_step"])
@@ -159,7 +168,20 @@ def test_a_result_that_cannot_be_stored_does_not_repeat_the_work(app: App, name:
     assert len(app.notes("run", job)) == len(app.notes("sentry", job)) == 1
 
 
-def test_waiting_async_calls_share_a_few_database_connections(app: App):
-    calls = 3 * THREADS_MAX
+def test_waiting_async_calls_give_up_their_connections_and_share_none(app: App):
+    calls = 3 * CONNECTED_CALLS_MAX
 
-    assert set(app.deliver.start_map([calls] * calls).result(timeout=60)) == {THREADS_MAX}
+    job = app.deliver.start_map(range(calls), calls=calls, open_max=CONNECTED_CALLS_MAX + 1)
+
+    assert job.result(timeout=60) == list(range(calls))
+
+
+def test_every_worker_imports_the_modules_that_install_middleware(app: App, tmp_path: Path):
+    write_app(tmp_path, MIDDLEWARE, module="hooks")
+    write_app(tmp_path, "@tiflow.task(env={'NEW': 'process'})\ndef fail(): pass", app="listed")
+    project = tmp_path / "pyproject.toml"
+    project.write_text(project.read_text().replace('"tasks"', '"hooks", "tasks"'))
+    app.client.apps.deploy(tmp_path)
+
+    with pytest.raises(KeyError, match="fail"):
+        app.client.function("listed/fail").options(recycle_after=5).start().result()

@@ -10,6 +10,8 @@ from tiflow.errors import InvalidArgument
 from tiflow.spec.deployed.call_options import check_caller_options
 from tiflow.testing import eager
 
+seen: list[dict[str, str]] = []  #: the headers that middleware has received
+
 
 class Recorder(tiflow.Middleware):
     def __init__(self, name: str, events: list[str]) -> None:
@@ -20,6 +22,7 @@ class Recorder(tiflow.Middleware):
 
     @contextmanager
     def around(self, attempt):
+        seen.append(attempt.headers)
         self.events.append(f"{self.name} enters {attempt.name}{attempt.args}")
         try:
             yield
@@ -59,12 +62,14 @@ def flaky(error):
 
 def test_middleware_surrounds_tasks_and_steps_in_the_order_of_its_installation(request: pytest.FixtureRequest):
     events: list[str] = []
+    seen.clear()
     request.addfinalizer(tiflow.use(Recorder("a", events)))
     request.addfinalizer(tiflow.use(AsyncRecorder("b", events)))
     with eager():
         assert headers() == {}
         assert flow.start().result() == {"a": "start", "b": "start"}
         assert events == ["a enters headers(1,)", "b enters headers(1,)", "b leaves", "a leaves"]
+        assert seen == [{"a": "start", "b": "start"}] * 2
         events.clear()
         with_own = async_headers.options(headers={"c": "own"})
         assert with_own.submit().result() == {"a": "submit", "b": "submit", "c": "own"}
@@ -83,6 +88,26 @@ def test_only_the_last_failure_is_logged_as_an_error(caplog: pytest.LogCaptureFi
     ]
     retried = logging.WARNING, "flaky failed, and will be retried", tiflow.Retry
     assert records == [retried, retried, (logging.ERROR, "flaky failed", KeyError)]
+
+
+def test_only_the_own_retry_on_and_the_own_retry_of_a_call_count():
+    attempts = []
+
+    @tiflow.task(retries=1, retry_on=lambda error: True)
+    def fail(error):
+        attempts.append(error)
+        raise error
+
+    @tiflow.task(retries=1, retry_on=OSError)
+    def parent():
+        attempts.append("parent")
+        fail.submit(tiflow.Retry()).result()
+
+    with eager():
+        fail.options(retry_on=OSError).start(KeyError()).wait()
+        assert len(attempts) == 1
+        parent.start().wait()
+        assert attempts.count("parent") == 1
 
 
 @pytest.mark.parametrize(

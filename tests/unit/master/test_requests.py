@@ -28,6 +28,8 @@ WRITES = {
     "DeployApp",
     "RollbackApp",
     "DeleteApp",
+    "PauseApp",
+    "ResumeApp",
     "SetLimit",
     "CancelJob",
     "CloneJob",

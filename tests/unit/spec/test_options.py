@@ -9,6 +9,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.spec import options, placeholders
 from tiflow.spec.job_file import parse_job, with_options
 from tiflow.spec.model import DEFAULT_RETRY
+from tiflow.testing import eager
 
 
 def test_each_option_has_a_check():
@@ -47,8 +48,8 @@ def test_an_option_is_not_sent_back_and_forth_between_a_workflow_and_its_steps(p
 
 @pytest.mark.parametrize("name", ["backoff", "backoff_max"])
 def test_a_backoff_needs_retries_but_a_task_can_turn_them_off(name):
-    with pytest.raises(InvalidArgument, match=f"{name}: has no effect without retries"):
-        tiflow.task(abs, **{name: 1})
+    with eager(), pytest.raises(InvalidArgument, match=f"{name}: has no effect without retries"):
+        tiflow.task(abs, **{name: 1}).start(1)
     retried = tiflow.task(abs, retries=2, **{name: 1})
     assert retried.options(retries=0).explicit_options == {"retries": 0, name: 1}
     assert retried.options(retries=None).explicit_options == {}

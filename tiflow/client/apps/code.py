@@ -15,10 +15,11 @@ from tiflow.client.shipping import ship
 from tiflow.client.shipping.packing import AttachmentPacker, SentFile
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
-from tiflow.python.discovery import Found
+from tiflow.python.discovery import Description
 from tiflow.spec.deployed.apps import (
     APP_VARIABLE,
     DEFAULTS_VARIABLE,
+    MIDDLEWARE_VARIABLE,
     QUALIFIED_VARIABLE,
     VERSION_ID_CHARS,
     AppVersion,
@@ -81,12 +82,11 @@ def ship_code(
     return AppVersion(hashlib.sha256(content).hexdigest()[:VERSION_ID_CHARS], task, modules=imported)
 
 
-def with_names(version: AppVersion, functions: Mapping[str, Found]) -> AppVersion:
-    """Return a version whose tasks know which of its functions are named after their modules."""
-    qualified = [name for name, function in functions.items() if "." in name and "name" not in function.options]
-    if not qualified:
-        return version
-    env = version.code.env | {QUALIFIED_VARIABLE: " ".join(qualified)}
+def with_findings(version: AppVersion, found: Description) -> AppVersion:
+    """Return a version whose tasks know which functions are named after their modules, and where middleware is."""
+    qualified = [name for name, function in found.functions.items() if "." in name and "name" not in function.options]
+    lists = {QUALIFIED_VARIABLE: qualified, MIDDLEWARE_VARIABLE: found.middleware_modules}
+    env = version.code.env | {variable: " ".join(words) for variable, words in lists.items() if words}
     return replace(version, code=replace(version.code, env=env))
 
 

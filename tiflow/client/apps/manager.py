@@ -80,7 +80,7 @@ class Apps:
             old_names = {one.target: one.name for one in known.functions} if known else {}
             found = check.describe(client, app.name, project, version, [modules, old_names], timeout_ms)
             built = functions.build_functions(app, sources, found.functions, upload)
-            version = replace(code.with_names(version, found.functions), functions=built, classes=found.classes)
+            version = replace(code.with_findings(version, found), functions=built, classes=found.classes)
             upload.flush()
             replaces = known.revision if known else 0
             done = client._masters.call(api.DeployApp(name, version, ids.new_uid(client._rng), replaces, dry_run))

@@ -22,6 +22,7 @@ from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import check_named, is_async, undecorated
 from tiflow.python.running import WorkflowAttempt, WorkflowHost, importing, run
 from tiflow.spec.data.packs import Pack
+from tiflow.spec.deployed.apps import DESCRIBE_APP, MIDDLEWARE_VARIABLE
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
 from tiflow.spec.model import Blob, Python, TaskSpec
 
@@ -165,6 +166,9 @@ class Functions:
             from tiflow.python import event_loop  # imported late: few processes need asyncio
 
             self._has_asyncio_tasks = event_loop.has_tasks()
+        for name in batch.spec.env.get(MIDDLEWARE_VARIABLE, "").split():
+            with importing():
+                importlib.import_module(name)
         self.is_reusable = True
 
     def _warn_if_plain(self, name: str, function: object) -> None:
@@ -345,7 +349,7 @@ def warm_up(example: Batch) -> None:
 def _result(function: Callable[..., object], args: Sequence[Any], kwargs: dict[str, Any], batch: Batch) -> bytes:
     """Call the function and encode its return value; see `calls.encode`. Raises CallFailed, too."""
     function = undecorated(function)
-    if middleware.installed:
+    if middleware.installed and getattr(batch.spec.work, "function", "") != DESCRIBE_APP:
         function = middleware.surrounded(function)
     return encode_result(run(function, *args, **kwargs), batch)
 

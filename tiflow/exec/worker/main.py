@@ -927,6 +927,7 @@ class Worker:
             return self._fail(End(b"", run_us), batch.mask(str(error)), is_fault=True)
         mask = batch.mask if batch.spec.secrets else None
         if stop_reason == "timeout":
+            error.add_note("tiflow: the task has exceeded its timeout")
             middleware.log_failure(name, error, will_retry=has_retries and retry.retries_crashes, verb="timed out")
         if stop_reason is not None:
             return End(None, run_us, stopped=True, trace=user_traceback(error, mask))

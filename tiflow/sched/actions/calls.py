@@ -20,6 +20,7 @@ from tiflow.sched.state.index import OWNER_KINDS
 from tiflow.sched.state.parts import WHOLE, Chore, ResultRange, Work
 from tiflow.sched.state.sharing import shared_keys
 from tiflow.sched.state.state import State
+from tiflow.spec.model import Millis
 
 NOTES_KEPT = 20
 NOTE_CHARS_MAX = 1_000
@@ -122,11 +123,28 @@ def stop_if_overdue(state: State, uid: int) -> bool:
     job, now_ms = state.calls[uid], state.clock.now_ms
     if 0 < job.expires_at_ms <= now_ms:
         stop(state, job, Outcome(Code.EXPIRED))
-    elif 0 < job.deadline_at_ms <= now_ms:
-        stop(state, job, Outcome(Code.DEADLINE_PASSED))
-    else:
+        return True
+    if not 0 < job.deadline_at_ms <= now_ms:
         return False
+    later_ms = _end_of_grace_after_pause(state, job)
+    if later_ms > now_ms:
+        state.calls.put(replace(job, deadline_at_ms=later_ms))
+    else:
+        stop(state, job, Outcome(Code.DEADLINE_PASSED))
     return True
+
+
+def _end_of_grace_after_pause(state: State, job: Call) -> Millis:
+    """A canceled workflow cannot clean up while its app is paused, so it gets its whole grace period afterwards.
+
+    Return the log time at which that period ends. For any other job, return a time in the past.
+    """
+    template = template_of(state, job)
+    if not job.cleanup_from or template is None or template.app not in state.apps:
+        return 0
+    app = state.apps[template.app]
+    since_ms = state.clock.now_ms if app.is_paused else app.resumed_at_ms
+    return since_ms + options_of(state, job).grace_ms
 
 
 def close(state: State, call: Call, outcome: Outcome) -> Call:

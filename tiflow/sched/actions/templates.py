@@ -105,8 +105,8 @@ def deploy(state: State, release: Release, templates: Sequence[Template], replac
     _unlist(state, release.app, older[kept:])
     for uid in list(state.index.loads):
         executors.review_leases(state, uid)  # calls that have not begun must get the new version
-    versions, is_paused = (release.version, *older[:kept]), release.app in state.index.paused_apps
-    app = state.apps.put(App(release.app, versions, state.new_uid(), release.project, is_paused))
+    app = state.apps.get(release.app) or App(release.app, (), 0, release.project)
+    app = state.apps.put(replace(app, versions=(release.version, *older[:kept]), deploy=state.new_uid()))
     follow_app(state, app.name, old_functions)
     return app
 
@@ -119,7 +119,10 @@ def set_paused(state: State, name: str, *, is_paused: bool) -> None:
     Raises:
         NotFound: There is no such app.
     """
-    state.apps.put(replace(find_app(state, name), is_paused=is_paused))
+    app = find_app(state, name)
+    if app.is_paused and not is_paused:
+        app = replace(app, resumed_at_ms=state.clock.now_ms)
+    state.apps.put(replace(app, is_paused=is_paused))
     if is_paused:
         for uid in list(state.index.loads):
             executors.review_leases(state, uid)  # executors must give back the calls that have not begun

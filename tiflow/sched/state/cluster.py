@@ -116,6 +116,7 @@ class App(Record, frozen=True):
     deploy: int  #: differs after each deploy
     project: str = DEFAULT_PROJECT
     is_paused: bool = False
+    resumed_at_ms: Millis = 0  #: log time at which its last pause has ended
 
 
 class RunTime(Record, frozen=True):

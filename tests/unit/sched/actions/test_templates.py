@@ -4,12 +4,13 @@ import pytest
 
 from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
-from tiflow.sched.actions import retries, templates
+from tiflow.sched.actions import jobs, retries, templates, workflows
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.cluster import Release, Template
 from tiflow.sched.state.options import CallOptions, FollowUp
 from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.model import DAY_MS
+from tiflow.spec.steps import SIGNAL, StepSpec
 
 F = Template("app/f", options=CallOptions(retries=1, backoff_ms=0))
 
@@ -138,3 +139,28 @@ def test_a_paused_app_finishes_what_has_begun_and_starts_nothing_even_after_a_de
     cluster.report(other, Code.SUCCEEDED)
     cluster.run(templates.set_paused, "app", is_paused=False)
     assert [call.uid for call in cluster.running()] == [begun, granted]
+
+
+def test_a_pause_does_not_use_up_the_grace_period_of_a_canceled_workflow() -> None:
+    cluster = Cluster()
+    cluster.join()
+    cluster.deploy("v1", Template("app/w", options=CallOptions(grace_ms=1_000), is_workflow=True))
+    uid = cluster.start("app/w")
+    holder = workflows.LeaseHolder(uid, cluster[uid].lease.fence)
+    cluster.run(workflows.begin_wait, holder, StepSpec(1, SIGNAL, "paid"))
+    cluster.run(workflows.suspend, holder, 1)
+    cluster.run(templates.set_paused, "app", is_paused=True)
+    cluster.run(jobs.cancel, cluster.id_of(uid))
+
+    for passed_ms in (1_000, 999):
+        cluster.now_ms += passed_ms
+        cluster.settle()
+    cluster.run(templates.set_paused, "app", is_paused=False)
+    cluster.now_ms += 999
+    cluster.settle()
+    assert cluster[uid].phase is Phase.RUNNING
+    assert cluster[uid].stop is None
+
+    cluster.now_ms += 1
+    cluster.settle()
+    assert cluster[uid].stop is not None
