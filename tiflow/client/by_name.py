@@ -1,5 +1,6 @@
 """Starts the functions of apps by name. Only the name, the arguments and the caller's own options are sent."""
 
+import dataclasses
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -21,6 +22,7 @@ from tiflow.python.encoding import call_item, json_item, plain_arguments
 from tiflow.python.pickling import pickler
 from tiflow.python.pickling.app_classes import describe_classes
 from tiflow.python.runner import (
+    Arguments,
     Function,
     check_iterables,
     find_by_name,
@@ -43,7 +45,7 @@ from tiflow.spec.deployed.call_options import (
 )
 from tiflow.spec.deployed.json_arguments import json_digest, json_text
 from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX, Attachment, Python, TaskSpec
-from tiflow.spec.options import START, Options, check_options
+from tiflow.spec.options import START, Options
 from tiflow.views.records import JobInfo
 
 KNOWN_FUNCTIONS_MAX = 1_000
@@ -62,6 +64,7 @@ class NamedFunction:
     _options: Mapping[str, Any] = field(default_factory=dict)
     _target: str = field(default="", repr=False)  #: see `StartCall.target`
     _local: Function | None = field(default=None, repr=False, compare=False)  #: the caller's copy, if it has one
+    _is_prepared: bool = field(default=False, repr=False)  #: whether middleware has seen the call
 
     def options(self, **options: Unpack[Options]) -> "NamedFunction":
         """Return the same function with options that override the deployed options.
@@ -85,6 +88,8 @@ class NamedFunction:
             AlreadyExists: A job with the same `id` has a different function or different arguments, or was canceled.
             Unavailable, OutcomeUnknown: No leader answered in time. Retry the call with ``id=error.job_id``.
         """
+        if middleware.installed and not self._is_prepared:
+            return self._prepared("start", (args, kwargs)).start(*args, **kwargs)
         digest = self._digest(args, kwargs) if "id" in self._options else 0
         plain = plain_arguments(args, kwargs)
         if plain is not None and memoryview(plain.data).nbytes <= INLINE_BYTES_MAX:
@@ -109,6 +114,8 @@ class NamedFunction:
 
         Raises ValueError if the iterables differ in length, and otherwise the same errors as `start`.
         """
+        if middleware.installed and not self._is_prepared:
+            return self._prepared("start_map", None).start_map(*iterables, **kwargs)
         check_iterables("start_map", iterables)
         columns: list[Any] = [items if isinstance(items, Sequence) else [] for items in iterables]
         sources = [
@@ -170,20 +177,17 @@ class NamedFunction:
         options = {key: value for key, value in self._options.items() if key not in ("id", "project")}
         return names.qualified(self.name, self._project()), options
 
-    def _with_headers(self, options: dict[str, Any], *, is_map: bool) -> dict[str, Any]:
-        method = "start_map" if is_map else "start"
-        headers = middleware.headers_for(self.name.rpartition("/")[2], method, options.get("headers"))
-        if not headers:
-            return options
-        return options | check_options({"headers": headers}, START)
+    def _prepared(self, method: str, arguments: Arguments | None) -> "NamedFunction":
+        """Return this function with the options that middleware has set for one call."""
+        added = middleware.added_options(self.name.rpartition("/")[2], method, self._options, arguments)
+        options = {**self._options, **check_caller_options(added)}
+        return dataclasses.replace(self, _options=options, _is_prepared=True)
 
     def _send(self, arguments: api.EncodedArguments | api.JsonArguments, upload: Upload | None = None) -> Job[Any]:
         if upload is not None:
             upload.flush()
         (name, options), client = self._request, self._client
         own_id = self._options.get("id") or ""
-        if middleware.installed:
-            options = self._with_headers(options, is_map=getattr(arguments, "map_count", None) is not None)
 
         def send(id: str, token: str, at_ms: int) -> api.StartNews | JobInfo:
             call = api.StartCall(

@@ -9,6 +9,7 @@ import importlib
 import inspect
 import os
 import pkgutil
+import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, islice
@@ -32,6 +33,7 @@ from tiflow.spec.model import JobSpec
 from tiflow.spec.options import FOLLOW_UPS, TASK, plain, without_retry_functions
 
 FOLLOW_UP_RULE = "in an app, it must be a task, a workflow, a URL, or a command that is installed on the executors"
+_REPORT_CRASH = "tiflow.sdk.crashes:tiflow_report_crash"
 _WARNINGS_MAX, _VARIABLES_MAX, _LINE_CHARS_MAX = 20, 1_000, 500
 _Line = Annotated[str, Meta(max_length=_LINE_CHARS_MAX)]
 
@@ -149,6 +151,8 @@ def find_functions(modules: Mapping[str, Iterable[str]]) -> dict[str, Function]:
                 "function at its top level, or remove the module from the list"
             )
         pending += own
+    if running.working_dir and any("*" in entry for entry in modules):  # as in Celery, an imported task counts too
+        pending += _imported_functions()
     found: dict[str, Function] = {}
     while pending:
         function = pending.pop()
@@ -157,13 +161,30 @@ def find_functions(modules: Mapping[str, Iterable[str]]) -> dict[str, Function]:
             function.check_outermost()
             found[_target(function)] = function
             pending += follow_ups_of(function).values()
-            if hasattr(function, "tiflow_on_abort"):
-                pending.append(function.tiflow_on_abort)
+            pending += filter(None, [_on_abort_of(function)])
         elif known.explicit_options != function.explicit_options:
             raise InvalidArgument(
                 f"{_target(function)} would be deployed twice with different options; set them in its decorator"
             )
     return dict(sorted(found.items()))
+
+
+def _imported_functions() -> Iterator[Function]:
+    """Yield the tasks and workflows of all modules of the app that are imported by now, except for scheduled ones."""
+    for module in list(sys.modules.values()):
+        if type(module) is ModuleType and str(vars(module).get("__file__")).startswith(running.working_dir + os.sep):
+            own = (one for one in _functions_in(module) if one.__module__ == module.__name__)
+            yield from (one for one in own if "cron" not in one.explicit_options and one.target is one)
+
+
+def _on_abort_of(function: Function) -> Function | None:
+    """See `AppFunction.on_abort`."""
+    on_abort: Function | None = getattr(function, "tiflow_on_abort", None)
+    if on_abort is not None or function.is_workflow or function.__module__.startswith("tiflow."):
+        return on_abort
+    if middleware.reports_errors():
+        on_abort = pkgutil.resolve_name(_REPORT_CRASH)
+    return on_abort
 
 
 def _names_of(functions: Mapping[str, Function], old_names: Mapping[str, str]) -> dict[str, str]:
@@ -236,8 +257,9 @@ def _describe(function: Function, names: Mapping[str, str]) -> Found:
     )
     summary = (inspect.getdoc(inspect.unwrap(signed)) or "").partition("\n\n")[0]
     found = Found(target, function.is_workflow, parameters, options, follow_ups, _line(summary, SUMMARY_CHARS_MAX))
-    if hasattr(function, "tiflow_on_abort"):
-        return replace(found, on_abort=names[_target(function.tiflow_on_abort)])
+    on_abort = _on_abort_of(function)
+    if on_abort is not None:
+        return replace(found, on_abort=names[_target(on_abort)])
     return found
 
 

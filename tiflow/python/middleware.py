@@ -4,22 +4,25 @@ Callers check `installed` first, so a program without middleware calls no functi
 """
 
 import functools
+import importlib
 import inspect
 import logging
+import os
 import sys
 import traceback
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
     AsyncExitStack,
     ExitStack,
     asynccontextmanager,
+    contextmanager,
     nullcontext,
     suppress,
 )
 from contextvars import Context, copy_context
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from types import MethodType
 from typing import Any, Self, TypeVar
 
@@ -28,13 +31,14 @@ from msgspec import json
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import InvalidArgument
 from tiflow.python import running
-from tiflow.python.runner import Function, layers, name_of
+from tiflow.python.runner import Arguments, Function, layers, name_of
 from tiflow.spec.failures import Retry, cause_of, describe, is_retried
 from tiflow.spec.model import RetryPolicy
 
 F = TypeVar("F")
 
 LOGGER = "tiflow.task"
+FLUSH_S_MAX = 2.0  #: as long as Sentry itself waits when a process exits
 #: The attribute in which an exception takes the context variables of its task to `log_failure`. Middleware has
 #: usually reset them by then, but the log record needs values such as a request id.
 _CONTEXT = "_tiflow_context"
@@ -45,31 +49,45 @@ class OutgoingCall:
     """A call that is about to be sent, as `Middleware.before_call` receives it.
 
     Attributes:
-        name: The name of the task or the workflow.
-        method: ``"start"``, ``"start_map"`` or ``"submit"``, which also stands for `map`.
-        headers: The option `headers`, to which middleware may add. All items of a map share these headers.
+        name: The name of the task or the workflow, without its module.
+        method: ``"start"``, ``"start_map"``, ``"submit"`` or ``"map"``.
+        args: The positional arguments; empty for a map.
+        kwargs: The keyword arguments; empty for a map.
+        headers: The option `headers`, to which middleware may add strings. All items of a map share them.
     """
 
     name: str
     method: str
+    args: tuple[Any, ...]
+    kwargs: Mapping[str, Any]
     headers: dict[str, str]
+    _id: str = field(default="", repr=False)
+
+    @property
+    def id(self) -> str:
+        """The id that the job will have, unless the call joins another job. It is "" for `submit` and `map`."""
+        if not self._id and self.method.startswith("start"):
+            self._id = os.urandom(16).hex()
+        return self._id
 
 
-@dataclass(frozen=True)
+@dataclass
 class IncomingCall:
     """A call that is about to run, as `Middleware.around` receives it. `tiflow.current` describes its attempt.
 
     Attributes:
-        name: The name of the task.
+        name: The name of the task, without its module.
         args: Its positional arguments.
         kwargs: Its keyword arguments.
         headers: The headers that its caller has set. A step has the headers of its workflow.
+        result: What the task has returned. It is None until then.
     """
 
     name: str
     args: tuple[Any, ...]
     kwargs: Mapping[str, Any]
     headers: Mapping[str, str]
+    result: Any = None
 
 
 class Middleware:
@@ -151,23 +169,37 @@ def use(middleware: Middleware) -> Callable[[], None]:
 # ---- in the caller
 
 
-def headers_for(name: str, method: str, given: Mapping[str, str] | None) -> dict[str, str]:
-    """Return the headers of a call after all middleware has seen it. `given` is the caller's own option."""
-    call = OutgoingCall(name, method, dict(given or {}))
+def added_options(name: str, method: str, given: Mapping[str, Any], arguments: Arguments | None) -> dict[str, Any]:
+    """Show a call to all middleware, and return the options that it has set. `arguments` is None for a map."""
+    args, kwargs = arguments or ((), {})
+    own_id = given.get("id") or ""
+    call = OutgoingCall(name, method, args, kwargs, dict(given.get("headers") or {}), own_id)
     for middleware in installed:
         middleware.before_call(call)
-    return call.headers
+    options: dict[str, Any] = {}
+    if call.headers:
+        options["headers"] = call.headers
+    if call._id != own_id:
+        options["id"] = call._id
+    return options
 
 
-def with_headers(function: F, method: str) -> F:
-    """Return a task or a workflow with the headers of one call. Raises InvalidArgument."""
+def prepared(function: F, method: str, arguments: Arguments | None = None) -> F:
+    """Return a task or a workflow with the options that middleware has set for one call. Raises InvalidArgument."""
     assert isinstance(function, Function)
     if function.is_command:
         return function
-    headers = headers_for(function.__name__, method, function.explicit_options.get("headers"))
-    if not headers:
+    options = added_options(function.__name__, method, function.explicit_options, arguments)
+    if not options:
         return function
-    return function.options(headers=headers)  # type: ignore[attr-defined, no-any-return]
+    return function.options(**options)  # type: ignore[attr-defined, no-any-return]
+
+
+def prepared_for_submit(function: F, calls: Iterable[Arguments]) -> F:
+    """Like `prepared`. A map of one item looks like `submit`."""
+    if isinstance(calls, list) and len(calls) == 1:
+        return prepared(function, "submit", calls[0])
+    return prepared(function, "map")
 
 
 def refuse_headers(options: Mapping[str, Any]) -> None:
@@ -177,6 +209,40 @@ def refuse_headers(options: Mapping[str, Any]) -> None:
 
 
 # ---- in the worker process
+
+
+class _SentryScopes(Middleware):
+    """Gives each attempt its own user, tags, breadcrumbs and trace, which would otherwise stay in a warm process."""
+
+    @contextmanager
+    def around(self, attempt: IncomingCall) -> Iterator[None]:
+        with sys.modules["sentry_sdk"].isolation_scope() as scope:
+            scope.clear_breadcrumbs()
+            scope.set_new_propagation_context()
+            yield
+
+
+def install_for_libraries() -> None:
+    """Install the middleware for the libraries that this worker process has loaded, unless it is there already."""
+    kinds = {type(middleware).__name__ for middleware in installed}
+    if "django.db" in sys.modules and running.has_django() and "DatabaseConnections" not in kinds:
+        importlib.import_module("tiflow.django.workers").install()
+    if hasattr(sys.modules.get("sentry_sdk"), "isolation_scope") and _SentryScopes.__name__ not in kinds:
+        installed.insert(0, _SentryScopes())
+
+
+def reports_errors() -> bool:
+    """Whether this process would tell somebody of a failure, through Sentry or by mail to Django's admins."""
+    if hasattr(sys.modules.get("sentry_sdk"), "is_initialized") and sys.modules["sentry_sdk"].is_initialized():
+        return True
+    return running.has_django() and bool(sys.modules["django.conf"].settings.ADMINS)
+
+
+def flush_reports() -> None:
+    """Wait briefly until Sentry has sent its events. Call this before an exit that skips the `atexit` functions."""
+    if "sentry_sdk" in sys.modules:
+        with suppress(Exception):
+            sys.modules["sentry_sdk"].flush(timeout=FLUSH_S_MAX)
 
 
 def own_headers() -> dict[str, str]:
@@ -230,10 +296,11 @@ def _call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         for middleware in installed:
             stack.enter_context(middleware.around(call))
         try:
-            return running.run(function, *args, **kwargs)
+            call.result = result = running.run(function, *args, **kwargs)
         except BaseException as error:
             failure.note(error)
             raise
+    return result
 
 
 async def _call_async(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -243,10 +310,11 @@ async def _call_async(function: Callable[..., Any], /, *args: Any, **kwargs: Any
             for middleware in installed:
                 await stack.enter_async_context(middleware.around_async(call))
             try:
-                return await running.run_async(function, *args, **kwargs)
+                call.result = result = await running.run_async(function, *args, **kwargs)
             except BaseException as error:
                 failure.note(error)
                 raise
+    return result
 
 
 def judge_failure(name: str, function: object, error: BaseException, retry: RetryPolicy | None) -> bool:
@@ -269,17 +337,19 @@ def judge_failure(name: str, function: object, error: BaseException, retry: Retr
     return will_retry
 
 
-def log_failure(name: str, error: BaseException, *, will_retry: bool = False, verb: str = "failed") -> None:
+def log_failure(
+    name: str, error: BaseException, *, will_retry: bool = False, verb: str = "failed", job_id: str = ""
+) -> None:
     """Pass an exception to `logging` and Sentry. Only a final failure is an error, which alerts people."""
     context = vars(error).pop(_CONTEXT, None) or copy_context()
-    context.run(_log_failure, name, error, will_retry, verb)
+    context.run(_log_failure, name, error, will_retry, verb, job_id)
 
 
-def _log_failure(name: str, error: BaseException, will_retry: bool, verb: str) -> None:
+def _log_failure(name: str, error: BaseException, will_retry: bool, verb: str, job_id: str) -> None:
     logger = logging.getLogger(LOGGER)
     if not logger.handlers:
         logger.addHandler(logging.NullHandler())  # the job's log has the traceback already
-    job_id = task_variables().get("TIFLOW_JOB_ID", "")
+    job_id = job_id or task_variables().get("TIFLOW_JOB_ID", "")
     level, message = logging.ERROR, f"%s {verb}"
     if will_retry:
         level, message = logging.WARNING, f"%s {verb}, and will be retried"

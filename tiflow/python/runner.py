@@ -9,6 +9,7 @@ import functools
 import inspect
 import os
 import pkgutil
+import re
 import sys
 import threading
 import time
@@ -30,12 +31,13 @@ from tiflow.spec.deployed.apps import APP_VARIABLE, DEFAULTS_VARIABLE
 from tiflow.spec.deployed.signatures import VAR_KEYWORD, VAR_POSITIONAL, Parameter, check_fit
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Millis
-from tiflow.spec.options import CALL_KINDS, NEED_RETRIES, Place, retry_functions
+from tiflow.spec.options import CALL_KINDS, FOLLOW_UPS, NEED_RETRIES, Place, retry_functions
 from tiflow.spec.steps import WAIT_MS_MAX
 
 Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]  #: the positional and keyword arguments of one call
 
 WRAPPERS_MAX = 100  #: depth to which decorators and partials are followed
+_FUNCTION_NAME = re.compile(r"[\w.]+:[\w.]+")  #: URLs and secrets have a slash
 SHAPES_MAX = 100  #: see `Function._shapes`
 #: what to write instead of the methods of a Celery task
 _CELERY_METHODS = {
@@ -348,13 +350,30 @@ def options_for(function: Function, place: Place) -> dict[str, Any]:
         unset = set(function.unset_options)
         if "retries" in unset:
             unset.update(NEED_RETRIES)
-        options = {name: value for name, value in defaults.items() if name not in unset} | options
+        options = (
+            _with_follow_ups({name: defaults[name] for name in defaults if name not in unset}, function) | options
+        )
     if not options:
         return {}
     kept = {*place.options, *function.caller_options, "gang"}
     if options.get("unique") is None and "if_exists" not in function.caller_options:
         kept.discard("if_exists")
     return {name: value for name, value in options.items() if name in kept}
+
+
+def _with_follow_ups(defaults: dict[str, Any], function: Function) -> dict[str, Any]:
+    """Import the follow-ups that the defaults of an app name as "module:function". None is its own follow-up."""
+    for key in FOLLOW_UPS:
+        name = defaults.get(key)
+        if type(name) is not str or not _FUNCTION_NAME.fullmatch(name):
+            continue
+        try:
+            defaults[key] = pkgutil.resolve_name(name)
+        except (ImportError, AttributeError) as error:
+            raise InvalidArgument(f'defaults.{key} = "{name}": cannot be imported ({error}); correct it') from None
+        if getattr(defaults[key], "_origin", None) is function._origin:
+            del defaults[key]
+    return defaults
 
 
 def check_iterables(method: str, iterables: tuple[Iterable[Any], ...]) -> None:

@@ -17,7 +17,7 @@ from tiflow.python.runner import Function, options_for
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.limit_option import with_keys
 from tiflow.spec.model import Attachment, Blob, JobSpec, TaskSpec
-from tiflow.spec.options import FOLLOW_UPS, START, WORKFLOW, check_options, plain
+from tiflow.spec.options import FOLLOW_UPS, START, TASK, WORKFLOW, check_options, plain
 from tiflow.spec.steps import GRACE, NEEDS_MAX, Data
 
 PLAIN_BYTES_MAX = 4 << 10
@@ -150,9 +150,9 @@ def is_workflow(value: object) -> TypeGuard[Function]:
 
 def follow_ups_of(function: Function) -> dict[str, Function]:
     """Return the tasks and workflows in the options `on_failure` and `on_success` of a function."""
-    found = {}
+    found, options = {}, options_for(function, TASK)
     for key in FOLLOW_UPS:
-        value = function.explicit_options.get(key)
+        value = options.get(key)
         if isinstance(value, Function) and not value.is_command:
             found[key] = value
     return found

@@ -201,7 +201,7 @@ class _Runner:
     def submit(self, function: Function, arguments: Iterable[Arguments]) -> list[Any]:
         if running.shared_call.get() is None and not function.is_command:  # the caller is the test, and not a task
             runner.refuse_submit_in_app(function)
-        function = middleware.with_headers(function, "submit")
+        function = middleware.prepared_for_submit(function, arguments)
         given = check_options(options_for(function, SUBMIT), SUBMIT)
         keys, futures = KeyReader(function, given), []
         valid: dict[_EagerFuture, bytes] = {}  #: with the pickled arguments
@@ -240,14 +240,14 @@ class _Runner:
             self._failed.append((f"a call of {function.__name__}", future))
 
     def start(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Job[Any]:
-        function = middleware.with_headers(function, "start")
+        function = middleware.prepared(function, "start", (args, kwargs))
         return self._start(function, [(args, kwargs)], is_call=not function.is_workflow)
 
     def start_map(self, function: Function, iterables: Sequence[Iterable[Any]], kwargs: dict[str, Any]) -> Job[Any]:
         for items in iterables:
             if isinstance(items, str | bytes):
                 raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
-        function = middleware.with_headers(function, "start_map")
+        function = middleware.prepared(function, "start_map")
         return self._start(function, ((args, kwargs) for args in zip(*iterables, strict=True)), is_call=False)
 
     def _start(self, function: Function, arguments: Iterable[Arguments], *, is_call: bool) -> Job[Any]:

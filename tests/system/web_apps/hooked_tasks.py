@@ -23,6 +23,7 @@ import tiflow
 import tiflow.opentelemetry
 
 request_id = ContextVar("request_id")
+reported = []  #: the job of each event of Sentry, which is reported just before its mail
 waiting, released = [], threading.Event()
 
 
@@ -33,7 +34,7 @@ def note(kind, **fields):
 
 class Mail(BaseEmailBackend):
     def send_messages(self, messages):
-        note("mail", subject=messages[0].subject, request_id=request_id.get(None))
+        note("mail", **reported[-1], subject=messages[0].subject, request_id=request_id.get(None))
 
 
 class Transport(sentry_sdk.transport.Transport):
@@ -41,7 +42,9 @@ class Transport(sentry_sdk.transport.Transport):
         event = envelope.get_event()
         if event is not None:
             error = event["exception"]["values"][-1]
-            note("sentry", type=error["type"], functions=[one["function"] for one in error["stacktrace"]["frames"]])
+            functions = [frame["function"] for frame in error["stacktrace"]["frames"]]
+            reported.append({"job": event["tags"]["tiflow.job"]})
+            note("sentry", **reported[-1], type=error["type"], functions=functions, user=event.get("user"))
 
 
 class Exporter(SpanExporter):
@@ -60,6 +63,8 @@ class RequestId(tiflow.Middleware):
             yield
         except ArithmeticError as error:
             note("swallowed", name=attempt.name, args=attempt.args, error=str(error))
+        else:
+            note("returned", result=attempt.result if attempt.name == "divide" else None)
         finally:
             request_id.set(None)
 
@@ -106,6 +111,18 @@ def parent():
 @tiflow.task(retries=1, backoff=0)
 def divide(number):
     return 1 / number
+
+
+@tiflow.task
+def crash():
+    os._exit(3)
+
+
+@tiflow.task
+def log_in(user):
+    if user:
+        sentry_sdk.set_user({"id": user})
+    raise PermissionError
 
 
 @tiflow.task(timeout=0.2)

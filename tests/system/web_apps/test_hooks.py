@@ -68,6 +68,22 @@ def test_the_headers_of_a_caller_reach_only_its_own_call(app: App, request: pyte
     assert app.parent.start().result() == ["start parent 5"] * 5
 
 
+def test_middleware_can_learn_the_id_of_a_job_before_it_exists(app: App, request: pytest.FixtureRequest):
+    seen = []
+
+    class Tracking(tiflow.Middleware):
+        def before_call(self, call) -> None:
+            seen.append((call.id, call.args, call.kwargs))
+
+    request.addfinalizer(tiflow.use(Tracking()))
+
+    jobs = [app.divide.start(1), app.divide.options(id="own").start(number=2), app.divide.start_map([4])]
+
+    assert seen == [(jobs[0].id, (1,), {}), ("own", (), {"number": 2}), (jobs[2].id, (), {})]
+    assert tiflow.gather(jobs) == [1, 0.5, [0.25]]
+    assert [note["result"] for note in app.notes("returned", jobs[1])] == [0.5]
+
+
 def test_the_functions_of_a_script_get_headers_and_their_own_retry_on(app: App, request: pytest.FixtureRequest):
     class Busy(Exception):
         pass
@@ -87,7 +103,7 @@ def test_the_functions_of_a_script_get_headers_and_their_own_retry_on(app: App, 
     with tiflow.connect(app.client._masters.addresses):
         calls = [whose.submit([Busy]), whose.submit(), *whose.map([(), ()]), whose.start([Busy]), whose.start()]
         calls += [whose.start_map([()]), flow.start(), flow.start()]
-        expected = ["submit whose 1", "submit whose 2", "submit whose 3", "submit whose 3", "start whose 4"]
+        expected = ["submit whose 1", "submit whose 2", "map whose 3", "map whose 3", "start whose 4"]
         expected += ["start whose 5", ["start_map whose 6"], "start flow 7", "start flow 8"]
         assert tiflow.gather(calls) == expected
         with pytest.raises(ValueError, match=r"^$"):
@@ -121,6 +137,7 @@ def test_a_trace_continues_in_steps_and_children(app: App, request: pytest.Fixtu
         ("divide", [0], "ZeroDivisionError", "divide", "divide failed"),
         ("hang", [], "TaskStopped", "hang", "hang timed out"),
         ("fails_in_a_step", [], "ZeroDivisionError", "divide", "divide failed"),
+        ("crash", [], "TaskFailed", "tiflow_report_crash", "crash crashed"),
         ("fails_itself", [], "KeyError", "fails_itself", "fails_itself failed"),
     ],
 )
@@ -128,10 +145,20 @@ def test_a_final_failure_reaches_sentry_and_the_admins_once(app: App, name, args
     job = getattr(app, name).options(**{"hang": {"grace": "1m"}}.get(name, {})).start(*args)
 
     assert job.wait().state == "failed"
-    (event,), (mail,) = app.notes("sentry", job), app.notes("mail", job)
+    (mail,) = eventually(lambda: app.notes("mail", job), within_s=60)
+    (event,) = app.notes("sentry", job)
     assert event["type"] == error
     assert function in event["functions"]
     assert mail["subject"] == f"[Django] ERROR: {subject}"
+
+
+def test_the_user_that_a_task_has_told_sentry_does_not_stay_in_the_process(app: App):
+    jobs = []
+    for user in ("ada", "", ""):
+        jobs.append(app.log_in.start(user))
+        jobs[-1].wait()
+
+    assert [app.notes("sentry", job)[0]["user"] for job in jobs] == [{"id": "ada"}, None, None]
 
 
 def test_middleware_sees_the_arguments_and_the_exception_but_cannot_hide_a_failure(app: App):
@@ -185,3 +212,17 @@ def test_every_worker_imports_the_modules_that_install_middleware(app: App, tmp_
 
     with pytest.raises(KeyError, match="fail"):
         app.client.function("listed/fail").options(recycle_after=5).start().result()
+
+
+def test_a_pattern_finds_imported_tasks_and_the_defaults_can_name_a_follow_up(app: App, tmp_path: Path):
+    write_app(tmp_path, "@tiflow.task\ndef mail(to): raise KeyError(to)", module="mails")
+    code = "import mails\n@tiflow.task\ndef failed(event): return event['args']"
+    write_app(tmp_path, code, app="found", settings='defaults = { on_failure = "tasks:failed" }')
+    project = tmp_path / "pyproject.toml"
+    project.write_text(project.read_text().replace('"tasks"', '"*tasks"'))
+    app.client.apps.deploy(tmp_path)
+
+    app.client.function("found/mail").start("ada")
+
+    (follow_up,) = eventually(lambda: list(app.client.jobs(function="found/failed")), within_s=60)
+    assert app.client.job(follow_up.id).result() == ("ada",)

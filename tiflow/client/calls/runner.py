@@ -60,7 +60,7 @@ class ClusterRunner:
         if function.is_command:
             return self._submit_command(function, calls)
         if middleware.installed:
-            function = middleware.with_headers(function, "submit")
+            function = middleware.prepared_for_submit(function, calls)
         reusable: Reusable | None = function._reusable
         if reusable is None or not reusable.is_current(function, self.queue):
             reusable = function._reusable = Reusable(function, partial(self._prepare_task, function))
@@ -245,7 +245,7 @@ class ClusterRunner:
         if named is not None:
             return named.start(*args, **kwargs)
         if middleware.installed:
-            function = middleware.with_headers(function, "start")
+            function = middleware.prepared(function, "start", (args, kwargs))
         if function.is_workflow:
             return workflow_submission.submit(self.client, function, args, kwargs)
         options = options_for(function, START)
@@ -261,7 +261,7 @@ class ClusterRunner:
         if named is not None:
             return named.start_map(*iterables, **kwargs)
         if middleware.installed:
-            function = middleware.with_headers(function, "start_map")
+            function = middleware.prepared(function, "start_map")
         options, of_caller = options_for(function, START), function.caller_options
         return starting.start_map(self.client, function.target, iterables, kwargs, options, of_caller=of_caller)
 

@@ -7,7 +7,6 @@ send their requests to the leader through the socket, and read the replies.
 """
 
 import faulthandler
-import importlib
 import logging
 import mmap
 import os
@@ -256,7 +255,7 @@ class Worker:
         self._paths: dict[str, str] = {}  #: see `task_paths`
         self._sent: SentDirectory | None = None  #: the same object as `_work_dir`, if the job has sent files
         self._has_files = False  #: whether `_sent` is ready for the calls of a shared worker
-        self._has_django = False  #: whether the middleware for Django is installed
+        self._module_count = 0  #: when the modules were last searched for libraries that need middleware
         self._meter = Meter()
         self.lifetime = Lifetime(0, settings.growth_bytes_max)
         self._preloader: Preloader | None = None  #: only with `recycle_after`, in the preloader and in its copies
@@ -506,6 +505,7 @@ class Worker:
 
     def _exit_after_leaving(self) -> Never:
         try:
+            middleware.flush_reports()
             self._streams.flush()
             words, end = self.words, _encode(self._left)
             count, size = divmod(words[FILLED], 1 << 32)
@@ -849,9 +849,9 @@ class Worker:
         found = self.functions.find(batch, index, process)
         if self.fd < 0:  # a child that an import or an initializer has forked
             exit_process()
-        if "django.db" in sys.modules and not self._has_django and running.has_django():
-            self._has_django = True
-            importlib.import_module("tiflow.django.workers").install()
+        if self._module_count != len(sys.modules):
+            middleware.install_for_libraries()
+            self._module_count = len(sys.modules)
         if self._sent is not None and not self._has_files:
             self._sent.keep_imports()
         self._has_files = batch.is_shared

@@ -1,0 +1,18 @@
+"""The task that reports a crash. A deploy adds it to an app that uses Sentry or mails errors to Django's admins."""
+
+from typing import Any
+
+from tiflow.errors import TaskFailed
+from tiflow.python import middleware
+from tiflow.sdk.task import task
+
+
+@task(on_failure=None, on_success=None)
+def tiflow_report_crash(event: dict[str, Any]) -> None:
+    """Report a call whose process was killed, and so could not report the failure itself."""
+    if event["reason"] != "crash":
+        return
+    try:
+        raise TaskFailed(event["error"], event["job_id"])
+    except TaskFailed as error:
+        middleware.log_failure(event["function"].rpartition("/")[2], error, verb="crashed", job_id=event["job_id"])
