@@ -172,7 +172,8 @@ def find_functions(modules: Mapping[str, Iterable[str]]) -> dict[str, Function]:
 def _imported_functions() -> Iterator[Function]:
     """Yield the tasks and workflows of all modules of the app that are imported by now, except for scheduled ones."""
     for module in list(sys.modules.values()):
-        if type(module) is ModuleType and str(vars(module).get("__file__")).startswith(running.working_dir + os.sep):
+        file = vars(module).get("__file__") if type(module) is ModuleType else None
+        if file and os.path.realpath(file).startswith(running.working_dir):
             own = (one for one in _functions_in(module) if one.__module__ == module.__name__)
             yield from (one for one in own if "cron" not in one.explicit_options and one.target is one)
 

@@ -176,7 +176,7 @@ def test_a_retry_uses_the_fix_unless_the_code_does_not_fit(app: App, cluster: Cl
     failed = job.wait()
     steps, recording = job.info(details=True).steps, tiflow.testing.record(job)
 
-    app.deploy(FIXED.replace("text = extract(", "text = load("))
+    app.deploy(FIXED.replace("text = extract(", "text = load(0) or extract("))
     with pytest.raises(FailedPrecondition, match=BOTH_LINES):
         job.retry()
     with pytest.raises(AssertionError, match=BOTH_LINES):

@@ -165,6 +165,8 @@ def use_app(ask: Ask) -> None:
     ask(api.DeployApp("shop", replace(version, id="b" * 12), token()[0], ask(api.GetApp("shop")).revision))
     ask(api.RollbackApp("shop", version.id, token()[0], ask(api.GetApp("shop")).revision))
     for request in (
+        api.PauseApp("shop"),
+        api.ResumeApp("shop"),
         api.CancelJob("call"),
         api.DeleteJob("call"),
         api.SetLimit("mail", concurrency=1),

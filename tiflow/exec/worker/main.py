@@ -934,7 +934,8 @@ class Worker:
         if isinstance(error, CallFailed):
             raised, final = error.raised, error.final
         else:
-            final = not middleware.judge_failure(name, task, error, retry if has_retries else None)
+            will_retry = middleware.judge_failure(name, task, error, retry if has_retries else None)
+            final = has_retries and not will_retry  # the leader counts the retries
             raised = Raised.capture(error, mask)
         exception = self._write_exception(batch, index, raised)
         end = End(None, run_us, raised.description, final, exception=exception, trace=raised.trace)
