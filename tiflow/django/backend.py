@@ -22,7 +22,7 @@ from tiflow.django import tasks_api
 from tiflow.django.commit import require_app
 from tiflow.django.tasks_api import TaskResultStatus, normalize_json, signals
 from tiflow.errors import InvalidArgument, NotFound, TaskFailed
-from tiflow.python import runner, running
+from tiflow.python import middleware, runner, running
 from tiflow.python.encoding import ARGUMENTS, encode_plain
 from tiflow.python.raised import remote_traceback
 from tiflow.python.signatures import check_arguments
@@ -356,6 +356,8 @@ def django_task_aborted(event: "JobEnd") -> None:
     try:
         raise TaskFailed(event["error"], event["job_id"])
     except TaskFailed as error:
+        if event["reason"] == "crash":
+            middleware.log_failure(task.name, error, verb="crashed", job_id=event["job_id"])
         _send_failure(result, error, _time(event["ended_at_ms"]))
 
 

@@ -2,22 +2,22 @@
 
 import asyncio
 import logging
+import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from contextvars import ContextVar, copy_context
+from contextvars import copy_context
+from functools import partial
 from typing import Any
 from weakref import WeakSet
 
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
-from django.db import connections, reset_queries
-from django.db.backends.signals import connection_created
+from django.db import OperationalError, connections, reset_queries
 from django.utils.log import AdminEmailHandler
 
 from tiflow.python.middleware import LOGGER, IncomingCall, Middleware, installed
 
-CONNECTED_CALLS_MAX = 16  #: async calls of one process that keep their connections while they wait
-
-_current_call: ContextVar["_AsyncCall | None"] = ContextVar("current_call", default=None)
+CONNECTED_CALLS_MAX = 16  #: async calls of one process that may be connected to databases at the same time
+POLL_S = 0.2  #: how often a call that waits for a connection checks whether it has ended, or asks for one again
 
 
 def install() -> None:
@@ -28,44 +28,91 @@ def install() -> None:
             logging.getLogger(LOGGER).addHandler(handler)
 
 
+class _Permits:
+    """Bounds the number of async calls that are connected. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._holders: set[_AsyncCall] = set()
+        self._changed = threading.Condition()
+        self._turn = threading.Lock()  #: only the first waiting call asks the holders
+
+    def acquire(self, call: "_AsyncCall") -> None:
+        """Wait until a call may connect. Raises OperationalError if the call is stopped in the meantime."""
+        while call not in self._holders:
+            if call.has_ended:
+                raise OperationalError("the call has ended while it was waiting for a database connection")
+            if self._turn.acquire(timeout=POLL_S):
+                try:
+                    self._try_to_add(call)
+                finally:
+                    self._turn.release()
+
+    def _try_to_add(self, call: "_AsyncCall") -> None:
+        with self._changed:
+            if len(self._holders) >= CONNECTED_CALLS_MAX:
+                for holder in self._holders:
+                    holder.ask_to_disconnect()
+                self._changed.wait(POLL_S)
+            if len(self._holders) < CONNECTED_CALLS_MAX and not call.has_ended:
+                self._holders.add(call)
+
+    def release(self, call: "_AsyncCall") -> None:
+        with self._changed:
+            self._holders.discard(call)
+            self._changed.notify()
+
+
 class _AsyncCall:
     """The connections of one async call, which belong to the thread in which `sync_to_async` runs its queries."""
 
-    def __init__(self) -> None:
-        self.loop = asyncio.get_running_loop()
+    def __init__(self, permits: _Permits) -> None:
         self.has_ended = False
+        self._permits = permits
+        self._loop = asyncio.get_running_loop()
         self._context = copy_context()
         self._cursors: WeakSet[Any] = WeakSet()
-        self._releasing: asyncio.Task[None] | None = None  #: the event loop keeps only a weak reference
+        self._disconnecting: asyncio.Task[None] | None = None
 
-    def note_cursor(self, execute: Callable[..., Any], sql: str, params: Any, many: bool, context: Any) -> Any:
-        """A wrapper for `connection.execute_wrappers`."""
+    def prepare_connections(self) -> None:
+        """Django has no hook before it connects, so this replaces the method in the objects of this thread."""
+        for connection in connections.all():
+            connection.connect = partial(self._connect, connection.connect)
+            connection.execute_wrappers.append(self._note_cursor)
+
+    def _connect(self, connect: Callable[[], None]) -> None:
+        self._permits.acquire(self)
+        connect()
+
+    def _note_cursor(self, execute: Callable[..., Any], sql: str, params: Any, many: bool, context: Any) -> Any:
         self._cursors.add(context["cursor"])
         return execute(sql, params, many, context)
 
-    def release(self) -> None:
+    def ask_to_disconnect(self) -> None:
         """Close the connections once the call's thread is idle. Django connects again for the next query."""
-        self._releasing = self.loop.create_task(sync_to_async(self._close_unused)(), context=self._context.copy())
+        self._loop.call_soon_threadsafe(self._begin_to_disconnect, context=self._context)
 
-    def _close_unused(self) -> None:
-        if self._cursors:  # the call may still read from a cursor, as `aiterator` does
+    def _begin_to_disconnect(self) -> None:
+        if not self.has_ended and (self._disconnecting is None or self._disconnecting.done()):
+            self._disconnecting = self._loop.create_task(sync_to_async(self._disconnect_if_unused)())
+
+    def _disconnect_if_unused(self) -> None:
+        opened = [one for one in connections.all(initialized_only=True) if one.connection is not None]
+        if self._cursors or not all(one.get_autocommit() for one in opened):  # `aiterator` keeps its cursor
             return
-        for connection in connections.all(initialized_only=True):
-            if connection.connection is not None and connection.get_autocommit():
-                connection.close()
+        connections.close_all()
+        self._permits.release(self)
 
 
 class DatabaseConnections(Middleware):
     """Closes the connections that have outlived their `CONN_MAX_AGE` or have broken, before and after each call.
 
-    As under ASGI, each async call has its own thread and connections, so no call waits for the queries of another or
-    sees its session. Hundreds of waiting calls would use up the connections of a database, so whenever one call too
-    many connects, the call that has connected first gives its connections up.
+    As under ASGI, each async call has its own thread and connections, so no call sees the session of another.
+    Hundreds of waiting calls would use up the connections of a database, so only a few may be connected. When a
+    further call needs a connection, those that are not using theirs give them up.
     """
 
     def __init__(self) -> None:
-        self._connected: dict[_AsyncCall, None] = {}  #: in the order in which they have connected
-        connection_created.connect(self._on_connection)
+        self._permits = _Permits()
 
     @contextmanager
     def around(self, attempt: IncomingCall) -> Iterator[None]:
@@ -78,33 +125,16 @@ class DatabaseConnections(Middleware):
     @asynccontextmanager
     async def around_async(self, attempt: IncomingCall) -> AsyncIterator[None]:
         async with ThreadSensitiveContext():
-            call = _AsyncCall()
-            _current_call.set(call)
+            call = _AsyncCall(self._permits)
             try:
+                await sync_to_async(call.prepare_connections)()
                 yield
             finally:
                 call.has_ended = True
-                self._connected.pop(call, None)
-                await sync_to_async(connections.close_all)()
-
-    def _on_connection(self, connection: Any, **_: Any) -> None:
-        """This runs in the thread that has connected."""
-        call = _current_call.get()
-        if call is None or call.has_ended:
-            return
-        if call.note_cursor not in connection.execute_wrappers:
-            # not at the end, which Django removes after `with connection.execute_wrapper(...)`
-            connection.execute_wrappers.insert(0, call.note_cursor)
-        call.loop.call_soon_threadsafe(self._note_connected, call)
-
-    def _note_connected(self, call: _AsyncCall) -> None:
-        if call.has_ended:
-            return
-        self._connected[call] = None
-        if len(self._connected) > CONNECTED_CALLS_MAX:
-            oldest = next(iter(self._connected))
-            del self._connected[oldest]
-            oldest.release()
+                try:
+                    await sync_to_async(connections.close_all)()
+                finally:
+                    self._permits.release(call)
 
 
 def _close_old() -> None:

@@ -362,18 +362,19 @@ def options_for(function: Function, place: Place) -> dict[str, Any]:
 
 
 def _with_follow_ups(defaults: dict[str, Any], function: Function) -> dict[str, Any]:
-    """Import the follow-ups that the defaults of an app name as "module:function". None is its own follow-up."""
+    """Import the follow-ups that the defaults of an app name as "module:function". These get no such default."""
+    imported = {}
     for key in FOLLOW_UPS:
         name = defaults.get(key)
         if type(name) is not str or not _FUNCTION_NAME.fullmatch(name):
             continue
         try:
-            defaults[key] = pkgutil.resolve_name(name)
+            imported[key] = pkgutil.resolve_name(name)
         except (ImportError, AttributeError) as error:
             raise InvalidArgument(f'defaults.{key} = "{name}": cannot be imported ({error}); correct it') from None
-        if getattr(defaults[key], "_origin", None) is function._origin:
-            del defaults[key]
-    return defaults
+    if any(getattr(one, "_origin", None) is function._origin for one in imported.values()):
+        return {name: value for name, value in defaults.items() if name not in imported}
+    return defaults | imported
 
 
 def check_iterables(method: str, iterables: tuple[Iterable[Any], ...]) -> None:

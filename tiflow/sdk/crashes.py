@@ -1,5 +1,7 @@
 """The task that reports a crash. A deploy adds it to an app that uses Sentry or mails errors to Django's admins."""
 
+import importlib
+from contextlib import suppress
 from typing import Any
 
 from tiflow.errors import TaskFailed
@@ -12,6 +14,8 @@ def tiflow_report_crash(event: dict[str, Any]) -> None:
     """Report a call whose process was killed, and so could not report the failure itself."""
     if event["reason"] != "crash":
         return
+    with suppress(Exception):  # the module may initialize Sentry
+        importlib.import_module(event["target"].partition(":")[0])
     try:
         raise TaskFailed(event["error"], event["job_id"])
     except TaskFailed as error:

@@ -128,7 +128,7 @@ PLANTS = {
     "key-from-uid": _plant(jobs, "start", "if token.is_idempotency_key:", "if False:", _RESTORES),
     "key-without-origin": _plant(jobs, "start", "state.cluster_row.origin,", '"",', {"start_empty": 0.01}),
     "rebuild-drops-keys": _plant(
-        takeover, "_at_beginning", "= lost.request,", '= replace(lost.request, key=""),', _REBUILDS
+        takeover, "_at_beginning", " lost.request,", ' replace(lost.request, key=""),', _REBUILDS
     ),
     "child-not-adopted": _plant(children, "find_earlier", "job.request.key != request.key", "True", _REBUILDS),
     "fence-without-clock": _plant(State, "set_clock", "first_fence(clock.wall_ms)", "0", _RESTORES),

@@ -24,7 +24,7 @@ import tiflow.opentelemetry
 
 request_id = ContextVar("request_id")
 reported = []  #: the job of each event of Sentry, which is reported just before its mail
-waiting, released = [], threading.Event()
+waiting = []
 
 
 def note(kind, **fields):
@@ -165,12 +165,13 @@ def lock_in_a_step():
     returns_a_lock()
 
 
-def query(number):
+def query(number, open_max):
     """Return a cursor that has not been read yet, but only for the first call."""
     connection.tenant = number
     cursor = connection.cursor()
     cursor.execute("select 7")
     waiting.append(connections["default"])
+    assert sum(one.connection is not None for one in waiting.copy()) <= open_max
     if number == 0:
         return cursor
     return None
@@ -178,11 +179,9 @@ def query(number):
 
 @tiflow.task(calls_per_worker=100)
 async def deliver(number, calls, open_max):
-    """Query, and wait until all calls have done so and most have lost their connections."""
-    cursor = await sync_to_async(query)(number)
-    while not released.is_set():
-        if len(waiting) == calls and sum(one.connection is not None for one in waiting) <= open_max:
-            released.set()
+    """Query, and wait until all calls have done so."""
+    cursor = await sync_to_async(query)(number, open_max)
+    while len(waiting) < calls:  # noqa: ASYNC110
         await asyncio.sleep(0.01)
     if cursor is not None:
         assert await sync_to_async(cursor.fetchone)() == (7,)

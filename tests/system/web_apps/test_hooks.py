@@ -39,6 +39,7 @@ class App:
 @pytest.fixture(scope="module")
 def app(tmp_path_factory: pytest.TempPathFactory) -> Iterator[App]:
     root, notes = tmp_path_factory.mktemp("app"), tmp_path_factory.mktemp("notes") / "notes"
+    notes.touch()
     write_app(root, "", settings=f'setup = "tasks:setup"\nenv = {{ NOTES = "{notes}" }}')
     shutil.copy(Path(__file__).with_name("hooked_tasks.py"), root / "tasks.py")
     with Cluster(masters=1, executors=1, slots=2) as cluster:
@@ -198,7 +199,7 @@ def test_a_result_that_cannot_be_stored_does_not_repeat_the_work(app: App, name:
 def test_waiting_async_calls_give_up_their_connections_and_share_none(app: App):
     calls = 3 * CONNECTED_CALLS_MAX
 
-    job = app.deliver.start_map(range(calls), calls=calls, open_max=CONNECTED_CALLS_MAX + 1)
+    job = app.deliver.start_map(range(calls), calls=calls, open_max=CONNECTED_CALLS_MAX)
 
     assert job.result(timeout=60) == list(range(calls))
 
@@ -216,8 +217,9 @@ def test_every_worker_imports_the_modules_that_install_middleware(app: App, tmp_
 
 def test_a_pattern_finds_imported_tasks_and_the_defaults_can_name_a_follow_up(app: App, tmp_path: Path):
     write_app(tmp_path, "@tiflow.task\ndef mail(to): raise KeyError(to)", module="mails")
-    code = "import mails\n@tiflow.task\ndef failed(event): return event['args']"
-    write_app(tmp_path, code, app="found", settings='defaults = { on_failure = "tasks:failed" }')
+    code = "import mails\n@tiflow.task\ndef failed(event): return event['args']\n@tiflow.task\ndef done(): pass"
+    settings = 'defaults = { on_failure = "tasks:failed", on_success = "tasks:done" }'
+    write_app(tmp_path, code, app="found", settings=settings)
     project = tmp_path / "pyproject.toml"
     project.write_text(project.read_text().replace('"tasks"', '"*tasks"'))
     app.client.apps.deploy(tmp_path)
