@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import re
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -18,6 +19,10 @@ from tiflow.python.middleware import LOGGER, IncomingCall, Middleware, installed
 
 CONNECTED_CALLS_MAX = 16  #: async calls of one process that may be connected to databases at the same time
 POLL_S = 0.2  #: how often a call that waits for a connection checks whether it has ended, or asks for one again
+#: statements whose effects would end with their connection, such as a lock or a role
+_CHANGES_SESSION = re.compile(
+    r"^\s*(SET|LISTEN|USE|LOCK|ATTACH|PRAGMA|CREATE\s+TEMP\w*)\b|advisory_lock|get_lock|set_config", re.IGNORECASE
+)
 
 
 def install() -> None:
@@ -71,20 +76,25 @@ class _AsyncCall:
         self._loop = asyncio.get_running_loop()
         self._context = copy_context()
         self._cursors: WeakSet[Any] = WeakSet()
+        self._needs_session = False
         self._disconnecting: asyncio.Task[None] | None = None
 
     def prepare_connections(self) -> None:
         """Django has no hook before it connects, so this replaces the method in the objects of this thread."""
         for connection in connections.all():
             connection.connect = partial(self._connect, connection.connect)
-            connection.execute_wrappers.append(self._note_cursor)
+            connection.execute_wrappers.append(self._note_query)
 
     def _connect(self, connect: Callable[[], None]) -> None:
         self._permits.acquire(self)
+        needs_session = self._needs_session
         connect()
+        self._needs_session = needs_session  # Django repeats its own statements for each connection
 
-    def _note_cursor(self, execute: Callable[..., Any], sql: str, params: Any, many: bool, context: Any) -> Any:
+    def _note_query(self, execute: Callable[..., Any], sql: str, params: Any, many: bool, context: Any) -> Any:
         self._cursors.add(context["cursor"])
+        if _CHANGES_SESSION.search(str(sql)):
+            self._needs_session = True
         return execute(sql, params, many, context)
 
     def ask_to_disconnect(self) -> None:
@@ -97,7 +107,8 @@ class _AsyncCall:
 
     def _disconnect_if_unused(self) -> None:
         opened = [one for one in connections.all(initialized_only=True) if one.connection is not None]
-        if self._cursors or not all(one.get_autocommit() for one in opened):  # `aiterator` keeps its cursor
+        has_transaction = not all(one.get_autocommit() for one in opened)
+        if has_transaction or self._needs_session or self._cursors:  # `aiterator` keeps its cursor
             return
         connections.close_all()
         self._permits.release(self)

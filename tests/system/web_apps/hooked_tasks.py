@@ -166,9 +166,11 @@ def lock_in_a_step():
 
 
 def query(number, open_max):
-    """Return a cursor that has not been read yet, but only for the first call."""
+    """The first call gets an unread cursor, and the second call a table that exists only in its session."""
     connection.tenant = number
     cursor = connection.cursor()
+    if number == 1:
+        cursor.execute("create temporary table own (number)")
     cursor.execute("select 7")
     waiting.append(connections["default"])
     assert sum(one.connection is not None for one in waiting.copy()) <= open_max
@@ -185,4 +187,5 @@ async def deliver(number, calls, open_max):
         await asyncio.sleep(0.01)
     if cursor is not None:
         assert await sync_to_async(cursor.fetchone)() == (7,)
-    return await sync_to_async(lambda: connection.cursor().execute("select 1") and connection.tenant)()
+    sql = "select * from own" if number == 1 else "select 1"
+    return await sync_to_async(lambda: connection.cursor().execute(sql) and connection.tenant)()
