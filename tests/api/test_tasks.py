@@ -60,7 +60,7 @@ def test_a_plain_call_needs_no_cluster_and_a_submission_says_that_it_does(tmp_pa
     [
         ({"retires": 1}, "did you mean retries"),
         ({"retries": -2}, "retries = -2: must be"),
-        ({"retry_on": OSError}, "add retries = 3"),
+        ({"retries": 1, "backoff": 2, "backoff_max": 1}, "at least as long as backoff"),
         ({"retries": 1, "retry_on": []}, "retry_on = .*is empty"),
         ({"retries": 1, "retry_on": 3}, "only commands have exit codes"),
         ({"timeout": "soon"}, 'timeout = "soon": is not a duration'),
