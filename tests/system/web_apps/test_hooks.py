@@ -172,6 +172,14 @@ def test_middleware_sees_the_arguments_and_the_exception_but_cannot_hide_a_failu
     assert [mail["request_id"] for mail in app.notes("mail", job)] == ["7"]
 
 
+def test_the_retry_on_of_a_caller_replaces_the_function_that_was_deployed(app: App):
+    job = app.push.options(retry_on=OSError, backoff=0).start(["temporary"] * 3)
+
+    with pytest.raises(ValueError, match="temporary"):
+        job.result()
+    assert len(app.notes("attempt", job)) == 1
+
+
 @pytest.mark.parametrize("name", ["push", "push_in_a_step"])
 def test_a_task_chooses_its_retries_and_their_delay(app: App, name: str):
     """The backoff is an hour, so only the delay of `Retry` lets these jobs end."""
