@@ -252,6 +252,7 @@ class Canceled(BaseException):
 
     Like `KeyboardInterrupt`, it passes through ``except Exception``. Outside of workflows, ``except tiflow.Canceled``
     catches the `CallCanceled` of a future or a job. A canceled step raises `concurrent.futures.CancelledError`.
+    An `async def` workflow receives `asyncio.CancelledError` instead of this exception.
     """
 
 

@@ -3,14 +3,18 @@
 A workflow that has to wait gives up its stack. Raising `Leaving` is cheap, but it would run `finally` blocks,
 `__exit__` methods and bare `except` clauses, even though the function has not really left those blocks. Python cannot
 drop a frame without running them, so such a stack is abandoned together with its process.
+The same applies to the paused coroutines of an `async def` workflow. The handlers of asyncio itself do not count.
 """
 
 import dis
 import gc
 import sys
 from collections import ChainMap
+from collections.abc import Callable, Iterable
+from contextvars import ContextVar
 from functools import lru_cache, reduce
-from types import CodeType, FrameType, GeneratorType
+from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType, GeneratorType, MethodType
+from typing import Any
 
 from tiflow.python import running
 
@@ -18,10 +22,19 @@ from tiflow.python import running
 #: as the user's code, so an unknown version of Python is slower, but still correct
 _PASSING = (
     *("PUSH_EXC_INFO", "CHECK_EXC_MATCH", "POP_EXCEPT", "CALL_INTRINSIC_1", "BUILD_TUPLE"),
-    *("LOAD_CONST", "STORE_FAST", "DELETE_FAST", "COPY", "SWAP", "POP_TOP", "NOP"),
+    *("LOAD_CONST", "STORE_FAST", "DELETE_FAST", "COPY", "SWAP", "POP_TOP", "NOP", "WITH_EXCEPT_START"),
 )
+_RAISING = ("RERAISE", "CLEANUP_THROW", "END_ASYNC_FOR")  #: the instructions that raise such an exception again
+_ASYNC_EXIT = "async with"  #: stands for the call of an `__aexit__` method among the names of `except` clauses
+#: for each kind of paused function: the attributes with its frame, and with the object that it awaits
+_PAUSED_PARTS: dict[type, tuple[str, str]] = {
+    CoroutineType: ("cr_frame", "cr_await"),
+    AsyncGeneratorType: ("ag_frame", "ag_await"),
+    GeneratorType: ("gi_frame", "gi_yieldfrom"),
+}
 
-
+#: in an async workflow: returns the coroutines of its tasks, and its async generators
+paused: ContextVar[Callable[[], Iterable[Any]]] = ContextVar("paused", default=tuple)
 _promotions_at_start = 0
 
 
@@ -48,14 +61,32 @@ def would_run() -> bool:
 
 
 def stack_has_handlers() -> bool:
-    """Whether a frame between the caller and the top of the user's function would handle `Leaving`."""
+    """Whether a frame between the caller and the top of the user's function would handle `Leaving`, or a paused
+    coroutine of that function."""
     found, frame = False, sys._getframe(1)
     while frame.f_code is not running.run.__code__:
         if frame.f_back is None:  # the function has already ended
             return False
         found = found or _has_handler(frame)
         frame = frame.f_back
-    return found
+    return found or any(map(_coroutine_has_handlers, paused.get()()))
+
+
+def _coroutine_has_handlers(coroutine: Any) -> bool:
+    while type(coroutine) in _PAUSED_PARTS:
+        frame, awaited = (getattr(coroutine, name) for name in _PAUSED_PARTS[type(coroutine)])
+        if frame is not None and _has_handler(frame, skips_async_exits=_has_only_exits_of_asyncio(coroutine)):
+            return True
+        coroutine = awaited
+    return False
+
+
+def _has_only_exits_of_asyncio(coroutine: Any) -> bool:
+    """Whether the open `async with` blocks of a coroutine are all task groups, timeouts or locks. Python keeps
+    their bound `__aexit__` methods in the frame, where only the garbage collector can see them."""
+    methods = (one for one in gc.get_referents(coroutine) if type(one) is MethodType)
+    modules = [method.__module__ for method in methods if getattr(method, "__name__", "") == "__aexit__"]
+    return bool(modules) and all(module.startswith("asyncio.") for module in modules)
 
 
 def _generators_have_handlers() -> bool:
@@ -65,11 +96,13 @@ def _generators_have_handlers() -> bool:
     return any(frame and _has_handler(frame) for frame in frames)
 
 
-def _has_handler(frame: FrameType) -> bool:
-    if str(frame.f_globals.get("__name__")).startswith("tiflow.") or not frame.f_code.co_exceptiontable:
+def _has_handler(frame: FrameType, *, skips_async_exits: bool = False) -> bool:
+    if str(frame.f_globals.get("__name__")).startswith(("tiflow.", "asyncio.")) or not frame.f_code.co_exceptiontable:
         return False
     names = _caught_names(frame.f_code, frame.f_lasti)
-    return names is None or any(_may_catch(frame, name) for name in names)
+    if names is None or (_ASYNC_EXIT in names and not skips_async_exits):
+        return True
+    return any(_may_catch(frame, name) for name in names if name != _ASYNC_EXIT)
 
 
 def _may_catch(frame: FrameType, dotted_name: str) -> bool:
@@ -96,8 +129,12 @@ def _caught_names(code: CodeType, raised_at: int, earlier: tuple[str, ...] = ())
         name = instruction.opname
         if instruction.offset < offset or name == "EXTENDED_ARG":
             continue
-        if name == "RERAISE":
+        if name in _RAISING:
             return _caught_names(code, instruction.offset, tuple(names))
+        if previous == "WITH_EXCEPT_START":
+            if name != "GET_AWAITABLE":
+                break
+            return _caught_names(code, instruction.offset, (*names, _ASYNC_EXIT))
         if previous == "CHECK_EXC_MATCH" and name.endswith("IF_FALSE"):
             offset = instruction.argval
         elif name == "LOAD_GLOBAL":

@@ -437,6 +437,8 @@ class Runner(Protocol):
 workflow_runner: ContextVar[Runner | None] = ContextVar("workflow_runner", default=None)
 #: likewise, for a workflow that was called as a plain function, and so has no replay
 in_plain_workflow: ContextVar[bool] = ContextVar("in_plain_workflow", default=False)
+#: while an `async def` workflow is running outside of its steps: returns the coroutine for a call of a task
+awaited_call: ContextVar[Callable[[Function, Any, Any], Any] | None] = ContextVar("awaited_call", default=None)
 #: the threads that the function of a workflow has started. They belong to no step, even while a step runs
 workflow_threads: WeakSet[threading.Thread] = WeakSet()
 
@@ -454,6 +456,9 @@ wall_time: Callable[[], float] = time.time  #: eager mode simulates this clock
 async def start_in_thread(start: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Call a method `start` without blocking the event loop."""
     import asyncio  # most worker processes never need it
+
+    if workflow_runner.get() is not None:  # a step, which only the thread of the workflow can take
+        return start(*args, **kwargs)
 
     def call() -> Any:
         serves_coroutine.set(True)  # in the thread's copy of the context
@@ -485,8 +490,8 @@ def running_loop() -> object:
 
 ONLY_OWN_THREAD = "only the thread of a workflow can take steps; use `submit` to run them in parallel"
 NO_EVENT_LOOP = (
-    "a workflow cannot take steps in an event loop, because their order would vary; call async tasks without "
-    "`await`, and use `submit` to run them in parallel"
+    "a workflow cannot take steps in an event loop that it has started, because their order would vary; write the "
+    "workflow as `async def`"
 )
 
 

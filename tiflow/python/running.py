@@ -172,6 +172,10 @@ _current: CurrentAttempt | None = None  #: see `current`
 _importer: SharedCall | None = None  #: the call for which modules are being imported
 #: the function that `run` called most recently, until that call has passed its limit check
 callee: ContextVar[object] = ContextVar("callee", default=None)
+#: while the function of a workflow runs: runs the coroutine that the function returns, and returns its value
+workflow_loop: ContextVar[Callable[[Coroutine[Any, Any, Any]], Any] | None] = ContextVar(
+    "workflow_loop", default=None
+)
 #: set by a worker process: returns why the task with this fence and index is being stopped, or None
 stop_reason_of: Callable[[tuple[int, int]], str | None] = dict[tuple[int, int], str]().get
 is_importing = False  #: whether this is a worker process that is importing a user's modules
@@ -249,7 +253,8 @@ def in_new_context(function: Callable[..., Any], /, *args: Any) -> Any:
 
 
 def run(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Call a function and return its value. An `async def` function runs in the event loop of the process.
+    """Call a function and return its value. An `async def` function runs in the event loop of the process, or in
+    the loop of its replay if it is a workflow.
 
     Raises the function's exceptions, and TypeError if it returns a generator. A child that the function forks
     exits when it leaves the function.
@@ -262,8 +267,10 @@ def run(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         value = function(*args, **kwargs)
         kind = type(value)
         if kind is CoroutineType:
-            call = shared_call.get()
-            if call is not None and not is_imported_code():
+            call, run_workflow = shared_call.get(), workflow_loop.get()
+            if run_workflow is not None:
+                value = run_workflow(value)
+            elif call is not None and not is_imported_code():
                 value = call.run_coroutine(value)
             else:
                 from tiflow.python import event_loop  # imported late: few functions need asyncio

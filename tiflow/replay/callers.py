@@ -7,6 +7,7 @@ step, and so would the next job. Python cannot undo such a change, so the proces
 import functools
 import os
 import sys
+from collections.abc import Callable
 from types import CodeType
 from typing import Any
 
@@ -16,7 +17,7 @@ from tiflow.spec.steps import NAME_CHARS_MAX
 
 _CACHED = type(functools.cache(len))
 #: cloudpickle is on the stack when a step waits for a job among its arguments
-_NOT_USER_CODE = ("tiflow.", "cloudpickle.")
+_NOT_USER_CODE = ("tiflow.", "cloudpickle.", "asyncio.")
 
 
 class Callers:
@@ -25,6 +26,10 @@ class Callers:
     def __init__(self) -> None:
         #: by the id of each function's code: the code, its globals, and their state before it received a step's value
         self._watched: dict[int, tuple[CodeType, dict[str, Any], list[object]]] = {}
+        #: in an async workflow: the line of a step that begins after its task has paused, and so is not on the stack
+        self.deferred_line = ""
+        #: in an async workflow: is called with the code and the globals of each function, and may refuse it
+        self.check: Callable[[CodeType, dict[str, Any]], None] | None = None
 
     def note(self) -> str:
         """Watch the functions that are taking a step, and return FILE:LINE of the innermost one."""
@@ -34,8 +39,11 @@ class Callers:
             if not str(variables.get("__name__")).startswith(_NOT_USER_CODE):
                 line = line or f"{code.co_filename.rpartition(os.sep)[2]}:{frame.f_lineno}"
                 if id(code) not in self._watched:
+                    if self.check is not None:
+                        self.check(code, variables)
                     self._watched[id(code)] = code, variables, _state(code, variables)
             frame = frame.f_back
+        line = line or self.deferred_line
         return line.encode("utf-8", "backslashreplace").decode()[-NAME_CHARS_MAX:]
 
     def shared_variables(self) -> list[str]:

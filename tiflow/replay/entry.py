@@ -5,7 +5,7 @@ import inspect
 import os
 import pickle
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any, Never
@@ -89,6 +89,7 @@ def run_job(
         raise
     finally:
         workflow_runner.set(None)
+        running.workflow_loop.set(None)
         running.set_current(None)
         progress.writer.resumed_as = 0
         process.unwinds = True
@@ -183,6 +184,7 @@ def _run_check(
 
 
 def _run_round(process: WorkflowHost, replay: Replay, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+    running.workflow_loop.set(partial(_run_coroutine, replay))
     try:
         value = run(process, function, args, kwargs)
     except Continuing as continuing:
@@ -191,6 +193,12 @@ def _run_round(process: WorkflowHost, replay: Replay, function: Callable[..., An
         return replay.finish(value, lambda: "the end of the function" + _where_defined(function))
     inspect.signature(function).bind(*arguments[0], **arguments[1])  # the next round could never start
     return replay.end_round(arguments, lambda: end)
+
+
+def _run_coroutine(replay: Replay, coroutine: Coroutine[Any, Any, Any]) -> Any:
+    from tiflow.replay import awaits  # imported late: plain workflows do not need asyncio
+
+    return awaits.run(replay, coroutine)
 
 
 def _finalize_locals(error: BaseException | None) -> None:

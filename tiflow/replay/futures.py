@@ -2,9 +2,9 @@
 
 from bisect import insort
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Generator, Iterator, Sequence
 from concurrent.futures import CancelledError
-from typing import Any, Never
+from typing import Any, Never, Protocol
 from weakref import WeakSet, WeakValueDictionary
 
 from msgspec.structs import replace
@@ -36,6 +36,25 @@ from tiflow.spec.steps import (
 _REMEDY = "use its methods result, exception and done, or tiflow.wait, tiflow.gather and tiflow.as_completed"
 
 
+class AsyncWaits(Protocol):
+    """What the futures of an `async def` workflow need from its event loop."""
+
+    def wait(self, future: "StepFuture") -> Coroutine[Any, Any, Any]:
+        """Return the result of a future. Canceling the wait cancels a call or a child that no other task awaits."""
+
+    def add_callback(self, future: "StepFuture", callback: Callable[["StepFuture"], object]) -> None:
+        """Begin a wait, which calls back in the loop when the future is done."""
+
+    def remove_callback(self, future: "StepFuture", callback: Callable[["StepFuture"], object]) -> None:
+        """End such a wait. The step continues, and a signal is not consumed."""
+
+    def is_pending(self, future: "StepFuture") -> bool:
+        """Whether a wait has just ended without this future, so that `done` needs no step to return False."""
+
+    def check_done(self, futures: Sequence["StepFuture"]) -> None:
+        """Raise FailedPrecondition unless the function knows that these futures are done."""
+
+
 class StepFuture(StepInput, Summarized, Future[Any]):
     """What `submit` returns in a workflow. Its state comes from the recorded step, so it lacks the fields of the
     standard class, and code that needs those fields fails."""
@@ -47,16 +66,29 @@ class StepFuture(StepInput, Summarized, Future[Any]):
         self._outcome: tuple[Any, BaseException | None] | None = None
 
     def result(self, timeout: Any = None) -> Any:
-        value, error = self._read(timeout)
+        if self._waiter.awaits is not None:
+            self._waiter.awaits.check_done([self])
+        value, error = self.outcome(timeout)
+        if error is not None:
+            raise error
+        return value
+
+    def blocking_result(self) -> Any:
+        """Like `result`, for the short waits of tiflow itself, which may also block an async workflow."""
+        value, error = self.outcome()
         if error is not None:
             raise error
         return value
 
     def exception(self, timeout: Any = None) -> BaseException | None:
-        return self._read(timeout)[1]
+        if self._waiter.awaits is not None:
+            self._waiter.awaits.check_done([self])
+        return self.outcome(timeout)[1]
 
     def done(self) -> bool:
         """Return whether the step has ended. The answer is recorded, as a wait with a timeout of zero."""
+        if self._waiter.awaits is not None and self._waiter.awaits.is_pending(self):
+            return False
         try:
             next(self._waiter.completed([self], 0))
         except TimeoutError:
@@ -74,8 +106,20 @@ class StepFuture(StepInput, Summarized, Future[Any]):
         self._waiter.cancel(self, force=force)
         return self.cancelled()
 
-    def __await__(self) -> Never:
-        raise FailedPrecondition(f"a workflow cannot await a future, because a replay would differ; {_REMEDY}")
+    def __await__(self) -> Generator[Any, None, Any]:
+        if self._waiter.awaits is None:
+            raise FailedPrecondition(f"only an `async def` workflow can await a future; {_REMEDY}")
+        return self._waiter.awaits.wait(self).__await__()
+
+    def add_done_callback(self, fn: Callable[[Any], object]) -> None:
+        """In an async workflow, `asyncio.wait` needs this method and the next one."""
+        if self._waiter.awaits is None:
+            self.__getattr__("add_done_callback")
+        self._waiter.awaits.add_callback(self, fn)
+
+    def remove_done_callback(self, fn: Callable[[Any], object]) -> None:
+        if self._waiter.awaits is not None:
+            self._waiter.awaits.remove_callback(self, fn)
 
     def __getattr__(self, name: str) -> Never:
         raise AttributeError(
@@ -83,7 +127,8 @@ class StepFuture(StepInput, Summarized, Future[Any]):
             f"replay; {_REMEDY}"
         )
 
-    def _read(self, timeout: Any) -> tuple[Any, BaseException | None]:
+    def outcome(self, timeout: Any = None) -> tuple[Any, BaseException | None]:
+        """Wait for the step, and return its value and its exception."""
         if self._outcome is None:
             timeout_ms = None if timeout is None else wait_ms(timeout, "timeout")
             next(self._waiter.completed([self], timeout_ms))
@@ -151,8 +196,8 @@ class StartedJob(StepInput, Summarized, HasFuture[Any]):
         number: int = self._as_future().number
         return number
 
-    def __await__(self) -> Never:
-        raise FailedPrecondition("a workflow cannot await a job, because a replay would differ; use job.result()")
+    def __await__(self) -> Any:
+        return self._as_future().__await__()
 
     def __getattr__(self, name: str) -> Never:
         raise AttributeError(
@@ -179,6 +224,8 @@ class Waiter:
         self.given_up: dict[int, int] = {}  #: by step: `Ledger.count` when a wait for it last timed out
         self.expired: dict[int, int] = {}  #: by timer: `Ledger.count` when the timer ended a wait
         self.was_read: set[int] = set()  #: steps whose outcome the function has received
+        self.awaits: AsyncWaits | None = None  #: set while the function of an async workflow runs
+        self.abandoned: set[int] = set()  #: calls and children whose `await` was canceled, and that must be stopped
         self.signals: WeakSet[SignalFuture] = WeakSet()  #: the futures of signals that have no step yet
         self.jobs: WeakSet[StartedJob] = WeakSet()  #: the started jobs for which no step waits yet
         #: for each signal step that the function has only used as an argument: the steps that received it

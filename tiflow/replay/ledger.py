@@ -97,6 +97,9 @@ class Ledger:
         self.local_root = ""  #: in a replay outside the cluster: the directory of the project
         #: waits for the next attempt of the suspended workflow, and returns `StepRequest.resumes`
         self.park: Callable[[StepRequest], int] = lambda _: process.leave()
+        #: returns the exception that tells the function that its job was canceled
+        self.cancellation: Callable[[], BaseException] = lambda: Canceled(JOB_CANCELED.error)
+        self.loop: object = None  #: the event loop of an async workflow
         self.callers = Callers()
         self.is_active = True  #: whether the function is running outside of its steps
         self._caller = os.getpid(), threading.get_ident()
@@ -117,7 +120,7 @@ class Ledger:
             raise RuntimeError(ONLY_OWN_THREAD)
         if not self.is_active:
             raise RuntimeError("only a workflow can wait for its steps; pass the future to the task as an argument")
-        if "asyncio" in sys.modules and not self._began_in_loop and running_loop() is not None:
+        if "asyncio" in sys.modules and not self._began_in_loop and running_loop() not in (None, self.loop):
             raise RuntimeError(NO_EVENT_LOOP)
         if self._process.is_leaving:  # a `finally` block runs only because the workflow must wait
             self._process.leave()
@@ -150,7 +153,7 @@ class Ledger:
         spec = self.next(CANCELED)
         if known is None:
             self.record(spec, JOB_CANCELED)
-        raise Canceled(JOB_CANCELED.error)
+        raise self.cancellation()
 
     def order_of(self, number: int) -> int:
         return self.steps[number].order

@@ -17,7 +17,7 @@ from typing import Any
 
 from tiflow.errors import FailedPrecondition
 from tiflow.python.pickling import pickler
-from tiflow.python.runner import Function, name_of
+from tiflow.python.runner import Function, awaited_call, is_async, name_of
 from tiflow.replay.closures import SCALARS, bound_arguments, variables
 from tiflow.replay.digests import Digest
 
@@ -109,12 +109,34 @@ class ChangeCheck:
         )
 
 
-def call_without_cluster(task: Function, /, *args: Any, **kwargs: Any) -> Any:
-    """Run a step of a workflow that was itself called as a plain function."""
-    check = ChangeCheck(task, (), {})
+def _copies(task: Function, args: Any, kwargs: Any) -> tuple[Any, Any, ChangeCheck]:
     with suppress(Exception):  # the cluster would raise this error, but a test may pass a mock
         args, kwargs = pickle.loads(pickler.dumps((args, kwargs), lambda future: future.result()))
-        check = ChangeCheck(task, args, kwargs)
+        return args, kwargs, ChangeCheck(task, args, kwargs)
+    return args, kwargs, ChangeCheck(task, (), {})
+
+
+async def await_without_cluster(task: Function, args: Any, kwargs: Any) -> Any:
+    """Run a step of an async workflow that was itself called as a plain function. A plain task runs in a thread, so
+    that other branches and timeouts continue, as they do on the cluster."""
+    import asyncio  # most worker processes never need it
+
+    async def call() -> Any:
+        awaited_call.set(None)  # in the context of this asyncio task
+        if is_async(task):
+            return await task(*copied_args, **copied_kwargs)
+        return await asyncio.to_thread(task, *copied_args, **copied_kwargs)
+
+    copied_args, copied_kwargs, check = _copies(task, args, kwargs)
+    (value,) = await asyncio.gather(call())
+    if error := check.error(value):
+        raise error
+    return value
+
+
+def call_without_cluster(task: Function, /, *args: Any, **kwargs: Any) -> Any:
+    """Run a step of a workflow that was itself called as a plain function."""
+    args, kwargs, check = _copies(task, args, kwargs)
     value = task.run_here(*args, **kwargs)
     if type(value) is CoroutineType:
         import asyncio  # most worker processes never need these

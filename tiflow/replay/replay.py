@@ -134,14 +134,14 @@ class Replay:
         """Return the value of a step. The step runs in this process if that makes no difference to it."""
         master, traits = self._attempt.spec, specs.traits_of(function)
         if traits.options is None or master.recycle_after == 1 or master.ulimits != _UNLIMITED:
-            return self._submit(function, args, kwargs, is_plain=True).result()
+            return self.submit_call(function, args, kwargs, is_plain=True).blocking_result()
         spec = self._next(CALL, traits, args, kwargs)
         if spec.number not in self.ledger.steps:
             outcome = self._call_here(spec, function, traits, (args, kwargs))
             if outcome is not None:
                 return self._waiter.value_of_unconfirmed(spec, outcome)
         self._inputs[spec.number] = self.ledger.steps[spec.number].spec.needs
-        return StepFuture(self._waiter, spec.number).result()
+        return StepFuture(self._waiter, spec.number).blocking_result()
 
     def _call_here(self, spec: StepSpec, task: Function, traits: StepTraits, given: Arguments) -> StepOutcome | None:
         """Run a new step. Return its outcome if the ledger does not have the step yet; see `Ledger.record_later`."""
@@ -230,9 +230,9 @@ class Replay:
         """Start child workflows, or begin calls in separate tasks, which are sent when the function next waits."""
         if function.is_workflow:
             return [self._start_child(function, *call) for call in calls]
-        return [self._submit(function, *call) for call in calls]
+        return [self.submit_call(function, *call) for call in calls]
 
-    def _submit(self, task: Function, args: Any, kwargs: Any, *, is_plain: bool = False) -> StepFuture:
+    def submit_call(self, task: Function, args: Any, kwargs: Any, *, is_plain: bool = False) -> StepFuture:
         if task.is_command:
             commands.check_call(task, args, kwargs)
             # Unlike other defaults that cannot apply, this one must not be left out: the files would be lost.
@@ -424,7 +424,7 @@ class Replay:
         if function.is_command:
             commands.check_call(function, args, kwargs)
         future = self._start_child(function, args, kwargs, START)
-        future.result()
+        future.blocking_result()
         step = self.ledger.steps[future.number]
         return StartedJob(self._waiter, future.number, step.spec.name, names.bare(step.child_id), not step.has_joined)
 
@@ -453,6 +453,8 @@ class Replay:
         for future in futures:
             if not isinstance(future, StepFuture):
                 raise TypeError(f"a workflow can only wait for its own steps and signals, not for {future!r:.80}")
+        if self._waiter.awaits is not None:
+            self._waiter.awaits.check_done(futures)
         timeout_ms = None if timeout_s is None else _milliseconds(timeout_s)
         if not needs_all:
             return self._waiter.completed(futures, timeout_ms)
@@ -467,7 +469,8 @@ class Replay:
 
     def continue_as_new(self, args: Any, kwargs: Any) -> Never:
         """Wait for all calls and children while the function can still handle `Canceled`, and then unwind it."""
-        self._wait_for_steps(())
+        if self._waiter.awaits is None:  # an async workflow first cancels its other tasks, and their calls
+            self._wait_for_steps(())
         raise Continuing(args, kwargs)
 
     def end_round(self, arguments: Any, end: Callable[[], str]) -> Never:
@@ -518,6 +521,7 @@ class Replay:
         running_steps = self.ledger.running()
         # signals and timers that are open, children that are not cleaning up, and the calls that wait for them
         canceled = {number for number, step in self.ledger.steps.items() if not step.outcome} - set(running_steps)
+        canceled |= self._waiter.abandoned
         for number in sorted(running_steps):
             spec = self.ledger.steps[number].spec
             if (spec.kind == JOB and not self.ledger.cancel_order) or not canceled.isdisjoint(spec.needs):

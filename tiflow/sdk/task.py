@@ -12,6 +12,7 @@ from tiflow.python.middleware import refuse_headers
 from tiflow.python.runner import (
     Function,
     Runner,
+    awaited_call,
     check_async,
     check_iterables,
     in_plain_workflow,
@@ -56,13 +57,20 @@ class Task(Function, Generic[P, R_co]):
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R_co:
         """Run the function in this process, ignoring its options. In a workflow, the call is a recorded step.
 
+        In an `async def` workflow, the call returns a coroutine even if the function is not async. Type checkers do
+        not know that, but they accept ``await task.submit(...)``.
+
         Raises:
             FailedPrecondition: The caller is another task, and the call would bypass a limit.
         """
-        runner = replay_runner()
+        runner, make_coroutine = replay_runner(), awaited_call.get()
+        if make_coroutine is not None and runner is None:
+            return make_coroutine(self, args, kwargs)  # type: ignore[no-any-return]
         if runner is not None:
             if (len(args), *kwargs) not in self._shapes:
                 self.check_arguments(len(args), kwargs)
+            if make_coroutine is not None:
+                return make_coroutine(self, args, kwargs)  # type: ignore[no-any-return]
             return runner.call(self, args, kwargs)  # type: ignore[no-any-return]
         check_plain_call(self)
         if not in_plain_workflow.get():

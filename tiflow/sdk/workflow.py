@@ -3,9 +3,10 @@
 import functools
 import inspect
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
+from contextvars import copy_context
 from datetime import UTC, datetime, timedelta
-from types import CodeType
+from types import CodeType, CoroutineType
 from typing import TYPE_CHECKING, Any, Generic, Never, ParamSpec, TypeVar, Unpack, overload
 from uuid import UUID, uuid4
 
@@ -17,7 +18,9 @@ from tiflow.python.middleware import refuse_headers
 from tiflow.python.runner import (
     Function,
     Runner,
+    awaited_call,
     in_plain_workflow,
+    is_async,
     replay_runner,
     start_in_thread,
     wait_ms,
@@ -34,40 +37,78 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)  #: see `task.R_co`
+V = TypeVar("V")  #: the value of an `async def` function
 
 
-class Workflow(Function, Generic[P, T]):
+class Workflow(Function, Generic[P, T_co]):
     """A function whose steps the cluster records. Created by `tiflow.workflow`."""
 
     __slots__ = ()
     is_workflow = True
 
-    def __init__(self, function: Callable[P, T], options: Mapping[str, Any]) -> None:
+    def __init__(self, function: Callable[P, T_co], options: Mapping[str, Any]) -> None:
         super().__init__(function, options)
         given = check_options({**self.explicit_options, **options}, DEPLOY)
         KeyReader(self, given)  # check now, so that errors point to the line with the mistake
 
-    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T_co:
         """Run the function in this process, ignoring its options.
 
         If another workflow calls it, its steps are recorded as steps of that workflow.
+
+        Raises:
+            FailedPrecondition: The caller is a workflow, and only one of the two functions is `async def`.
         """
+        if awaited_call.get() is not None and not is_async(self):
+            raise FailedPrecondition(
+                f"an async workflow cannot call the plain workflow {self.__name__}; write `await "
+                f"{self.__name__}.submit(...)`, or make it `async def`"
+            )
         called_by_worker = callee.get()
         check_plain_call(self)
         reset = in_plain_workflow.set(workflow_runner.get() is None)
         try:
-            return self.run_here(*args, **kwargs)  # type: ignore[no-any-return]
+            value = self.run_here(*args, **kwargs)
         except Continuing:
             if is_callee(self, called_by_worker):
                 raise
-            raise FailedPrecondition(
-                f"{self.__name__} was called as a plain function, so continue_as_new would restart its caller; "
-                f"write {self.__name__}.submit(...).result()"
-            ) from None
+            raise self._cannot_continue(f"{self.__name__}.submit(...).result()") from None
         finally:
             in_plain_workflow.reset(reset)
+        if type(value) is CoroutineType and not is_callee(self, called_by_worker):
+            value = self._inlined(value)
+        return value  # type: ignore[no-any-return]
 
-    def start(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[T]":
+    def _cannot_continue(self, instead: str) -> FailedPrecondition:
+        return FailedPrecondition(
+            f"{self.__name__} was called as a plain function, so continue_as_new would restart its caller; "
+            f"write {instead}"
+        )
+
+    def _inlined(self, coroutine: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
+        """Return what a direct call of an async workflow returns."""
+        if awaited_call.get() is not None:
+            return self._await_in_workflow(coroutine)
+        if workflow_runner.get() is None and not in_plain_workflow.get():
+            return _await_without_replay(coroutine)
+        coroutine.close()
+        raise FailedPrecondition(
+            f"a plain workflow cannot call the async workflow {self.__name__}; write "
+            f"{self.__name__}.submit(...).result(), or make the caller `async def`"
+        )
+
+    async def _await_in_workflow(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        try:
+            return await coroutine
+        except Continuing:
+            raise self._cannot_continue(f"`await {self.__name__}.submit(...)`") from None
+
+    @overload
+    def start(self: "Workflow[P, Coroutine[Any, Any, V]]", /, *args: P.args, **kwargs: P.kwargs) -> "Job[V]": ...
+    @overload
+    def start(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[T_co]": ...
+    def start(self, /, *args: Any, **kwargs: Any) -> Any:
         """Start a job on the cluster, and return it. The job keeps running if this process exits.
 
         In a workflow, this is a step that starts the job once. The returned job then has only `id` and `result`, and
@@ -81,15 +122,23 @@ class Workflow(Function, Generic[P, T]):
         runner = self._replay() or current_runner()
         if (len(args), *kwargs) not in self._shapes:
             self.check_arguments(len(args), kwargs)
-        job: Job[T] = runner.start(self, args, kwargs)
-        return job
+        return runner.start(self, args, kwargs)
 
-    async def astart(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[T]":
+    @overload
+    async def astart(
+        self: "Workflow[P, Coroutine[Any, Any, V]]", /, *args: P.args, **kwargs: P.kwargs
+    ) -> "Job[V]": ...
+    @overload
+    async def astart(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[T_co]": ...
+    async def astart(self, /, *args: Any, **kwargs: Any) -> Any:
         """Like `start`, without blocking the event loop."""
-        job: Job[T] = await start_in_thread(self.start, args, kwargs)
-        return job
+        return await start_in_thread(self.start, args, kwargs)
 
-    def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> "Future[T]":
+    @overload
+    def submit(self: "Workflow[P, Coroutine[Any, Any, V]]", /, *args: P.args, **kwargs: P.kwargs) -> "Future[V]": ...
+    @overload
+    def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> "Future[T_co]": ...
+    def submit(self, /, *args: Any, **kwargs: Any) -> Any:
         """In another workflow, start this workflow as a child, and return its future.
 
         Raises:
@@ -102,10 +151,9 @@ class Workflow(Function, Generic[P, T]):
             )
         if (len(args), *kwargs) not in self._shapes:
             self.check_arguments(len(args), kwargs)
-        future: Future[T] = runner.submit(self, [(args, kwargs)])[0]
-        return future
+        return runner.submit(self, [(args, kwargs)])[0]
 
-    def options(self, **options: Unpack[Options]) -> "Workflow[P, T]":
+    def options(self, **options: Unpack[Options]) -> "Workflow[P, T_co]":
         """Return a copy of the workflow with other options, as in ``order.options(id="order-42").start(42)``."""
         return Workflow(self, options)
 
@@ -115,6 +163,17 @@ class Workflow(Function, Generic[P, T]):
         if self.caller_options:
             check_options({name: self.caller_options.get(name) for name in SCHEDULE_KINDS}, WORKFLOW)
         return replay_runner()
+
+
+async def _await_without_replay(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    import asyncio  # most worker processes never need these
+
+    from tiflow.replay.plain_calls import await_without_cluster
+
+    context = copy_context()
+    context.run(awaited_call.set, await_without_cluster)
+    (value,) = await context.run(asyncio.gather, coroutine)  # in a task with that context
+    return value
 
 
 @overload
@@ -140,7 +199,8 @@ def workflow(function: Callable[..., Any] | None = None, /, **options: Unpack[Op
             order.start("book")
 
     Args:
-        function: A regular function, neither `async` nor a generator. Put other decorators below this one.
+        function: A regular or `async def` function. An async workflow awaits every call of a task, and can use
+            asyncio's tasks, timeouts, locks and queues. Put other decorators below this one.
         options: See `Options`.
 
     Raises:
@@ -153,11 +213,8 @@ def workflow(function: Callable[..., Any] | None = None, /, **options: Unpack[Op
         raise TypeError(
             f"tiflow.workflow needs a function, got {function!r:.80}; pass options by name, as in cron=..."
         )
-    if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
-        raise TypeError(
-            f"{function.__name__}: a workflow cannot have `async` or `yield`, because its steps need a fixed order; "
-            "its tasks can be async, and `submit` runs them in parallel"
-        )
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise TypeError(f"{function.__name__}: a workflow cannot have `yield`; return a list of its values")
 
     if _defines_class(inspect.unwrap(function).__code__):
         raise TypeError(
@@ -178,6 +235,7 @@ def sleep(duration: float | str | timedelta | datetime) -> None:
     """Wait for a number of seconds, for a duration such as ``"3d"``, or until a timezone-aware datetime.
 
     In a workflow this is a step, and the job occupies no process while it waits. Elsewhere it is `time.sleep`.
+    An async workflow awaits `asyncio.sleep` or `timer` instead.
 
     Raises:
         InvalidArgument: The duration is invalid, or longer than ten years.

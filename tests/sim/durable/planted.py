@@ -3,9 +3,11 @@
 from tests.sim.raft.planted import Edit, Plant
 from tiflow.master.work import step_requests
 from tiflow.replay import perform
+from tiflow.replay.awaits import Awaits
 from tiflow.replay.check import CheckLedger
 from tiflow.replay.futures import Waiter
 from tiflow.replay.ledger import Ledger
+from tiflow.replay.loop import EventLoop
 from tiflow.replay.replay import Replay
 from tiflow.sched.actions import calls, jobs
 from tiflow.sched.actions.recovery import takeover, unarchiving
@@ -32,6 +34,13 @@ _CHAIN = [
     ["attempt", [["result", 0, None]], [["sleep", 0]], [], False],
 ]
 _FAILURES = {"retry": 0.06, "failures": 0.5}
+_ASYNC = _KILLS | {"async": True}
+_TIMES_OUT = [["timeout", 0.001, [["sleep", 5]]], ["call", {}], ["fail"]]
+_BRANCHES = [[["call", {}], ["call", {}]]] * 3
+
+
+def _joined(join):
+    return [["branches", join, _BRANCHES]]
 
 
 def _plant(owner, function, before, after, changes=None, seed=0):
@@ -68,6 +77,34 @@ PLANTS = {
     ),
     "key-from-step-number": Plant((Edit(perform, "perform", "attempt.job_key, path", "attempt.job_key, number"),)),
     "fence-from-attempt": _plant(perform, "perform", "key, attempt.fence", "key, attempt.number", _RESTORES),
+    # async workflows
+    "branches-wake-by-number": _plant(
+        Awaits,
+        "_note_if_ended",
+        "self._ledger.order_of(number)",
+        "number",
+        _ASYNC | {"async_last": _joined("gather")},
+    ),
+    "branches-start-by-address": _plant(
+        EventLoop,
+        "_start_in_order",
+        "dict.fromkeys(given)",
+        "set(given)",
+        _ASYNC | {"async_last": _joined("as_completed")},
+    ),
+    "clock-depends-on-the-replay": _plant(
+        Awaits,
+        "_deliver",
+        "= step.ended_at_ms -",
+        "= max(one.ended_at_ms for one in self._ledger.steps.values()) -",
+        _ASYNC,
+    ),
+    "lost-wait-takes-a-signal": _plant(
+        Awaits, "remove_callback", "if not callbacks:", "if False:", _ASYNC | {"signal": 0.05}
+    ),
+    "retry-repeats-handled-timeouts": _plant(
+        Awaits, "_expire", "if not timer.is_sleep:", "if False:", _ASYNC | _FAILURES | {"async_last": _TIMES_OUT}
+    ),
     # steps and signals
     "begun-twice": Plant(
         (

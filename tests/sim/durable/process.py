@@ -1,6 +1,8 @@
 """A worker process as a greenlet, which runs the real runtime from one boundary to the next."""
 
+import asyncio
 import os
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, ClassVar, Never
 from unittest.mock import Mock
@@ -24,6 +26,18 @@ if TYPE_CHECKING:
 
 class Gone(BaseException):
     """Unwinds the stack of a process that has exited. Whatever it tries meanwhile raises this again."""
+
+
+def _loop_of_thread() -> tuple[Any, Any]:
+    return asyncio._get_running_loop(), sys.get_asyncgen_hooks()
+
+
+def _swap_loop(new: tuple[Any, Any]) -> tuple[Any, Any]:
+    """Greenlets share the running event loop of their thread, which real processes do not."""
+    old = _loop_of_thread()
+    asyncio._set_running_loop(new[0])
+    sys.set_asyncgen_hooks(*new[1])
+    return old
 
 
 class Process:
@@ -56,6 +70,7 @@ class Process:
         self.canceled: BaseException | None = None
         self._calls, self._spec, self._call_id, self._reply = calls, spec, 0, b""
         self._current: running.CurrentAttempt | None = None
+        self._loop: tuple[Any, Any] | None = None  #: set if it is paused in a task of an async workflow
         self._step = 0
         self._greenlet = greenlet(self._run)
 
@@ -69,9 +84,12 @@ class Process:
         Process.current = self
         os.environ.update(TIFLOW_JOB_ID=self.assignment.job_id, TIFLOW_JOB_UID=str(self.uid))
         running.set_current(self._current)
+        outer = _swap_loop(self._loop or _loop_of_thread())
         try:
             self._greenlet.throw(error) if error else self._greenlet.switch()
         finally:
+            inner = _swap_loop(outer)
+            self._loop = None if inner == outer else inner
             self._current = running.current()
             running.set_current(None)
 
@@ -89,6 +107,7 @@ class Process:
 
     def kill(self, kind: str = "failed") -> None:
         self._exit(kind, error="killed" * (kind == "failed"), step=self._step)
+        self.is_leaving = True
         if self._greenlet:
             self.resume(Gone)
 
@@ -161,6 +180,7 @@ class Process:
         self.pause("before it leaves")
         self.model.check_leave(self, error)
         self._exit("failed" if error else "released", error=error[:1_000], final=bool(error))
+        self.is_leaving = True
         raise Gone
 
     def _exit(self, kind: str, **fields: Any) -> None:

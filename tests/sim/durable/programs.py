@@ -15,6 +15,7 @@ from tests.sim.durable.process import Process
 from tiflow.errors import TaskFailed
 
 SIGNALS = ("a", "b")
+ASYNC = ["async"]  #: begins a program of `async_programs`
 STRAYS = ("arguments", "task", "sleep", "return", "raise")
 _WEIGHTS = {
     "call": 5,
@@ -39,7 +40,7 @@ _WEIGHTS = {
     "renew": 1,
 }
 _WITH_BLOCKS = ("child", "attempt", "as_completed", "start", "guard", "renew")
-_OPTIONS = ({}, {}, {"retries": 2, "backoff": 0.01}, {"concurrency": 2}, {"timeout": 600})
+OPTIONS = ({}, {}, {"retries": 2, "backoff": 0.01}, {"concurrency": 2}, {"timeout": 600})
 _SIZES = (0,) * 12 + (300, 5_000, 70_000)  #: a result of a task, an outcome in the log, a blob
 
 
@@ -55,7 +56,7 @@ def draw(rng: Random, length: int, depth: int = 2) -> list[Any]:
 
     def operation(name: str) -> list[Any]:
         picks = [rng.randrange(4) for _ in range(rng.choice((0, 0, 1, 1, 3)))]
-        timeout, options = rng.choice((None, None, 0, 0.02, 30)), rng.choice(_OPTIONS)
+        timeout, options = rng.choice((None, None, 0, 0.02, 30)), rng.choice(OPTIONS)
         blocks = (draw(rng, rng.randint(least, 3), depth - 1) for least in (1, 0, 0))
         arguments = {
             "call": lambda: [options, picks, rng.choice(_SIZES)],
@@ -89,7 +90,7 @@ def act(name: str, seen: int, size: int, *inputs: Any) -> tuple[Any, ...]:
     process.pause("before the effect")
     for value in _values(inputs):
         process.model.check_value(process, value)
-    value, fails = process.model.effect(process, step, name.partition("#")[0])
+    value, fails = process.model.effect(process, step, name.partition("#")[0] or step.key)
     process.pause("after the effect")
     if fails:
         raise Failure(value)
@@ -108,8 +109,12 @@ def _values(inputs: Any) -> list[Any]:
 @tiflow.workflow
 def interpret(program: list[Any], name: str = "", *inputs: Any) -> Any:
     process = Process.current
-    run = _Run(name or process.model.jobs[process.uid].identity)
+    run = Run(name or process.model.jobs[process.uid].identity)
     run.see([value[:4] for value in _values(inputs)])
+    if program[:1] == [ASYNC]:
+        from tests.sim.durable.async_programs import AsyncRun  # it imports this module
+
+        return AsyncRun(run).main(program[1:])
     try:
         run.block(program)
     except _Return:
@@ -129,7 +134,7 @@ class _Return(Exception):
     pass
 
 
-class _Run:
+class Run:
     def __init__(self, name: str) -> None:
         self.seen = 0
         self._name = name

@@ -10,7 +10,7 @@ from random import Random
 from types import SimpleNamespace
 from unittest import mock
 
-from tests.sim.durable import disasters, limits, programs
+from tests.sim.durable import async_programs, disasters, limits, programs
 from tests.sim.durable.faults import RATES, Faults
 from tests.sim.durable.upgrades import Upgrades
 from tests.sim.durable.world import World
@@ -54,6 +54,7 @@ def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
     has_disasters = not changes and seed % 2
     has_limits = changes.get("limits", not changes and seed % 5 == 4)
     has_upgrades = changes.get("upgrades", not changes and seed % 10 == 8)
+    is_async = changes.get("async", not changes and seed > 16 and seed % 7 < 2)  # tests rely on the first seeds
     risks = {name: changes.get(name, most * has_disasters) for name, most in disasters.RATES.items()}
     with simulation(rng, trace) as world:
         if changes.get("parks", not changes and seed % 3 != 0):
@@ -75,6 +76,8 @@ def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
                     ["child", [["sleep", 5]], []],
                     ["guard", program, programs.draw(rng, 2), rng.random() < 0.5],
                 ]
+            if is_async:
+                program, held = async_programs.draw(rng, rng.randint(2, 6)) + changes.get("async_last", []), ()
             world.trace("program", *program)
             world.submit(f"job-{number}", program, held)
         for _ in range(steps // 4 if has_disasters else steps):  # disasters keep jobs from ending early

@@ -39,6 +39,13 @@ def test_three_schedules_violate_no_invariant():
     assert sum(map(run, range(3)), Counter())["finished"]
 
 
+def test_async_workflows_violate_no_invariant():
+    counts = sum((run(seed, changes={"async": True}) for seed in range(4)), Counter())
+
+    assert counts["finished"], counts
+    assert counts["replayed"], counts
+
+
 def test_a_step_with_a_failed_input_is_skipped_even_if_its_process_is_killed_at_that_moment():
     assert run(195840649662)["replayed"]
 

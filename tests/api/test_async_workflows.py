@@ -1,0 +1,366 @@
+"""`async def` workflows. Most tests use eager mode, which runs the real replay code and replays at many waits. The
+simulator and `test_async_patterns.py` inject faults."""
+
+import asyncio
+import concurrent.futures
+import gc
+import os
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import tiflow
+from tests.support.calls import steps_of
+from tests.support.cluster import SLOWDOWN, Cluster, eventually
+from tests.support.work.durable import fail_unless, note, same, wait_for
+from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.spec.steps import PARKED_STEPS_MIN
+from tiflow.testing import EagerClient, replay
+
+LONG_S = 60 * SLOWDOWN
+
+
+@tiflow.task
+async def add_one(number):
+    await asyncio.to_thread(int)  # a step has a real event loop
+    return number + 1
+
+
+async def branch(number):
+    return await same(await add_one.submit(await add_one(number)))
+
+
+@tiflow.workflow
+async def branches(*numbers):
+    return await asyncio.gather(*map(branch, numbers))
+
+
+@tiflow.workflow
+def plain():
+    return same("plain")
+
+
+@pytest.fixture
+def client(cluster: Cluster) -> Iterator[tiflow.Client]:
+    with tiflow.connect(cluster.master_addrs) as connected:
+        yield connected
+
+
+@pytest.fixture
+def log(tmp_path: Path) -> Path:
+    (tmp_path / "log").touch()
+    return tmp_path / "log"
+
+
+def names(log: Path) -> list[str]:
+    return log.read_text().split()[::2]
+
+
+def start(function, *args) -> tiflow.Job[Any]:
+    return tiflow.workflow(function).start(*args)
+
+
+def kinds(job: tiflow.Job[Any]) -> list[str]:
+    return [f"{step.kind} {step.name}".strip() for step in steps_of(job).steps]
+
+
+async def test_calls_children_jobs_and_inlined_workflows_can_be_awaited(tiflow_eager: EagerClient):
+    async def everything():
+        inlined = await branches(2, 20)
+        others = await asyncio.gather(branches.submit(0), plain.submit(), await add_one.astart(5))
+        future = same.submit(tiflow.uuid().version)
+        await tiflow.timer("1d")
+        return inlined, others, await future, future.result(), await add_one(0)
+
+    assert await start(everything) == ([4, 22], [[2], "plain", 6], 4, 4, 1)
+
+
+async def test_a_direct_call_runs_in_the_loop_of_its_caller():
+    @tiflow.workflow
+    async def inner(items):
+        return await same(items), await tiflow.task(lambda: same(threading.get_ident()))()
+
+    @tiflow.workflow
+    async def outer(items):
+        return await asyncio.gather(inner(items), add_one(1))
+
+    items = [1]
+    (copy, thread), two = await outer(items)
+
+    assert (copy, two) == (items, 2)
+    assert copy is not items
+    assert thread != threading.get_ident()
+    assert same(1) == 1
+
+
+def test_sleeps_locks_and_queues_keep_their_order_in_each_replay(tiflow_eager: EagerClient):
+    async def flow():
+        queue, lock, loop = asyncio.Queue(), asyncio.Lock(), asyncio.get_running_loop()
+
+        async def produce(seconds):
+            await asyncio.sleep(seconds)
+            async with lock:
+                await queue.put(await same(seconds))
+
+        async with asyncio.TaskGroup() as group:
+            for seconds in (300, 100, 200):
+                group.create_task(produce(seconds))
+            received = [await queue.get() for _ in range(3)]
+        return received, loop.time() // 100
+
+    assert start(flow).result() == ([100, 200, 300], 3)
+
+
+def test_sets_of_coroutines_and_tasks_have_the_same_order_in_each_replay(tiflow_eager: EagerClient):
+    async def flow():
+        values = [await one for one in asyncio.as_completed([branch(number) for number in range(20)])]
+        done, _ = await asyncio.wait([asyncio.create_task(same(value)) for value in values])
+        return [await same(task.result()) for task in done], values
+
+    job = start(flow)
+
+    assert job.result()[1] == list(range(2, 22))
+    replay(tiflow.workflow(flow), job)
+
+
+def test_a_signal_is_not_consumed_by_a_wait_that_has_ended_without_it(tiflow_eager: EagerClient):
+    async def flow():
+        with suppress(TimeoutError):
+            await asyncio.wait_for(tiflow.signal("a"), 60)
+        lost, won = tiflow.signal("a"), tiflow.signal("b")
+        done, pending = await asyncio.wait([lost, won], return_when=asyncio.FIRST_COMPLETED)
+        assert (done, pending) == ({won}, {lost})
+        async with asyncio.timeout(3_600):
+            return won.result(), await tiflow.signal("a")
+
+    job = start(flow)
+    tiflow_eager.skip_time(61)
+    job.signal("b", 1)
+    job.signal("a", 2)
+
+    assert job.result() == (1, 2)
+    assert kinds(job) == ["signal a", "sleep timeout", "signal b", "sleep timeout"]
+
+
+def test_canceling_a_wait_cancels_its_step_unless_it_is_shielded(tiflow_eager: EagerClient):
+    @tiflow.workflow
+    async def child():
+        await asyncio.sleep(100)
+        return "late"
+
+    async def flow():
+        stopped, shielded = child.submit(), child.submit()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(10):
+                await asyncio.gather(stopped, asyncio.shield(shielded))
+        return await shielded, stopped.cancelled()
+
+    assert start(flow).result() == ("late", True)
+
+
+@pytest.mark.parametrize("first_step", ["wait", "submit"])
+def test_canceling_the_job_lets_each_branch_finish_its_cleanup(tiflow_eager: EagerClient, log: Path, first_step: str):
+    async def book(name, steps):
+        try:
+            await tiflow.signal(name)
+            note.submit(log, "too-late")
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            for number in range(steps):
+                await note(log, f"undo-{name}-{number}")
+            raise
+
+    async def trip():
+        try:
+            await asyncio.gather(book("hotel", 1), book("car", 3))
+        finally:
+            await note(log, "finally")
+
+    job = start(trip)
+    if first_step == "submit":
+        job.pause()
+        job.signal("car")
+    job.cancel()
+
+    with pytest.raises(tiflow.Canceled):
+        job.result()
+    assert sorted(names(log)) == ["finally", "undo-car-0", "undo-car-1", "undo-car-2", "undo-hotel-0"]
+
+
+def test_a_retry_repeats_the_failure_that_has_canceled_a_task_group(tiflow_eager: EagerClient, log: Path):
+    @tiflow.workflow
+    async def slow():
+        await asyncio.sleep(100)
+
+    async def flow():
+        await note(log, "first")
+        async with asyncio.TaskGroup() as group:
+            group.create_task(fail_unless(log, "gated", log.with_name("gate")))
+            group.create_task(asyncio.wait_for(slow.submit(), 1_000))
+        return "done"
+
+    job = start(flow)
+    with pytest.raises(ExceptionGroup):
+        job.result()
+    log.with_name("gate").touch()
+    job.retry()
+
+    assert job.result() == "done"
+    assert names(log) == ["first", "gated", "gated"]
+
+
+def test_the_end_of_a_round_cancels_its_tasks_and_closes_its_generators(tiflow_eager: EagerClient, log: Path):
+    async def numbers():
+        try:
+            yield await same(1)
+        finally:
+            await note(log, "closed")
+
+    async def flow(rounds):
+        async with asyncio.TaskGroup() as group:
+            listener = group.create_task(asyncio.wait_for(tiflow.signal("never"), None))
+            await anext(numbers())
+            await asyncio.sleep(1)
+            gc.collect()
+            await note(log, "round")
+            if rounds:
+                tiflow.continue_as_new(rounds - 1)
+            listener.cancel()
+
+    start(flow, 1).result()
+
+    assert names(log) == ["round", "closed"] * 2
+
+
+async def forgets_to_await():
+    same(1)
+    await same(2)
+
+
+async def ignores_an_exception():
+    task = asyncio.create_task(tiflow.task(int)("x"))
+    await asyncio.wait([task])
+
+
+async def expects_canceled():
+    with suppress(tiflow.Canceled):
+        await same(1)
+
+
+async def awaits_a_canceled_task():
+    task = asyncio.create_task(asyncio.sleep(1))
+    task.cancel()
+    await task
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize(
+    ("function", "error", "message"),
+    [
+        (forgets_to_await, FailedPrecondition, r"same at test_async_workflows.py:\d+ was never awaited"),
+        (ignores_an_exception, ValueError, "invalid literal"),
+        (expects_canceled, FailedPrecondition, "except asyncio.CancelledError"),
+        (awaits_a_canceled_task, concurrent.futures.CancelledError, "asyncio task that was canceled"),
+        (lambda: asyncio.to_thread(int), FailedPrecondition, "loop.run_in_executor.*move this code into a task"),
+        (lambda: asyncio.open_connection("localhost", 1), FailedPrecondition, "loop.create_connection"),
+        (lambda: asyncio.create_subprocess_exec("true"), FailedPrecondition, "loop.subprocess_exec"),
+        (lambda: asyncio.Event().wait(), FailedPrecondition, "would wait forever"),
+        (lambda: same.submit(1).result(), FailedPrecondition, "write `await future`"),
+        (lambda: tiflow.gather([same.submit(1)]), FailedPrecondition, "asyncio.gather"),
+        (lambda: tiflow.sleep(1), FailedPrecondition, "await tiflow.timer"),
+        (lambda: next(iter(asyncio.as_completed(map(branch, [1])))), FailedPrecondition, "needs a list"),
+        (lambda: same.options(keep="1d")(1), InvalidArgument, "keep"),
+        (plain, FailedPrecondition, r"await plain.submit"),
+    ],
+)
+def test_a_mistake_fails_the_job_and_names_the_remedy(tiflow_eager: EagerClient, function, error, message):
+    async def flow():
+        await function()
+
+    job = start(flow)
+
+    with pytest.raises(error, match=message):
+        job.result()
+    gc.collect()
+
+
+def test_a_plain_workflow_cannot_call_an_async_one(tiflow_eager: EagerClient):
+    with pytest.raises(FailedPrecondition, match=r"branches.submit\(...\).result\(\)"):
+        start(lambda: branches(1)).result()
+
+
+def test_a_wait_keeps_the_process_unless_it_would_run_a_finally_block(client: tiflow.Client, log: Path):
+    def record(name):
+        with log.open("a") as file:
+            print(name, os.getpid(), file=file)
+
+    async def listen():
+        async with asyncio.Lock(), asyncio.timeout(3_600):
+            await tiflow.signal("go")
+
+    async def flow():
+        assert await tiflow.task(os.getpid)() == os.getpid() or names(log), "a lone call runs in this process"
+        record("start")
+        async with asyncio.TaskGroup() as group:
+            group.create_task(asyncio.sleep(0.001))
+            await listen()
+        try:
+            record("try")
+            await tiflow.signal("go")
+        finally:
+            record("finally")
+
+    def is_alive(name):
+        (*_, pid) = (line.split()[1] for line in log.read_text().splitlines() if line.startswith(name))
+        return Path(f"/proc/{pid}/cwd").exists()
+
+    def wait_until_suspended():
+        eventually(
+            lambda: "signal go" in "".join((info := job.info()).waiting) and not info.tasks.running, within_s=30
+        )
+
+    job = start(flow)
+    wait_until_suspended()
+    assert is_alive("start")
+    job.signal("go")
+    eventually(lambda: "try" in names(log) and not is_alive("try"), within_s=30)
+    assert "finally" not in names(log)
+    job.signal("go")
+
+    job.result(timeout=LONG_S)
+    assert names(log).count("finally") == 1
+
+
+def test_a_timeout_stops_a_running_call(client: tiflow.Client, log: Path):
+    async def flow():
+        with suppress(TimeoutError):
+            await asyncio.wait_for(wait_for(log.with_name("never")), 0.2)
+        return await branches(2, 20)
+
+    job = start(flow)
+
+    assert job.result(timeout=LONG_S) == [4, 22]
+    assert kinds(job)[:3] == ["call wait_for", "sleep timeout", "cancel force"]
+    assert all(step.line.startswith("test_async_workflows.py:") for step in steps_of(job).steps)
+
+
+@pytest.mark.tier(2)
+def test_a_long_async_workflow_is_parked(client: tiflow.Client, log: Path):
+    async def flow():
+        with log.open("a") as file:
+            print("start", 0, file=file)
+        for number in range(PARKED_STEPS_MIN):
+            await same(number)
+        async with asyncio.timeout(3_600):
+            return await tiflow.signal("go")
+
+    job = start(flow)
+    eventually(lambda: "signal go" in "".join((info := job.info()).waiting) and not info.tasks.running, within_s=30)
+    job.signal("go", 1)
+
+    assert job.result(timeout=LONG_S) == 1
+    assert names(log) == ["start"]

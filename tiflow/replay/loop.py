@@ -1,0 +1,265 @@
+"""The event loop of an `async def` workflow. It has no clock, no I/O and no threads, so it runs its callbacks in the
+same order in each replay. It knows nothing of steps: `awaits` decides what happens when no callback is ready."""
+
+import asyncio
+import itertools
+import logging
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from contextvars import Context, copy_context
+from types import AsyncGeneratorType, FrameType
+from typing import Any, Never
+
+from tiflow.errors import FailedPrecondition
+from tiflow.python.running import Leaving
+
+THROWS_MAX = 100  #: each `async with TaskGroup()` around a wait needs one more exception to unwind
+#: the functions in which `asyncio.as_completed` creates tasks, before and since Python 3.13, with their parameters
+_AS_COMPLETED = {"as_completed": "fs", "_AsCompletedIterator.__init__": "aws"}
+
+
+class Handle:
+    """A scheduled callback. Unlike in `asyncio.Handle`, its exception fails the workflow instead of being logged."""
+
+    def __init__(self, callback: Callable[..., object], args: tuple[Any, ...], context: Context | None) -> None:
+        self._callback, self._args = callback, args
+        self._context = copy_context() if context is None else context
+        self._is_canceled = False
+
+    def cancel(self) -> None:
+        self._is_canceled = True
+
+    def cancelled(self) -> bool:
+        return self._is_canceled
+
+    def run(self) -> None:
+        if not self._is_canceled:
+            self._context.run(self._callback, *self._args)
+
+
+class Timer(Handle):
+    """A callback that is due at a time of the loop."""
+
+    due_s = 0.0
+    line = ""  #: the FILE:LINE that has set the timer
+    is_sleep = False  #: whether `asyncio.sleep` has set the timer; any other timer counts as a timeout
+    on_cancel: Callable[[], object] | None = None
+
+    def when(self) -> float:
+        return self.due_s
+
+    def cancel(self) -> None:
+        super().cancel()
+        if self.on_cancel is not None:
+            self.on_cancel()
+
+
+class _Future(asyncio.Future[Any]):
+    """asyncio and its users iterate over sets of futures and tasks, so a hash must not depend on an address."""
+
+    def __init__(self, loop: "EventLoop") -> None:
+        self._serial = next(loop.serials)
+        super().__init__(loop=loop)
+
+    def __hash__(self) -> int:
+        return self._serial
+
+
+class Task(asyncio.Task[Any]):
+    """Has a hash like `_Future`, and notes whether its exception was retrieved, which asyncio only reports at an
+    unrepeatable moment: when it collects the task."""
+
+    is_retrieved = False
+    #: Whether the task was running when its job was canceled, and has received the exception from a step. Until the
+    #: loop next waits, the same cancellation may also arrive from its parent, and must not interrupt its cleanup.
+    is_interrupted = False
+
+    def __init__(self, coroutine: Any, loop: "EventLoop", name: str | None = None, **options: Any) -> None:
+        self._serial = next(loop.serials)
+        self.line = loop.note_line()
+        super().__init__(coroutine, loop=loop, name=name or f"Task-{self._serial}", **options)
+
+    def __hash__(self) -> int:
+        return self._serial
+
+    def __await__(self) -> Any:
+        self.is_retrieved = True
+        return super().__await__()
+
+    def result(self) -> Any:
+        self.is_retrieved = True
+        return super().result()
+
+    def exception(self) -> BaseException | None:
+        self.is_retrieved = True
+        return super().exception()
+
+    def cancel(self, msg: Any = None) -> bool:
+        if self.is_interrupted and not self.done():
+            return True
+        return super().cancel(msg)
+
+
+class EventLoop(asyncio.AbstractEventLoop):
+    """Runs callbacks in the order in which they were scheduled. The methods that it does not define are refused.
+
+    Args:
+        note_caller: Returns FILE:LINE of the user's code on the stack, or "".
+        check: Is called after each callback, and raises an exception if the workflow must leave. A task would keep
+            that exception for itself.
+    """
+
+    def __init__(self, note_caller: Callable[[], str], check: Callable[[], None]) -> None:
+        self.now_s = 0.0
+        self.serials = itertools.count(1)
+        self.new_timers: list[Timer] = []  #: those that have no step yet
+        # The loop keeps its tasks and async generators alive, so that the garbage collector never runs their code.
+        self.tasks: dict[Task, None] = {}  #: those that have not ended, oldest first
+        self.failed: list[Task] = []  #: the tasks with an exception, which may not have been retrieved
+        self.generators: list[AsyncGeneratorType[Any, Any]] = []
+        self._ready: deque[Handle] = deque()
+        self._started_early: dict[object, Task] = {}  #: by coroutine; see `_start_in_order`
+        self._note_caller, self._check = note_caller, check
+        self._thread = threading.get_ident()
+        self._is_closed = False
+
+    # ---- for `awaits`
+
+    def run_ready(self) -> None:
+        """Run callbacks until none is ready. Only meanwhile is this the running loop, so a step can use another."""
+        outer, hooks = asyncio._get_running_loop(), sys.get_asyncgen_hooks()
+        asyncio._set_running_loop(self)
+        sys.set_asyncgen_hooks(self.generators.append, lambda _: None)  # type: ignore[arg-type]
+        try:
+            while self._ready:
+                self._ready.popleft().run()
+                self._check()
+        finally:
+            sys.set_asyncgen_hooks(*hooks)
+            asyncio._set_running_loop(outer)
+        self.generators[:] = [one for one in self.generators if one.ag_frame is not None]
+        self.failed = [task for task in self.failed if not task.is_retrieved]
+
+    def note_line(self) -> str:
+        """Return FILE:LINE of the user's code that is running, or else of the code that created the running task."""
+        return self._note_caller() or getattr(asyncio.current_task(self), "line", "")
+
+    def paused(self) -> Iterator[Any]:
+        """See `handlers.paused`."""
+        for task in self.tasks:
+            yield task.get_coro()
+        yield from self.generators
+
+    def discard(self) -> None:
+        """Unwind the tasks that are left. `close` would raise RuntimeError in a coroutine that awaits on its way out,
+        as a `TaskGroup` does, and an `except Exception` of the user would handle that error."""
+        self._is_closed = True
+        for task in list(self.tasks):
+            coroutine: Any = task.get_coro()
+            with suppress(BaseException):
+                for _ in range(THROWS_MAX):
+                    coroutine.throw(Leaving())
+
+    # ---- for asyncio
+
+    def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:
+        handle = Handle(callback, args, context)
+        self._ready.append(handle)
+        return handle
+
+    def call_soon_threadsafe(
+        self, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> Any:
+        if threading.get_ident() != self._thread:
+            raise _refused("call_soon_threadsafe")
+        return self.call_soon(callback, *args, context=context)
+
+    def call_later(self, delay: float, callback: Callable[..., object], *args: Any, context: Any = None) -> Any:
+        timer = self.call_at(self.now_s + delay, callback, *args, context=context)
+        timer.is_sleep = sys._getframe(1).f_code is asyncio.sleep.__code__
+        return timer
+
+    def call_at(self, when: float, callback: Callable[..., object], *args: Any, context: Any = None) -> Any:
+        timer = Timer(callback, args, context)
+        timer.due_s, timer.line = when, self.note_line()
+        self.new_timers.append(timer)
+        return timer
+
+    def time(self) -> float:
+        return self.now_s
+
+    def create_future(self) -> asyncio.Future[Any]:
+        return _Future(self)
+
+    def create_task(self, coro: Any, **options: Any) -> Task:
+        if not self._started_early:
+            self._start_in_order(sys._getframe(1))
+        if coro in self._started_early:
+            return self._started_early.pop(coro)
+        return self._start(coro, **options)
+
+    def _start(self, coroutine: Any, **options: Any) -> Task:
+        task = Task(coroutine, self, **options)
+        self.tasks[task] = None
+        task.add_done_callback(self._note_end)
+        return task
+
+    def _start_in_order(self, frame: FrameType | None) -> None:
+        """If the caller is `asyncio.as_completed`, start all its coroutines in the order of its argument. It puts
+        them into a set first, and so would start them in the order of their addresses."""
+        while frame is not None and frame.f_globals.get("__name__") == "asyncio.tasks":
+            parameter = _AS_COMPLETED.get(frame.f_code.co_qualname)
+            if parameter is not None:
+                given = frame.f_locals[parameter]
+                if not isinstance(given, list | tuple | dict):
+                    raise FailedPrecondition(
+                        f"in a workflow, asyncio.as_completed needs a list, not a {type(given).__name__}, so that "
+                        "each replay starts the items in the same order"
+                    )
+                for coroutine in filter(asyncio.iscoroutine, dict.fromkeys(given)):
+                    self._started_early[coroutine] = self._start(coroutine)
+                return
+            frame = frame.f_back
+
+    def _note_end(self, task: Task) -> None:
+        del self.tasks[task]
+        if not task.cancelled() and asyncio.Task.exception(task) is not None:
+            self.failed.append(task)
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        if not self._is_closed:  # asyncio reports each discarded task as destroyed while pending
+            logging.getLogger("asyncio").error(context["message"], exc_info=context.get("exception"))
+
+    def is_running(self) -> bool:
+        return not self._is_closed
+
+    def is_closed(self) -> bool:
+        return self._is_closed
+
+    def get_debug(self) -> bool:
+        return False
+
+    def get_task_factory(self) -> None:
+        return None
+
+
+def _refused(method: str) -> FailedPrecondition:
+    return FailedPrecondition(
+        f"a workflow cannot use the network, threads or subprocesses (loop.{method}), because a replay would differ; "
+        "move this code into a task, and await the task"
+    )
+
+
+def _refusal(method: str) -> Callable[..., Never]:
+    def refuse(*args: Any, **kwargs: Any) -> Never:
+        raise _refused(method)
+
+    return refuse
+
+
+for _method in vars(asyncio.AbstractEventLoop).keys() - vars(EventLoop).keys():
+    if not _method.startswith("_"):
+        setattr(EventLoop, _method, _refusal(_method))
