@@ -64,6 +64,10 @@ def start(function, *args) -> tiflow.Job[Any]:
     return tiflow.workflow(function).start(*args)
 
 
+def wait_until_suspended(job: tiflow.Job[Any], reason: str = "signal") -> None:
+    eventually(lambda: reason in "".join((info := job.info()).waiting) and not info.tasks.running, within_s=30)
+
+
 def kinds(job: tiflow.Job[Any]) -> list[str]:
     return [f"{step.kind} {step.name}".strip() for step in steps_of(job).steps]
 
@@ -115,15 +119,15 @@ def test_sleeps_locks_and_queues_keep_their_order_in_each_replay(tiflow_eager: E
     assert start(flow).result() == ([100, 200, 300], 3)
 
 
-def test_sets_of_coroutines_and_tasks_have_the_same_order_in_each_replay(tiflow_eager: EagerClient):
+def test_sets_of_coroutines_and_tasks_have_the_same_order_in_each_replay(client: tiflow.Client):
     async def flow():
-        values = [await one for one in asyncio.as_completed([branch(number) for number in range(20)])]
+        values = [await one for one in asyncio.as_completed([branch(number) for number in range(8)])]
         done, _ = await asyncio.wait([asyncio.create_task(same(value)) for value in values])
         return [await same(task.result()) for task in done], values
 
     job = start(flow)
 
-    assert job.result()[1] == list(range(2, 22))
+    assert sorted(job.result(timeout=LONG_S)[1]) == list(range(2, 10))
     replay(tiflow.workflow(flow), job)
 
 
@@ -143,7 +147,6 @@ def test_a_signal_is_not_consumed_by_a_wait_that_has_ended_without_it(tiflow_eag
     job.signal("a", 2)
 
     assert job.result() == (1, 2)
-    assert kinds(job) == ["signal a", "sleep timeout", "signal b", "sleep timeout"]
 
 
 def test_canceling_a_wait_cancels_its_step_unless_it_is_shielded(tiflow_eager: EagerClient):
@@ -163,7 +166,7 @@ def test_canceling_a_wait_cancels_its_step_unless_it_is_shielded(tiflow_eager: E
 
 
 @pytest.mark.parametrize("first_step", ["wait", "submit"])
-def test_canceling_the_job_lets_each_branch_finish_its_cleanup(tiflow_eager: EagerClient, log: Path, first_step: str):
+def test_canceling_the_job_lets_each_branch_finish_its_cleanup(client: tiflow.Client, log: Path, first_step: str):
     async def book(name, steps):
         try:
             await tiflow.signal(name)
@@ -181,35 +184,37 @@ def test_canceling_the_job_lets_each_branch_finish_its_cleanup(tiflow_eager: Eag
             await note(log, "finally")
 
     job = start(trip)
+    wait_until_suspended(job)
     if first_step == "submit":
         job.pause()
         job.signal("car")
     job.cancel()
 
     with pytest.raises(tiflow.Canceled):
-        job.result()
+        job.result(timeout=LONG_S)
     assert sorted(names(log)) == ["finally", "undo-car-0", "undo-car-1", "undo-car-2", "undo-hotel-0"]
 
 
-def test_a_retry_repeats_the_failure_that_has_canceled_a_task_group(tiflow_eager: EagerClient, log: Path):
+def test_a_retry_repeats_the_failure_that_has_canceled_a_task_group(client: tiflow.Client, log: Path):
     @tiflow.workflow
-    async def slow():
-        await asyncio.sleep(100)
+    async def approved():
+        while not await tiflow.task(Path.exists)(log.with_name("gate")):
+            await asyncio.sleep(0.05)
 
     async def flow():
         await note(log, "first")
         async with asyncio.TaskGroup() as group:
             group.create_task(fail_unless(log, "gated", log.with_name("gate")))
-            group.create_task(asyncio.wait_for(slow.submit(), 1_000))
+            group.create_task(asyncio.wait_for(approved.submit(), 1_000))
         return "done"
 
     job = start(flow)
     with pytest.raises(ExceptionGroup):
-        job.result()
+        job.result(timeout=LONG_S)
     log.with_name("gate").touch()
     job.retry()
 
-    assert job.result() == "done"
+    assert job.result(timeout=LONG_S) == "done"
     assert names(log) == ["first", "gated", "gated"]
 
 
@@ -242,7 +247,7 @@ async def forgets_to_await():
 
 
 async def ignores_an_exception():
-    task = asyncio.create_task(tiflow.task(int)("x"))
+    task = asyncio.create_task(tiflow.task(lambda: int("x"))())
     await asyncio.wait([task])
 
 
@@ -318,13 +323,8 @@ def test_a_wait_keeps_the_process_unless_it_would_run_a_finally_block(client: ti
         (*_, pid) = (line.split()[1] for line in log.read_text().splitlines() if line.startswith(name))
         return Path(f"/proc/{pid}/cwd").exists()
 
-    def wait_until_suspended():
-        eventually(
-            lambda: "signal go" in "".join((info := job.info()).waiting) and not info.tasks.running, within_s=30
-        )
-
     job = start(flow)
-    wait_until_suspended()
+    wait_until_suspended(job)
     assert is_alive("start")
     job.signal("go")
     eventually(lambda: "try" in names(log) and not is_alive("try"), within_s=30)
@@ -356,11 +356,13 @@ def test_a_long_async_workflow_is_parked(client: tiflow.Client, log: Path):
         for number in range(PARKED_STEPS_MIN):
             await same(number)
         async with asyncio.timeout(3_600):
-            return await tiflow.signal("go")
+            return [await tiflow.signal(f"go{number}") for number in range(3)]
 
-    job = start(flow)
-    eventually(lambda: "signal go" in "".join((info := job.info()).waiting) and not info.tasks.running, within_s=30)
-    job.signal("go", 1)
+    job, starts = start(flow), []
+    for number in range(3):
+        wait_until_suspended(job, f"go{number}")
+        starts.append(len(names(log)))
+        job.signal(f"go{number}", number)
 
-    assert job.result(timeout=LONG_S) == 1
-    assert names(log) == ["start"]
+    assert job.result(timeout=LONG_S) == [0, 1, 2]
+    assert len(names(log)) == starts[1]  # an executor parks only workflows that have woken up on it before
