@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from tiflow.python.scheduled import SCHEDULED
     from tiflow.sdk.command import command
     from tiflow.sdk.current import current
+    from tiflow.sdk.publishing import publish
     from tiflow.sdk.task import Task, task
     from tiflow.sdk.waiting import as_completed, gather, wait
     from tiflow.sdk.workflow import Workflow, continue_as_new, now, signal, sleep, timer, uuid, workflow
@@ -70,6 +71,7 @@ __all__ = [
     "gather",
     "load_job",
     "now",
+    "publish",
     "put",
     "signal",
     "sleep",
@@ -105,6 +107,7 @@ _MODULES = {
     "gather": "tiflow.sdk.waiting",
     "load_job": "tiflow.spec.job_file",
     "now": "tiflow.sdk.workflow",
+    "publish": "tiflow.sdk.publishing",
     "put": "tiflow.client.connect",
     "signal": "tiflow.sdk.workflow",
     "sleep": "tiflow.sdk.workflow",

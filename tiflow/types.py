@@ -3,6 +3,7 @@
 from tiflow.client.files import TaskFile
 from tiflow.client.job_list import JobList
 from tiflow.client.logs import LogChunk
+from tiflow.client.published import PublishedValue
 from tiflow.client.results import Result
 from tiflow.python.middleware import IncomingCall, OutgoingCall
 from tiflow.python.running import CurrentAttempt
@@ -49,6 +50,7 @@ from tiflow.views.records import (
     TaskCounts,
     TaskInfo,
     TaskStep,
+    ValuePreview,
 )
 from tiflow.views.schedule_grid import GridCell, GridColumn, ScheduleGrid
 from tiflow.views.steps import JobSteps, StepInfo
@@ -103,6 +105,7 @@ __all__ = [
     "Problem",
     "Progress",
     "ProjectInfo",
+    "PublishedValue",
     "Repair",
     "ReservedRoom",
     "Result",
@@ -118,5 +121,6 @@ __all__ = [
     "TaskStep",
     "TokenInfo",
     "Usage",
+    "ValuePreview",
     "VersionInfo",
 ]

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from datetime import timedelta
+from functools import cache
 from typing import Any, TypeVar, cast
 
 from tiflow.base.arguments import check_type
@@ -129,6 +130,14 @@ def read_result(job_id: str, uid: int) -> Any:
     with closing(Client()) as client:
         job = client.job(job_id, uid=uid)
         return JobReader(client, job.id, uid, rerun_lost=job.info().is_map).result()
+
+
+def client_of_worker() -> Client:
+    """Return the client with which tiflow itself stores the values of the attempts in this process."""
+    return substitute or _worker_client()
+
+
+_worker_client = cache(Client)
 
 
 def current_client() -> Client:

@@ -18,6 +18,7 @@ from tiflow.client.display.progress import follow, how_far
 from tiflow.client.files import FileList, list_files
 from tiflow.client.job_list import LIST_MAX, several
 from tiflow.client.logs import LogChunk, read_logs
+from tiflow.client.published import PublishedValue, ValueReader
 from tiflow.client.results import JobReader, Result, Results
 from tiflow.client.threads import WAIT_S_MAX
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
@@ -27,8 +28,7 @@ from tiflow.python.running import check_may_block
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec import names
-from tiflow.spec.failures import describe
-from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX
+from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.steps import StepFilter, StepState, check_signal_name, signal_token
 from tiflow.views.attempts import JobDetails, JobHistory, TaskStack
 from tiflow.views.records import EndedTasks, JobEvent, JobInfo, TaskInfo
@@ -37,13 +37,11 @@ from tiflow.views.steps import JobSteps, job_steps
 if TYPE_CHECKING:
     from tiflow.client.shipping import ship
     from tiflow.python import calls
-    from tiflow.python.pickling import culprits
     from tiflow.rpc import tiflow_pb2 as pb
     from tiflow.spec import job_file
 else:  # most commands do not need them
     ship = Deferred("tiflow.client.shipping.ship")
     calls = Deferred("tiflow.python.calls")
-    culprits = Deferred("tiflow.python.pickling.culprits")
     pb = Deferred("tiflow.rpc.tiflow_pb2")
     job_file = Deferred("tiflow.spec.job_file")
 
@@ -212,6 +210,56 @@ class Job(HasFuture[R_co]):
             return value
         finally:
             future.cancel()
+
+    # ---- published values
+
+    def get(self, name: str, timeout: float | str | timedelta | None = None) -> Any:
+        """Return the newest value that the job has published under this name, and wait if there is none yet.
+
+        Args:
+            name: The name of the value.
+            timeout: Time limit of the wait, in seconds or as a string such as "10s". Default: unlimited.
+
+        Raises:
+            TimeoutError: The job has not published the name in time.
+            FailedPrecondition: The job has ended without publishing the name.
+        """
+        return next(self._newest(name, timeout))
+
+    async def aget(self, name: str, timeout: float | str | timedelta | None = None) -> Any:
+        """Like `get`, without blocking the event loop."""
+        return await anext(self._newest(name, timeout))
+
+    def _newest(self, name: str, timeout: float | str | timedelta | None) -> Results[Any]:
+        check_signal_name(name)
+        reader = ValueReader(self._client, self.id, self.uid, name)
+        return Results(reader, reader.newest(math.inf if timeout is None else _seconds(timeout, "timeout")))
+
+    @overload
+    def follow(self, name: str, *, start: int | None = ..., details: Literal[True]) -> Results[PublishedValue]: ...
+    @overload
+    def follow(self, name: str, *, start: int | None = ...) -> Results[Any]: ...
+    def follow(self, name: str, *, start: int | None = None, details: bool = False) -> Results[Any]:
+        """Yield every value that the job publishes under this name, in order, with `for` or `async for`.
+
+        The iterator waits for new values, also across a change of leader. It ends when the job has ended in any way,
+        so call `result` afterwards to learn whether the job has succeeded.
+
+        Args:
+            name: The name of the values.
+            start: The position of the first value, counted from 0. Default: the oldest value that is kept. When a
+                workflow continues as new, it keeps only the newest 1,000 values of each name.
+            details: Yield a `tiflow.types.PublishedValue` for each value, which has its position, and tells you when
+                a call has begun again after a failure.
+
+        Raises:
+            FailedPrecondition: The next value is no longer kept.
+        """
+        check_signal_name(name)
+        if start is not None and (type(start) is not int or start < 0):
+            raise InvalidArgument(f"start = {start!r:.80}: must be a position of 0 or more")
+        reader = ValueReader(self._client, self.id, self.uid, name)
+        return Results(reader, reader.values(start, details=details))
 
     # ---- reading
 
@@ -515,12 +563,7 @@ class Job(HasFuture[R_co]):
             InvalidArgument: The name or the value is invalid.
         """
         check_signal_name(name)
-        try:
-            data = calls.encode(value)
-        except Exception as error:  # a user's __reduce__ may raise anything
-            raise InvalidArgument(f"{culprits.describe_value('the value', value)}: {describe(error)}") from error
-        if len(data) > INLINE_BYTES_MAX:
-            raise InvalidArgument(f"value: must have at most {INLINE_BYTES_MAX} bytes, got {len(data)}; send its URL")
+        data = calls.encode_small(value, "value")
         token = ids.new_uid(self._client._rng) if key is None else signal_token(name, key)
         self._client._masters.call(api.SendSignal(self.id, name, data, token, self.uid))
 

@@ -10,7 +10,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar
 
 from tiflow.base.startup import Deferred
 from tiflow.base.threads import OwnThread
@@ -303,10 +303,14 @@ class JobReader:
         return True
 
 
-class Results(Generic[T]):
-    """The results of a job, returned by `Job.results`. Iterate over them with `for` or `async for`."""
+class _Reader(Protocol):
+    is_abandoned: bool
 
-    def __init__(self, reader: JobReader, items: Generator[T, None, None]) -> None:
+
+class Results(Generic[T]):
+    """What `Job.results` and `Job.follow` return. Iterate over it with `for` or `async for`."""
+
+    def __init__(self, reader: _Reader, items: Generator[T, None, None]) -> None:
         self._items = items
         self._pending: Future[list[T]] | None = None  #: the next item, if a wait for it was canceled
         self._abandon = weakref.finalize(self, setattr, reader, "is_abandoned", True)

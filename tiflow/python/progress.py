@@ -66,6 +66,7 @@ class Writer:
         self._fd = -1
         self._numbers: dict[tuple[int, int], int] = {}  #: the number of each call's record, by placement and index
         self._free: list[int] = []
+        self._written: dict[tuple[int, int], Written] = {}  #: the newest report of each call
         self.newest: Written | None = None
         self._lock = threading.RLock()  # a signal handler may report
         after_fork(self._after_fork)
@@ -80,7 +81,7 @@ class Writer:
         """Overwrite a call's record, which `at_end` or `free` frees later. A full disk only loses the report."""
         if self.resumed_as:
             call = self.resumed_as, call[1]
-        self.newest = call, done, total, message
+        self.newest = self._written[call] = call, done, total, message
         number = self._numbers.get(call)
         if number is None:
             number = self._take_record(call, at_end)
@@ -94,6 +95,10 @@ class Writer:
             os.pwrite(self._fd, fields + _checksum(fields), number * _RECORD_BYTES)
         except (OSError, KeyError):
             pass
+
+    def repeat(self, call: tuple[int, int], at_end: ExitStack | None) -> None:
+        """Show that a call is alive, without changing its progress."""
+        self.write(*self._written.get(call, (call, WITHDRAWN, None, "")), at_end)
 
     def restore(self, before: Written | None, call: tuple[int, int], at_end: ExitStack) -> None:
         """Undo the reports since `newest` was `before`. A step shares the record of its workflow."""
@@ -112,6 +117,7 @@ class Writer:
     def free(self, call: tuple[int, int]) -> None:
         """Let other calls use the record of a call that has ended, if it has one."""
         with self._lock:
+            self._written.pop(call, None)
             if call in self._numbers:
                 self._free.append(self._numbers.pop(call))
 

@@ -429,6 +429,9 @@ class Runner(Protocol):
     def now_ms(self) -> Millis:
         """Return the time, which is the same in each replay."""
 
+    def publish(self, name: str, data: bytes) -> None:
+        """Publish an encoded value, unless an earlier replay has done that."""
+
     def signal(self, name: str) -> Any:
         """Return a `Future` for the next signal with this name."""
 

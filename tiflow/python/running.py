@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from contextlib import ExitStack
 from contextvars import Context, ContextVar, copy_context
 from datetime import datetime
+from importlib import import_module
 from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType
 from typing import Any, NamedTuple, Never, Protocol
 
@@ -135,7 +136,7 @@ class CurrentAttempt(NamedTuple):
         """Report the progress of this attempt.
 
         The newest report appears within a second in `Job.info`, the command line and the dashboard, and is shown
-        until the attempt ends.
+        until the attempt ends. A report also counts for the option `heartbeat`.
 
         A report takes a few microseconds and never waits for the network, so it can be made in a tight loop and in
         any thread. Outside the cluster, it only checks its arguments.
@@ -153,6 +154,42 @@ class CurrentAttempt(NamedTuple):
         if self.job_id:
             at_end = None if is_shared else _at_end  # a thread of a shared process may not know its call
             progress.writer.write((self.fence, self.task_index), done, total, message, at_end)
+
+    @property
+    def checkpoint(self) -> Any:
+        """The value that was last passed to `save`, in any attempt of this call; None if there is none.
+
+        Each access asks the cluster. The checkpoint is deleted when the call succeeds, so `Job.retry` continues a
+        failed call from its checkpoint too.
+        """
+        return _publishing().load(self)
+
+    def save(self, value: object) -> None:
+        """Store a checkpoint from which the next attempt can continue, and return once it is durable.
+
+        This takes a few milliseconds. It counts for the option `heartbeat`, and also works during the grace period
+        of an attempt that is being stopped. Outside the cluster, the checkpoint lasts only for this call.
+
+        Args:
+            value: Any picklable value of up to 64 KiB, such as an offset or the path of a file.
+
+        Raises:
+            InvalidArgument: The value cannot be pickled, or is too large.
+            FailedPrecondition: This attempt has ended, and a newer one may be running; or the caller is a workflow.
+            ResourceExhausted: The project has no memory left, or earlier values of `tiflow.publish` were refused.
+        """
+        _publishing().save(self, value)
+
+    async def asave(self, value: object) -> None:
+        """Like `save`, without blocking the event loop."""
+        import asyncio  # most worker processes never need it
+
+        await asyncio.to_thread(self.save, value)
+
+
+def _publishing() -> Any:
+    """Checkpoints travel through a client, which is in a higher layer, and which most worker processes never load."""
+    return import_module("tiflow.sdk.publishing")
 
 
 class SharedCall(Protocol):

@@ -117,9 +117,9 @@ def _context_for_clients() -> Context:
 @cache
 def _own_upload(project: str) -> "Upload":
     """Return an empty upload with the client of a worker process."""
-    from tiflow.client.client import Client  # most worker processes never need it
+    from tiflow.client.connect import client_of_worker  # most worker processes never need it
 
-    return Client()._new_upload(project)
+    return client_of_worker()._new_upload(project)
 
 
 def _download(project: str, blob: Blob) -> bytearray:

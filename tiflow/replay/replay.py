@@ -44,6 +44,7 @@ from tiflow.spec.steps import (
     JOB,
     JOB_CANCELED,
     NEEDS_MAX,
+    PUBLISH,
     SLEEP,
     START,
     UNCOMPARED_MAX,
@@ -445,6 +446,12 @@ class Replay:
             self.flush()
             self.ledger.record(spec, StepOutcome())
         return self.ledger.steps[spec.number].ended_at_ms
+
+    def publish(self, name: str, data: bytes) -> None:
+        spec = self.ledger.next(PUBLISH, name)
+        if spec.number not in self.ledger.steps:
+            self.flush()
+            self.ledger.record(spec, StepOutcome(data))
 
     def signal(self, name: str) -> StepFuture:
         return self._waiter.signal(name)

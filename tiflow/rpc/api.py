@@ -48,6 +48,7 @@ from tiflow.spec.model import (
     Millis,
     TaskSpec,
 )
+from tiflow.spec.published import NEWEST, Author, ValueBatch, ValuePage
 from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.steps import StepFilter, StepPage
 from tiflow.views.apps import AppInfo, Deployment, FunctionDetails
@@ -206,6 +207,40 @@ class ListSteps(Request[StepPage], frozen=True):
     limit: Annotated[int, Meta(ge=1, le=1 << 53)] = 1_000
     with_input: bool = False  #: requires the submitter role
     filter: StepFilter = StepFilter()
+
+
+class Publish(Request[None], frozen=True):
+    """Store the checkpoint and the values of a running attempt. A task that is being stopped may still do that."""
+
+    right = Right(SUBMITTER, also=(TASK,), repeats=True, job="batch.author.job_id")
+    batch: ValueBatch
+
+
+class GetCheckpoint(Request[bytes], frozen=True):
+    """Return the newest checkpoint of the call of a running attempt; b"" if there is none."""
+
+    right = Right(SUBMITTER, also=(TASK,), job="author.job_id")
+    reads = True
+    author: Author
+
+
+class WatchValues(Request[ValuePage], frozen=True):
+    """Stream the values that a job has published under a name, until the job has ended or `wait_ms` have passed.
+
+    The values that already exist are sent even with a `wait_ms` of 0. With the name CHECKPOINTS, the values are the
+    checkpoints of the job's calls, and their positions are the numbers of the steps or the indexes of the items.
+    """
+
+    right = Right(VIEWER, is_audited=True, job="id", uid="uid")
+    reads = True
+    streams = True
+    id: Text
+    name: Text
+    #: the position of the first value; None for the oldest value that is kept; NEWEST for the newest value only
+    start: Annotated[int, Meta(ge=NEWEST, le=1 << 53)] | None = None
+    wait_ms: Count = 0
+    uid: Count = 0
+    waiter: CallingTask | None = None
 
 
 class CheckJob(Request[JobInfo], frozen=True):

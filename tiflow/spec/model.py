@@ -412,6 +412,8 @@ class TaskSpec(Record, frozen=True):
     #: Whether a workflow may record the result as the value of a step. The leader sets this. A large result then
     #: becomes a blob even if there is a shared store, because it must outlive its job.
     is_replayed: bool = False
+    #: how long an attempt may go without a report, a checkpoint or a published value; 0 means unlimited
+    heartbeat_ms: Annotated[Millis, Between(0, TIMEOUT_MS_MAX)] = 0
 
     @property
     def threads(self) -> int:
@@ -474,6 +476,7 @@ NO_TASK = TaskSpec(Command(()), 0)
 #: maps each option that sets a single field of a task spec to that field
 TASK_FIELDS = {
     "timeout": "timeout_ms",
+    "heartbeat": "heartbeat_ms",
     "grace": "grace_ms",
     "selectors": "selectors",
     "placement": "placement",

@@ -92,6 +92,10 @@ class Options(TypedDict, total=False):
     #: The maximum run time of each attempt, as a duration counted from the start of the function or the command. An
     #: attempt that runs longer is stopped and counts as a failure. By default, there is no limit.
     timeout: Duration | None
+    #: How long an attempt of a function may go without calling ``save`` or ``report`` of `tiflow.current`, or
+    #: `tiflow.publish`. An attempt that stays silent for longer is stopped, and counts as a timeout. This finds a
+    #: hanging attempt of a task that is too long for `timeout`. By default, there is no limit.
+    heartbeat: Duration | None
     #: How long a stopped attempt may take to clean up between SIGTERM and SIGKILL, as a duration. The default is 5
     #: seconds. For a workflow, this is the time allowed for cleanup after a cancellation, and the default is 5
     #: minutes.
@@ -393,6 +397,7 @@ CALL_KINDS = {
     "backoff": _duration(0),
     "backoff_max": _duration(0),
     "timeout": _duration(1),
+    "heartbeat": _duration(1),
     "grace": _duration(0, GRACE_MS_MAX),
     "cpu": OptionKind(float | str, partial(parse_amount, "cpu")),
     "memory": OptionKind(float | str, partial(parse_amount, "memory")),
@@ -478,7 +483,7 @@ SUBMIT = Place(
 )
 EXECUTOR = SUBMIT._replace(name="an executor", options=SUBMIT.options | {"id", "on_failure"})
 START = Place("a started job", _CALL - {"output"} | _JOB)
-COMMAND = Place("a command", START.options - _PROCESS - {"calls_per_worker"})
+COMMAND = Place("a command", START.options - _PROCESS - {"calls_per_worker", "heartbeat"})
 COMMAND_TASK = COMMAND._replace(options=COMMAND.options | {"output"})
 STEP = Place(
     "a task in a workflow",

@@ -30,12 +30,13 @@ SLEEP: Final = "sleep"
 SIGNAL: Final = "signal"
 START: Final = "start"  #: starts a job that does not belong to the workflow
 AWAIT: Final = "await"  #: waits for the job that the step in `needs` has started, and records its outcome
+PUBLISH: Final = "publish"  #: publishes the value that it is recorded with, and keeps no copy of it
 CANCEL: Final = "cancel"  #: cancels the step in `needs`
 CANCELED: Final = "canceled"  #: the position at which `Canceled` was raised in the function
 #: `continue_as_new`, whose outcome holds the new arguments. This step ends one round and becomes step 1 of the next
 CONTINUE: Final = "continue"
 END: Final = "end"  #: the outcome of the function, unless the result of its task is sufficient
-KINDS = (CALL, JOB, SLEEP, SIGNAL, START, AWAIT, CANCEL, CANCELED, CONTINUE, END)
+KINDS = (CALL, JOB, SLEEP, SIGNAL, START, AWAIT, PUBLISH, CANCEL, CANCELED, CONTINUE, END)
 
 ANY: Final = -1  #: as the number of an awaited step, means whichever step ends next
 TIMEOUT: Final = "timeout"  #: the name of a sleep that limits the wait for other steps
@@ -66,6 +67,7 @@ Data: TypeAlias = Annotated[bytes, Meta(max_length=DATA_BYTES_MAX)] | Blob
 
 
 def check_signal_name(name: object) -> None:
+    """Check the name of a signal or of a published value."""
     if not (isinstance(name, str) and 0 < len(name) <= NAME_CHARS_MAX and name.isprintable()):
         raise InvalidArgument(f"name = {name!r:.80}: must be a string of 1 to {NAME_CHARS_MAX} printable characters")
 

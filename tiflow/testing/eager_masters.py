@@ -15,7 +15,9 @@ from tiflow.base.task_variables import task_variables
 from tiflow.errors import FailedPrecondition
 from tiflow.master.views import history, results, tasks
 from tiflow.master.views.jobs import full_error, job_info
-from tiflow.master.work import admission, outcomes, payloads, steps
+from tiflow.master.views.published import has_value, page_of, with_previews
+from tiflow.master.work import admission, outcomes, payloads, published, steps
+from tiflow.master.work.locations import running_call
 from tiflow.python.encoding import ARGUMENTS, encode_plain
 from tiflow.rpc import api
 from tiflow.sched.actions import archive, jobs, workflows
@@ -26,6 +28,7 @@ from tiflow.sched.state.cluster import Receipt
 from tiflow.sched.state.state import State
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import JobSpec, KeptResult
+from tiflow.spec.published import NEWEST, Author, ValuePage, outdated
 from tiflow.spec.steps import AWAIT
 from tiflow.testing.eager_executor import EagerExecutor, EagerWork
 from tiflow.testing.eager_scheduler import Scheduler, plain_job, plain_task_spec
@@ -92,10 +95,10 @@ class EagerMasters:
             self.executor.commit(lambda state: None)
         scheduler.now_ms = max(scheduler.now_ms, until_ms)
 
-    def _finish(self, job: Call) -> None:
-        """Skip time until a job has ended. Raises FailedPrecondition if it would never end."""
+    def _finish(self, job: Call, is_enough: Callable[[], bool] = lambda: False) -> None:
+        """Skip time until a job has ended, or until `is_enough`. Raises FailedPrecondition if neither happens."""
         for _ in range(SKIPS_MAX):
-            if self._find(job.request.id, job.uid).outcome is not None:
+            if self._find(job.request.id, job.uid).outcome is not None or is_enough():
                 return
             due_times = self.scheduler.due_times()
             if not due_times:
@@ -144,6 +147,10 @@ class EagerMasters:
                 self.executor.commit(partial(cancel, job_id=request.id, uid=request.uid))
                 with self.scheduler.lock:
                     return job_info(self._state, self._find(request.id, request.uid))
+            case api.Publish():
+                with self.scheduler.lock:
+                    batch = replace(request.batch, author=self._with_fence(request.batch.author))
+                    return self.scheduler.commit(partial(published.take, batch=batch), None)
             case api.SendSignal():
                 signal = request.token, request.name, steps.signal_value(request.data)
                 return self.executor.commit(
@@ -157,7 +164,10 @@ class EagerMasters:
             case api.GetJob():
                 job = self._look_at(request.id, request.uid)
                 spec = payloads.spec_of(state, job) if request.with_spec else None
-                return replace(job_info(state, job), error=full_error(state, job), spec=spec)
+                info = with_previews(state, job, job_info(state, job))
+                return replace(info, error=full_error(state, job), spec=spec)
+            case api.GetCheckpoint():
+                return published.checkpoint_of(state, self._with_fence(request.author))
             case api.ListTasks():
                 job = self._look_at(request.id, request.uid)
                 infos = tasks.task_infos(state, job, request.start, request.limit, request.states)
@@ -173,8 +183,11 @@ class EagerMasters:
                 return self._list(request)
         raise FailedPrecondition(f"the request {type(request).__name__} {NEEDS_CLUSTER}")
 
-    def stream(self, make: Callable[[], api.Request[Any]], **_: Any) -> Iterator[JobUpdate]:
+    def stream(self, make: Callable[[], api.Request[Any]], **_: Any) -> Iterator[JobUpdate | ValuePage]:
         request = make()
+        if isinstance(request, api.WatchValues):
+            yield from self._values(request)
+            return
         if not isinstance(request, api.WatchJob):
             raise FailedPrecondition(f"the request {type(request).__name__} {NEEDS_CLUSTER}")
         self._finish(self._find(request.id, request.uid))
@@ -187,6 +200,27 @@ class EagerMasters:
             yield update
             if row >= update.job.result_rows:
                 return
+
+    def _values(self, request: api.WatchValues) -> Iterator[ValuePage]:
+        """A reader that waits skips time, but only until the next value."""
+        start = request.start
+        while True:
+            job = self._find(request.id, request.uid)
+            if request.wait_ms:
+                self._finish(job, partial(has_value, self._state, job.uid, request.name, start))
+            with self.scheduler.lock:
+                page = page_of(self._state, self._find(request.id, job.uid), request.name, start)
+            yield page
+            if not page.values or start == NEWEST:
+                return
+            start = page.values[-1].position + 1
+
+    def _with_fence(self, author: Author) -> Author:
+        """Attempts see the fence 0 in eager mode."""
+        call = running_call(self._state, self._find(author.job_id, 0).uid, author.task_index)
+        if call is None or call.lease is None:
+            raise outdated(author)
+        return replace(author, fence=call.lease.fence)
 
     def close(self) -> None:
         """Do nothing, since there is no connection to close."""

@@ -129,6 +129,17 @@ class Repair(Struct, frozen=True):
     repeated: dict[str, int] = {}
 
 
+class ValuePreview(Struct, frozen=True):
+    """The newest value that a job has published under a name, or the checkpoint of one of its calls."""
+
+    name: str  #: "" for a checkpoint
+    text: str  #: the value as a short text with secrets masked; "" with the option ``show_values=False``
+    count: int  #: the number of values that were published under this name; 1 for a checkpoint
+    task: int  #: the number of the step, or the index of the item, that the value comes from; otherwise 0
+    attempt: int  #: the attempt of that call; 0 if the function of a workflow has published the value
+    at_ms: Millis  #: when the value became durable
+
+
 class JobInfo(Struct, frozen=True):
     """The state and the progress of a job."""
 
@@ -156,6 +167,9 @@ class JobInfo(Struct, frozen=True):
     #: for a failed workflow of an app, the command that continues it and the steps that it repeats; only from
     #: `Job.info`, and "" if a related job is archived or has not ended
     retry_advice: str = ""
+    published: tuple[ValuePreview, ...] = ()  #: the newest value of each name; only from `Job.info`
+    #: the first 100 checkpoints of the calls that have not succeeded; only from `Job.info`
+    checkpoints: tuple[ValuePreview, ...] = ()
     #: why tasks are waiting, as structured data; `waiting` contains the summaries
     explanations: tuple[Explanation, ...] = ()
     #: what executors are preparing before tasks can start; `waiting` includes these lines

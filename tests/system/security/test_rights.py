@@ -46,9 +46,9 @@ ALLOWED = {
     "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
     "|GetScheduleGrid|GetApp|GetFunction|ListApps"
     "|Jobs/(Get|List|Watch).*|Cluster/.*|ServerReflection/.*"
-    "|ListLimits|WaitJobs|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
+    "|ListLimits|WaitJobs|WatchValues|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
     "submitter": ".*(Job|Schedule|Backfill)"
-    "|Acknowledge(All)?|GetStack"
+    "|Acknowledge(All)?|GetStack|Publish|GetCheckpoint"
     "|RerunLost|OpenCalls|SubmitCalls|StartJobs|IsHolderDown"
     "|(Deploy|Rollback|Pause|Resume|Delete)App"
     "|(Keep|Find|Read|Write)Blobs|GetArguments|RenewLeases|SendSignal|UpgradeJob|SetLimit|StartCall",

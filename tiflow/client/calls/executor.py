@@ -28,7 +28,8 @@ from tiflow.spec.options import EXECUTOR, check_options
 from tiflow.spec.parse import parse_selector
 
 FETCH_AHEAD = 4  #: number of large results of a `map` that are fetched in advance
-PER_CALL = ("retries", "timeout", "recycle_after", "limit")  #: options that cannot apply to several calls in one task
+#: options that cannot apply to several calls in one task
+PER_CALL = ("retries", "timeout", "heartbeat", "recycle_after", "limit")
 
 T = TypeVar("T")
 
@@ -113,7 +114,7 @@ class ClusterExecutor(standard.Executor):
             raise ValueError("chunksize must be >= 1.")
         if chunksize > 1 and any({**self._options, **options_of(fn)}.get(name) for name in PER_CALL):
             raise InvalidArgument(
-                f"chunksize = {chunksize}: the options retries, timeout, recycle_after and limit would apply to "
+                f"chunksize = {chunksize}: the options {', '.join(PER_CALL)} would apply to "
                 "whole chunks; remove chunksize"
             )
         timeout_s = seconds_of(timeout)

@@ -67,7 +67,16 @@ from tiflow.exec.agent.actions import (
 from tiflow.exec.agent.batch_size import Key, Paces
 from tiflow.exec.agent.devices import DeviceHolder, Share, Warm, choose
 from tiflow.exec.agent.outbox import Outbox, Used
-from tiflow.exec.agent.shared import LOAD_S_MAX, STARTED_AFTER_S, Death, ForcedOutcome, SentCall, SharedProcess
+from tiflow.exec.agent.shared import (
+    LOAD_S_MAX,
+    STARTED_AFTER_S,
+    Beats,
+    Death,
+    ForcedOutcome,
+    SentCall,
+    SharedProcess,
+    silence_error,
+)
 from tiflow.spec.failures import cut
 from tiflow.spec.gangs import GANG_BROKEN
 from tiflow.spec.model import (
@@ -153,6 +162,7 @@ class _Batch(Struct):
     truncate_at: float | None = None  #: when the tasks after `current` can no longer start, and can be taken back
     #: when a wait for disk space ended, which restarts the time limit; infinite during the wait
     resumed_at: float = 0.0
+    beat_at: float = 0.0  #: the newest heartbeat that is known; see `Agent.read_beats`
     has_time_limit: bool = True  #: see `end_time_limit`
     devices: tuple[str, ...] = ()
     yielded_s: float = 0.0  #: how long its workflow has been without the slot, apart from the present wait
@@ -171,6 +181,13 @@ class _Batch(Struct):
             return math.inf
         return max(self.since, self.resumed_at) + self.timeout_s
 
+    @property
+    def silent_at(self) -> float:
+        """When the current task, which has the option `heartbeat`, will have been silent for too long."""
+        if self.reason or not (self.has_time_limit and self.seen and self.stage is Stage.RUNNING):
+            return math.inf
+        return max(self.since, self.resumed_at, self.beat_at) + self.placement.assignment.spec.heartbeat_ms / 1_000
+
 
 class Agent:
     def __init__(self, slots: int, devices: tuple[str, ...] = ()) -> None:
@@ -185,6 +202,8 @@ class Agent:
         self.count_ended: Callable[[int, int], int] = lambda _slot, _number: 0
         #: Lets the process in a slot begin no further follower. Returns the number of the last batch that may begin.
         self.hold_followers: Callable[[int], int] = lambda _slot: 0
+        #: Asks when the tasks in a slot have last shown that they are alive. It is used once a task seems silent.
+        self.read_beats: Callable[[int], Beats] = lambda _slot: {}
         self.slots = slots
         self._devices = devices
         self._killing = False  #: whether a KillAll is in progress
@@ -767,7 +786,8 @@ class Agent:
             if batch is not None:
                 actions += self._check_times(slot, batch, now)
         for slot, process in self._shared.items():
-            actions += process.tick(self.outbox, now, is_loading=stages.get(slot, Stage.RUNNING) is not Stage.RUNNING)
+            is_loading = stages.get(slot, Stage.RUNNING) is not Stage.RUNNING
+            actions += process.tick(self.outbox, now, self.read_beats, is_loading=is_loading)
         return actions + self._fill(now)
 
     def next_tick(self) -> float | None:
@@ -784,6 +804,8 @@ class Agent:
                     times.append(batch.check_at)
                 if batch.seen and batch.timeout_s and not batch.reason:
                     times.append(batch.timeout_at)
+                if batch.placement.assignment.spec.heartbeat_ms:
+                    times.append(batch.silent_at)
                 if batch.kill_at is not None:
                     times.append(batch.kill_at)
                 if batch.truncate_at is not None and batch.current + 1 < batch.stop:
@@ -1226,17 +1248,24 @@ class Agent:
             self._check_start(batch, now, self._yielded.get(slot))
         # the time limit counts from the start of the task, not of its worker process
         is_overdue = batch.timeout_s and batch.seen and now >= batch.timeout_at
-        if (is_overdue or batch.slow_index == batch.current) and self._cut(slot, batch) is not batch:
+        spec = batch.placement.assignment.spec
+        is_silent = spec.heartbeat_ms and self._is_silent(slot, batch, now)
+        if (is_overdue or is_silent or batch.slow_index == batch.current) and self._cut(slot, batch) is not batch:
             return []  # it has just ended
-        if is_overdue:
-            batch.timed_out, batch.timeout_error = batch.current, f"timed out after {batch.timeout_s:g} s"
+        if is_overdue or is_silent:
+            batch.timed_out = batch.current
+            batch.timeout_error = f"timed out after {batch.timeout_s:g} s" if is_overdue else silence_error(spec)
             if batch.stage is Stage.LOADING:
                 batch.timeout_error += " while its code was being imported"
-            grace_s = batch.placement.assignment.spec.grace_ms / 1_000
-            return self._stop_slot(slot, batch, "timeout", grace_s, now, "timeout")
+            return self._stop_slot(slot, batch, "timeout", spec.grace_ms / 1_000, now, "timeout")
         if batch.slow_index == batch.current and batch.current + 1 < batch.stop:
             return self._truncate(slot, batch, now)
         return []
+
+    def _is_silent(self, slot: int, batch: _Batch, now: float) -> bool:
+        if now >= batch.silent_at:
+            batch.beat_at = self.read_beats(slot).get((batch.placement.assignment.placement, batch.current), 0.0)
+        return now >= batch.silent_at
 
     def _check_start(self, batch: _Batch, now: float, yielded_at: float | None) -> None:
         """Report the current task as started once its function has run for a moment."""

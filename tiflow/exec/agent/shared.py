@@ -9,15 +9,15 @@ event loop: the call may have done its work, so only its retry policy may repeat
 """
 
 import math
-from collections.abc import Container, Iterable
-from typing import NamedTuple
+from collections.abc import Callable, Container, Iterable, Mapping
+from typing import NamedTuple, TypeAlias
 
 from msgspec import Struct
 
 from tiflow.exec.agent.actions import Action, Assignment, CallEnd, Cancel, Kill, Run, call_id
 from tiflow.exec.agent.outbox import Outbox
 from tiflow.spec.failures import cut
-from tiflow.spec.model import RUN_ALONE, TIMED_OUT
+from tiflow.spec.model import RUN_ALONE, TIMED_OUT, TaskSpec
 
 STARTED_AFTER_S = 0.05  #: a task that runs this long is reported as started; a shorter task only as ended
 #: The time limit for loading a task that has a shorter timeout. Without it, an import could hang forever.
@@ -28,6 +28,8 @@ GRACE_S_MIN = 0.5  #: even with `grace=0`, a call has time to be canceled, which
 #: finish among calls that keep getting their process killed.
 REPEATS_MAX = 2
 
+Beats: TypeAlias = Mapping[tuple[int, int], float]  #: the times of the newest heartbeats, by placement and index
+
 
 class SentCall(Struct):
     """A call that was sent to its process, and has not ended."""
@@ -37,7 +39,9 @@ class SentCall(Struct):
     index: int
     sent_at: float
     since: float
-    timeout_at: float
+    timeout_at: float = math.inf
+    silent_at: float = math.inf  #: when it exceeds its `heartbeat`, unless it has sent a newer one
+    is_stalled: bool = False  #: whether it waits for storage space, and so has no time limits
     is_reported: bool = False  #: whether the leader was told that it has started
     reason: str = ""  #: why it is being stopped: timeout, or the `ending` of its placement; "": not being stopped
     kill_at: float = math.inf
@@ -50,8 +54,16 @@ class SentCall(Struct):
         if self.reason:
             return self.kill_at
         if self.is_reported:
-            return min(self.timeout_at, self.kill_at)
-        return min(self.timeout_at, self.since + STARTED_AFTER_S)
+            return min(self.timeout_at, self.silent_at, self.kill_at)
+        return min(self.timeout_at, self.silent_at, self.since + STARTED_AFTER_S)
+
+    def start_clocks(self, at: float) -> None:
+        """Let `timeout` and `heartbeat` count from this time."""
+        spec = self.assignment.spec
+        if spec.timeout_ms:
+            self.timeout_at = at + spec.timeout_ms / 1_000
+        if spec.heartbeat_ms:
+            self.silent_at = at + spec.heartbeat_ms / 1_000
 
     @property
     def grace_s(self) -> float:
@@ -91,7 +103,8 @@ class SharedProcess:
     def add(self, run: Run, now: float) -> None:
         for index in range(run.start, run.stop):
             id = call_id(run.number, index)
-            self.calls[id] = SentCall(id, run.assignment, index, now, now, _timeout_at(run.assignment, now))
+            self.calls[id] = SentCall(id, run.assignment, index, now, now)
+            self.calls[id].start_clocks(now)
         self._calls_total += run.stop - run.start
         self.tick_at = min(self.tick_at, self.calls[id].due_at)
 
@@ -130,12 +143,16 @@ class SharedProcess:
         """Suspend the time limit of each call that waits for storage space, and restart it when the wait is over."""
         for call in self.calls.values():
             if (call.assignment.placement, call.index) in stalled:
-                call.timeout_at = math.inf
-            elif call.timeout_at == math.inf:
-                call.timeout_at = _timeout_at(call.assignment, now)
-                self.tick_at = min(self.tick_at, call.timeout_at)
+                call.is_stalled = True
+                call.start_clocks(math.inf)
+            elif call.is_stalled:
+                call.is_stalled = False
+                call.start_clocks(now)
+                self.tick_at = min(self.tick_at, call.due_at)
 
-    def tick(self, outbox: Outbox, now: float, *, is_loading: bool = False) -> list[Action]:
+    def tick(
+        self, outbox: Outbox, now: float, read_beats: Callable[[int], Beats], *, is_loading: bool = False
+    ) -> list[Action]:
         """Report the calls that have run for a moment as started, and handle timeouts.
 
         `is_loading` means that no call has begun, because the process is still loading its first one."""
@@ -152,15 +169,26 @@ class SharedProcess:
             outbox.started(placement, start, stop)
         for call in due:
             call.is_reported = True
-        actions = self.stop([call for call in due if call.timeout_at <= now], "timeout", "timeout", now)
+        self._note_beats([call for call in due if call.silent_at <= now], read_beats)
+        overdue = [call for call in due if min(call.timeout_at, call.silent_at) <= now]
+        actions = self.stop(overdue, "timeout", "timeout", now)
         self.tick_at = max(now + TICK_S, min(call.due_at for call in self.calls.values()))
         return actions
+
+    def _note_beats(self, silent: list[SentCall], read_beats: Callable[[int], Beats]) -> None:
+        if not silent:
+            return
+        beats = read_beats(self.slot)
+        for call in silent:
+            beat_at = beats.get((call.assignment.placement, call.index), -math.inf)
+            call.silent_at = max(call.silent_at, beat_at + call.assignment.spec.heartbeat_ms / 1_000)
 
     def _postpone_calls(self, now: float) -> None:
         """Let the calls begin now, unless they have waited too long for that."""
         for call in self.calls.values():
             if not call.reason and now < call.sent_at + LOAD_S_MAX:
-                call.since, call.timeout_at = now, _timeout_at(call.assignment, now)
+                call.since = now
+                call.start_clocks(now)
 
     def verdict_of(self, call: SentCall, end: CallEnd) -> ForcedOutcome | None:
         """Decide how to report a call that has ended. Return None if its own result or exception applies.
@@ -199,6 +227,8 @@ class SharedProcess:
 def _stopped(call: SentCall) -> ForcedOutcome:
     if call.reason != "timeout":
         return ForcedOutcome(call.reason)
+    if call.silent_at < call.timeout_at:
+        return ForcedOutcome("failed", silence_error(call.assignment.spec), TIMED_OUT)
     return ForcedOutcome("failed", f"timed out after {call.assignment.spec.timeout_ms / 1_000:g} s", TIMED_OUT)
 
 
@@ -206,10 +236,8 @@ def _run_alone(reason: str) -> ForcedOutcome:
     return ForcedOutcome("released", cut(f"runs again alone: {reason}"), RUN_ALONE)
 
 
-def _timeout_at(assignment: Assignment, now: float) -> float:
-    if not assignment.spec.timeout_ms:
-        return math.inf
-    return now + assignment.spec.timeout_ms / 1_000
+def silence_error(spec: TaskSpec) -> str:
+    return f"timed out after {spec.heartbeat_ms / 1_000:g} s without a heartbeat; call `save` or `report` more often"
 
 
 def _ranges(calls: Iterable[SentCall]) -> list[list[int]]:

@@ -2,10 +2,12 @@
 `tiflow.exec.run.sampler`). The session sends only the newest report of each kind."""
 
 import os
+import time
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
 from tiflow.exec.agent.actions import Assignment
+from tiflow.exec.agent.shared import Beats
 from tiflow.exec.boxes.pool import Box
 from tiflow.exec.data import layout
 from tiflow.exec.linux import task_user
@@ -49,6 +51,13 @@ class ProgressReader:
                     message=_masked(report.message, assignment),
                 )
         return found
+
+    def beats(self, box: Box, assignments: dict[int, Assignment], now: float) -> Beats:
+        """Return when each task of a box has last reported, on the clock that shows `now`."""
+        self.read(box, assignments)
+        now_ns = time.monotonic_ns()
+        # Earlier readings count too, because a task that reports in a tight loop may be rewriting its record.
+        return {task: now - max(0, now_ns - at_ns) / 1e9 for task, at_ns in self._read_ns.items()}
 
     def resend_all(self) -> None:
         """Mark all reports as unsent, because a new leader has not seen them."""

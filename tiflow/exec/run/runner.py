@@ -21,6 +21,7 @@ from tiflow.exec.agent.actions import (
     Stage,
     Terminate,
 )
+from tiflow.exec.agent.shared import Beats
 from tiflow.exec.boxes.pool import Box
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data.shares import DiskShares
@@ -69,6 +70,7 @@ class AgentRunner:
         self.workers = self._python_driver.workers
         self._agent.warm_for = self.workers.warm_for
         self._agent.count_ended = self._count_ended
+        self._agent.read_beats = self._read_beats
         self._agent.hold_followers = self._python_driver.hold_followers
         self.gpu_gate = DeviceGate(context, self.workers, self._started_slots)
         self.shares = DiskShares(context.data_dir, context.config.retention.disk_reserve.bytes)
@@ -176,6 +178,13 @@ class AgentRunner:
 
     def _count_ended(self, slot: int, number: int) -> int:
         return sum(driver.count_ended(slot, number) for driver in self._drivers)
+
+    def _read_beats(self, slot: int) -> Beats:
+        process = self._slot_drivers.get(slot, self._shared_driver).busy.get(slot)
+        if process is None:
+            return {}
+        assignments = {assignment.placement: assignment for box, assignment in self.boxes() if box is process.box}
+        return self._context.progress.beats(process.box, assignments, now())
 
     def _started_slots(self) -> set[int]:
         return {slot for driver in self._drivers for slot in driver.busy}

@@ -20,6 +20,7 @@ from tiflow.master.api.limits import LimitService
 from tiflow.master.api.masters import MasterService
 from tiflow.master.api.overview import OverviewService
 from tiflow.master.api.projects import ProjectService
+from tiflow.master.api.published import ValueService
 from tiflow.master.api.read_relay import ReadRelay
 from tiflow.master.api.repairs import RepairService
 from tiflow.master.api.schedules import ScheduleService
@@ -55,6 +56,7 @@ class Services:
         self.jobs = JobService(context)
         self.calls = CallService(context, self.jobs)
         self.submissions = SubmissionService(context, self.jobs)
+        self.values = ValueService(context)
         self.repairs = RepairService(context, self.jobs)
         self.apps = AppService(context, self.jobs, activity)
         self.schedules = ScheduleService(context, self.jobs)
@@ -97,6 +99,9 @@ class Services:
             api.SendSignal: self.jobs.send_signal,
             api.GetArguments: self.jobs.get_arguments,
             api.ListSteps: self.repairs.list_steps,
+            api.Publish: self.values.publish,
+            api.GetCheckpoint: self.values.get_checkpoint,
+            api.WatchValues: self.values.watch_values,
             api.StartCall: self.calls.start_call,
             api.OpenCalls: self.submissions.open_calls,
             api.ListTasks: self.attempts.list_tasks,

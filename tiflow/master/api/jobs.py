@@ -26,6 +26,7 @@ from tiflow.master.views import jobs as views
 from tiflow.master.views.explanations import explain_job
 from tiflow.master.views.jobs import job_info
 from tiflow.master.views.problems import failure_of, with_acknowledgement
+from tiflow.master.views.published import with_previews
 from tiflow.master.views.retry_advice import retry_advice
 from tiflow.master.views.tasks import LIST_MAX, get_grid
 from tiflow.master.views.values import with_outcome
@@ -149,7 +150,7 @@ class JobService:
         self._context.record_wait(request.waiter, job.uid)
         info = with_outcome(state, job, views.with_arguments(state, job, job_info(state, job)))
         info = replace(
-            shown_job(info, caller.principal),
+            shown_job(with_previews(state, job, info), caller.principal),
             error=views.full_error(state, job),
             progress=self._context.progress_of(job.uid),
             data_bytes=views.data_bytes(state, job),

@@ -7,7 +7,7 @@ from tiflow.sched.machine import Applied
 from tiflow.sched.state.state import State
 
 #: The tables, other than that of the calls, whose rows belong to the call that their field `uid` names.
-_PARTS = ("maps", "pages", "workflows", "steps", "signals", "inputs")
+_PARTS = ("maps", "pages", "workflows", "steps", "signals", "published", "inputs")
 
 
 class Watchers:

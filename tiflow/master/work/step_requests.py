@@ -49,6 +49,7 @@ from tiflow.spec.steps import (
     LINGER_MS_MIN,
     PAGE_BYTES,
     PAGE_STEPS,
+    PUBLISH,
     SIGNAL,
     SLEEP,
     START,
@@ -70,7 +71,7 @@ _IS_GONE = calls.Outcome(Code.CANNOT_RUN, message="it was deleted or has expired
 _IS_MAP = calls.Outcome(Code.CANNOT_RUN, message="it is a map, whose results only a task can read")
 
 _NEW = parts.WorkflowRow(0)
-_FINISHED_KINDS = frozenset({CALL, JOB, START, CANCELED, CONTINUE, END})
+_FINISHED_KINDS = frozenset({CALL, JOB, START, PUBLISH, CANCELED, CONTINUE, END})
 _decode = msgpack.Decoder(StepRequest).decode
 
 
@@ -150,11 +151,17 @@ def _fits_into_job(outcome: StepOutcome) -> bool:
     return isinstance(outcome.data, bytes) and len(outcome.data) <= DURABLE_INLINE_BYTES_MAX
 
 
+def _is_inline(outcome: StepOutcome) -> bool:
+    return isinstance(outcome.data, bytes) and bool(outcome.data)
+
+
 def _has_matching_kinds(request: StepRequest) -> bool:
     if request.confirms and not request.finished:
         return False
     for finished in request.finished:
         if finished.spec.kind not in _FINISHED_KINDS or finished.spec.wait_ms is not None:
+            return False
+        if finished.spec.kind == PUBLISH and not (finished.spec.name and _is_inline(finished.outcome)):
             return False
     for remote in request.calls:
         if remote.spec.kind != CALL or remote.spec.wait_ms is not None or remote.task_spec >= len(request.task_specs):
@@ -254,6 +261,9 @@ def take_steps(state: State, admitted: CheckedSteps) -> None:
         spec, outcome = finished.spec, steps.stored(finished.outcome)
         if spec.kind == CONTINUE:
             workflows.continue_as_new(state, holder, spec, outcome)
+        elif spec.kind == PUBLISH:
+            assert isinstance(finished.outcome.data, bytes)
+            workflows.publish(state, holder, spec, finished.outcome.data)
         else:
             workflows.record_step(state, holder, spec, outcome, finished.run_us, finished.outcome.cause)
 

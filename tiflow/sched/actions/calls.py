@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from tiflow.sched.actions import limits, results
+from tiflow.sched.actions import limits, published, results
 from tiflow.sched.actions.lookup import earlier_call, first_in_lines, on_failure_of, options_of, template_of
 from tiflow.sched.actions.quotas import has_much_code
 from tiflow.sched.state.calls import CANCELLATIONS, ENDED, HELD_BACK, Call, Code, Event, Kind, Note, Outcome, Phase
@@ -171,6 +171,8 @@ def end(state: State, call: Call, outcome: Outcome) -> Call:
     request, wall_ms = call.request, state.clock.wall_ms
     if outcome.code is Code.SUCCEEDED:
         phase = Phase.SUCCEEDED
+        if call.uid in state.index.checkpoints or call.owner in state.index.checkpoints:
+            published.forget_checkpoints_of(state, call)
     elif outcome.code in CANCELLATIONS:
         phase = Phase.CANCELED
     elif outcome.code is Code.INPUT_FAILED:

@@ -4,7 +4,8 @@ The rows are defined in five modules:
 
 - `calls` has the row of a call, which is the only representation of waiting or running work. `options` has the
   options that a call takes from its template or from its caller.
-- `parts` has the rows that belong to a call: the results of a map, the steps of a workflow, inputs and chores.
+- `parts` has the rows that belong to a call: the results of a map, the steps of a workflow, checkpoints,
+  published values, inputs and chores.
 - `cluster` has the rows that outlive calls, such as templates, limits and executors.
 - `schedules` has schedules and backfills, and `access` has tokens, revocations and secrets.
 

@@ -328,3 +328,4 @@ class Bounds(Struct, frozen=True):
     steps_max: int = 50_000  #: per workflow, like the next two
     signals_max: int = 20_000
     workflow_bytes_max: int = 64 << 20
+    published_bytes_max: int = 64 << 20  #: per job, without its checkpoints

@@ -34,11 +34,12 @@ from tiflow.sched.state.cluster import (
 )
 from tiflow.sched.state.loads import SUSPECT_LOSSES, Load, SeatUse, add_to
 from tiflow.sched.state.options import CallOptions
-from tiflow.sched.state.parts import Chore, Chunk, Input, LinePlace, Page, Signal, Step, Work
+from tiflow.sched.state.parts import Chore, Chunk, Input, LinePlace, Page, Published, Signal, Step, Work
 from tiflow.sched.state.queues import Lane, Queue, lane_of
 from tiflow.sched.state.schedules import Backfill, DeletedSchedule, Schedule
 from tiflow.sched.state.sorted_set import SortedSet
 from tiflow.spec.model import Millis
+from tiflow.spec.published import CHECKPOINTS
 from tiflow.spec.steps import SIGNAL
 
 Bucket: TypeAlias = tuple[str, str]  #: one counter of a limit: the id of the limit, and a key or ""
@@ -99,6 +100,13 @@ class ProjectUsage(Struct):
     sealed_bytes: int = 0  #: of its secrets
 
 
+class PublishedUsage(Struct):
+    """What a job has published."""
+
+    size_bytes: int = 0
+    rows: dict[str, int] = {}  #: by name
+
+
 class _AlikeJobs(Struct):
     """The queued jobs that have the same function and options as `first`, which is not one of them."""
 
@@ -142,6 +150,11 @@ class Index:
         self.listeners: SortedSet[tuple[int, str, int]] = SortedSet()  #: workflow, name of the signal, step
         self.inbox: SortedSet[tuple[int, str, int, str]] = SortedSet()  #: workflow, name, arrival, token
         self.received: SortedSet[tuple[int, int, str]] = SortedSet()  #: workflow, arrival, token
+
+        self.checkpoints = Counter[int]()  #: by the uid of their holder
+        self.published: dict[int, PublishedUsage] = {}  #: by the uid of the job
+        #: job, name, key, fence and serial of the rows that attempts have published
+        self.published_batches: SortedSet[tuple[int, str, str, int, int]] = SortedSet()
 
         self.executors: dict[str, str] = {}  #: by name, the uid of the executor that is alive
         self.loads: dict[str, Load] = {}  #: by the uid of the executor
@@ -453,6 +466,21 @@ class Index:
             self.received.update((signal.uid, signal.arrival, signal.token), sign)
         else:
             self.inbox.update((signal.uid, signal.name, signal.arrival, signal.token), sign)
+
+    def count_published(self, row: Published, sign: int) -> None:
+        size_bytes = sign * sizes.published_bytes(row)
+        self.parts.update((row.uid, "published", (row.uid, row.name, row.number)), sign)
+        self.charge(row.project, size_bytes)
+        if row.name == CHECKPOINTS:
+            add_to(self.checkpoints, row.uid, sign)
+            return
+        if row.key:
+            self.published_batches.update((row.uid, row.name, row.key, row.fence, row.serial), sign)
+        usage = self.published.setdefault(row.uid, PublishedUsage())
+        usage.size_bytes += size_bytes
+        add_to(usage.rows, row.name, sign)
+        if not usage.rows:
+            del self.published[row.uid]
 
     def count_chore(self, chore: Chore, sign: int) -> None:
         _set_entry(self.chores, (chore.uid, chore.work, chore.position, chore.executor), None, sign)

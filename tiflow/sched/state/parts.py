@@ -195,6 +195,28 @@ class Signal(Record, frozen=True):
     project: str = DEFAULT_PROJECT
 
 
+class Published(Record, frozen=True):
+    """Consecutive values that were published under one name, or the checkpoint of a call."""
+
+    uid: int
+    name: str  #: `spec.published.CHECKPOINTS` for a checkpoint
+    number: int  #: the position of the first value among the values of its name; for a checkpoint, `task`
+    values: tuple[bytes, ...]
+    at_ms: Millis  #: wall clock
+    #: The next five fields describe the attempt that has sent the row. The function of a workflow sets none of them.
+    task: int = 0  #: the number of the step, or the index of the item
+    attempt: int = 0
+    key: str = ""  #: the idempotency key of the call
+    fence: int = 0
+    serial: int = 0  #: see `ValueBatch`
+    restarts: bool = False  #: whether this is the first row of an attempt, and an earlier attempt has rows too
+    project: str = DEFAULT_PROJECT
+
+    @property
+    def stop(self) -> int:
+        return self.number + len(self.values)
+
+
 class Work(IntEnum):
     SETTLE = 0  #: tell the owner, the dependents and the follow-up of a call that it has ended
     REVIEW_OWNED = 1  #: stop, pause or resume the calls of an owner, as the owner requires

@@ -2,7 +2,7 @@
 
 from tiflow.sched.state.access import Secret
 from tiflow.sched.state.calls import Call, Outcome
-from tiflow.sched.state.parts import Chunk, Input, Page, Signal, Step
+from tiflow.sched.state.parts import Chunk, Input, Page, Published, Signal, Step
 
 CALL_BYTES = 1_000
 #: CALL_BYTES includes one attempt with a message of this length, so a call costs the same while it waits for a retry.
@@ -41,6 +41,10 @@ def step_bytes(step: Step) -> int:
 
 def signal_bytes(signal: Signal) -> int:
     return ROW_BYTES + len(signal.value)
+
+
+def published_bytes(row: Published) -> int:
+    return ROW_BYTES + VALUE_BYTES * len(row.values) + sum(map(len, row.values))
 
 
 def secret_bytes(secret: Secret) -> int:

@@ -29,7 +29,7 @@ from tiflow.sched.state.cluster import (
     Unarchiving,
 )
 from tiflow.sched.state.index import ChoreKey, Index
-from tiflow.sched.state.parts import Chore, Chunk, Input, LinePlace, Map, Page, Signal, Step, WorkflowRow
+from tiflow.sched.state.parts import Chore, Chunk, Input, LinePlace, Map, Page, Published, Signal, Step, WorkflowRow
 from tiflow.sched.state.schedules import Backfill, DeletedSchedule, Schedule
 from tiflow.sched.state.table import Change, Row, Table, Write
 from tiflow.spec.keys import first_fence
@@ -82,6 +82,9 @@ class State:
         self.workflows: Table[int, WorkflowRow] = self._table("workflows", WorkflowRow, "uid")
         self.steps: Table[tuple[int, int], Step] = self._table("steps", Step, "uid", "number")
         self.signals: Table[tuple[int, str], Signal] = self._table("signals", Signal, "uid", "token")
+        self.published: Table[tuple[int, str, int], Published] = self._table(
+            "published", Published, "uid", "name", "number"
+        )
         self.chores: Table[ChoreKey, Chore] = self._table("chores", Chore, "uid", "work", "position", "executor")
 
         self.templates: Table[tuple[str, str], Template] = self._table("templates", Template, "name", "version")
@@ -133,6 +136,7 @@ class State:
         self.places.reindex = _recount(index.count_place)
         self.steps.reindex = index.move_step
         self.signals.reindex = _recount(index.count_signal)
+        self.published.reindex = _recount(index.count_published)
         self.chores.reindex = _recount(index.count_chore)
         self.templates.reindex = _recount(index.count_template)
         self.releases.reindex = _recount(index.count_release)

@@ -10,14 +10,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
-from tiflow.sched.actions import attempts, calls, inputs, jobs
+from tiflow.sched.actions import attempts, calls, inputs, jobs, published
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import key_of, leased_call
 from tiflow.sched.actions.quotas import Level
 from tiflow.sched.actions.workflows import children, history, signals
 from tiflow.sched.actions.workflows.steps import add_step, end_owned, end_step, new_step
 from tiflow.sched.state.calls import CANCELLATIONS, Call, CallRequest, Code, Kind, Outcome, PastAttempt, Phase
-from tiflow.sched.state.parts import JOINED, Chore, Step, Work
+from tiflow.sched.state.parts import JOINED, Chore, Published, Step, Work
 from tiflow.sched.state.state import State
 from tiflow.spec.keys import derive_key, id_was_canceled
 from tiflow.spec.model import Millis
@@ -50,6 +50,8 @@ def record_step(
         step = replace(step, began_at_ms=attempt.granted_at_ms, attempts=(attempt,))
     was_full = _is_full(state, holder.uid)
     add_step(state, step, Level.DONE)
+    if holder.uid in state.index.checkpoints and outcome.code is Code.SUCCEEDED:
+        published.forget_checkpoints(state, holder.uid, spec.number, spec.number + 1)
     if spec.kind == END and workflow.cleanup_from and outcome.code in CANCELLATIONS:
         calls.stop(state, state.calls[holder.uid], Outcome(Code.CANCELED))
     elif was_full:
@@ -149,6 +151,16 @@ def begin_wait(state: State, holder: LeaseHolder, spec: StepSpec) -> None:
         signals.deliver(state, workflow.uid, spec.name)
     elif spec.wait_ms == 0:
         end_step(state, step, Outcome())
+
+
+def publish(state: State, holder: LeaseHolder, spec: StepSpec, value: bytes) -> None:
+    """Publish a value under `spec.name`, and record that as a step. See `published.publish` for the errors."""
+    workflow = _admit_step(state, holder, spec)
+    if workflow is None:
+        return
+    row = Published(workflow.uid, spec.name, 0, (value,), state.clock.wall_ms, project=workflow.request.project)
+    published.publish(state, row)
+    add_step(state, replace(new_step(state, workflow, spec), outcome=Outcome()), Level.DONE)
 
 
 def cancel_step(state: State, holder: LeaseHolder, spec: StepSpec, number: int, *, stops_running: bool) -> None:

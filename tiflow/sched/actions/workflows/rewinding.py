@@ -6,7 +6,7 @@ also runs to its end if the workflow is stopped meanwhile, so another retry neve
 
 from msgspec.structs import replace
 
-from tiflow.sched.actions import calls
+from tiflow.sched.actions import calls, published
 from tiflow.sched.actions.repairs import selection
 from tiflow.sched.actions.workflows import signals, steps
 from tiflow.sched.state.calls import Code, Outcome
@@ -18,6 +18,10 @@ def rewind_slice(state: State, chore: Chore) -> None:
     uid = chore.uid
     rewind = state.workflows[uid].rewind
     assert rewind is not None
+    # These steps may get other arguments, for which their checkpoints would be wrong.
+    if rewind.from_step and published.forget_checkpoints(state, uid, rewind.from_step):
+        state.chores.put(chore)
+        return
     some_steps = steps.read_slice(state, uid, chore.cursor[0])
     if rewind.is_upgrade:
         _delete_waiting_calls(state, some_steps)

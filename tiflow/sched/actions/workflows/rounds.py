@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from tiflow.sched.actions import published
 from tiflow.sched.actions.workflows import signals, steps
 from tiflow.sched.state.parts import Chore, Work
 from tiflow.sched.state.state import State
@@ -24,7 +25,12 @@ def next_round_slice(state: State, uid: int) -> None:
         steps.delete_step(state, step)
 
     is_announcing = uid in state.index.chores_by_call  # an old outcome must not reach an input of the new round
-    if old_steps or is_announcing or signals.forget_old_signals(state, uid):
+    if (
+        old_steps
+        or is_announcing
+        or signals.forget_old_signals(state, uid)
+        or published.forget_old_values(state, uid)
+    ):
         state.chores.put(Chore(uid, Work.NEXT_ROUND))
         return
     steps.renumber_step(state, last, last.spec.for_next_round())

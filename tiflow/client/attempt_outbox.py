@@ -1,0 +1,138 @@
+"""Sends the checkpoints and the published values of the attempts that run in this process.
+
+`publish` does not wait for the cluster. A thread sends the values in batches, which saves log entries.
+Saving a checkpoint and ending the attempt both wait for all earlier values, so no later attempt skips a lost value.
+"""
+
+import threading
+import time
+from collections import deque
+from contextlib import suppress
+from typing import Any
+
+from tiflow.base.systems import after_fork
+from tiflow.base.threads import OwnThread
+from tiflow.client import connect
+from tiflow.errors import FailedPrecondition, OutcomeUnknown, Rejected, TiflowError, Unauthenticated, Unavailable
+from tiflow.python import running
+from tiflow.rpc import api
+from tiflow.spec.published import BATCH_VALUES_MAX, Author, ValueBatch, outdated
+
+PAUSE_S = 0.1  #: between two batches of an attempt
+BATCH_BYTES = 256 << 10  #: `publish` waits for the cluster once this much is unsent
+
+_outboxes: dict[Author, "_Outbox"] = {}  #: of the attempts that have published
+after_fork(_outboxes.clear)
+
+
+def publish(author: Author, name: str, data: bytes) -> None:
+    """Raises the error of an earlier value that the cluster has refused."""
+    outbox = _outboxes.get(author)
+    if outbox is None:
+        outbox = _outboxes.setdefault(author, _Outbox(author))
+        running.at_end_of_task().push(outbox.close)
+    outbox.add(name, data)
+
+
+def save(author: Author, data: bytes) -> None:
+    (_outboxes.get(author) or _Outbox(author)).flush(data)
+
+
+def load(author: Author) -> bytes:
+    """Return the newest checkpoint of an attempt's call; b"" if there is none."""
+    data: bytes = _ask(api.GetCheckpoint(author), author)
+    return data
+
+
+class _Outbox:
+    """The unsent values of one attempt. Thread-safe. Its locks are reentrant, because a signal handler may save."""
+
+    def __init__(self, author: Author) -> None:
+        self._author = author
+        self._lock = threading.RLock()  #: guards the next three fields
+        self._filling: list[tuple[str, bytes]] = []
+        self._filled_bytes = 0
+        self._thread: OwnThread | None = None
+        #: The batches that may not be durable, oldest first. A batch never changes, so a repeat is recognized.
+        self._batches: deque[ValueBatch] = deque()
+        self._sending = threading.RLock()
+        self._refusal: Rejected | None = None  #: of a batch that the thread has sent
+        self._is_closed = threading.Event()
+
+    def add(self, name: str, data: bytes) -> None:
+        self._raise_refusal()
+        with self._lock:
+            self._filling.append((name, data))
+            self._filled_bytes += len(data)
+            is_full = self._filled_bytes >= BATCH_BYTES or len(self._filling) == BATCH_VALUES_MAX
+            is_sent_now = is_full or connect.substitute is not None  # eager mode runs in the thread of the test
+            if is_sent_now:
+                self._seal(None)
+            elif self._thread is None:
+                # It is no daemon, so that the children of a task send their last values before they exit.
+                self._thread = OwnThread(target=self._send_until_idle, name="tiflow-publish", daemon=False)
+                self._thread.start()
+        if is_sent_now:
+            self.flush()
+
+    def flush(self, checkpoint: bytes | None = None) -> None:
+        """Return once all values, and the checkpoint, are durable."""
+        with self._sending:
+            self._raise_refusal()  # the checkpoint would hide the gap from the next attempt
+            self._seal(checkpoint)
+            while self._batches:
+                self._send(self._batches[0])
+
+    def close(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        """Send the last values at the end of the attempt. If that is not possible, the attempt fails."""
+        _outboxes.pop(self._author, None)
+        self._is_closed.set()
+        try:
+            with suppress(FailedPrecondition):  # the cluster ignores the outcome of an outdated attempt too
+                self.flush()
+        except TiflowError:
+            if error is None:
+                raise
+
+    def _seal(self, checkpoint: bytes | None) -> None:
+        with self._lock:
+            if self._filling or checkpoint is not None:
+                self._batches.append(ValueBatch(self._author, time.monotonic_ns(), tuple(self._filling), checkpoint))
+                self._filling, self._filled_bytes = [], 0
+
+    def _send(self, batch: ValueBatch) -> None:
+        """After any error other than a refusal, the batch stays for the next try."""
+        try:
+            _ask(api.Publish(batch), self._author)
+        except Rejected:
+            self._batches.clear()
+            raise
+        with suppress(ValueError):  # a signal handler may have sent it too
+            self._batches.remove(batch)
+
+    def _send_until_idle(self) -> None:
+        while True:
+            with self._sending:
+                try:
+                    self.flush()
+                except Rejected as refusal:
+                    self._refusal = refusal
+                except (Unavailable, OutcomeUnknown):
+                    pass
+            self._is_closed.wait(PAUSE_S)
+            with self._lock:
+                if self._refusal or self._is_closed.is_set() or not self._filling:
+                    self._thread = None
+                    return
+
+    def _raise_refusal(self) -> None:
+        refusal, self._refusal = self._refusal, None
+        if refusal is not None:
+            raise refusal
+
+
+def _ask(request: api.Request[Any], author: Author) -> Any:
+    try:
+        return connect.client_of_worker()._masters.call(request)
+    except Unauthenticated as error:  # the token of a task expires with its attempt
+        raise outdated(author) from error

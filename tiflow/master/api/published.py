@@ -1,0 +1,63 @@
+"""Request handlers for checkpoints and published values."""
+
+import asyncio
+from collections.abc import AsyncIterator
+
+from tiflow.daemon.pacing import next_turn
+from tiflow.master.api.watch import KEEPALIVE_S
+from tiflow.master.archive.archive import has_expired
+from tiflow.master.context import Context
+from tiflow.master.views.published import has_value, page_of
+from tiflow.master.work import published
+from tiflow.rpc import api
+from tiflow.security.principal import TASK, Caller
+from tiflow.spec.published import NEWEST, Author, ValuePage, outdated
+
+
+class ValueService:
+    def __init__(self, context: Context) -> None:
+        self._context = context
+
+    async def publish(self, request: api.Publish, caller: Caller) -> None:
+        _check_own(request.batch.author, caller)
+        await self._context.proposer.propose(published.take, request.batch)
+
+    async def get_checkpoint(self, request: api.GetCheckpoint, caller: Caller) -> bytes:
+        _check_own(request.author, caller)
+        return published.checkpoint_of(await self._context.read(), request.author)
+
+    async def watch_values(self, request: api.WatchValues, caller: Caller) -> AsyncIterator[ValuePage]:
+        context, loop = self._context, asyncio.get_running_loop()
+        until_s, start = loop.time() + request.wait_ms / 1_000, request.start
+        state, job = await context.find(await context.read(), request.id, request.uid)
+        if state.is_expired:
+            raise has_expired(request.id, "its published values cannot be read")
+        uid = job.uid
+
+        def is_due() -> bool:
+            present = context.state.calls.get(uid)
+            return (
+                present is None or present.outcome is not None or has_value(context.state, uid, request.name, start)
+            )
+
+        while True:
+            page = page_of(state, job, request.name, start)
+            yield page
+            if page.values and start != NEWEST:
+                start = page.values[-1].position + 1
+                await next_turn()
+            elif page.values or page.end or loop.time() >= until_s:
+                return
+            if not is_due():
+                context.record_wait(request.waiter, uid)
+                await context.leader.watchers.until(uid, is_due, min(KEEPALIVE_S, until_s - loop.time()))
+            _ = context.leader
+            if state is context.state:  # a job from the archive does not change
+                state, job = await context.find(state, request.id, uid)
+
+
+def _check_own(author: Author, caller: Caller) -> None:
+    """A task can write only for itself. Its token begins with the fence of its lease."""
+    principal = caller.principal
+    if principal.kind == TASK and not principal.proof_id.startswith(f"{author.fence}-"):
+        raise outdated(author)

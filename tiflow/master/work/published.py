@@ -1,0 +1,60 @@
+"""Takes the checkpoints and the values that attempts send, and reads them. The leader and eager mode share it."""
+
+from collections import defaultdict
+
+from msgspec.structs import replace
+
+from tiflow.errors import InvalidArgument
+from tiflow.master.work.locations import location_of
+from tiflow.sched.actions import published
+from tiflow.sched.actions.lookup import call_with_fence
+from tiflow.sched.state.calls import Call, Kind
+from tiflow.sched.state.parts import Published
+from tiflow.sched.state.state import State
+from tiflow.spec.published import CHECKPOINTS, Author, ValueBatch, outdated
+from tiflow.spec.steps import check_signal_name
+
+
+def take(state: State, batch: ValueBatch) -> None:
+    """The action that stores a batch. Raises FailedPrecondition if its attempt has ended; see also `publish`."""
+    call, own = _own_checkpoint(state, batch.author)
+    own = replace(own, serial=batch.serial)
+    by_name = defaultdict(list)
+    if state.calls[own.uid].request.id:  # nobody can read the values of a submitted call
+        for name, data in batch.values:
+            by_name[name].append(data)
+    for name, values in by_name.items():
+        check_signal_name(name)
+        published.publish(state, replace(own, name=name, number=0, values=tuple(values)))
+    if batch.checkpoint is not None:
+        published.save(state, call, replace(own, values=(batch.checkpoint,)))
+
+
+def checkpoint_of(state: State, author: Author) -> bytes:
+    """Return the newest checkpoint of a running call; b"" if there is none. Raises FailedPrecondition."""
+    _, own = _own_checkpoint(state, author)
+    row = state.published.get((own.uid, CHECKPOINTS, own.number))
+    if row is None or row.key != author.key:  # after a cancellation or an upgrade, another step may have this number
+        return b""
+    return row.values[0]
+
+
+def _own_checkpoint(state: State, author: Author) -> tuple[Call, Published]:
+    """Return the call whose lease covers an attempt, and the attempt's checkpoint without a value."""
+    call = call_with_fence(state, author.fence)
+    if call is None or call.lease is None:
+        raise outdated(author)
+    location = location_of(state, call)
+    offset = author.task_index - location.index
+    if location.job.request.id != author.job_id or not (0 <= offset < call.count and call.lease.left >> offset & 1):
+        raise outdated(author)
+    holder, first = published.holder_of(state, call)
+    task = first + offset
+    if call.kind is Kind.WORKFLOW:  # the step runs in the process of its workflow, and is recorded when it has ended
+        task = author.step
+        if not task:
+            raise InvalidArgument("a workflow has no checkpoints, because its steps are recorded")
+        if (call.uid, task) in state.steps:
+            raise outdated(author)
+    row = Published(holder.uid, CHECKPOINTS, task, (), state.clock.wall_ms, project=call.request.project)
+    return call, replace(row, task=task, attempt=author.attempt, key=author.key, fence=author.fence)
