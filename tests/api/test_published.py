@@ -141,14 +141,26 @@ def test_a_stopped_attempt_can_still_save(client: tiflow.Client):
 
 
 @pytest.mark.parametrize("calls_per_worker", [1, 2])
-def test_an_attempt_fails_when_its_heartbeats_stop(client: tiflow.Client, calls_per_worker: int):
-    """Each kind of heartbeat alone keeps the first attempt alive for longer than the limit."""
+def test_a_silent_attempt_is_stopped_and_retried(client: tiflow.Client, calls_per_worker: int):
+    @tiflow.task(heartbeat=0.05, retries=1, backoff=0.001, calls_per_worker=calls_per_worker)
+    async def hang():
+        await asyncio.Event().wait()
 
-    @tiflow.task(heartbeat=1.5, calls_per_worker=calls_per_worker)
+    job = hang.start()
+
+    with pytest.raises(tiflow.TaskFailed, match=r"timed out after 0\.05 s without a heartbeat"):
+        job.result(WAIT_S)
+    assert job.tasks()[0].attempt == 2
+
+
+@pytest.mark.tier(3)
+@pytest.mark.parametrize("calls_per_worker", [1, 2])
+def test_each_kind_of_heartbeat_keeps_an_attempt_alive(client: tiflow.Client, calls_per_worker: int):
+    @tiflow.task(heartbeat=4, calls_per_worker=calls_per_worker)
     async def hang_later():
         attempt = tiflow.current()
         for beat in (lambda: attempt.report(1), lambda: attempt.save(1), lambda: tiflow.publish("beat", 1)):
-            until_s = time.monotonic() + 1.8
+            until_s = time.monotonic() + 4.5
             while time.monotonic() < until_s:
                 beat()
                 await asyncio.sleep(0.05)
@@ -157,7 +169,7 @@ def test_an_attempt_fails_when_its_heartbeats_stop(client: tiflow.Client, calls_
 
     job = hang_later.start()
 
-    with pytest.raises(tiflow.TaskFailed, match=r"timed out after 1\.5 s without a heartbeat"):
+    with pytest.raises(tiflow.TaskFailed, match=r"timed out after 4 s without a heartbeat"):
         job.result(WAIT_S)
     assert [one.text for one in job.info().checkpoints] == ["'hangs'"]
 

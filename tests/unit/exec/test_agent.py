@@ -3,6 +3,7 @@
 The last test sends it events in random order, and checks its actions against a model of an executor's slots.
 """
 
+import re
 from dataclasses import dataclass, field
 
 import pytest
@@ -10,17 +11,29 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import Raw, msgpack
 
-from tiflow.exec.agent.actions import Assignment, Kill, KillAll, Replicate, Resume, Run, Skip, Stage, Terminate
+from tiflow.exec.agent.actions import (
+    Assignment,
+    CallEnd,
+    Kill,
+    KillAll,
+    Replicate,
+    Resume,
+    Run,
+    Skip,
+    Stage,
+    Terminate,
+    call_id,
+)
 from tiflow.exec.agent.core import RESUME_S_MAX, YIELDED_PER_SLOT, Agent
 from tiflow.exec.agent.outbox import PendingReport
-from tiflow.spec.model import NOT_STARTED, Command, KeptResult, Python, TaskSpec
+from tiflow.spec.model import NOT_STARTED, TIMED_OUT, Command, KeptResult, Python, TaskSpec
 
 PYTHON = Python("m:f")
 COMMAND = Command(("true",))
 
 
-def assignment(placement, stop, *, start=0, work=PYTHON, timeout_ms=0, grace_ms=0, **fields):
-    spec = TaskSpec(work, stop, timeout_ms=timeout_ms, grace_ms=grace_ms)
+def assignment(placement, stop, *, start=0, work=PYTHON, timeout_ms=0, grace_ms=0, heartbeat_ms=0, **fields):
+    spec = TaskSpec(work, stop, timeout_ms=timeout_ms, grace_ms=grace_ms, heartbeat_ms=heartbeat_ms)
     return Assignment(placement, "j", 1, spec, start, stop, 1, **fields)
 
 
@@ -131,6 +144,32 @@ def test_a_task_with_a_timeout_cannot_hang_before_its_function(stage, limit_s, e
     agent.worker_died(0, run.number, 0, "killed", limit_s)
 
     assert [report.error for report in agent.outbox.take().reports] == [error]
+
+
+@pytest.mark.parametrize("worker", ["", "shared"])
+@pytest.mark.parametrize(
+    ("last_beat", "stopped_at", "error"),
+    [(0, 7, "2 s without a heartbeat"), (9, 11, "2 s without a heartbeat"), (99, 25, "after 20 s$")],
+)
+def test_heartbeats_count_from_the_start_of_the_function_and_do_not_extend_its_timeout(
+    worker, last_beat, stopped_at, error
+):
+    agent, now = leased(until=1e6), 5.0
+    (run,) = agent.assign([assignment(1, 1, timeout_ms=20_000, heartbeat_ms=2_000, worker=worker)], 0.0)
+    agent.read_beats = lambda slot: {(1, 0): min(now, last_beat), (1, 1): now, (2, 0): now}
+    assert agent.tick({run.slot: (run.number, 0, 0.0)} if not worker else {}, 4.0, {run.slot: Stage.LOADING}) == []
+
+    while not agent.tick({run.slot: (run.number, 0, 5.0)} if not worker else {}, now):
+        now = agent.next_tick()
+
+    assert now == pytest.approx(stopped_at)
+    if worker:
+        agent.calls_ended(run.slot, [CallEnd(call_id(run.number, 0), b"\xc0", 1)], now)
+    else:
+        agent.worker_died(run.slot, run.number, 0, "killed", now)
+    *_, report = agent.outbox.unacknowledged()
+    assert (report.kind, report.exit_code) == ("failed", TIMED_OUT)
+    assert re.search(error, report.error)
 
 
 def test_calls_that_share_a_process_begin_after_its_import():
