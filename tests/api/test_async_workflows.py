@@ -7,7 +7,7 @@ import gc
 import os
 import threading
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -196,16 +196,11 @@ def test_canceling_the_job_lets_each_branch_finish_its_cleanup(client: tiflow.Cl
 
 
 def test_a_retry_repeats_the_failure_that_has_canceled_a_task_group(client: tiflow.Client, log: Path):
-    @tiflow.workflow
-    async def approved():
-        while not await tiflow.task(Path.exists)(log.with_name("gate")):
-            await asyncio.sleep(0.05)
-
     async def flow():
         await note(log, "first")
         async with asyncio.TaskGroup() as group:
             group.create_task(fail_unless(log, "gated", log.with_name("gate")))
-            group.create_task(asyncio.wait_for(approved.submit(), 1_000))
+            group.create_task(asyncio.wait_for(same(tiflow.signal("go")), 1_000))
         return "done"
 
     job = start(flow)
@@ -213,6 +208,7 @@ def test_a_retry_repeats_the_failure_that_has_canceled_a_task_group(client: tifl
         job.result(timeout=LONG_S)
     log.with_name("gate").touch()
     job.retry()
+    job.signal("go")
 
     assert job.result(timeout=LONG_S) == "done"
     assert names(log) == ["first", "gated", "gated"]
@@ -239,6 +235,18 @@ def test_the_end_of_a_round_cancels_its_tasks_and_closes_its_generators(tiflow_e
     start(flow, 1).result()
 
     assert names(log) == ["round", "closed"] * 2
+
+
+def test_an_async_workflow_can_follow_a_failure(tiflow_eager: EagerClient, log: Path):
+    @tiflow.workflow
+    async def report(event):
+        await asyncio.sleep(0)
+        await note(log, event["state"])
+
+    with pytest.raises(LookupError):
+        fail_unless.options(on_failure=report).start(log, "task", log.with_name("gate")).result()
+
+    assert names(log) == ["task", "failed"]
 
 
 async def forgets_to_await():
@@ -296,6 +304,36 @@ def test_a_mistake_fails_the_job_and_names_the_remedy(tiflow_eager: EagerClient,
 def test_a_plain_workflow_cannot_call_an_async_one(tiflow_eager: EagerClient):
     with pytest.raises(FailedPrecondition, match=r"branches.submit\(...\).result\(\)"):
         start(lambda: branches(1)).result()
+
+
+def test_only_handlers_of_the_user_keep_a_paused_coroutine_from_unwinding(tiflow_eager: EagerClient, log: Path):
+    """Eager mode replays at the first wait, unless a cluster would abandon the process there."""
+
+    @asynccontextmanager
+    async def own_block():
+        try:
+            yield
+        finally:
+            await note(log, "exit")
+
+    async def flow(block):
+        with log.open("a") as file:
+            print("top", 0, file=file)
+        try:
+            async with asyncio.TaskGroup() as group, block():
+                group.create_task(asyncio.sleep(2))
+                await asyncio.wait_for(asyncio.sleep(1), 5)
+        except Exception:  # noqa: BLE001  unwinding must not look like an error
+            await note(log, "error")
+
+    start(lambda: flow(asyncio.Lock)).result()
+    assert set(names(log)) == {"top"}
+    assert len(names(log)) > 1
+
+    log.write_text("")
+    start(lambda: flow(own_block)).result()
+    assert names(log)[:2] == ["top", "exit"]
+    assert names(log).count("exit") == 1
 
 
 def test_a_wait_keeps_the_process_unless_it_would_run_a_finally_block(client: tiflow.Client, log: Path):
@@ -365,4 +403,4 @@ def test_a_long_async_workflow_is_parked(client: tiflow.Client, log: Path):
         job.signal(f"go{number}", number)
 
     assert job.result(timeout=LONG_S) == [0, 1, 2]
-    assert len(names(log)) == starts[1]  # an executor parks only workflows that have woken up on it before
+    assert len(names(log)) == starts[1]  # the first attempt of a workflow is never parked

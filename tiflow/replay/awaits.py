@@ -162,10 +162,10 @@ class Awaits:
         """See `awaited_call`."""
         self._ledger.check_caller()
         line = self._loop.note_line()
-        coroutine = self._await_call(task, (args, kwargs), line)
+        coroutine: Any = self._await_call(task, (args, kwargs), line)
         coroutine.__qualname__ = task.__name__  # for Python's warning if the coroutine is never awaited
         self._made.append((coroutine, f"{task.__name__} at {line}"))
-        return coroutine
+        return coroutine  # type: ignore[no-any-return]
 
     async def _await_call(self, task: Function, arguments: Arguments, line: str) -> Any:
         outcome = self._loop.create_future()

@@ -165,24 +165,22 @@ class EventLoop(asyncio.AbstractEventLoop):
 
     # ---- for asyncio
 
-    def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:
+    def call_soon(self, callback: Any, *args: Any, context: Context | None = None) -> Any:
         handle = Handle(callback, args, context)
         self._ready.append(handle)
         return handle
 
-    def call_soon_threadsafe(
-        self, callback: Callable[..., object], *args: Any, context: Context | None = None
-    ) -> Any:
+    def call_soon_threadsafe(self, callback: Any, *args: Any, context: Any = None) -> Any:
         if threading.get_ident() != self._thread:
             raise _refused("call_soon_threadsafe")
         return self.call_soon(callback, *args, context=context)
 
-    def call_later(self, delay: float, callback: Callable[..., object], *args: Any, context: Any = None) -> Any:
+    def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> Any:
         timer = self.call_at(self.now_s + delay, callback, *args, context=context)
         timer.is_sleep = sys._getframe(1).f_code is asyncio.sleep.__code__
         return timer
 
-    def call_at(self, when: float, callback: Callable[..., object], *args: Any, context: Any = None) -> Any:
+    def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> Any:
         timer = Timer(callback, args, context)
         timer.due_s, timer.line = when, self.note_line()
         self.new_timers.append(timer)

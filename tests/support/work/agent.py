@@ -1,9 +1,10 @@
-"""An agent of pydantic-ai as an async workflow. Its model calls and its tools are steps."""
+"""An agent of pydantic-ai as an async workflow. Its model calls and its tools are steps, and the
+model's tokens are streamed to a web app."""
 
 import asyncio
 from pathlib import Path
 
-from pydantic_ai import Agent, ModelMessagesTypeAdapter, RunContext
+from pydantic_ai import Agent, ModelMessagesTypeAdapter, PartDeltaEvent, RunContext, TextPartDelta
 from pydantic_ai.models.test import TestModel
 from pydantic_ai.models.wrapper import WrapperModel
 
@@ -17,7 +18,12 @@ VOLATILE = {"timestamp": True, "run_id": True, "conversation_id": True, "parts":
 
 @tiflow.task(retries=3)
 async def ask_model(history, settings, parameters):
-    return await MODEL.request(ModelMessagesTypeAdapter.validate_python(history), settings, parameters)
+    messages = ModelMessagesTypeAdapter.validate_python(history)
+    async with MODEL.request_stream(messages, settings, parameters) as stream:
+        async for event in stream:
+            if isinstance(event, PartDeltaEvent) and isinstance(event.delta, TextPartDelta):
+                tiflow.publish("tokens", event.delta.content_delta)
+    return stream.get()
 
 
 class ModelInSteps(WrapperModel):

@@ -31,7 +31,15 @@ def flow(number: int) -> bytes:
     tiflow.signal("go").exception(timeout=timedelta(days=1))
     return bytes(number)
 
+@tiflow.workflow{workflow_options}
+async def async_flow(number: int) -> str:
+    return await text.submit(number)
+
 async def main() -> None:
+    assert_type(await async_flow(1), str)
+    assert_type(async_flow.submit(1), Future[str])
+    assert_type(async_flow.options(id="a").start(1), Job[str])
+    assert_type(await async_flow.astart(1), Job[str])
     assert_type({wait}text(1), str)
     assert_type(text.submit(1), Future[str])
     assert_type(text.submit(1).result("1m"), str)

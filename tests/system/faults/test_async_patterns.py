@@ -2,8 +2,13 @@
 
 import asyncio
 import json
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+
+from fastapi import FastAPI
+from fastapi.responses import StreamingResponse
+from fastapi.testclient import TestClient
 
 import tiflow
 import tiflow.testing
@@ -28,15 +33,26 @@ async def process_all(items: list[str], directory: Path) -> list[str]:
     return await asyncio.gather(*(process(item, directory) for item in items))
 
 
+def web_app(client: tiflow.Client) -> FastAPI:
+    app = FastAPI()
+
+    @app.get("/answers/{id}")
+    def stream_answer(id: str) -> StreamingResponse:
+        return StreamingResponse(client.job(id).follow("tokens"))
+
+    return app
+
+
 def has_run(job: tiflow.Job[Any], name: str, count: int) -> bool:
     return sum(step.name == name and step.state == "succeeded" for step in steps_of(job).steps) == count
 
 
 def test_parallel_branches_and_an_agent_survive_the_leader_and_all_executors(new_cluster, tmp_path: Path):
     cluster: Cluster = new_cluster(slots=4, master_config=CONFIG)
-    with tiflow.connect(cluster.master_addrs):
+    with ThreadPoolExecutor(1) as browser, tiflow.connect(cluster.master_addrs) as client:
         branches = process_all.start(["a", "b", "c"], tmp_path)
         agent = assistant.start("Can we eat outside?", tmp_path)
+        response = browser.submit(TestClient(web_app(client)).get, f"/answers/{agent.id}")
         eventually(lambda: has_run(branches, "note", 3) and has_run(agent, "note", 2), within_s=LONG_S)
 
         for name in (cluster.wait_leader(), *cluster.executors):
@@ -46,6 +62,7 @@ def test_parallel_branches_and_an_agent_survive_the_leader_and_all_executors(new
 
         assert branches.result(timeout=LONG_S) == ["A", "B", "C"]
         assert json.loads(agent.result(timeout=LONG_S)) == {"weather": "sunny", "book_table": "booked"}
+        assert response.result(LONG_S).text == agent.result()
         assert has_run(agent, "ask_model", 2)
         tiflow.testing.replay(assistant, agent)
 
