@@ -119,6 +119,7 @@ def test_sleeps_locks_and_queues_keep_their_order_in_each_replay(tiflow_eager: E
     assert start(flow).result() == ([100, 200, 300], 3)
 
 
+@pytest.mark.tier(2)
 def test_sets_of_coroutines_and_tasks_have_the_same_order_in_each_replay(client: tiflow.Client):
     async def flow():
         values = [await one for one in asyncio.as_completed([branch(number) for number in range(8)])]
@@ -165,6 +166,7 @@ def test_canceling_a_wait_cancels_its_step_unless_it_is_shielded(tiflow_eager: E
     assert start(flow).result() == ("late", True)
 
 
+@pytest.mark.tier(2)
 @pytest.mark.parametrize("first_step", ["wait", "submit"])
 def test_canceling_the_job_lets_each_branch_finish_its_cleanup(client: tiflow.Client, log: Path, first_step: str):
     async def book(name, steps):
@@ -195,6 +197,7 @@ def test_canceling_the_job_lets_each_branch_finish_its_cleanup(client: tiflow.Cl
     assert sorted(names(log)) == ["finally", "undo-car-0", "undo-car-1", "undo-car-2", "undo-hotel-0"]
 
 
+@pytest.mark.tier(2)
 def test_a_retry_repeats_the_failure_that_has_canceled_a_task_group(client: tiflow.Client, log: Path):
     async def flow():
         await note(log, "first")
@@ -336,6 +339,7 @@ def test_only_handlers_of_the_user_keep_a_paused_coroutine_from_unwinding(tiflow
     assert names(log).count("exit") == 1
 
 
+@pytest.mark.tier(2)
 def test_a_wait_keeps_the_process_unless_it_would_run_a_finally_block(client: tiflow.Client, log: Path):
     def record(name):
         with log.open("a") as file:

@@ -1,6 +1,9 @@
 """The event loop of an `async def` workflow. It has no clock, no I/O and no threads, so it runs its callbacks in the
 same order in each replay. It knows nothing of steps: `awaits` decides what happens when no callback is ready."""
 
+# The methods that schedule callbacks return handles of this module, instead of the classes of asyncio.
+# mypy: disable-error-code="override"
+
 import asyncio
 import itertools
 import logging
