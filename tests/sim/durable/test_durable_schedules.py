@@ -107,6 +107,21 @@ def test_a_replay_that_differs_fails_the_job_and_changes_no_step(how):
         assert [row.number for row in rows_of(world.state, world.roots[0])] == [1, 2, 3]
 
 
+def test_a_retried_workflow_that_waits_for_its_old_timers_is_suspended():
+    """The retry deletes the newest steps, so the function never learns of the newest order."""
+    with simulation(Random(0)) as world:
+        world.submit("timers", [["timer", 5], ["timer", 5], ["wait", None, "FIRST_COMPLETED"]])
+        while world.step():
+            pass
+        world.apply(jobs.cancel, "timers")
+        while world.step():
+            pass
+        Faults(world).retry(world.roots[0])
+        world.settle()
+
+        assert world.job("timers").phase is Phase.SUCCEEDED
+
+
 def test_a_request_whose_job_is_deleted_before_it_is_served_ends_its_process():
     with simulation(Random(0)) as world:
         world.submit("gone", [["sleep", 5]])

@@ -62,7 +62,7 @@ PLANTS = {
     ),
     # workflows
     "suspended-after-last-step": Plant(
-        (Edit(history, "is_wait_over", "state.workflows[uid].order > after", "False"),),
+        (Edit(history, "is_wait_over", "state.workflows[uid].order <= after", "True"),),
         changes=_WORKFLOWS,
         seeds=(2,),
     ),

@@ -89,6 +89,9 @@ def may_resume(state: State, uid: int, fence: int) -> bool:
 def is_wait_over(state: State, uid: int, awaits: int, after: int) -> bool:
     """Whether a function that waits can continue. See `process.suspend` for the arguments."""
     if awaits == ANY:
-        return state.workflows[uid].order > after
+        if state.workflows[uid].order <= after:
+            return False
+        # A retry may have deleted the steps with the newest orders, so that the function has nothing to read.
+        return bool(state.index.step_order.with_prefix((uid,), 1, (after + 1,)))
     step = state.steps.get((uid, awaits))
     return step is None or step.outcome is not None
