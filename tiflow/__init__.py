@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from tiflow.sdk.current import current
     from tiflow.sdk.task import Task, task
     from tiflow.sdk.waiting import as_completed, gather, wait
-    from tiflow.sdk.workflow import Workflow, continue_as_new, now, signal, sleep, timer, uuid, workflow
+    from tiflow.sdk.workflow import Workflow, continue_as_new, now, request, signal, sleep, timer, uuid, workflow
     from tiflow.spec.failures import Retry
     from tiflow.spec.job_file import load_job
     from tiflow.spec.limit_option import Limit
@@ -71,6 +71,7 @@ __all__ = [
     "load_job",
     "now",
     "put",
+    "request",
     "signal",
     "sleep",
     "task",
@@ -106,6 +107,7 @@ _MODULES = {
     "load_job": "tiflow.spec.job_file",
     "now": "tiflow.sdk.workflow",
     "put": "tiflow.client.connect",
+    "request": "tiflow.sdk.workflow",
     "signal": "tiflow.sdk.workflow",
     "sleep": "tiflow.sdk.workflow",
     "timer": "tiflow.sdk.workflow",

@@ -7,6 +7,7 @@ from tiflow.client.results import Result
 from tiflow.python.middleware import IncomingCall, OutgoingCall
 from tiflow.python.running import CurrentAttempt
 from tiflow.replay.events import JobEnd
+from tiflow.replay.requests import Request
 from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
 from tiflow.spec.model import JobSpec
@@ -104,6 +105,7 @@ __all__ = [
     "Progress",
     "ProjectInfo",
     "Repair",
+    "Request",
     "ReservedRoom",
     "Result",
     "RunInfo",

@@ -17,7 +17,7 @@ from tiflow.client.shipping import ship
 from tiflow.client.shipping.refs import Attachments, CallPacker
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
-from tiflow.python import middleware
+from tiflow.python import calls, middleware
 from tiflow.python.encoding import call_item, json_item, plain_arguments
 from tiflow.python.pickling import pickler
 from tiflow.python.pickling.app_classes import describe_classes
@@ -73,7 +73,8 @@ class NamedFunction:
             TypeError: There is no such option.
             InvalidArgument: An option is invalid, or can only be set by a deploy.
         """
-        merged = check_caller_options({**self._options, **options})
+        given = calls.with_encoded_signal(options) if "signal" in options else options
+        merged = check_caller_options({**self._options, **given})
         return NamedFunction(self._client, self.name, merged, self._target, self._local)
 
     def start(self, /, *args: Any, **kwargs: Any) -> Job[Any]:

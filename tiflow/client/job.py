@@ -18,32 +18,28 @@ from tiflow.client.display.progress import follow, how_far
 from tiflow.client.files import FileList, list_files
 from tiflow.client.job_list import LIST_MAX, several
 from tiflow.client.logs import LogChunk, read_logs
+from tiflow.client.messages import Message
 from tiflow.client.results import JobReader, Result, Results
 from tiflow.client.threads import WAIT_S_MAX
-from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
+from tiflow.errors import FailedPrecondition, NotFound, Unavailable
 from tiflow.python.future import ANSWER_S, HasFuture, JobFuture
-from tiflow.python.runner import refuse_in_workflow, wait_ms
+from tiflow.python.runner import refuse_in_workflow, start_in_thread, wait_ms
 from tiflow.python.running import check_may_block
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec import names
-from tiflow.spec.failures import describe
-from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX
-from tiflow.spec.steps import StepFilter, StepState, check_signal_name, signal_token
+from tiflow.spec.model import DEFAULT_PROJECT
+from tiflow.spec.steps import StepFilter, StepState
 from tiflow.views.attempts import JobDetails, JobHistory, TaskStack
 from tiflow.views.records import EndedTasks, JobEvent, JobInfo, TaskInfo
 from tiflow.views.steps import JobSteps, job_steps
 
 if TYPE_CHECKING:
     from tiflow.client.shipping import ship
-    from tiflow.python import calls
-    from tiflow.python.pickling import culprits
     from tiflow.rpc import tiflow_pb2 as pb
     from tiflow.spec import job_file
 else:  # most commands do not need them
     ship = Deferred("tiflow.client.shipping.ship")
-    calls = Deferred("tiflow.python.calls")
-    culprits = Deferred("tiflow.python.pickling.culprits")
     pb = Deferred("tiflow.rpc.tiflow_pb2")
     job_file = Deferred("tiflow.spec.job_file")
 
@@ -502,7 +498,9 @@ class Job(HasFuture[R_co]):
         """Send a value to a workflow. The workflow receives it once, now or later, from `tiflow.signal(name)`.
 
         When this method returns, the signal is replicated. If the job ends without receiving the signal, a warning
-        appears in `JobInfo.warnings` and in the job's history, and `result` logs it.
+        appears in `JobInfo.warnings` and in the job's history, and `result` logs it. A signal that arrives after
+        the workflow's last wait has timed out is never left over if the function ends without another step: either
+        the workflow receives the signal after all, or this method raises FailedPrecondition.
 
         Args:
             name: Name of the signal.
@@ -514,15 +512,52 @@ class Job(HasFuture[R_co]):
             FailedPrecondition: The job is not a workflow, or has ended.
             InvalidArgument: The name or the value is invalid.
         """
-        check_signal_name(name)
-        try:
-            data = calls.encode(value)
-        except Exception as error:  # a user's __reduce__ may raise anything
-            raise InvalidArgument(f"{culprits.describe_value('the value', value)}: {describe(error)}") from error
-        if len(data) > INLINE_BYTES_MAX:
-            raise InvalidArgument(f"value: must have at most {INLINE_BYTES_MAX} bytes, got {len(data)}; send its URL")
-        token = ids.new_uid(self._client._rng) if key is None else signal_token(name, key)
-        self._client._masters.call(api.SendSignal(self.id, name, data, token, self.uid))
+        Message(self._client, self.id, self.uid, name, value, key, math.inf).send()
+
+    def ask(
+        self,
+        name: str,
+        value: object = None,
+        *,
+        key: str | None = None,
+        timeout: float | str | timedelta | None = None,
+    ) -> Any:
+        """Send a request to a workflow, and return its reply. The workflow receives it from `tiflow.request(name)`.
+
+        Args:
+            name: Name of the request.
+            value: Any picklable value of up to 64 KiB.
+            key: An idempotency key. The workflow receives only the first request with this name and key, and each
+                repeat returns the same reply, even after the job has ended.
+            timeout: Time limit, in seconds or as a string such as "30s". Default: unlimited.
+
+        Raises:
+            TimeoutError: No reply came in time. The workflow may still answer; ask again with the same `key`.
+            FailedPrecondition: The job is not a workflow, or has ended without answering, or has received the request
+                and continued as new without answering.
+            InvalidArgument: The name or the value is invalid.
+        """
+        if timeout is None:
+            check_may_block()
+        return _decoded(self._request(name, value, key, timeout).wait())
+
+    async def aask(
+        self,
+        name: str,
+        value: object = None,
+        *,
+        key: str | None = None,
+        timeout: float | str | timedelta | None = None,
+    ) -> Any:
+        """Like `ask`, without blocking the event loop. Canceling the coroutine does not withdraw the request."""
+        request, reply = self._request(name, value, key, timeout), b""
+        while not reply:  # each poll is short, so a coroutine that is canceled leaves no thread behind
+            reply = await start_in_thread(request.poll, (), {})
+        return _decoded(reply)
+
+    def _request(self, name: str, value: object, key: str | None, timeout: Any) -> Message:
+        timeout_s = math.inf if timeout is None else _seconds(timeout, "timeout")
+        return Message(self._client, self.id, self.uid, name, value, key, timeout_s)
 
 
 def _decoded(encoded: bytes) -> Any:

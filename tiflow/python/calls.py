@@ -7,7 +7,7 @@ are defined in a script or a notebook are pickled by value, with cloudpickle. Im
 import os
 import pickle
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from functools import partial
@@ -18,6 +18,7 @@ import cloudpickle
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tiflow.errors import InvalidArgument
 from tiflow.python import json_copy, texts, versions
 from tiflow.python.encoding import PICKLED, RAISED, NoJson, Pickled, encode_plain
 from tiflow.python.pickling import culprits, pickler, singletons
@@ -27,6 +28,7 @@ from tiflow.python.pickling.reducers import MAIN_NAMES, hides_directory
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Function, find_by_name
 from tiflow.python.running import run
+from tiflow.spec.failures import describe
 from tiflow.spec.model import INLINE_BYTES_MAX, RESULT_INLINE_BYTES_MAX
 
 CLOUDPICKLE: str = cloudpickle.__version__
@@ -238,6 +240,25 @@ def encode(value: object, *, is_readable: bool = True, has_text: bool = True) ->
     data = msgpack.encode(pickled)
     del pickled  # a large value must not be in memory three times
     return msgpack.encode(msgpack.Ext(PICKLED, data))
+
+
+def encode_message(value: object) -> bytes:
+    """Encode the value of a signal, a request or a reply. Raises InvalidArgument."""
+    try:
+        data = encode(value)
+    except Exception as error:  # a user's __reduce__ may raise anything
+        raise InvalidArgument(f"{culprits.describe_value('the value', value)}: {describe(error)}") from error
+    if len(data) > INLINE_BYTES_MAX:
+        raise InvalidArgument(f"value: must have at most {INLINE_BYTES_MAX} bytes, got {len(data)}; send its URL")
+    return data
+
+
+def with_encoded_signal(options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Encode the value in the option `signal`, which the user has just passed. Raises InvalidArgument."""
+    match options["signal"]:
+        case (name, value):
+            return {**options, "signal": (name, encode_message(value))}
+    return options  # `check_options` reports the mistake
 
 
 def _fitting_text(value: object, pickled: Pickled) -> str:

@@ -432,6 +432,12 @@ class Runner(Protocol):
     def signal(self, name: str) -> Any:
         """Return a `Future` for the next signal with this name."""
 
+    def request(self, name: str) -> Any:
+        """Like `signal`, but the value of the future is a request to which the workflow can reply."""
+
+    def send_signal(self, name: str, value: object, to: object) -> None:
+        """Send a signal to another job; see `tiflow.signal`."""
+
 
 #: the replay, while a workflow function is running outside of its steps
 workflow_runner: ContextVar[Runner | None] = ContextVar("workflow_runner", default=None)

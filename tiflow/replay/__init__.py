@@ -9,6 +9,7 @@ an ordinary call. `tiflow.master.work.step_requests` is the leader's side of the
     events     the event that a task or a workflow receives as a follow-up
     replay     the `Runner` of a workflow: turns calls into steps, and decides how the job ends
     futures    the futures of steps and signals, and waits that give the same answer in each replay
+    requests   the signals to which a workflow replies
     ledger     the recorded steps, the requests to the leader, and the check that a replay takes the same steps
     check      a ledger that takes no new steps, used to try new code against a recorded run
     callers    the source lines of steps, and the check that the function left no state for the next replay

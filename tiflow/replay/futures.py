@@ -9,13 +9,14 @@ from weakref import WeakSet, WeakValueDictionary
 
 from msgspec.structs import replace
 
-from tiflow.errors import Canceled, FailedPrecondition
+from tiflow.errors import Canceled, FailedPrecondition, InvalidArgument
 from tiflow.python import calls
 from tiflow.python.future import Future, HasFuture, timed_out
 from tiflow.python.runner import wait_ms
 from tiflow.python.texts import Summarized
 from tiflow.python.workflows import StepInput
 from tiflow.replay.data import WorkerStore
+from tiflow.replay.digests import scalars_digest
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.perform import value_of
 from tiflow.spec.model import Millis
@@ -25,11 +26,16 @@ from tiflow.spec.steps import (
     CALL,
     CANCEL,
     FORCE,
+    JOB,
+    JOB_ID_CHARS_MAX,
+    SEND,
     SIGNAL,
     SLEEP,
     TIMEOUT,
+    StepMessage,
     StepOutcome,
     StepSpec,
+    check_signal_name,
     outcome_if_skipped,
 )
 
@@ -141,6 +147,10 @@ class StartedJob(StepInput, Summarized, HasFuture[Any]):
         """See `Job.result`."""
         return self._as_future().result(timeout)
 
+    def signal(self, name: str, value: object = None) -> None:
+        """Send a signal to the job, as a step; see `tiflow.signal`."""
+        self._waiter.send_signal(name, value, self)
+
     def _as_future(self) -> Any:
         if self._future is None:
             self._future = StepFuture(self._waiter, self._waiter.begin(AWAIT, self._name, needs=(self.number,)))
@@ -156,8 +166,8 @@ class StartedJob(StepInput, Summarized, HasFuture[Any]):
 
     def __getattr__(self, name: str) -> Never:
         raise AttributeError(
-            f"in a workflow, a job has only id, is_new and result, because {name} could differ in a replay; pass the "
-            "id to a task, and use client.job(id) there"
+            f"in a workflow, a job has only id, is_new, result and signal, because {name} could differ in a replay; "
+            "pass the id to a task, and use client.job(id) there"
         )
 
     def __hash__(self) -> int:
@@ -195,6 +205,30 @@ class Waiter:
             self._flush()
             self._ledger.send(begin=replace(spec, needs=needs), linger_ms=self._ledger.linger_ms)
         return spec.number
+
+    def send_signal(self, name: str, value: object, to: object) -> None:
+        check_signal_name(name)
+        started_by = 0
+        if isinstance(to, StartedJob | StepFuture):
+            step = self._ledger.steps.get(to.number)
+            if step is not None and (step.spec.kind == JOB or isinstance(to, StartedJob)):
+                started_by, to = to.number, step.child_id
+        if not isinstance(to, str) or len(to) > JOB_ID_CHARS_MAX:
+            raise InvalidArgument(f"to = {to!r:.80}: must be a job id, a started job, or the future of a child")
+        self.send(SEND, name, calls.encode_message(value), started_by, to)
+
+    def send(self, kind: str, name: str, data: bytes, needed: int, to: str = "") -> None:
+        """Take a step of the kind SEND or REPLY. Raises FailedPrecondition if the leader has refused the message."""
+        ledger = self._ledger
+        spec = ledger.next(kind, name, needed or scalars_digest([to]))
+        if not ledger.has_ended(spec.number):
+            self._flush()
+            spec = replace(spec, needs=(needed,) if needed else ())
+            ledger.send(begin=spec, message=StepMessage(data, to), linger_ms=ledger.linger_ms)
+        self.seen[spec.number] = ledger.count
+        outcome = ledger.steps[spec.number].outcome
+        if outcome is not None and outcome.error:
+            raise FailedPrecondition(outcome.error)
 
     def cancel(self, future: StepFuture, *, force: bool) -> None:
         ledger, number = self._ledger, future.number
@@ -234,10 +268,10 @@ class Waiter:
                 found.append(number)
         return tuple(found)
 
-    def signal(self, name: str) -> SignalFuture:
+    def signal(self, name: str, kind: type[SignalFuture] = SignalFuture) -> SignalFuture:
         self._ledger.check_caller()
         self._signal_count += 1
-        future = SignalFuture(self, name, self._signal_count)
+        future = kind(self, name, self._signal_count)
         self.signals.add(future)
         return future
 

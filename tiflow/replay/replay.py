@@ -28,6 +28,7 @@ from tiflow.replay.digests import Digest, scalars_digest
 from tiflow.replay.futures import StartedJob, StepFuture, Waiter
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.perform import attempt_of_job, perform, value_of
+from tiflow.replay.requests import RequestFuture
 from tiflow.replay.specs import StepTraits
 from tiflow.spec import names
 from tiflow.spec.data.items import items_encode
@@ -448,6 +449,12 @@ class Replay:
 
     def signal(self, name: str) -> StepFuture:
         return self._waiter.signal(name)
+
+    def request(self, name: str) -> StepFuture:
+        return self._waiter.signal(name, RequestFuture)
+
+    def send_signal(self, name: str, value: object, to: object) -> None:
+        self._waiter.send_signal(name, value, to)
 
     def completed(self, futures: Sequence[Any], timeout_s: float | None, *, needs_all: bool = False) -> Iterator[Any]:
         for future in futures:

@@ -188,6 +188,18 @@ class SendSignal(Request[None], frozen=True):
     uid: Count = 0
 
 
+class WaitReply(Request[bytes], frozen=True):
+    """Wait up to `wait_ms` until a workflow has answered a signal. Return the encoded reply, or b"" if it has not."""
+
+    right = Right(SUBMITTER, job="id", uid="uid")
+    reads = True
+    id: Text
+    token: Text  #: of the `SendSignal`
+    uid: Count = 0
+    wait_ms: Annotated[Millis, Meta(ge=0, le=WAIT_MS_MAX)] = 0
+    waiter: CallingTask | None = None
+
+
 class GetArguments(Request[bytes], frozen=True):
     """Return the item block of a job that makes a single call, or b"" for any other job."""
 

@@ -31,9 +31,12 @@ from tiflow.spec.steps import check_signal_name
 
 if TYPE_CHECKING:
     from tiflow.client.job import Job
+    from tiflow.replay.requests import Request
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+_NOBODY: Any = ...  #: not None, so that a receiver which is None by mistake is an error
 
 
 class Workflow(Function, Generic[P, T]):
@@ -70,8 +73,8 @@ class Workflow(Function, Generic[P, T]):
     def start(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[T]":
         """Start a job on the cluster, and return it. The job keeps running if this process exits.
 
-        In a workflow, this is a step that starts the job once. The returned job then has only `id` and `result`, and
-        can be gathered and passed as an argument.
+        In a workflow, this is a step that starts the job once. The returned job then has only `id`, `result` and
+        `signal`, and can be gathered and passed as an argument.
 
         Raises:
             FailedPrecondition: No cluster is configured or connected.
@@ -107,7 +110,11 @@ class Workflow(Function, Generic[P, T]):
 
     def options(self, **options: Unpack[Options]) -> "Workflow[P, T]":
         """Return a copy of the workflow with other options, as in ``order.options(id="order-42").start(42)``."""
-        return Workflow(self, options)
+        if "signal" not in options:
+            return Workflow(self, options)
+        from tiflow.python.calls import with_encoded_signal  # a module that only defines workflows does not need it
+
+        return Workflow(self, with_encoded_signal(options))
 
     def _replay(self) -> Any:
         """Check that this workflow can run now, and return the replay of the calling workflow, if there is one."""
@@ -165,6 +172,8 @@ def workflow(function: Callable[..., Any] | None = None, /, **options: Unpack[Op
             "that recorded values are not instances of; move it to the top of the module"
         )
     refuse_headers(options)
+    if "signal" in options:
+        raise InvalidArgument("signal: belongs to a single start; pass it to .options(...)")
     return Workflow(function, options)
 
 
@@ -258,16 +267,52 @@ def _uuid() -> str:
     return str(UUID(current().key, version=4))
 
 
-def signal(name: str) -> "Future[Any]":
-    """In a workflow, return a future for the value of the next signal with this name; see `Job.signal`.
+@overload
+def signal(name: str) -> "Future[Any]": ...
+@overload
+def signal(name: str, value: object = None, *, to: "str | Job[Any] | Future[Any]") -> None: ...
+def signal(name: str, value: object = None, *, to: Any = _NOBODY) -> "Future[Any] | None":
+    """In a workflow, return a future for the value of the next signal with this name; see `Job.signal`. With `to`,
+    send a signal to another workflow instead, exactly once, as a step.
 
     Signals are kept in order until the workflow receives them. A signal is consumed only when a wait reports its
     future as done, or when the future is passed to a task. A wait that times out, or that returns because another
     future finished first, does not consume a signal.
 
+    Args:
+        name: Name of the signal.
+        value: With `to`, any picklable value of up to 64 KiB.
+        to: The id of a job in the same project, a job from `start`, or the future of a child workflow.
+
+    Raises:
+        FailedPrecondition: The caller is not a workflow that runs on the cluster. Or the receiver does not exist, has
+            ended, is not a workflow or has too many signals; each replay raises the same error.
+        InvalidArgument: An argument is invalid.
+    """
+    if to is not _NOBODY:
+        _own_replay("can send a signal as a step").send_signal(name, value, to)
+        return None
+    if value is not None:
+        raise InvalidArgument(f"value = {value!r:.80}: needs a receiver; add to=JOB")
+    check_signal_name(name)
+    future: Future[Any] = _own_replay("receives signals").signal(name)
+    return future
+
+
+def request(name: str) -> "Future[Request]":
+    """In a workflow, return a future for the next request with this name; see `Job.ask`.
+
+    A request is a signal whose sender waits for an answer, so the rules of `signal` apply. The result of the future
+    is a `tiflow.types.Request`. Neither that object nor the future can be passed to a task.
+
+    Example::
+
+        request = tiflow.request("coupon").result()
+        request.reply(apply_coupon(request.value))
+
     Raises:
         FailedPrecondition: The caller is not a workflow that runs on the cluster.
     """
     check_signal_name(name)
-    future: Future[Any] = _own_replay("receives signals").signal(name)
+    future: Future[Request] = _own_replay("receives requests").request(name)
     return future

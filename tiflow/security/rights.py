@@ -109,6 +109,7 @@ RIGHTS: Final = {
     "POST /api/v1/jobs/{id}/upgrade": _SUBMIT,
     "POST /api/v1/jobs/{id}/clone": _SUBMIT,
     "POST /api/v1/jobs/{id}/signal": _SUBMIT,
+    "POST /api/v1/jobs/{id}/ask": _SUBMIT,
     "GET /api/v1/jobs/{id}/steps": _VIEW,
     "GET /api/v1/jobs/{id}/tasks": _VIEW,
     "GET /api/v1/jobs/{id}/tasks/{index}": _VIEW,

@@ -76,7 +76,8 @@ class TasksFile(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknow
     count: int | None = None
 
 
-_OPTION_FIELDS = [(option, kind.type | None, None) for option, kind in {**CALL_KINDS, **JOB_KINDS}.items()]
+_FILE_KINDS = {option: kind for option, kind in (CALL_KINDS | JOB_KINDS).items() if option != "signal"}
+_OPTION_FIELDS = [(option, kind.type | None, None) for option, kind in _FILE_KINDS.items()]
 #: All keys of a job file. The OpenAPI document shows this class.
 JobFile: Any = defstruct("JobFile", _OPTION_FIELDS, bases=(TasksFile,), module=__name__, frozen=True, kw_only=True)
 #: maps each option that sets a single field of a job to that field
@@ -84,6 +85,7 @@ JOB_FIELDS = {
     "id": "id",
     "unique": "unique",
     "if_exists": "if_exists",
+    "signal": "signal",
     "project": "project",
     "priority": "priority",
     "labels": "labels",

@@ -509,6 +509,13 @@ class CallDetails(Record, frozen=True):
 IfExists: TypeAlias = Literal["join", "queue", "replace"]
 
 
+class StartSignal(Record, frozen=True):
+    """The option `signal`."""
+
+    name: str
+    data: bytes  #: the value, as `calls.encode` returns it
+
+
 class JobSpec(Record, frozen=True):
     """The description of a job, as submitted. `load_job` reads one from a file."""
 
@@ -551,6 +558,7 @@ class JobSpec(Record, frozen=True):
     scheduled_arguments: Annotated[str, Length(0, TEXT_CHARS_MAX)] = ""
     headers: Annotated[dict[str, str], Length(0, HEADERS_MAX)] = {}  #: see the option of this name
     if_exists: IfExists = "join"  #: what happens if an unfinished job has the same `unique` key
+    signal: StartSignal | None = None  #: a signal for the workflow that is started or joined
 
     @property
     def scheduled(self) -> ScheduledTime | None:

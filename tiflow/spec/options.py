@@ -46,11 +46,13 @@ from tiflow.spec.model import (
     Python,
     RetryPolicy,
     Selector,
+    StartSignal,
     TaskSpec,
     Ulimits,
 )
 from tiflow.spec.parse import parse_amount, parse_packages, parse_resources, parse_selector
 from tiflow.spec.rules import Between, Length, check_fields, check_id
+from tiflow.spec.steps import check_signal_name
 
 Duration: TypeAlias = float | str | timedelta  #: seconds, a string such as "30s", or a timedelta
 Path: TypeAlias = str | os.PathLike[str]
@@ -196,6 +198,13 @@ class Options(TypedDict, total=False):
     #: starts a job with its own key neither joins nor cancels itself, so the new job waits behind it. This option
     #: requires `unique`.
     if_exists: Literal["join", "queue", "replace"] | None
+    #: A name and a value, such as ``("message", text)``, which `start` sends as a signal to the workflow that it
+    #: starts or joins, in one atomic action. If that run succeeds or fails without receiving the signal, the signal
+    #: passes to the next run with the same `unique` key, which the cluster starts with the same arguments if
+    #: necessary. No run is started after a cancellation, or after a run that has only ignored the signals of its
+    #: predecessor; `JobInfo.warnings` then reports the signal. A start that repeats the `id` and the signal of an
+    #: earlier start sends nothing. This option requires `unique`.
+    signal: tuple[str, Any] | None
     #: Postpones the start of the job, either by a duration or until a given time. A time is a datetime or an ISO 8601
     #: string, and must include a time zone. By default, the job starts as soon as possible.
     delay: Duration | datetime | None
@@ -302,6 +311,14 @@ def check_headers(headers: dict[str, str], key: str = "headers") -> dict[str, st
 def _unique(value: str, key: str) -> str:
     Length(1, UNIQUE_CHARS_MAX).check(key, value)
     return value
+
+
+def _signal(value: Sequence[Any], key: str) -> StartSignal:
+    """The API that the user calls has already encoded the value; see `calls.with_encoded_signal`."""
+    if len(value) != 2 or type(value[1]) is not bytes:
+        raise InvalidArgument(f'{key} = {value!r:.80}: must be a name and a value, such as ("message", "hello")')
+    check_signal_name(value[0])
+    return StartSignal(*value)
 
 
 def _delay(value: float | str, key: str) -> tuple[int, int]:
@@ -423,6 +440,7 @@ JOB_KINDS = {
     "id": OptionKind(str),
     "unique": OptionKind(str, _unique),
     "if_exists": OptionKind(IfExists),
+    "signal": OptionKind(list[Any], _signal),
     "delay": OptionKind(float | str, _delay),
     "project": OptionKind(str),
     "priority": _number(0, 100),
@@ -460,16 +478,16 @@ class Place(NamedTuple):
     has_many_task_specs: bool = False
 
 
-_CALL, _JOB = frozenset(CALL_KINDS), frozenset(JOB_KINDS)
+_CALL, _JOB = frozenset(CALL_KINDS), frozenset(JOB_KINDS) - {"signal"}
 _PROCESS = frozenset({"setup", "keep_warm", "recycle_after"})
 NEED_RETRIES = ("retry_on", "backoff", "backoff_max")  #: options that have no effect without `retries`
 _RETRY = frozenset({"retries", *NEED_RETRIES})
 _NEEDS = frozenset({"cpu", "memory", "gpu", "resources", "selectors", "placement", "grace"})
 _FILES = frozenset({"ulimits", "secrets", "working_dir", "inputs"})
-_OF_WORKFLOWS = frozenset({"packages", "image", "env", "limit", "concurrency", "show_values"})
+_OF_WORKFLOWS = frozenset({"packages", "image", "env", "limit", "concurrency", "show_values", "signal"})
 
 #: The `defaults` of an app may provide `retries`, so only a call or a deploy can tell that it is missing.
-TASK = Place("a task", frozenset(KINDS), is_retried=True)
+TASK = Place("a task", frozenset(KINDS) - {"signal"}, is_retried=True)
 SUBMIT = Place(
     "submit and map",
     _CALL - {"outputs", "gang"} | {"project", "priority", "labels", "headers", "keep"},
@@ -478,6 +496,8 @@ SUBMIT = Place(
 )
 EXECUTOR = SUBMIT._replace(name="an executor", options=SUBMIT.options | {"id", "on_failure"})
 START = Place("a started job", _CALL - {"output"} | _JOB)
+#: The caller of a deployed function may not know whether that function is a workflow.
+BY_NAME = START._replace(options=START.options | {"signal"}, is_retried=True)
 COMMAND = Place("a command", START.options - _PROCESS - {"calls_per_worker"})
 COMMAND_TASK = COMMAND._replace(options=COMMAND.options | {"output"})
 STEP = Place(
@@ -578,6 +598,7 @@ _REMEDIES = {
     "gang": "the tasks of a gang are one job, so use start_map or a job file",
     "max_failures": "it counts the failed tasks of one job, so use start_map or a job file",
     "name": "it names a deployed function, so set it in the decorator; `id` names a job",
+    "signal": "only a workflow receives signals, so pass it to the `start` of a workflow",
     "output": "the output is in the logs of the job",
     "outputs": "only a task that runs as its own job keeps files, so set it on a task, and use start or start_map",
     **dict.fromkeys(SCHEDULE_KINDS, "deploy the app or the job file to run it on a schedule"),

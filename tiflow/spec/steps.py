@@ -28,6 +28,8 @@ CALL: Final = "call"
 JOB: Final = "job"
 SLEEP: Final = "sleep"
 SIGNAL: Final = "signal"
+SEND: Final = "send"  #: sends a signal to another job; `needs` has the step that has started that job, if any
+REPLY: Final = "reply"  #: answers the request that the SIGNAL step in `needs` has received
 START: Final = "start"  #: starts a job that does not belong to the workflow
 AWAIT: Final = "await"  #: waits for the job that the step in `needs` has started, and records its outcome
 CANCEL: Final = "cancel"  #: cancels the step in `needs`
@@ -35,7 +37,7 @@ CANCELED: Final = "canceled"  #: the position at which `Canceled` was raised in 
 #: `continue_as_new`, whose outcome holds the new arguments. This step ends one round and becomes step 1 of the next
 CONTINUE: Final = "continue"
 END: Final = "end"  #: the outcome of the function, unless the result of its task is sufficient
-KINDS = (CALL, JOB, SLEEP, SIGNAL, START, AWAIT, CANCEL, CANCELED, CONTINUE, END)
+KINDS = (CALL, JOB, SLEEP, SIGNAL, SEND, REPLY, START, AWAIT, CANCEL, CANCELED, CONTINUE, END)
 
 ANY: Final = -1  #: as the number of an awaited step, means whichever step ends next
 TIMEOUT: Final = "timeout"  #: the name of a sleep that limits the wait for other steps
@@ -48,6 +50,7 @@ UNCOMPARED_MAX = 16
 DATA_BYTES_MAX = 64 << 10
 ERROR_CHARS_MAX = 1_000
 WAIT_MS_MAX = 3_650 * 24 * 3_600_000
+JOB_ID_CHARS_MAX = 260  #: with its project
 BEGIN_MAX = 200  #: calls in one request, which the leader begins in one turn of its event loop
 REQUEST_BYTES_MAX = 2 << 20
 PAGE_BYTES, PAGE_STEPS = 1 << 20, 2_000  #: limits of one reply
@@ -280,6 +283,13 @@ class RemoteStep(Record, frozen=True):
     retry_after_ms: Annotated[int, Meta(ge=0, le=TIMEOUT_MS_MAX)] = 0  #: the delay that the attempt has asked for
 
 
+class StepMessage(Record, frozen=True):
+    """What a step of the kind SEND or REPLY sends."""
+
+    data: Annotated[bytes, Meta(min_length=1, max_length=DATA_BYTES_MAX)]  #: as `calls.encode` returns it
+    to: Annotated[str, Meta(max_length=JOB_ID_CHARS_MAX)] = ""  #: for SEND, the id of the receiver
+
+
 class StepRequest(Record, frozen=True):
     """A request from one of a workflow's processes to the leader. It is safe to repeat.
 
@@ -307,6 +317,7 @@ class StepRequest(Record, frozen=True):
     report: StepOutcome | None = None
     #: why the task cannot store a value that it holds. Any task can send this alone; the reply tells it to try again
     no_room: Annotated[str, Meta(max_length=ERROR_CHARS_MAX)] = ""
+    message: StepMessage | None = None  #: what `begin` sends
 
 
 class StepReply(Record, frozen=True):

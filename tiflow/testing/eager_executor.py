@@ -104,6 +104,8 @@ class EagerExecutor:
         """Run one attempt. Return None if its lease has ended, because a workflow was suspended."""
         if call.request.cause is not None and call.uid not in self.work:
             self.work[call.uid] = self._work_of_follow_up(call, call.request.cause)
+        if call.request.unique and call.uid not in self.work:
+            self.work[call.uid] = self._work_of_predecessor(call)
         work = self.work[call.owner if call.kind is Kind.ITEMS else call.uid]
         with self.scheduler.lock:
             location = location_of(self.scheduler.state, call)
@@ -141,6 +143,12 @@ class EagerExecutor:
             else:
                 will_retry = _is_command_retried(error, work.task_spec.retry)
             return self.failure_of(Raised.capture(error), is_final=not will_retry)
+
+    def _work_of_predecessor(self, call: Call) -> EagerWork:
+        """Return the work for a run that the scheduler has started to receive the signals of an earlier run."""
+        with self.scheduler.lock:
+            jobs = [job for job in self.scheduler.state.calls.values() if job.uid in self.work]
+        return next(self.work[job.uid] for job in jobs if job.request.function == call.request.function)
 
     def _work_of_follow_up(self, call: Call, cause: Cause) -> EagerWork:
         with self.scheduler.lock:

@@ -92,10 +92,10 @@ class EagerMasters:
             self.executor.commit(lambda state: None)
         scheduler.now_ms = max(scheduler.now_ms, until_ms)
 
-    def _finish(self, job: Call) -> None:
-        """Skip time until a job has ended. Raises FailedPrecondition if it would never end."""
+    def _finish(self, job: Call, is_enough: Callable[[], object] = bool) -> None:
+        """Skip time until a job has ended, or `is_enough` holds. Raises FailedPrecondition if that never happens."""
         for _ in range(SKIPS_MAX):
-            if self._find(job.request.id, job.uid).outcome is not None:
+            if self._find(job.request.id, job.uid).outcome is not None or is_enough():
                 return
             due_times = self.scheduler.due_times()
             if not due_times:
@@ -139,6 +139,8 @@ class EagerMasters:
         match request:
             case api.WaitJobs():
                 return self._wait(request)
+            case api.WaitReply():
+                return self._wait_for_reply(request)
             case api.CancelJob():
                 cancel = jobs.cancellation(force=request.force, running=request.running)
                 self.executor.commit(partial(cancel, job_id=request.id, uid=request.uid))
@@ -220,6 +222,15 @@ class EagerMasters:
                 self._finish(state.calls[uid])
         with self.scheduler.lock:
             return tuple(job_info(state, state.calls[uid]) for uid in uids if state.calls[uid].outcome is not None)
+
+    def _wait_for_reply(self, request: api.WaitReply) -> bytes:
+        def find_reply() -> bytes:
+            with self.scheduler.lock:
+                return workflows.find_reply(self._state, self._find(request.id, request.uid), request.token)
+
+        if request.wait_ms:
+            self._finish(self._find(request.id, request.uid), find_reply)
+        return find_reply()
 
     def _list(self, request: api.ListJobs) -> JobPage:
         matches = request.filter.matcher()

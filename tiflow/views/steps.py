@@ -16,9 +16,9 @@ class StepInfo(Struct, frozen=True):
 
     number: int  #: number of the step, counted from 1 in the order in which the workflow began its steps
     #: one of "call", "job" (a child workflow), "start" (an independent job), "await" (a wait for such a job),
-    #: "sleep", "signal", "cancel" (the
-    #: workflow canceled a future), "canceled" (`Canceled` was raised here), "continue" (`continue_as_new`) or "end"
-    #: (the outcome of the function itself)
+    #: "sleep", "signal" (a wait for a signal or a request), "reply" (to a request), "send" (a signal to another job),
+    #: "cancel" (the workflow canceled a future), "canceled" (`Canceled` was raised here), "continue"
+    #: (`continue_as_new`) or "end" (the outcome of the function itself)
     kind: str
     name: str  #: name of the task, the job or the signal; "" for other steps
     state: str  #: one of "waiting", "running", "succeeded", "failed", "canceled", or "skipped" if an input has failed

@@ -104,6 +104,8 @@ ROUTES = (
     direct("POST", "jobs/{id}/clone", "Submit a job again under another id", api.CloneJob, (409, 429)),
     RestRoute("POST", "jobs/{id}/signal", "Send a signal to a workflow", workflows.send_signal, Empty,
               body=workflows.NewSignal, errors=(409, 429), takes_key=True),
+    RestRoute("POST", "jobs/{id}/ask", "Send a request to a workflow, and wait for its reply", workflows.ask,
+              workflows.Answer, workflows.AskQuery, workflows.NewSignal, errors=(409, 429), takes_key=True),
     RestRoute("GET", "jobs/{id}/steps", "List the steps of a workflow", workflows.list_steps, workflows.StepList,
               workflows.StepQuery, errors=(409,)),
     RestRoute("GET", "jobs/{id}/tasks", "List tasks", jobs.list_tasks, jobs.TaskList, jobs.TaskFilter),

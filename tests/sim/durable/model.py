@@ -7,7 +7,7 @@ from random import Random
 from typing import Any
 
 from msgspec import Struct, msgpack
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from tests.sim.durable.process import Process
 from tests.sim.raft.ledger import Violation
@@ -28,6 +28,8 @@ from tiflow.spec.steps import (
     FUTURE_CANCELED,
     JOB,
     JOB_CANCELED,
+    SIGNAL,
+    SLEEP,
     TIMEOUT,
     RecordedStep,
     StepRequest,
@@ -231,12 +233,27 @@ class Model:
             if 1 in steps and steps[1].spec.round > known.round:
                 self._begin_round(state, uid, steps)
             self._check_cancel(state, job, steps)
+            self._allow_unused_changes(job, steps)
             for number, step in known.ended.items():
                 self.require(steps.get(number) == step, "a recorded step has changed", step, steps.get(number))
             new = {number: step for number, step in steps.items() if step.outcome and number not in known.ended}
             known.ended |= new
             for step in new.values():
                 self._check_new(state, job, step)
+
+    def _allow_unused_changes(self, job: Call, steps: dict[int, RecordedStep]) -> None:
+        """A signal may overtake a timer, and a run that ends may pass the signal of a step on. If a recorded step
+        depended on such a change, the next replay differs, because its arguments include all that it has seen."""
+        known = self.jobs[job.uid]
+        for number, step in list(known.ended.items()):
+            present = steps.get(number)
+            if present is None or present.order == step.order:
+                continue
+            if step.spec.kind == SLEEP:
+                known.ended[number], known.history = replace(step, order=present.order), []
+                self.counts["overtaken timers"] += 1
+            elif step.spec.kind == SIGNAL and (job.stop or job.outcome) and present.outcome is None:
+                del known.ended[number]
 
     def _begin_round(self, state: State, uid: int, steps: dict[int, RecordedStep]) -> None:
         known = self.jobs[uid]

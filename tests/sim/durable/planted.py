@@ -1,7 +1,7 @@
 """Planted bugs in workflows; see tests.sim.raft.planted."""
 
 from tests.sim.raft.planted import Edit, Plant
-from tiflow.master.work import step_requests
+from tiflow.master.work import admission, step_requests
 from tiflow.replay import perform
 from tiflow.replay.check import CheckLedger
 from tiflow.replay.futures import Waiter
@@ -11,7 +11,16 @@ from tiflow.sched.actions import calls, jobs
 from tiflow.sched.actions.recovery import takeover, unarchiving
 from tiflow.sched.actions.repairs import retrying, upgrading
 from tiflow.sched.actions.repairs.selection import Selection
-from tiflow.sched.actions.workflows import children, deadlocks, history, process, rewinding, signals, steps
+from tiflow.sched.actions.workflows import (
+    children,
+    deadlocks,
+    history,
+    process,
+    rewinding,
+    signals,
+    steps,
+    successors,
+)
 from tiflow.sched.state.state import State
 
 _KILLS = {"kill": 0.03}
@@ -24,6 +33,7 @@ _REPEATS = {"repeats": 3, "last": [["fail"]], "archive": 0}
 _UPGRADES = {"upgrades": True, "pause": 0.02, "retry": 0, "archive": 0}
 _CANCELS = {"cancel": 0.002, "kill": 0.02, "guards": True}
 _WAITING = _UPGRADES | {"signal": 0}
+_INBOXES = {"inboxes": True}
 _CALL = ["call", {}, [], 0]
 _HANDLED = ["attempt", [_CALL], [["sleep", 0]], [], False]
 _CHAIN = [
@@ -80,7 +90,7 @@ PLANTS = {
     "needs-ignored": _plant(step_requests, "_sources_of", "in spec.needs", "in ()"),
     "suspended-too-late": _plant(history, "is_wait_over", "step is None or step.outcome is not None", "False"),
     "any-does-not-wake": _plant(steps, "end_step", "(ANY, step.number)", "(step.number,)", {"pass_time": 0.1}),
-    "signal-taken-twice": _plant(signals, "deliver", 'value=b"", is_received=True', "", {"signal": 0.02}),
+    "signal-taken-twice": _plant(signals, "deliver", 'value=b"", is_received=True, ', "", {"signal": 0.02}),
     "signal-accepted-twice": _plant(
         signals, "send_signal", "(job.uid, token) in state.signals", "False", {"signal": 0.05}
     ),
@@ -99,6 +109,18 @@ PLANTS = {
     ),
     "canceled-process-resumes": _plant(history, "may_resume", "progress.cancel_order or", "", _PARKS | _CANCELS),
     "deadlock-not-found": _plant(deadlocks, "_reduce", "<= count", "< count", _LIMITS),
+    # requests, late signals and the signals of starts
+    "late-signal-lost": _plant(process, "record_step", "if may_continue and", "if False and", _INBOXES),
+    "signal-after-the-end": _plant(signals, "_has_recorded_end", "newest.spec.kind == END", "False", _INBOXES),
+    "reply-not-stored": _plant(signals, "store_reply", "if not signal.reply:", "if False:", _INBOXES),
+    "request-given-up-early": _plant(signals, "find_reply", "signal.is_received and", "", _INBOXES),
+    "start-signal-left-behind": _plant(
+        calls, "close", "state.workflows[call.uid].has_start_signals", "False", _INBOXES
+    ),
+    "waiting-run-overtakes": _plant(successors, "pass_on_slice", "_waiting_run(state, run) or", "", _INBOXES),
+    "start-signal-only-for-new-jobs": _plant(
+        admission, "start", "if admitted.signal is not None:", "if admitted.signal and receipt.is_new:", _INBOXES
+    ),
     # retries and upgrades
     "switch-after-a-stale-check": _plant(
         retrying, "check_digest", "move.digest != checked", "False", _UPGRADES | {"first": [_CALL, ["sleep", 5]] * 8}
@@ -113,7 +135,7 @@ PLANTS = {
     "upgrade-keeps-waiting-calls": _plant(
         rewinding, "_delete_waiting_calls", "in some_steps", "in ()", _WAITING | {"first": [["forward", "a"]] * 3}
     ),
-    "from-keeps-the-keys": _plant(Selection, "renews", "step.spec.kind == CALL and", "False and", _REPEATS),
+    "from-keeps-the-keys": _plant(Selection, "renews", "step.spec.kind in (CALL, SEND) and", "False and", _REPEATS),
     "signals-not-unarchived": _plant(
         unarchiving,
         "_store_parts",

@@ -10,7 +10,7 @@ from random import Random
 from types import SimpleNamespace
 from unittest import mock
 
-from tests.sim.durable import disasters, limits, programs
+from tests.sim.durable import disasters, inboxes, limits, programs
 from tests.sim.durable.faults import RATES, Faults
 from tests.sim.durable.upgrades import Upgrades
 from tests.sim.durable.world import World
@@ -49,6 +49,9 @@ def simulation(rng: Random, trace: Trace = None) -> Iterator[World]:
 def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
     """Run a schedule, and return counts of what has happened. `changes` may set both `RATES`. Raises Violation."""
     rng, changes = Random(seed), changes or {}
+    if changes.get("inboxes", not changes and seed % 20 == 19):
+        with simulation(rng, trace) as world:
+            return inboxes.run(world, rng, steps)
     rates = {name: changes.get(name, most * rng.choice((0, 0.3, 1))) for name, most in RATES.items()}
     chance = Random(f"disasters {seed}")  # a generator of their own leaves schedules without them unchanged
     has_disasters = not changes and seed % 2

@@ -63,6 +63,14 @@ def test_schedules_make_progress_and_violate_no_invariant():
 
 
 @pytest.mark.tier(2)
+def test_an_inbox_loses_no_signal_and_answers_each_request_once():
+    counts = sum((run(seed, changes={"inboxes": True}, steps=PLANTED_STEPS) for seed in range(8)), Counter())
+
+    for what in ("answered", "unanswered", "next runs", "overtaken timers", "refused signals"):
+        assert counts[what] >= 2, counts
+
+
+@pytest.mark.tier(2)
 @pytest.mark.parametrize("fault", ["kill", "change_leader"])
 def test_a_job_finishes_after_a_fault_at_any_single_boundary(fault):
     """Each run is the same up to its fault."""

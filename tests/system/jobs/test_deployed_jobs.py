@@ -64,6 +64,10 @@ def echo(*args, **kwargs):
     return args, kwargs
 
 @tiflow.workflow
+def pair():
+    return [tiflow.signal("item").result() for _ in range(2)]
+
+@tiflow.workflow
 def stuck():
     charge.options(gpu=1)(1)
 """
@@ -95,6 +99,19 @@ def test_a_waiting_job_keeps_its_code_and_a_new_one_gets_the_new_code(cluster: C
         job.signal("go")
 
     assert [job.result() for job in jobs] == [("old",) * 3, ("new",) * 3]
+
+
+def test_a_start_by_name_sends_its_signal_once(cluster: Cluster):
+    client, http = cluster.client(), Http.of(cluster)
+    start = {"options": {"unique": "pair", "signal": ["item", {"by": "rest"}]}}
+    for _ in range(2):
+        first = http("POST", "apps/shop/functions/pair/start", start, idempotency_key="pair")
+
+    job = client.function("shop/pair").options(signal=("item", {1})).options(unique="pair").start()
+
+    assert (job.id, job.result(), job.info().warnings) == (first["id"], [{"by": "rest"}, {1}], ())
+    with pytest.raises(tiflow.errors.InvalidArgument, match="only a workflow receives signals"):
+        client.function("shop/check").options(unique="task", signal=("item", 1)).start()
 
 
 def test_large_arguments_of_a_workflow_arrive(cluster: Cluster):

@@ -48,6 +48,7 @@ ALLOWED = {
 #: the routes of a job that need a body
 BACKFILL = "POST /api/v1/schedules/{name}/backfill"
 CLONE, SIGNAL = "POST /api/v1/jobs/{id}/clone", "POST /api/v1/jobs/{id}/signal"
+ASK = "POST /api/v1/jobs/{id}/ask"
 Proof = str | Tls
 
 
@@ -174,10 +175,11 @@ def test_no_route_reaches_or_shows_an_object_of_another_project(web: Web):
     statuses = web.walk(blue, [*rows, *stale, *web.matching("GET /metrics.*")], "red:hidden")
 
     assert len(rows) > 40
-    need_body = CLONE, SIGNAL, BACKFILL
+    need_body = CLONE, SIGNAL, ASK, BACKFILL
     assert {row: status for row, status in statuses.items() if status != 403} == dict.fromkeys(need_body, 400)
     assert web.send(blue, BACKFILL.format(name="red:hidden"), {"start": "2025-01-01", "end": "2025-01-01"})[0] == 403
     assert web.send(blue, SIGNAL.format(id="red:hidden"), {"name": "go"})[0] == 403
+    assert web.send(blue, ASK.format(id="red:hidden"), {"name": "go"})[0] == 403
     assert web.send(blue, CLONE.format(id="red:hidden"), {"new_id": "copy"})[0] == 403
     assert web.send(blue, "PUT /api/v1/schedules/red:hidden", schedule)[0] == 403
     for query in ("", "?dry_run=true"):

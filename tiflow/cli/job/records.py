@@ -16,6 +16,12 @@ class SentSignal(Struct, frozen=True):
     name: str
 
 
+class AnsweredRequest(Struct, frozen=True):
+    id: str  #: the job's id
+    name: str
+    reply: Any
+
+
 class JobDescription(Struct, frozen=True):
     """The description of a job with secrets masked, as in REST."""
 

@@ -9,8 +9,9 @@ from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import JOB
 from tiflow.cli.common.output import print_outcome
-from tiflow.cli.job.records import SentSignal
-from tiflow.errors import InvalidArgument
+from tiflow.cli.job.records import AnsweredRequest, SentSignal
+from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.python.encoding import NoJson, decode_plain
 
 
 @command()
@@ -18,7 +19,8 @@ from tiflow.errors import InvalidArgument
 @click.argument("name")
 @click.argument("text", required=False, metavar="[VALUE]")
 @click.option("--key", metavar="KEY", help="Idempotency key: a workflow ignores repeats with the same NAME and KEY.")
-def signal(job_id: str, name: str, text: str | None, key: str | None) -> None:
+@click.option("--ask", is_flag=True, help="Wait for the reply of tiflow.request(NAME), and print it as JSON.")
+def signal(job_id: str, name: str, text: str | None, key: str | None, ask: bool) -> None:
     """Send a signal to a workflow.
 
     A workflow receives VALUE from tiflow.signal(NAME), now or later. VALUE is parsed as JSON, or else taken as a
@@ -28,10 +30,19 @@ def signal(job_id: str, name: str, text: str | None, key: str | None) -> None:
     Examples:
       tiflow job signal order-42 approved '{"by": "ada"}'
       tiflow job signal order-42 paid 1999 --key payment-7
+      tiflow job signal order-42 coupon XMAS --ask
     """
     value = None if text is None else parse_value(text)
-    connect().job(job_id).signal(name, value, key=key)
-    print_outcome(SentSignal(job_id, name), f"sent signal {name} to job {job_id}")
+    job = connect().job(job_id)
+    if not ask:
+        job.signal(name, value, key=key)
+        print_outcome(SentSignal(job_id, name), f"sent signal {name} to job {job_id}")
+        return
+    try:
+        reply = decode_plain(job._request(name, value, key, None).wait())
+    except NoJson as error:
+        raise FailedPrecondition(f"the reply has no JSON form: {error}; use Job.ask in Python") from None
+    print_outcome(AnsweredRequest(job_id, name, reply), json.encode(reply).decode())
 
 
 def parse_value(text: str) -> Any:

@@ -331,6 +331,22 @@ class JobService:
             if (job.uid, request.token) not in state.signals:
                 raise FailedPrecondition(f"job {request.id} has ended and no longer accepts signals") from None
 
+    async def wait_reply(self, request: api.WaitReply, caller: Caller) -> bytes:
+        context = self._context
+        start, uid = context.begin_read(), context.state.index.jobs.get(request.id, 0)
+
+        def is_decided() -> bool:
+            job = context.state.calls.get(uid)
+            with suppress(FailedPrecondition):
+                return job is None or bool(workflows.find_reply(context.state, job, request.token))
+            return True
+
+        if not is_decided():
+            context.record_wait(request.waiter, uid)
+        await context.leader.watchers.until(uid, is_decided, request.wait_ms / 1_000)
+        state, job = await context.find(await context.read(start), request.id, request.uid)
+        return workflows.find_reply(state, job, request.token)
+
     # ---- changing a job that has ended
 
     async def retry(self, state: State, job: Call, request: api.RetryJob, caller: Caller) -> JobInfo:

@@ -45,6 +45,8 @@ _KINDS_OF_NOTES = {
     Event.RESTORED: "restored",
     Event.FOLLOWED_UP: "follow-up",
     Event.FOLLOW_UP_REFUSED: "follow-up",
+    Event.SIGNALS_PASSED_ON: "follow-up",
+    Event.NEXT_RUN_REFUSED: "warning",
     Event.STARTED: "started",
     Event.ENDED: "ended",
     Event.BUILDING: "building",
@@ -141,6 +143,10 @@ def note_text(note: Note) -> tuple[str, str]:
             message = f"started job {note.text}"
         case Event.FOLLOW_UP_REFUSED:
             message = FOLLOW_UP_REFUSED
+        case Event.SIGNALS_PASSED_ON:
+            message = f"passed its remaining signals on to job {note.text}"
+        case Event.NEXT_RUN_REFUSED:
+            message = f"cannot start another run for its remaining signals: {note.text}"
         case Event.ENDED:
             message = ENDED_STATES[Phase[note.text]]
             if note.failure is not None:

@@ -16,7 +16,7 @@ from tiflow.sched.state.calls import Call, Code, Kind, Phase
 from tiflow.sched.state.parts import Rewind, Step
 from tiflow.sched.state.state import State
 from tiflow.spec.names import shown
-from tiflow.spec.steps import AWAIT, CALL, END, JOB, Verdict
+from tiflow.spec.steps import AWAIT, CALL, END, JOB, SEND, Verdict
 
 NAMES_MAX = 10  #: names of steps in a warning
 
@@ -93,7 +93,7 @@ def _successes_warning(state: State, moves: list[Move]) -> str:
     for move in reversed(moves):
         for row in preview_of(state, move.job, move.rewind).repeated:
             has_succeeded = row.outcome is not None and row.outcome.code is Code.SUCCEEDED
-            if has_succeeded and (row.spec.kind == CALL or row.job_id) and row.spec.kind != AWAIT:
+            if has_succeeded and (row.spec.kind in (CALL, SEND) or row.job_id) and row.spec.kind != AWAIT:
                 names[row.spec.name] += 1
     if not names:
         return ""

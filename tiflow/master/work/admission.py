@@ -19,9 +19,9 @@ from msgspec.structs import replace
 from tiflow.base.ids import is_new_id
 from tiflow.daemon.offload import INLINE_BYTES_MAX
 from tiflow.errors import FailedPrecondition
-from tiflow.master.work import options, payloads
+from tiflow.master.work import options, payloads, steps
 from tiflow.master.work.cache import Cache
-from tiflow.sched.actions import calls, jobs, limits
+from tiflow.sched.actions import calls, jobs, limits, workflows
 from tiflow.sched.actions.admin.secrets import find_secret
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.jobs import Token
@@ -48,10 +48,12 @@ from tiflow.spec.model import (
     JobSpec,
     Millis,
     Python,
+    StartSignal,
     TaskSpec,
 )
 from tiflow.spec.packages import check_sent
 from tiflow.spec.rules import Length, check_fields, is_generated_id
+from tiflow.spec.steps import DATA_BYTES_MAX, check_signal_name
 
 SCHEDULE_BYTES_MAX = 256 << 10  #: of the description of a schedule's runs
 #: see `ids.SubmissionToken` for "#", and `web.route.RouteRequest.submission_token` for "="
@@ -71,6 +73,7 @@ class Admitted(Struct, frozen=True):
     sources: tuple[InputSource, ...] = ()  #: the jobs among its arguments; see `input_jobs.find_sources`
     checks_deploy: bool = False  #: whether it claims to be the job that imports a new version of an app
     starter: int = 0  #: the uid of the job whose task makes the request
+    signal: StartSignal | None = None  #: for the job that the request starts or joins
 
 
 def admit(spec: JobSpec, by: str) -> Admitted:
@@ -83,6 +86,8 @@ def admit(spec: JobSpec, by: str) -> Admitted:
     if spec.task.items_from:
         reason = "must be read by the client before it submits the job; only schedules read items at each run"
         raise InvalidField("items", reason, spec.task.items_from)
+    if spec.signal is not None:
+        return with_signal(admitted, spec.signal)
     work = spec.task.work
     if type(work) is Python and work.function == DESCRIBE_APP and spec.task.count == 1 and not spec.unique:
         return replace(admitted, checks_deploy=True)
@@ -181,6 +186,16 @@ def _admit_job(spec: JobSpec, by: str) -> Admitted:
 
 def needs_unique(if_exists: str) -> InvalidField:
     return InvalidField("if_exists", "has no effect without unique; add a key, or remove it", if_exists)
+
+
+def with_signal(admitted: Admitted, signal: StartSignal) -> Admitted:
+    """Check the option `signal`, and add it to an admitted job. Raises InvalidArgument."""
+    check_signal_name(signal.name)
+    Length(1, DATA_BYTES_MAX).check("signal", signal.data)
+    if not admitted.request.unique:
+        reason = "needs the option unique, whose key finds the run that receives it; add a key, or use Job.signal"
+        raise InvalidField("signal", reason, signal.name)
+    return replace(admitted, signal=signal)
 
 
 def _admit_by_name(spec: JobSpec, request: CallRequest, arguments: Arguments) -> Admitted:
@@ -492,9 +507,10 @@ def start(
     else:
         earlier = None
     if earlier is not None:
-        return Receipt(
-            token.client, token.number, earlier.uid, earlier.request.id, _has_started(state, token, earlier), 0
-        )
+        has_started = _has_started(state, token, earlier)
+        if admitted.signal is not None and not has_started:
+            send_signal(state, admitted.signal, earlier, request.id)
+        return Receipt(token.client, token.number, earlier.uid, earlier.request.id, has_started, 0)
     level = Level.NEW
     if admitted.checks_deploy and not state.index.unique.with_prefix((request.project, DESCRIBE_APP), 1):
         # A full project can deploy a fix. Anyone can make that claim, so the key admits only one such job at a time.
@@ -502,7 +518,25 @@ def start(
         level = Level.RUNNING
     if admitted.templates or admitted.secrets or admitted.needs_function:
         store(state, admitted, level)
-    return jobs.start(state, request, token, sources or admitted.sources, level, admitted.starter)
+    receipt = jobs.start(state, request, token, sources or admitted.sources, level, admitted.starter)
+    if admitted.signal is not None:
+        send_signal(state, admitted.signal, state.calls[receipt.uid], request.id)
+    return receipt
+
+
+def send_signal(state: State, signal: StartSignal, job: Call, start_id: str) -> None:
+    """Send the signal of a start, in the action that has started or joined the job.
+
+    A user repeats a start by giving it the same id, so a start with the same `start_id` and signal sends nothing.
+    """
+    token = derive_key("start", start_id, signal.name, blake2b(signal.data).hexdigest())
+    if job.outcome is not None and (job.uid, token) not in state.signals:
+        raise FailedPrecondition(
+            f"signal: job {job.request.id} has already ended, so it cannot receive the signal; if you have chosen an "
+            "id, use a new id for each signal"
+        )
+    value = steps.signal_value(signal.data)
+    workflows.send_signal(state, job.request.id, job.uid, token, signal.name, value, is_of_start=True)
 
 
 def _has_started(state: State, token: Token, job: Call) -> bool:

@@ -32,11 +32,11 @@ from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import JOB_FIELDS
 from tiflow.spec.limits import LimitSpec, check_keys
 from tiflow.spec.model import DEFAULT_PROJECT, SPEC_BYTES_MAX, JobSpec, Python, TaskSpec
-from tiflow.spec.options import START, check_options, parsed
+from tiflow.spec.options import START, WORKFLOW, check_options, parsed
 from tiflow.spec.rules import ID_CHARS, Between, InProject
 
 #: These options often differ in each call, so they are checked each time, and the other options stay in the cache.
-_VARYING = frozenset({"unique", "delay", "labels", "headers"})
+_VARYING = frozenset({"unique", "delay", "labels", "headers", "signal"})
 _is_id = re.compile(ID_CHARS).fullmatch
 _DIGEST = Between(1, (1 << 63) - 1)
 _ANY_ITEM = items_encode([None])
@@ -143,7 +143,7 @@ def admit_call(
     if template is None and not payloads.is_deployed(function):
         raise NotFound(f"function {function[:200]} is not stored; send it again")
     template = template or find_function(state, function)
-    varying = None
+    varying = signal = None
     if not _VARYING.isdisjoint(given):
         varying = {name: given[name] for name in _VARYING if name in given}
         given = {name: value for name, value in given.items() if name not in _VARYING}
@@ -154,6 +154,7 @@ def admit_call(
 
     request = _with_arguments(checked, template, arguments, checked.parameters or parameters)
     if varying is not None:
+        signal = varying.pop("signal", None)
         request = _with_varying(request, varying)
     if "if_exists" in given and given["if_exists"] and not request.unique:
         raise admission.needs_unique(given["if_exists"])
@@ -164,6 +165,9 @@ def admit_call(
         digest = arguments.digest or _digest_of(request)
         _DIGEST.check("digest", digest)
     admitted = replace(checked.admitted, request=replace(request, id=job_id, by=by, digest=digest))
+    if signal is not None:
+        of_signal = check_options({"signal": signal}, WORKFLOW if template.is_workflow else START)
+        admitted = admission.with_signal(admitted, parsed(of_signal, "signal"))
     if arguments.input_jobs:
         return replace(admitted, sources=admission.sources_of(arguments.input_jobs))
     return admitted

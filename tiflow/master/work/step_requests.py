@@ -19,10 +19,11 @@ from tiflow.base.parts import in_parts
 from tiflow.errors import AlreadyExists, InvalidArgument, Rejected, TiflowError, Unavailable
 from tiflow.master.work import admission, children, outcomes, payloads, steps
 from tiflow.master.work.admission import Admitted
+from tiflow.python import texts
 from tiflow.sched.actions import attempts, workflows
 from tiflow.sched.actions.attempts import Report
 from tiflow.sched.actions.inputs import InputSource
-from tiflow.sched.actions.lookup import key_of, leased_call
+from tiflow.sched.actions.lookup import key_of, leased_call, options_of
 from tiflow.sched.actions.quotas import Level, QuotaExceeded, check_quota
 from tiflow.sched.actions.workflows import LeaseHolder, history
 from tiflow.sched.state import calls, parts, sizes
@@ -35,7 +36,7 @@ from tiflow.spec.data.items import check_items, check_texts
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.keys import derive_key
 from tiflow.spec.limits import check_keys
-from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, Attachment, Python, TaskSpec, Work
+from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, TEXT_CHARS_MAX, Attachment, Python, TaskSpec, Work
 from tiflow.spec.steps import (
     AWAIT,
     CALL,
@@ -49,12 +50,15 @@ from tiflow.spec.steps import (
     LINGER_MS_MIN,
     PAGE_BYTES,
     PAGE_STEPS,
+    REPLY,
+    SEND,
     SIGNAL,
     SLEEP,
     START,
     Crash,
     RecordedStep,
     RemoteStep,
+    StepMessage,
     StepOutcome,
     StepReply,
     StepRequest,
@@ -162,6 +166,9 @@ def _has_matching_kinds(request: StepRequest) -> bool:
     spec = request.begin
     if spec is None:
         return request.child is None
+    if request.message is not None:
+        has_receiver = (spec.kind, len(spec.needs)) in ((SEND, 0), (SEND, 1), (REPLY, 1))
+        return has_receiver and request.child is None and spec.wait_ms is None
     kinds = (SLEEP, SIGNAL, CANCEL, AWAIT) if request.child is None else (JOB, START)
     has_matching_wait = (spec.wait_ms is not None) == (spec.kind == SLEEP)
     return spec.kind in kinds and has_matching_wait and len(spec.needs) == int(spec.kind in (CANCEL, AWAIT))
@@ -311,8 +318,23 @@ def _begin_without_work(state: State, admitted: CheckedSteps, spec: StepSpec) ->
         workflows.await_job(state, holder, spec, _source_of(state, start, admitted.archived), start.job_id)
     elif spec.kind == CANCEL:
         workflows.cancel_step(state, holder, spec, spec.needs[0], stops_running=spec.name == FORCE)
+    elif admitted.request.message is not None:
+        _send_message(state, holder, spec, admitted.request.message)
     else:
         workflows.begin_wait(state, holder, spec)
+
+
+def _send_message(state: State, holder: LeaseHolder, spec: StepSpec, message: StepMessage) -> None:
+    """The step keeps only a preview, because the value is in the row of the signal."""
+    if options_of(state, state.calls[holder.uid]).show_values:
+        preview = texts.result_text(message.data)
+        if spec.kind == SEND:
+            preview = f"to={message.to!r}, value={preview}"
+        spec = replace(spec, arguments=preview[:TEXT_CHARS_MAX])
+    if spec.kind == REPLY:
+        workflows.reply(state, holder, spec, message.data)
+    else:
+        workflows.signal_job(state, holder, spec, message.to, steps.signal_value(message.data))
 
 
 def _source_of(state: State, start: parts.Step, archived: InputSource | None) -> InputSource:
@@ -333,6 +355,10 @@ def _begin_work(state: State, holder: LeaseHolder, spec: StepSpec, remote: Remot
     admission.store(state, work, Level.ADDED if failure is None else Level.DONE, version)
     if spec.kind == START:
         workflows.start_job(state, holder, spec, work.request)
+        step = state.steps.get((holder.uid, spec.number))
+        if step is not None and work.signal is not None:
+            key = derive_key(key_of(state, state.calls[holder.uid]), spec.path)
+            admission.send_signal(state, work.signal, state.calls[step.call], key)
         return
     sources = _sources_of(state, holder.uid, spec)
     if failure is not None and sources:

@@ -1,18 +1,17 @@
 """Converts between the rows of a workflow's steps and the records that replays and clients exchange."""
 
 from collections import Counter
-from collections.abc import Iterator
 
 from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.master.work import outcomes, payloads
-from tiflow.sched.actions.lookup import newest_step
+from tiflow.sched.actions.workflows.signals import unclaimed_steps
 from tiflow.sched.state import calls, parts
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code
 from tiflow.sched.state.state import State
 from tiflow.spec.model import Attachment, Blob, KeptResult, Python, TaskSpec
-from tiflow.spec.steps import AWAIT, END, FUTURE_CANCELED, JOB_CANCELED, RecordedStep, StepOutcome, workflow_warnings
+from tiflow.spec.steps import AWAIT, FUTURE_CANCELED, JOB_CANCELED, RecordedStep, StepOutcome, workflow_warnings
 
 WARNED_SIGNALS_MAX = 8  #: names of signals in the warning of a job
 
@@ -159,25 +158,5 @@ def warnings_of(state: State, job: Call) -> tuple[str, ...]:
 def unreceived_signals(state: State, job: Call) -> Counter[str]:
     """Count by name the signals that the function of a workflow has not received."""
     names = Counter(name for _, name, _, _ in state.index.inbox.with_prefix((job.uid,)))
-    names.update(row.spec.name for row in _unclaimed_steps(state, job) if row.signal)
+    names.update(row.spec.name for row in unclaimed_steps(state, job) if row.signal)
     return names
-
-
-def _unclaimed_steps(state: State, job: Call) -> Iterator[parts.Step]:
-    """Yield the steps that may hold a signal although the function has stopped waiting for it.
-
-    The END step lists these steps. A job that was stopped may have no END. Then a step counts unless the function has
-    begun another step since it ended.
-    """
-    newest = newest_step(state, job.uid)
-    if newest is None:
-        return
-    if newest.spec.kind == END:
-        yield from filter(None, (state.steps.get((job.uid, number)) for number in newest.spec.unclaimed))
-        return
-    if job.outcome is None or job.outcome.code is Code.SUCCEEDED:
-        return
-    key = state.index.step_order.last_below((job.uid + 1, 0, 0))
-    while key is not None and key[0] == job.uid and state.steps[job.uid, key[2]].newest_at_end >= newest.number:
-        yield state.steps[job.uid, key[2]]
-        key = state.index.step_order.last_below(key)

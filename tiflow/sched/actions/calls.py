@@ -154,6 +154,8 @@ def close(state: State, call: Call, outcome: Outcome) -> Call:
     if call.cleanup_from and outcome.code is not Code.SUCCEEDED and outcome.code not in CANCELLATIONS:
         outcome = replace(outcome, code=Code.CANCELED, caused_by=outcome.code)  # its cleanup has failed
     review_owned(state, call.uid)
+    if call.kind is Kind.WORKFLOW and state.workflows[call.uid].has_start_signals:
+        state.chores.put(Chore(call.uid, Work.PASS_ON_SIGNALS))
     if has_unfinished_work(state, call):
         return state.calls.put(replace(call, phase=Phase.CLOSING, stop=outcome, **_NO_LONGER_WAITING))
     return end(state, call, outcome)
@@ -162,7 +164,7 @@ def close(state: State, call: Call, outcome: Outcome) -> Call:
 def has_unfinished_work(state: State, owner: Call) -> bool:
     """Whether an owner must wait before it ends. A workflow does not wait for its children, which are jobs."""
     if owner.kind is Kind.WORKFLOW:
-        return owner.uid in state.index.owned_calls
+        return owner.uid in state.index.owned_calls or (owner.uid, Work.PASS_ON_SIGNALS, WHOLE, "") in state.chores
     return state.maps[owner.uid].unfinished > 0
 
 

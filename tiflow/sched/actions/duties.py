@@ -44,6 +44,9 @@ def do_chore(state: State, key: ChoreKey) -> None:
             workflows.next_round_slice(state, chore.uid)
         case Work.REWIND:
             workflows.rewind_slice(state, chore)
+        case Work.PASS_ON_SIGNALS:
+            workflows.pass_on_slice(state, chore.uid)
+            maps.end_if_done(state, state.calls[chore.uid])
         case Work.PURGE:
             archive.purge_slice(state, chore.uid)
         case Work.REVIEW_EXECUTOR:

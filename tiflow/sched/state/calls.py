@@ -34,7 +34,7 @@ class Phase(IntEnum):
     SUSPENDED = 7  #: the step that the workflow waits for ends
     AWAITING_PEERS = 8  #: the other members of the gang end their attempts
     OPEN = 9  #: the last item ends
-    CLOSING = 10  #: the calls that it owns have stopped; its outcome is already in `Call.stop`
+    CLOSING = 10  #: its calls have stopped, and its signals are passed on; its outcome is in `Call.stop`
     SUCCEEDED = 11
     FAILED = 12
     CANCELED = 13
@@ -255,6 +255,8 @@ class Event(IntEnum):
     ENDED = 11  #: an earlier end, which a retry has removed from the other fields; the text is the name of its phase
     FOLLOW_UP_REFUSED = 7  #: the project had no memory left, or the follow-up's function no longer exists
     REPLACED = 8  #: the text is the id of the job with the same `unique` key that has canceled this job
+    SIGNALS_PASSED_ON = 12  #: the text is the id of the run that has got the signals which this run left
+    NEXT_RUN_REFUSED = 13  #: the text says why no run could be started for these signals
     BUILDING = 20  #: the text is the name of the executor that builds the job's environment
 
 

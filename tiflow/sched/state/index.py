@@ -142,6 +142,7 @@ class Index:
         self.listeners: SortedSet[tuple[int, str, int]] = SortedSet()  #: workflow, name of the signal, step
         self.inbox: SortedSet[tuple[int, str, int, str]] = SortedSet()  #: workflow, name, arrival, token
         self.received: SortedSet[tuple[int, int, str]] = SortedSet()  #: workflow, arrival, token
+        self.start_signals: SortedSet[tuple[int, int, str]] = SortedSet()  #: likewise, those of `start` in the inbox
 
         self.executors: dict[str, str] = {}  #: by name, the uid of the executor that is alive
         self.loads: dict[str, Load] = {}  #: by the uid of the executor
@@ -453,6 +454,8 @@ class Index:
             self.received.update((signal.uid, signal.arrival, signal.token), sign)
         else:
             self.inbox.update((signal.uid, signal.name, signal.arrival, signal.token), sign)
+            if signal.is_of_start:
+                self.start_signals.update((signal.uid, signal.arrival, signal.token), sign)
 
     def count_chore(self, chore: Chore, sign: int) -> None:
         _set_entry(self.chores, (chore.uid, chore.work, chore.position, chore.executor), None, sign)

@@ -151,6 +151,7 @@ class WorkflowRow(Record, frozen=True):
     #: Set while a chore deletes steps, and the function must not run. In a child that has ended, this is how the
     #: child will continue when its parent adopts it.
     rewind: Rewind | None = None
+    has_start_signals: bool = False  #: whether it has ever had a signal with `Signal.is_of_start`
 
     @property
     def is_deleting_steps(self) -> bool:
@@ -193,6 +194,10 @@ class Signal(Record, frozen=True):
     value: bytes = b""
     is_received: bool = False  #: whether the value has moved to a step
     project: str = DEFAULT_PROJECT
+    #: The number of the step to which the value has moved. The workflow can reply for as long as that step exists.
+    step: int = 0
+    reply: bytes = b""  #: the answer for `Job.ask`, as `calls.encode` returns it; the first reply is final
+    is_of_start: bool = False  #: whether it came with a `start`, so that the next run gets it if this run does not
 
 
 class Work(IntEnum):
@@ -208,6 +213,7 @@ class Work(IntEnum):
     REWIND_SCHEDULES = 9  #: compute the next times again, because the wall clock was set back
     REWIND = 10  #: delete the steps that a retry or an upgrade repeats
     PROCEED = 11  #: let a call proceed, because an earlier call that it was waiting for has ended
+    PASS_ON_SIGNALS = 12  #: move the signals of `start` from a run that is closing to the next run
 
 
 class Chore(Record, frozen=True):

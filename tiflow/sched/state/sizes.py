@@ -40,7 +40,7 @@ def step_bytes(step: Step) -> int:
 
 
 def signal_bytes(signal: Signal) -> int:
-    return ROW_BYTES + len(signal.value)
+    return ROW_BYTES + len(signal.value) + len(signal.reply)
 
 
 def secret_bytes(secret: Secret) -> int:

@@ -21,6 +21,7 @@ from tiflow.spec.model import (
     TaskSpec,
 )
 from tiflow.spec.options import (
+    BY_NAME,
     CALL_KINDS,
     FOLLOW_UPS,
     NEED_RETRIES,
@@ -96,7 +97,7 @@ def check_caller_options(options: Mapping[str, Any]) -> dict[str, Any]:
     for name in _MERGED:
         if name in options and options[name] is None:
             raise InvalidArgument(f"{name} = None: a call by name can only add entries; remove it")
-    given = check_options(options, START._replace(is_retried=True))
+    given = check_options(options, BY_NAME)
     for name in FOLLOW_UPS:
         if name in given:
             given[name] = plain(given[name], name)

@@ -15,6 +15,7 @@ from tiflow.views.records import JobInfo
 from tiflow.web.engine import JobResponse, job_view
 from tiflow.web.handlers import jobs
 from tiflow.web.handlers.results import single_result
+from tiflow.web.handlers.workflows import encode_value
 from tiflow.web.route import Parameters, RouteRequest, json_object
 
 ELECTION_S = 5.0  #: how long a start waits for a leader
@@ -65,6 +66,9 @@ async def start_call(call: RouteRequest, function: str, arguments: RawArguments,
         raise InvalidArgument(f"project = {project!r}: differs from the project of {function[:200]}; remove it")
     given = bytes(arguments.args), bytes(arguments.kwargs)
     text = api.JsonArguments(b"[%b,%b]" % given)
+    match options.get("signal"):
+        case [name, value]:
+            options["signal"] = [name, encode_value("options.signal", value)]
 
     def request(new_id: str, token: str, now_ms: int) -> api.StartCall:
         return api.StartCall(

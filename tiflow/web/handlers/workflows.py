@@ -1,20 +1,37 @@
 """The routes for workflows."""
 
+import asyncio
+from contextlib import suppress
 from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
-from tiflow.errors import InvalidArgument
+from tiflow.base.values import parse_duration_ms
+from tiflow.errors import FailedPrecondition, InvalidArgument, Throttled, Unavailable
 from tiflow.python.encoding import encode_plain
 from tiflow.rpc import api
 from tiflow.spec.model import INLINE_BYTES_MAX
 from tiflow.spec.steps import NAME_CHARS_MAX, StepFilter, StepState, signal_token
 from tiflow.views.steps import StepInfo, job_steps
+from tiflow.web.handlers.jobs import ELECTION_POLL_S, WAIT_MS_MAX
+from tiflow.web.handlers.results import as_json
 from tiflow.web.route import Empty, Paging, Parameters, RouteRequest
 
 
 class NewSignal(Parameters, frozen=True):
     name: Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
+    value: Any = None
+
+
+class AskQuery(Parameters, frozen=True):
+    wait: Annotated[str, Meta(description="how long to wait for the reply, at most 30s")] = "30s"
+
+
+class Answer(Struct, frozen=True):
+    """The reply of a workflow. If `answered` is false, the wait has ended first. Repeat the request with the same
+    Idempotency-Key to wait again."""
+
+    answered: bool
     value: Any = None
 
 
@@ -45,12 +62,50 @@ class StepList(Struct, frozen=True):
 
 
 async def send_signal(call: RouteRequest) -> Empty:
-    token = signal_token(call.body.name, call.key) if call.key else call.token()
-    await call.ask(api.SendSignal(call.path["id"], call.body.name, _encode("value", call.body.value), token))
+    await _send(call)
     return Empty()
 
 
-def _encode(key: str, value: Any) -> bytes:
+async def _send(call: RouteRequest) -> str:
+    """Send the signal in the body, and return its token."""
+    token = signal_token(call.body.name, call.key) if call.key else call.token()
+    await call.ask(api.SendSignal(call.path["id"], call.body.name, encode_value("value", call.body.value), token))
+    return token
+
+
+async def ask(call: RouteRequest) -> Answer:
+    wait_ms = parse_duration_ms(call.query.wait, "wait", 0, WAIT_MS_MAX)
+    token = await _send(call)
+    reply = b""
+    if not wait_ms:
+        reply = await call.ask(api.WaitReply(call.path["id"], token))
+    with suppress(TimeoutError):
+        async with asyncio.timeout(wait_ms / 1_000):
+            while not reply:
+                reply = await _poll(call, token)
+    if not reply:
+        return Answer(False)
+    kind, value = as_json(reply)
+    if kind not in ("json", "pickle"):
+        raise FailedPrecondition(
+            "the workflow has answered with a value that has no JSON form; use Job.ask in Python"
+        )
+    return Answer(True, value)
+
+
+async def _poll(call: RouteRequest, token: str) -> bytes:
+    """The workflow already has the request, so a change of the leader must not end the wait."""
+    try:
+        return await call.ask(api.WaitReply(call.path["id"], token, wait_ms=api.WAIT_MS_MAX))
+    except Throttled:
+        raise
+    except Unavailable:
+        await asyncio.sleep(ELECTION_POLL_S)
+        return b""
+
+
+def encode_value(key: str, value: Any) -> bytes:
+    """Encode the JSON value of a signal. Raises InvalidArgument."""
     data = encode_plain(value)
     if data is None:
         raise InvalidArgument(f"{key}: a number is too large, or the nesting too deep; send it as a string")

@@ -20,7 +20,7 @@ from tiflow.sched.actions.lookup import newest_step
 from tiflow.sched.state.calls import Code
 from tiflow.sched.state.parts import Rewind, Step, WorkflowRow
 from tiflow.sched.state.state import State
-from tiflow.spec.steps import AWAIT, CALL, CANCELED, END, JOB, SLEEP, Renewal
+from tiflow.spec.steps import AWAIT, CALL, CANCELED, END, JOB, SEND, SLEEP, Renewal
 
 RENEWALS_MAX = 1_000  #: a replay compares each step with all renewals of its workflow
 _LAST_STEPS = 3  #: enough for END, the position of a cancellation, and the newest step that the function has taken
@@ -86,7 +86,7 @@ class Selection:
         must not be repeated, so such a call keeps its key."""
         if not self.is_later(step.number) or step.spec.kind == AWAIT:
             return False
-        return bool(step.job_id) or (step.spec.kind == CALL and _has_succeeded(step))
+        return bool(step.job_id) or (step.spec.kind in (CALL, SEND) and _has_succeeded(step))
 
     def is_unclaimed(self, step: Step) -> bool:
         """Whether the function has not seen the signal of a step, so that the signal must be delivered again."""

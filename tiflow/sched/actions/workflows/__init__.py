@@ -7,6 +7,7 @@ workflow is suspended, and has no lease.
 
 - `process` has the actions that the function's process asks for, and `history` has the answers that it reads.
 - `steps` writes the rows of steps, and `signals` delivers messages to the steps that wait for them.
+- `successors` passes the signals of `start` on to the next run, if a run ends without receiving them.
 - `children` lets a step adopt the job that an earlier attempt of the same step has started.
 - Two chores delete steps: `rounds` after `continue_as_new`, and `rewinding` after a retry or an upgrade.
 - `deadlocks` finds workflows that hold limits and wait for each other.
@@ -23,13 +24,16 @@ from tiflow.sched.actions.workflows.process import (
     cancel_step,
     continue_as_new,
     record_step,
+    reply,
+    signal_job,
     start_job,
     suspend,
 )
 from tiflow.sched.actions.workflows.rewinding import rewind_slice
 from tiflow.sched.actions.workflows.rounds import next_round_slice
-from tiflow.sched.actions.workflows.signals import send_signal
+from tiflow.sched.actions.workflows.signals import find_reply, send_signal
 from tiflow.sched.actions.workflows.steps import end_awaiting_step, end_owned, end_sleep
+from tiflow.sched.actions.workflows.successors import pass_on_slice
 
 __all__ = [
     "LeaseHolder",
@@ -41,10 +45,14 @@ __all__ = [
     "end_awaiting_step",
     "end_owned",
     "end_sleep",
+    "find_reply",
     "next_round_slice",
+    "pass_on_slice",
     "record_step",
+    "reply",
     "rewind_slice",
     "send_signal",
+    "signal_job",
     "start_job",
     "suspend",
 ]

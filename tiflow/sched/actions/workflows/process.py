@@ -9,16 +9,17 @@ from collections.abc import Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.errors import InvalidArgument
+from tiflow.errors import InvalidArgument, NotFound, Rejected
 from tiflow.sched.actions import attempts, calls, inputs, jobs
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import key_of, leased_call
-from tiflow.sched.actions.quotas import Level
+from tiflow.sched.actions.quotas import Level, QuotaExceeded
 from tiflow.sched.actions.workflows import children, history, signals
 from tiflow.sched.actions.workflows.steps import add_step, end_owned, end_step, new_step
 from tiflow.sched.state.calls import CANCELLATIONS, Call, CallRequest, Code, Kind, Outcome, PastAttempt, Phase
 from tiflow.sched.state.parts import JOINED, Chore, Step, Work
 from tiflow.sched.state.state import State
+from tiflow.spec import names
 from tiflow.spec.keys import derive_key, id_was_canceled
 from tiflow.spec.model import Millis
 from tiflow.spec.steps import END, SIGNAL, StepSpec
@@ -36,13 +37,19 @@ def record_step(
 ) -> None:
     """Record a step that has run in the workflow's process. It is recorded even if the workflow is being stopped.
 
-    A canceled function records an END step with a cancellation as its outcome once it has cleaned up.
+    A canceled function records an END step with a cancellation as its outcome once it has cleaned up. An END step
+    is not recorded if a signal has just missed the function's last wait; the function is then replayed.
 
     Raises:
         QuotaExceeded: The process must keep the outcome, and try again later.
     """
     workflow = _workflow_of(state, holder)
     if workflow is None or (holder.uid, spec.number) in state.steps:
+        return
+    may_continue = spec.unclaimed and workflow.stop is None and not workflow.cleanup_from
+    if may_continue and signals.overtake_timers(state, holder.uid, spec.unclaimed):
+        suspend(state, holder, 0)
+        state.workflows.put(replace(state.workflows[holder.uid], suspended_fence=0))  # its process must not resume
         return
     step = replace(new_step(state, workflow, spec), outcome=outcome, cause=cause)
     if run_us:  # its output is in the log of the workflow's attempt
@@ -149,6 +156,44 @@ def begin_wait(state: State, holder: LeaseHolder, spec: StepSpec) -> None:
         signals.deliver(state, workflow.uid, spec.name)
     elif spec.wait_ms == 0:
         end_step(state, step, Outcome())
+
+
+def reply(state: State, holder: LeaseHolder, spec: StepSpec, data: bytes) -> None:
+    """Answer the request that the step in `spec.needs` has received, and record that as the step `spec`."""
+    workflow = _admit_step(state, holder, spec)
+    if workflow is None:
+        return
+    received = state.steps.get((workflow.uid, spec.needs[0]))
+    if received is None or not received.signal:
+        raise InvalidArgument("needs: must be a step that has received a signal")
+    signals.store_reply(state, received, data)
+    add_step(state, replace(new_step(state, workflow, spec), outcome=Outcome()), Level.DONE)
+
+
+def signal_job(state: State, holder: LeaseHolder, spec: StepSpec, job_id: str, value: bytes) -> None:
+    """Send the signal `spec.name` to a job, and record the step in the same action. A refusal fails the step.
+
+    Args:
+        job_id: The receiver, unless `spec.needs` has the step that has started the receiver.
+    """
+    workflow = _admit_step(state, holder, spec)
+    if workflow is None:
+        return
+    uid, outcome = 0, Outcome()
+    if spec.needs and (workflow.uid, spec.needs[0]) in state.steps:
+        uid = state.steps[workflow.uid, spec.needs[0]].call
+    token = derive_key(key_of(state, workflow), spec.path)
+    try:
+        signals.send_signal(
+            state, names.new_key("to", job_id, workflow.request.project), uid, token, spec.name, value
+        )
+    except QuotaExceeded:
+        raise
+    except NotFound:  # the state does not know the jobs in the archive
+        outcome = Outcome(Code.RAISED, message=f"job {job_id} has ended or does not exist, so it accepts no signals")
+    except Rejected as error:
+        outcome = Outcome(Code.RAISED, message=str(error))
+    add_step(state, replace(new_step(state, workflow, spec), outcome=outcome), Level.ADDED)
 
 
 def cancel_step(state: State, holder: LeaseHolder, spec: StepSpec, number: int, *, stops_running: bool) -> None:

@@ -1,20 +1,29 @@
-"""Signals: messages that wait in the inbox of a workflow until a step receives them, oldest first."""
+"""Signals: messages that wait in the inbox of a workflow until a step receives them, oldest first.
+
+A request is a signal whose sender waits until the workflow has stored a reply in the row of the signal.
+"""
+
+from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, ResourceExhausted
-from tiflow.sched.actions.lookup import find_job
+from tiflow.sched.actions.lookup import find_job, newest_step
 from tiflow.sched.actions.quotas import Level, check_quota
-from tiflow.sched.actions.workflows.steps import end_step
+from tiflow.sched.actions.workflows.steps import end_step, ended_after_newest, postpone_step
 from tiflow.sched.state import sizes
-from tiflow.sched.state.calls import Kind, Outcome
+from tiflow.sched.state.calls import Call, Code, Kind, Outcome
 from tiflow.sched.state.parts import Signal, Step
 from tiflow.sched.state.state import State
+from tiflow.spec.steps import END, SLEEP
 
 SIGNALS_KEPT = 1_000  #: received signals that the next round still recognizes when they are repeated
+REPLY_BYTES_KEPT = 8 << 20  #: likewise, because their replies count toward the size of every later round
 
 
-def send_signal(state: State, job_id: str, uid: int, token: str, name: str, value: bytes) -> None:
+def send_signal(
+    state: State, job_id: str, uid: int, token: str, name: str, value: bytes, *, is_of_start: bool = False
+) -> None:
     """Give a value to the next step of a workflow that waits for this name. A repeated `token` does nothing.
 
     Raises:
@@ -28,7 +37,7 @@ def send_signal(state: State, job_id: str, uid: int, token: str, name: str, valu
         raise FailedPrecondition(
             f"job {job_id} cannot receive signals, because it is not a @tiflow.workflow function"
         )
-    if job.stop is not None or job.outcome is not None:
+    if job.stop is not None or job.outcome is not None or (_has_recorded_end(state, job.uid) and not is_of_start):
         raise FailedPrecondition(f"job {job_id} no longer accepts signals, because it has ended or is being stopped")
     progress = state.workflows[job.uid]
     if progress.signals >= bounds.signals_max or progress.size_bytes >= bounds.workflow_bytes_max // 2:
@@ -36,11 +45,19 @@ def send_signal(state: State, job_id: str, uid: int, token: str, name: str, valu
             f"job {job_id} can receive at most {bounds.signals_max} signals, and none once its steps and signals "
             f"reach {bounds.workflow_bytes_max // 2} bytes; start another job"
         )
-    signal = Signal(job.uid, token, name, state.new_uid(), value, project=job.request.project)
+    signal = Signal(
+        job.uid, token, name, state.new_uid(), value, project=job.request.project, is_of_start=is_of_start
+    )
     check_quota(state, signal.project, Level.RUNNING, sizes.signal_bytes(signal))
     _put_signal(state, signal)
     if not progress.continues:  # otherwise the steps that wait belong to a round that has ended
         deliver(state, job.uid, name)
+
+
+def _has_recorded_end(state: State, uid: int) -> bool:
+    """Whether the function of a workflow has returned or raised for good, although its job may not have ended yet."""
+    newest = newest_step(state, uid)
+    return newest is not None and newest.spec.kind == END and state.workflows[uid].rewind is None
 
 
 def deliver(state: State, uid: int, name: str) -> None:
@@ -50,7 +67,7 @@ def deliver(state: State, uid: int, name: str) -> None:
     if not inbox or not listeners:
         return
     signal, step = state.signals[uid, inbox[0][3]], state.steps[uid, listeners[0][2]]
-    _put_signal(state, replace(signal, value=b"", is_received=True))
+    _put_signal(state, replace(signal, value=b"", is_received=True, step=step.number))
     end_step(state, replace(step, signal=signal.token), Outcome(values=(signal.value,)))
 
 
@@ -61,13 +78,93 @@ def return_signal(state: State, step: Step) -> None:
         _put_signal(state, replace(signal, value=step.outcome.values[0], is_received=False))
 
 
+def overtake_timers(state: State, uid: int, unclaimed: Sequence[int]) -> bool:
+    """Let a signal win the last wait of a function that is about to end, if the signal has come just after a timer.
+
+    The function has taken no step since that timer, so the timer may as well have ended later. Return whether the
+    order has changed, in which case the function must be replayed.
+
+    Args:
+        unclaimed: See `StepSpec`.
+    """
+    waiting = [state.steps[uid, number] for number in unclaimed if (uid, number) in state.steps]
+    arrived_order = max((step.order for step in waiting if step.signal), default=0)
+    if not arrived_order:
+        return False
+    timers = [step for step in ended_after_newest(state, uid) if step.spec.kind == SLEEP]
+    if not timers or timers[-1].order > arrived_order:
+        return False
+    for timer in reversed(timers):
+        postpone_step(state, timer)
+    return True
+
+
+def unclaimed_steps(state: State, job: Call) -> Iterator[Step]:
+    """Yield the steps that may hold a signal although the function has stopped waiting for it.
+
+    The END step lists these steps. A job that was stopped may have no END. Then a step counts unless the function has
+    begun another step since it ended.
+    """
+    newest, outcome = newest_step(state, job.uid), job.outcome or job.stop
+    if newest is not None and newest.spec.kind == END:
+        yield from filter(None, (state.steps.get((job.uid, number)) for number in newest.spec.unclaimed))
+    elif outcome is not None and outcome.code is not Code.SUCCEEDED:
+        yield from ended_after_newest(state, job.uid)
+
+
+def move_signal(state: State, signal: Signal, uid: int) -> None:
+    """Move a signal that no step has received to a workflow that has not begun. It keeps its time of arrival."""
+    _delete_signal(state, signal)
+    _put_signal(state, replace(signal, uid=uid))
+
+
+def store_reply(state: State, step: Step, data: bytes) -> None:
+    """Answer the signal that a step has received. Raises QuotaExceeded.
+
+    A retry may repeat a reply. The sender may already have the first reply, so that one stays.
+    """
+    signal = state.signals[step.uid, step.signal]
+    if not signal.reply:
+        check_quota(state, signal.project, Level.RUNNING, len(data))
+        _put_signal(state, replace(signal, reply=data))
+
+
+def find_reply(state: State, job: Call, token: str) -> bytes:
+    """Return the reply to a signal; b"" if the workflow may still reply. Raises FailedPrecondition otherwise."""
+    signal, job_id = state.signals.get((job.uid, token)), job.request.id
+    if signal is None:
+        raise FailedPrecondition(f"job {job_id} no longer remembers this request, so its reply is unknown")
+    if signal.reply:
+        return signal.reply
+    if job.outcome is not None:
+        raise FailedPrecondition(
+            f"job {job_id} has ended without answering the request {signal.name}; see `tiflow job get {job_id}`"
+        )
+    step = state.steps.get((job.uid, signal.step))
+    if signal.is_received and (step is None or step.signal != token):
+        raise FailedPrecondition(
+            f"job {job_id} has received the request {signal.name}, and has continued as new or was retried without "
+            "answering it; let the workflow call reply first"
+        )
+    return b""
+
+
 def forget_old_signals(state: State, uid: int) -> bool:
     """Delete a slice of the received signals beyond the newest SIGNALS_KEPT. Return whether there were any."""
-    old = state.index.received.with_prefix((uid,), SIGNALS_KEPT + state.bounds.slice_rows)[:-SIGNALS_KEPT]
+    received = state.index.received.with_prefix((uid,), SIGNALS_KEPT + state.bounds.slice_rows)
+    old = received[:-SIGNALS_KEPT]
+    if not old and state.workflows[uid].size_bytes > REPLY_BYTES_KEPT:
+        reply_bytes = sum(len(state.signals[uid, token].reply) for _, _, token in received)
+        if reply_bytes > REPLY_BYTES_KEPT:
+            old = received[: state.bounds.slice_rows]
     for _, _, token in old:
-        _count(state, state.signals[uid, token], -1)
-        state.signals.delete((uid, token))
+        _delete_signal(state, state.signals[uid, token])
     return bool(old)
+
+
+def _delete_signal(state: State, signal: Signal) -> None:
+    _count(state, signal, -1)
+    state.signals.delete((signal.uid, signal.token))
 
 
 def _put_signal(state: State, signal: Signal) -> None:
@@ -80,4 +177,6 @@ def _put_signal(state: State, signal: Signal) -> None:
 def _count(state: State, signal: Signal, sign: int) -> None:
     progress = state.workflows[signal.uid]
     size_bytes = progress.size_bytes + sign * sizes.signal_bytes(signal)
+    if signal.is_of_start:
+        progress = replace(progress, has_start_signals=True)
     state.workflows.put(replace(progress, signals=progress.signals + sign, size_bytes=size_bytes))

@@ -1,5 +1,7 @@
 """Adds, ends and deletes the rows of steps, and keeps the counts in `WorkflowRow` in line with them."""
 
+from collections.abc import Iterator
+
 from msgspec.structs import replace
 
 from tiflow.sched.actions import calls, inputs
@@ -60,6 +62,31 @@ def renumber_step(state: State, step: Step, spec: StepSpec) -> None:
     delete_step(state, step)
     step = replace(step, number=spec.number, spec=spec)
     _put_step(state, replace(step, size_bytes=sizes.step_bytes(step)))
+
+
+def reopen_step(state: State, step: Step) -> None:
+    """Take the signal away from a step. No function may have reacted to that signal."""
+    step = replace(step, outcome=None, ended_at_ms=0, signal="", newest_at_end=0)
+    _put_step(state, replace(step, size_bytes=sizes.step_bytes(step)))
+
+
+def postpone_step(state: State, step: Step) -> None:
+    """Let replays see the end of a step after the ends of all other steps; see `ended_after_newest`."""
+    _put_step(state, step)
+
+
+def ended_after_newest(state: State, uid: int) -> Iterator[Step]:
+    """Yield the steps that have ended since the function began its newest step, beginning with the last to end.
+
+    No recorded step depends on whether, or in which order, these steps have ended.
+    """
+    newest = newest_step(state, uid)
+    if newest is None:
+        return
+    key = state.index.step_order.last_below((uid + 1, 0, 0))
+    while key is not None and key[0] == uid and state.steps[uid, key[2]].newest_at_end >= newest.number:
+        yield state.steps[uid, key[2]]
+        key = state.index.step_order.last_below(key)
 
 
 def _delete_input(state: State, uid: int, number: int) -> None:

@@ -17,7 +17,14 @@ const RUNNING = "The workflow is running. A plain call appears as a step once it
 const CLOSED = { step: "", attempt: "" };
 const ATTEMPTS_MAX = 10;
 const WORST_FIRST = ["failed", "running", "waiting", "canceled", "skipped", "succeeded"];
-const VERBS = { signal: "wait for", start: "start", await: "wait for job", continue: "continue as new" };
+const VERBS = {
+  signal: "wait for",
+  reply: "reply to",
+  send: "send signal",
+  start: "start",
+  await: "wait for job",
+  continue: "continue as new",
+};
 
 export const useSteps = (job, query) =>
   useData(query && withQuery(pathOf("jobs", job.id, "steps"), query), {
