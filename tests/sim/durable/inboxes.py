@@ -41,7 +41,7 @@ def inbox(received: tuple[int, ...] = ()) -> list[object]:
     """Return whether the inbox was idle, and its messages."""
     while True:
         try:
-            request = tiflow.request(NAME).result(timeout=0.02)
+            request = tiflow.request(NAME).result(timeout=0.02 * (len(received) % 2))
         except TimeoutError:
             return [True, list(received)]
         received += (request.value,)
