@@ -3,6 +3,7 @@
 from tiflow.client.files import TaskFile
 from tiflow.client.job_list import JobList
 from tiflow.client.logs import LogChunk
+from tiflow.client.published import PublishedValue
 from tiflow.client.results import Result
 from tiflow.python.middleware import IncomingCall, OutgoingCall
 from tiflow.python.running import CurrentAttempt
@@ -50,6 +51,7 @@ from tiflow.views.records import (
     TaskCounts,
     TaskInfo,
     TaskStep,
+    ValuePreview,
 )
 from tiflow.views.schedule_grid import GridCell, GridColumn, ScheduleGrid
 from tiflow.views.steps import JobSteps, StepInfo
@@ -104,6 +106,7 @@ __all__ = [
     "Problem",
     "Progress",
     "ProjectInfo",
+    "PublishedValue",
     "Repair",
     "Request",
     "ReservedRoom",
@@ -120,5 +123,6 @@ __all__ = [
     "TaskStep",
     "TokenInfo",
     "Usage",
+    "ValuePreview",
     "VersionInfo",
 ]

@@ -23,11 +23,14 @@ class Message:
     def __init__(
         self, client: Connection, id: str, uid: int, name: str, value: object, key: str | None, timeout_s: float
     ) -> None:
-        from tiflow.python.calls import encode_message  # most commands do not need it
+        from tiflow.python.calls import encode_small  # most commands do not need it
 
         check_signal_name(name)
         token = ids.new_uid(client._rng) if key is None else signal_token(name, key)
-        self._masters, self._request = client._masters, api.SendSignal(id, name, encode_message(value), token, uid)
+        self._masters, self._request = (
+            client._masters,
+            api.SendSignal(id, name, encode_small(value, "value"), token, uid),
+        )
         self._timeout_s, self._deadline_s = timeout_s, time.monotonic() + timeout_s
         self._is_sent = False
 

@@ -242,14 +242,16 @@ def encode(value: object, *, is_readable: bool = True, has_text: bool = True) ->
     return msgpack.encode(msgpack.Ext(PICKLED, data))
 
 
-def encode_message(value: object) -> bytes:
-    """Encode the value of a signal, a request or a reply. Raises InvalidArgument."""
+def encode_small(value: object, key: str) -> bytes:
+    """Encode a value that the masters store, such as a signal. `key` names it in errors. Raises InvalidArgument."""
     try:
         data = encode(value)
     except Exception as error:  # a user's __reduce__ may raise anything
-        raise InvalidArgument(f"{culprits.describe_value('the value', value)}: {describe(error)}") from error
+        raise InvalidArgument(f"{culprits.describe_value(f'the {key}', value)}: {describe(error)}") from error
     if len(data) > INLINE_BYTES_MAX:
-        raise InvalidArgument(f"value: must have at most {INLINE_BYTES_MAX} bytes, got {len(data)}; send its URL")
+        raise InvalidArgument(
+            f"{key}: must have at most {INLINE_BYTES_MAX} bytes, got {len(data)}; store it elsewhere, and use a URL"
+        )
     return data
 
 
@@ -257,7 +259,7 @@ def with_encoded_signal(options: Mapping[str, Any]) -> Mapping[str, Any]:
     """Encode the value in the option `signal`, which the user has just passed. Raises InvalidArgument."""
     match options["signal"]:
         case (name, value):
-            return {**options, "signal": (name, encode_message(value))}
+            return {**options, "signal": (name, encode_small(value, "value"))}
     return options  # `check_options` reports the mistake
 
 

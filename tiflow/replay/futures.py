@@ -215,7 +215,7 @@ class Waiter:
                 started_by, to = to.number, step.child_id
         if not isinstance(to, str) or len(to) > JOB_ID_CHARS_MAX:
             raise InvalidArgument(f"to = {to!r:.80}: must be a job id, a started job, or the future of a child")
-        self.send(SEND, name, calls.encode_message(value), started_by, to)
+        self.send(SEND, name, calls.encode_small(value, "value"), started_by, to)
 
     def send(self, kind: str, name: str, data: bytes, needed: int, to: str = "") -> None:
         """Take a step of the kind SEND or REPLY. Raises FailedPrecondition if the leader has refused the message."""

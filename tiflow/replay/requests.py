@@ -38,7 +38,7 @@ class Request:
         """
         if self._is_answered:
             raise FailedPrecondition(f"request {self.name} already has a reply; answer each request only once")
-        self._waiter.send(REPLY, self.name, calls.encode_message(value), self._number)
+        self._waiter.send(REPLY, self.name, calls.encode_small(value, "value"), self._number)
         self._is_answered = True
 
     def __reduce__(self) -> Never:
