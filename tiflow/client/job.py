@@ -22,7 +22,7 @@ from tiflow.client.messages import Message
 from tiflow.client.published import PublishedValue, ValueReader
 from tiflow.client.results import JobReader, Result, Results
 from tiflow.client.threads import WAIT_S_MAX
-from tiflow.errors import FailedPrecondition, NotFound, Unavailable
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from tiflow.python.future import ANSWER_S, HasFuture, JobFuture
 from tiflow.python.runner import refuse_in_workflow, start_in_thread, wait_ms
 from tiflow.python.running import check_may_block
@@ -30,7 +30,7 @@ from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec import names
 from tiflow.spec.model import DEFAULT_PROJECT
-from tiflow.spec.steps import StepFilter, StepState
+from tiflow.spec.steps import StepFilter, StepState, check_signal_name
 from tiflow.views.attempts import JobDetails, JobHistory, TaskStack
 from tiflow.views.records import EndedTasks, JobEvent, JobInfo, TaskInfo
 from tiflow.views.steps import JobSteps, job_steps

@@ -27,10 +27,8 @@ class Message:
 
         check_signal_name(name)
         token = ids.new_uid(client._rng) if key is None else signal_token(name, key)
-        self._masters, self._request = (
-            client._masters,
-            api.SendSignal(id, name, encode_small(value, "value"), token, uid),
-        )
+        self._masters = client._masters
+        self._request = api.SendSignal(id, name, encode_small(value, "value"), token, uid)
         self._timeout_s, self._deadline_s = timeout_s, time.monotonic() + timeout_s
         self._is_sent = False
 

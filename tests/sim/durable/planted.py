@@ -111,9 +111,11 @@ PLANTS = {
     "deadlock-not-found": _plant(deadlocks, "_reduce", "<= count", "< count", _LIMITS),
     # requests, late signals and the signals of starts
     "late-signal-lost": _plant(process, "record_step", "if may_continue and", "if False and", _INBOXES),
-    "signal-after-the-end": _plant(signals, "_has_recorded_end", "newest.spec.kind == END", "False", _INBOXES),
-    "reply-not-stored": _plant(signals, "store_reply", "if not signal.reply:", "if False:", _INBOXES),
-    "request-given-up-early": _plant(signals, "find_reply", "signal.is_received and", "", _INBOXES),
+    "signal-after-the-end": _plant(
+        signals, "_has_recorded_end", "newest.spec.kind == END", "False", _INBOXES, seed=4
+    ),
+    "reply-not-stored": _plant(signals, "store_reply", "if not signal.reply:", "if False:", _INBOXES, seed=4),
+    "request-given-up-early": _plant(signals, "find_reply", "signal.is_received and", "", _INBOXES, seed=4),
     "start-signal-left-behind": _plant(
         calls, "close", "state.workflows[call.uid].has_start_signals", "False", _INBOXES
     ),
