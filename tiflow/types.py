@@ -8,7 +8,7 @@ from tiflow.client.results import Result
 from tiflow.python.middleware import IncomingCall, OutgoingCall
 from tiflow.python.running import CurrentAttempt
 from tiflow.replay.events import JobEnd
-from tiflow.replay.requests import Request
+from tiflow.replay.requests import ReceivedRequest
 from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
 from tiflow.spec.model import JobSpec
@@ -107,8 +107,8 @@ __all__ = [
     "Progress",
     "ProjectInfo",
     "PublishedValue",
+    "ReceivedRequest",
     "Repair",
-    "Request",
     "ReservedRoom",
     "Result",
     "RunInfo",

@@ -502,7 +502,7 @@ def in_a_thread():
         (lambda: tiflow.task(tiflow.signal)("go"), "only a workflow receives signals"),
         (lambda: same.submit(one for one in ()).result(), "cannot pickle 'generator'"),
         (lambda: same.options(secrets={"A": "default/missing"})(1), "step 1, call same at .*missing"),
-        (lambda: same.start(1).info(), "a job has only id, is_new and result"),
+        (lambda: same.start(1).info(), "a job has only id, is_new, result and signal"),
         (lambda: tiflow.put(1), "a workflow cannot use"),
         (lambda: tiflow.connect().executor().submit(abs, 1), "a workflow cannot use"),
         (lambda: tiflow.task(lambda: os._exit(3))(), "exit code 3"),

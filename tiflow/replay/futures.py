@@ -93,8 +93,11 @@ class StepFuture(StepInput, Summarized, Future[Any]):
         if self._outcome is None:
             timeout_ms = None if timeout is None else wait_ms(timeout, "timeout")
             next(self._waiter.completed([self], timeout_ms))
-            self._outcome = self._waiter.read(self.number)
+            self._outcome = self._load()
         return self._outcome
+
+    def _load(self) -> tuple[Any, BaseException | None]:
+        return self._waiter.read(self.number)
 
     def __hash__(self) -> int:
         return self._hash  # sets of futures have the same order in each replay

@@ -13,7 +13,7 @@ _STAYS_IN_WORKFLOW = (
 )
 
 
-class Request:
+class ReceivedRequest:
     """A message from `Job.ask`, as a workflow receives it from `tiflow.request`.
 
     Attributes:
@@ -51,13 +51,9 @@ class Request:
 class RequestFuture(SignalFuture):
     """What `tiflow.request` returns."""
 
-    _request: Request | None = None
-
-    def _read(self, timeout: Any) -> tuple[Any, BaseException | None]:
-        value, error = super()._read(timeout)
-        if self._request is None:
-            self._request = Request(self._waiter, self.number, self.name, value)
-        return self._request, error
+    def _load(self) -> tuple[Any, BaseException | None]:
+        value, error = super()._load()
+        return ReceivedRequest(self._waiter, self.number, self.name, value), error
 
     def step_number(self) -> Never:
         raise TypeError(_STAYS_IN_WORKFLOW)

@@ -31,7 +31,7 @@ from tiflow.spec.steps import check_signal_name
 
 if TYPE_CHECKING:
     from tiflow.client.job import Job
-    from tiflow.replay.requests import Request
+    from tiflow.replay.requests import ReceivedRequest
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -299,11 +299,11 @@ def signal(name: str, value: object = None, *, to: Any = _NOBODY) -> "Future[Any
     return future
 
 
-def request(name: str) -> "Future[Request]":
+def request(name: str) -> "Future[ReceivedRequest]":
     """In a workflow, return a future for the next request with this name; see `Job.ask`.
 
     A request is a signal whose sender waits for an answer, so the rules of `signal` apply. The result of the future
-    is a `tiflow.types.Request`. Neither that object nor the future can be passed to a task.
+    is a `tiflow.types.ReceivedRequest`. Neither that object nor the future can be passed to a task.
 
     Example::
 
@@ -314,5 +314,5 @@ def request(name: str) -> "Future[Request]":
         FailedPrecondition: The caller is not a workflow that runs on the cluster.
     """
     check_signal_name(name)
-    future: Future[Request] = _own_replay("receives requests").request(name)
+    future: Future[ReceivedRequest] = _own_replay("receives requests").request(name)
     return future
