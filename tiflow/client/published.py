@@ -8,14 +8,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from tiflow.client.connection import Connection
-from tiflow.errors import FailedPrecondition
 from tiflow.python.future import timed_out
 from tiflow.python.runner import refuse_in_workflow
 from tiflow.python.running import check_may_block
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec.model import Millis
-from tiflow.spec.published import NEWEST, StoredValue, ValuePage
+from tiflow.spec.published import NEWEST, StoredValue, ValuePage, never_published
 from tiflow.spec.steps import WAIT_MS_MAX
 
 
@@ -71,14 +70,15 @@ class ValueReader:
 
     def newest(self, timeout_s: float) -> Generator[Any, None, None]:
         """Yield the newest value, once there is one."""
+        yield _decoded(self.newest_stored(timeout_s))
+
+    def newest_stored(self, timeout_s: float = math.inf) -> StoredValue:
+        """Wait for the newest value, and return it without decoding it. Raises the errors of `Job.get`."""
         for page in self.pages(NEWEST, timeout_s):
             if page.values:
-                yield _decoded(page.values[-1])
-                return
+                return page.values[-1]
             if page.end:
-                raise FailedPrecondition(
-                    f"job {self._id} has ended without publishing {self._name!r}; its state is {page.end}"
-                )
+                raise never_published(self._id, self._name, page.end)
         raise timed_out(timeout_s, [f"job {self._id} to publish {self._name!r}"])
 
 

@@ -581,6 +581,7 @@ GANG_IN_WORKFLOW = (
 _REMEDIES = {
     "calls_per_worker": "only the calls of an async def task can share a process",
     "gang": "the tasks of a gang are one job, so use start_map or a job file",
+    "heartbeat": "only a Python task can send heartbeats, so set it on such a task, or remove it",
     "max_failures": "it counts the failed tasks of one job, so use start_map or a job file",
     "name": "it names a deployed function, so set it in the decorator; `id` names a job",
     "output": "the output is in the logs of the job",

@@ -13,6 +13,7 @@ CHECKPOINTS: Final = ""  #: the name under which a job stores the checkpoints of
 NEWEST: Final = -1  #: as the position of a value
 NAMES_MAX = 100  #: under which one job can publish
 BATCH_VALUES_MAX = 2_000
+CHECKPOINTS_SHOWN_MAX = 100  #: in `JobInfo.checkpoints`
 
 Count: TypeAlias = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 ValueName: TypeAlias = Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
@@ -35,6 +36,11 @@ def outdated(author: Author) -> FailedPrecondition:
     return FailedPrecondition(
         f"attempt {author.attempt} of this call in job {author.job_id} has ended, so it can no longer save or publish"
     )
+
+
+def never_published(job_id: str, name: str, end: str) -> FailedPrecondition:
+    """`end` is `ValuePage.end`."""
+    return FailedPrecondition(f"job {job_id} has ended without publishing {name!r}; its state is {end}")
 
 
 class ValueBatch(Record, frozen=True):

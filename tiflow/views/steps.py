@@ -20,7 +20,7 @@ class StepInfo(Struct, frozen=True):
     #: workflow canceled a future), "canceled" (`Canceled` was raised here), "continue" (`continue_as_new`) or "end"
     #: (the outcome of the function itself)
     kind: str
-    name: str  #: name of the task, the job or the signal; "" for other steps
+    name: str  #: name of the task, the job, the signal or the published value; "" for other steps
     state: str  #: one of "waiting", "running", "succeeded", "failed", "canceled", or "skipped" if an input has failed
     line: str  #: source location at which the workflow began the step, as `FILE:LINE`
     began_at_ms: Millis  #: time at which the step was recorded

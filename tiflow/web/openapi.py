@@ -87,7 +87,10 @@ def bodies(route: RestRoute) -> tuple[Any, ...]:
 def _operation(route: RestRoute, query: dict[str, Any], schema_of: dict[Any, Any]) -> dict[str, Any]:
     names = re.findall(r"{(\w+)}", route.path)
     parameters = [{"name": name, "in": "path", "required": True, "schema": _NAME} for name in names]
-    parameters += [{"name": name, "in": "query", "schema": schema} for name, schema in query.items()]
+    needed = {field.name for field in fields(route.query) if field.required}
+    parameters += [
+        {"name": name, "in": "query", "required": name in needed, "schema": schema} for name, schema in query.items()
+    ]
     errors = [400, 401, 403, 429, 500, 503, *route.errors]
     if names:
         errors.append(404)

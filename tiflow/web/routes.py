@@ -24,6 +24,7 @@ from tiflow.web.handlers import (
     jobs,
     logs,
     overview,
+    published,
     results,
     workflows,
 )
@@ -120,6 +121,13 @@ ROUTES = (
               functions.JobWithResult, jobs.Wait),
     RestRoute("GET", "jobs/{id}/results", "Read results", results.get_results, (results.LINES,),
               results.ResultQuery, errors=(409,)),
+    RestRoute("GET", "jobs/{id}/value", "Get the newest published value of a name, or wait for the first",
+              published.get_value, published.NewestValue, published.ValueQuery, errors=(409,)),
+    RestRoute("GET", "jobs/{id}/values", "Read the published values of a name; to continue after a broken "
+              "connection, pass the last `position` plus 1", published.get_values, (results.LINES,),
+              published.ValuesQuery, errors=(409,)),
+    RestRoute("GET", "jobs/{id}/checkpoints", "Read the checkpoints of the calls that have not succeeded",
+              published.get_checkpoints, (results.LINES,), published.CheckpointQuery, errors=(409,)),
 
     RestRoute("POST", "apps/{app}/functions/{function}/start", "Start a function, and optionally wait for its result",
               functions.start_function, functions.JobWithResult, jobs.Wait, functions.Start, (409, 429),

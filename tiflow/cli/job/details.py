@@ -25,12 +25,13 @@ from tiflow.cli.common.output import (
 from tiflow.cli.common.several import for_each
 from tiflow.cli.job.records import JobDescription
 from tiflow.cli.job.text import acknowledged_by, input_verdict, long_cell, took
+from tiflow.spec.published import CHECKPOINTS_SHOWN_MAX
 from tiflow.spec.steps import StepState
 from tiflow.views.attempts import ErrorGroup, JobDetails
 from tiflow.views.records import FollowUpInfo, JobInfo, TaskCounts
 from tiflow.views.steps import JobSteps, StepInfo
 
-SHOWN_ERRORS, SHOWN_EXECUTORS = 5, 3
+SHOWN_ERRORS, SHOWN_EXECUTORS, SHOWN_CHECKPOINTS = 5, 3, 10
 LAST_STEPS, PAGE_STEPS = 20, 1_000
 
 
@@ -51,7 +52,8 @@ def get(job_ids: tuple[str, ...], spec: bool, steps_from: int | None, steps_stat
     each task. ENDED-CPU and ENDED-MEMORY are the total CPU time and the peak memory of the attempts that have ended.
 
     Failed tasks are grouped by their errors. If no executor can run a task, a table shows how many executors each
-    condition excludes. The output also includes the steps of a workflow.
+    condition excludes. The output also includes the steps of a workflow, the newest published values, and the
+    checkpoints.
 
     \b
     Examples:
@@ -121,6 +123,8 @@ def _show_job(info: JobDetails) -> None:
         _show_steps(info.id, info.steps)
     else:
         _show_counts(info.tasks)
+    _show_published(info)
+    _show_checkpoints(info)
     _show_conditions(info)
     if info.failed and not info.durable:
         echo()
@@ -194,6 +198,26 @@ def _show_counts(tasks: TaskCounts) -> None:
         ("TASKS", "OK", "FAILED", "CANCELED", "SKIPPED", "RUNNING", "WAITING", "ENDED-CPU", "ENDED-MEMORY"),
         [(*counts, cpu, memory)],
     )
+
+
+def _show_published(info: JobInfo) -> None:
+    if info.published:
+        echo()
+        rows = [(one.name, one.count, when(one.at_ms), long_cell(one.text)) for one in info.published]
+        print_table(("NAME", "VALUES", "PUBLISHED", "NEWEST"), rows)
+
+
+def _show_checkpoints(info: JobInfo) -> None:
+    if not info.checkpoints:
+        return
+    shown = info.checkpoints if is_wide() else info.checkpoints[:SHOWN_CHECKPOINTS]
+    echo()
+    print_table(
+        ("STEP" if info.durable else "TASK", "ATTEMPT", "SAVED", "CHECKPOINT"),
+        [(one.task, one.attempt, when(one.at_ms), long_cell(one.text)) for one in shown],
+    )
+    if len(shown) < len(info.checkpoints) or len(shown) == CHECKPOINTS_SHOWN_MAX:
+        echo(f"… for all checkpoints, see `tiflow job values {info.id} --checkpoints`")
 
 
 def _show_conditions(info: JobInfo) -> None:

@@ -33,6 +33,18 @@ class ResultRecord(Struct, frozen=True):
     state: str
 
 
+class ValueRecord(Struct, frozen=True):
+    """A published value or a checkpoint; see `PublishedValue`. The position of a checkpoint is its task."""
+
+    position: int
+    task: int
+    attempt: int
+    restarts: bool
+    at_ms: int
+    value: Any
+    error: str  #: why `value` is missing
+
+
 class LogRecord(Struct, frozen=True):
     """A part of a task's output."""
 

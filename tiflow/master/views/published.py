@@ -14,11 +14,10 @@ from tiflow.sched.state.calls import Call
 from tiflow.sched.state.parts import Published
 from tiflow.sched.state.state import State
 from tiflow.spec import names
-from tiflow.spec.published import CHECKPOINTS, NEWEST, StoredValue, ValuePage
+from tiflow.spec.published import CHECKPOINTS, CHECKPOINTS_SHOWN_MAX, NEWEST, StoredValue, ValuePage
 from tiflow.views.records import JobInfo, ValuePreview
 
 PAGE_BYTES, PAGE_VALUES = 512 << 10, 500
-CHECKPOINTS_SHOWN_MAX = 100
 
 
 def with_previews(state: State, job: Call, info: JobInfo) -> JobInfo:

@@ -2,7 +2,7 @@
 import { html, useEffect, useRef } from "../vendor/preact.js";
 import { pathOf, urlOf, untilEnd, useData } from "../api.js";
 import { Chips, Field, Pager } from "../controls.js";
-import { absolute, capital, duration, now, number, sum } from "../format.js";
+import { absolute, capital, duration, now, number, quoted, sum } from "../format.js";
 import { here, href, withQuery, withSession } from "../route.js";
 import { Command, Empty, Icon, State, Time, loaded, toneOf, useWidth } from "../ui.js";
 import { roundTimeStep } from "./canvas.js";
@@ -66,11 +66,12 @@ export const Failure = ({ message, traceback, children }) =>
     ${traceback && html`<pre class="traceback" tabindex="0"><span>${traceback}</span></pre>`}
   <//>`;
 
-function Outcome({ step }) {
+function Outcome({ job, step }) {
   if (step.state === "failed") return html`<${Failure} message=${step.error} traceback=${step.traceback} />`;
   if (step.state === "skipped")
     return html`<${Part} title="Skipped"><p>${capital(step.error)}, and this step needs its result.</p><//>`;
   if (step.due_at_ms) return html`<${Part} title="Ends"><p><${Time} ms=${step.due_at_ms} /></p><//>`;
+  if (step.kind === "publish") return html`<${Command} text="tiflow job values ${job.id} ${quoted(step.name)}" />`;
   return step.result && html`<${Part} title="Result"><${Text} of=${step.result} /><//>`;
 }
 
@@ -129,7 +130,7 @@ function Details({ job, step, query }) {
     </p>
     <div class="parts">
       ${step.arguments && html`<${Part} title="Input"><${Text} of=${withLinks(step)} /><//>`}
-      <${Outcome} step=${step} />
+      <${Outcome} job=${job} step=${step} />
     </div>
     ${hasLog && html`<${Output} job=${job} step=${step} query=${query} />`}`;
 }
@@ -189,6 +190,7 @@ function barsOf(job, step, attempts) {
     return [{ ...whole, classes: `series ${tone}`, title: describeCounts(step.fold.counts) }];
   }
   if (isWait(step)) return [{ ...whole, classes: "pause" }];
+  if (step.kind === "publish") return [{ ...whole, classes: "moment", end: whole.start, title: "Published" }];
   if (!step.started_at_ms) return [];
   const bars = attempts.map(attemptBar);
   const restMs = Math.max(0, step.ran_ms - sum(bars, (bar) => bar.end - bar.start));
@@ -204,6 +206,7 @@ function barsOf(job, step, attempts) {
 function Summary({ job, step, bars }) {
   if (step.fold?.counts.failed) return html`<span class="error">${number(step.fold.counts.failed)} failed</span>`;
   if (["skipped", "canceled", "waiting"].includes(stateOf(step))) return stateOf(step);
+  if (step.kind === "publish" && !step.fold) return "published";
   const time = duration(step.fold || isWait(step) ? endOf(job, step) - step.began_at_ms : step.ran_ms);
   return bars.length > 1 ? `${bars.length} tries, ${time}` : time;
 }

@@ -5,6 +5,7 @@ import { href } from "../route.js";
 import { Icon, Note, Section, Stat, State, Took, isWorkflow } from "../ui.js";
 import { Errors } from "./errors.js";
 import { Grid } from "./grid.js";
+import { Checkpoints, Published } from "./published.js";
 import { Call, Explanation, FailedInput, FollowUp } from "./sections.js";
 import { JobStatus } from "./status.js";
 import { Steps } from "./steps.js";
@@ -52,6 +53,8 @@ function WorkflowSummary({ job, query }) {
     ${awaitsStep && html`<p><${State} of="waiting">${capital(reason)}<//></p>`}
     ${reason && !awaitsStep && html`<${Section} title="Why tasks are waiting"><${Explanation} job=${job} /><//>`}
     ${job.follow_up && html`<${FollowUp} ...${job.follow_up} />`}
+    <${Published} job=${job} />
+    <${Checkpoints} job=${job} />
     <${Steps} job=${job} query=${query} />`;
 }
 
@@ -76,6 +79,8 @@ function TaskSummary({ job, query }) {
     ${!job.started_at_ms && waits}
     ${job.follow_up && html`<${FollowUp} ...${job.follow_up} />`}
     ${counts.failed > 0 && !isCall && html`<${Section} title="Errors"><${Errors} job=${job} most=${3} /><//>`}
+    <${Published} job=${job} />
+    <${Checkpoints} job=${job} />
     ${isBatch && !isCall && counts.total > 0 && html`<${TaskSection} job=${job} query=${query} />`}
     ${isBatch && job.started_at_ms && html`<${Section} title="Where the time went"><${TimeSpent} job=${job} /><//>`}
     ${job.started_at_ms && waits}`;
