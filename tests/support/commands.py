@@ -8,7 +8,7 @@ from tests.support.cluster import Cluster, eventually
 from tiflow.cli.access.config import ContextInfo
 from tiflow.cli.admin.executor_status import ExecutorDetails
 from tiflow.cli.common.several import Deleted
-from tiflow.cli.job.records import JobDescription, JobIdentity, LogRecord, ResultRecord, SentSignal
+from tiflow.cli.job.records import JobDescription, JobIdentity, LogRecord, ResultRecord, SentSignal, ValueRecord
 from tiflow.client.files import TaskFile
 from tiflow.errors import TiflowError
 from tiflow.security.tokens import TokenInfo
@@ -22,7 +22,8 @@ FILES = {
     "stuck.toml": 'argv = ["true"]\nselectors = ["nowhere"]',
     "long.toml": 'function = "time:sleep"\nitems = [600]',
     "app/pyproject.toml": '[tool.tiflow]\napp = "shop"\nmodules = ["asking"]',
-    "app/asking.py": "import tiflow\n@tiflow.workflow\ndef ask(name): return tiflow.signal(name).result()",
+    "app/asking.py": "import tiflow\n@tiflow.workflow\n"
+    "def ask(name): tiflow.publish('asks', name); return tiflow.signal(name).result()",
 }
 
 
@@ -70,6 +71,7 @@ LINES = (
     Line("job run -d shop/ask answer --id asked", JobIdentity),
     Line("job upgrade asked", _Job),
     Line("job signal asked answer 42 --key first", SentSignal),
+    Line("job values asked asks --follow", ValueRecord, is_stream=True),
     Line("job get asked long", list[attempts.JobDetails]),
     Line("status", overview.ClusterOverview),
     Line("acknowledge bad", list[overview.Problem]),

@@ -16,7 +16,7 @@ class StepInfo(Struct, frozen=True):
 
     number: int  #: number of the step, counted from 1 in the order in which the workflow began its steps
     #: one of "call", "job" (a child workflow), "start" (an independent job), "await" (a wait for such a job),
-    #: "sleep", "signal", "cancel" (the
+    #: "sleep", "signal", "publish", "cancel" (the
     #: workflow canceled a future), "canceled" (`Canceled` was raised here), "continue" (`continue_as_new`) or "end"
     #: (the outcome of the function itself)
     kind: str

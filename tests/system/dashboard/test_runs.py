@@ -79,10 +79,31 @@ def approval():
     parse.submit(fetch.submit("eu")).result()
 """
 
+CHECKOUT = """
+@tiflow.task
+def charge(cents):
+    tiflow.current().save({"attempted": ["visa", "iban"], "cents": cents})
+    raise ValueError("declined")
+
+@tiflow.task
+def reserve(item):
+    for done in range(1_200):
+        tiflow.publish("reserved", {"item": item, "count": done + 1})
+
+@tiflow.workflow
+def checkout():
+    reserve("book")
+    tiflow.publish("link", "https://pay.example/checkout/cs_a1B2c3D4e5F6g7H8i9J0k1L2m3N4o5P6?locale=en")
+    tiflow.publish("state", "unpaid")
+    tiflow.publish("state", tiflow.signal("state").result())
+    charge.submit(1_999).result()
+"""
+
 HOSTILE = """
 @tiflow.task
 def echo(text, fails=False):
     print(text)
+    tiflow.current().save(text)
     if fails:
         raise ValueError(text)
     return {text: [text]}
@@ -90,6 +111,7 @@ def echo(text, fails=False):
 @tiflow.workflow
 def hostile(text: str):
     echo.submit(text).result()
+    tiflow.publish(text[:36] + 'w' * 90, text)
     echo.submit(text, fails=True).result()
 """
 MARKUP = '<img src=x onerror="document.title=1"><script>throw 1</script>\x1b]0;title\x07\u202e\x00' + "w" * 5_000
@@ -186,13 +208,31 @@ def test_waits_and_plain_calls_are_shown_as_they_happened(person: Person, cluste
 
 
 @pytest.mark.tier(3)
+def test_published_values_and_checkpoints_appear_while_a_job_runs(person: Person, cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+    client.apps.deploy(write_app(tmp_path, CHECKOUT, app="checkout"))
+    job = client.function("checkout/checkout").options(id="checkout").start()
+
+    person.opens(
+        "jobs/checkout", "link 'https://pay.example/*reserved*1,200*state 'unpaid' 1", "publish link published"
+    )
+    job.signal("state", "paying")
+    person.sees("state 'paying' 2", "Checkpoints*Step 6 {'attempted': ['visa', 'iban'], 'cents': 1999} 1")
+    expect(person.main.locator(".gantt i.moment")).to_have_count(3)
+    person.finds_it_accessible()
+    person.chooses("Step 6", "link")
+    person.sees("Step 6: charge")
+
+
+@pytest.mark.tier(3)
 def test_markup_and_control_characters_are_only_text(person: Person, cluster: Cluster, tmp_path: Path):
     client = cluster.client()
     client.apps.deploy(write_app(tmp_path, HOSTILE, app="hostile"))
     client.function("hostile/hostile").options(id="hostile").start(MARKUP).wait()
 
     run = "jobs/hostile"
-    for view in ("", "jobs", run, f"{run}?step=1", f"{run}?tab=graph&step=2", "functions/hostile%2Fhostile"):
+    steps = f"{run}?step=1", f"{run}?step=2", f"{run}?tab=graph&step=3"
+    for view in ("", "jobs", run, *steps, "functions/hostile%2Fhostile"):
         person.opens(view, "<img src=x")
         person.waits_for_data()
         expect(person.main.locator("img, script")).to_have_count(0)

@@ -192,6 +192,16 @@ def _is_stopped_or_retried(batch: Batch, end: End) -> bool:
     return batch.spec.retry.allows_retry(batch.failures + 1)
 
 
+def _timeout_note(spec: TaskSpec) -> str:
+    """Explain a stop in the log. Only the executor knows which of the two time limits has passed."""
+    if not spec.heartbeat_ms:
+        return "tiflow: the task has exceeded its timeout"
+    note = f"tiflow: the task has sent no heartbeat for {spec.heartbeat_ms / 1_000:g} s"
+    if spec.timeout_ms:
+        note += ", or has exceeded its timeout"
+    return note
+
+
 def serve(fd: int, memory_fd: int, settings: Settings) -> "Worker":
     """Run batches from the socket `fd` until it is closed, and exit. Only a shared worker is returned.
 
@@ -927,7 +937,7 @@ class Worker:
             return self._fail(End(b"", run_us), batch.mask(str(error)), is_fault=True)
         mask = batch.mask if batch.spec.secrets else None
         if stop_reason == "timeout":
-            error.add_note("tiflow: the task has exceeded its timeout")
+            error.add_note(_timeout_note(batch.spec))
             middleware.log_failure(name, error, will_retry=has_retries and retry.retries_crashes, verb="timed out")
         if stop_reason is not None:
             return End(None, run_us, stopped=True, trace=user_traceback(error, mask))

@@ -1,9 +1,11 @@
 """Request handlers for checkpoints and published values."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
 
 from tiflow.daemon.pacing import next_turn
+from tiflow.errors import NotLeader, Unavailable
 from tiflow.master.api.watch import KEEPALIVE_S
 from tiflow.master.archive.archive import has_expired
 from tiflow.master.context import Context
@@ -27,11 +29,22 @@ class ValueService:
         return published.checkpoint_of(await self._context.read(), request.author)
 
     async def watch_values(self, request: api.WatchValues, caller: Caller) -> AsyncIterator[ValuePage]:
+        has_sent_values = False
+        try:
+            async with aclosing(self._pages(request)) as pages:
+                async for page in pages:
+                    has_sent_values |= bool(page.values)
+                    yield page
+        except NotLeader:
+            if not has_sent_values:
+                raise
+            # After NotLeader, this master would forward the request, and the new leader would repeat the values.
+            raise Unavailable("the leader has changed; continue after the last value") from None
+
+    async def _pages(self, request: api.WatchValues) -> AsyncGenerator[ValuePage, None]:
         context, loop = self._context, asyncio.get_running_loop()
         until_s, start = loop.time() + request.wait_ms / 1_000, request.start
         state, job = await context.find(await context.read(), request.id, request.uid)
-        if state.is_expired:
-            raise has_expired(request.id, "its published values cannot be read")
         uid = job.uid
 
         def is_due() -> bool:
@@ -41,6 +54,8 @@ class ValueService:
             )
 
         while True:
+            if state.is_expired:  # this may also happen while a slow reader is behind
+                raise has_expired(request.id, "its published values cannot be read")
             page = page_of(state, job, request.name, start)
             yield page
             if page.values and start != NEWEST:

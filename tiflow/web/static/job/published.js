@@ -13,7 +13,7 @@ const age = ({ at_ms }) => html`<${Time} ms=${at_ms} />`;
 export function Published({ job }) {
   if (!job.published.length) return null;
   const columns = [
-    ["Name", "w4", ({ name }) => html`<b title=${name}>${name}</b>`],
+    ["Name", "w4 origin", ({ name }) => html`<b title=${name}>${name}</b>`],
     ["Newest value", "wrap", preview],
     ["Count", "w1 number wide", ({ count }) => number(count)],
     ["Published", "w2 muted", age],
@@ -30,7 +30,7 @@ export function Checkpoints({ job }) {
   const noun = isWorkflow(job) ? "Step" : "Task";
   const hrefOf = (task) => (isWorkflow(job) ? href("jobs", job.id, { step: task }) : taskHref(job.id, task));
   const columns = [
-    ["Saved by", "w4", ({ task }) => html`<a href=${hrefOf(task)}>${noun} ${task}</a>`],
+    ["Saved by", "w4 origin", ({ task }) => html`<a href=${hrefOf(task)}>${noun} ${task}</a>`],
     ["Checkpoint", "wrap", preview],
     ["Attempt", "w1 number wide", ({ attempt }) => number(attempt)],
     ["Saved", "w2 muted", age],

@@ -80,8 +80,8 @@ function TaskSummary({ job, query }) {
     ${job.follow_up && html`<${FollowUp} ...${job.follow_up} />`}
     ${counts.failed > 0 && !isCall && html`<${Section} title="Errors"><${Errors} job=${job} most=${3} /><//>`}
     <${Published} job=${job} />
-    <${Checkpoints} job=${job} />
     ${isBatch && !isCall && counts.total > 0 && html`<${TaskSection} job=${job} query=${query} />`}
+    <${Checkpoints} job=${job} />
     ${isBatch && job.started_at_ms && html`<${Section} title="Where the time went"><${TimeSpent} job=${job} /><//>`}
     ${job.started_at_ms && waits}`;
 }
