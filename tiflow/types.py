@@ -8,6 +8,7 @@ from tiflow.client.results import Result
 from tiflow.python.middleware import IncomingCall, OutgoingCall
 from tiflow.python.running import CurrentAttempt
 from tiflow.replay.events import JobEnd
+from tiflow.replay.requests import ReceivedRequest
 from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
 from tiflow.spec.model import JobSpec
@@ -106,6 +107,7 @@ __all__ = [
     "Progress",
     "ProjectInfo",
     "PublishedValue",
+    "ReceivedRequest",
     "Repair",
     "ReservedRoom",
     "Result",

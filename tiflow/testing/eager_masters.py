@@ -142,6 +142,8 @@ class EagerMasters:
         match request:
             case api.WaitJobs():
                 return self._wait(request)
+            case api.WaitReply():
+                return self._wait_for_reply(request)
             case api.CancelJob():
                 cancel = jobs.cancellation(force=request.force, running=request.running)
                 self.executor.commit(partial(cancel, job_id=request.id, uid=request.uid))
@@ -254,6 +256,15 @@ class EagerMasters:
                 self._finish(state.calls[uid])
         with self.scheduler.lock:
             return tuple(job_info(state, state.calls[uid]) for uid in uids if state.calls[uid].outcome is not None)
+
+    def _wait_for_reply(self, request: api.WaitReply) -> bytes:
+        def find_reply() -> bytes:
+            with self.scheduler.lock:
+                return workflows.find_reply(self._state, self._find(request.id, request.uid), request.token)
+
+        if request.wait_ms:
+            self._finish(self._find(request.id, request.uid), lambda: bool(find_reply()))
+        return find_reply()
 
     def _list(self, request: api.ListJobs) -> JobPage:
         matches = request.filter.matcher()
