@@ -240,6 +240,17 @@ def test_the_end_of_a_round_cancels_its_tasks_and_closes_its_generators(tiflow_e
     assert names(log) == ["round", "closed"] * 2
 
 
+def test_an_async_workflow_publishes_and_answers_requests(tiflow_eager: EagerClient):
+    async def checkout():
+        tiflow.publish("link", await same("pay here"))
+        request = await tiflow.request("coupon")
+        request.reply(await add_one(request.value))
+
+    job = start(checkout)
+
+    assert (job.get("link"), job.ask("coupon", 1)) == ("pay here", 2)
+
+
 def test_an_async_workflow_can_follow_a_failure(tiflow_eager: EagerClient, log: Path):
     @tiflow.workflow
     async def report(event):
