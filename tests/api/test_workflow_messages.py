@@ -13,6 +13,7 @@ from tests.support.cluster import SLOWDOWN, eventually
 from tests.support.rest import Http
 from tests.support.work.durable import run, same
 from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.master.auth.rate_limits import CALLS_MAX
 from tiflow.testing import eager
 
 LONG_S = 60 * SLOWDOWN
@@ -49,6 +50,22 @@ def test_a_repeated_request_is_answered_once_even_after_the_job_has_ended():
     assert job.ask("next", key="first") == ("a", 1)
     with pytest.raises(FailedPrecondition, match="has ended"):
         job.ask("next")
+
+
+@pytest.mark.parametrize("client", [CLUSTER], indirect=True)
+def test_more_senders_can_wait_at_once_than_a_caller_has_turns():
+    count = 2 * CALLS_MAX
+
+    def collect():
+        for request in tiflow.gather(tiflow.request("vote") for _ in range(count)):
+            request.reply(request.value)
+
+    async def ask_all():
+        return await asyncio.gather(*(job.aask("vote", number, timeout=LONG_S) for number in range(count)))
+
+    job = run.start(collect)
+
+    assert asyncio.run(ask_all()) == list(range(count))
 
 
 def test_the_sender_learns_that_its_request_will_not_be_answered():

@@ -24,13 +24,13 @@ from tiflow.client.results import JobReader, Result, Results
 from tiflow.client.threads import WAIT_S_MAX
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from tiflow.python.future import ANSWER_S, HasFuture, JobFuture
-from tiflow.python.runner import refuse_in_workflow, start_in_thread, wait_ms
+from tiflow.python.runner import refuse_in_workflow, wait_ms
 from tiflow.python.running import check_may_block
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec import names
 from tiflow.spec.model import DEFAULT_PROJECT
-from tiflow.spec.steps import StepFilter, StepState, check_signal_name
+from tiflow.spec.steps import StepFilter, StepState, check_name
 from tiflow.views.attempts import JobDetails, JobHistory, TaskStack
 from tiflow.views.records import EndedTasks, JobEvent, JobInfo, TaskInfo
 from tiflow.views.steps import JobSteps, job_steps
@@ -230,7 +230,7 @@ class Job(HasFuture[R_co]):
         return await anext(self._newest(name, timeout))
 
     def _newest(self, name: str, timeout: float | str | timedelta | None) -> Results[Any]:
-        check_signal_name(name)
+        check_name(name)
         reader = ValueReader(self._client, self.id, self.uid, name)
         return Results(reader, reader.newest(math.inf if timeout is None else _seconds(timeout, "timeout")))
 
@@ -254,7 +254,7 @@ class Job(HasFuture[R_co]):
         Raises:
             FailedPrecondition: The next value is no longer kept.
         """
-        check_signal_name(name)
+        check_name(name)
         if start is not None and (type(start) is not int or start < 0):
             raise InvalidArgument(f"start = {start!r:.80}: must be a position of 0 or more")
         reader = ValueReader(self._client, self.id, self.uid, name)
@@ -590,7 +590,7 @@ class Job(HasFuture[R_co]):
         """
         if timeout is None:
             check_may_block()
-        return _decoded(self._request(name, value, key, timeout).wait())
+        return _decoded(next(self._replies(name, value, key, timeout)))
 
     async def aask(
         self,
@@ -601,14 +601,13 @@ class Job(HasFuture[R_co]):
         timeout: float | str | timedelta | None = None,
     ) -> Any:
         """Like `ask`, without blocking the event loop. Canceling the coroutine does not withdraw the request."""
-        request, reply = self._request(name, value, key, timeout), b""
-        while not reply:  # each poll is short, so a coroutine that is canceled leaves no thread behind
-            reply = await start_in_thread(request.poll, (), {})
-        return _decoded(reply)
+        return _decoded(await anext(self._replies(name, value, key, timeout)))
 
-    def _request(self, name: str, value: object, key: str | None, timeout: Any) -> Message:
+    def _replies(self, name: str, value: object, key: str | None, timeout: Any) -> Results[bytes]:
+        refuse_in_workflow()
         timeout_s = math.inf if timeout is None else _seconds(timeout, "timeout")
-        return Message(self._client, self.id, self.uid, name, value, key, timeout_s)
+        message = Message(self._client, self.id, self.uid, name, value, key, timeout_s)
+        return Results(message, message.replies())
 
 
 def _decoded(encoded: bytes) -> Any:

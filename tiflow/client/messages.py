@@ -2,6 +2,8 @@
 
 import math
 import time
+from collections.abc import Generator
+from contextlib import closing
 
 from tiflow.base import ids
 from tiflow.client.connection import Connection
@@ -9,7 +11,7 @@ from tiflow.errors import Unavailable
 from tiflow.python.future import ANSWER_S
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
-from tiflow.spec.steps import check_signal_name, signal_token
+from tiflow.spec.steps import WAIT_MS_MAX, check_name, signal_token
 
 
 class Message:
@@ -17,7 +19,7 @@ class Message:
 
     Args:
         key: The idempotency key, if the sender has chosen one.
-        timeout_s: How long `poll` may be repeated, counted from now.
+        timeout_s: How long to wait for the reply, counted from now.
     """
 
     def __init__(
@@ -25,44 +27,36 @@ class Message:
     ) -> None:
         from tiflow.python.calls import encode_small  # most commands do not need it
 
-        check_signal_name(name)
+        check_name(name)
         token = ids.new_uid(client._rng) if key is None else signal_token(name, key)
         self._masters = client._masters
         self._request = api.SendSignal(id, name, encode_small(value, "value"), token, uid)
         self._timeout_s, self._deadline_s = timeout_s, time.monotonic() + timeout_s
-        self._is_sent = False
+        self.is_abandoned = False  #: set by another thread to end the wait for the reply
 
     def send(self) -> None:
         self._masters.call(self._request, timeout_s=self._patience_s())
-        self._is_sent = True
 
-    def poll(self) -> bytes:
-        """Send the message unless that has happened, and wait up to a second. Return the encoded reply, or b"".
-
-        Raises the errors of `Job.ask`.
-        """
+    def replies(self) -> Generator[bytes, None, None]:
+        """Send the message, and yield its only, encoded reply. Raises the errors of `Job.ask`."""
         sent = self._request
         problem = f"job {sent.id} has not answered the request {sent.name} after {self._timeout_s:g} s"
+
+        def request() -> api.WatchReply:
+            wait_ms = math.ceil(min(1_000 * self._left_s(), WAIT_MS_MAX))
+            return api.WatchReply(sent.id, sent.token, sent.uid, wait_ms, own_task())
+
         try:
-            if not self._is_sent:
-                self.send()
-            wait_ms = math.ceil(min(1_000 * self._left_s(), api.WAIT_MS_MAX))
-            request = api.WaitReply(sent.id, sent.token, sent.uid, wait_ms, own_task())
-            reply = self._masters.call(request, timeout_s=self._patience_s())
+            self.send()
+            with closing(self._masters.stream(request, deadline_s=self._deadline_s + 2 * ANSWER_S)) as messages:
+                reply = next((message for message in messages if message or self.is_abandoned), b"")
         except Unavailable as error:
             if self._left_s():
                 raise
             raise TimeoutError(f"{problem}: {error}") from None
-        if not reply and not self._left_s():
+        if not reply:
             raise TimeoutError(problem)
-        return reply
-
-    def wait(self) -> bytes:
-        """Return the encoded reply; see `poll`."""
-        while True:
-            reply = self.poll()
-            if reply:
-                return reply
+        yield reply
 
     def _left_s(self) -> float:
         return max(0.0, self._deadline_s - time.monotonic())

@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from tiflow.client.connection import Connection
-from tiflow.python.future import timed_out
+from tiflow.errors import Unavailable
+from tiflow.python.future import ANSWER_S, timed_out
 from tiflow.python.runner import refuse_in_workflow
 from tiflow.python.running import check_may_block
 from tiflow.rpc import api
@@ -50,7 +51,8 @@ class ValueReader:
 
         if timeout_s == math.inf:
             check_may_block()
-        with closing(self._masters.stream(request)) as pages:
+        patience_s = deadline_s + 2 * ANSWER_S if start == NEWEST else math.inf
+        with closing(self._masters.stream(request, deadline_s=patience_s)) as pages:
             for page in pages:
                 if self.is_abandoned:
                     return
@@ -74,12 +76,18 @@ class ValueReader:
 
     def newest_stored(self, timeout_s: float = math.inf) -> StoredValue:
         """Wait for the newest value, and return it without decoding it. Raises the errors of `Job.get`."""
-        for page in self.pages(NEWEST, timeout_s):
-            if page.values:
-                return page.values[-1]
-            if page.end:
-                raise never_published(self._id, self._name, page.end)
-        raise timed_out(timeout_s, [f"job {self._id} to publish {self._name!r}"])
+        deadline_s, awaited = time.monotonic() + timeout_s, f"job {self._id} to publish {self._name!r}"
+        try:
+            for page in self.pages(NEWEST, timeout_s):
+                if page.values:
+                    return page.values[-1]
+                if page.end:
+                    raise never_published(self._id, self._name, page.end)
+        except Unavailable as error:
+            if time.monotonic() < deadline_s:
+                raise
+            awaited += f": {error}"
+        raise timed_out(timeout_s, [awaited])
 
 
 def _decoded(stored: StoredValue) -> Any:

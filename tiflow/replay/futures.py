@@ -35,7 +35,7 @@ from tiflow.spec.steps import (
     StepMessage,
     StepOutcome,
     StepSpec,
-    check_signal_name,
+    check_name,
     outcome_if_skipped,
 )
 
@@ -257,7 +257,7 @@ class Waiter:
         return spec.number
 
     def send_signal(self, name: str, value: object, to: object) -> None:
-        check_signal_name(name)
+        check_name(name)
         started_by = 0
         if isinstance(to, StartedJob | StepFuture):
             step = self._ledger.steps.get(to.number)

@@ -189,15 +189,17 @@ class SendSignal(Request[None], frozen=True):
     uid: Count = 0
 
 
-class WaitReply(Request[bytes], frozen=True):
-    """Wait up to `wait_ms` until a workflow has answered a signal. Return the encoded reply, or b"" if it has not."""
+class WatchReply(Request[bytes], frozen=True):
+    """Stream b"" now and then, until `wait_ms` have passed, or until the workflow has answered a signal. The last
+    message is then the encoded reply. This is a stream so that waiting senders do not use up their caller's turns."""
 
     right = Right(SUBMITTER, job="id", uid="uid")
     reads = True
+    streams = True
     id: Text
     token: Text  #: of the `SendSignal`
     uid: Count = 0
-    wait_ms: Annotated[Millis, Meta(ge=0, le=WAIT_MS_MAX)] = 0
+    wait_ms: Count = 0
     waiter: CallingTask | None = None
 
 

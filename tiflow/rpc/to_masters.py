@@ -5,6 +5,7 @@ is not the leader returns the leader's address (NotLeader), which is tried next.
 the leader. Forwarding takes time, so a client that makes many calls looks for the leader in the background.
 """
 
+import math
 import os
 import threading
 import time
@@ -302,6 +303,7 @@ class MasterChannel:
         moves: bool = False,
         limit_s: float | None = STREAM_S_MAX,
         stop: StopEvent | None = None,
+        deadline_s: float = math.inf,
     ) -> Generator[Reply, None, None]:
         """Yield the messages of a stream until a master ends it, or until `stop` is set.
 
@@ -309,9 +311,14 @@ class MasterChannel:
         reopened when the leader has been found.
 
         Raises the same errors as `call`. The timeout restarts with each message. A stream without `limit_s` makes no
-        progress by being reopened, so its timeout restarts only a few times.
+        progress by being reopened, so its timeout restarts only a few times. No timeout lasts beyond
+        `deadline_s`, on the monotonic clock.
         """
-        attempts, breaks = _Attempts(self, self.timeout_s), 0
+
+        def new_attempts() -> _Attempts:
+            return _Attempts(self, min(self.timeout_s, deadline_s - time.monotonic()))
+
+        attempts, breaks = new_attempts(), 0
         while True:
             address = attempts.address
             received, sent = False, request()
@@ -326,7 +333,7 @@ class MasterChannel:
                     attempts.succeeded(address)
                     yield api.decode_reply(kind, message)
                     if moves and address != self.preferred:
-                        attempts = _Attempts(self, self.timeout_s)
+                        attempts = new_attempts()
                         break
                 else:
                     return
@@ -338,7 +345,7 @@ class MasterChannel:
                 if received and limit_s is None:
                     breaks += 1
                 if received and breaks <= BREAKS_MAX:
-                    attempts = _Attempts(self, self.timeout_s)
+                    attempts = new_attempts()
                 if not (received and error.code() is StatusCode.DEADLINE_EXCEEDED):
                     attempts.failed(address, error)
             finally:

@@ -9,7 +9,7 @@ from tiflow.python.runner import replay_runner
 from tiflow.python.running import CurrentAttempt
 from tiflow.sdk.current import current
 from tiflow.spec.published import Author
-from tiflow.spec.steps import check_signal_name
+from tiflow.spec.steps import check_name
 
 
 def publish(name: str, value: object) -> None:
@@ -31,7 +31,7 @@ def publish(name: str, value: object) -> None:
         ResourceExhausted: The job has published too much. A task gets this error from a later call, or fails with
             it at its end. A workflow fails with it.
     """
-    check_signal_name(name)
+    check_name(name)
     data = calls.encode_small(value, "value")
     runner = replay_runner()
     if runner is not None:

@@ -30,7 +30,7 @@ from tiflow.python.running import Continuing, callee
 from tiflow.sdk.current import current
 from tiflow.sdk.runners import current_runner
 from tiflow.spec.options import DEPLOY, SCHEDULE_KINDS, WORKFLOW, Options, check_options
-from tiflow.spec.steps import check_signal_name
+from tiflow.spec.steps import check_name
 
 if TYPE_CHECKING:
     from tiflow.client.job import Job
@@ -352,7 +352,7 @@ def signal(name: str, value: object = None, *, to: Any = _NOBODY) -> "Future[Any
         return None
     if value is not None:
         raise InvalidArgument(f"value = {value!r:.80}: needs a receiver; add to=JOB")
-    check_signal_name(name)
+    check_name(name)
     future: Future[Any] = _own_replay("receives signals").signal(name)
     return future
 
@@ -371,6 +371,6 @@ def request(name: str) -> "Future[ReceivedRequest]":
     Raises:
         FailedPrecondition: The caller is not a workflow that runs on the cluster.
     """
-    check_signal_name(name)
+    check_name(name)
     future: Future[ReceivedRequest] = _own_replay("receives requests").request(name)
     return future

@@ -52,7 +52,7 @@ from tiflow.spec.model import (
 )
 from tiflow.spec.parse import parse_amount, parse_packages, parse_resources, parse_selector
 from tiflow.spec.rules import Between, Length, check_fields, check_id
-from tiflow.spec.steps import check_signal_name
+from tiflow.spec.steps import check_name
 
 Duration: TypeAlias = float | str | timedelta  #: seconds, a string such as "30s", or a timedelta
 Path: TypeAlias = str | os.PathLike[str]
@@ -321,7 +321,7 @@ def _signal(value: Sequence[Any], key: str) -> StartSignal:
     """The API that the user calls has already encoded the value; see `calls.with_encoded_signal`."""
     if len(value) != 2 or type(value[1]) is not bytes:
         raise InvalidArgument(f'{key} = {value!r:.80}: must be a name and a value, such as ("message", "hello")')
-    check_signal_name(value[0])
+    check_name(value[0])
     return StartSignal(*value)
 
 

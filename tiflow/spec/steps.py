@@ -69,7 +69,7 @@ StepState: TypeAlias = Literal["", "waiting", "running", "succeeded", "failed", 
 Data: TypeAlias = Annotated[bytes, Meta(max_length=DATA_BYTES_MAX)] | Blob
 
 
-def check_signal_name(name: object) -> None:
+def check_name(name: object) -> None:
     """Check the name of a signal or of a published value."""
     if not (isinstance(name, str) and 0 < len(name) <= NAME_CHARS_MAX and name.isprintable()):
         raise InvalidArgument(f"name = {name!r:.80}: must be a string of 1 to {NAME_CHARS_MAX} printable characters")

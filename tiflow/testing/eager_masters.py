@@ -142,8 +142,6 @@ class EagerMasters:
         match request:
             case api.WaitJobs():
                 return self._wait(request)
-            case api.WaitReply():
-                return self._wait_for_reply(request)
             case api.CancelJob():
                 cancel = jobs.cancellation(force=request.force, running=request.running)
                 self.executor.commit(partial(cancel, job_id=request.id, uid=request.uid))
@@ -185,8 +183,11 @@ class EagerMasters:
                 return self._list(request)
         raise FailedPrecondition(f"the request {type(request).__name__} {NEEDS_CLUSTER}")
 
-    def stream(self, make: Callable[[], api.Request[Any]], **_: Any) -> Iterator[JobUpdate | ValuePage]:
+    def stream(self, make: Callable[[], api.Request[Any]], **_: Any) -> Iterator[Any]:
         request = make()
+        if isinstance(request, api.WatchReply):
+            yield self._wait_for_reply(request)
+            return
         if isinstance(request, api.WatchValues):
             yield from self._values(request)
             return
@@ -257,7 +258,7 @@ class EagerMasters:
         with self.scheduler.lock:
             return tuple(job_info(state, state.calls[uid]) for uid in uids if state.calls[uid].outcome is not None)
 
-    def _wait_for_reply(self, request: api.WaitReply) -> bytes:
+    def _wait_for_reply(self, request: api.WatchReply) -> bytes:
         def find_reply() -> bytes:
             with self.scheduler.lock:
                 return workflows.find_reply(self._state, self._find(request.id, request.uid), request.token)

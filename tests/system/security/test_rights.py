@@ -51,7 +51,7 @@ ALLOWED = {
     "|Acknowledge(All)?|GetStack|Publish|GetCheckpoint"
     "|RerunLost|OpenCalls|SubmitCalls|StartJobs|IsHolderDown"
     "|(Deploy|Rollback|Pause|Resume|Delete)App"
-    "|(Keep|Find|Read|Write)Blobs|GetArguments|RenewLeases|SendSignal|WaitReply|UpgradeJob|SetLimit|StartCall",
+    "|(Keep|Find|Read|Write)Blobs|GetArguments|RenewLeases|SendSignal|WatchReply|UpgradeJob|SetLimit|StartCall",
     "operator": "SetProject|(Drain|Undrain|Acknowledge)Executor|RaftTransfer|HoldCluster",
     "admin": "DeleteProject|RaftSnapshot|FinalizeUpgrade|BackupCluster|(Create|List)Tokens?|Revoke.*"
     "|CloseJoining|GetAuthority|.*Secrets?|RotateSecretKey|Report(Master|Executor)",

@@ -31,6 +31,7 @@ WRITES = {
     "PauseApp",
     "ResumeApp",
     "SetLimit",
+    "Publish",
     "CancelJob",
     "CloneJob",
     "CreateSchedule",

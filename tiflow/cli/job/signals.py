@@ -39,7 +39,7 @@ def signal(job_id: str, name: str, text: str | None, key: str | None, ask: bool)
         print_outcome(SentSignal(job_id, name), f"sent signal {name} to job {job_id}")
         return
     try:
-        reply = decode_plain(job._request(name, value, key, None).wait())
+        reply = decode_plain(next(job._replies(name, value, key, None)))
     except NoJson as error:
         raise FailedPrecondition(f"the reply has no JSON form: {error}; use Job.ask in Python") from None
     print_outcome(AnsweredRequest(job_id, name, reply), json.encode(reply).decode())

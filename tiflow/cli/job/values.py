@@ -14,7 +14,7 @@ from tiflow.client.published import ValueReader
 from tiflow.python.encoding import NoJson, decode_plain
 from tiflow.python.json_copy import with_named_floats
 from tiflow.spec.published import CHECKPOINTS, StoredValue
-from tiflow.spec.steps import check_signal_name
+from tiflow.spec.steps import check_name
 
 
 @command(follows=True)
@@ -49,7 +49,7 @@ def values(job_id: str, name: str | None, follow: bool, start: int | None, newes
     if name is None:
         name = CHECKPOINTS
     else:
-        check_signal_name(name)
+        check_name(name)
     client = connect()
     job = client.job(job_id)
     if follow or newest:

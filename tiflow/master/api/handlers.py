@@ -97,7 +97,7 @@ class Services:
             api.RerunLost: self.jobs.rerun_lost,
             api.GetGrid: self.jobs.get_grid,
             api.SendSignal: self.jobs.send_signal,
-            api.WaitReply: self.jobs.wait_reply,
+            api.WatchReply: self.jobs.watch_reply,
             api.GetArguments: self.jobs.get_arguments,
             api.ListSteps: self.repairs.list_steps,
             api.Publish: self.values.publish,

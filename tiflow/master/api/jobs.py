@@ -4,6 +4,7 @@ Every method runs on the leader; on a follower it raises `NotLeader` with the le
 so that an answer is never older than its request.
 """
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -15,7 +16,7 @@ from tiflow.daemon.offload import offload
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from tiflow.master.api.job_list import list_jobs
 from tiflow.master.api.lost_results import is_replaced, is_rerunnable, rerun
-from tiflow.master.api.watch import Watch
+from tiflow.master.api.watch import KEEPALIVE_S, Watch
 from tiflow.master.archive.archive import has_expired
 from tiflow.master.auth.redaction import shown_job, shown_spec, shown_update
 from tiflow.master.context import Context, job_not_found
@@ -332,21 +333,27 @@ class JobService:
             if (job.uid, request.token) not in state.signals:
                 raise FailedPrecondition(f"job {request.id} has ended and no longer accepts signals") from None
 
-    async def wait_reply(self, request: api.WaitReply, caller: Caller) -> bytes:
-        context = self._context
-        start, uid = context.begin_read(), context.state.index.jobs.get(request.id, 0)
+    async def watch_reply(self, request: api.WatchReply, caller: Caller) -> AsyncIterator[bytes]:
+        context, loop = self._context, asyncio.get_running_loop()
+        until_s = loop.time() + request.wait_ms / 1_000
+        state, job = await context.find(await context.read(), request.id, request.uid)
+        uid = job.uid
 
         def is_decided() -> bool:
-            job = context.state.calls.get(uid)
+            present = context.state.calls.get(uid)
             with suppress(FailedPrecondition):
-                return job is None or bool(workflows.find_reply(context.state, job, request.token))
+                return present is None or bool(workflows.find_reply(context.state, present, request.token))
             return True
 
-        if not is_decided():
+        while True:
+            reply = workflows.find_reply(state, job, request.token)
+            yield reply
+            if reply or loop.time() >= until_s:
+                return
             context.record_wait(request.waiter, uid)
-        await context.leader.watchers.until(uid, is_decided, request.wait_ms / 1_000)
-        state, job = await context.find(await context.read(start), request.id, request.uid)
-        return workflows.find_reply(state, job, request.token)
+            await context.leader.watchers.until(uid, is_decided, min(KEEPALIVE_S, until_s - loop.time()))
+            _ = context.leader
+            state, job = await context.find(context.state, request.id, uid)
 
     # ---- changing a job that has ended
 

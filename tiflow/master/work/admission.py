@@ -53,7 +53,7 @@ from tiflow.spec.model import (
 )
 from tiflow.spec.packages import check_sent
 from tiflow.spec.rules import Length, check_fields, is_generated_id
-from tiflow.spec.steps import DATA_BYTES_MAX, check_signal_name
+from tiflow.spec.steps import DATA_BYTES_MAX, check_name
 
 SCHEDULE_BYTES_MAX = 256 << 10  #: of the description of a schedule's runs
 #: see `ids.SubmissionToken` for "#", and `web.route.RouteRequest.submission_token` for "="
@@ -190,7 +190,7 @@ def needs_unique(if_exists: str) -> InvalidField:
 
 def with_signal(admitted: Admitted, signal: StartSignal) -> Admitted:
     """Check the option `signal`, and add it to an admitted job. Raises InvalidArgument."""
-    check_signal_name(signal.name)
+    check_name(signal.name)
     Length(1, DATA_BYTES_MAX).check("signal", signal.data)
     if not admitted.request.unique:
         reason = "needs the option unique, whose key finds the run that receives it; add a key, or use Job.signal"

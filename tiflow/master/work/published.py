@@ -12,7 +12,7 @@ from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.parts import Published
 from tiflow.sched.state.state import State
 from tiflow.spec.published import CHECKPOINTS, Author, ValueBatch, outdated
-from tiflow.spec.steps import check_signal_name
+from tiflow.spec.steps import check_name
 
 
 def take(state: State, batch: ValueBatch) -> None:
@@ -24,7 +24,7 @@ def take(state: State, batch: ValueBatch) -> None:
         for name, data in batch.values:
             by_name[name].append(data)
     for name, values in by_name.items():
-        check_signal_name(name)
+        check_name(name)
         published.publish(state, replace(own, name=name, number=0, values=tuple(values)))
     if batch.checkpoint is not None:
         published.save(state, call, replace(own, values=(batch.checkpoint,)))

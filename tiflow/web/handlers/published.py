@@ -7,6 +7,7 @@ resolve "..".
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
+from operator import attrgetter
 from typing import Annotated, Any
 
 from msgspec import Meta, Struct, json
@@ -18,7 +19,7 @@ from tiflow.errors import Throttled, Unavailable
 from tiflow.rpc import api
 from tiflow.spec.model import Millis
 from tiflow.spec.published import CHECKPOINTS, NEWEST, StoredValue, ValueName, ValuePage, never_published
-from tiflow.spec.steps import check_signal_name
+from tiflow.spec.steps import check_name
 from tiflow.web.handlers.jobs import ELECTION_POLL_S, WAIT_MS_MAX
 from tiflow.web.handlers.results import LINES, PART_BYTES, as_json
 from tiflow.web.route import Parameters, RouteRequest, StreamedResponse
@@ -85,7 +86,7 @@ def _checkpoint_line(one: StoredValue) -> CheckpointLine:
 
 async def get_value(call: RouteRequest) -> NewestValue:
     id, name = call.path["id"], call.query.name
-    check_signal_name(name)
+    check_name(name)
     wait_ms = parse_duration_ms(call.query.wait, "wait", 0, WAIT_MS_MAX)
     page = await _next_page(call, api.WatchValues(id, name, NEWEST, wait_ms), wait_ms)
     if page.values:
@@ -96,7 +97,7 @@ async def get_value(call: RouteRequest) -> NewestValue:
 
 
 async def get_values(call: RouteRequest) -> StreamedResponse:
-    check_signal_name(call.query.name)
+    check_name(call.query.name)
     request = api.WatchValues(call.path["id"], call.query.name, call.query.from_position)
     parts = _parts(call, request, _value_line, follow=call.query.follow)
     return StreamedResponse(parts, LINES, {"x-accel-buffering": "no"})
@@ -124,17 +125,25 @@ async def _parts(
 
 
 async def _next_page(call: RouteRequest, request: api.WatchValues, patience_ms: Millis) -> ValuePage:
-    """Return the first page with values, or else the last page. Outlast a change of leader for `patience_ms`.
+    """Each page needs a new watch. With a slow caller, an open watch would pile up values in a follower."""
+    page: ValuePage = await first_of(call, request, attrgetter("values"), patience_ms)
+    return page
 
-    Each page needs a new watch. With a slow caller, an open watch would pile up values in a follower.
-    """
+
+async def first_of(
+    call: RouteRequest,
+    request: api.WatchValues | api.WatchReply,
+    is_wanted: Callable[[Any], Any],
+    patience_ms: Millis,
+) -> Any:
+    """Return the first wanted message of a watch, or else its last. Outlast elections for `patience_ms`."""
     loop = asyncio.get_running_loop()
     until_s = loop.time() + patience_ms / 1_000
     while True:
         try:
             async with aclosing(call.master.stream(request, call.by)) as pages:
                 async for page in pages:
-                    if page.values:
+                    if is_wanted(page):
                         break
             return page
         except Throttled:

@@ -1,19 +1,18 @@
 """The routes for workflows."""
 
-import asyncio
-from contextlib import suppress
 from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
 from tiflow.base.values import parse_duration_ms
-from tiflow.errors import FailedPrecondition, InvalidArgument, Throttled, Unavailable
+from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python.encoding import encode_plain
 from tiflow.rpc import api
 from tiflow.spec.model import INLINE_BYTES_MAX
 from tiflow.spec.steps import NAME_CHARS_MAX, StepFilter, StepState, signal_token
 from tiflow.views.steps import StepInfo, job_steps
-from tiflow.web.handlers.jobs import ELECTION_POLL_S, WAIT_MS_MAX
+from tiflow.web.handlers.jobs import WAIT_MS_MAX
+from tiflow.web.handlers.published import first_of
 from tiflow.web.handlers.results import as_json
 from tiflow.web.route import Empty, Paging, Parameters, RouteRequest
 
@@ -76,13 +75,7 @@ async def _send(call: RouteRequest) -> str:
 async def ask(call: RouteRequest) -> Answer:
     wait_ms = parse_duration_ms(call.query.wait, "wait", 0, WAIT_MS_MAX)
     token = await _send(call)
-    reply = b""
-    if not wait_ms:
-        reply = await call.ask(api.WaitReply(call.path["id"], token))
-    with suppress(TimeoutError):
-        async with asyncio.timeout(wait_ms / 1_000):
-            while not reply:
-                reply = await _poll(call, token)
+    reply = await first_of(call, api.WatchReply(call.path["id"], token, wait_ms=wait_ms), bool, wait_ms)
     if not reply:
         return Answer(False)
     kind, value = as_json(reply)
@@ -91,17 +84,6 @@ async def ask(call: RouteRequest) -> Answer:
             "the workflow has answered with a value that has no JSON form; use Job.ask in Python"
         )
     return Answer(True, value)
-
-
-async def _poll(call: RouteRequest, token: str) -> bytes:
-    """The workflow already has the request, so a change of the leader must not end the wait."""
-    try:
-        return await call.ask(api.WaitReply(call.path["id"], token, wait_ms=api.WAIT_MS_MAX))
-    except Throttled:
-        raise
-    except Unavailable:
-        await asyncio.sleep(ELECTION_POLL_S)
-        return b""
 
 
 def encode_value(key: str, value: Any) -> bytes:
