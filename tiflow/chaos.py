@@ -2,11 +2,12 @@
 
     python -m tiflow.chaos --master-addrs ip0:10240,ip1:10240,ip2:10240 --duration 20m
 
-The program runs maps and workflows of `tiflow.fake` in turn, and detects three kinds of errors:
+The program runs workflows, maps and long tasks of `tiflow.fake` in turn, and detects four kinds of errors:
 
 - Lost work: a job or a signal that the cluster has accepted disappears, or a job does not succeed in time.
 - Repeated steps: each step returns a random number, so a recorded step that runs again changes its result.
 - Wrong results: a job returns other values than its tasks have computed.
+- Lost progress: a checkpoint goes backwards, or a published value is missing, repeated or out of order.
 
 Jobs that pass are deleted. If a job does not pass, the exit code is 1, and the job is kept for examination.
 The program needs the role submitter.
@@ -20,6 +21,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import Any, TypeVar
 
 import click
@@ -36,6 +38,7 @@ READY_S = 600.0  #: how long to wait for the cluster when the program starts
 POLL_S = 0.2
 TASKS = 8  #: tasks of a map
 ROUNDS = 3  #: rounds of a workflow
+TARGET_TICK = 45  #: of a long task
 KEEP = "7d"  #: whatever the cluster's default is, a job must not expire before it is checked
 
 T = TypeVar("T")
@@ -49,8 +52,38 @@ class Stopped(Exception):
     """The check was stopped, because another job did not pass."""
 
 
+class TickReader:
+    """Checks the events of `fake.count_ticks`, in the order in which a job has published them."""
+
+    def __init__(self) -> None:
+        self.position = 0  #: of the next value
+        self._saved = self._counted = 0
+
+    def take(self, event: str, tick: int) -> None:
+        """Check the next value. Raises Violation."""
+        if event == "resumed" and tick < self._saved:
+            raise Violation(f"the checkpoint has gone back from tick {self._saved} to tick {tick}")
+        if event == "resumed":  # the values before a checkpoint are durable, but the later values may be lost
+            is_next = tick <= self._counted
+        elif event == "counted":
+            is_next = tick == self._counted + 1
+        else:
+            is_next = self._saved < tick == self._counted
+        if not is_next:
+            raise Violation(f"published value {self.position} says {event} {tick}, but follows tick {self._counted}")
+        if event != "counted":
+            self._saved = tick
+        self._counted = tick
+        self.position += 1
+
+    def finish(self, target: int) -> None:
+        """Check that the values of a job that has succeeded are complete. Raises Violation."""
+        if self._saved != target:
+            raise Violation(f"the published values end before tick {target} is saved")
+
+
 class Chaos:
-    """Runs and checks jobs. `within_s` is the time limit for a response, for a map, and for a round of a workflow."""
+    """Runs and checks jobs. `within_s` is the time limit for a response, a job or a round of a workflow."""
 
     def __init__(self, client: Client, within_s: float) -> None:
         self._client = client
@@ -84,7 +117,7 @@ class Chaos:
         """Run one job after another, at least one of each kind. Return their number."""
         passed = 0
         while not passed or time.monotonic() < deadline:
-            for check in (self.check_workflow, self.check_map):
+            for check in (self.check_workflow, self.check_map, self.check_long_task):
                 id = f"chaos-{secrets.token_hex(6)}"
                 try:
                     summary = check(id)
@@ -117,6 +150,15 @@ class Chaos:
         self._finish(job, [recorded[number] for number in sorted(recorded)])
         return f"{len(recorded)} steps kept their recorded results"
 
+    def check_long_task(self, id: str) -> str:
+        """Run, check and delete a task that saves and publishes, and return a summary. Raises Violation."""
+        job = self._start(id, lambda: fake.publish_ticks.options(id=id, keep=KEEP).start(TARGET_TICK))
+        reader = TickReader()
+        self._wait(partial(_read_ticks, job, reader), lambda info: info.ended, "the job did not end")
+        reader.finish(TARGET_TICK)
+        self._finish(job, TARGET_TICK)
+        return f"no checkpoint went backwards, and {reader.position} values were published in order"
+
     def _start(self, id: str, start: Callable[[], Job[Any]]) -> Job[Any]:
         try:
             return self._retry(start, self._within_s)
@@ -140,7 +182,7 @@ class Chaos:
                 raise Violation(f"{problem} within {self._within_s:g} s: {reasons}")
             self._pause()
 
-    def _finish(self, job: Job[Any], wanted: list[int]) -> None:
+    def _finish(self, job: Job[Any], wanted: object) -> None:
         """Delete the job if it has the wanted result. Raises Violation otherwise."""
         result = self._retry(job.result, self._within_s)
         if result != wanted:
@@ -177,6 +219,17 @@ def _read_stamps(job: Job[Any], recorded: dict[int, int]) -> JobInfo:
         if found[number] != stamp:
             raise Violation(f"step {number} was recorded with the result {stamp}, but ran again: {found[number]}")
     recorded.update(found)
+    return info
+
+
+def _read_ticks(job: Job[Any], reader: TickReader) -> JobInfo:
+    """Read a long task, and check the values that it has published since the last time. Raises Violation."""
+    info = job.info()
+    count = sum(one.count for one in info.published)
+    if count < reader.position:
+        raise Violation(f"{reader.position} values were published, but only {count} are left")
+    for event, tick in islice(job.follow(fake.TICKS, start=reader.position), count - reader.position):
+        reader.take(event, tick)
     return info
 
 

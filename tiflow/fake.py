@@ -6,13 +6,18 @@ worker of the TiDB tiflow engine's FakeJob (`tiflow.web.engine`). `tiflow.chaos`
 
 import secrets
 import time
+from collections.abc import Callable
 
+from tiflow.python.running import CurrentAttempt
 from tiflow.sdk.current import current
+from tiflow.sdk.publishing import publish
 from tiflow.sdk.task import task
 from tiflow.sdk.waiting import gather
 from tiflow.sdk.workflow import signal, workflow
 
 TICK_S = 0.05  #: the period of the engine's event loop
+TICKS_PER_SAVE = 20  #: each checkpoint costs a log entry
+TICKS = "ticks"  #: the name under which `publish_ticks` publishes
 WORK_S = 0.2  #: duration of a call, which gives faults the time to hit it
 RETRIES = 20  #: a fault that kills only the process of a call counts as a failure of that call
 KEEP_WARM = "5s"  #: a test must not leave idle worker processes behind
@@ -24,24 +29,52 @@ class InjectedError(Exception):
     """A failure on purpose, after which the call is retried."""
 
 
-def count_ticks(settings: dict[str, int]) -> int:
-    """Count to `target_tick`, and return the count.
+class CheckpointError(Exception):
+    """The cluster has returned another checkpoint than the newest one."""
 
-    If `inject_error_ms` is not 0, each attempt fails after that time, and the next attempt counts on from there.
+
+def count_ticks(settings: dict[str, int], note: Callable[[str, int], object] = lambda _event, _tick: None) -> int:
+    """Count from the checkpoint to `target_tick`, and return the count.
+
+    Args:
+        settings: If `inject_error_ms` is not 0, each attempt fails after that time.
+        note: Called with "resumed", "counted" or "saved" and with the tick, once that has happened.
+
+    Raises:
+        CheckpointError: The checkpoint has changed since this attempt last read or saved it.
     """
-    target = settings["target_tick"]
+    target = stop = settings["target_tick"]
     attempt = current()
-    start, stop = 0, target
+    saved = attempt.checkpoint or 0
+    note("resumed", saved)
     if settings["inject_error_ms"]:
         per_attempt = max(1, round(settings["inject_error_ms"] / 1_000 / TICK_S))
-        start = (attempt.attempt - 1) * per_attempt
-        stop = min(start + per_attempt, target)
-    for tick in range(start, stop):
+        stop = min(saved + per_attempt, target)
+    for tick in range(saved + 1, stop + 1):
         time.sleep(TICK_S)
-        attempt.report(tick + 1, target)
+        attempt.report(tick, target)
+        note("counted", tick)
+        if tick % TICKS_PER_SAVE == 0 or tick == stop:
+            _replace_checkpoint(attempt, saved, tick)
+            saved = tick
+            note("saved", saved)
     if stop < target:
         raise InjectedError(f"at tick {stop} of {target}")
     return target
+
+
+def _replace_checkpoint(attempt: CurrentAttempt, old: int, new: int) -> None:
+    found = attempt.checkpoint or 0
+    if found != old:
+        raise CheckpointError(f"the checkpoint was tick {old}, but now is tick {found}")
+    attempt.save(new)
+
+
+@task(retries=RETRIES, backoff="100ms", backoff_max="1s", keep_warm=KEEP_WARM)
+def publish_ticks(target: int) -> int:
+    """Count in at least two attempts, and publish each event with its tick under the name TICKS."""
+    settings = {"target_tick": target, "inject_error_ms": round(1_000 * TICK_S * (target - 1))}
+    return count_ticks(settings, lambda event, tick: publish(TICKS, (event, tick)))
 
 
 @task(retries=RETRIES, backoff="100ms", backoff_max="1s", keep_warm=KEEP_WARM)

@@ -74,7 +74,27 @@ class Cluster:
         self.deleted += 1
 
 
-def run(monkeypatch: pytest.MonkeyPatch, cluster: Any, within_s: float = 60) -> int:
+class LongTask(Cluster):
+    """Stands in for a job of `fake.publish_ticks`, which counts to 3. `events` is like "r0 c1 s1"."""
+
+    def __init__(self, events: str = "r0 c1 s1 c2 r1 c2 r2 c3 s3") -> None:
+        super().__init__("")
+        names = {"r": "resumed", "c": "counted", "s": "saved"}
+        self.values = [(names[letter], int(tick)) for letter, tick in events.split()]
+
+    def info(self, details: bool = False) -> SimpleNamespace:
+        return SimpleNamespace(state="succeeded", ended=True, published=[SimpleNamespace(count=len(self.values))])
+
+    def follow(self, _: str, start: int) -> list[tuple[str, int]]:
+        return self.values[start:]
+
+    def result(self) -> Any:
+        return 3
+
+
+def run(monkeypatch: pytest.MonkeyPatch, cluster: Any, within_s: float = 60, task: LongTask | None = None) -> int:
+    monkeypatch.setattr(chaos, "TARGET_TICK", 3)
+    monkeypatch.setattr(fake, "publish_ticks", task or LongTask())
     monkeypatch.setattr(chaos, "POLL_S", 0)
     monkeypatch.setattr(fake, "square", cluster)
     monkeypatch.setattr(fake, "stamp_rounds", cluster)
@@ -83,9 +103,9 @@ def run(monkeypatch: pytest.MonkeyPatch, cluster: Any, within_s: float = 60) -> 
 
 @pytest.mark.parametrize("defect", ["", "loses a response"])
 def test_jobs_that_pass_are_deleted(monkeypatch: pytest.MonkeyPatch, defect: str):
-    cluster = Cluster(defect)
+    cluster, task = Cluster(defect), LongTask()
 
-    assert run(monkeypatch, cluster) == cluster.deleted == 2
+    assert run(monkeypatch, cluster, task=task) == cluster.deleted + task.deleted == 3
 
 
 @pytest.mark.parametrize(
@@ -108,6 +128,23 @@ def test_a_defect_is_detected_and_its_job_is_kept(monkeypatch: pytest.MonkeyPatc
         run(monkeypatch, cluster, within_s=0)
 
     assert cluster.deleted == (1 if cluster.squares else 0), "only the workflow before a map has passed"
+
+
+@pytest.mark.parametrize(
+    ("events", "message"),
+    [
+        ("r0 c1 s1 c2 s2 r1", "the checkpoint has gone back from tick 2 to tick 1"),
+        ("r0 c1 r1 r0", "the checkpoint has gone back from tick 1 to tick 0"),
+        ("r0 c1 r2", "value 2 says resumed 2, but follows tick 1"),
+        ("r0 c1 c1", "value 2 says counted 1"),
+        ("r0 c2 c1", "value 1 says counted 2"),
+        ("r0 c1 s1 s1", "value 3 says saved 1"),
+        ("r0 c1 c2 c3", "end before tick 3 is saved"),
+    ],
+)
+def test_lost_progress_is_detected(monkeypatch: pytest.MonkeyPatch, events: str, message: str):
+    with pytest.raises(Violation, match=message):
+        run(monkeypatch, Cluster(""), task=LongTask(events))
 
 
 def test_a_violation_is_the_exit_code_1(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):

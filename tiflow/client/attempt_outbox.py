@@ -2,6 +2,7 @@
 
 `publish` does not wait for the cluster. A thread sends the values in batches, which saves log entries.
 Saving a checkpoint and ending the attempt both wait for all earlier values, so no later attempt skips a lost value.
+Requests outlast any outage of the masters, because the executor ends an attempt that may no longer run.
 """
 
 import threading
@@ -101,7 +102,7 @@ class _Outbox:
                 self._filling, self._filled_bytes = [], 0
 
     def _send(self, batch: ValueBatch) -> None:
-        """After any error other than a refusal, the batch stays for the next try."""
+        """If a signal handler interrupts this, the batch stays for the next try."""
         try:
             _ask(api.Publish(batch), self._author)
         except Rejected:
@@ -117,8 +118,6 @@ class _Outbox:
                     self.flush()
                 except Rejected as refusal:
                     self._refusal = refusal
-                except (Unavailable, OutcomeUnknown):
-                    pass
             self._is_closed.wait(PAUSE_S)
             with self._lock:
                 if self._refusal or self._is_closed.is_set() or not self._filling:
@@ -132,7 +131,10 @@ class _Outbox:
 
 
 def _ask(request: api.Request[Any], author: Author) -> Any:
-    try:
-        return connect.client_of_worker()._masters.call(request)
-    except Unauthenticated as error:  # the token of a task expires with its attempt
-        raise outdated(author) from error
+    while True:
+        try:
+            return connect.client_of_worker()._masters.call(request)
+        except Unauthenticated as error:  # the token of a task expires with its attempt
+            raise outdated(author) from error
+        except (Unavailable, OutcomeUnknown):
+            time.sleep(PAUSE_S)

@@ -167,8 +167,9 @@ class CurrentAttempt(NamedTuple):
     def save(self, value: object) -> None:
         """Store a checkpoint from which the next attempt can continue, and return once it is durable.
 
-        This takes a few milliseconds. It counts for the option `heartbeat`, and also works during the grace period
-        of an attempt that is being stopped. Outside the cluster, the checkpoint lasts only for this call.
+        This takes a few milliseconds, or waits until the masters are available again. It counts for the option
+        `heartbeat`, and also works during the grace period of an attempt that is being stopped. Outside the cluster,
+        the checkpoint lasts only for this call.
 
         Args:
             value: Any picklable value of up to 64 KiB, such as an offset or the path of a file.

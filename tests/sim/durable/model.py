@@ -10,6 +10,7 @@ from msgspec import Struct, msgpack
 from msgspec.structs import astuple
 
 from tests.sim.durable.process import Process
+from tests.sim.durable.values import Value, Values
 from tests.sim.raft.ledger import Violation
 from tiflow.master.work.steps import rows_of, step_of
 from tiflow.python import calls
@@ -63,6 +64,12 @@ class KnownJob(Struct):
     received: list[str] = []  #: the names of the signals that earlier rounds have received
     received_at_end: list[str] = []  #: the same, once this round has ended
     values: set[tuple[int, ...]] = set()  #: those that earlier rounds have recorded, which started jobs may outlive
+    # The remaining fields are for `values.Values`.
+    checkpoints: dict[str, Value] = {}  #: by effect
+    published: list[tuple[str, Value]] = []  #: what readers have seen, with the names
+    unrepeated: set[Value] = set()  #: the published values, except those of the steps that a user has repeated
+    batches: set[int] = set()  #: the serials of the batches that were taken
+    has_rewound: bool = False
 
     def copy(self) -> "KnownJob":
         job = KnownJob(*map(copy, astuple(self)))
@@ -72,6 +79,8 @@ class KnownJob(Struct):
 
 class Model:
     """Violations are stored, because the runtime would catch them as exceptions of the user."""
+
+    values: Values  #: set by the world
 
     def __init__(self, rng: Random, state: Callable[[], State], blobs: dict[Blob, bytes]) -> None:
         self.jobs: defaultdict[int, KnownJob] = defaultdict(KnownJob)
@@ -296,6 +305,9 @@ class Model:
             known.ended.pop(child_step, None)
         if not from_step:
             return
+        first, known.has_rewound = (known.round, from_step), True
+        known.checkpoints = {one.effect: one for one in known.checkpoints.values() if (one.round, one.step) < first}
+        known.unrepeated = {one for one in known.unrepeated if (one.round, one.step) < first}
         unclaimed = {number for step in known.ended.values() for number in step.spec.unclaimed}
         for number, step in list(known.ended.items()):
             is_revived = step.outcome == FUTURE_CANCELED and number not in steps

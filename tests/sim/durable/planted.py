@@ -1,13 +1,14 @@
 """Planted bugs in workflows; see tests.sim.raft.planted."""
 
 from tests.sim.raft.planted import Edit, Plant
+from tiflow.master.work import published as batches
 from tiflow.master.work import step_requests
 from tiflow.replay import perform
 from tiflow.replay.check import CheckLedger
 from tiflow.replay.futures import Waiter
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.replay import Replay
-from tiflow.sched.actions import calls, jobs
+from tiflow.sched.actions import calls, jobs, published
 from tiflow.sched.actions.recovery import takeover, unarchiving
 from tiflow.sched.actions.repairs import retrying, upgrading
 from tiflow.sched.actions.repairs.selection import Selection
@@ -32,6 +33,23 @@ _CHAIN = [
     ["attempt", [["result", 0, None]], [["sleep", 0]], [], False],
 ]
 _FAILURES = {"retry": 0.06, "failures": 0.5}
+_VALUES = {"values": True}
+#: a step that has failed, and so has kept its checkpoint, has the same number as a step of the next round
+_ROUNDS = _VALUES | {"failures": 0.5, "first": [_HANDLED, _HANDLED, ["renew", [_HANDLED] * 3, None]]}
+_RESENDS = {"reconnect": 0.02, "repeat_request": 0.05}
+_FAILS_LAST = {"failures": 0.5, "first": [_HANDLED] * 3}
+_PUBLISHES_KNOWN_STEP = Edit(
+    process,
+    "publish",
+    "workflow = _admit_step(state, holder, spec)",
+    """if _workflow_of(state, holder) and (holder.uid, spec.number) in state.steps:
+        return published.publish(state, Published(holder.uid, spec.name, 0, (value,), 0))
+    workflow = _admit_step(state, holder, spec)""",
+)
+_NEWEST_ATTEMPT = (
+    "call_with_fence(state, author.fence) "
+    "or next((one for one in state.calls.values() if one.request.key == author.key), None)"
+)
 
 
 def _plant(owner, function, before, after, changes=None, seed=0):
@@ -120,6 +138,38 @@ PLANTS = {
         "else:",
         'elif table != "signals":',
         _RETRIES | {"archive": 0.1, "signal": 0.05},
+    ),
+    # checkpoints and published values
+    "outdated-attempt-saves": _plant(
+        batches, "_own_checkpoint", "call_with_fence(state, author.fence)", _NEWEST_ATTEMPT, _VALUES | _KILLS
+    ),
+    "recorded-step-saves": _plant(batches, "_own_checkpoint", "(call.uid, task) in state.steps", "False", _VALUES),
+    "older-save-wins": _plant(published, "save", "old.serial >= row.serial", "old.serial == row.serial", _VALUES),
+    "batch-published-twice": _plant(published, "publish", "if row.key and", "if False and", _VALUES),
+    "request-publishes-twice": Plant((_PUBLISHES_KNOWN_STEP,), (0,), _VALUES | _RESENDS),
+    "replay-publishes-again": Plant(
+        (_PUBLISHES_KNOWN_STEP, Edit(Replay, "publish", "spec.number not in self.ledger.steps", "True")),
+        (0,),
+        _VALUES | {"reconnect": 0, "repeat_request": 0, "change_leader": 0},
+    ),
+    "restart-not-marked": _plant(published, "publish", "restarts=restarts", "restarts=False", _VALUES | _KILLS),
+    "checkpoint-leaks-into-next-round": Plant(
+        (
+            Edit(batches, "checkpoint_of", " or row.key != author.key", ""),
+            Edit(published, "forget_old_values", "forget_checkpoints(state, uid)", "False"),
+        ),
+        (0,),
+        _ROUNDS,
+    ),
+    "round-drops-newest-values": _plant(published, "forget_old_values", " - VALUES_KEPT", "", _ROUNDS),
+    "from-keeps-checkpoints": _plant(
+        rewinding, "rewind_slice", "if rewind.from_step and", "if False and", _VALUES | _REPEATS | _FAILS_LAST
+    ),
+    "failure-deletes-checkpoint": _plant(
+        process, "record_step", " and outcome.code is Code.SUCCEEDED", "", _VALUES | _FAILURES
+    ),
+    "values-not-unarchived": _plant(
+        unarchiving, "_store_parts", "else:", 'elif table != "published":', _VALUES | _FAILURES | {"archive": 0.1}
     ),
     # restores
     "child-key-from-revision": _plant(

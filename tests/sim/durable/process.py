@@ -45,6 +45,7 @@ class Process:
         self.unconfirmed: list[str] = []  #: what the function has seen since that step
         self.ran: list[int] = []  #: the steps that have run in this process
         self.version = spec.work.program.id
+        self.values, self.is_check = model.values, bool(spec.work.checks)
         if spec.work.checks:  # it may read steps while a retry changes them, so only an effect is a violation
             self.uid = spec.work.checks.uid
             self.model = Mock(jobs=model.jobs, effect=lambda *_: model.violate("a check has run a step"))
@@ -68,6 +69,7 @@ class Process:
         """Run until the next boundary."""
         Process.current = self
         os.environ.update(TIFLOW_JOB_ID=self.assignment.job_id, TIFLOW_JOB_UID=str(self.uid))
+        os.environ["TIFLOW_INDEX"] = str(self.assignment.start)
         running.set_current(self._current)
         try:
             self._greenlet.throw(error) if error else self._greenlet.switch()

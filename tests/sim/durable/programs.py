@@ -86,6 +86,7 @@ def draw(rng: Random, length: int, depth: int = 2) -> list[Any]:
 @tiflow.task
 def act(name: str, seen: int, size: int, *inputs: Any) -> tuple[Any, ...]:
     process, step = Process.current, tiflow.current()
+    process.values.use_in_step(name.partition("#")[0], seen)
     process.pause("before the effect")
     for value in _values(inputs):
         process.model.check_value(process, value)
@@ -264,6 +265,10 @@ class _Run:
             self.sleep(5)
             program = [["signal", signal, None], *program]
         tiflow.continue_as_new(program, f"{self._name}/next")
+
+    def publish(self, name: str) -> None:
+        """Only `values.add_to` puts this operation into programs."""
+        self._process.values.use_in_function(name, self.seen)
 
     def fail(self) -> None:
         raise Failure(self.seen)

@@ -4,13 +4,14 @@ import io
 import os
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, redirect_stderr
+from contextlib import closing, contextmanager, nullcontext, redirect_stderr
+from copy import deepcopy
 from hashlib import sha256
 from random import Random
 from types import SimpleNamespace
 from unittest import mock
 
-from tests.sim.durable import disasters, limits, programs
+from tests.sim.durable import disasters, limits, programs, values
 from tests.sim.durable.faults import RATES, Faults
 from tests.sim.durable.upgrades import Upgrades
 from tests.sim.durable.world import World
@@ -54,8 +55,9 @@ def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
     has_disasters = not changes and seed % 2
     has_limits = changes.get("limits", not changes and seed % 5 == 4)
     has_upgrades = changes.get("upgrades", not changes and seed % 10 == 8)
+    has_values = changes.get("values", not changes and seed % 7 in (1, 3, 6))
     risks = {name: changes.get(name, most * has_disasters) for name, most in disasters.RATES.items()}
-    with simulation(rng, trace) as world:
+    with simulation(rng, trace) as world, world.values.turned_on() if has_values else nullcontext():
         if changes.get("parks", not changes and seed % 3 != 0):
             world.parked = []
         operator = disasters.Disasters(world, chance)
@@ -67,6 +69,9 @@ def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
             if rng.random() < changes.get("strays", 0.1) and not upgrades:
                 program.insert(rng.randint(0, len(program)), ["stray", rng.choice(programs.STRAYS)])
             program = [*changes.get("first", ()), *program, *changes.get("last", ())]
+            if has_values:
+                program = deepcopy(program)  # it shares operations with `changes`
+                values.add_to(rng, program)
             held = limits.add_limits(rng, program, number) if has_limits else ()
             if changes.get("guards"):
                 world.stops_slowly = True

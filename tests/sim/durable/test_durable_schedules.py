@@ -59,6 +59,14 @@ def test_schedules_make_progress_and_violate_no_invariant():
         assert counts[what] >= 5, counts
     for what in ("restores", "moves", "rebuilds", "empty starts", "effects after a loss", "rounds"):
         assert counts[what] >= 3, counts
+    for what in (
+        "values of steps",
+        "values of functions",
+        "repeated batches",
+        "outdated batches",
+        "checkpoints resumed",
+    ):
+        assert counts[what] >= 3, counts
     assert counts["finished"] >= 15, counts
 
 

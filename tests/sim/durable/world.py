@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from tests.sim.durable import programs
 from tests.sim.durable.model import Model, is_paused_by_restore
 from tests.sim.durable.process import Process
+from tests.sim.durable.values import Values
 from tests.sim.raft.ledger import Violation
 from tests.sim.raft.loop import Clock, Loop
 from tests.sim.raft.world import Trace
@@ -121,6 +122,7 @@ class World:
         self.rng, self._trace, self.clock = rng, trace, Clock()
         self.machine, self.replica = Machine(BOUNDS), Machine(BOUNDS)
         self.model = Model(rng, lambda: self.state, blobs)
+        self.values = self.model.values = Values(self)
         self.calls = {name: StepCalls() for name in EXECUTORS}
         self.sessions: dict[str, Session] = {}
         self.processes: list[Process] = []
@@ -221,6 +223,7 @@ class World:
         for key, _, new in applied.changes.get("steps", ()):
             self.trace("step", key, new and (new.spec.kind, new.outcome))
         self.model.check_state(self.state)
+        self.values.check()
         self.model.raise_violation()
         for call in sorted(granted, key=lambda call: call.lease.fence):
             self.start_process(call)
@@ -371,7 +374,7 @@ class World:
 
     def step(self) -> bool:
         """Let a random one of the possible events happen. Return whether there was one."""
-        events: list[Event] = []
+        events: list[Event] = [*self.values.events()]
         late: list[Event] = []
         for process in self.processes:
             if process.end is not None:

@@ -32,10 +32,11 @@ class Attempt:
     key: str  #: the idempotency key, which identifies the task
     number: int
     fence: int
-    detail: int  #: the position of a step, or the scheduled time of a run
+    detail: int  #: the position of a step, the scheduled time of a run, or the checkpoint that the attempt has read
     host: str  #: the network namespace of the executor
     begin_s: float  #: the first sign of life
     end_s: float  #: the last sign of life
+    saved: int = 0  #: the newest checkpoint whose `save` has returned
 
     def __str__(self) -> str:
         return f"attempt {self.number} of {self.kind} in job {self.job} ({self.begin_s:.3f} to {self.end_s:.3f})"
@@ -55,10 +56,12 @@ def read_attempts(lines: Iterable[str], freezes: Sequence[Freeze] = ()) -> list[
             continue  # the task was killed while it wrote the line
         if any(freeze.excuses(fields["host"], at_s) for freeze in freezes):
             continue
+        saved = fields.pop("saved", 0)
         identity = tuple(fields.values())
         if identity not in attempts:
             attempts[identity] = Attempt(**fields, begin_s=at_s, end_s=at_s)
         attempts[identity].end_s = at_s
+        attempts[identity].saved = saved
     return sorted(attempts.values(), key=lambda attempt: attempt.begin_s)
 
 
@@ -103,6 +106,17 @@ def repeated_steps(steps: Iterable[Attempt]) -> list[str]:
         for step, later in permutations(group, 2):
             if step.detail < later.detail and step.end_s >= later.begin_s:
                 problems.append(f"step {step.detail}, {step}, ran after step {later.detail} had begun: {later}")
+    return problems
+
+
+def old_checkpoints(attempts: Iterable[Attempt]) -> list[str]:
+    """No attempt reads a checkpoint that is older than a checkpoint which an earlier attempt has read or saved."""
+    problems = []
+    for group in _grouped(attempts, lambda attempt: attempt.key):
+        for earlier, later in permutations(group, 2):
+            known = max(earlier.detail, earlier.saved)
+            if earlier.fence < later.fence and later.detail < known:
+                problems.append(f"{later} has read the checkpoint {later.detail}, but {earlier} had {known}")
     return problems
 
 

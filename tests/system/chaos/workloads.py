@@ -9,6 +9,7 @@ import threading
 import traceback
 from collections import Counter
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from hashlib import sha256
 from itertools import count
@@ -23,6 +24,8 @@ from tests.system.chaos import record
 from tests.system.chaos.deployed_app import NAME, DeployedApp
 from tests.system.chaos.patience import KEEP_S, PATIENCE_S, UNANSWERED, delete, patiently
 from tests.system.chaos.record import Attempt
+from tiflow import fake
+from tiflow.chaos import TickReader
 from tiflow.client.job import task_ends
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
 
@@ -104,6 +107,36 @@ class LongCalls(Workload):
         job = self.call(id, "hold", seconds)
         expect(self.value(self.result(job)), seconds)
         delete(job)
+
+
+class CheckpointedCalls(Workload):
+    """Long calls that continue from their checkpoints, each with a reader that follows its values all the time."""
+
+    name = "counts"
+    lanes = 2
+
+    def run(self, id: str, rng: random.Random) -> None:
+        target = rng.randrange(40, 300)
+        job = self.call(id, "count", target, rng.choice((0, 1_500, 4_000)))
+        reader = TickReader()
+
+        def follow() -> None:
+            for event, tick in job.follow(fake.TICKS, start=reader.position):
+                reader.take(event, tick)
+
+        with ThreadPoolExecutor(1) as thread:
+            following = thread.submit(patiently, follow)
+            try:
+                expect(self.value(self.result(job)), target)
+            except BaseException:
+                patiently(job.cancel)  # otherwise the reader would never end
+                raise
+            following.result()
+        reader.finish(target)
+        delete(job)
+
+    def check(self, attempts: Sequence[Attempt]) -> list[str]:
+        return record.old_checkpoints(record.of_kind(attempts, "count"))
 
 
 class LimitedCalls(Workload):
@@ -251,6 +284,7 @@ class Schedule:
 WORKLOADS = (
     QuickMaps,
     LongCalls,
+    CheckpointedCalls,
     LimitedCalls,
     Workflows,
     UpgradedWorkflows,

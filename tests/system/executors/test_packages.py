@@ -88,13 +88,14 @@ def test_tasks_get_exactly_their_packages_and_tiflow_still_works(cluster: Cluste
     def look() -> tuple[object, ...]:
         import multiprocessing
 
+        tiflow.current().save(Answer())
         found = [version(name) for name in ("shop", "msgspec", "cloudpickle", "grpc", "pytest")]
         code = "import msgspec as m, tiflow; tiflow.connect(); import cloudpickle as c; print(m.VERSION, c.VERSION)"
         child = subprocess.check_output([sys.executable, "-Pc", code], text=True)
         with multiprocessing.get_context("spawn").Pool(1) as pool:
             spawned = pool.apply(version, ["shop"])
         nested = tiflow.task(version).submit("shop").result()
-        return Answer(), found, child, spawned, nested, version("msgspec")
+        return tiflow.current().checkpoint, found, child, spawned, nested, version("msgspec")
 
     look.__module__ = version.__module__ = "__main__"
     with cluster.client().executor(

@@ -62,6 +62,7 @@ class Workload:
             with tiflow.connect(timeout=WAIT_S) as client:
                 while not stop.exists():
                     assert start(client, bytes, LARGE_BYTES).result() == bytes(LARGE_BYTES)
+                    tiflow.current().save((tiflow.current().checkpoint or 0) + 1)
                     with rounds.open("a") as file:
                         file.write(".")
                     time.sleep(0.3)

@@ -19,7 +19,7 @@ from tiflow.security.certificates import Authority, create_authority
 pytestmark = pytest.mark.tier(2)
 
 SHOP = """
-import hashlib, os, pathlib, tiflow
+import hashlib, os, pathlib, threading, tiflow
 PADDING = {padding!r}
 
 @tiflow.task
@@ -51,6 +51,19 @@ def order(name, argument):
     shipment.submit(f"{{name}}/shipment").result()
     charge.submit(f"{{name}}/order", value).result()
 
+@tiflow.task
+def migrate():
+    if row := tiflow.current().checkpoint:
+        tiflow.publish("state", "resumed")
+        return row
+    tiflow.current().save(7)
+    tiflow.publish("state", "saved")
+    threading.Event().wait()
+
+@tiflow.workflow
+def migration():
+    return migrate()
+
 @tiflow.workflow(cron="@yearly")
 def report():
     return pathlib.Path("report.txt").read_text()
@@ -80,7 +93,7 @@ def blob_files(cluster: Cluster, name: str) -> list[Path]:
 def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
     new_cluster: Callable[..., Cluster], tmp_path: Path
 ):
-    old = new_cluster(masters=1, executors=1, slots=3)
+    old = new_cluster(masters=1, executors=1, slots=5)
     client, checkout, ledger, backup = old.client(), tmp_path / "checkout", tmp_path / "ledger", tmp_path / "backup"
     checkout.mkdir()
     write_app(checkout, SHOP.format(padding=os.urandom(6_000).hex(), ledger=str(ledger)))
@@ -94,6 +107,8 @@ def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
     items = [os.urandom(100).hex() for _ in range(400)]
     start_map(client, "builtins:len", items, id="items", selectors=["new"])
     start_map(client, "builtins:bytes", [100_000], id="ended").wait(timeout=60)
+    for name in ("migrate", "migration"):
+        client.function(f"shop/{name}").options(id=name).start().get("state", timeout=60)
     old.cli("cluster", "backup", str(backup), check=True)
     shutil.copytree(old.data_dir("m1") / "secret-keys", tmp_path / "keys/secret-keys")
     client.job("payment-a").signal("pay")
@@ -123,6 +138,9 @@ def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
     assert len({line.split()[1] for line in charged}) == 3
     assert ledger.read_text().splitlines() == charged
     assert list(client.job("items").results()) == [200] * 400
+    for name in ("migrate", "migration"):
+        assert client.job(name).result(60) == 7
+        assert list(client.job(name).follow("state")) == ["saved", "resumed"]
     assert client.function("shop/report").start().result() == "all is well"
     with pytest.raises(tiflow.TaskFailed, match="backups omit the large results of ended jobs"):
         list(client.job("ended").results())

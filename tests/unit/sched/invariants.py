@@ -7,11 +7,12 @@ from typing import Any
 from tiflow.sched.actions.lookup import earlier_call, jobs_with_key
 from tiflow.sched.plan.fit import capacity_of
 from tiflow.sched.state import sizes
-from tiflow.sched.state.calls import ENDED, Call, Kind, Phase, Role
+from tiflow.sched.state.calls import ENDED, Call, Code, Kind, Phase, Role
 from tiflow.sched.state.index import OWNER_KINDS, Index, ProjectUsage
 from tiflow.sched.state.parts import WHOLE, Step, Work
 from tiflow.sched.state.state import State
 from tiflow.spec.model import DEVICE
+from tiflow.spec.published import CHECKPOINTS
 from tiflow.spec.steps import SIGNAL
 
 
@@ -25,6 +26,7 @@ def check(state: State) -> None:
     _check_executors(state)
     _check_maps(state)
     _check_workflows(state)
+    _check_published(state)
     _check_inputs(state)
     _check_schedules(state)
     for uid, _, _ in state.index.parts:
@@ -180,6 +182,26 @@ def _check_step(state: State, workflow: Call, step: Step) -> None:
         call = state.calls[step.call]
         assert (call.owner, call.position) == (step.uid, step.number), step
         assert call.outcome is None or _has_chore(state, call.uid, Work.SETTLE), f"{step} has missed its outcome"
+
+
+def _check_published(state: State) -> None:
+    """The values of a name have no gaps, and a call that has succeeded has no checkpoint."""
+    stops: dict[tuple[int, str], int] = {}
+    for key, row in sorted(state.published.items()):
+        assert (row.uid, "published", key) in state.index.parts, f"{row} would outlive its call"
+        holder = state.calls.get(row.uid)
+        if holder is None:
+            continue
+        assert row.values, row
+        assert row.project == holder.request.project, row
+        if row.name != CHECKPOINTS:
+            assert holder.request.id, f"nobody can read {row}"
+            assert stops.get((row.uid, row.name), row.number) == row.number, f"values are missing before {row}"
+            stops[row.uid, row.name] = row.stop
+        elif holder.kind is Kind.CALL:
+            assert holder.phase is not Phase.SUCCEEDED, row
+        elif holder.kind is Kind.WORKFLOW and (step := state.steps.get((row.uid, row.number))):
+            assert step.outcome is None or step.outcome.code is not Code.SUCCEEDED, row
 
 
 def _check_schedules(state: State) -> None:

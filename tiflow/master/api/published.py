@@ -30,8 +30,6 @@ class ValueService:
         context, loop = self._context, asyncio.get_running_loop()
         until_s, start = loop.time() + request.wait_ms / 1_000, request.start
         state, job = await context.find(await context.read(), request.id, request.uid)
-        if state.is_expired:
-            raise has_expired(request.id, "its published values cannot be read")
         uid = job.uid
 
         def is_due() -> bool:
@@ -41,6 +39,8 @@ class ValueService:
             )
 
         while True:
+            if state.is_expired:  # this can happen between two pages, and must not look like the end of the values
+                raise has_expired(request.id, "its published values cannot be read")
             page = page_of(state, job, request.name, start)
             yield page
             if page.values and start != NEWEST:

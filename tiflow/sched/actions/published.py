@@ -98,7 +98,14 @@ def save(state: State, call: Call, row: Published) -> None:
     check_quota(state, row.project, Level.DONE, added_bytes)
     state.published.put(row)
     if call.lost_on and (old is None or old.values != row.values):  # it makes progress, so it may lose more executors
-        state.calls.put(replace(call, lost_on=()))
+        _forgive_losses(state, call)
+
+
+def _forgive_losses(state: State, call: Call) -> None:
+    state.calls.put(replace(call, lost_on=()))
+    if call.kind is Kind.WORKFLOW:
+        progress = state.workflows[call.uid]
+        state.workflows.put(replace(progress, forgiven_losses=progress.forgiven_losses + len(call.lost_on)))
 
 
 def forget_checkpoints_of(state: State, call: Call) -> None:

@@ -151,6 +151,9 @@ class WorkflowRow(Record, frozen=True):
     #: Set while a chore deletes steps, and the function must not run. In a child that has ended, this is how the
     #: child will continue when its parent adopts it.
     rewind: Rewind | None = None
+    #: The losses that checkpoints have removed from `Call.lost_on` since the last step was added. They still count as
+    #: attempts of the step that runs in the process of the workflow.
+    forgiven_losses: int = 0
 
     @property
     def is_deleting_steps(self) -> bool:

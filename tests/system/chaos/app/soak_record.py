@@ -9,7 +9,7 @@ import tiflow
 EVERY_S = 0.05
 
 
-def stay_alive(kind: str, seconds: float, detail: int = 0) -> list[object]:
+def stay_alive(kind: str, seconds: float, detail: int = 0, saved: int = 0) -> list[object]:
     """Run for `seconds`, and keep recording that this attempt is alive. Return its key and its fencing token.
 
     The time comes from the monotonic clock, which all processes of the machine share, and which nobody can set.
@@ -22,6 +22,7 @@ def stay_alive(kind: str, seconds: float, detail: int = 0) -> list[object]:
         "number": attempt.attempt,
         "fence": attempt.fence,
         "detail": detail,
+        "saved": saved,
         "host": os.readlink("/proc/self/ns/net"),
     }
     end_s = time.monotonic() + seconds

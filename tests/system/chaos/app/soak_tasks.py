@@ -7,6 +7,7 @@ from soak_record import stay_alive
 from soak_version import VERSION
 
 import tiflow
+from tiflow import fake
 
 KEEP_WARM = "5s"
 #: With `retries=-1`, a task is never given up, however many executors it loses.
@@ -43,6 +44,19 @@ def member(seconds):
 @task
 def tick(due: datetime = tiflow.SCHEDULED):
     stay_alive("tick", 0.1, detail=int(due.timestamp()))
+
+
+@task
+def count(target, inject_error_ms):
+    """Record the checkpoint that this attempt has read, and the newest checkpoint whose `save` has returned."""
+    newest = {}
+
+    def note(event, tick):
+        newest[event] = tick
+        newest["attempt"] = stay_alive("count", 0, detail=newest["resumed"], saved=newest.get("saved", 0))
+        tiflow.publish(fake.TICKS, (event, tick))
+
+    return fake.count_ticks({"target_tick": target, "inject_error_ms": inject_error_ms}, note), newest["attempt"]
 
 
 @task

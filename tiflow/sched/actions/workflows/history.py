@@ -56,7 +56,7 @@ def read(state: State, uid: int, fence: int, after: int) -> Update | None:
     crashed_step, crash = progress.crashed_step, progress.crash
     if (uid, crashed_step) in state.steps:
         crashed_step, crash = 0, None
-    losses, floor = len(workflow.lost_on), progress.attempt_floor
+    losses, floor = len(workflow.lost_on) + progress.forgiven_losses, progress.attempt_floor
     return Update(steps, has_more, progress.cancel_order, renewals, losses, crashed_step, crash, floor)
 
 

@@ -31,7 +31,7 @@ def rewind_slice(state: State, chore: Chore) -> None:
     if len(some_steps) == state.bounds.slice_rows:
         state.chores.put(replace(chore, cursor=(some_steps[-1].number + 1,)))
         return
-    progress = state.workflows[uid]
+    progress = replace(state.workflows[uid], forgiven_losses=0)
     state.workflows.put(replace(progress, rewind=None, suspended_fence=0, attempt_floor=progress.highest_attempt))
     steps.wake(state, uid)
 

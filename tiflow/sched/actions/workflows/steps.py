@@ -37,7 +37,9 @@ def _put_step(state: State, step: Step) -> Step:
     old = state.steps.get((step.uid, step.number))
     if old is None:
         size_bytes = progress.size_bytes + step.size_bytes
-        progress = replace(progress, steps=progress.steps + 1, size_bytes=size_bytes, suspended_fence=0)
+        progress = replace(
+            progress, steps=progress.steps + 1, size_bytes=size_bytes, suspended_fence=0, forgiven_losses=0
+        )
     else:
         progress = replace(progress, size_bytes=progress.size_bytes + step.size_bytes - old.size_bytes)
     if step.spec.uncompared:

@@ -1,0 +1,38 @@
+"""The values and checkpoints of an attempt during an outage of the masters."""
+
+from contextlib import ExitStack
+from queue import Queue
+from types import SimpleNamespace
+
+import pytest
+
+from tiflow.client import attempt_outbox, connect
+from tiflow.errors import OutcomeUnknown, Unavailable
+from tiflow.python import running
+from tiflow.rpc import api
+from tiflow.spec.published import Author, ValueBatch
+
+AUTHOR = Author("job", 1, "key", 1)
+
+
+def test_values_and_checkpoints_outlast_an_outage(monkeypatch: pytest.MonkeyPatch):
+    """The attempt does nothing after `publish`, as if it waited for a reaction to its value."""
+    tried, taken = list[ValueBatch](), Queue[ValueBatch]()
+
+    def call(request: api.Publish) -> None:
+        tried.append(request.batch)
+        if len(tried) % 3:
+            raise (Unavailable if len(tried) % 2 else OutcomeUnknown)("no leader")
+        taken.put(request.batch)
+
+    monkeypatch.setattr(connect, "client_of_worker", lambda: SimpleNamespace(_masters=SimpleNamespace(call=call)))
+    monkeypatch.setattr(attempt_outbox, "PAUSE_S", 0)
+    with ExitStack() as at_end:
+        monkeypatch.setattr(running, "at_end_of_task", lambda: at_end)
+        attempt_outbox.publish(AUTHOR, "link", b"value")
+        published = taken.get(timeout=60)
+        attempt_outbox.save(AUTHOR, b"checkpoint")
+        saved = taken.get_nowait()
+
+    assert (published.values, saved.checkpoint) == ((("link", b"value"),), b"checkpoint")
+    assert tried == [published] * 3 + [saved] * 3
