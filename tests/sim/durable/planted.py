@@ -141,15 +141,17 @@ PLANTS = {
     ),
     # checkpoints and published values
     "outdated-attempt-saves": _plant(
-        batches, "_own_checkpoint", "call_with_fence(state, author.fence)", _NEWEST_ATTEMPT, _VALUES | _KILLS
+        batches, "_own_checkpoint", "call_with_fence(state, author.fence)", _NEWEST_ATTEMPT, _VALUES | _KILLS, seed=1
     ),
-    "recorded-step-saves": _plant(batches, "_own_checkpoint", "(call.uid, task) in state.steps", "False", _VALUES),
+    "recorded-step-saves": _plant(
+        batches, "_own_checkpoint", "(call.uid, task) in state.steps", "False", _VALUES, seed=2
+    ),
     "older-save-wins": _plant(published, "save", "old.serial >= row.serial", "old.serial == row.serial", _VALUES),
     "batch-published-twice": _plant(published, "publish", "if row.key and", "if False and", _VALUES),
-    "request-publishes-twice": Plant((_PUBLISHES_KNOWN_STEP,), (0,), _VALUES | _RESENDS),
+    "request-publishes-twice": Plant((_PUBLISHES_KNOWN_STEP,), (1,), _VALUES | _RESENDS),
     "replay-publishes-again": Plant(
         (_PUBLISHES_KNOWN_STEP, Edit(Replay, "publish", "spec.number not in self.ledger.steps", "True")),
-        (0,),
+        (1,),
         _VALUES | {"reconnect": 0, "repeat_request": 0, "change_leader": 0},
     ),
     "restart-not-marked": _plant(published, "publish", "restarts=restarts", "restarts=False", _VALUES | _KILLS),
@@ -158,15 +160,15 @@ PLANTS = {
             Edit(batches, "checkpoint_of", " or row.key != author.key", ""),
             Edit(published, "forget_old_values", "forget_checkpoints(state, uid)", "False"),
         ),
-        (0,),
+        (2,),
         _ROUNDS,
     ),
     "round-drops-newest-values": _plant(published, "forget_old_values", " - VALUES_KEPT", "", _ROUNDS),
     "from-keeps-checkpoints": _plant(
-        rewinding, "rewind_slice", "if rewind.from_step and", "if False and", _VALUES | _REPEATS | _FAILS_LAST
+        rewinding, "rewind_slice", "if rewind.from_step and", "if False and", _VALUES | _REPEATS | _FAILS_LAST, seed=2
     ),
     "failure-deletes-checkpoint": _plant(
-        process, "record_step", " and outcome.code is Code.SUCCEEDED", "", _VALUES | _FAILURES
+        process, "record_step", " and outcome.code is Code.SUCCEEDED", "", _VALUES | _FAILURES, seed=3
     ),
     "values-not-unarchived": _plant(
         unarchiving, "_store_parts", "else:", 'elif table != "published":', _VALUES | _FAILURES | {"archive": 0.1}

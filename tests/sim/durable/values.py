@@ -1,7 +1,7 @@
 """Checkpoints and published values: what programs do with them, how their batches travel, and what must hold.
 
-This module takes the place of `tiflow.client.attempt_outbox`. Replies get lost, and a copy of a batch may arrive at any
-later time. A checkpoint belongs to an effect as the program names it, so the checks rely on no key and no step number.
+This module takes the place of `tiflow.client.attempt_outbox`. Replies get lost, and a copy of a batch may arrive at
+any later time. A checkpoint belongs to an effect as the program names it, so the checks do not rely on its key.
 """
 
 from collections.abc import Callable, Iterator
@@ -33,7 +33,8 @@ if TYPE_CHECKING:
 
 NAMES = ("x", "y")
 VALUES_KEPT = 2
-LOST_REPLIES, LATE_COPIES = 0.2, 0.05  #: probabilities per delivery and per event
+LOST_REPLIES, OVERTAKEN_COPIES = 0.2, 0.3  #: probabilities per delivery
+LATE_COPIES = 0.02  #: probability per event
 
 
 class Value(NamedTuple):
@@ -156,6 +157,9 @@ class Values:
         if self._rng.random() < LOST_REPLIES:
             return
         self._on_the_way.remove(delivery)
+        earlier = [one for one in self._answered[-10:] if one.batch.author == delivery.batch.author]
+        if earlier and self._rng.random() < OVERTAKEN_COPIES:
+            self._commit(self._rng.choice(earlier))
         if delivery.error is None or isinstance(delivery.error, FailedPrecondition):
             self._answered.append(delivery)
         if delivery.is_awaited:

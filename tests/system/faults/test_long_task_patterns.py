@@ -1,5 +1,7 @@
-"""Checkpoints and published values in common patterns, while executors and leaders die. The tests share a cluster with
-TLS, so each test starts again what it has killed."""
+"""Checkpoints and published values in common patterns, while executors and leaders die.
+
+The tests share a cluster with TLS, so each test starts again what it has killed.
+"""
 
 import asyncio
 import signal
@@ -44,7 +46,7 @@ def exports(attempts):
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with Cluster(masters=3, executors=2, slots=4, tls=True) as cluster:
+    with Cluster(masters=3, executors=2, slots=4, tls=True, executor_config={"drain-timeout": "100ms"}) as cluster:
         yield cluster
 
 
@@ -234,7 +236,7 @@ def test_each_item_of_a_tenant_has_its_own_checkpoint(cluster: Cluster, client: 
 
     project = client.projects.set("team").name
     with tiflow.connect(cluster.master_addrs, token=client.tokens.create("ada", "submitter", projects=[project])):
-        job = two_attempts.start_map("abc")
+        job = two_attempts.start_map(["a", "b", "c"])
 
         assert job.result(WAIT_S) == ["aa", "bb", "cc"]
         assert Counter(job.follow("done")) == Counter((item, number) for item in "abc" for number in range(3))

@@ -35,6 +35,14 @@ def test_the_result_of_an_old_attempt_is_found():
     assert record.stale_results(both, {"k": 1})
 
 
+def test_a_checkpoint_that_goes_backwards_is_found():
+    first = lines(1) + lines(2, saved=20)
+    assert not record.old_checkpoints(attempts(first, lines(3, number=2, detail=20)))
+    assert not record.old_checkpoints(attempts(first, lines(3, number=2, detail=40)))  # its reply was lost
+    assert record.old_checkpoints(attempts(first, lines(3, number=2)))
+    assert record.old_checkpoints(attempts(lines(1, detail=20), lines(3, number=2)))
+
+
 def test_overlapping_attempts_of_one_task_are_found():
     assert not record.overlaps(attempts(lines(1, 2), lines(3, 4, number=2)))
     assert not record.overlaps(attempts(lines(1, 3), lines(2, 4, key="other")))

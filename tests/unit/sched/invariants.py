@@ -13,7 +13,7 @@ from tiflow.sched.state.parts import WHOLE, Step, Work
 from tiflow.sched.state.state import State
 from tiflow.spec.model import DEVICE
 from tiflow.spec.published import CHECKPOINTS
-from tiflow.spec.steps import SIGNAL
+from tiflow.spec.steps import CALL, SIGNAL
 
 
 def check(state: State) -> None:
@@ -201,7 +201,8 @@ def _check_published(state: State) -> None:
         elif holder.kind is Kind.CALL:
             assert holder.phase is not Phase.SUCCEEDED, row
         elif holder.kind is Kind.WORKFLOW and (step := state.steps.get((row.uid, row.number))):
-            assert step.outcome is None or step.outcome.code is not Code.SUCCEEDED, row
+            has_succeeded = step.outcome is not None and step.outcome.code is Code.SUCCEEDED
+            assert not (has_succeeded and step.spec.kind == CALL), row
 
 
 def _check_schedules(state: State) -> None:

@@ -1,21 +1,26 @@
 """The rows of checkpoints and published values: their limits, their lifetime, and what progress does to losses."""
 
+import asyncio
 from itertools import count
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import Cluster
-from tiflow.errors import ResourceExhausted
+from tiflow.errors import Rejected, ResourceExhausted
+from tiflow.master.api.published import ValueService
 from tiflow.master.archive import rows
 from tiflow.master.views.published import page_of
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.published import checkpoint_of, take
+from tiflow.rpc import api
 from tiflow.sched.actions import archive, retries, submissions
 from tiflow.sched.actions.attempts import LOSSES_MAX
 from tiflow.sched.actions.recovery import unarchiving
 from tiflow.sched.state.calls import Call, CallRequest, Code, Phase
 from tiflow.sched.state.sizes import ROW_BYTES
+from tiflow.spec.model import DAY_MS
 from tiflow.spec.published import Author, ValueBatch
 
 _serials = count(1)
@@ -37,7 +42,7 @@ def values_of(cluster: Cluster, uid: int) -> list[bytes]:
 
 def assert_nothing_is_left(cluster: Cluster) -> None:
     index = cluster.state.index
-    assert not (cluster.state.published or index.published or index.checkpoints or index.published_batches.size)
+    assert not any((cluster.state.published, index.published, index.checkpoints, index.published_batches.size))
 
 
 def test_the_values_of_each_job_have_a_limit_that_does_not_apply_to_checkpoints():
@@ -101,6 +106,24 @@ def test_submitted_calls_that_have_failed_leave_no_checkpoints(end: str):
     assert_nothing_is_left(cluster)
 
 
+def test_a_reader_gets_an_error_if_the_job_expires_between_two_pages():
+    cluster = cluster_with_workflow()
+    uid = cluster.start(id="job")
+    send(cluster, cluster[uid], *[b"value"] * 600)
+    cluster.report(uid)
+    expired = rows.state_of({"calls": [cluster[uid]]})
+    expired.is_expired = True
+    find = AsyncMock(side_effect=[(cluster.state, cluster[uid]), (expired, cluster[uid])])
+    service = ValueService(Mock(state=cluster.state, read=AsyncMock(), find=find))
+
+    async def read() -> None:
+        async for page in service.watch_values(api.WatchValues("job", "name"), Mock()):
+            assert not page.end
+
+    with pytest.raises(Rejected, match="its published values cannot be read"):
+        asyncio.run(read())
+
+
 def lose_executor(cluster: Cluster) -> None:
     cluster.lose()
     cluster.join(slots=8)
@@ -109,7 +132,7 @@ def lose_executor(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("makes_progress", [True, False])
 def test_only_a_call_that_makes_progress_survives_any_number_of_lost_executors(makes_progress: bool):
-    cluster = cluster_with_workflow()
+    cluster = cluster_with_workflow(ended_kept_ms=DAY_MS)
     uid = cluster.start()
 
     for number in range(2 * LOSSES_MAX):
