@@ -3,6 +3,7 @@
 from functools import lru_cache
 from typing import Any
 
+from tiflow.base.task_variables import call_variables
 from tiflow.errors import FailedPrecondition
 from tiflow.python import calls, progress, running
 from tiflow.python.runner import replay_runner
@@ -87,6 +88,11 @@ def _refuse_in_workflow() -> None:
 
 
 def _author_of(attempt: CurrentAttempt) -> Author:
+    if running.is_shared and call_variables.get() is None:  # the request would have the token of any of the calls
+        raise RuntimeError(
+            "this thread belongs to none of the calls that share its process (calls_per_worker), so it cannot use "
+            "checkpoints; start it with asyncio.to_thread"
+        )
     return Author(attempt.job_id, attempt.attempt, attempt.key, attempt.fence, attempt.step, attempt.task_index)
 
 

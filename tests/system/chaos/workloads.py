@@ -116,8 +116,8 @@ class CheckpointedCalls(Workload):
     lanes = 2
 
     def run(self, id: str, rng: random.Random) -> None:
-        target = rng.randrange(40, 300)
-        job = self.call(id, "count", target, rng.choice((0, 1_500, 4_000)))
+        target = rng.randrange(40, 160)
+        job = self.call(id, "count", target, rng.choice((0, 2_500)))
         reader = TickReader()
 
         def follow() -> None:

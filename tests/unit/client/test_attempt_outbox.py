@@ -1,4 +1,4 @@
-"""The values and checkpoints of an attempt during an outage of the masters."""
+"""The values and checkpoints of an attempt on their way to the masters."""
 
 from contextlib import ExitStack
 from queue import Queue
@@ -36,3 +36,10 @@ def test_values_and_checkpoints_outlast_an_outage(monkeypatch: pytest.MonkeyPatc
 
     assert (published.values, saved.checkpoint) == ((("link", b"value"),), b"checkpoint")
     assert tried == [published] * 3 + [saved] * 3
+
+
+def test_a_thread_that_belongs_to_no_call_of_a_shared_process_is_told_how_to_save(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(running, "is_shared", True)
+
+    with pytest.raises(RuntimeError, match=r"start it with asyncio\.to_thread"):
+        running.CurrentAttempt("job", 1, "key", 1).save(1)
