@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from tiflow.sdk.publishing import publish
     from tiflow.sdk.task import Task, task
     from tiflow.sdk.waiting import as_completed, gather, wait
-    from tiflow.sdk.workflow import Workflow, continue_as_new, now, signal, sleep, timer, uuid, workflow
+    from tiflow.sdk.workflow import Workflow, continue_as_new, now, request, signal, sleep, timer, uuid, workflow
     from tiflow.spec.failures import Retry
     from tiflow.spec.job_file import load_job
     from tiflow.spec.limit_option import Limit
@@ -73,6 +73,7 @@ __all__ = [
     "now",
     "publish",
     "put",
+    "request",
     "signal",
     "sleep",
     "task",
@@ -109,6 +110,7 @@ _MODULES = {
     "now": "tiflow.sdk.workflow",
     "publish": "tiflow.sdk.publishing",
     "put": "tiflow.client.connect",
+    "request": "tiflow.sdk.workflow",
     "signal": "tiflow.sdk.workflow",
     "sleep": "tiflow.sdk.workflow",
     "timer": "tiflow.sdk.workflow",

@@ -7,7 +7,7 @@ are defined in a script or a notebook are pickled by value, with cloudpickle. Im
 import os
 import pickle
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from functools import partial
@@ -253,6 +253,14 @@ def encode_small(value: object, key: str) -> bytes:
             f"{key}: must have at most {INLINE_BYTES_MAX} bytes, got {len(data)}; store it elsewhere, and use a URL"
         )
     return data
+
+
+def with_encoded_signal(options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Encode the value in the option `signal`, which the user has just passed. Raises InvalidArgument."""
+    match options["signal"]:
+        case (name, value):
+            return {**options, "signal": (name, encode_small(value, "value"))}
+    return options  # `check_options` reports the mistake
 
 
 def _fitting_text(value: object, pickled: Pickled) -> str:

@@ -2,20 +2,21 @@
 
 from bisect import insort
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Generator, Iterator, Sequence
 from concurrent.futures import CancelledError
-from typing import Any, Never
+from typing import Any, Never, Protocol
 from weakref import WeakSet, WeakValueDictionary
 
 from msgspec.structs import replace
 
-from tiflow.errors import Canceled, FailedPrecondition
+from tiflow.errors import Canceled, FailedPrecondition, InvalidArgument
 from tiflow.python import calls
 from tiflow.python.future import Future, HasFuture, timed_out
 from tiflow.python.runner import wait_ms
 from tiflow.python.texts import Summarized
 from tiflow.python.workflows import StepInput
 from tiflow.replay.data import WorkerStore
+from tiflow.replay.digests import scalars_digest
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.perform import value_of
 from tiflow.spec.model import Millis
@@ -25,15 +26,39 @@ from tiflow.spec.steps import (
     CALL,
     CANCEL,
     FORCE,
+    JOB,
+    JOB_ID_CHARS_MAX,
+    SEND,
     SIGNAL,
     SLEEP,
     TIMEOUT,
+    StepMessage,
     StepOutcome,
     StepSpec,
+    check_signal_name,
     outcome_if_skipped,
 )
 
 _REMEDY = "use its methods result, exception and done, or tiflow.wait, tiflow.gather and tiflow.as_completed"
+
+
+class AsyncWaits(Protocol):
+    """What the futures of an `async def` workflow need from its event loop."""
+
+    def wait(self, future: "StepFuture") -> Coroutine[Any, Any, Any]:
+        """Return the result of a future. Canceling the wait cancels a call or a child that no other task awaits."""
+
+    def add_callback(self, future: "StepFuture", callback: Callable[["StepFuture"], object]) -> None:
+        """Begin a wait, which calls back in the loop when the future is done."""
+
+    def remove_callback(self, future: "StepFuture", callback: Callable[["StepFuture"], object]) -> None:
+        """End such a wait. The step continues, and a signal is not consumed."""
+
+    def is_pending(self, future: "StepFuture") -> bool:
+        """Whether a wait has just ended without this future, so that `done` needs no step to return False."""
+
+    def check_done(self, futures: Sequence["StepFuture"]) -> None:
+        """Raise FailedPrecondition unless the function knows that these futures are done."""
 
 
 class StepFuture(StepInput, Summarized, Future[Any]):
@@ -47,16 +72,29 @@ class StepFuture(StepInput, Summarized, Future[Any]):
         self._outcome: tuple[Any, BaseException | None] | None = None
 
     def result(self, timeout: Any = None) -> Any:
-        value, error = self._read(timeout)
+        if self._waiter.awaits is not None:
+            self._waiter.awaits.check_done([self])
+        value, error = self.outcome(timeout)
+        if error is not None:
+            raise error
+        return value
+
+    def blocking_result(self) -> Any:
+        """Like `result`, for the short waits of tiflow itself, which may also block an async workflow."""
+        value, error = self.outcome()
         if error is not None:
             raise error
         return value
 
     def exception(self, timeout: Any = None) -> BaseException | None:
-        return self._read(timeout)[1]
+        if self._waiter.awaits is not None:
+            self._waiter.awaits.check_done([self])
+        return self.outcome(timeout)[1]
 
     def done(self) -> bool:
         """Return whether the step has ended. The answer is recorded, as a wait with a timeout of zero."""
+        if self._waiter.awaits is not None and self._waiter.awaits.is_pending(self):
+            return False
         try:
             next(self._waiter.completed([self], 0))
         except TimeoutError:
@@ -74,8 +112,20 @@ class StepFuture(StepInput, Summarized, Future[Any]):
         self._waiter.cancel(self, force=force)
         return self.cancelled()
 
-    def __await__(self) -> Never:
-        raise FailedPrecondition(f"a workflow cannot await a future, because a replay would differ; {_REMEDY}")
+    def __await__(self) -> Generator[Any, None, Any]:
+        if self._waiter.awaits is None:
+            raise FailedPrecondition(f"only an `async def` workflow can await a future; {_REMEDY}")
+        return self._waiter.awaits.wait(self).__await__()
+
+    def add_done_callback(self, fn: Callable[[Any], object]) -> None:
+        """In an async workflow, `asyncio.wait` needs this method and the next one."""
+        if self._waiter.awaits is None:
+            self.__getattr__("add_done_callback")
+        self._waiter.awaits.add_callback(self, fn)
+
+    def remove_done_callback(self, fn: Callable[[Any], object]) -> None:
+        if self._waiter.awaits is not None:
+            self._waiter.awaits.remove_callback(self, fn)
 
     def __getattr__(self, name: str) -> Never:
         raise AttributeError(
@@ -83,12 +133,16 @@ class StepFuture(StepInput, Summarized, Future[Any]):
             f"replay; {_REMEDY}"
         )
 
-    def _read(self, timeout: Any) -> tuple[Any, BaseException | None]:
+    def outcome(self, timeout: Any = None) -> tuple[Any, BaseException | None]:
+        """Wait for the step, and return its value and its exception."""
         if self._outcome is None:
             timeout_ms = None if timeout is None else wait_ms(timeout, "timeout")
             next(self._waiter.completed([self], timeout_ms))
-            self._outcome = self._waiter.read(self.number)
+            self._outcome = self._load()
         return self._outcome
+
+    def _load(self) -> tuple[Any, BaseException | None]:
+        return self._waiter.read(self.number)
 
     def __hash__(self) -> int:
         return self._hash  # sets of futures have the same order in each replay
@@ -141,6 +195,10 @@ class StartedJob(StepInput, Summarized, HasFuture[Any]):
         """See `Job.result`."""
         return self._as_future().result(timeout)
 
+    def signal(self, name: str, value: object = None) -> None:
+        """Send a signal to the job, as a step; see `tiflow.signal`."""
+        self._waiter.send_signal(name, value, self)
+
     def _as_future(self) -> Any:
         if self._future is None:
             self._future = StepFuture(self._waiter, self._waiter.begin(AWAIT, self._name, needs=(self.number,)))
@@ -151,13 +209,13 @@ class StartedJob(StepInput, Summarized, HasFuture[Any]):
         number: int = self._as_future().number
         return number
 
-    def __await__(self) -> Never:
-        raise FailedPrecondition("a workflow cannot await a job, because a replay would differ; use job.result()")
+    def __await__(self) -> Any:
+        return self._as_future().__await__()
 
     def __getattr__(self, name: str) -> Never:
         raise AttributeError(
-            f"in a workflow, a job has only id, is_new and result, because {name} could differ in a replay; pass the "
-            "id to a task, and use client.job(id) there"
+            f"in a workflow, a job has only id, is_new, result and signal, because {name} could differ in a replay; "
+            "pass the id to a task, and use client.job(id) there"
         )
 
     def __hash__(self) -> int:
@@ -179,6 +237,8 @@ class Waiter:
         self.given_up: dict[int, int] = {}  #: by step: `Ledger.count` when a wait for it last timed out
         self.expired: dict[int, int] = {}  #: by timer: `Ledger.count` when the timer ended a wait
         self.was_read: set[int] = set()  #: steps whose outcome the function has received
+        self.awaits: AsyncWaits | None = None  #: set while the function of an async workflow runs
+        self.abandoned: set[int] = set()  #: calls and children whose `await` was canceled, and that must be stopped
         self.signals: WeakSet[SignalFuture] = WeakSet()  #: the futures of signals that have no step yet
         self.jobs: WeakSet[StartedJob] = WeakSet()  #: the started jobs for which no step waits yet
         #: for each signal step that the function has only used as an argument: the steps that received it
@@ -195,6 +255,30 @@ class Waiter:
             self._flush()
             self._ledger.send(begin=replace(spec, needs=needs), linger_ms=self._ledger.linger_ms)
         return spec.number
+
+    def send_signal(self, name: str, value: object, to: object) -> None:
+        check_signal_name(name)
+        started_by = 0
+        if isinstance(to, StartedJob | StepFuture):
+            step = self._ledger.steps.get(to.number)
+            if step is not None and (step.spec.kind == JOB or isinstance(to, StartedJob)):
+                started_by, to = to.number, step.child_id
+        if not isinstance(to, str) or len(to) > JOB_ID_CHARS_MAX:
+            raise InvalidArgument(f"to = {to!r:.80}: must be a job id, a started job, or the future of a child")
+        self.send(SEND, name, calls.encode_small(value, "value"), started_by, to)
+
+    def send(self, kind: str, name: str, data: bytes, needed: int, to: str = "") -> None:
+        """Take a step of the kind SEND or REPLY. Raises FailedPrecondition if the leader has refused the message."""
+        ledger = self._ledger
+        spec = ledger.next(kind, name, needed or scalars_digest([to]))
+        if not ledger.has_ended(spec.number):
+            self._flush()
+            spec = replace(spec, needs=(needed,) if needed else ())
+            ledger.send(begin=spec, message=StepMessage(data, to), linger_ms=ledger.linger_ms)
+        self.seen[spec.number] = ledger.count
+        outcome = ledger.steps[spec.number].outcome
+        if outcome is not None and outcome.error:
+            raise FailedPrecondition(outcome.error)
 
     def cancel(self, future: StepFuture, *, force: bool) -> None:
         ledger, number = self._ledger, future.number
@@ -234,10 +318,10 @@ class Waiter:
                 found.append(number)
         return tuple(found)
 
-    def signal(self, name: str) -> SignalFuture:
+    def signal(self, name: str, kind: type[SignalFuture] = SignalFuture) -> SignalFuture:
         self._ledger.check_caller()
         self._signal_count += 1
-        future = SignalFuture(self, name, self._signal_count)
+        future = kind(self, name, self._signal_count)
         self.signals.add(future)
         return future
 

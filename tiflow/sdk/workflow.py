@@ -3,9 +3,10 @@
 import functools
 import inspect
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
+from contextvars import copy_context
 from datetime import UTC, datetime, timedelta
-from types import CodeType
+from types import CodeType, CoroutineType
 from typing import TYPE_CHECKING, Any, Generic, Never, ParamSpec, TypeVar, Unpack, overload
 from uuid import UUID, uuid4
 
@@ -17,7 +18,9 @@ from tiflow.python.middleware import refuse_headers
 from tiflow.python.runner import (
     Function,
     Runner,
+    awaited_call,
     in_plain_workflow,
+    is_async,
     replay_runner,
     start_in_thread,
     wait_ms,
@@ -31,47 +34,88 @@ from tiflow.spec.steps import check_signal_name
 
 if TYPE_CHECKING:
     from tiflow.client.job import Job
+    from tiflow.replay.requests import ReceivedRequest
 
 P = ParamSpec("P")
 T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)  #: see `task.R_co`
+V = TypeVar("V")  #: the value of an `async def` function
+
+_NOBODY: Any = ...  #: not None, so that a receiver which is None by mistake is an error
 
 
-class Workflow(Function, Generic[P, T]):
+class Workflow(Function, Generic[P, T_co]):
     """A function whose steps the cluster records. Created by `tiflow.workflow`."""
 
     __slots__ = ()
     is_workflow = True
 
-    def __init__(self, function: Callable[P, T], options: Mapping[str, Any]) -> None:
+    def __init__(self, function: Callable[P, T_co], options: Mapping[str, Any]) -> None:
         super().__init__(function, options)
         given = check_options({**self.explicit_options, **options}, DEPLOY)
         KeyReader(self, given)  # check now, so that errors point to the line with the mistake
 
-    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T_co:
         """Run the function in this process, ignoring its options.
 
         If another workflow calls it, its steps are recorded as steps of that workflow.
+
+        Raises:
+            FailedPrecondition: The caller is a workflow, and only one of the two functions is `async def`.
         """
+        if awaited_call.get() is not None and not is_async(self):
+            raise FailedPrecondition(
+                f"an async workflow cannot call the plain workflow {self.__name__}; write `await "
+                f"{self.__name__}.submit(...)`, or make it `async def`"
+            )
         called_by_worker = callee.get()
         check_plain_call(self)
         reset = in_plain_workflow.set(workflow_runner.get() is None)
         try:
-            return self.run_here(*args, **kwargs)  # type: ignore[no-any-return]
+            value = self.run_here(*args, **kwargs)
         except Continuing:
             if is_callee(self, called_by_worker):
                 raise
-            raise FailedPrecondition(
-                f"{self.__name__} was called as a plain function, so continue_as_new would restart its caller; "
-                f"write {self.__name__}.submit(...).result()"
-            ) from None
+            raise self._cannot_continue(f"{self.__name__}.submit(...).result()") from None
         finally:
             in_plain_workflow.reset(reset)
+        if type(value) is CoroutineType and not is_callee(self, called_by_worker):
+            value = self._inlined(value)
+        return value  # type: ignore[no-any-return]
 
-    def start(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[T]":
+    def _cannot_continue(self, instead: str) -> FailedPrecondition:
+        return FailedPrecondition(
+            f"{self.__name__} was called as a plain function, so continue_as_new would restart its caller; "
+            f"write {instead}"
+        )
+
+    def _inlined(self, coroutine: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
+        """Return what a direct call of an async workflow returns."""
+        if awaited_call.get() is not None:
+            return self._await_in_workflow(coroutine)
+        if workflow_runner.get() is None and not in_plain_workflow.get():
+            return _await_without_replay(coroutine)
+        coroutine.close()
+        raise FailedPrecondition(
+            f"a plain workflow cannot call the async workflow {self.__name__}; write "
+            f"{self.__name__}.submit(...).result(), or make the caller `async def`"
+        )
+
+    async def _await_in_workflow(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        try:
+            return await coroutine
+        except Continuing:
+            raise self._cannot_continue(f"`await {self.__name__}.submit(...)`") from None
+
+    @overload
+    def start(self: "Workflow[P, Coroutine[Any, Any, V]]", /, *args: P.args, **kwargs: P.kwargs) -> "Job[V]": ...
+    @overload
+    def start(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[T_co]": ...
+    def start(self, /, *args: Any, **kwargs: Any) -> Any:
         """Start a job on the cluster, and return it. The job keeps running if this process exits.
 
-        In a workflow, this is a step that starts the job once. The returned job then has only `id` and `result`, and
-        can be gathered and passed as an argument.
+        In a workflow, this is a step that starts the job once. The returned job then has only `id`, `result` and
+        `signal`, and can be gathered and passed as an argument.
 
         Raises:
             FailedPrecondition: No cluster is configured or connected.
@@ -81,15 +125,23 @@ class Workflow(Function, Generic[P, T]):
         runner = self._replay() or current_runner()
         if (len(args), *kwargs) not in self._shapes:
             self.check_arguments(len(args), kwargs)
-        job: Job[T] = runner.start(self, args, kwargs)
-        return job
+        return runner.start(self, args, kwargs)
 
-    async def astart(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[T]":
+    @overload
+    async def astart(
+        self: "Workflow[P, Coroutine[Any, Any, V]]", /, *args: P.args, **kwargs: P.kwargs
+    ) -> "Job[V]": ...
+    @overload
+    async def astart(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[T_co]": ...
+    async def astart(self, /, *args: Any, **kwargs: Any) -> Any:
         """Like `start`, without blocking the event loop."""
-        job: Job[T] = await start_in_thread(self.start, args, kwargs)
-        return job
+        return await start_in_thread(self.start, args, kwargs)
 
-    def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> "Future[T]":
+    @overload
+    def submit(self: "Workflow[P, Coroutine[Any, Any, V]]", /, *args: P.args, **kwargs: P.kwargs) -> "Future[V]": ...
+    @overload
+    def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> "Future[T_co]": ...
+    def submit(self, /, *args: Any, **kwargs: Any) -> Any:
         """In another workflow, start this workflow as a child, and return its future.
 
         Raises:
@@ -102,12 +154,15 @@ class Workflow(Function, Generic[P, T]):
             )
         if (len(args), *kwargs) not in self._shapes:
             self.check_arguments(len(args), kwargs)
-        future: Future[T] = runner.submit(self, [(args, kwargs)])[0]
-        return future
+        return runner.submit(self, [(args, kwargs)])[0]
 
-    def options(self, **options: Unpack[Options]) -> "Workflow[P, T]":
+    def options(self, **options: Unpack[Options]) -> "Workflow[P, T_co]":
         """Return a copy of the workflow with other options, as in ``order.options(id="order-42").start(42)``."""
-        return Workflow(self, options)
+        if "signal" not in options:
+            return Workflow(self, options)
+        from tiflow.python.calls import with_encoded_signal  # a module that only defines workflows does not need it
+
+        return Workflow(self, with_encoded_signal(options))
 
     def _replay(self) -> Any:
         """Check that this workflow can run now, and return the replay of the calling workflow, if there is one."""
@@ -115,6 +170,17 @@ class Workflow(Function, Generic[P, T]):
         if self.caller_options:
             check_options({name: self.caller_options.get(name) for name in SCHEDULE_KINDS}, WORKFLOW)
         return replay_runner()
+
+
+async def _await_without_replay(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    import asyncio  # most worker processes never need these
+
+    from tiflow.replay.plain_calls import await_without_cluster
+
+    context = copy_context()
+    context.run(awaited_call.set, await_without_cluster)
+    (value,) = await context.run(asyncio.gather, coroutine)  # in a task with that context
+    return value
 
 
 @overload
@@ -140,7 +206,8 @@ def workflow(function: Callable[..., Any] | None = None, /, **options: Unpack[Op
             order.start("book")
 
     Args:
-        function: A regular function, neither `async` nor a generator. Put other decorators below this one.
+        function: A regular or `async def` function. An async workflow awaits every call of a task, and can use
+            asyncio's tasks, timeouts, locks and queues. Put other decorators below this one.
         options: See `Options`.
 
     Raises:
@@ -153,11 +220,8 @@ def workflow(function: Callable[..., Any] | None = None, /, **options: Unpack[Op
         raise TypeError(
             f"tiflow.workflow needs a function, got {function!r:.80}; pass options by name, as in cron=..."
         )
-    if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
-        raise TypeError(
-            f"{function.__name__}: a workflow cannot have `async` or `yield`, because its steps need a fixed order; "
-            "its tasks can be async, and `submit` runs them in parallel"
-        )
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise TypeError(f"{function.__name__}: a workflow cannot have `yield`; return a list of its values")
 
     if _defines_class(inspect.unwrap(function).__code__):
         raise TypeError(
@@ -165,6 +229,8 @@ def workflow(function: Callable[..., Any] | None = None, /, **options: Unpack[Op
             "that recorded values are not instances of; move it to the top of the module"
         )
     refuse_headers(options)
+    if "signal" in options:
+        raise InvalidArgument("signal: belongs to a single start; pass it to .options(...)")
     return Workflow(function, options)
 
 
@@ -178,6 +244,7 @@ def sleep(duration: float | str | timedelta | datetime) -> None:
     """Wait for a number of seconds, for a duration such as ``"3d"``, or until a timezone-aware datetime.
 
     In a workflow this is a step, and the job occupies no process while it waits. Elsewhere it is `time.sleep`.
+    An async workflow awaits `asyncio.sleep` or `timer` instead.
 
     Raises:
         InvalidArgument: The duration is invalid, or longer than ten years.
@@ -258,16 +325,52 @@ def _uuid() -> str:
     return str(UUID(current().key, version=4))
 
 
-def signal(name: str) -> "Future[Any]":
-    """In a workflow, return a future for the value of the next signal with this name; see `Job.signal`.
+@overload
+def signal(name: str) -> "Future[Any]": ...
+@overload
+def signal(name: str, value: object = None, *, to: "str | Job[Any] | Future[Any]") -> None: ...
+def signal(name: str, value: object = None, *, to: Any = _NOBODY) -> "Future[Any] | None":
+    """In a workflow, return a future for the value of the next signal with this name; see `Job.signal`. With `to`,
+    send a signal to another workflow instead, exactly once, as a step.
 
     Signals are kept in order until the workflow receives them. A signal is consumed only when a wait reports its
     future as done, or when the future is passed to a task. A wait that times out, or that returns because another
     future finished first, does not consume a signal.
 
+    Args:
+        name: Name of the signal.
+        value: With `to`, any picklable value of up to 64 KiB.
+        to: The id of a job in the same project, a job from `start`, or the future of a child workflow.
+
+    Raises:
+        FailedPrecondition: The caller is not a workflow that runs on the cluster. Or the receiver does not exist, has
+            ended, is not a workflow or has too many signals; each replay raises the same error.
+        InvalidArgument: An argument is invalid.
+    """
+    if to is not _NOBODY:
+        _own_replay("can send a signal as a step").send_signal(name, value, to)
+        return None
+    if value is not None:
+        raise InvalidArgument(f"value = {value!r:.80}: needs a receiver; add to=JOB")
+    check_signal_name(name)
+    future: Future[Any] = _own_replay("receives signals").signal(name)
+    return future
+
+
+def request(name: str) -> "Future[ReceivedRequest]":
+    """In a workflow, return a future for the next request with this name; see `Job.ask`.
+
+    A request is a signal whose sender waits for an answer, so the rules of `signal` apply. The result of the future
+    is a `tiflow.types.ReceivedRequest`. Neither that object nor the future can be passed to a task.
+
+    Example::
+
+        request = tiflow.request("coupon").result()
+        request.reply(apply_coupon(request.value))
+
     Raises:
         FailedPrecondition: The caller is not a workflow that runs on the cluster.
     """
     check_signal_name(name)
-    future: Future[Any] = _own_replay("receives signals").signal(name)
+    future: Future[ReceivedRequest] = _own_replay("receives requests").request(name)
     return future

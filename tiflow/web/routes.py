@@ -24,6 +24,7 @@ from tiflow.web.handlers import (
     jobs,
     logs,
     overview,
+    published,
     results,
     workflows,
 )
@@ -104,6 +105,8 @@ ROUTES = (
     direct("POST", "jobs/{id}/clone", "Submit a job again under another id", api.CloneJob, (409, 429)),
     RestRoute("POST", "jobs/{id}/signal", "Send a signal to a workflow", workflows.send_signal, Empty,
               body=workflows.NewSignal, errors=(409, 429), takes_key=True),
+    RestRoute("POST", "jobs/{id}/ask", "Send a request to a workflow, and wait for its reply", workflows.ask,
+              workflows.Answer, workflows.AskQuery, workflows.NewSignal, errors=(409, 429), takes_key=True),
     RestRoute("GET", "jobs/{id}/steps", "List the steps of a workflow", workflows.list_steps, workflows.StepList,
               workflows.StepQuery, errors=(409,)),
     RestRoute("GET", "jobs/{id}/tasks", "List tasks", jobs.list_tasks, jobs.TaskList, jobs.TaskFilter),
@@ -120,6 +123,13 @@ ROUTES = (
               functions.JobWithResult, jobs.Wait),
     RestRoute("GET", "jobs/{id}/results", "Read results", results.get_results, (results.LINES,),
               results.ResultQuery, errors=(409,)),
+    RestRoute("GET", "jobs/{id}/value", "Get the newest published value of a name, or wait for the first",
+              published.get_value, published.NewestValue, published.ValueQuery, errors=(409,)),
+    RestRoute("GET", "jobs/{id}/values", "Read the published values of a name; to continue after a broken "
+              "connection, pass the last `position` plus 1", published.get_values, (results.LINES,),
+              published.ValuesQuery, errors=(409,)),
+    RestRoute("GET", "jobs/{id}/checkpoints", "Read the checkpoints of the calls that have not succeeded",
+              published.get_checkpoints, (results.LINES,), published.CheckpointQuery, errors=(409,)),
 
     RestRoute("POST", "apps/{app}/functions/{function}/start", "Start a function, and optionally wait for its result",
               functions.start_function, functions.JobWithResult, jobs.Wait, functions.Start, (409, 429),

@@ -1,18 +1,29 @@
 """Planted bugs in workflows; see tests.sim.raft.planted."""
 
 from tests.sim.raft.planted import Edit, Plant
+from tiflow.master.work import admission, step_requests
 from tiflow.master.work import published as batches
-from tiflow.master.work import step_requests
 from tiflow.replay import perform
+from tiflow.replay.awaits import Awaits
 from tiflow.replay.check import CheckLedger
 from tiflow.replay.futures import Waiter
 from tiflow.replay.ledger import Ledger
+from tiflow.replay.loop import EventLoop
 from tiflow.replay.replay import Replay
 from tiflow.sched.actions import calls, jobs, published
 from tiflow.sched.actions.recovery import takeover, unarchiving
 from tiflow.sched.actions.repairs import retrying, upgrading
 from tiflow.sched.actions.repairs.selection import Selection
-from tiflow.sched.actions.workflows import children, deadlocks, history, process, rewinding, signals, steps
+from tiflow.sched.actions.workflows import (
+    children,
+    deadlocks,
+    history,
+    process,
+    rewinding,
+    signals,
+    steps,
+    successors,
+)
 from tiflow.sched.state.state import State
 
 _KILLS = {"kill": 0.03}
@@ -25,6 +36,7 @@ _REPEATS = {"repeats": 3, "last": [["fail"]], "archive": 0}
 _UPGRADES = {"upgrades": True, "pause": 0.02, "retry": 0, "archive": 0}
 _CANCELS = {"cancel": 0.002, "kill": 0.02, "guards": True}
 _WAITING = _UPGRADES | {"signal": 0}
+_INBOXES = {"inboxes": True}
 _CALL = ["call", {}, [], 0]
 _HANDLED = ["attempt", [_CALL], [["sleep", 0]], [], False]
 _CHAIN = [
@@ -50,6 +62,13 @@ _NEWEST_ATTEMPT = (
     "call_with_fence(state, author.fence) "
     "or next((one for one in state.calls.values() if one.request.key == author.key), None)"
 )
+_ASYNC = _KILLS | {"async": True}
+_TIMES_OUT = [["timeout", 0.001, [["sleep", 5]]], ["call", {}], ["fail"]]
+_BRANCHES = [[["call", {}], ["call", {}]]] * 3
+
+
+def _joined(join):
+    return [["branches", join, _BRANCHES]]
 
 
 def _plant(owner, function, before, after, changes=None, seed=0):
@@ -86,6 +105,34 @@ PLANTS = {
     ),
     "key-from-step-number": Plant((Edit(perform, "perform", "attempt.job_key, path", "attempt.job_key, number"),)),
     "fence-from-attempt": _plant(perform, "perform", "key, attempt.fence", "key, attempt.number", _RESTORES),
+    # async workflows
+    "branches-wake-by-number": _plant(
+        Awaits,
+        "_note_if_ended",
+        "self._ledger.order_of(number)",
+        "number",
+        _ASYNC | {"async_last": _joined("gather")},
+    ),
+    "branches-start-by-address": _plant(
+        EventLoop,
+        "_start_in_order",
+        "dict.fromkeys(given)",
+        "set(given)",
+        _ASYNC | {"async_last": _joined("as_completed")},
+    ),
+    "clock-depends-on-the-replay": _plant(
+        Awaits,
+        "_deliver",
+        "= step.ended_at_ms -",
+        "= max(one.ended_at_ms for one in self._ledger.steps.values()) -",
+        _ASYNC,
+    ),
+    "lost-wait-takes-a-signal": _plant(
+        Awaits, "remove_callback", "if not callbacks:", "if False:", _ASYNC | {"signal": 0.05}
+    ),
+    "retry-repeats-handled-timeouts": _plant(
+        Awaits, "_expire", "if not timer.is_sleep:", "if False:", _ASYNC | _FAILURES | {"async_last": _TIMES_OUT}
+    ),
     # steps and signals
     "begun-twice": Plant(
         (
@@ -98,7 +145,7 @@ PLANTS = {
     "needs-ignored": _plant(step_requests, "_sources_of", "in spec.needs", "in ()"),
     "suspended-too-late": _plant(history, "is_wait_over", "step is None or step.outcome is not None", "False"),
     "any-does-not-wake": _plant(steps, "end_step", "(ANY, step.number)", "(step.number,)", {"pass_time": 0.1}),
-    "signal-taken-twice": _plant(signals, "deliver", 'value=b"", is_received=True', "", {"signal": 0.02}),
+    "signal-taken-twice": _plant(signals, "deliver", 'value=b"", is_received=True, ', "", {"signal": 0.02}),
     "signal-accepted-twice": _plant(
         signals, "send_signal", "(job.uid, token) in state.signals", "False", {"signal": 0.05}
     ),
@@ -117,6 +164,20 @@ PLANTS = {
     ),
     "canceled-process-resumes": _plant(history, "may_resume", "progress.cancel_order or", "", _PARKS | _CANCELS),
     "deadlock-not-found": _plant(deadlocks, "_reduce", "<= count", "< count", _LIMITS),
+    # requests, late signals and the signals of starts
+    "late-signal-lost": _plant(process, "record_step", "if may_continue and", "if False and", _INBOXES),
+    "signal-after-the-end": _plant(
+        signals, "_has_recorded_end", "newest.spec.kind == END", "False", _INBOXES, seed=4
+    ),
+    "reply-not-stored": _plant(signals, "store_reply", "if not signal.reply:", "if False:", _INBOXES, seed=4),
+    "request-given-up-early": _plant(signals, "find_reply", "signal.is_received and", "", _INBOXES, seed=4),
+    "start-signal-left-behind": _plant(
+        calls, "close", "state.workflows[call.uid].has_start_signals", "False", _INBOXES
+    ),
+    "waiting-run-overtakes": _plant(successors, "pass_on_slice", "_waiting_run(state, run) or", "", _INBOXES),
+    "start-signal-only-for-new-jobs": _plant(
+        admission, "start", "if admitted.signal is not None:", "if admitted.signal and receipt.is_new:", _INBOXES
+    ),
     # retries and upgrades
     "switch-after-a-stale-check": _plant(
         retrying, "check_digest", "move.digest != checked", "False", _UPGRADES | {"first": [_CALL, ["sleep", 5]] * 8}
@@ -131,7 +192,7 @@ PLANTS = {
     "upgrade-keeps-waiting-calls": _plant(
         rewinding, "_delete_waiting_calls", "in some_steps", "in ()", _WAITING | {"first": [["forward", "a"]] * 3}
     ),
-    "from-keeps-the-keys": _plant(Selection, "renews", "step.spec.kind == CALL and", "False and", _REPEATS),
+    "from-keeps-the-keys": _plant(Selection, "renews", "step.spec.kind in (CALL, SEND) and", "False and", _REPEATS),
     "signals-not-unarchived": _plant(
         unarchiving,
         "_store_parts",

@@ -11,7 +11,7 @@ from random import Random
 from types import SimpleNamespace
 from unittest import mock
 
-from tests.sim.durable import disasters, limits, programs, values
+from tests.sim.durable import async_programs, disasters, inboxes, limits, programs, values
 from tests.sim.durable.faults import RATES, Faults
 from tests.sim.durable.upgrades import Upgrades
 from tests.sim.durable.world import World
@@ -50,12 +50,16 @@ def simulation(rng: Random, trace: Trace = None) -> Iterator[World]:
 def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
     """Run a schedule, and return counts of what has happened. `changes` may set both `RATES`. Raises Violation."""
     rng, changes = Random(seed), changes or {}
+    if changes.get("inboxes", not changes and seed % 20 == 19):
+        with simulation(rng, trace) as world:
+            return inboxes.run(world, rng, steps)
     rates = {name: changes.get(name, most * rng.choice((0, 0.3, 1))) for name, most in RATES.items()}
     chance = Random(f"disasters {seed}")  # a generator of their own leaves schedules without them unchanged
     has_disasters = not changes and seed % 2
     has_limits = changes.get("limits", not changes and seed % 5 == 4)
     has_upgrades = changes.get("upgrades", not changes and seed % 10 == 8)
     has_values = changes.get("values", not changes and seed % 7 in (1, 3, 6))
+    is_async = changes.get("async", not changes and seed > 16 and seed % 7 < 2)  # tests rely on the first seeds
     risks = {name: changes.get(name, most * has_disasters) for name, most in disasters.RATES.items()}
     with simulation(rng, trace) as world, world.values.turned_on() if has_values else nullcontext():
         if changes.get("parks", not changes and seed % 3 != 0):
@@ -80,6 +84,8 @@ def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
                     ["child", [["sleep", 5]], []],
                     ["guard", program, programs.draw(rng, 2), rng.random() < 0.5],
                 ]
+            if is_async:
+                program, held = async_programs.draw(rng, rng.randint(2, 6)) + changes.get("async_last", []), ()
             world.trace("program", *program)
             world.submit(f"job-{number}", program, held)
         for _ in range(steps // 4 if has_disasters else steps):  # disasters keep jobs from ending early

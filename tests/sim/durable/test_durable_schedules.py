@@ -39,6 +39,13 @@ def test_three_schedules_violate_no_invariant():
     assert sum(map(run, range(3)), Counter())["finished"]
 
 
+def test_async_workflows_violate_no_invariant():
+    counts = sum((run(seed, changes={"async": True}) for seed in range(4)), Counter())
+
+    assert counts["finished"], counts
+    assert counts["replayed"], counts
+
+
 def test_a_step_with_a_failed_input_is_skipped_even_if_its_process_is_killed_at_that_moment():
     assert run(195840649662)["replayed"]
 
@@ -68,6 +75,14 @@ def test_schedules_make_progress_and_violate_no_invariant():
     ):
         assert counts[what] >= 3, counts
     assert counts["finished"] >= 15, counts
+
+
+@pytest.mark.tier(2)
+def test_an_inbox_loses_no_signal_and_answers_each_request_once():
+    counts = sum((run(seed, changes={"inboxes": True}, steps=PLANTED_STEPS) for seed in range(8)), Counter())
+
+    for what in ("answered", "unanswered", "next runs", "overtaken timers", "refused signals"):
+        assert counts[what] >= 2, counts
 
 
 @pytest.mark.tier(2)
@@ -106,6 +121,21 @@ def test_a_replay_that_differs_fails_the_job_and_changes_no_step(how):
 
         assert "the replay differs: step 2 was call act at programs.py:" in world.job("stray").outcome.message
         assert [row.number for row in rows_of(world.state, world.roots[0])] == [1, 2, 3]
+
+
+def test_a_retried_workflow_that_waits_for_its_old_timers_is_suspended():
+    """The retry deletes the newest steps, so the function never learns of the newest order."""
+    with simulation(Random(0)) as world:
+        world.submit("timers", [["timer", 5], ["timer", 5], ["wait", None, "FIRST_COMPLETED"]])
+        while world.step():
+            pass
+        world.apply(jobs.cancel, "timers")
+        while world.step():
+            pass
+        Faults(world).retry(world.roots[0])
+        world.settle()
+
+        assert world.job("timers").phase is Phase.SUCCEEDED
 
 
 def test_a_request_whose_job_is_deleted_before_it_is_served_ends_its_process():

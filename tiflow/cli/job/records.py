@@ -16,6 +16,12 @@ class SentSignal(Struct, frozen=True):
     name: str
 
 
+class AnsweredRequest(Struct, frozen=True):
+    id: str  #: the job's id
+    name: str
+    reply: Any
+
+
 class JobDescription(Struct, frozen=True):
     """The description of a job with secrets masked, as in REST."""
 
@@ -31,6 +37,18 @@ class ResultRecord(Struct, frozen=True):
     error: str
     attempt: int
     state: str
+
+
+class ValueRecord(Struct, frozen=True):
+    """A published value or a checkpoint; see `PublishedValue`. The position of a checkpoint is its task."""
+
+    position: int
+    task: int
+    attempt: int
+    restarts: bool
+    at_ms: int
+    value: Any
+    error: str  #: why `value` is missing
 
 
 class LogRecord(Struct, frozen=True):

@@ -150,6 +150,7 @@ class Index:
         self.listeners: SortedSet[tuple[int, str, int]] = SortedSet()  #: workflow, name of the signal, step
         self.inbox: SortedSet[tuple[int, str, int, str]] = SortedSet()  #: workflow, name, arrival, token
         self.received: SortedSet[tuple[int, int, str]] = SortedSet()  #: workflow, arrival, token
+        self.start_signals: SortedSet[tuple[int, int, str]] = SortedSet()  #: likewise, those of `start` in the inbox
 
         self.checkpoints = Counter[int]()  #: by the uid of their holder
         self.published: dict[int, PublishedUsage] = {}  #: by the uid of the job
@@ -466,6 +467,8 @@ class Index:
             self.received.update((signal.uid, signal.arrival, signal.token), sign)
         else:
             self.inbox.update((signal.uid, signal.name, signal.arrival, signal.token), sign)
+            if signal.is_of_start:
+                self.start_signals.update((signal.uid, signal.arrival, signal.token), sign)
 
     def count_published(self, row: Published, sign: int) -> None:
         size_bytes = sign * sizes.published_bytes(row)
