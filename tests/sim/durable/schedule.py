@@ -73,9 +73,6 @@ def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
             if rng.random() < changes.get("strays", 0.1) and not upgrades:
                 program.insert(rng.randint(0, len(program)), ["stray", rng.choice(programs.STRAYS)])
             program = [*changes.get("first", ()), *program, *changes.get("last", ())]
-            if has_values:
-                program = deepcopy(program)  # it shares operations with `changes`
-                values.add_to(rng, program)
             held = limits.add_limits(rng, program, number) if has_limits else ()
             if changes.get("guards"):
                 world.stops_slowly = True
@@ -86,6 +83,9 @@ def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
                 ]
             if is_async:
                 program, held = async_programs.draw(rng, rng.randint(2, 6)) + changes.get("async_last", []), ()
+            if has_values:
+                program = deepcopy(program)  # it shares operations with `changes`
+                values.add_to(rng, program)
             world.trace("program", *program)
             world.submit(f"job-{number}", program, held)
         for _ in range(steps // 4 if has_disasters else steps):  # disasters keep jobs from ending early

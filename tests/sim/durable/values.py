@@ -16,6 +16,7 @@ from msgspec import Struct
 
 import tiflow
 from tests.sim.durable.process import Process
+from tests.sim.durable.programs import ASYNC
 from tiflow.client import attempt_outbox
 from tiflow.errors import FailedPrecondition, Rejected, TaskStopped
 from tiflow.master.views.published import page_of
@@ -61,8 +62,9 @@ def add_to(rng: Random, block: list[Any]) -> None:
         if isinstance(part, list):
             add_to(rng, part)
     if block and all(isinstance(part, list) and part and isinstance(part[0], str) for part in block):
+        first = int(block[0] == ASYNC)
         for _ in range(rng.randint(0, 1 + len(block) // 3)):
-            block.insert(rng.randint(0, len(block)), ["publish", rng.choice(NAMES)])
+            block.insert(rng.randint(first, len(block)), ["publish", rng.choice(NAMES)])
 
 
 class Values:
