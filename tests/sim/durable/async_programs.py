@@ -150,5 +150,8 @@ class AsyncRun:
     async def renew(self, program: list[Any]) -> None:
         tiflow.continue_as_new(program, "next")
 
+    async def publish(self, name: str) -> None:
+        self._run.publish(name)
+
     async def fail(self) -> None:
         raise programs.Failure(self._run.seen)
