@@ -2,7 +2,7 @@
 
 `publish` does not wait for the cluster. A thread sends the values in batches, which saves log entries.
 Saving a checkpoint and ending the attempt both wait for all earlier values, so no later attempt skips a lost value.
-Requests outlast any outage of the masters, because the executor ends an attempt that may no longer run.
+Requests outlast an outage of the masters, because the executor ends an attempt that may no longer run.
 """
 
 import threading
@@ -57,7 +57,7 @@ class _Outbox:
         #: The batches that may not be durable, oldest first. A batch never changes, so a repeat is recognized.
         self._batches: deque[ValueBatch] = deque()
         self._sending = threading.RLock()
-        self._refusal: Rejected | None = None  #: of a batch that the thread has sent
+        self._refusal: TiflowError | None = None  #: of a batch that the thread has sent
         self._is_closed = threading.Event()
 
     def add(self, name: str, data: bytes) -> None:
@@ -116,7 +116,7 @@ class _Outbox:
             with self._sending:
                 try:
                     self.flush()
-                except Rejected as refusal:
+                except TiflowError as refusal:
                     self._refusal = refusal
             self._is_closed.wait(PAUSE_S)
             with self._lock:
@@ -131,10 +131,14 @@ class _Outbox:
 
 
 def _ask(request: api.Request[Any], author: Author) -> Any:
+    masters = connect.client_of_worker()._masters
     while True:
         try:
-            return connect.client_of_worker()._masters.call(request)
+            return masters.call(request)
         except Unauthenticated as error:  # the token of a task expires with its attempt
             raise outdated(author) from error
-        except (Unavailable, OutcomeUnknown):
+        except (Unavailable, OutcomeUnknown) as error:
+            if not masters.has_answered:  # this is no outage, because the executor still has its lease
+                error.add_note("tiflow: to save or publish, a task needs a network on which it reaches the masters")
+                raise
             time.sleep(PAUSE_S)

@@ -47,7 +47,7 @@ def simulation(rng: Random, trace: Trace = None) -> Iterator[World]:
         yield world
 
 
-def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
+def run(seed, *, changes=None, steps=STEPS, trace=None, may_be_async=True) -> Counter[str]:
     """Run a schedule, and return counts of what has happened. `changes` may set both `RATES`. Raises Violation."""
     rng, changes = Random(seed), changes or {}
     if changes.get("inboxes", not changes and seed % 20 == 19):
@@ -59,7 +59,8 @@ def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
     has_limits = changes.get("limits", not changes and seed % 5 == 4)
     has_upgrades = changes.get("upgrades", not changes and seed % 10 == 8)
     has_values = changes.get("values", not changes and seed % 7 in (1, 3, 6))
-    is_async = changes.get("async", not changes and seed > 16 and seed % 7 < 2)  # tests rely on the first seeds
+    # Tests rely on the schedules of the first seeds.
+    is_async = changes.get("async", may_be_async and not changes and seed > 16 and seed % 7 < 2)
     risks = {name: changes.get(name, most * has_disasters) for name, most in disasters.RATES.items()}
     with simulation(rng, trace) as world, world.values.turned_on() if has_values else nullcontext():
         if changes.get("parks", not changes and seed % 3 != 0):

@@ -47,7 +47,7 @@ def test_async_workflows_violate_no_invariant():
 
 
 def test_a_step_with_a_failed_input_is_skipped_even_if_its_process_is_killed_at_that_moment():
-    assert run(195840649662)["replayed"]
+    assert run(195840649662, may_be_async=False)["replayed"]
 
 
 @pytest.mark.tier(2)

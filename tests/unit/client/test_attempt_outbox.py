@@ -25,7 +25,8 @@ def test_values_and_checkpoints_outlast_an_outage(monkeypatch: pytest.MonkeyPatc
             raise (Unavailable if len(tried) % 2 else OutcomeUnknown)("no leader")
         taken.put(request.batch)
 
-    monkeypatch.setattr(connect, "client_of_worker", lambda: SimpleNamespace(_masters=SimpleNamespace(call=call)))
+    masters = SimpleNamespace(call=call, has_answered=True)
+    monkeypatch.setattr(connect, "client_of_worker", lambda: SimpleNamespace(_masters=masters))
     monkeypatch.setattr(attempt_outbox, "PAUSE_S", 0)
     with ExitStack() as at_end:
         monkeypatch.setattr(running, "at_end_of_task", lambda: at_end)
@@ -36,6 +37,10 @@ def test_values_and_checkpoints_outlast_an_outage(monkeypatch: pytest.MonkeyPatc
 
     assert (published.values, saved.checkpoint) == ((("link", b"value"),), b"checkpoint")
     assert tried == [published] * 3 + [saved] * 3
+
+    masters.has_answered = False
+    with pytest.raises(Unavailable, match="needs a network"):
+        attempt_outbox.save(AUTHOR, b"checkpoint")
 
 
 def test_a_thread_that_belongs_to_no_call_of_a_shared_process_is_told_how_to_save(monkeypatch: pytest.MonkeyPatch):
