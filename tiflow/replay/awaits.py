@@ -26,7 +26,7 @@ from tiflow.python import handlers
 from tiflow.python.runner import Arguments, Function, awaited_call
 from tiflow.python.running import Continuing, Leaving
 from tiflow.replay.futures import SignalFuture, StepFuture, Waiter
-from tiflow.replay.loop import EventLoop, Task, Timer
+from tiflow.replay.loop import EventLoop, LoopTask, LoopTimer
 from tiflow.replay.replay import Replay
 from tiflow.spec.steps import CALL, JOB, JOB_CANCELED, SLEEP, TIMEOUT, WAIT_MS_MAX
 
@@ -56,7 +56,7 @@ class Awaits:
         self._replay, self._ledger, self._waiter = replay, replay.ledger, waiter
         self._coroutine = coroutine
         self._loop = EventLoop(self._ledger.callers.note, self._ledger.check_caller)  # type: ignore[abstract]
-        self._main: Task
+        self._main: LoopTask
         self._callbacks: dict[StepFuture, list[Callback]] = {}  #: the awaited futures
         self._steps: dict[int, StepFuture] = {}  #: by number, the awaited futures that are not signals
         self._signals: dict[SignalFuture, None] = {}  #: the other awaited futures
@@ -64,7 +64,7 @@ class Awaits:
         self._known = 0  #: how much of `Ledger.ended` the heap has seen
         self._clock_ms = 0  #: the recorded time up to which the loop's clock has counted
         self._canceled_at = 0  #: the step at which the job's cancellation has reached the function
-        self._interrupted: Task | None = None  #: see `Task.is_interrupted`
+        self._interrupted: LoopTask | None = None  #: see `LoopTask.is_interrupted`
         # The remaining fields describe what has happened since the loop last waited.
         self._made: list[tuple[Coroutine[Any, Any, Any], str]] = []  #: the coroutines of calls, with descriptions
         self._new_calls: list[_NewCall] = []
@@ -151,7 +151,7 @@ class Awaits:
         self._canceled_at = self._ledger.count
         self._waiter.abandoned.clear()
         running = asyncio.current_task(self._loop)
-        if isinstance(running, Task):
+        if isinstance(running, LoopTask):
             self._interrupted, running.is_interrupted = running, True
         self._main.cancel(JOB_CANCELED.error)
         return asyncio.CancelledError(JOB_CANCELED.error)
@@ -335,7 +335,7 @@ class Awaits:
     def _begin_timers(self) -> None:
         """Begin the shortest first, so that the timers end in order however long it takes to begin them."""
         timers = self._loop.new_timers
-        timers.sort(key=Timer.when)
+        timers.sort(key=LoopTimer.when)
         while timers:
             timer = timers[0]
             self._ledger.callers.deferred_line = timer.line
@@ -347,7 +347,7 @@ class Awaits:
             timer.on_cancel = partial(self.remove_callback, future, expire)
             self.add_callback(future, expire)
 
-    def _expire(self, timer: Timer, future: StepFuture) -> None:
+    def _expire(self, timer: LoopTimer, future: StepFuture) -> None:
         self._loop.now_s = max(self._loop.now_s, timer.due_s)
         if not timer.is_sleep:
             self._waiter.expired[future.number] = self._ledger.count

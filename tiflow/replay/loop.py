@@ -43,7 +43,7 @@ class Handle:
             self._context.run(self._callback, *self._args)
 
 
-class Timer(Handle):
+class LoopTimer(Handle):
     """A callback that is due at a time of the loop."""
 
     due_s = 0.0
@@ -71,7 +71,7 @@ class _Future(asyncio.Future[Any]):
         return self._serial
 
 
-class Task(asyncio.Task[Any]):
+class LoopTask(asyncio.Task[Any]):
     """Has a hash like `_Future`, and notes whether its exception was retrieved, which asyncio only reports at an
     unrepeatable moment: when it collects the task."""
 
@@ -118,13 +118,13 @@ class EventLoop(asyncio.AbstractEventLoop):
     def __init__(self, note_caller: Callable[[], str], check: Callable[[], None]) -> None:
         self.now_s = 0.0
         self.serials = itertools.count(1)
-        self.new_timers: list[Timer] = []  #: those that have no step yet
+        self.new_timers: list[LoopTimer] = []  #: those that have no step yet
         # The loop keeps its tasks and async generators alive, so that the garbage collector never runs their code.
-        self.tasks: dict[Task, None] = {}  #: those that have not ended, oldest first
-        self.failed: list[Task] = []  #: the tasks with an exception, which may not have been retrieved
+        self.tasks: dict[LoopTask, None] = {}  #: those that have not ended, oldest first
+        self.failed: list[LoopTask] = []  #: the tasks with an exception, which may not have been retrieved
         self.generators: list[AsyncGeneratorType[Any, Any]] = []
         self._ready: deque[Handle] = deque()
-        self._started_early: dict[object, Task] = {}  #: by coroutine; see `_start_in_order`
+        self._started_early: dict[object, LoopTask] = {}  #: by coroutine; see `_start_in_order`
         self._note_caller, self._check = note_caller, check
         self._thread = threading.get_ident()
         self._is_closed = False
@@ -184,7 +184,7 @@ class EventLoop(asyncio.AbstractEventLoop):
         return timer
 
     def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> Any:
-        timer = Timer(callback, args, context)
+        timer = LoopTimer(callback, args, context)
         timer.due_s, timer.line = when, self.note_line()
         self.new_timers.append(timer)
         return timer
@@ -195,15 +195,15 @@ class EventLoop(asyncio.AbstractEventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return _Future(self)
 
-    def create_task(self, coro: Any, **options: Any) -> Task:
+    def create_task(self, coro: Any, **options: Any) -> LoopTask:
         if not self._started_early:
             self._start_in_order(sys._getframe(1))
         if coro in self._started_early:
             return self._started_early.pop(coro)
         return self._start(coro, **options)
 
-    def _start(self, coroutine: Any, **options: Any) -> Task:
-        task = Task(coroutine, self, **options)
+    def _start(self, coroutine: Any, **options: Any) -> LoopTask:
+        task = LoopTask(coroutine, self, **options)
         self.tasks[task] = None
         task.add_done_callback(self._note_end)
         return task
@@ -225,7 +225,7 @@ class EventLoop(asyncio.AbstractEventLoop):
                 return
             frame = frame.f_back
 
-    def _note_end(self, task: Task) -> None:
+    def _note_end(self, task: LoopTask) -> None:
         del self.tasks[task]
         if not task.cancelled() and asyncio.Task.exception(task) is not None:
             self.failed.append(task)
