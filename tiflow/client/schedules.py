@@ -182,6 +182,7 @@ class Schedules:
         *,
         concurrency: int = 1,
         only: str | Sequence[str] = (),
+        stop_on_failure: bool = False,
         dry_run: bool = False,
     ) -> ScheduleInfo:
         """Start a run for each of the schedule's past run times in a range, oldest first.
@@ -196,6 +197,8 @@ class Schedules:
             concurrency: Number of runs at a time, regardless of the schedule's `overlap`.
             only: Only start runs for times whose state is "failed", "missing", or either if you pass both. By
                 default, successful runs are repeated too.
+            stop_on_failure: Start no more runs after a run has failed or was canceled. `BackfillInfo.advice` then
+                says how to continue.
             dry_run: Only check the request, and return the times.
 
         Raises:
@@ -206,7 +209,7 @@ class Schedules:
             only = only.split(",")
         token = ids.new_uid(self._client._rng)
         return self._masters.call(
-            api.StartBackfill(name, str(start), str(end), token, concurrency, tuple(only), dry_run)
+            api.StartBackfill(name, str(start), str(end), token, concurrency, tuple(only), dry_run, stop_on_failure)
         )
 
     def stop_backfill(self, name: str) -> ScheduleInfo:

@@ -122,11 +122,18 @@ def _start_python(
             return ship_and_submit(client, spec, upload)
         if given.get("show_values", True):
             job.preview = texts.arguments_text(function, *call)
-        return start_single(client, job, upload, keys)
+        has_cron = "cron" in getattr(function, "explicit_options", ())
+        return start_single(client, job, upload, keys, has_cron=has_cron)
 
 
-def start_single(client: Connection, job: "PythonJob", upload: Upload, keys: Sequence[tuple[str, ...]]) -> Job[Any]:
-    """Start a job that makes one call. `keys` has the limit keys of that call, if it has any."""
+def start_single(
+    client: Connection, job: "PythonJob", upload: Upload, keys: Sequence[tuple[str, ...]], *, has_cron: bool
+) -> Job[Any]:
+    """Start a job that makes one call. `keys` has the limit keys of that call. See also `CallDetails.has_cron`."""
+    if has_cron:
+        spec = job.spec(keys)
+        call = replace(spec.call or CallDetails(), has_cron=True)
+        return ship_and_submit(client, replace(spec, call=call), upload)
     if not job.has_fixed_template():
         return ship_and_submit(client, job.spec(keys), upload)
     upload.flush()

@@ -146,6 +146,8 @@ def _started_call(attempt: WorkflowAttempt, task: Function, arguments: WorkflowI
 
 def _call_by_name(work: Python, function: Function, given: Mapping[str, Any]) -> CallDetails | None:
     """Return the `CallDetails` that let a job move to another version of its app, by the name of its function."""
+    if not work.deployed and "cron" in function.explicit_options:
+        return CallDetails(has_cron=True)
     if not work.deployed:
         return None
     own = {name: given[name] for name in function.caller_options if name in given}

@@ -671,6 +671,7 @@ class StartBackfill(Request[ScheduleInfo], frozen=True):
     concurrency: Count = 1
     only: tuple[Text, ...] = ()  #: "failed", "missing" or both; by default all times run
     dry_run: bool = False
+    stop_on_failure: bool = False  #: whether to start no more runs after a run has failed or was canceled
 
 
 class StopBackfill(Request[ScheduleInfo], frozen=True):

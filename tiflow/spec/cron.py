@@ -15,7 +15,7 @@ The search in this module visits each month of the next YEARS_MAX years at most 
 import calendar
 import re
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import UTC, date, datetime, timedelta
 from typing import TYPE_CHECKING
 from zoneinfo import ZoneInfo
@@ -99,6 +99,14 @@ def schedule_of(job_id: str) -> str:
     """Return the schedule name in an id that `run_id` generated, with or without a suffix like `_2`; else ""."""
     found = re.fullmatch(r"(.+)-\d{8}T[\d.]+Z(_\d+)?", job_id)
     return found[1] if found else ""
+
+
+def runs_by_time(job_ids: Iterable[str]) -> list[str]:
+    """Return the ids that belong to runs. The runs of each schedule are in the order of their times.
+
+    Retry these jobs one after another, because the first run that is retried starts at once.
+    """
+    return sorted(filter(schedule_of, job_ids))
 
 
 def run_id(schedule: str, at_ms: Millis) -> str:

@@ -507,6 +507,8 @@ class CallDetails(Record, frozen=True):
     overrides: TaskSpec | None = None  #: holds the values of the `explicit` fields
     #: is the same for equal arguments, even if their encodings differ; 0 if it is unknown, or the id was generated
     digest: Annotated[int, Between(0, (1 << 63) - 1)] = 0
+    #: whether the caller sends its own copy of a function that has the option `cron`, and that an app may schedule
+    has_cron: bool = False
 
 
 IfExists: TypeAlias = Literal["join", "queue", "replace"]

@@ -4,6 +4,7 @@ Each activity is a generator. It yields a number to wait for that many milliseco
 reply. A client repeats its message until a reply arrives, and an old copy may still arrive long after that.
 """
 
+from datetime import date, timedelta
 from functools import partial
 from itertools import count
 
@@ -25,7 +26,7 @@ from tiflow.sched.actions.lookup import find_job
 from tiflow.sched.actions.recovery import unarchiving
 from tiflow.sched.actions.repairs import retrying, upgrading
 from tiflow.sched.actions.repairs.retrying import WorkflowRetry
-from tiflow.sched.actions.schedules import definitions
+from tiflow.sched.actions.schedules import backfills, definitions, firing
 from tiflow.sched.state.calls import CallRequest
 from tiflow.sched.state.cluster import Project, Release
 from tiflow.sched.state.options import UNLIMITED_RETRIES, FollowUp
@@ -408,6 +409,18 @@ class Clients:
             yield self.rng.randint(0, 300)
             self.masters.leading.skew_ms += self.rng.choice((60_000, 60_000, -60_000))
             self.masters.wake()
+            if self.world.chance(0.5):
+                self.spawn(self.rng.choice((self._trigger, self._backfill))(overlap))
+
+    def _trigger(self, name):
+        token = jobs.Token(f"trigger-{next(self._numbers)}", 1, self.masters.state.clock.now_ms)
+        yield Message(partial(firing.trigger, name=name, token=token))
+
+    def _backfill(self, name):
+        number, concurrency = next(self._numbers), self.rng.randint(1, 2)
+        self.oracle.concurrencies[f"backfill-{number}"] = concurrency
+        stops = self.world.chance(0.5)
+        yield Message(partial(_backfill, name=name, number=number, concurrency=concurrency, stops_on_failure=stops))
 
     def set_limit(self):
         spec = self.rng.choice([spec for spec in catalog.LIMITS.values() if not spec.name.endswith("flows")])
@@ -466,6 +479,16 @@ def _start_and_check_join(state, request, token, sources):
         require(job_state(state, job) in ("waiting", "running", "pausing", "paused"), request.id, f"has joined {job}")
         require(if_exists == "join" or (if_exists == "queue" and not job.attempt), request.id, f"has joined {job}")
     return receipt
+
+
+def _backfill(state, name, number, **options):
+    """Each backfill has its own day, and passes its token to its runs as the name of their user."""
+    if name in state.backfills and int(state.backfills[name].token) > number:
+        return  # a schedule recognizes only the repeats of its newest backfill
+    day = date(2000, 1, 1) + timedelta(number)
+    schedule = definitions.find_schedule(state, name)
+    times = backfills.select(schedule, f"{day}T00:00", f"{day}T00:02", (), state.clock.wall_ms)
+    backfills.start(state, name, str(number), times, by=f"backfill-{number}", **options)
 
 
 def _add_batch(state, ticket, batch):

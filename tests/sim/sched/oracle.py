@@ -11,7 +11,7 @@ from msgspec import Struct, field
 
 from tests.sim.sched import catalog
 from tiflow.sched.actions import attempts, limits, results
-from tiflow.sched.state.calls import CANCELLATIONS, CallRequest, Code, Kind
+from tiflow.sched.state.calls import CANCELLATIONS, CallRequest, Code, Kind, Role
 from tiflow.sched.state.options import UNLIMITED_RETRIES, CallOptions
 from tiflow.spec import steps
 from tiflow.spec.model import DEVICE
@@ -56,6 +56,8 @@ class Work(Struct, eq=False):
     program: object
     items: list[Item]
     schedule: str = ""  #: for a run; a schedule is named after its `overlap`
+    backfill: str = ""  #: for a run that a backfill has started
+    is_regular: bool = False  #: whether it is a regular run that was not postponed
     uid: int = 0
     key: str = ""
     outcome: object = None  #: as the state has last shown it
@@ -118,6 +120,7 @@ class Oracle:
         self._starts = defaultdict(list)  #: by bucket, the time, the fence and the allowance
         self._newest_ordered = {}  #: by project and customer, the uid and the index of the newest attempt
         self._scheduled_times = set()
+        self.concurrencies = {}  #: by backfill
         self._latest_wall_ms = 0
 
     def add_work(self, name, project, function, *, is_job, owner=None, sources=(), program=None, **fields):
@@ -151,11 +154,7 @@ class Oracle:
             require(work.name not in self._recorded, attempt, "runs although its step is recorded")
         if work.program is None and attempt.grant.gang is None and options.retries != UNLIMITED_RETRIES:
             require(item.failures <= options.retries, attempt, f"runs again after {item.failures} failures")
-        if work.schedule not in ("", "allow"):
-            others = [other for other in self.created if other.schedule == work.schedule and other is not work]
-            require(
-                not any(item.running for other in others for item in other.items), attempt, "another run is active"
-            )
+        self._check_turn(attempt)
         self._check_unique(attempt)
         self._check_order(attempt)
         self._check_key(attempt)
@@ -188,6 +187,19 @@ class Oracle:
         key = (work.request.project, work.request.unique)
         same = [other for other in self.created if (other.request.project, other.request.unique) == key]
         return [other for other in same if other is not work and other.request.unique]
+
+    def _check_turn(self, attempt):
+        """Only the runs of one backfill may be active together, unless the schedule allows overlaps."""
+        work = attempt.grant.work
+        if work.schedule in ("", "allow"):
+            return
+        for_schedule = [other for other in self.created if other.schedule == work.schedule and other is not work]
+        active = [other for other in for_schedule if any(item.running for item in other.items)]
+        for other in active:
+            is_same_backfill = work.backfill and other.backfill == work.backfill
+            is_retried = work.was_retried or other.was_retried
+            require(is_same_backfill and not is_retried, attempt, f"runs together with {other}")
+        require(len(active) < self.concurrencies.get(work.backfill, 1), attempt, "its backfill has too many runs")
 
     def _check_unique(self, attempt):
         work = attempt.grant.work
@@ -307,7 +319,7 @@ class Oracle:
     def _observe_creation(self, call):
         request = call.request
         if request.schedule:
-            work = self._observe_run(request)
+            work = self._observe_run(request, call.role)
         elif request.cause is None:
             work = self.works[request.arguments.decode()]
         else:
@@ -320,16 +332,17 @@ class Oracle:
         self._by_uid[call.uid] = work
         self.created.append(work)
 
-    def _observe_run(self, request):
+    def _observe_run(self, request, role):
         self.world.note("runs", request.id)
-        time = (request.schedule, request.scheduled.at_ms)
+        time = (request.schedule, request.scheduled.at_ms or request.id)  # a triggered run has no time
         require(time not in self._scheduled_times, request.id, "is the second run for its time")
         require(self._latest_wall_ms >= request.scheduled.at_ms, request.id, "has started before its time")
         self._scheduled_times.add(time)
         fields = {} if request.items is None else {"items": request.items}
         work = self.add_work(request.id, request.project, request.function, is_job=True, **fields)
         work.schedule = request.schedule
-        work.may_be_canceled = request.schedule == "replace"
+        work.backfill = request.by
+        work.is_regular = bool(request.scheduled.at_ms) and not work.backfill and role is not Role.POSTPONED
         return work
 
     def _observe_return(self, call):
@@ -391,6 +404,8 @@ class Oracle:
             self.world.note("withdrawn", work)
             return True
         if code in CANCELLATIONS and call.request.unique and self._may_be_replaced(work):
+            return True
+        if code in CANCELLATIONS and work.schedule == "replace" and work.is_regular and not work.was_retried:
             return True
         if code in CANCELLATIONS or code is Code.CLIENT_GONE:
             return work.may_be_canceled or self._may_lose_owner(work) or bool(work.sources)

@@ -3,12 +3,14 @@
 from tests.sim.raft.planted import Edit, Plant
 from tiflow.sched import entries
 from tiflow.sched.actions import attempts, calls, executors, gangs, jobs, results, retries, settling
+from tiflow.sched.actions.schedules import backfills, firing, runs
 from tiflow.sched.actions.workflows import history, rounds
 from tiflow.sched.plan import fit, gpus
 from tiflow.sched.plan.planner import Planner
 
 _CALLS = {"activities": ("start_call", "start_map")}
 _WORKFLOWS = {"activities": ("start_workflow", "signal"), "functions": ("plain", "short")}
+_SCHEDULES = {"activities": ("schedule", "retry"), "failure_rate": 0.3}
 PLANTS = {
     # requests and reports
     "receipt-ignored": Plant(
@@ -69,6 +71,19 @@ PLANTS = {
     "unclaimed-signal-lost": Plant(
         (Edit(rounds, "next_round_slice", "if step.number in unclaimed:", "if False:"),),
         changes=_WORKFLOWS,
+    ),
+    # schedules
+    "run-ignores-its-turn": Plant(
+        (Edit(runs, "_is_next", "first_active(state, name) is None", "True"),),
+        changes=_SCHEDULES,
+    ),
+    "backfill-ignores-other-runs": Plant(
+        (Edit(backfills, "_has_room", "state.calls[uid].role is Role.BACKFILL", "True"),),
+        changes=_SCHEDULES,
+    ),
+    "manual-run-replaced": Plant(
+        (Edit(firing, "_overlapping_runs", "Role.REGULAR", "Role.MANUAL"),),
+        changes=_SCHEDULES,
     ),
     # the planner
     "rate-ignores-grants": Plant(

@@ -144,12 +144,14 @@ def test_a_retry_is_offered_for_the_jobs_in_which_the_call_runs_again(new_cluste
     cluster.cli("backfill", "etl.yearly", "--from", "2021-01-01", "--to", "2021-01-01", check=True)
 
     (error,) = client.apps.function("etl/bad").errors
-    assert (len(error.ids), error.retry_ids) == (5, (parent.id, "etl.yearly-20220101T040000Z"))
+    assert (len(error.ids), set(error.retry_ids)) == (
+        5,
+        {parent.id, "etl.yearly-20220101T040000Z", "etl.yearly-20230101T040000Z"},
+    )
     assert "leaves out 2 of these jobs" in error.retry_note
     assert client.apps.function("etl/child").errors[0].retry_ids == (parent.id,)
     assert http("POST", "jobs/bulk", {"action": "retry", "ids": error.retry_ids})["errors"] == {}
-    assert [client.job(id).wait().state for id in error.retry_ids] == ["succeeded"] * 2
+    assert [client.job(id).wait().state for id in error.retry_ids] == ["succeeded"] * 3
 
-    cluster.cli(*error.retry_note.split("`")[1].split()[1:], check=True)
     (error,) = client.apps.function("etl/bad").errors
     assert error.retry_ids == ()

@@ -423,7 +423,7 @@ def replacing():
     new = app.client.schedules.trigger(f"{app.name}.replacing")
     assert old.info().state == "running"
     old.cancel()
-    assert "the previous run has stopped" in new.info().explanations[0].reason
+    assert f"waits for job {old.id} to stop" in new.info().explanations[0].reason
     old.signal("undo")
     wait_for_steps(new, 2)
     new.signal("go")

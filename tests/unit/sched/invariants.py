@@ -223,7 +223,7 @@ def _check_schedules(state: State) -> None:
     # Whatever waits in the queue of a schedule has something to wait for.
     active = {name for name, _ in state.index.active_runs}
     busy = {name for name, backfill in state.backfills.items() if backfill.pending}
-    for name, _ in state.index.waiting_runs:
+    for name, _, _ in state.index.waiting_runs:
         assert name in active | busy, f"no run of {name} has the turn"
         assert name not in state.schedules or state.schedules[name].timing.overlap != "allow"
     for name in busy:

@@ -163,6 +163,21 @@ def test_failed_days_are_retried_in_turn_unless_another_run_has_done_their_work(
         cluster.retry(failed[3])
 
 
+def test_retried_runs_go_first_in_the_order_of_their_times() -> None:
+    cluster = Scheduled()
+    for time in ("07:02", "07:00", "07:01"):
+        cluster.backfill(time, time)
+        cluster.report(cluster.running()[0], Code.RAISED)
+    failed = list(cluster.state.calls)
+    cluster.trigger()
+    cluster.trigger()
+
+    for uid in failed:
+        cluster.retry(uid)
+
+    assert cluster.one_by_one() == ["manual", "07:00", "07:01", "07:02", "manual"]
+
+
 def test_a_run_that_is_canceled_or_paused_in_the_queue_lets_no_run_start_early_and_blocks_none() -> None:
     cluster = Scheduled()
     first, canceled, paused, last = (cluster.trigger() for _ in range(4))

@@ -141,6 +141,7 @@ def retry(tasks: tuple[int, ...], same_version: bool, from_step: str | None, wai
             _note_repair(info, "would continue")
 
     selection, retried, client = select(RETRY._replace(check=check), **options), [], connect()
+    selection = selection.with_runs_in_order()
     progress = selection.shows_progress
 
     def change(job: Job[Any]) -> JobInfo:

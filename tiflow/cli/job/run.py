@@ -74,8 +74,8 @@ def run(
 
     --from ID runs all tasks of an earlier job again.
 
-    --schedule waits for the schedule's earlier runs, and works even if it is paused. Running a FUNCTION that
-    has a cron schedule, without arguments or options, also counts as a run of that schedule.
+    --schedule waits for the schedule's earlier runs, and works even if it is paused. A FUNCTION that has a cron
+    schedule also waits for these runs.
 
     Ctrl-C does not stop the job. The exit code is 0 if the job succeeded and its results could be read, otherwise 1.
 

@@ -50,6 +50,13 @@ class JobSelection(NamedTuple):
 
     uids: dict[str, int]  #: maps job ids to uids; 0 matches any job with that id
     is_list: bool  #: whether data is printed as a list
+    in_order: tuple[str, ...] = ()  #: the ids that are changed first, one after another
+
+    def with_runs_in_order(self) -> "JobSelection":
+        """Return a selection that changes the runs of each schedule in the order of their scheduled times."""
+        from tiflow.spec.cron import runs_by_time  # slow to import
+
+        return self._replace(in_order=tuple(runs_by_time(self.uids)))
 
     @property
     def shows_progress(self) -> bool:
@@ -64,7 +71,8 @@ class JobSelection(NamedTuple):
 
         if len(self.uids) > SHOWN_MAX and all(self.uids.values()):
             return self._apply_concurrently(change, summary)
-        return for_each(self.uids, change_one, lambda value: echo(text(value)), as_list=self.is_list)
+        ids = dict.fromkeys((*self.in_order, *self.uids))
+        return for_each(ids, change_one, lambda value: echo(text(value)), as_list=self.is_list)
 
     def _apply_concurrently(self, change: Callable[[Job[Any]], Any], summary: str) -> int:
         """Change many jobs, the oldest first, and print a count instead of a line for each."""
@@ -75,9 +83,12 @@ class JobSelection(NamedTuple):
         client, total = connect(), len(self.uids)
         values, code, outage = [], 0, None
         threads = ThreadPoolExecutor(AT_ONCE)
+        one_thread = ThreadPoolExecutor(1)
+        others = self.uids.copy()
         try:
             with ProgressBar(quiet=given().quiet) as bar:
-                futures = [threads.submit(change, client.job(id, uid=uid)) for id, uid in reversed(self.uids.items())]
+                futures = [one_thread.submit(change, client.job(id, uid=others.pop(id))) for id in self.in_order]
+                futures += [threads.submit(change, client.job(id, uid=uid)) for id, uid in reversed(others.items())]
                 for done, future in enumerate(futures, 1):
                     try:
                         if not future.cancelled():
@@ -85,13 +96,16 @@ class JobSelection(NamedTuple):
                     except (Unavailable, OutcomeUnknown, Unauthenticated) as error:  # this would fail for every job
                         outage = outage or error
                         threads.shutdown(wait=False, cancel_futures=True)
+                        one_thread.shutdown(wait=False, cancel_futures=True)
                     except TiflowError as error:
                         with hidden():
                             print_error(error)
                         code = code or error.exit_code
                     bar.show(done, total, f"{done:,} of {total:,} jobs")
         finally:
+            one_thread.shutdown(wait=False, cancel_futures=True)
             threads.shutdown(cancel_futures=True)
+            one_thread.shutdown()
         if not print_data(values):
             echo(f"{summary} {len(values):,} of {plural(total, 'job')}")
         if outage is not None:

@@ -23,6 +23,7 @@ POLL_S = 0.5
 @click.option(
     "--only", metavar="STATES", help="Only dates in these states: failed, missing, or both. Default: all dates."
 )
+@click.option("--stop-on-failure", is_flag=True, help="Start no more runs after a run has failed or was canceled.")
 @click.option("-d", "--detach", is_flag=True, help="Do not wait for the runs.")
 @click.option("--stop", is_flag=True, help="Start no more runs for past times. Active runs continue.")
 @dry_run_option
@@ -33,6 +34,7 @@ def backfill(
     end: str | None,
     concurrency: int,
     only: str | None,
+    stop_on_failure: bool,
     detach: bool,
     stop: bool,
     dry_run: bool,
@@ -54,14 +56,16 @@ def backfill(
     """
     name = name.replace("/", ".", 1)  # the schedule of APP/FUNCTION is named APP.FUNCTION
     if stop:
-        if start or end or only or dry_run:
+        if start or end or only or stop_on_failure or dry_run:
             raise click.UsageError("--stop takes only the name of the schedule")
         info = connect().schedules.stop_backfill(name)
         print_outcome(info, backfill_progress(info) or f"schedule {info.name} has no backfill")
         return 0
     if not (start and end):
         raise click.UsageError("specify --from and --to, or --stop")
-    info = connect().schedules.backfill(name, start, end, concurrency=concurrency, only=only or (), dry_run=dry_run)
+    info = connect().schedules.backfill(
+        name, start, end, concurrency=concurrency, only=only or (), stop_on_failure=stop_on_failure, dry_run=dry_run
+    )
     if dry_run:
         if not print_data(info):
             for at_ms in info.times_ms:

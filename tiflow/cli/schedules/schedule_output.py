@@ -117,6 +117,8 @@ def backfill_progress(info: ScheduleInfo) -> str:
         parts.append(f"the next is for {in_zone(backfill.next_at_ms, info)}")
     if backfill.error:
         parts.append(backfill.error)
+    if backfill.advice:
+        parts.append(f"fix the cause, and continue with: {backfill.advice}")
     return "; ".join(parts)
 
 

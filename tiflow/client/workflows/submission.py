@@ -99,10 +99,11 @@ def submit(client: Connection, job: Function, args: tuple[Any, ...], kwargs: Map
     preview = texts.arguments_text(job, args, kwargs) if given.get("show_values", True) else ""
     work, attachments = replace(known.work, input_jobs=input_jobs), known.attachments + item.attachments(0)
     call = _WorkflowJob(work, items_encode([item]), attachments, given, {}, preview, item, upload)
+    has_cron = "cron" in job.explicit_options
     if not attachments:
-        return starting.start_single(client, call, upload, keys)
+        return starting.start_single(client, call, upload, keys, has_cron=has_cron)
     with upload:
-        return starting.start_single(client, call, upload, keys)
+        return starting.start_single(client, call, upload, keys, has_cron=has_cron)
 
 
 def arguments_of(

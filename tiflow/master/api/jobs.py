@@ -40,6 +40,7 @@ from tiflow.sched.actions import archive as archiving
 from tiflow.sched.actions import jobs, retries, workflows
 from tiflow.sched.actions.inputs import InputSource, failed_inputs
 from tiflow.sched.actions.jobs import Token
+from tiflow.sched.actions.schedules import runs
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.cluster import Receipt
 from tiflow.sched.state.options import CallOptions, overridden
@@ -261,7 +262,16 @@ class JobService:
 
     # ---- waiting
 
+    def _check_can_wait(self, waiter: api.CallingTask | None, uid: int) -> None:
+        """Unlike the checks of `record_wait`, this check spares a task that only reads the state of the job."""
+        if waiter is None:
+            return
+        caller = self._context.leader.waits.caller_of(waiter)
+        if caller is not None:
+            runs.check_can_wait(self._context.state, caller, uid)
+
     async def watch_job(self, request: api.WatchJob, caller: Caller) -> AsyncIterator[JobUpdate]:
+        self._check_can_wait(request.waiter, request.uid)
         self._context.record_wait(request.waiter, request.uid)
         async for update in Watch(self._context, request).updates():
             self._context.record_wait(request.waiter, update.job.uid)
@@ -282,6 +292,7 @@ class JobService:
 
         start = context.begin_read()
         for uid in filter(visible, request.uids):
+            self._check_can_wait(request.waiter, uid)
             context.record_wait(request.waiter, uid)
         await context.leader.watchers.until_any(request.uids, has_ended, request.wait_ms / 1_000)
         state = await context.read(start)

@@ -128,7 +128,15 @@ class ScheduleService:
         )
 
         def start(state: State) -> ScheduleInfo:
-            backfills.start(state, name, request.token, selection, concurrency=request.concurrency, by=caller.name)
+            backfills.start(
+                state,
+                name,
+                request.token,
+                selection,
+                concurrency=request.concurrency,
+                stops_on_failure=request.stop_on_failure,
+                by=caller.name,
+            )
             return schedule_info(state, state.schedules[name])
 
         info = await self._run(start, dry_run=request.dry_run)

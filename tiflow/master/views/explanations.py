@@ -19,7 +19,7 @@ from tiflow.master.work.locations import location_of
 from tiflow.master.work.outcomes import limit_text
 from tiflow.sched.actions.lookup import earlier_call, find_project, options_of, template_of
 from tiflow.sched.actions.quotas import memory_quota
-from tiflow.sched.actions.schedules.runs import first_active
+from tiflow.sched.actions.schedules import runs
 from tiflow.sched.plan import explain, fit, gpus
 from tiflow.sched.plan.fit import Conditions, Demand, Obstacle, Reason
 from tiflow.sched.state.calls import HELD_BACK, Call, Code, Kind, Phase
@@ -152,12 +152,21 @@ def _held_by_phase(state: State, call: Call, clock: Clock) -> _Held:
     if call.phase is Phase.AWAITING_EARLIER:
         return _held_by_earlier(state, call)
 
-    active = first_active(state, call.request.schedule)
-    if active is not None and (active.stop is not None or active.cleanup_from):
-        text = "the run starts when the previous run has stopped"
-        return _Held("delay", text, "the previous run to stop")
-    text = f"the run starts when the earlier runs of schedule {bare(call.request.schedule)} have ended"
-    return _Held("delay", text, "the earlier runs of its schedule")
+    return _held_by_schedule(state, call)
+
+
+def _held_by_schedule(state: State, run: Call) -> _Held:
+    name = run.request.schedule
+    active = runs.first_active(state, name)
+    if runs.is_behind_backfill(state, run):
+        what = "the backfill to end"
+    elif active is None:  # the previous run has only just ended
+        what = "its turn"
+    elif active.stop is not None or active.cleanup_from:
+        what = f"job {bare(active.request.id)} to stop"
+    else:
+        what = f"job {bare(active.request.id)} to end"
+    return _Held("delay", f"the runs of schedule {bare(name)} take turns, so it waits for {what}", what)
 
 
 def _held_by_earlier(state: State, call: Call) -> _Held:

@@ -4,7 +4,7 @@ The key of a function is the key of its app, a slash, and its name. A call is a 
 of a map, a step of one of the app's workflows, or a future of one of its tasks.
 """
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from itertools import chain, islice
 from typing import NamedTuple
@@ -18,7 +18,6 @@ from tiflow.master.work import payloads, steps
 from tiflow.master.work.outcomes import code_text
 from tiflow.sched.actions.repairs import selection
 from tiflow.sched.actions.schedules import history
-from tiflow.sched.actions.schedules.runs import first_active
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Phase
 from tiflow.sched.state.parts import Rewind, Step
 from tiflow.sched.state.state import State
@@ -115,9 +114,9 @@ def job_failures(state: State, job: Call, info: JobInfo, name: str, most: int) -
         calls = _own_failures(state, job)
     else:
         calls = _failed_steps(state, job, name.partition("/")[2].lstrip("_"), {step.number for step in repeated})
-    request = job.request
-    at_ms = request.scheduled.at_ms if request.scheduled is not None and request.schedule else 0
-    return JobFailures(info, list(islice(calls, most)), job.owner, continued, at_ms, request.schedule)
+    time = job.scheduled_time
+    at_ms = 0 if time is None else time.at_ms
+    return JobFailures(info, list(islice(calls, most)), job.owner, continued, at_ms, job.request.schedule)
 
 
 def _own_failures(state: State, job: Call) -> Iterator[FailedCall]:
@@ -139,80 +138,49 @@ def _failure(error: str) -> EndedTasks:
     return EndedTasks(0, 1, 1, "failed", error=error)
 
 
-class Retried(NamedTuple):
-    """The job that must be retried, so that a failed job continues."""
-
-    root: JobFailures
-    serial: str = ""  #: the name of the job's schedule, if that schedule allows only one run at a time
-    is_blocked: bool = False  #: whether that schedule has a run now
-
-
-def retried_for(state: State, failed: JobFailures, by_uid: Mapping[int, JobFailures]) -> Retried | None:
-    """Return None if no retry of a job in `by_uid` continues this job, or if another run has done its work."""
+def retried_for(state: State, failed: JobFailures, by_uid: Mapping[int, JobFailures]) -> JobInfo | None:
+    """Return the job in `by_uid` whose retry continues a failed job; None if there is no such job, or if another run
+    has done the work."""
     while failed.parent_uid:
         parent = by_uid.get(failed.parent_uid)
         if parent is None or failed.job.uid not in parent.continued:
             return None
         failed = parent
     schedule = state.schedules.get(failed.schedule)
-    if schedule is None:
-        return Retried(failed)
-    if failed.at_ms and history.state_at(schedule, failed.at_ms) in ("unfinished", "succeeded"):
+    if (
+        schedule is not None
+        and failed.at_ms
+        and history.state_at(schedule, failed.at_ms) in ("unfinished", "succeeded")
+    ):
         return None
-    if schedule.timing.overlap == "allow":
-        return Retried(failed)
-    return Retried(failed, schedule.name, first_active(state, schedule.name) is not None)
+    return failed.job
 
 
-def function_errors(jobs: list[tuple[JobFailures, Retried | None]]) -> tuple[FunctionError, ...]:
+def function_errors(jobs: list[tuple[JobFailures, JobInfo | None]]) -> tuple[FunctionError, ...]:
     """Group the failed calls of jobs by their errors."""
     failures = [(failed.job, call, retried) for failed, retried in jobs for call in failed.calls]
     errors = []
     for similar in similar_rows((call.row for _, call, _ in failures), {}):
         firsts: dict[str, tuple[JobInfo, EndedTasks]] = {}
-        retries: dict[str, Retried] = {}
+        retries: dict[str, str] = {}
         for job, call, retried in map(failures.__getitem__, similar.positions):
             firsts.setdefault(job.id, (job, call.row))
             if retried and call.is_repeated:
-                retries[job.id] = retried
+                retries[job.id] = names.shown(retried.id)
         examples = tuple(replace(job, error=row.error) for job, row in list(firsts.values())[:EXAMPLES_MAX])
         ids = tuple(map(names.shown, firsts))
-        offer = _retry_offer(list(retries.values()), len(firsts) - len(retries))
+        offer = tuple(dict.fromkeys(retries.values())), _retry_note(len(firsts) - len(retries))
         errors.append(FunctionError("".join(similar.words), similar.executors.total(), ids, examples, *offer))
     return tuple(errors)
 
 
-def _retry_offer(retries: list[Retried], left_out: int) -> tuple[tuple[str, ...], str]:
-    """Return `retry_ids` and `retry_note` of `FunctionError`."""
-    ids, notes = [], []
-    by_schedule = defaultdict(list)
-    for retried in {one.root.job.id: one for one in retries}.values():
-        if retried.serial:
-            by_schedule[names.shown(retried.serial)].append(retried)
-        else:
-            ids.append(retried.root.job.id)
-    for name, runs in by_schedule.items():
-        runs.sort(key=lambda one: one.root.job.id)  # by their times
-        if runs[0].is_blocked:
-            notes.append(
-                f"Schedule {name} allows one run at a time, so no run can be retried until its current run ends."
-            )
-            continue
-        ids.append(runs[0].root.job.id)
-        if len(runs) > 1:
-            notes.append(
-                f"Schedule {name} allows one run at a time, so only the oldest of {len(runs)} runs is retried."
-            )
-        times = [one.root.job.scheduled_at for one in runs if one.root.at_ms]
-        if len(times) > 1:
-            command = f"tiflow backfill {name} --from {times[0]} --to {times[-1]} --only failed"
-            notes.append(f"`{command}` runs all failed times again, from their first step.")
-    if left_out:
-        notes.append(
-            f"The retry leaves out {left_out:,} of these jobs: a workflow has handled the failure or has not failed, "
-            "or the same time has a later run. `tiflow job retry ID --from STEP` repeats a handled step."
-        )
-    return tuple(map(names.shown, ids)), " ".join(notes)
+def _retry_note(left_out: int) -> str:
+    if not left_out:
+        return ""
+    return (
+        f"The retry leaves out {left_out:,} of these jobs: a workflow has handled the failure or has not failed, "
+        "or the same time has a later run. `tiflow job retry ID --from STEP` repeats a handled step."
+    )
 
 
 def parameter_infos(function: AppFunction, *, sees_input: bool) -> tuple[ParameterInfo, ...]:

@@ -6,10 +6,12 @@ from tiflow.master.work.outcomes import code_text
 from tiflow.sched.actions.schedules import runs
 from tiflow.sched.actions.schedules.firing import STUCK_MS
 from tiflow.sched.state.calls import Call, Code, Outcome, Role
-from tiflow.sched.state.schedules import BackfillStop, Firing, Schedule
+from tiflow.sched.state.schedules import Backfill, BackfillStop, Firing, Schedule
 from tiflow.sched.state.state import State
+from tiflow.spec import cron
 from tiflow.spec.follow_ups import kind_of
 from tiflow.spec.model import Command, Millis
+from tiflow.spec.names import shown
 from tiflow.views.records import BackfillInfo, PeriodInfo, RunInfo, ScheduleInfo
 
 QUEUED_RUNS_MAX = 100  #: how many runs of each role are listed from the queue of a schedule
@@ -21,10 +23,6 @@ _OUTCOMES = {
     Code.TOO_MANY_RUNS: "skipped",
     Code.ITEMS_UNREADABLE: "failed",
     Code.UNKNOWN_ZONE: "failed",
-}
-_STOPS = {
-    BackfillStop.TIMES_CHANGED: "the times of the schedule were changed",
-    BackfillStop.RUN_FAILED: "one of its runs has failed",
 }
 
 
@@ -79,15 +77,34 @@ def _backfill_info(state: State, schedule: Schedule) -> BackfillInfo | None:
     if backfill is None:
         return None
     running = len(state.index.runs.with_prefix((schedule.name, Role.BACKFILL), start=(backfill.uid,)))
-    status, error = "ended", ""
+    status, error, advice = "ended", "", ""
     if backfill.stop is not None:
-        status, error = "stopped", _STOPS.get(backfill.stop, "")
+        status = "stopped"
     elif backfill.pending or running:
         status = "running"
     if backfill.refusal is not None:
         error = _refusal_text(schedule, backfill.refusal)
+    elif backfill.stop is BackfillStop.TIMES_CHANGED:
+        error = "the times of the schedule were changed"
+    elif backfill.stop is BackfillStop.RUN_FAILED:
+        error = f"the run {shown(backfill.failed_run)} did not succeed"
+        advice = _how_to_continue(schedule, backfill)
     next_at_ms = backfill.pending[0][0] if backfill.pending else None
-    return BackfillInfo(status, backfill.total, backfill.started, running, backfill.concurrency, next_at_ms, error)
+    return BackfillInfo(
+        status, backfill.total, backfill.started, running, backfill.concurrency, next_at_ms, error, advice
+    )
+
+
+def _how_to_continue(schedule: Schedule, backfill: Backfill) -> str:
+    """A retry keeps the finished steps of the failed run, and the new backfill repeats no run that has begun."""
+    start = cron.iso_local(backfill.stopped_before_ms, schedule.timing.timezone)
+    end = cron.iso_local(backfill.last_at_ms, schedule.timing.timezone)
+    command = f"tiflow backfill {shown(schedule.name)} --from {start} --to {end} --stop-on-failure"
+    if backfill.only:
+        command += f" --only {','.join(backfill.only)}"
+    if backfill.concurrency > 1:
+        command += f" --concurrency {backfill.concurrency}"
+    return f"tiflow job retry {shown(backfill.failed_run)} --wait && {command}"
 
 
 # ---- what has happened at the last scheduled time

@@ -73,6 +73,7 @@ class Admitted(Struct, frozen=True):
     sources: tuple[InputSource, ...] = ()  #: the jobs among its arguments; see `input_jobs.find_sources`
     checks_deploy: bool = False  #: whether it claims to be the job that imports a new version of an app
     starter: int = 0  #: the uid of the job whose task makes the request
+    cron_target: str = ""  #: the module:qualname of the function, if `CallDetails.has_cron` is set
     signal: StartSignal | None = None  #: for the job that the request starts or joins
 
 
@@ -181,7 +182,33 @@ def _admit_job(spec: JobSpec, by: str) -> Admitted:
         secrets += own.values.secrets
     request = replace(request, function=templates[0].name, overrides=options.with_values(own, values))
     request = with_tasks(request, arguments, _keys_of(task))
-    return Admitted(tuple(templates), request, secrets, own is not None, sources_of(arguments.input_jobs))
+    admitted = Admitted(tuple(templates), request, secrets, own is not None, sources_of(arguments.input_jobs))
+    if spec.call is not None and spec.call.has_cron and isinstance(task.work, Python):
+        return replace(admitted, cron_target=task.work.function)
+    return admitted
+
+
+def as_run(state: State, admitted: Admitted) -> CallRequest:
+    """Return the request of a job that runs a script's copy of a function with `cron`. If an app schedules that
+    function, the job joins the queue of the schedule. A module of the app may be running as the script.
+
+    Raises:
+        FailedPrecondition: Several apps schedule the function.
+    """
+    request, found = admitted.request, []
+    for function, schedule in list(state.index.scheduled.items()):
+        template = state.index.current.get(function)
+        if template is None or template.project != request.project:
+            continue
+        target = payloads.function_of(template).target
+        if admitted.cron_target in (target, f"__main__:{target.partition(':')[2]}"):
+            found.append(schedule)
+    if len(found) > 1:
+        raise FailedPrecondition(
+            f"{admitted.cron_target} has several schedules: {', '.join(map(names.bare, sorted(found)))}; set "
+            "TIFLOW_APP to the app whose function you mean"
+        )
+    return replace(request, schedule="".join(found))
 
 
 def needs_unique(if_exists: str) -> InvalidField:
@@ -511,6 +538,8 @@ def start(
         if admitted.signal is not None and not has_started:
             send_signal(state, admitted.signal, earlier, request.id)
         return Receipt(token.client, token.number, earlier.uid, earlier.request.id, has_started, 0)
+    if admitted.cron_target:
+        request = as_run(state, admitted)
     level = Level.NEW
     if admitted.checks_deploy and not state.index.unique.with_prefix((request.project, DESCRIBE_APP), 1):
         # A full project can deploy a fix. Anyone can make that claim, so the key admits only one such job at a time.

@@ -39,7 +39,10 @@ def admit_child(state: State, parent: Call, spec: JobSpec, *, is_owned: bool) ->
     # A started job follows the current version. If a deploy has removed its function, it keeps its parent's code.
     if template is not None and (is_owned or template.name in state.index.current):
         spec = _by_name(state, spec, template, is_owned=is_owned)
-    return admission.admit(spec, parent.request.by)
+    admitted = admission.admit(spec, parent.request.by)
+    if admitted.cron_target and not is_owned:
+        return replace(admitted, request=admission.as_run(state, admitted))
+    return admitted
 
 
 def _deployed_template(state: State, parent: Call, task: TaskSpec) -> Template | None:

@@ -349,3 +349,11 @@ class Call(Record, frozen=True):
     retry_token: str = ""  #: identifies the newest retry by a user, so that a repeated request does nothing
     reported_failures: int = 0  #: how often `on_failure` was due, which is a part of the follow-up's key
     has_reported_success: bool = False  #: a job succeeds a second time if it recomputes a lost result
+
+    @property
+    def scheduled_time(self) -> ScheduledTime | None:
+        """The time of a schedule that a run is for; None if the call was started by hand or by another run."""
+        time = self.request.scheduled
+        if time is None or not time.at_ms or time.run_id != self.request.id:
+            return None
+        return time

@@ -187,7 +187,7 @@ class Index:
         self.wanting_items: dict[str, None] = {}  #: the names of the schedules for which the leader must read items
         self.runs: SortedSet[tuple[str, Role, int]] = SortedSet()  #: schedule, role, uid; see `_count_run`
         self.active_runs: SortedSet[tuple[str, int]] = SortedSet()  #: schedule and uid of the runs that have the turn
-        self.waiting_runs: SortedSet[tuple[str, int]] = SortedSet()
+        self.waiting_runs: SortedSet[tuple[str, float, int]] = SortedSet()  #: by schedule, `_rank_of_run` and uid
 
     def leased_on(self, executor: str) -> list[int]:
         """Return the uids of the calls that have a lease on an executor, in ascending order."""
@@ -331,7 +331,7 @@ class Index:
         if run.has_turn:
             self.active_runs.update((name, run.uid), sign)
         elif run.phase is Phase.AWAITING_TURN:
-            self.waiting_runs.update((name, run.uid), sign)
+            self.waiting_runs.update((name, _rank_of_run(run), run.uid), sign)
         elif run.role is Role.MANUAL:
             return
         self.runs.update((name, run.role, run.uid), sign)
@@ -613,3 +613,12 @@ def _set_entry(entries: dict[Any, Any], key: Any, value: Any, sign: int) -> None
         entries[key] = value
     elif entries.get(key, key) == value:
         del entries[key]
+
+
+def _rank_of_run(run: Call) -> float:
+    """Retried runs go first, in the order of their scheduled times. Their uids do not give that order, because a
+    backfill may have created the run for an early time long after the runs for later times."""
+    time = run.scheduled_time
+    if run.role is Role.MANUAL and time is not None:
+        return time.at_ms
+    return float("inf")

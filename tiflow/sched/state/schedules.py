@@ -99,11 +99,16 @@ class Backfill(Record, frozen=True):
     pending: tuple[Period, ...]
     total: int  #: the number of its times
     concurrency: int = 1
-    only_fills_gaps: bool = False  #: whether a time is left out if another run has taken care of it in the meantime
+    #: The states that have selected its times. If there are any, the backfill also leaves out a time that another
+    #: run has taken care of in the meantime.
+    only: tuple[str, ...] = ()
     stops_on_failure: bool = False
     by: str = ""
     started: int = 0
     stop: BackfillStop | None = None
+    failed_run: str = ""  #: the id of the run whose failure has stopped the backfill
+    stopped_before_ms: Millis = 0  #: once the backfill is stopped, its first time that has had no run
+    last_at_ms: Millis = 0  #: its last time
     refusal: Outcome | None = None  #: why the next run could not start; the backfill keeps trying
     check_at_ms: Millis = 0  #: log time at which the backfill tries to start a run; 0 while it waits for other runs
     project: str = DEFAULT_PROJECT

@@ -1,6 +1,7 @@
 """Applies one action to many jobs."""
 
 import asyncio
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Annotated, Any, Literal
 
@@ -8,6 +9,7 @@ from msgspec import Meta, Struct
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.rpc import api
+from tiflow.spec.cron import runs_by_time
 from tiflow.views.job_filter import JobFilter
 from tiflow.web.engine import JobError
 from tiflow.web.handlers.jobs import find_jobs
@@ -60,10 +62,14 @@ async def change_jobs(call: RouteRequest) -> BulkResult:
         raise FailedPrecondition(
             f"expect = {bulk.expect}: there are {len(result.ids)} such jobs; nothing has changed"
         )
-    left = iter(jobs)
+    runs: dict[str, int] = {}
+    if bulk.action == "retry":
+        uids = dict(reversed(jobs))  # of the jobs with one id, only the newest can be retried
+        runs = {id: uids[id] for id in runs_by_time(uids)}
+    runs_left, others_left = iter(runs.items()), (job for job in jobs if job[0] not in runs)
     errors: dict[tuple[str, int], JobError] = {}
 
-    async def change() -> None:
+    async def change(left: Iterator[tuple[str, int]]) -> None:
         for id, uid in left:
             request: api.Request[Any]
             if bulk.action == "delete":
@@ -86,8 +92,8 @@ async def change_jobs(call: RouteRequest) -> BulkResult:
     if not call.query.dry_run:
         with suppress(TimeoutError):
             async with asyncio.timeout_at(until_s):
-                await asyncio.gather(*(change() for _ in range(AT_ONCE)))
-        for id, uid in left:
+                await asyncio.gather(change(runs_left), *(change(others_left) for _ in range(AT_ONCE)))
+        for id, uid in (*runs_left, *others_left):
             errors[id, uid] = JobError(Unavailable.code, f"not started in time; {_remedy(bulk, uid)}")
     result.errors.update({id: error for (id, _), error in errors.items()})
     return result

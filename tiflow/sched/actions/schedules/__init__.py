@@ -6,7 +6,7 @@ of four ways:
 - `firing` creates a regular run when its time has come. Only these runs are subject to `overlap`.
 - `backfills` creates the runs for past times. A backfill has one place in the queue for all its runs.
 - A user triggers the schedule, or starts the function that declares it.
-- A user retries a run that has ended.
+- A user retries a run that has ended. Retried runs go first, in the order of their scheduled times.
 
 With `overlap = "allow"`, each run gets its turn at once.
 

@@ -31,7 +31,7 @@ class SelectedTimes(Struct, frozen=True):
 
     timing: Timing
     periods: tuple[Period, ...]  #: one for each time, oldest first
-    only_fills_gaps: bool
+    only: tuple[str, ...]
 
 
 def select(schedule: Schedule, start: str, end: str, only: Collection[str], wall_ms: Millis) -> SelectedTimes:
@@ -63,7 +63,7 @@ def select(schedule: Schedule, start: str, end: str, only: Collection[str], wall
         raise InvalidArgument(f"schedule {schedule.name} has no past time from {start} to {end}")
     if only:
         periods = _with_states(schedule, periods, only)
-    return SelectedTimes(timing, tuple(periods), bool(only))
+    return SelectedTimes(timing, tuple(periods), tuple(sorted(set(only))))
 
 
 def _with_states(schedule: Schedule, periods: list[Period], only: Collection[str]) -> list[Period]:
@@ -124,9 +124,10 @@ def start(
         tuple(bitsets.merged(selection.periods)),
         len(selection.periods),
         concurrency,
-        selection.only_fills_gaps,
+        selection.only,
         stops_on_failure,
         by,
+        last_at_ms=max((at_ms for at_ms, _ in selection.periods), default=0),
         project=schedule.project,
     )
     state.schedules.put(replace(schedule, backfills=schedule.backfills + 1))
@@ -149,7 +150,7 @@ def start_next_run(state: State, name: str, items: Items | None = None) -> None:
     if not backfill.pending or not _has_room(state, schedule, backfill):
         return
     at_ms = backfill.pending[0][0]
-    if backfill.only_fills_gaps and history.state_at(schedule, at_ms) in ("succeeded", "unfinished"):
+    if backfill.only and history.state_at(schedule, at_ms) in ("succeeded", "unfinished"):
         backfill = replace(_without_first_time(schedule, backfill), total=backfill.total - 1)
     elif schedule.reads_items and items is None:
         state.schedules.put(replace(schedule, wants_items=True))

@@ -4,6 +4,8 @@ The queue is identified by the name of the schedule. It therefore outlives a del
 the same name takes it over.
 """
 
+from typing import Any
+
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -19,6 +21,7 @@ from tiflow.sched.state.sorted_set import SortedSet
 from tiflow.sched.state.state import State
 from tiflow.spec import cron
 from tiflow.spec.model import ERROR_CHARS_MAX, Blob, Millis, ScheduledTime
+from tiflow.spec.names import bare
 
 
 class Items(Struct, frozen=True):
@@ -79,7 +82,7 @@ def record_retry(state: State, run: Call) -> None:
     Raises:
         FailedPrecondition: Another run has done the work for the same time, or is doing it.
     """
-    schedule, time = state.schedules.get(run.request.schedule), _time_of(run)
+    schedule, time = state.schedules.get(run.request.schedule), run.scheduled_time
     if schedule is None or time is None:
         return
     run_state = history.state_at(schedule, time.at_ms)
@@ -97,17 +100,9 @@ def record_retry(state: State, run: Call) -> None:
 
 
 def _record(state: State, run: Call, run_state: RunState) -> None:
-    schedule, time = state.schedules.get(run.request.schedule), _time_of(run)
+    schedule, time = state.schedules.get(run.request.schedule), run.scheduled_time
     if schedule is not None and time is not None:
         state.schedules.put(history.with_state(schedule, time, run_state))
-
-
-def _time_of(run: Call) -> ScheduledTime | None:
-    """Return the scheduled time that a run is for; None if the run was started by hand or by another run."""
-    time = run.request.scheduled
-    if time is None or not time.at_ms or time.run_id != run.request.id:
-        return None
-    return time
 
 
 # ---- the queue
@@ -124,15 +119,15 @@ def first_active(state: State, name: str) -> Call | None:
 
 
 def first_waiting(state: State, name: str) -> Call | None:
-    """Return the oldest run that waits for its turn."""
+    """Return the waiting run whose turn comes next."""
     return _first(state, state.index.waiting_runs, name)
 
 
-def _first(state: State, index: SortedSet[tuple[str, int]], name: str) -> Call | None:
+def _first(state: State, index: SortedSet[Any], name: str) -> Call | None:
     found = index.with_prefix((name,), 1)
     if not found:
         return None
-    return state.calls[found[0][1]]
+    return state.calls[found[0][-1]]
 
 
 def pass_turn(state: State, name: str) -> None:
@@ -148,13 +143,35 @@ def pass_turn(state: State, name: str) -> None:
 
 
 def _is_next(state: State, name: str, run: Call) -> bool:
-    schedule, backfill = state.schedules.get(name), state.backfills.get(name)
-    if schedule is not None and schedule.timing.overlap == "allow":
+    if _allows_overlap(state, name):
         return True
-    # A backfill that cannot start its run lets others pass, because they may be what uses up the project's quota.
-    if backfill is not None and backfill.pending and backfill.refusal is None and backfill.uid < run.uid:
-        return False
-    return first_active(state, name) is None
+    return not is_behind_backfill(state, run) and first_active(state, name) is None
+
+
+def is_behind_backfill(state: State, run: Call) -> bool:
+    """A backfill that cannot start its run lets other runs pass, because they may use up the project's quota."""
+    backfill = state.backfills.get(run.request.schedule)
+    return backfill is not None and bool(backfill.pending) and backfill.refusal is None and backfill.uid < run.uid
+
+
+def check_can_wait(state: State, caller: Call, uid: int) -> None:
+    """Raise FailedPrecondition if a call is part of a run, and the job with this uid must wait for that run."""
+    job = state.calls.get(uid)
+    if job is None or not job.request.schedule or job.has_turn or job.outcome is not None:
+        return
+    name = job.request.schedule
+    while caller.owner in state.calls:
+        caller = state.calls[caller.owner]
+    if caller.request.schedule == name and not _allows_overlap(state, name):
+        raise FailedPrecondition(
+            f"job {bare(job.request.id)} cannot start until this run of schedule {bare(name)} has ended, so this run "
+            'cannot wait for it; do not wait, use submit instead of start, or set overlap="allow"'
+        )
+
+
+def _allows_overlap(state: State, name: str) -> bool:
+    schedule = state.schedules.get(name)
+    return schedule is not None and schedule.timing.overlap == "allow"
 
 
 def give_turn(state: State, run: Call) -> None:
@@ -173,11 +190,12 @@ def wake_backfill(state: State, name: str) -> None:
         state.backfills.put(replace(backfill, check_at_ms=max(1, state.clock.now_ms)))
 
 
-def end_backfill(state: State, name: str, reason: BackfillStop) -> None:
+def end_backfill(state: State, name: str, reason: BackfillStop, failed_run: str = "") -> None:
     """Drop the times of a backfill whose runs have not begun."""
     backfill = state.backfills.get(name)
     if backfill is not None and backfill.pending:
-        state.backfills.put(replace(backfill, pending=(), stop=reason, refusal=None, check_at_ms=0))
+        backfill = replace(backfill, stop=reason, failed_run=failed_run, stopped_before_ms=backfill.pending[0][0])
+        state.backfills.put(replace(backfill, pending=(), refusal=None, check_at_ms=0))
 
 
 def settle(state: State, run: Call) -> None:
@@ -194,7 +212,7 @@ def settle(state: State, run: Call) -> None:
     backfill = state.backfills.get(name)
     is_failed_backfill = run.role is Role.BACKFILL and not has_succeeded
     if is_failed_backfill and backfill is not None and backfill.stops_on_failure and run.uid > backfill.uid:
-        end_backfill(state, name, BackfillStop.RUN_FAILED)
+        end_backfill(state, name, BackfillStop.RUN_FAILED, run.request.id)
     state.calls.put(replace(run, role=Role.MANUAL, has_turn=False))
     pass_turn(state, name)
 

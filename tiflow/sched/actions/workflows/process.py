@@ -14,6 +14,7 @@ from tiflow.sched.actions import attempts, calls, inputs, jobs, published
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import key_of, leased_call
 from tiflow.sched.actions.quotas import Level, QuotaExceeded
+from tiflow.sched.actions.schedules import runs
 from tiflow.sched.actions.workflows import children, history, signals
 from tiflow.sched.actions.workflows.steps import add_step, end_owned, end_step, new_step
 from tiflow.sched.state.calls import CANCELLATIONS, Call, CallRequest, Code, Kind, Outcome, PastAttempt, Phase
@@ -141,6 +142,7 @@ def await_job(state: State, holder: LeaseHolder, spec: StepSpec, source: InputSo
     workflow = _admit_step(state, holder, spec)
     if workflow is None:
         return
+    runs.check_can_wait(state, workflow, source.uid)
     step = add_step(state, replace(new_step(state, workflow, spec), job_id=job_id), Level.ADDED)
     inputs.link(state, workflow.uid, step.project, [source], spec.number)
     outcome = state.inputs[workflow.uid, spec.number, 0].outcome
@@ -303,7 +305,7 @@ def _is_full(state: State, uid: int) -> bool:
 def _request_of_step(state: State, workflow: Call, spec: StepSpec, request: CallRequest) -> CallRequest:
     parent = workflow.request
     key = derive_key(key_of(state, workflow), spec.path)
-    return replace(request, key=key, project=parent.project, by=parent.by, scheduled=parent.scheduled, schedule="")
+    return replace(request, key=key, project=parent.project, by=parent.by, scheduled=parent.scheduled)
 
 
 def _local_attempt(state: State, workflow: Call, number: int, outcome: Outcome, run_us: int) -> PastAttempt:

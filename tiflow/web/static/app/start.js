@@ -158,7 +158,7 @@ function Form({ name, parameters, values }) {
 }
 
 function requestOf({ app, name, cron }, { args, kwargs }) {
-  // As with `tiflow job run`, this is a run of the schedule, so that its rule for overlaps applies.
+  // As with `tiflow job run`, a trigger gives the run a scheduled time, which the function may need.
   if (cron && !args.length && !kwargs.length) return [pathOf("schedules", scheduleName(app, name), "trigger"), "{}"];
   const entries = kwargs.map(([key, json]) => `${JSON.stringify(key)}:${json}`);
   return [pathOf("apps", app, `functions/${name}/start`), `{"args":[${args}],"kwargs":{${entries}}}`];

@@ -6,17 +6,18 @@ import { capital, duration, now, number, plural } from "../format.js";
 import { here, href, withQuery } from "../route.js";
 import { Chosen } from "../schedule/cell.js";
 import { Grid, inZone } from "../schedule/grid.js";
-import { Bar, Empty, Heading, Note, Section, Stat, State, Time, loaded, useStyle } from "../ui.js";
+import { Bar, Command, Empty, Heading, Note, Section, Stat, State, Time, loaded, useStyle } from "../ui.js";
 import { Orders } from "./schedules.js";
 
 const DAY_MS = 86400000;
 const TYPING_MS = 250;
 
-const bodyOf = ({ start, end, concurrency = 1, gaps = "" }) => ({
+const bodyOf = ({ start, end, concurrency = 1, gaps = "", stops = "" }) => ({
   start,
   end,
   concurrency: Number(concurrency),
   only: gaps ? ["failed", "missing"] : [],
+  stop_on_failure: Boolean(stops),
 });
 
 /** The masters count the times in a dry run. */
@@ -55,6 +56,7 @@ function backfill(schedule) {
       { label: "Last day or time", name: "end", defaultValue: end, required: true },
       concurrency,
       { label: "Only failed or missing runs", name: "gaps", type: "checkbox", defaultChecked: true },
+      { label: "Stop at the first failed run", name: "stops", type: "checkbox" },
     ],
     form(values) {
       const body = bodyOf("start" in values ? values : { start, end, gaps: "on" });
@@ -83,11 +85,12 @@ const BackfillAction = ({ schedule }) =>
   html`<${Action} needs="submitter" text="Backfill" onClick=${() => backfill(schedule)} />`;
 
 function BackfillProgress({ schedule: { name, timezone, backfill: progress } }) {
-  const { state, total, started, running, concurrency, next_at_ms, error } = progress;
+  const { state, total, started, running, concurrency, next_at_ms, error, advice } = progress;
   const counts = `${number(started)} of ${plural(total, "run")} started`;
   if (state === "ended") return null; // the grid shows how its runs have ended
   if (state === "stopped") {
-    return html`<p><${State} of="canceled">The last backfill was stopped with ${counts}. ${capital(error)}<//></p>`;
+    return html`<p><${State} of="canceled">The last backfill was stopped with ${counts}. ${capital(error)}<//></p>
+      ${advice && html`<p>Fix the cause, and continue with:</p><${Command} text=${advice} />`}`;
   }
   const action = next_at_ms && html`<${Action} needs="submitter" text="Stop" onClick=${() => stop(name)} />`;
   return html`<${Section} title="Backfill" aside=${action}>
