@@ -42,11 +42,13 @@ def create_daily(http: Http, name: str, *argv: str) -> None:
     http("POST", "schedules", {"name": name, "cron": "0 3 * * *", "paused": True, "job": {"argv": argv}})
 
 
-def backfills(person: Person, start: str, end: str, preview: str) -> None:
+def backfills(person: Person, start: str, end: str, preview: str, *checked: str) -> None:
     person.chooses("Backfill…")
     person.main.get_by_label("First day or time").fill(start)
     person.main.get_by_label("Last day or time").fill(end)
     person.sees(preview)
+    for label in checked:
+        person.page.get_by_label(label).check()
     person.chooses("Start backfill")
     expect(person.page.get_by_role("dialog")).to_have_count(0)
 
@@ -110,6 +112,15 @@ def test_a_command_is_retried_and_a_backfill_is_stopped(person: Person, http: Ht
     person.chooses("Stop backfill")
     person.sees("The last backfill was stopped with 0 of 28 runs started")
     http("POST", "jobs/files-20250101T030000Z/cancel")
+
+
+@pytest.mark.tier(3)
+def test_a_backfill_that_stops_at_a_failure_shows_how_to_continue(person: Person, http: Http):
+    create_daily(http, "stops", "false")
+    person.opens("schedules/stops")
+    backfills(person, "2025-02-01", "2025-02-03", "This starts 3 runs", "Stop at the first failed run")
+    person.sees("1 of 3 runs started. The run stops-20250201T030000Z did not succeed")
+    person.sees("tiflow backfill stops --from 2025-02-02T03:00")
 
 
 @pytest.mark.tier(3)
