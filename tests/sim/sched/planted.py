@@ -80,10 +80,12 @@ PLANTS = {
     "backfill-ignores-other-runs": Plant(
         (Edit(backfills, "_has_room", "state.calls[uid].role is Role.BACKFILL", "True"),),
         changes=_SCHEDULES,
+        seeds=(1,),
     ),
     "manual-run-replaced": Plant(
         (Edit(firing, "_overlapping_runs", "Role.REGULAR", "Role.MANUAL"),),
         changes=_SCHEDULES,
+        seeds=(1,),
     ),
     # the planner
     "rate-ignores-grants": Plant(
