@@ -2,6 +2,9 @@
 
 import asyncio
 import multiprocessing
+import os
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -10,11 +13,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 import tiflow
 import tiflow.testing
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tiflow.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
+from tiflow.testing import eager_scheduler
 
 pytestmark = pytest.mark.tier(2)
 WAIT_S = 60
@@ -89,6 +94,43 @@ def test_a_retry_continues_from_the_checkpoint_unless_it_repeats_earlier_steps(c
         run.retry(from_step=from_step)
         run.wait(WAIT_S)
     assert run.result() == run.result()[:36] * 3
+
+
+@pytest.mark.parametrize("options", [{}, {"timeout": WAIT_S}], ids=["local", "remote"])
+def test_a_step_does_not_continue_the_work_of_other_arguments(client: tiflow.Client, tmp_path: Path, options):
+    """The file stands for a deploy that changes the arguments."""
+    count = counting_task(**options)
+
+    @tiflow.workflow
+    def steps():
+        count((tmp_path / "table").read_text())
+
+    checkpoints, job = [], None
+    for table in "aab":
+        (tmp_path / "table").write_text(table)
+        if job is None:
+            job = steps.start()
+        else:
+            job.retry()
+        job.wait(WAIT_S)
+        checkpoints += [one.text for one in job.info().checkpoints]
+
+    assert checkpoints == ["['a']", "['a', 'a']", "['b']"]
+
+
+def test_a_subprocess_of_a_step_shares_its_checkpoint(client: tiflow.Client):
+    @tiflow.task
+    def parent():
+        tiflow.current().save(1)
+        code = "import tiflow; tiflow.current().save(tiflow.current().checkpoint + 1)"
+        subprocess.run([sys.executable, "-c", code], check=True)
+        return tiflow.current().checkpoint
+
+    @tiflow.workflow
+    def steps():
+        return parent.submit().result()
+
+    assert steps.start().result(WAIT_S) == 2
 
 
 def test_an_attempt_that_has_ended_cannot_save(client: tiflow.Client):
@@ -230,6 +272,7 @@ def test_values_arrive_while_their_task_runs_and_share_log_entries(client: tiflo
     def in_child():
         tiflow.publish("child", 1)
         tiflow.publish("child", 2)
+        os._exit(0)  # as when a pool terminates its processes
 
     @tiflow.task
     def stream():
@@ -295,6 +338,24 @@ def test_a_workflow_that_continues_as_new_keeps_its_newest_values():
         assert job.get("once") == "kept"
         with pytest.raises(FailedPrecondition, match="before position 400"):
             next(job.follow("numbers", start=399))
+
+
+@pytest.mark.tier(1)
+def test_continuing_as_new_makes_room_for_large_values(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(eager_scheduler, "_BOUNDS", replace(eager_scheduler._BOUNDS, published_bytes_max=40_000))
+
+    @tiflow.workflow
+    def forever(round=0):
+        for name in "ab":
+            tiflow.publish(name, [round] * 4_000)
+        if round < 20:
+            tiflow.continue_as_new(round + 1)
+
+    with tiflow.testing.eager():
+        job = forever.start()
+
+        assert [values[0] for values in job.follow("b")] == [19, 20]
+        assert [one.text for one in job.info().published] == ["<3.91 KiB>"] * 2  # a long list is not decoded
 
 
 @pytest.mark.tier(1)

@@ -68,6 +68,27 @@ def test_more_senders_can_wait_at_once_than_a_caller_has_turns():
     assert asyncio.run(ask_all()) == list(range(count))
 
 
+def test_a_start_with_the_same_id_signals_once_even_from_two_workflows(key: str):
+    def inbox():
+        return tiflow.signal("message").result(), tiflow.signal("end").result()
+
+    def send(value):
+        return run.options(id=f"{key}-{value}", unique=key, signal=("message", value))
+
+    def sender():
+        send("b").start(inbox)
+
+    job = send("a").start(inbox)
+    for _ in range(2):
+        run.start(sender).result(LONG_S)
+    job.signal("end")
+    assert job.result(LONG_S) == ("a", None)
+
+    successor = run.options(unique=key, signal=("end", 1)).start(inbox)
+    assert successor.result(LONG_S) == ("b", 1)
+    assert not any("passed its remaining" in event.message for event in successor.history().events)
+
+
 def test_the_sender_learns_that_its_request_will_not_be_answered():
     def first_round():
         tiflow.request("price").result()

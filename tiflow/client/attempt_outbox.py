@@ -5,17 +5,19 @@ Saving a checkpoint and ending the attempt both wait for all earlier values, so 
 Requests outlast an outage of the masters, because the executor ends an attempt that may no longer run.
 """
 
+import os
 import threading
 import time
 from collections import deque
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from tiflow.base.systems import after_fork
 from tiflow.base.threads import OwnThread
 from tiflow.client import connect
 from tiflow.errors import FailedPrecondition, OutcomeUnknown, Rejected, TiflowError, Unauthenticated, Unavailable
-from tiflow.python import running
+from tiflow.python import progress, running
 from tiflow.rpc import api
 from tiflow.spec.published import BATCH_VALUES_MAX, Author, ValueBatch, outdated
 
@@ -28,21 +30,44 @@ after_fork(_outboxes.clear)
 
 def publish(author: Author, name: str, data: bytes) -> None:
     """Raises the error of an earlier value that the cluster has refused."""
+    # A child of a task may be terminated at any time, and eager mode runs everything in the thread of the test.
+    if running.attempt_pid != os.getpid() or connect.substitute is not None:
+        with _alive(author):
+            _ask(api.Publish(ValueBatch(author, time.monotonic_ns(), ((name, data),))), author)
+        return
     outbox = _outboxes.get(author)
     if outbox is None:
         outbox = _outboxes.setdefault(author, _Outbox(author))
         running.at_end_of_task().push(outbox.close)
-    outbox.add(name, data)
+    with _alive(author):
+        outbox.add(name, data)
 
 
 def save(author: Author, data: bytes) -> None:
-    (_outboxes.get(author) or _Outbox(author)).flush(data)
+    with _alive(author):
+        (_outboxes.get(author) or _Outbox(author)).flush(data)
 
 
 def load(author: Author) -> bytes:
     """Return the newest checkpoint of an attempt's call; b"" if there is none."""
-    data: bytes = _ask(api.GetCheckpoint(author), author)
+    with _alive(author):
+        data: bytes = _ask(api.GetCheckpoint(author), author)
     return data
+
+
+@contextmanager
+def _alive(author: Author) -> Iterator[None]:
+    """Count a block as one long heartbeat, because an attempt that waits for the masters does not hang."""
+    spec = running.own_task_spec()
+    if spec is None or not spec.heartbeat_ms:
+        yield
+        return
+    call, at_end = (author.fence, author.task_index), None if running.is_shared else running.at_end_of_task()
+    progress.writer.repeat(call, at_end, lasts=True)
+    try:
+        yield
+    finally:
+        progress.writer.repeat(call, at_end)
 
 
 class _Outbox:
@@ -66,14 +91,12 @@ class _Outbox:
             self._filling.append((name, data))
             self._filled_bytes += len(data)
             is_full = self._filled_bytes >= BATCH_BYTES or len(self._filling) == BATCH_VALUES_MAX
-            is_sent_now = is_full or connect.substitute is not None  # eager mode runs in the thread of the test
-            if is_sent_now:
+            if is_full:
                 self._seal(None)
             elif self._thread is None:
-                # It is no daemon, so that the children of a task send their last values before they exit.
-                self._thread = OwnThread(target=self._send_until_idle, name="tiflow-publish", daemon=False)
+                self._thread = OwnThread(target=self._send_until_idle, name="tiflow-publish", daemon=True)
                 self._thread.start()
-        if is_sent_now:
+        if is_full:
             self.flush()
 
     def flush(self, checkpoint: bytes | None = None) -> None:
@@ -89,7 +112,8 @@ class _Outbox:
         _outboxes.pop(self._author, None)
         self._is_closed.set()
         try:
-            with suppress(FailedPrecondition):  # the cluster ignores the outcome of an outdated attempt too
+            # The cluster ignores the outcome of an outdated attempt too.
+            with suppress(FailedPrecondition), _alive(self._author):
                 self.flush()
         except TiflowError:
             if error is None:

@@ -247,7 +247,7 @@ class Job(HasFuture[R_co]):
         Args:
             name: The name of the values.
             start: The position of the first value, counted from 0. Default: the oldest value that is kept. When a
-                workflow continues as new, it keeps only the newest 1,000 values of each name.
+                workflow continues as new, it keeps only the newest 1,000 values of each name, and at most 16 MiB.
             details: Yield a `tiflow.types.PublishedValue` for each value, which has its position, and tells you when
                 a call has begun again after a failure.
 

@@ -260,7 +260,9 @@ def with_encoded_signal(options: Mapping[str, Any]) -> Mapping[str, Any]:
     match options["signal"]:
         case (name, value):
             return {**options, "signal": (name, encode_small(value, "value"))}
-    return options  # `check_options` reports the mistake
+        case None:
+            return options
+    raise InvalidArgument(f'signal = {options["signal"]!r:.80}: must be a name and a value, as in ("message", "hi")')
 
 
 def _fitting_text(value: object, pickled: Pickled) -> str:

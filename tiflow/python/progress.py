@@ -26,6 +26,7 @@ _FIELDS = struct.Struct(f"<QIQddH{MESSAGE_BYTES_MAX}s")
 _CHECKSUM_BYTES = 4  #: after the fields, because the executor may read a record while it is being written
 _RECORD_BYTES = _FIELDS.size + _CHECKSUM_BYTES
 _NO_TOTAL = -1.0
+_FUTURE_NS = 1 << 63
 FILE_BYTES_MAX = RECORDS_MAX * _RECORD_BYTES
 
 Written: TypeAlias = tuple[tuple[int, int], float, float | None, str]  #: the first arguments of `Writer.write`
@@ -34,7 +35,7 @@ Written: TypeAlias = tuple[tuple[int, int], float, float | None, str]  #: the fi
 class ProgressReport(NamedTuple):
     placement: int
     task_index: int
-    at_ns: int  #: monotonic time
+    at_ns: int  #: monotonic time; it is in the future while the call waits for the masters
     done: float
     total: float | None
     message: bytes  #: UTF-8, which may have been cut within a character
@@ -76,7 +77,13 @@ class Writer:
         self._lock = threading.RLock()
 
     def write(
-        self, call: tuple[int, int], done: float, total: float | None, message: str, at_end: ExitStack | None
+        self,
+        call: tuple[int, int],
+        done: float,
+        total: float | None,
+        message: str,
+        at_end: ExitStack | None,
+        at_ns: int = 0,
     ) -> None:
         """Overwrite a call's record, which `at_end` or `free` frees later. A full disk only loses the report."""
         if self.resumed_as:
@@ -88,7 +95,7 @@ class Writer:
         if total is None:
             total = _NO_TOTAL
         text = message[:MESSAGE_BYTES_MAX].encode(errors="replace")[:MESSAGE_BYTES_MAX]
-        fields = _FIELDS.pack(*call, time.monotonic_ns(), done, total, len(text), text)
+        fields = _FIELDS.pack(*call, at_ns or time.monotonic_ns(), done, total, len(text), text)
         try:
             if self._fd < 0:
                 self._fd = os.open(os.environ[FILE_VARIABLE], os.O_WRONLY | os.O_CREAT, 0o600)
@@ -96,9 +103,9 @@ class Writer:
         except (OSError, KeyError):
             pass
 
-    def repeat(self, call: tuple[int, int], at_end: ExitStack | None) -> None:
-        """Show that a call is alive, without changing its progress."""
-        self.write(*self._written.get(call, (call, WITHDRAWN, None, "")), at_end)
+    def repeat(self, call: tuple[int, int], at_end: ExitStack | None, *, lasts: bool = False) -> None:
+        """Show that a call is alive, without changing its progress. With `lasts`, that holds until its next write."""
+        self.write(*self._written.get(call, (call, WITHDRAWN, None, "")), at_end, _FUTURE_NS if lasts else 0)
 
     def restore(self, before: Written | None, call: tuple[int, int], at_end: ExitStack) -> None:
         """Undo the reports since `newest` was `before`. A step shares the record of its workflow."""

@@ -121,6 +121,8 @@ class CurrentAttempt(NamedTuple):
     headers: Mapping[
         str, str
     ] = {}  #: the option `headers` of the call, or of the workflow that the call is a step of
+    #: for a step in its workflow's process, a digest of its arguments, to which its checkpoint is bound; otherwise 0
+    digest: int = 0
 
     @property
     def stop_reason(self) -> str | None:
@@ -158,6 +160,8 @@ class CurrentAttempt(NamedTuple):
     @property
     def checkpoint(self) -> Any:
         """The value that was last passed to `save`, in any attempt of this call; None if there is none.
+
+        A plain call of a task inside another task shares the outer call's checkpoint.
 
         Each access asks the cluster. The checkpoint is deleted when the call succeeds, so `Job.retry` continues a
         failed call from its checkpoint too.
@@ -216,6 +220,7 @@ workflow_loop: ContextVar[Callable[[Coroutine[Any, Any, Any]], Any] | None] = Co
 )
 #: set by a worker process: returns why the task with this fence and index is being stopped, or None
 stop_reason_of: Callable[[tuple[int, int]], str | None] = dict[tuple[int, int], str]().get
+attempt_pid = 0  #: the process that has called the function of the newest attempt, as opposed to its children
 is_importing = False  #: whether this is a worker process that is importing a user's modules
 task_spec: TaskSpec | None = None  #: in a worker process: the spec of the current task
 #: in a worker process with `packages`: the packages and their attachment, inherited by jobs that its tasks start
@@ -297,10 +302,11 @@ def run(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     Raises the function's exceptions, and TypeError if it returns a generator. A child that the function forks
     exits when it leaves the function.
     """
+    global attempt_pid
     callee.set(function)
     if type(function) is FunctionType:  # a task that cannot be imported arrives without its decorator
         kwargs = with_scheduled(function, args, kwargs)
-    pid = os.getpid()
+    pid = attempt_pid = os.getpid()
     try:
         value = function(*args, **kwargs)
         kind = type(value)
@@ -327,10 +333,11 @@ def run(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
 
 async def run_async(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Like `run`, for a call that shares the running event loop with other calls."""
+    global attempt_pid
     callee.set(function)
     if type(function) is FunctionType:  # a task that cannot be imported arrives without its decorator
         kwargs = with_scheduled(function, args, kwargs)
-    pid = os.getpid()
+    pid = attempt_pid = os.getpid()
     value = function(*args, **kwargs)
     if hasattr(value, "__await__"):
         value = await value

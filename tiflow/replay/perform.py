@@ -33,6 +33,7 @@ def perform(
     function: Callable[..., Any],
     number: int,
     path: str,
+    digest: int,
     attempt_number: int,
     arguments: bytes | Arguments,
     inputs: Sequence[RecordedStep],
@@ -45,6 +46,7 @@ def perform(
     """Call a function as a step. If one of its `inputs` has failed, the step is skipped instead.
 
     Args:
+        digest: See `CurrentAttempt.digest`.
         arguments: A pickle, or else (args, kwargs) if the call can change nothing that its workflow has.
         job: The result of `attempt_of_job`, with the index of the task that runs the step.
 
@@ -57,7 +59,7 @@ def perform(
     key, index = derive_key(attempt.job_key, path), job.task_index
     outer, reported, at_end = running.current(), progress.writer.newest, running.at_end_of_task()
     identity = job.job_id, attempt_number, key, attempt.fence, number, index, job.scheduled_at
-    running.set_current(CurrentAttempt(*identity, is_last_attempt=retry is None, headers=job.headers))
+    running.set_current(CurrentAttempt(*identity, is_last_attempt=retry is None, headers=job.headers, digest=digest))
     try:
         check = None
         if not isinstance(arguments, tuple):

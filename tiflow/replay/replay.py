@@ -174,7 +174,9 @@ class Replay:
             began_ns = time.monotonic_ns()
             self._process.mark_step(spec.number)
             try:
-                outcome = self._perform(function, spec.number, spec.path, 1 + losses, arguments, inputs, retry)
+                outcome = self._perform(
+                    function, spec.number, spec.path, spec.digest, 1 + losses, arguments, inputs, retry
+                )
                 run_us += (time.monotonic_ns() - began_ns) // 1_000
                 if isinstance(outcome, StepOutcome):
                     return self._record(spec, outcome, run_us)

@@ -5,7 +5,7 @@ from typing import Any
 
 from tiflow.base.task_variables import call_variables
 from tiflow.errors import FailedPrecondition
-from tiflow.python import calls, progress, running
+from tiflow.python import calls, running
 from tiflow.python.runner import replay_runner
 from tiflow.python.running import CurrentAttempt
 from tiflow.sdk.current import current
@@ -18,8 +18,8 @@ def publish(name: str, value: object) -> None:
 
     In a workflow this is a step, so a replay publishes nothing twice. In a task it returns at once, and the values
     travel in batches, about ten times per second. They are durable before the task ends or saves a checkpoint. A
-    step publishes to the job of its workflow. Outside of jobs, and in calls that a script has submitted, nobody could
-    read the value, so it is only checked.
+    subprocess of a task waits for each value instead. A step publishes to the job of its workflow. Outside of jobs,
+    and in calls that a script has submitted, nobody could read the value, so it is only checked.
 
     A job can publish under 100 names. Its values can take 64 MiB, including about 500 bytes for each batch.
 
@@ -42,7 +42,6 @@ def publish(name: str, value: object) -> None:
     if attempt.job_id:
         from tiflow.client import attempt_outbox  # most worker processes never need the client
 
-        _beat(attempt)
         attempt_outbox.publish(_author_of(attempt), name, data)
 
 
@@ -55,9 +54,7 @@ def save(attempt: CurrentAttempt, value: object) -> None:
         return
     from tiflow.client import attempt_outbox  # as above
 
-    _beat(attempt)
     attempt_outbox.save(_author_of(attempt), data)
-    _beat(attempt)
 
 
 def load(attempt: CurrentAttempt) -> Any:
@@ -93,11 +90,6 @@ def _author_of(attempt: CurrentAttempt) -> Author:
             "this thread belongs to none of the calls that share its process (calls_per_worker), so it cannot use "
             "checkpoints; start it with asyncio.to_thread"
         )
-    return Author(attempt.job_id, attempt.attempt, attempt.key, attempt.fence, attempt.step, attempt.task_index)
-
-
-def _beat(attempt: CurrentAttempt) -> None:
-    spec = running.own_task_spec()
-    if spec is not None and spec.heartbeat_ms:
-        at_end = None if running.is_shared else running.at_end_of_task()  # as in `CurrentAttempt.report`
-        progress.writer.repeat((attempt.fence, attempt.task_index), at_end)
+    return Author(
+        attempt.job_id, attempt.attempt, attempt.key, attempt.fence, attempt.step, attempt.task_index, attempt.digest
+    )

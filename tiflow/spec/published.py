@@ -30,6 +30,7 @@ class Author(Record, frozen=True):
     fence: Count
     step: Count = 0
     task_index: Count = 0
+    digest: Count = 0
 
 
 def outdated(author: Author) -> FailedPrecondition:

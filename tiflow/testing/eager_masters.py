@@ -95,7 +95,7 @@ class EagerMasters:
             self.executor.commit(lambda state: None)
         scheduler.now_ms = max(scheduler.now_ms, until_ms)
 
-    def _finish(self, job: Call, is_enough: Callable[[], bool] = lambda: False) -> None:
+    def _finish(self, job: Call, is_enough: Callable[[], bool] = lambda: False, goal: str = "") -> None:
         """Skip time until a job has ended, or until `is_enough`. Raises FailedPrecondition if neither happens."""
         for _ in range(SKIPS_MAX):
             if self._find(job.request.id, job.uid).outcome is not None or is_enough():
@@ -107,7 +107,9 @@ class EagerMasters:
         with self.scheduler.lock:
             signals = [name for _, name, _ in self._state.index.listeners.with_prefix((job.uid,))]
         reason = f"it waits for the signal {', '.join(signals)}; send it" if signals else "it must end"
-        raise FailedPrecondition(f"in eager mode, the wait for job {job.request.id} would never end: {reason} first")
+        raise FailedPrecondition(
+            f"in eager mode, the wait for job {job.request.id}{goal} would never end: {reason} first"
+        )
 
     def unread_failures(self) -> Iterator[tuple[JobInfo, str, bytes]]:
         """Yield each job whose failure the test has not seen, with the error and the encoded exception, if any."""
@@ -210,7 +212,11 @@ class EagerMasters:
         while True:
             job = self._find(request.id, request.uid)
             if request.wait_ms:
-                self._finish(job, partial(has_value, self._state, job.uid, request.name, start))
+                self._finish(
+                    job,
+                    partial(has_value, self._state, job.uid, request.name, start),
+                    f" to publish {request.name!r}",
+                )
             with self.scheduler.lock:
                 page = page_of(self._state, self._find(request.id, job.uid), request.name, start)
             yield page
@@ -264,7 +270,7 @@ class EagerMasters:
                 return workflows.find_reply(self._state, self._find(request.id, request.uid), request.token)
 
         if request.wait_ms:
-            self._finish(self._find(request.id, request.uid), lambda: bool(find_reply()))
+            self._finish(self._find(request.id, request.uid), lambda: bool(find_reply()), " to answer")
         return find_reply()
 
     def _list(self, request: api.ListJobs) -> JobPage:

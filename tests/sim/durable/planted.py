@@ -218,7 +218,7 @@ PLANTS = {
     "restart-not-marked": _plant(published, "publish", "restarts=restarts", "restarts=False", _VALUES | _KILLS),
     "checkpoint-leaks-into-next-round": Plant(
         (
-            Edit(batches, "checkpoint_of", " or row.key != author.key", ""),
+            Edit(batches, "checkpoint_of", " or (row.key, row.digest) != (own.key, own.digest)", ""),
             Edit(published, "forget_old_values", "forget_checkpoints(state, uid)", "False"),
         ),
         (2,),

@@ -1,5 +1,6 @@
 """The values and checkpoints of an attempt on their way to the masters."""
 
+import os
 from contextlib import ExitStack
 from queue import Queue
 from types import SimpleNamespace
@@ -8,8 +9,12 @@ import pytest
 
 from tiflow.client import attempt_outbox, connect
 from tiflow.errors import OutcomeUnknown, Unavailable
-from tiflow.python import running
+from tiflow.exec.agent.actions import Assignment
+from tiflow.exec.data import layout
+from tiflow.exec.reports.progress import ProgressReader
+from tiflow.python import progress, running
 from tiflow.rpc import api
+from tiflow.spec.model import Python, TaskSpec
 from tiflow.spec.published import Author, ValueBatch
 
 AUTHOR = Author("job", 1, "key", 1)
@@ -28,6 +33,7 @@ def test_values_and_checkpoints_outlast_an_outage(monkeypatch: pytest.MonkeyPatc
     masters = SimpleNamespace(call=call, has_answered=True)
     monkeypatch.setattr(connect, "client_of_worker", lambda: SimpleNamespace(_masters=masters))
     monkeypatch.setattr(attempt_outbox, "PAUSE_S", 0)
+    monkeypatch.setattr(running, "attempt_pid", os.getpid())
     with ExitStack() as at_end:
         monkeypatch.setattr(running, "at_end_of_task", lambda: at_end)
         attempt_outbox.publish(AUTHOR, "link", b"value")
@@ -41,6 +47,26 @@ def test_values_and_checkpoints_outlast_an_outage(monkeypatch: pytest.MonkeyPatc
     masters.has_answered = False
     with pytest.raises(Unavailable, match="needs a network"):
         attempt_outbox.save(AUTHOR, b"checkpoint")
+
+
+def test_an_attempt_counts_as_alive_only_while_it_waits_for_the_masters(monkeypatch, tmp_path):
+    box, reader, ages = SimpleNamespace(path=str(tmp_path), uid=None), ProgressReader(), []
+    spec = TaskSpec(Python("m:f"), heartbeat_ms=1)
+    assignments = {AUTHOR.fence: Assignment(AUTHOR.fence, "job", 1, spec, 0, 1, 1)}
+
+    def note_age(_: object = None) -> None:
+        (beat_at,) = reader.beats(box, assignments, now=0.0).values()
+        ages.append(-beat_at)
+
+    monkeypatch.setenv(progress.FILE_VARIABLE, layout.progress_path(box.path))
+    monkeypatch.setattr(progress, "writer", progress.Writer())
+    monkeypatch.setattr(running, "task_spec", spec)
+    monkeypatch.setattr(running, "at_end_of_task", ExitStack)
+    monkeypatch.setattr(connect, "client_of_worker", lambda: SimpleNamespace(_masters=SimpleNamespace(call=note_age)))
+    attempt_outbox.save(AUTHOR, b"checkpoint")
+    note_age()
+
+    assert ages[0] == 0 < ages[1]
 
 
 def test_a_thread_that_belongs_to_no_call_of_a_shared_process_is_told_how_to_save(monkeypatch: pytest.MonkeyPatch):

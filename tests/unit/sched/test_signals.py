@@ -60,6 +60,7 @@ def test_the_next_run_gets_the_signals_in_order_in_a_full_project_and_a_retry_do
     assert (successor.job.phase, inbox_of(successor)) == (Phase.RUNNING, ["a", "b", "c"])
     assert (successor.job.request.unique, successor.job.request.arguments) == ("key", b"ada")
     assert [note.text for note in run.job.notes] == [successor.job.request.id]
+    send_with_start(run, b"b")  # a repeated start finds the first run, which must recognize it
 
 
 def test_a_workflow_that_never_reads_a_signal_runs_only_once_more() -> None:
@@ -101,7 +102,7 @@ def test_the_signals_stay_with_a_run_whose_workflow_was_removed() -> None:
 
 def test_a_reply_is_final_and_a_new_round_forgets_large_replies(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(signals, "REPLY_BYTES_KEPT", 1_500)
-    cluster = cluster_with_workflow(slice_rows=1)
+    cluster = cluster_with_workflow()
     run = Run.start(cluster)
     for number, token in ((1, b"old"), (3, b"new")):
         run.signal(token)

@@ -41,7 +41,7 @@ class ProgressReader:
                 continue
             task = report.placement, report.task_index
             found.append(task)
-            if report.at_ns > self._read_ns.get(task, -1):
+            if report.at_ns != self._read_ns.get(task):
                 self._read_ns[task] = report.at_ns
                 self.unsent[task] = pb.TaskProgress(
                     placement=report.placement,

@@ -4,7 +4,9 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from tiflow.base.counting import has_more_values
 from tiflow.base.parts import in_parts
+from tiflow.base.terminal import size
 from tiflow.errors import FailedPrecondition
 from tiflow.master.views.jobs import full_error, job_state
 from tiflow.master.work import payloads
@@ -18,6 +20,7 @@ from tiflow.spec.published import CHECKPOINTS, CHECKPOINTS_SHOWN_MAX, NEWEST, St
 from tiflow.views.records import JobInfo, ValuePreview
 
 PAGE_BYTES, PAGE_VALUES = 512 << 10, 500
+PREVIEW_VALUES_MAX = 200  #: a value with more parts shows only its size, because one request may preview 200 values
 
 
 def with_previews(state: State, job: Call, info: JobInfo) -> JobInfo:
@@ -29,13 +32,19 @@ def with_previews(state: State, job: Call, info: JobInfo) -> JobInfo:
     show_values = payloads.task_spec_of(state, job).show_values
 
     def preview(row: Published) -> ValuePreview:
-        text = texts.result_text(row.values[-1]) if show_values else ""
+        text = _text_of(row.values[-1]) if show_values else ""
         count = row.stop if row.name else 1
         return ValuePreview(row.name, text, count, row.task, row.attempt, row.at_ms)
 
     return replace(
         info, published=tuple(map(preview, filter(None, newest))), checkpoints=tuple(map(preview, checkpoints))
     )
+
+
+def _text_of(data: bytes) -> str:
+    if has_more_values(data, PREVIEW_VALUES_MAX):
+        return f"<{size(len(data))}>"
+    return texts.result_text(data)
 
 
 def page_of(state: State, job: Call, name: str, start: int | None) -> ValuePage:

@@ -532,8 +532,8 @@ def send_signal(state: State, signal: StartSignal, job: Call, start_id: str) -> 
     token = derive_key("start", start_id, signal.name, blake2b(signal.data).hexdigest())
     if job.outcome is not None and (job.uid, token) not in state.signals:
         raise FailedPrecondition(
-            f"signal: job {job.request.id} has already ended, so it cannot receive the signal; if you have chosen an "
-            "id, use a new id for each signal"
+            f"signal: job {job.request.id} has already ended, so it cannot receive the signal; if this repeats an "
+            "earlier start, that start has delivered the signal; otherwise, use a new id for each signal"
         )
     value = steps.signal_value(signal.data)
     workflows.send_signal(state, job.request.id, job.uid, token, signal.name, value, is_of_start=True)

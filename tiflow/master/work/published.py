@@ -34,7 +34,8 @@ def checkpoint_of(state: State, author: Author) -> bytes:
     """Return the newest checkpoint of a running call; b"" if there is none. Raises FailedPrecondition."""
     _, own = _own_checkpoint(state, author)
     row = state.published.get((own.uid, CHECKPOINTS, own.number))
-    if row is None or row.key != author.key:  # after a cancellation or an upgrade, another step may have this number
+    # After a cancellation or a deploy, another step may have this number, or the step may have other arguments.
+    if row is None or (row.key, row.digest) != (own.key, own.digest):
         return b""
     return row.values[0]
 
@@ -49,12 +50,17 @@ def _own_checkpoint(state: State, author: Author) -> tuple[Call, Published]:
     if location.job.request.id != author.job_id or not (0 <= offset < call.count and call.lease.left >> offset & 1):
         raise outdated(author)
     holder, first = published.holder_of(state, call)
-    task = first + offset
+    task, key, digest = first + offset, author.key, author.digest
     if call.kind is Kind.WORKFLOW:  # the step runs in the process of its workflow, and is recorded when it has ended
         task = author.step
         if not task:
-            raise InvalidArgument("a workflow has no checkpoints, because its steps are recorded")
+            raise InvalidArgument(
+                "only a step can save or publish here; if this is a subprocess of a step, pass it tiflow.current() "
+                "for its checkpoints, or call the step with `submit`"
+            )
         if (call.uid, task) in state.steps:
             raise outdated(author)
+    elif holder.kind is Kind.WORKFLOW and (holder.uid, task) in state.steps:  # its subprocesses know neither
+        key, digest = call.request.key, state.steps[holder.uid, task].spec.digest
     row = Published(holder.uid, CHECKPOINTS, task, (), state.clock.wall_ms, project=call.request.project)
-    return call, replace(row, task=task, attempt=author.attempt, key=author.key, fence=author.fence)
+    return call, replace(row, task=task, attempt=author.attempt, key=key, digest=digest, fence=author.fence)

@@ -367,8 +367,7 @@ def _begin_work(state: State, holder: LeaseHolder, spec: StepSpec, remote: Remot
         workflows.start_job(state, holder, spec, work.request)
         step = state.steps.get((holder.uid, spec.number))
         if step is not None and work.signal is not None:
-            key = derive_key(key_of(state, state.calls[holder.uid]), spec.path)
-            admission.send_signal(state, work.signal, state.calls[step.call], key)
+            admission.send_signal(state, work.signal, state.calls[step.call], work.request.id)
         return
     sources = _sources_of(state, holder.uid, spec)
     if failure is not None and sources:

@@ -17,6 +17,7 @@ from tiflow.sched.state.state import State
 from tiflow.spec.published import CHECKPOINTS, NAMES_MAX
 
 VALUES_KEPT = 1_000  #: of each name, when a workflow continues as new
+KEPT_SHARE = 4  #: these values take at most a quarter of the job's limit, divided evenly among the names
 _LAST = 1 << 62
 
 
@@ -47,7 +48,7 @@ def names_of(state: State, uid: int) -> list[str]:
     usage = state.index.published.get(uid)
     if usage is None:
         return []
-    return sorted(usage.rows)
+    return sorted(usage.bytes_by_name)
 
 
 def publish(state: State, row: Published) -> None:
@@ -75,7 +76,7 @@ def _check_room(state: State, row: Published, size_bytes: int) -> None:
     usage = state.index.published.get(row.uid)
     if usage is None:
         return
-    if row.name not in usage.rows and len(usage.rows) >= NAMES_MAX:
+    if row.name not in usage.bytes_by_name and len(usage.bytes_by_name) >= NAMES_MAX:
         raise ResourceExhausted(
             f"name = {row.name!r}: a job can publish under at most {NAMES_MAX} names; publish a dict under one name"
         )
@@ -123,11 +124,18 @@ def forget_checkpoints(state: State, uid: int, start: int = 0, stop: int = _LAST
 
 def forget_old_values(state: State, uid: int) -> bool:
     """Delete a slice of the rows that the next round of a workflow does not need. Return whether there were any."""
-    for name in names_of(state, uid):
+    names = names_of(state, uid)
+    for name in names:
         newest = row_before(state, uid, name)
         assert newest is not None
-        oldest = rows_from(state, uid, name, 0, state.bounds.slice_rows)
-        if _delete(state, [row for row in oldest if row.stop <= newest.stop - VALUES_KEPT]):
+        excess_bytes = state.index.published[uid].bytes_by_name[name]
+        excess_bytes -= state.bounds.published_bytes_max // KEPT_SHARE // len(names)
+        old = []
+        for row in rows_from(state, uid, name, 0, state.bounds.slice_rows):
+            if row is not newest and (excess_bytes > 0 or row.stop <= newest.stop - VALUES_KEPT):
+                old.append(row)
+                excess_bytes -= sizes.published_bytes(row)
+        if _delete(state, old):
             return True
     return forget_checkpoints(state, uid)
 

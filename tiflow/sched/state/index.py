@@ -104,7 +104,7 @@ class PublishedUsage(Struct):
     """What a job has published."""
 
     size_bytes: int = 0
-    rows: dict[str, int] = {}  #: by name
+    bytes_by_name: dict[str, int] = {}
 
 
 class _AlikeJobs(Struct):
@@ -481,8 +481,8 @@ class Index:
             self.published_batches.update((row.uid, row.name, row.key, row.fence, row.serial), sign)
         usage = self.published.setdefault(row.uid, PublishedUsage())
         usage.size_bytes += size_bytes
-        add_to(usage.rows, row.name, sign)
-        if not usage.rows:
+        add_to(usage.bytes_by_name, row.name, size_bytes)
+        if not usage.bytes_by_name:
             del self.published[row.uid]
 
     def count_chore(self, chore: Chore, sign: int) -> None:

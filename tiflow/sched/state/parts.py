@@ -211,10 +211,11 @@ class Published(Record, frozen=True):
     number: int  #: the position of the first value among the values of its name; for a checkpoint, `task`
     values: tuple[bytes, ...]
     at_ms: Millis  #: wall clock
-    #: The next five fields describe the attempt that has sent the row. The function of a workflow sets none of them.
+    #: The next six fields describe the attempt that has sent the row. The function of a workflow sets none of them.
     task: int = 0  #: the number of the step, or the index of the item
     attempt: int = 0
     key: str = ""  #: the idempotency key of the call
+    digest: int = 0  #: of a step's arguments, which may differ under the same key after a deploy
     fence: int = 0
     serial: int = 0  #: see `ValueBatch`
     restarts: bool = False  #: whether this is the first row of an attempt, and an earlier attempt has rows too

@@ -113,8 +113,11 @@ def unclaimed_steps(state: State, job: Call) -> Iterator[Step]:
 
 
 def move_signal(state: State, signal: Signal, uid: int) -> None:
-    """Move a signal that no step has received to a workflow that has not begun. It keeps its time of arrival."""
-    _delete_signal(state, signal)
+    """Move a signal that no step has received to a workflow that has not begun. It keeps its time of arrival.
+
+    Its first run keeps the token, because a start that is repeated finds that run by its id.
+    """
+    _put_signal(state, replace(signal, value=b"", is_received=True, is_of_start=False))
     _put_signal(state, replace(signal, uid=uid))
 
 
@@ -137,9 +140,10 @@ def find_reply(state: State, job: Call, token: str) -> bytes:
     if signal.reply:
         return signal.reply
     if job.outcome is not None:
-        raise FailedPrecondition(
-            f"job {job_id} has ended without answering the request {signal.name}; see `tiflow job get {job_id}`"
-        )
+        problem = f"job {job_id} has ended without answering the request {signal.name}"
+        if job.outcome.message:
+            raise FailedPrecondition(f"{problem}, because it has failed: {job.outcome.message}")
+        raise FailedPrecondition(f"{problem}; a workflow answers with tiflow.request(name) and `reply`")
     step = state.steps.get((job.uid, signal.step))
     if signal.is_received and (step is None or step.signal != token):
         raise FailedPrecondition(
@@ -155,8 +159,10 @@ def forget_old_signals(state: State, uid: int) -> bool:
     old = received[:-SIGNALS_KEPT]
     if not old and state.workflows[uid].size_bytes > REPLY_BYTES_KEPT:
         reply_bytes = sum(len(state.signals[uid, token].reply) for _, _, token in received)
-        if reply_bytes > REPLY_BYTES_KEPT:
-            old = received[: state.bounds.slice_rows]
+        for key in received[: state.bounds.slice_rows]:
+            if reply_bytes > REPLY_BYTES_KEPT:
+                old.append(key)
+                reply_bytes -= len(state.signals[uid, key[2]].reply)
     for _, _, token in old:
         _delete_signal(state, state.signals[uid, token])
     return bool(old)
