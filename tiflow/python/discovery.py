@@ -15,12 +15,13 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, islice
 from types import ModuleType
 from typing import Annotated, Any, Literal
+from warnings import catch_warnings
 
 from msgspec import Meta, Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
-from tiflow.python import middleware, running
+from tiflow.python import determinism, middleware, running
 from tiflow.python.pickling.app_classes import classes_below
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Function, options_for
@@ -83,9 +84,10 @@ def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> by
         found = find_functions(modules)
         names = _names_of(found, old_names)
         functions = {name: _describe(found[target], names) for target, name in names.items()}
-    except (InvalidArgument, TypeError) as error:
+        warnings = _determinism_warnings(found.values())
+    except (InvalidArgument, TypeError, RuntimeWarning) as error:  # a filter may turn warnings into errors
         return msgpack.encode(Description(error=str(error)))
-    warnings = (
+    warnings += (
         f"{target}: JSON arguments are not checked against {constraint}; check the value in the function"
         for target, function in found.items()
         if not isinstance(function.function, str)
@@ -99,6 +101,15 @@ def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> by
         middleware_modules=tuple(middleware.installing_modules),
     )
     return msgpack.encode(description)
+
+
+def _determinism_warnings(functions: Iterable[Function]) -> list[str]:
+    """Return the warnings about workflows that pass the filters which the app's modules have installed."""
+    with catch_warnings(record=True) as caught:
+        for function in functions:
+            if function.is_workflow:
+                determinism.check(function)
+    return [f"{one.filename.removeprefix(running.working_dir)}:{one.lineno}: {one.message}" for one in caught]
 
 
 def _lines(texts: Iterable[str], most: int) -> tuple[str, ...]:

@@ -63,7 +63,7 @@ def _constant_part(value: Any) -> object:
     if isinstance(value, FunctionType | BuiltinFunctionType | Function | ModuleType | type):
         return value.__name__
     if is_dataclass(kind) and kind.__dataclass_params__.frozen:  # type: ignore[attr-defined]
-        value = tuple(getattr(value, field.name, None) for field in fields(kind) if field.compare)
+        value = tuple(getattr(value, field.name, None) for field in fields(kind))
     if isinstance(value, tuple):
         return tuple(map(_constant_part, value))
     if isinstance(value, frozenset):
@@ -76,13 +76,14 @@ def bound_arguments(function: Any) -> list[Any]:
     values: list[Any] = []
     for layer in layers(function):
         if isinstance(layer, partial):
-            values += [*layer.args, *sorted(layer.keywords.items())]
+            values += [*layer.args, *layer.keywords.items()]
         elif type(layer) is CommandLine:
             values.append(layer)
         elif type(layer) is MethodType:
             values.append(layer.__self__)
         elif type(layer) is FunctionType and "<" in layer.__qualname__:
             values += layer.__defaults__ or ()
+            values += (layer.__kwdefaults__ or {}).values()
     return values
 
 

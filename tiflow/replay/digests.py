@@ -1,9 +1,10 @@
 """The digests by which a replay compares the arguments of steps. Decision 75 has the reasons.
 
-A value is read as a graph, with the parts that pickle would save. Unlike a pickle, its digest is the same in every
-process and in every version of the code: it does not depend on which objects are shared, on the order of sets and
-dicts, on caches, on memory addresses, or on the code and location of functions and classes. Digests are recorded, so
-a change to this encoding fails the workflows that are waiting.
+A value is read as a graph, with all the parts that pickle would save, in the same order. `__eq__` plays no role,
+because a step also sees what `__eq__` ignores. Unlike a pickle, a digest is the same in every process and in every
+version of the code: it does not depend on which objects are shared, on the order of sets, on caches, on memory
+addresses, or on the code and location of functions and classes. Digests are recorded, so a change to this encoding
+fails the workflows that are waiting.
 """
 
 import copyreg
@@ -11,9 +12,8 @@ import marshal
 import pickle
 import re
 import sys
-from collections import OrderedDict
 from collections.abc import Collection, Iterable
-from dataclasses import fields, is_dataclass
+from dataclasses import is_dataclass
 from datetime import datetime
 from enum import Enum
 from functools import lru_cache
@@ -35,8 +35,8 @@ _FRAME = re.compile(r'  File ".*", line \d+.*\n(?:    .*\n)*')  #: of a tracebac
 #: `exec.data.layout`
 _WORK_DIR = re.compile(r"(?<![\w./@+-])/[\w./@+-]*?/work/\d+/w\d+\b")
 #: names of attributes that are caches, or that only say which release of a library has pickled the object
-_CACHE = re.compile(r"_.*cache|_memo$|_hash$|fields_cache$|_(django|sklearn)_version$")
-_VIEWS: tuple[type, ...] = (type({}.keys()), type({}.values()), type({}.items()))
+_CACHE = re.compile(r"_.*cache($|d)|_memo$|_hash$|fields_cache$|_(django|sklearn)_version$")
+_SEQUENCES: tuple[type, ...] = (list, tuple, type({}.keys()), type({}.values()), type({}.items()))
 _LONG = 100  #: the hash of a container is cached if it has at least this many items
 _REMEMBERED_MAX = 1_000
 
@@ -72,10 +72,7 @@ class _Node:
         parts = self.parts
         for at, node in self.inner:
             parts[at] = (node.hash,)
-        if self.label == "dict":
-            half = len(parts) // 2
-            parts = sorted(map(_encode, zip(parts[:half], parts[half:], strict=True)))
-        elif self.label == "set":
+        if self.label == "set":
             parts = sorted(map(_encode, parts))
         return sha256(_encode((self.label, parts))).digest()
 
@@ -98,9 +95,9 @@ class Digest:
 
     @classmethod
     def reliable(cls, value: object) -> Self:
-        """Return a digest that skips each class whose objects differ from their own copies."""
+        """Return a digest that skips each class whose objects differ from one copy to the next."""
         digest = cls(value)
-        unstable = [name for name, sample in digest._samples.items() if not _equals_copy(sample)]
+        unstable = [name for name, sample in digest._samples.items() if not _has_equal_copies(sample)]
         skipped = digest.uncompared.union(unstable)  # a replay skips all of these classes, wherever they appear
         return cls(value, skipped) if skipped else digest
 
@@ -136,8 +133,8 @@ class Digest:
 
     def _read(self, value: Any) -> tuple[str, Iterable[Any]]:
         kind: Any = type(value)
-        if kind is list or kind is tuple or kind in _VIEWS:
-            return "list", value
+        if kind in _SEQUENCES:
+            return kind.__name__, value
         if kind is dict or kind is MappingProxyType:
             return "dict", [*value, *value.values()]
         if kind is set or kind is frozenset:
@@ -156,7 +153,7 @@ class Digest:
     def _parts(self, value: Any) -> list[Any]:
         if hasattr(type(value), "__pydantic_private__"):
             private = self._attributes(value, value.__pydantic_private__)
-            return [self._attributes(value, vars(value)), value.__pydantic_extra__, private]
+            return [self._attributes(value, vars(value)), value.__pydantic_extra__, private, value.model_fields_set]
         return _known_parts(value) or self._pickled_parts(value)
 
     def _attributes(self, value: object, state: Any) -> Any:
@@ -183,12 +180,9 @@ class Digest:
         args, state, items, pairs = [*reduced, None, None, None][1:5]
         if isinstance(value, set | frozenset):
             args = [set(value)]
-        if items is not None:
-            items = list(items)
-        if pairs is not None:
-            pairs = list(pairs) if isinstance(value, OrderedDict) else dict(pairs)
         states = state if type(state) is tuple else [state]  # an object with slots has two dicts
-        return [items, pairs, len(args), *args, *(self._attributes(value, one) for one in states)]
+        attributes = [self._attributes(value, one) for one in states]
+        return [items and list(items), pairs and list(pairs), len(args), *args, *attributes]
 
 
 def scalars_digest(values: list[Any]) -> int:
@@ -263,7 +257,9 @@ def _known_parts(value: Any) -> list[Any] | None:
         return [value.__name__]
     if isinstance(value, Enum):
         return [value.name or value.value]
-    if kind is datetime or isinstance(value, PurePath | UUID):
+    if kind is datetime:
+        return [str(value), value.fold, getattr(value.tzinfo, "key", None)]
+    if isinstance(value, PurePath | UUID):
         return [str(value)]
     if kind is memoryview:
         return [value.tobytes()]
@@ -280,16 +276,17 @@ def _array_parts(value: Any) -> list[Any] | None:
         case "numpy", "ndarray":
             return [value.shape, value.dtype.str, sha256(value.ravel().view("u1")).digest()]
         case "pandas", "DataFrame":
-            return [_column(value.index), *((name, _column(column)) for name, column in value.items())]
+            columns = [(name, _column(column)) for name, column in value.items()]
+            return [_column(value.index), [*value.index.names], [*value.columns.names], value.attrs, columns]
         case "pandas", "Series":
-            return [_column(value.index), value.name, _column(value)]
+            return [_column(value.index), [*value.index.names], value.name, value.attrs, _column(value)]
     return None
 
 
 def _column(column: Any) -> Any:
     """Return the content of a series or an index of pandas."""
     if column.dtype.name == "category":
-        return _column(column.array.categories), column.array.codes
+        return _column(column.array.categories), column.array.codes, column.array.ordered
     if column.dtype.kind in "iu" and column.hasnans:  # `to_numpy` would round the integers to floats
         return column.tolist()
     return column.to_numpy()
@@ -297,8 +294,6 @@ def _column(column: Any) -> Any:
 
 @lru_cache(maxsize=4_096)
 def _is_cache(kind: type, name: str) -> bool:
-    if is_dataclass(kind) and any(field.name == name and not field.compare for field in fields(kind)):
-        return True
     is_property = any(type(vars(base).get(name)).__name__ == "cached_property" for base in kind.__mro__)
     return is_property or bool(_CACHE.match(name))
 
@@ -310,10 +305,14 @@ def _pickles_itself(kind: type) -> bool:
     return any(vars(base).keys() & {"__reduce__", "__reduce_ex__", "__getstate__"} for base in own)
 
 
-def _equals_copy(value: object) -> bool:
+def _has_equal_copies(value: object) -> bool:
+    """Whether two copies have the same digest. The original may differ from both, since pickling can convert it."""
     try:
         pickled, futures = workflows.dump(value)
-        return bool(futures) or Digest(pickle.loads(pickled)).number == Digest(value).number
+        if futures:
+            return True
+        first, second = pickle.loads(pickled), pickle.loads(pickled)  # both stay alive, so their addresses differ
+        return Digest(first).number == Digest(second).number
     except Exception:  # noqa: BLE001  whatever the user's __reduce__ raises
         return False
 

@@ -20,7 +20,7 @@ from tiflow.client.outcomes import OutcomeReader
 from tiflow.client.threads import resolve
 from tiflow.client.workflows.submission import pickling_arguments
 from tiflow.errors import FailedPrecondition, InvalidArgument, TaskFailed
-from tiflow.python import calls, commands, middleware, runner, running, workflows
+from tiflow.python import calls, commands, determinism, middleware, runner, running, workflows
 from tiflow.python.encoding import result_for_command
 from tiflow.python.future import Future, JobFuture
 from tiflow.python.limits import KeyReader, with_own_limit
@@ -347,6 +347,7 @@ def _follow_up_of(function: Function) -> EagerWork:
 
 def _spec_of(function: Function, given: dict[str, Any], *, is_call: bool) -> JobSpec:
     if function.is_workflow:
+        determinism.check_once(function)
         given = {"grace": GRACE, **given}
     applied = {name: value for name, value in given.items() if name not in _NOT_APPLIED}
     work: Command | Python = Python(f"{function.__module__}:{function.__qualname__}")

@@ -431,6 +431,12 @@ def submitting(): return plain.submit().result(), own.submit().result()
 @tiflow.workflow
 def stepping(): return plain(), own.submit().result()
 
+import time, warnings
+warnings.filterwarnings("ignore", "workflow timing calls time.sleep")
+
+@tiflow.workflow
+def timing(): return time.sleep(1), time.time()
+
 @tiflow.task(retry_on=AssertionError)
 def flaky():
     assert tiflow.current().attempt == 4
@@ -442,6 +448,7 @@ def test_defaults_apply_wherever_a_task_runs(cluster: Cluster, tmp_path: Path, m
     done = cluster.cli("deploy", str(write_app(tmp_path, DEFAULTS, app="usual", settings=settings)), check=True)
     assert re.search("tasks get only these environment variables: .*MODE, .*PATH", done.stdout)
     assert "tasks:own: JSON arguments are not checked against range in the type hint of size" in done.stderr
+    assert re.findall(r"warning: tasks.py:\d+: workflow timing calls (\S+),", done.stderr) == ["time.time()"]
 
     def run(name: str):
         return cluster.client().function(f"usual/{name}").start().result()

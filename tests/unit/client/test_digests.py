@@ -12,9 +12,11 @@ import pickle
 import re
 import threading
 import traceback
+import types
 import uuid
 from email.mime.multipart import MIMEMultipart
 from pathlib import Path
+from zoneinfo import ZoneInfo
 
 import numpy as np
 import pydantic
@@ -24,6 +26,7 @@ from hypothesis import strategies as st
 
 from tiflow.replay.digests import Digest, exact_digest, scalars_digest
 from tiflow.replay.plain_calls import ChangeCheck
+from tiflow.sdk.task import FutureList
 
 
 class Plain:
@@ -44,12 +47,20 @@ class Slotted:
 
 class Model(pydantic.BaseModel, extra="allow"):
     value: int = 0
+    _cache_key: int = 0
+
+    def with_key(self, key):
+        self._cache_key = key
+        return self
 
 
-@dataclasses.dataclass
+@dataclasses.dataclass(frozen=True)
 class Noted:
-    value: int
-    note: uuid.UUID = dataclasses.field(default_factory=uuid.uuid4, compare=False)
+    note: int = dataclasses.field(compare=False)
+
+
+class Table(dict):
+    pass
 
 
 class Handle:
@@ -79,7 +90,18 @@ VALUES = {
     "slots": Slotted,
     "model": lambda x: Model(value=x),
     "extra": lambda x: Model(other=x),
-    "dataclass": Noted,
+    "private": lambda x: Model().with_key(x),
+    "unset": lambda x: Model(value=0) if x == 1 else Model(),
+    "uncompared field": Noted,
+    "uncompared field in a closure": lambda x: lambda noted=Noted(x): noted,
+    "keyword-only default": lambda x: lambda *, key=x: key,
+    "order of a dict": lambda x: dict.fromkeys([x, 3 - x]),
+    "order of a subclass": lambda x: Table.fromkeys([x, 3 - x]),
+    "order of extras": lambda x: Model(**dict.fromkeys([f"k{x}", f"k{3 - x}"])),
+    "order of attributes": lambda x: types.SimpleNamespace(**dict.fromkeys([f"k{x}", f"k{3 - x}"])),
+    "kind of sequence": lambda x: [] if x == 1 else (),
+    "zone": lambda x: datetime.datetime(2027, 1, 1, tzinfo=ZoneInfo(["Europe/Paris", "Europe/Rome"][x - 1])),
+    "futures": lambda x: FutureList(range(x - 1)),
     "wide": lambda x: dict(enumerate([*range(500), x])),
     "deep": lambda x: nested(x, 5_000, 1),
     "shared": lambda x: nested(x, 100, 2),
@@ -111,13 +133,13 @@ def test_a_digest_depends_on_the_whole_content(name):
     assert not Digest.reliable(first).uncompared
 
 
-def test_caches_identity_order_and_layout_do_not_count():
+def test_caches_identity_layout_and_the_order_of_sets_do_not_count():
     used, part, matrix = Plain(1), [1], np.arange(6).reshape(2, 3)
     used._cache = {1: used.token}
 
     assert number(used) == number(Plain(1))
     assert number([part, part]) == number([[1], [1]])
-    assert number([{0, 8}, {"a": 1, "b": 2}]) == number([{8, 0}, {"b": 2, "a": 1}])
+    assert number({0, 8}) == number({8, 0})
     assert number(matrix) == number(np.asfortranarray(matrix)) != number(matrix.reshape(3, 2))
     assert number(f"sorry, {used}") == number(f"sorry, {Plain(1)}")
 
@@ -144,7 +166,7 @@ def test_an_object_that_differs_from_its_copy_is_named_and_the_rest_is_compared(
 def test_the_encoding_is_the_same_in_every_process_and_release():
     value = [None, 1.5, b"", {"a", "b", "é"}, Path("a"), datetime.date(2027, 1, 1), decimal.Decimal(1), Model()]
 
-    assert number(value) == number(pickle.loads(pickle.dumps(value))) == 5103344408195399715
+    assert number(value) == number(pickle.loads(pickle.dumps(value))) == 4671017013108161251
 
 
 def test_a_replay_agrees_if_a_closure_and_an_argument_have_the_same_class():

@@ -99,6 +99,7 @@ def test_the_options_of_a_decorator_apply_where_they_can_and_those_of_a_caller_a
         with_step.start({"keep": "1d"}).result()
 
 
+@pytest.mark.filterwarnings("ignore:workflow unrepeatable calls")
 def test_a_test_fails_where_the_cluster_would(tiflow_eager):
     given = [1]
     tiflow.task(list.clear).start(given).result()

@@ -17,7 +17,7 @@ from tiflow.client.shipping import program
 from tiflow.client.shipping.refs import Attachments, CallPacker, placeholder_for
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
-from tiflow.python import calls, code, running, texts, versions, workflows
+from tiflow.python import calls, code, determinism, running, texts, versions, workflows
 from tiflow.python.limits import KeyReader
 from tiflow.python.pickling import classes, culprits, manifest, pickler
 from tiflow.python.pickling.reducers import without_script_directory
@@ -63,6 +63,7 @@ class _Description:
 
     def __init__(self, job: Function, upload: Upload) -> None:
         submission.check_imported()
+        determinism.check_once(job)
         self._surroundings = Surroundings(job)
         self.given = workflows.with_jobs(job, partial(_follow_up_of, upload))
         attachments = Attachments()
