@@ -69,6 +69,7 @@ def summary(event):
     return event["reason"], type(event["exception"]), event["args"], event["kwargs"]
 
 
+@pytest.mark.filterwarnings("ignore:workflow fail calls time.sleep")
 def test_a_task_receives_the_arguments_and_the_error_of_the_call_that_it_follows(cluster: Cluster):
     class Unloadable:
         def __reduce__(self):

@@ -94,7 +94,7 @@ def _nodes_outside_tasks(definition: ast.FunctionDef | ast.AsyncFunctionDef, fun
     everything = list(ast.walk(definition))
     scope = _Scope(function, everything)
     of_tasks: set[ast.AST] = set()
-    task_names = set()
+    task_names: set[str] = set()
     for node in everything:
         if isinstance(node, ast.Call) and node.args and scope.is_task_decorator(node.func):
             of_tasks.update(*(ast.walk(one) for one in ast.walk(node.args[0]) if isinstance(one, ast.Lambda)))
