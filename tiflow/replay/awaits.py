@@ -3,6 +3,9 @@
 The loop runs until no callback is ready. Then the calls, signals and timers that the tasks have awaited meanwhile
 become steps, and the loop learns the outcome of exactly one step: the awaited step that ended first. The ledger
 records that order, and the loop has no other input, so each replay interleaves the tasks in the same way.
+
+If the job is canceled, the loop first learns all outcomes that are not late (see `Ledger.is_late`). Calls and children
+that begin meanwhile are recorded as canceled, and never run. Then the main task is canceled, as in asyncio.
 """
 
 import asyncio
@@ -11,9 +14,9 @@ import inspect
 import itertools
 import sys
 import weakref
-from collections.abc import Callable, Coroutine, Sequence
+from collections import Counter
+from collections.abc import Callable, Container, Coroutine, Sequence
 from concurrent.futures import CancelledError
-from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
@@ -31,6 +34,11 @@ from tiflow.replay.replay import Replay
 from tiflow.spec.steps import CALL, JOB, JOB_CANCELED, SLEEP, TIMEOUT, WAIT_MS_MAX
 
 Callback = Callable[[StepFuture], object]
+_BOUND_TO_A_LOOP = (asyncio.Lock, asyncio.Semaphore, asyncio.Event, asyncio.Condition, asyncio.Barrier, asyncio.Queue)
+_NOT_AWAITABLE = (
+    "tiflow: await calls of tasks, futures and jobs, but not publish, reply, now, uuid or sending a signal; for a "
+    "map, write `await asyncio.gather(*task.map(...))`"
+)
 
 
 @dataclass
@@ -44,6 +52,15 @@ class _NewCall:
     outcome: asyncio.Future[tuple[Any, BaseException | None]]
 
 
+@dataclass
+class _MadeCall:
+    """A call of a task whose coroutine the function must await."""
+
+    description: str
+    #: the task whose cancellation or failure excuses the call; None if the call belongs to an exception handler
+    owner: asyncio.Task[Any] | None
+
+
 def run(replay: Replay, coroutine: Coroutine[Any, Any, Any]) -> Any:
     """Run the coroutine of a workflow, and return its value. Raises what the function of a plain workflow would."""
     return copy_context().run(Awaits(replay, replay._waiter, coroutine).run)
@@ -55,20 +72,28 @@ class Awaits:
     def __init__(self, replay: Replay, waiter: Waiter, coroutine: Coroutine[Any, Any, Any]) -> None:
         self._replay, self._ledger, self._waiter = replay, replay.ledger, waiter
         self._coroutine = coroutine
-        self._loop = EventLoop(self._ledger.callers.note, self._ledger.check_caller)  # type: ignore[abstract]
+        self._loop = EventLoop(  # type: ignore[abstract]
+            self._ledger.callers.note, self._ledger.check_caller, self._note_failure
+        )
         self._main: LoopTask
         self._callbacks: dict[StepFuture, list[Callback]] = {}  #: the awaited futures
         self._steps: dict[int, StepFuture] = {}  #: by number, the awaited futures that are not signals
         self._signals: dict[SignalFuture, None] = {}  #: the other awaited futures
-        self._ended: list[tuple[int, int]] = []  #: a heap of the order and the number of steps that were awaited
-        self._known = 0  #: how much of `Ledger.ended` the heap has seen
+        self._offered: dict[int, SignalFuture] = {}  #: the same futures, by the steps that they would take
+        self._claims = -1  #: `Waiter.claims` for which `_offered` is valid; -1 if the futures have changed
+        # These heaps keep the replay of a large `gather` from taking quadratic time.
+        self._ended: list[tuple[int, int]] = []  #: the order and the number of the ended `_steps`
+        self._arrived: list[tuple[int, int]] = []  #: the arrival and the number of the ended `_offered`
+        self._known = 0  #: how much of `Ledger.ended` the heaps have seen
         self._clock_ms = 0  #: the recorded time up to which the loop's clock has counted
+        self._lone_call = 0  #: the newest step that was the only thing to wait for; see `_call_here`
         self._canceled_at = 0  #: the step at which the job's cancellation has reached the function
-        self._interrupted: LoopTask | None = None  #: see `LoopTask.is_interrupted`
+        self._waits = Counter[int]()  #: by step: how many waits have begun
+        self._errors: dict[int, tuple[BaseException, int]] = {}  #: by id: the exceptions of steps, with the steps
+        self._kept: dict[Any, _MadeCall] = {}  #: by coroutine: the calls that the function may await later
         # The remaining fields describe what has happened since the loop last waited.
-        self._made: list[tuple[Coroutine[Any, Any, Any], str]] = []  #: the coroutines of calls, with descriptions
+        self._made: dict[Any, _MadeCall] = {}  #: by coroutine
         self._new_calls: list[_NewCall] = []
-        self._new_signals: dict[SignalFuture, str] = {}  #: with their lines
         self._withdrawn: set[StepFuture] = set()  #: the futures whose waits have ended without them
         self._has_timed_out = False
 
@@ -79,82 +104,121 @@ class Awaits:
         awaited_call.set(self._call)
         handlers.paused.set(self._loop.paused)
         self._main = self._loop.create_task(self._coroutine)
-        plain_cancellation = ledger.cancellation
-        ledger.cancellation, ledger.loop, ledger.callers.check = self._cancel_main, self._loop, _check_handlers
+        ledger.loop, ledger.callers.check = self._loop, _check_function
         self._waiter.awaits = self
         try:
             return self._run_to_end()
         except asyncio.CancelledError as error:
             if ledger.has_raised:
+                self._check_all_awaited()
                 raise Canceled(JOB_CANCELED.error) from None
             # The caller of the job was not canceled, so it must not receive the exception of asyncio.
             raise CancelledError("the workflow has awaited an asyncio task that was canceled") from error
+        except TypeError as error:
+            if "can't be" in str(error) and "await" in str(error):  # Python's wording depends on its version
+                error.add_note(_NOT_AWAITABLE)
+            raise
         finally:
+            for task in self._loop.failed:
+                task.notice()
             ledger.is_active = False
             self._loop.discard()
-            ledger.is_active, ledger.cancellation, self._waiter.awaits = True, plain_cancellation, None
+            for coroutine in (*self._kept, *self._made):
+                if _is_unstarted(coroutine):
+                    coroutine.close()
+            ledger.is_active, ledger.loop, self._waiter.awaits = True, None, None
 
     def _run_to_end(self) -> Any:
         try:
-            self._run_until(self._main.done)
+            self._run_until(self._is_over)
         except Leaving:
             raise
         except BaseException:  # a deadlock, the exception of a callback, or `sys.exit`
             self._ledger.check_caller()
             self._end_tasks()
             raise
+        has_main_ended = self._main.done()
         self._end_tasks()
+        value = continuing = None
         try:
-            value = self._main.result()
-            self._check_awaited()
+            if has_main_ended or not self._main.cancelled():
+                value = self._main.result()
             for task in self._loop.failed:
                 task.result()
         except* Continuing as group:  # a `TaskGroup` wraps it
-            continuing: BaseException = group
-        else:
-            self._cancel_abandoned()
-            return value
-        while isinstance(continuing, BaseExceptionGroup):
-            continuing = continuing.exceptions[0]
+            continuing = _first_in(group)
+        self._check_all_awaited()
         self._cancel_abandoned()
-        raise continuing
+        if continuing is not None:
+            raise continuing
+        return value
+
+    def _is_over(self) -> bool:
+        """Whether the function has ended, or a task that nothing awaits has called `continue_as_new`."""
+        errors = map(asyncio.Task.exception, self._loop.failed)
+        return self._main.done() or any(isinstance(_first_in(error), Continuing) for error in errors)
 
     def _end_tasks(self) -> None:
         """Cancel the remaining tasks and close the async generators, as `asyncio.run` does. Both may take steps."""
         loop = self._loop
         while loop.tasks or loop.generators:
-            # A task that was canceled before is cleaning up, for example a branch of a `gather` that has raised.
-            left = [task for task in loop.tasks if not task.cancelling() and task is not self._interrupted]
-            if left and not self._ledger.has_raised:
+            if not loop.tasks:
+                self._run_until(loop.create_task(loop.generators.pop().aclose()).done)
+                continue
+            # For example, the branches of a canceled `gather` may still be cleaning up.
+            spared = [task for task in loop.tasks if task.is_cleaning_up()]
+            left = [task for task in loop.tasks if not task.is_cleaning_up()]
+            if left and self._main.done() and not self._ledger.has_raised:
                 print(f"tiflow: canceled {len(left)} asyncio tasks that the workflow did not await", file=sys.stderr)
             for task in left:
                 task.cancel()
-            if not loop.tasks:
-                loop.create_task(loop.generators.pop().aclose())
-            for task in list(loop.tasks):
-                self._run_until(task.done)
+            for task in left:
+                self._run_until(partial(asyncio.Task.done, task))
+            for task in spared:
+                self._run_until(lambda: not task.is_cleaning_up())  # noqa: B023  it is called at once
 
     def _run_until(self, is_over: Callable[[], bool]) -> None:
         self._loop.run_ready()
         while not is_over():
             if not self._main.done():
-                self._check_awaited()
-            if self._interrupted is not None:
-                self._interrupted.is_interrupted = False
-            with suppress(asyncio.CancelledError):  # `_cancel_main` has passed it on
-                self._advance()
+                self._check_none_dropped()
+            self._advance()
             self._ledger.callers.deferred_line = ""
             self._loop.run_ready()
 
-    def _cancel_main(self) -> BaseException:
-        """See `Ledger.cancellation`."""
-        self._canceled_at = self._ledger.count
-        self._waiter.abandoned.clear()
-        running = asyncio.current_task(self._loop)
-        if isinstance(running, LoopTask):
-            self._interrupted, running.is_interrupted = running, True
-        self._main.cancel(JOB_CANCELED.error)
-        return asyncio.CancelledError(JOB_CANCELED.error)
+    def _note_failure(self, task: LoopTask) -> None:
+        """If the failure of a step has only ended its task, the function has not reacted until other code looks at
+        that task. The steps of other branches meanwhile do not keep a retry from repeating the step.
+
+        The guess is wrong if a branch has noticed the failure in another way, such as by a lock. The replay then
+        cannot reach the recorded steps without the outcome, so the check before the retry refuses it.
+        """
+        seen = self._waiter.seen
+        _, number = self._errors.get(id(asyncio.Task.exception(task)), (None, 0))
+
+        def react() -> None:
+            if self._waits[number] == 1:
+                seen[number] = self._ledger.count
+
+        if seen.get(number) == self._ledger.count:
+            task.on_noticed = react
+
+    # ---- calls that are never awaited
+
+    def _check_none_dropped(self) -> None:
+        """Raise an error if the function has dropped the coroutine of a call, before later steps rely on the call."""
+        unstarted = [(weakref.ref(one), call) for one, call in self._made.items() if _is_unstarted(one)]
+        self._made.clear()
+        for reference, call in unstarted:
+            if reference() is None:
+                _check_excused(call)
+            else:
+                self._kept[reference()] = call
+
+    def _check_all_awaited(self) -> None:
+        for coroutine, call in (self._kept | self._made).items():
+            if _is_unstarted(coroutine) and coroutine not in self._loop.dropped:
+                _check_excused(call)
 
     # ---- in the tasks
 
@@ -164,7 +228,8 @@ class Awaits:
         line = self._loop.note_line()
         coroutine: Any = self._await_call(task, (args, kwargs), line)
         coroutine.__qualname__ = task.__name__  # for Python's warning if the coroutine is never awaited
-        self._made.append((coroutine, f"{task.__name__} at {line}"))
+        owner = asyncio.current_task(self._loop) if sys.exception() is None else None
+        self._made[coroutine] = _MadeCall(f"{task.__name__} at {line}", owner)
         return coroutine  # type: ignore[no-any-return]
 
     async def _await_call(self, task: Function, arguments: Arguments, line: str) -> Any:
@@ -186,8 +251,15 @@ class Awaits:
         """Pass the outcome of a step to an asyncio future, and the cancellation of that future to the step."""
 
         def pass_outcome(_: StepFuture) -> None:
-            if not outcome.done():
-                outcome.set_result(future.outcome())
+            if outcome.done():
+                return
+            if self._ledger.steps[future.number].outcome == JOB_CANCELED:
+                outcome.cancel(JOB_CANCELED.error)
+                return
+            value, error = future.outcome()
+            if error is not None:
+                self._errors[id(error)] = error, future.number
+            outcome.set_result((value, error))
 
         def pass_cancellation(_: object) -> None:
             if outcome.cancelled():
@@ -198,22 +270,28 @@ class Awaits:
         self.add_callback(future, pass_outcome)
 
     def _abandon(self, future: StepFuture) -> None:
-        if isinstance(future, SignalFuture) or future.number < self._canceled_at:
-            return
-        step = self._ledger.steps.get(future.number)
-        if step is None or step.spec.kind in (CALL, JOB):  # only a call can be unsent
+        if not isinstance(future, SignalFuture) and self._is_stoppable(future.number):
             self._waiter.abandoned.add(future.number)
+
+    def _is_stoppable(self, number: int) -> bool:
+        """Whether a step is a call or a child that the cancellation of the job has not stopped."""
+        return number > self._canceled_at and self._is_call_or_child(number)
+
+    def _is_call_or_child(self, number: int) -> bool:
+        step = self._ledger.steps.get(number)
+        return step is None or step.spec.kind in (CALL, JOB)  # only a call can be unsent
 
     def add_callback(self, future: StepFuture, callback: Callback) -> None:
         """See `futures.AsyncWaits`."""
         self._ledger.check_caller()
-        if future.number in self._waiter.seen:
+        self._waits[future.number] += 1
+        if future.number in self._waiter.seen and not self._is_held(future.number):
             self._loop.call_soon(callback, future)
             return
         self._callbacks.setdefault(future, []).append(callback)
         if isinstance(future, SignalFuture):
-            self._signals[future] = None
-            self._new_signals[future] = self._loop.note_line()
+            self._signals[future], self._claims = None, -1
+            future.line = self._loop.note_line()
             return
         self._steps[future.number] = future
         self._note_if_ended(future.number)
@@ -233,6 +311,7 @@ class Awaits:
     def _forget(self, future: StepFuture) -> list[Callback]:
         if isinstance(future, SignalFuture):
             del self._signals[future]
+            self._claims = -1
         else:
             del self._steps[future.number]
         return self._callbacks.pop(future)
@@ -251,33 +330,25 @@ class Awaits:
 
     # ---- when no task can continue
 
-    def _check_awaited(self) -> None:
-        """Raise an error if the function has dropped the coroutine of a call, before later steps rely on the call."""
-        made, self._made = self._made, []
-        unstarted = [
-            (weakref.ref(one), call) for one, call in made if inspect.getcoroutinestate(one) == "CORO_CREATED"
-        ]
-        del made
-        for reference, call in unstarted:
-            if reference() is None:
-                raise FailedPrecondition(
-                    f"the call of {call} was never awaited, so it did not run; in an async workflow, await every "
-                    "call of a task, or use `submit`"
-                )
-
     def _advance(self) -> None:
         """Begin the steps that the tasks need, and wait until a callback is ready."""
         self._withdrawn.clear()
         self._has_timed_out = False
         self._cancel_abandoned()
         calls = self._new_calls = [call for call in self._new_calls if not call.outcome.done()]
-        timers = self._loop.new_timers = [timer for timer in self._loop.new_timers if not timer.cancelled()]
-        if len(calls) == 1 and not (timers or self._callbacks):
+        timers = [timer for timer in self._loop.new_timers if not timer.cancelled()]
+        is_lone = len(calls) == 1 and not (timers or self._callbacks)
+        has_submitted = False
+        if is_lone and not self._ledger.must_raise:
             self._call_here(calls.pop())
-        elif self._submit_calls():
+        else:
+            has_submitted = self._submit_calls()
+        if is_lone:
+            self._lone_call = self._ledger.count
+        if has_submitted:
             self._begin_signals()
-            self._begin_timers()
-            self._deliver(self._first_ended())
+            self._begin_timers(timers)
+            self._deliver_next()
 
     def _cancel_abandoned(self) -> None:
         """Stop the calls and children whose waits were canceled. The newest go first, so that none of them starts in
@@ -305,8 +376,7 @@ class Awaits:
             raise
         except BaseException as error:  # noqa: BLE001  what the step has raised
             self._ledger.check_caller()
-            if not call.outcome.done():
-                call.outcome.set_result((None, error))
+            call.outcome.set_result((None, error))
 
     def _submit_calls(self) -> bool:
         """Return False if a call was refused, so that its task can continue."""
@@ -314,9 +384,8 @@ class Awaits:
             self._ledger.callers.deferred_line = call.line
             try:
                 future = self._replay.submit_call(call.task, *call.arguments, is_plain=True)
-            except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001  for example, an invalid option
-                if not call.outcome.done():
-                    call.outcome.set_result((None, error))
+            except Exception as error:  # noqa: BLE001  for example, an invalid option
+                call.outcome.set_result((None, error))
                 del self._new_calls[: position + 1]
                 return False
             self._connect(future, call.outcome)
@@ -325,27 +394,44 @@ class Awaits:
 
     def _begin_signals(self) -> None:
         """Begin them before the timers, so that a signal that has already arrived is in time."""
-        new, self._new_signals = self._new_signals, {}
-        offered = [future for future in self._signals if future not in new]
-        for future in sorted(new.keys() & self._signals.keys(), key=hash):
-            self._ledger.callers.deferred_line = new[future]
-            offered.append(future)
-            self._waiter.offer(offered)
+        if self._claims == self._waiter.claims:
+            return
+        self._offered = self._waiter.offer(sorted(self._signals, key=hash))
+        self._claims, self._arrived = self._waiter.claims, []
+        for number in self._offered:
+            self._note_if_ended(number)
 
-    def _begin_timers(self) -> None:
-        """Begin the shortest first, so that the timers end in order however long it takes to begin them."""
-        timers = self._loop.new_timers
-        timers.sort(key=LoopTimer.when)
-        while timers:
-            timer = timers[0]
+    def _begin_timers(self, timers: list[LoopTimer]) -> None:
+        """Begin them in the order of their creation, so that each keeps its step if an upgrade changes durations."""
+        self._loop.new_timers.clear()
+        begun = []
+        for timer in timers:
             self._ledger.callers.deferred_line = timer.line
             duration_ms = round(min(max(0.0, timer.due_s - self._loop.now_s) * 1_000, WAIT_MS_MAX))
-            name = "" if timer.is_sleep else TIMEOUT
-            future = StepFuture(self._waiter, self._waiter.begin(SLEEP, name, duration_ms))
-            del timers[0]
-            expire = partial(self._expire, timer)
-            timer.on_cancel = partial(self.remove_callback, future, expire)
-            self.add_callback(future, expire)
+            number = self._waiter.begin(SLEEP, "" if timer.is_sleep else TIMEOUT, duration_ms)
+            begun.append((self._ledger.steps[number].spec.wait_ms or 0, number, timer))
+        self._await_shortest(sorted(begun, reverse=True))
+
+    def _await_shortest(self, begun: list[tuple[int, int, LoopTimer]]) -> None:
+        """Await timers one after the other, so that they expire in order however long it took to begin them."""
+        while begun and begun[-1][2].cancelled():
+            begun.pop()
+        if not begun:
+            return
+        _, number, timer = begun.pop()
+        future = StepFuture(self._waiter, number)
+
+        def end_wait() -> None:
+            timer.on_cancel = None
+            self.remove_callback(future, expire)
+            self._await_shortest(begun)
+
+        def expire(_: StepFuture) -> None:
+            end_wait()
+            self._expire(timer, future)
+
+        timer.on_cancel = end_wait
+        self.add_callback(future, expire)
 
     def _expire(self, timer: LoopTimer, future: StepFuture) -> None:
         self._loop.now_s = max(self._loop.now_s, timer.due_s)
@@ -354,45 +440,125 @@ class Awaits:
             self._has_timed_out = True
         timer.run()
 
-    def _note_if_ended(self, number: int) -> None:
-        if number in self._steps and self._ledger.has_ended(number):
-            heappush(self._ended, (self._ledger.order_of(number), number))
+    def _deliver_next(self) -> None:
+        """Wait for the first of the awaited steps, or cancel the main task if only late steps are left."""
+        ledger = self._ledger
+        while not (number := self._first_ended()):
+            if ledger.must_raise:
+                ledger.record_cancellation()
+                self._canceled_at = ledger.count
+                self._main.cancel(JOB_CANCELED.error)
+                return
+            if not self._callbacks:
+                raise _deadlock(has_generators=bool(self._loop.generators))
+            self._waiter.wait_for_any([one for one in (*self._steps, *self._offered) if not self._is_held(one)])
+        self._deliver(number)
 
-    def _first_ended(self) -> StepFuture:
-        """Wait for the first of the awaited futures. The heap keeps the replay of a large `gather` from taking
-        quadratic time."""
-        if not self._callbacks:
-            self._ledger.check_canceled()
-            raise FailedPrecondition(
-                "the workflow would wait forever: its tasks wait for a lock, an event, a queue or a thread, and none "
-                "waits for a step, a signal or a timer; move threads and I/O into a task, and await the task"
-            )
+    def _is_held(self, number: int) -> bool:
+        """Whether the loop must not learn the outcome of a step yet, because the job was canceled.
+
+        A stopped call cancels the task that awaits it. That is put off while the cleanup awaits other calls, because
+        the cleanup may go on to cancel the same task, and a second cancellation would interrupt that task's handler.
+        """
+        if self._ledger.must_raise:
+            return self._ledger.is_late(number)
+        was_stopped = number < self._canceled_at and self._is_call_or_child(number) and self._ledger.is_late(number)
+        return was_stopped and any(map(self._is_stoppable, reversed(self._steps)))
+
+    def _note_if_ended(self, number: int) -> None:
+        if not self._ledger.has_ended(number):
+            return
+        if number in self._steps:
+            heappush(self._ended, (self._ledger.order_of(number), number))
+        elif number in self._offered:
+            heappush(self._arrived, (self._ledger.steps[number].arrival, number))
+
+    def _first_ended(self) -> int:
+        """Return the awaited step that ended first, or 0. `Waiter._first_signal` says why signals rank by arrival."""
         for number in self._ledger.ended[self._known :]:
             self._note_if_ended(number)
         self._known = len(self._ledger.ended)
-        while self._ended and self._ended[0][1] not in self._steps:
-            heappop(self._ended)
-        if not self._ended:
-            return next(self._waiter.completed(list(self._callbacks), None))
-        _, first = self._ended[0]
-        return next(self._waiter.completed([self._steps[first], *self._signals], None))
+        first = self._first_of(self._ended, self._steps), self._first_of(self._arrived, self._offered)
+        return min(filter(None, first), key=self._ledger.order_of, default=0)
 
-    def _deliver(self, future: StepFuture) -> None:
-        """The clock only counts the time of such waits. A step that ran in this process has no recorded time yet."""
-        step = self._ledger.steps[future.number]
+    def _first_of(self, heap: list[tuple[int, int]], awaited: Container[int]) -> int:
+        while heap and heap[0][1] not in awaited:
+            heappop(heap)
+        if heap and not self._is_held(heap[0][1]):
+            return heap[0][1]
+        others = (entry for entry in heap if entry[1] in awaited and not self._is_held(entry[1]))
+        return min(others, default=(0, 0))[1]
+
+    def _deliver(self, number: int) -> None:
+        self._waiter.seen.setdefault(number, self._ledger.count)
+        self._count_wait(number)
+        future = self._steps.get(number)
+        if future is None:
+            future = self._offered.pop(number)
+            self._waiter.receive(future, number)
+        for callback in self._forget(future):
+            self._loop.call_soon(callback, future)
+        self._claims = self._waiter.claims  # the other futures would still take the same steps
+
+    def _count_wait(self, number: int) -> None:
+        """Advance the clock. A lone call may have run in this process, which does not learn its recorded time. So
+        it is unknown how much of an older step's time has passed since then, and counting too much ends deadlines
+        early."""
+        if number <= self._lone_call:
+            return
+        step = self._ledger.steps[number]
         waited_ms = step.ended_at_ms - max(self._clock_ms, step.began_at_ms)
         self._loop.now_s += max(0, waited_ms) / 1_000
         self._clock_ms = max(self._clock_ms, step.ended_at_ms)
-        for callback in self._forget(future):
-            self._loop.call_soon(callback, future)
 
 
-def _check_handlers(code: CodeType, variables: dict[str, Any]) -> None:
-    """Refuse a function that expects `tiflow.Canceled`, because its cleanup would silently be skipped."""
-    if "Canceled" not in code.co_names or "CancelledError" in code.co_names:
+def _first_in(error: BaseException | None) -> BaseException | None:
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return error
+
+
+def _is_unstarted(coroutine: Any) -> bool:
+    return inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED
+
+
+def _check_excused(call: _MadeCall) -> None:
+    """Raise an error for a call that was not awaited, unless its task had no chance to await it."""
+    owner = call.owner
+    if owner is not None and asyncio.Task.done(owner):
+        if owner.cancelled() or isinstance(asyncio.Task.exception(owner), Exception):
+            return
+    raise FailedPrecondition(
+        f"the call of {call.description} was never awaited, so it did not run; in an async workflow, await every "
+        "call of a task, or use `submit`"
+    )
+
+
+def _deadlock(*, has_generators: bool) -> FailedPrecondition:
+    remedy = "move threads and I/O into a task, and await the task"
+    if has_generators:
+        remedy += "; if you leave an async generator that holds a lock, close it with contextlib.aclosing"
+    return FailedPrecondition(
+        "the workflow would wait forever: its tasks wait for a lock, an event, a queue or a thread, and none waits "
+        f"for a step, a signal or a timer; {remedy}"
+    )
+
+
+def _check_function(code: CodeType, variables: dict[str, Any]) -> None:
+    """Refuse a function that shares a lock with other replays, or whose cleanup would silently be skipped because it
+    expects `tiflow.Canceled`."""
+    shared = {name for name in code.co_names if issubclass(type(variables.get(name)), _BOUND_TO_A_LOOP)}
+    may_expect_canceled = "Canceled" in code.co_names and "CancelledError" not in code.co_names
+    if not (shared or may_expect_canceled):
         return
     for before, instruction in itertools.pairwise(dis.get_instructions(code)):
-        if instruction.argval != "Canceled":
+        name = instruction.argval
+        if instruction.opname == "LOAD_GLOBAL" and name in shared:
+            raise FailedPrecondition(
+                f"{code.co_name} uses the global {type(variables[name]).__name__} {name}, but each replay needs a new "
+                "one; create it in the workflow, or use tiflow.Limit to limit the calls of all jobs"
+            )
+        if name != "Canceled" or not may_expect_canceled:
             continue
         found = variables.get("Canceled")
         if instruction.opname == "LOAD_ATTR":

@@ -163,6 +163,7 @@ class SignalFuture(StepFuture):
     def __init__(self, waiter: "Waiter", name: str, serial: int) -> None:
         super().__init__(waiter, 0)
         self.name = name
+        self.line = ""  #: in an async workflow: the FILE:LINE that awaits the future
         self._hash = serial
 
     def cancel(self, force: bool = False) -> bool:
@@ -245,6 +246,7 @@ class Waiter:
         self._receivers: dict[int, set[int]] = {}
         #: the futures of the signal steps above
         self.forwarded: WeakValueDictionary[int, SignalFuture] = WeakValueDictionary()
+        self.claims = 0  #: how often a future has taken a signal step or has given one back
         self._signal_count = 0
         self._free: defaultdict[str, list[int]] = defaultdict(list)  #: by name: signal steps that have no future
 
@@ -333,6 +335,7 @@ class Waiter:
             if not number:
                 free = self._free[future.name]
                 if counts[future.name] == len(free):
+                    self._ledger.callers.deferred_line = future.line
                     free.append(self.begin(SIGNAL, future.name))
                 number = free[counts[future.name]]
                 counts[future.name] += 1
@@ -344,8 +347,16 @@ class Waiter:
             future.number = number
             self._free[future.name].remove(number)
             self.signals.discard(future)
+            self.claims += 1
+
+    def receive(self, future: SignalFuture, number: int) -> None:
+        """Hand the signal of a step to the function for good."""
+        self.take(future, number)
+        self._receivers.pop(number, None)
+        self.forwarded.pop(number, None)
 
     def _give_back(self, number: int, future: SignalFuture | None) -> None:
+        self.claims += 1
         insort(self._free[self._ledger.steps[number].spec.name], number)
         if future is not None:
             self.signals.add(future)
@@ -411,12 +422,10 @@ class Waiter:
                 ledger.check_canceled()
             if number:
                 future = offered[number]
-                self.take(future, number)
-                self._receivers.pop(number, None)
-                self.forwarded.pop(number, None)
+                self.receive(future, number)
                 signals.remove(future)
             elif not ended:
-                self._wait_for_any([*left, *offered], timer)
+                self.wait_for_any([*left, *offered], timer)
                 continue
             elif (number := ended.popleft()) == timer:
                 self.expired[timer] = ledger.count
@@ -445,7 +454,7 @@ class Waiter:
             return 0
         return min(arrived, key=lambda number: ledger.steps[number].arrival)
 
-    def _wait_for_any(self, numbers: list[int], timer: int) -> None:
+    def wait_for_any(self, numbers: list[int], timer: int = 0) -> None:
         if timer:
             numbers.append(timer)
         if len(numbers) == 1:

@@ -41,9 +41,9 @@ from tiflow.spec.steps import (
 )
 
 _RULE = (
-    "a workflow must take the same steps each time; use tiflow.now() and tiflow.uuid(), sort sets, move random "
-    "numbers, files and the network into tasks, and keep the values of steps in local variables, not in caches "
-    "or globals"
+    "a workflow must take the same steps each time; use tiflow.now() and tiflow.uuid(), remove the timestamps and "
+    "random ids that a library puts into arguments, sort sets, move random numbers, files and the network into "
+    "tasks, and keep the values of steps in local variables, not in caches or globals"
 )
 
 _has_replayed = False
@@ -97,9 +97,7 @@ class Ledger:
         self.local_root = ""  #: in a replay outside the cluster: the directory of the project
         #: waits for the next attempt of the suspended workflow, and returns `StepRequest.resumes`
         self.park: Callable[[StepRequest], int] = lambda _: process.leave()
-        #: returns the exception that tells the function that its job was canceled
-        self.cancellation: Callable[[], BaseException] = lambda: Canceled(JOB_CANCELED.error)
-        self.loop: object = None  #: the event loop of an async workflow
+        self.loop: object = None  #: the event loop, while the function of an async workflow runs
         self.callers = Callers()
         self.is_active = True  #: whether the function is running outside of its steps
         self._caller = os.getpid(), threading.get_ident()
@@ -141,19 +139,24 @@ class Ledger:
     def check_canceled(self) -> None:
         """Raise `Canceled`, and record the position, once the function has taken all steps from before the cancel.
 
-        This is called before each step, and instead of each wait for a late step.
+        This is called before each step, and instead of each wait for a late step. An async workflow is only canceled
+        while all its tasks wait; see `awaits`.
         """
-        if not self.must_raise:
+        if not self.must_raise or self.loop is not None:
             return
         known = self.steps.get(self.count + 1)
         if self.count < self._recorded and (known is None or known.spec.kind != CANCELED):
             return
+        self.record_cancellation()
+        raise Canceled(JOB_CANCELED.error)
+
+    def record_cancellation(self) -> None:
+        """Take the step after which the function cleans up."""
         self.has_raised = True
         self._counts.clear()
         spec = self.next(CANCELED)
-        if known is None:
+        if spec.number not in self.steps:
             self.record(spec, JOB_CANCELED)
-        raise self.cancellation()
 
     def order_of(self, number: int) -> int:
         return self.steps[number].order
@@ -181,7 +184,7 @@ class Ledger:
             if (known.spec.kind, known.spec.name) == (kind, spec.name):
                 instead += " with other arguments"
             self.diverge(known, instead)
-        if known is None and self.must_raise and kind in (CALL, JOB):  # it was submitted, but not yet sent
+        if known is None and self.must_raise and kind in (CALL, JOB):  # it was not sent before the cancel
             self.record(spec, JOB_CANCELED)
         return spec
 

@@ -5,6 +5,7 @@ same order in each replay. It knows nothing of steps: `awaits` decides what happ
 # mypy: disable-error-code="override"
 
 import asyncio
+import gc
 import itertools
 import logging
 import sys
@@ -13,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from contextvars import Context, copy_context
-from types import AsyncGeneratorType, FrameType
+from types import AsyncGeneratorType, CoroutineType, FrameType
 from typing import Any, Never
 
 from tiflow.errors import FailedPrecondition
@@ -76,34 +77,68 @@ class LoopTask(asyncio.Task[Any]):
     unrepeatable moment: when it collects the task."""
 
     is_retrieved = False
-    #: Whether the task was running when its job was canceled, and has received the exception from a step. Until the
-    #: loop next waits, the same cancellation may also arrive from its parent, and must not interrupt its cleanup.
-    is_interrupted = False
+    #: is called once, when other code first learns that the task has failed
+    on_noticed: Callable[[], object] | None = None
 
     def __init__(self, coroutine: Any, loop: "EventLoop", name: str | None = None, **options: Any) -> None:
         self._serial = next(loop.serials)
         self.line = loop.note_line()
+        #: the coroutines among its arguments, which only this task is expected to await
+        self.given = [one for one in gc.get_referents(coroutine) if type(one) is CoroutineType]
+        #: the task whose cleanup has created this task
+        self._helps: Any = None
+        if isinstance(sys.exception(), asyncio.CancelledError):
+            self._helps = asyncio.current_task(loop)
         super().__init__(coroutine, loop=loop, name=name or f"Task-{self._serial}", **options)
 
     def __hash__(self) -> int:
         return self._serial
 
     def __await__(self) -> Any:
-        self.is_retrieved = True
+        self._retrieve()
         return super().__await__()
 
     def result(self) -> Any:
-        self.is_retrieved = True
+        self._retrieve()
         return super().result()
 
     def exception(self) -> BaseException | None:
-        self.is_retrieved = True
+        self._retrieve()
         return super().exception()
 
-    def cancel(self, msg: Any = None) -> bool:
-        if self.is_interrupted and not self.done():
-            return True
-        return super().cancel(msg)
+    def done(self) -> bool:
+        self.notice()
+        return super().done()
+
+    def _retrieve(self) -> None:
+        self.is_retrieved = True
+        self.notice()
+
+    def notice(self) -> None:
+        on_noticed, self.on_noticed = self.on_noticed, None
+        if on_noticed is not None:
+            on_noticed()
+
+    def add_done_callback(self, fn: Any, /, **options: Any) -> None:
+        """anyio ties a new worker thread to a task before it gives the thread any work. That is the only moment at
+        which the loop can refuse the work in the same way in each replay."""
+        if isinstance(getattr(fn, "__self__", None), threading.Thread):
+            fn(self)  # stops the thread
+            raise FailedPrecondition(
+                "a workflow cannot run a plain function in a thread, because a replay would run it again; if it is "
+                "the tool of an agent, write the tool as an `async def` that awaits a task"
+            )
+        super().add_done_callback(fn, **options)
+
+    def is_cleaning_up(self) -> bool:
+        """Whether the task is paused in a handler of `CancelledError`, or works for such a handler. `cancelling`
+        cannot tell, because it stays set after the handler, and after a failed `TaskGroup` in Python 3.11."""
+        coroutine: Any = self.get_coro()
+        while type(coroutine) is CoroutineType:
+            if any(isinstance(one, asyncio.CancelledError) for one in gc.get_referents(coroutine)):
+                return True
+            coroutine = coroutine.cr_await
+        return self._helps is not None and self._helps.is_cleaning_up()
 
 
 class EventLoop(asyncio.AbstractEventLoop):
@@ -113,19 +148,23 @@ class EventLoop(asyncio.AbstractEventLoop):
         note_caller: Returns FILE:LINE of the user's code on the stack, or "".
         check: Is called after each callback, and raises an exception if the workflow must leave. A task would keep
             that exception for itself.
+        on_failure: Is called with each task that ends with an exception before other code awaits it.
     """
 
-    def __init__(self, note_caller: Callable[[], str], check: Callable[[], None]) -> None:
+    def __init__(
+        self, note_caller: Callable[[], str], check: Callable[[], None], on_failure: Callable[[LoopTask], None]
+    ) -> None:
         self.now_s = 0.0
         self.serials = itertools.count(1)
         self.new_timers: list[LoopTimer] = []  #: those that have no step yet
         # The loop keeps its tasks and async generators alive, so that the garbage collector never runs their code.
         self.tasks: dict[LoopTask, None] = {}  #: those that have not ended, oldest first
         self.failed: list[LoopTask] = []  #: the tasks with an exception, which may not have been retrieved
+        self.dropped: set[object] = set()  #: `LoopTask.given` of the tasks that were canceled
         self.generators: list[AsyncGeneratorType[Any, Any]] = []
         self._ready: deque[Handle] = deque()
         self._started_early: dict[object, LoopTask] = {}  #: by coroutine; see `_start_in_order`
-        self._note_caller, self._check = note_caller, check
+        self._note_caller, self._check, self._on_failure = note_caller, check, on_failure
         self._thread = threading.get_ident()
         self._is_closed = False
 
@@ -169,6 +208,9 @@ class EventLoop(asyncio.AbstractEventLoop):
     # ---- for asyncio
 
     def call_soon(self, callback: Any, *args: Any, context: Context | None = None) -> Any:
+        if isinstance(getattr(callback, "__self__", None), asyncio.Timeout):
+            # A timeout of zero must be a step too, so that a signal that has already arrived is in time.
+            return self.call_at(self.now_s, callback, *args, context=context)
         handle = Handle(callback, args, context)
         self._ready.append(handle)
         return handle
@@ -227,8 +269,11 @@ class EventLoop(asyncio.AbstractEventLoop):
 
     def _note_end(self, task: LoopTask) -> None:
         del self.tasks[task]
-        if not task.cancelled() and asyncio.Task.exception(task) is not None:
+        if task.cancelled():
+            self.dropped.update(task.given)
+        elif asyncio.Task.exception(task) is not None and not task.is_retrieved:
             self.failed.append(task)
+            self._on_failure(task)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         if not self._is_closed:  # asyncio reports each discarded task as destroyed while pending

@@ -63,6 +63,10 @@ UNSENT_NEEDS_MAX = 10_000
 #: otherwise end without its last step, instead of waiting for room.
 UNCONFIRMED_BYTES_MAX = 1 << 10
 _UNLIMITED = Ulimits()
+_WOULD_BLOCK = (
+    "{} needs the values of the futures among its arguments, and waiting for them would block all branches of the "
+    "async workflow; pass `await future` instead"
+)
 
 
 class Replay:
@@ -331,6 +335,9 @@ class Replay:
 
     def _wait_for_inputs(self, spec: StepSpec, needs: tuple[int, ...]) -> bool:
         """Return whether all inputs of a new step have succeeded. Otherwise the step is recorded as skipped."""
+        if self._waiter.awaits is not None and not all(number in self._waiter.seen for number in needs):
+            self._fail(spec, FailedPrecondition(_WOULD_BLOCK.format(spec.name)))
+            return False
         self._waiter.wait_for_all(needs)
         skipped = outcome_if_skipped([self.ledger.steps[number] for number in needs])
         if skipped is not None:

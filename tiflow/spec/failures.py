@@ -126,6 +126,8 @@ def describe_with_notes(error: BaseException) -> str:
     """Like `describe`, followed by the notes of the exception, which include the remedies of tiflow."""
     parts = [describe(error)]
     with suppress(Exception):  # the user's subclass may override anything
+        if isinstance(error, BaseExceptionGroup):  # its own message only counts its exceptions
+            parts.append(describe_with_notes(error.exceptions[0]))
         parts += [redact(note).removeprefix("tiflow: ") for note in getattr(error, "__notes__", ())]
     return "; ".join(parts)
 

@@ -122,7 +122,7 @@ PLANTS = {
     ),
     "clock-depends-on-the-replay": _plant(
         Awaits,
-        "_deliver",
+        "_count_wait",
         "= step.ended_at_ms -",
         "= max(one.ended_at_ms for one in self._ledger.steps.values()) -",
         _ASYNC,

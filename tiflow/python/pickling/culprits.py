@@ -5,6 +5,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
+from types import CoroutineType
 from typing import Any
 
 from tiflow.python.pickling.pickler import Pickler
@@ -74,6 +75,8 @@ def _culprit_in(value: object) -> object:
 
 def _sentence(name: str, value: object, culprit: object, suffix: str = "") -> str:
     kind = culprit if isinstance(culprit, type) else type(culprit)
+    if kind is CoroutineType:
+        return f"{name}{suffix} contains a call that was not awaited, and a coroutine cannot be pickled"
     path = _path_to(culprit, value)
     if path is None:
         return f"{name}{suffix} contains an object of type {kind.__name__}, which cannot be pickled"
