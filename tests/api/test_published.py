@@ -86,7 +86,7 @@ def test_a_retry_continues_from_the_checkpoint_unless_it_repeats_earlier_steps(c
     run.wait(WAIT_S)
     for from_step in (None, 1, None, None):
         assert [one.task for one in run.info().checkpoints] == [2]
-        run.retry(from_step=from_step)
+        run.retry(from_step=from_step, confirm=True)
         run.wait(WAIT_S)
     assert run.result() == run.result()[:36] * 3
 

@@ -479,6 +479,7 @@ class Job(HasFuture[R_co]):
         tasks: Iterable[int] = (),
         same_version: bool = False,
         from_step: int | str | None = None,
+        confirm: bool | str = False,
         dry_run: bool = False,
         progress: bool = False,
     ) -> JobInfo:
@@ -492,20 +493,23 @@ class Job(HasFuture[R_co]):
         Args:
             tasks: Only retry the tasks with these indexes. Default: all tasks.
             same_version: Continue a workflow with its existing code instead of the current version.
-            from_step: Also repeat the step with this number or name, and all later steps. Child workflows, and calls
-                that had succeeded, get new idempotency keys. `"2.3"` continues the child workflow of step 2 at its
-                step 3, and also repeats the steps of this workflow that reacted to the child's failure.
-            dry_run: Only check that the workflow can continue.
+            from_step: Also repeat the step with this number or name, and all later steps, even in a run that has
+                succeeded. Successful steps get new idempotency keys. `"2.3"` is step 3 of the failed child of step 2.
+            confirm: Required with `from_step`. True accepts any plan. The `digest` in the `JobInfo.repair` of a dry
+                run accepts only the plan of that dry run.
+            dry_run: Only check that the workflow can continue, and return the plan in `JobInfo.repair`.
             progress: Show the progress of the check on stderr.
 
         Raises:
             FailedPrecondition: The job has not ended, has no task or step to retry, is incompatible with the current
-                version, or belongs to a client process. Nothing was changed.
+                version, or belongs to a client process, or the plan is not confirmed. Nothing was changed.
             InvalidArgument, NotFound: The job has no such task or step.
         """
         ranges = tuple((index, index + 1) for index in sorted(set(tasks)))
         token = ids.new_uid(self._client._rng)  # generated once, so that a repeated request has no further effect
-        request = api.RetryJob(self.id, token, ranges, self.uid, same_version, from_step, dry_run)
+        request = api.RetryJob(self.id, token, ranges, self.uid, same_version, from_step, dry_run, confirm)
+        if self._client._starts is not None:
+            self._client._starts.forget(self.uid)
         return self._after_checks(request, progress)
 
     def upgrade(self, *, dry_run: bool = False, progress: bool = False) -> JobInfo:

@@ -135,7 +135,7 @@ class StartStreams:
         return value
 
     def forget(self, uid: int) -> None:
-        """Make sure that `result` asks the leader, because the job is about to be deleted."""
+        """Make sure that `result` asks the leader, because the job is about to be deleted or retried."""
         idle = self._idle.pop(uid, None)
         if idle is not None:
             self._keep(-id(idle.stream), idle)

@@ -171,7 +171,7 @@ class Ledger:
         spec = StepSpec(self.count, kind, name, digest, line, (), wait_ms, ordinal, self.round, self.has_raised)
         self._counts[kind, name] = ordinal + 1
         for renewal in self._renewals:
-            if renewal.start <= ordinal < renewal.stop and renewal.series == spec.series:
+            if renewal.includes(spec):
                 spec = replace(spec, generation=spec.generation + 1)
         if self.count == max(1, self._recorded):
             self._replay_s = time.process_time() - self._began_s

@@ -326,6 +326,8 @@ class RetryJob(Request[JobInfo], frozen=True):
     same_version: bool = False  #: whether a workflow of an app keeps its version
     from_step: Count | Text | None = None  #: number or name of a step that is repeated, with all later steps
     dry_run: bool = False  #: whether to only check that a workflow can continue
+    #: required with `from_step`: the `digest` of the `repair` that a dry run has returned, or true for any plan
+    confirm: bool | Text = False
     returns_check: bool = False  #: see `UpgradeJob`
 
 

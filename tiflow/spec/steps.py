@@ -244,6 +244,16 @@ class Renewal(Record, frozen=True):
     start: int
     stop: int
 
+    def includes(self, step: "StepSpec") -> bool:
+        if not self.series:
+            return step.kind == CALL
+        return self.start <= step.ordinal < self.stop and self.series == step.series
+
+
+#: Renews every call. A run that has succeeded needs this when it is repeated, because its last call may have run
+#: without being recorded, and a service would ignore the repeat of that call under its old key.
+ALL_CALLS = Renewal("", 0, 0)
+
 
 class Verdict(Record, frozen=True):
     """The result of a replay that takes no new step. If all fields are empty, the code can continue the run."""

@@ -125,8 +125,9 @@ class Repair(Struct, frozen=True):
     from_step: int = 0  #: number of the first step that is repeated; 0 if no step was given
     new_keys: int = 0  #: number of repeated steps that get new idempotency keys
     signals: tuple[str, ...] = ()  #: names of the signals that the repeated steps had received and now wait for again
-    #: by step name, the number of recorded steps that a retry repeats, for up to 50 names
-    repeated: dict[str, int] = {}
+    #: lines of text that say which steps a retry keeps, and which steps it repeats with the same or with new keys
+    plan: tuple[str, ...] = ()
+    digest: str = ""  #: identifies the plan of a retry from a step; pass it as `confirm` to accept only this plan
 
 
 class ValuePreview(Struct, frozen=True):
@@ -164,9 +165,6 @@ class JobInfo(Struct, frozen=True):
     data_bytes: int | None = None  #: size of the job's large values, items and files; only from `Job.info`
     follow_up: FollowUpInfo | None = None  #: job that `on_failure` or `on_success` started; only from `Job.info`
     parent: str = ""  #: id of the workflow of which this job is a step; only from `Job.info`
-    #: for a failed workflow of an app, the command that continues it and the steps that it repeats; only from
-    #: `Job.info`, and "" if a related job is archived or has not ended
-    retry_advice: str = ""
     published: tuple[ValuePreview, ...] = ()  #: the newest value of each name; only from `Job.info`
     #: the first 100 checkpoints of the calls that have not succeeded; only from `Job.info`
     checkpoints: tuple[ValuePreview, ...] = ()

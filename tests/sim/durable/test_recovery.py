@@ -139,10 +139,8 @@ INNER = child(CALL, with_finally(CALL, FAIL))
     [
         ([CALL, INNER, RESULT], (2,), 2),
         ([child(CALL, INNER, RESULT), RESULT], (1, 2), 2),
-        ([with_finally(child(with_finally(INNER, RESULT)), RESULT)], (1, 1), 4),
-        ([with_finally(INNER, child(CALL), RESULT, ["result", 1, None])], (1,), 3),
     ],
-    ids=["child", "grandchild", "parents have reacted", "sibling"],
+    ids=["child", "grandchild"],
 )
 def test_a_retry_from_a_step_of_a_child_repeats_only_what_followed_it(world, program, path, repeated):
     world.submit("order", program)
@@ -155,6 +153,21 @@ def test_a_retry_from_a_step_of_a_child_repeats_only_what_followed_it(world, pro
 
     assert [job.uid for job in world.jobs] == uids
     assert world.model.counts["effects"] + world.model.counts["repeated effects"] == effects + repeated
+
+
+@pytest.mark.parametrize(
+    ("program", "path"),
+    [
+        ([child(with_finally(INNER, RESULT)), RESULT], (1, 1)),
+        ([with_finally(INNER, child(CALL), RESULT, ["result", 1, None])], (1,)),
+    ],
+    ids=["middle", "sibling"],
+)
+def test_a_child_does_not_continue_after_an_ancestor_has_reacted(world, program, path):
+    world.submit("order", program)
+    world.settle()
+
+    assert not Faults(world).retry_at(world.job("order"), (*path, 2))
 
 
 def ask_after_a_restore(world: World, request: StepRequest) -> Call:

@@ -8,7 +8,6 @@ next replay differ.
 from tests.sim.durable import programs
 from tests.sim.durable.world import World
 from tiflow.errors import Rejected, Unavailable
-from tiflow.master.views.retry_advice import judge_retry
 from tiflow.master.work import admission, apps, repairs
 from tiflow.python.signatures import parameters_of
 from tiflow.sched.actions import retries
@@ -85,7 +84,7 @@ class Upgrades:
             return
         verdicts = [repairs.verdict_of(state, check) for check in checks]
         if plan[0].preview is not None:
-            judge_retry(state, plan, verdicts)
+            repairs.judge_retry(state, plan, verdicts)
             how, token = WorkflowRetry(checked=plan[0].move.digest), f"repair {state.revision}"
             error = world.apply(retries.retry, job.request.id, job.uid, token, how=how).error
             world.model.counts["retries with a new version"] += error is None

@@ -8,7 +8,7 @@ kernel, one forks endlessly, one leaves a hidden process, one stops and kills th
 leader that no executor reaches, a wrong clock, a copied executor, a crashed or frozen host, and a MariaDB that is
 killed or stopped. Every third time, two faults overlap. At the end all faults are healed. These are the checks:
 
-- every accepted job has succeeded, with the right results;
+- every accepted job has succeeded, with the right results, and retries and upgrades have changed its version;
 - the log has exactly one finish per task;
 - the harmful tasks have ended, too;
 - no two attempts of a task overlapped, no recorded step ran again, no limit was exceeded, and no scheduled time had

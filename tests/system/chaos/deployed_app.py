@@ -2,6 +2,8 @@
 
 import shutil
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import tiflow
@@ -17,6 +19,12 @@ class DeployedApp:
         shutil.copytree(Path(__file__).with_name("app"), self._root)
         self._version = 0
         self._lock = threading.Lock()
+
+    @contextmanager
+    def unchanged(self) -> Iterator[int]:
+        """Yield the number of the current version. No other version is deployed within the block."""
+        with self._lock:
+            yield self._version
 
     def deploy(self, client: tiflow.Client) -> int:
         """Deploy a new version, and return its number. The numbers rise."""

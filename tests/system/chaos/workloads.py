@@ -207,6 +207,31 @@ class UpgradedWorkflows(Workflows):
         return version
 
 
+class RetriedWorkflows(Workflows):
+    """Workflows that fail after their second step, and are retried with a version that has the fix."""
+
+    name = "retries"
+    pause_s = 10.0
+
+    def run(self, id: str, rng: random.Random) -> None:
+        first = rng.randrange(1_000)
+        with self.app.unchanged() as broken:
+            job = self.call(id, "mended", first, broken + 1)
+            failed = patiently(lambda: job.wait(timeout=30))
+        assert "has a bug" in patiently(job.info).error, failed
+        fixed = self.app.deploy(self.client)
+
+        def retry() -> None:
+            if job.info().version == failed.version:  # otherwise an unanswered request has retried the job
+                job.retry()
+
+        patiently(retry, FailedPrecondition)  # a retry is refused if another deploy comes first
+        totals, versions = zip(*map(self.value, self.result(job)), strict=True)
+        expect(totals, (first + 1, first + 3, first + 6, first + 10))
+        assert versions[0] == versions[1] == broken < fixed <= versions[2] == versions[3], f"versions {versions}"
+        delete(job)
+
+
 class Deploys(Workload):
     """After a deploy, no call uses an older version."""
 
@@ -288,6 +313,7 @@ WORKLOADS = (
     LimitedCalls,
     Workflows,
     UpgradedWorkflows,
+    RetriedWorkflows,
     Deploys,
     LargeValues,
     ExpiringJobs,

@@ -70,7 +70,7 @@ def test_nights_are_backfilled_and_a_cell_is_retried(person: Person, cluster: Cl
     person.tabs_to(cell(person, "2025-03-04 02:30, run: succeeded"))
     person.presses("ArrowLeft", "ArrowLeft", "ArrowDown", "Enter")
     person.chooses("Retry from here…")
-    person.sees("Step 1 and all later steps run again*transform (2 steps), extract (1 step)")
+    person.sees("Repeated with new idempotency keys: 1 extract*Nothing is rolled back")
     person.presses("Escape")
     person.tabs_to(cell(person, "2025-03-02 02:30, extract: 1 succeeded"))
     person.presses("ArrowDown", "Enter")
@@ -81,7 +81,7 @@ def test_nights_are_backfilled_and_a_cell_is_retried(person: Person, cluster: Cl
 
     (tmp_path / "mended").touch()
     person.chooses("Retry…")
-    person.sees("This repeats transform (1 step).")
+    person.sees("Kept: 1 extract*Repeated with the same idempotency keys: 3 transform")
     person.chooses("Retry")
     expect(cell(person, "2025-03-02 02:30, transform: 2 succeeded")).to_be_visible()
     assert (tmp_path / "extracted").read_text().split() == ["2025-03-01", "2025-03-02", "2025-03-04"]

@@ -4,6 +4,10 @@ import dataclasses
 import os
 import re
 import runpy
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Callable
 from datetime import date
 from pathlib import Path
 
@@ -63,15 +67,41 @@ def delegating():
         load("after")
 
 @tiflow.workflow
-def tolerant():
+def trusting():
+    load("before")
+    return alarming.submit().result()
+
+@tiflow.workflow
+def saga():
+    load("reserve")
     try:
-        transform("no number")
+        transform("1,5")
     except ValueError:
-        load("payment")
-    try:
-        transform("no number")
-    finally:
-        extract("cleanup")
+        load("release")
+        raise
+    load("ship")
+
+@tiflow.task
+def report():
+    log("report")
+
+@tiflow.task
+def read(padding):
+    log("read")
+    return pathlib.Path(LOG).with_name("source").read_text() + " " * padding
+
+@tiflow.workflow
+def forward(text):
+    return load(text)
+
+@tiflow.workflow(cron="0 4 29 2 *", on_success=report)
+def correcting():
+    batch = load(str(tiflow.uuid()))
+    text = read(100_000)
+    tiflow.publish("text", text.strip())
+    request = tiflow.request("check").result()
+    request.reply(text.strip())
+    return batch, forward.submit(text).result()
 
 @tiflow.workflow
 def reserving():
@@ -201,27 +231,55 @@ def test_a_retry_uses_the_fix_unless_the_code_does_not_fit(app: App, cluster: Cl
     assert not app.client.jobs(labels={"check": str(job.uid)})
 
 
-def test_a_retry_that_would_run_nothing_names_the_step_from_which_to_repeat(app: App, cluster: Cluster):
+def test_a_retry_that_would_run_nothing_is_refused(app: App, cluster: Cluster):
     job = app.start("alarming")
     job.wait()
     for code in (CODE, FIXED):
         app.deploy(code)
-        with pytest.raises(FailedPrecondition, match=r"would run no step.*--from 2"):
+        with pytest.raises(FailedPrecondition, match=r"would run no step.*--from STEP"):
             job.retry()
 
-    done = cluster.cli("job", "retry", job.id, "--from", "extract", check=True)
-    assert re.search("from step 1; .*new idempotency keys", done.stderr)
+    done = cluster.cli("job", "retry", job.id, "--from", "extract", "--yes", check=True)
+    assert "new idempotency keys: 1 extract, 3 load('alarm')" in done.stderr
     assert job.result() == 12.5
     names, keys = app.effects()
     assert names == ["extract", "transform", "load", "extract", "transform"]
     assert (keys[0] != keys[3], keys[1] == keys[4]) == (True, True)
 
 
-def test_the_advice_names_the_last_failure_and_the_successful_steps_that_it_repeats(app: App):
-    job = app.start("tolerant")
-    job.wait()
+def answer(cluster: Cluster, text: str, *words: str) -> subprocess.CompletedProcess[str]:
+    """Run a command at a terminal, where `text` has been typed."""
+    script = "import pty, sys; sys.exit(bool(pty.spawn(sys.argv[1:])))"
+    command = [sys.executable, "-c", script, sys.executable, "-m", "tiflow", *words]
+    env = os.environ | {"TIFLOW_MASTER_ADDRS": cluster.master_addrs}
+    return subprocess.run(
+        command, input=f"{text}\n", env=env, capture_output=True, text=True, timeout=60, check=False
+    )
 
-    assert re.search(r"--from 3`.*new idempotency keys: extract;", job.info().retry_advice)
+
+def test_no_step_is_suggested_after_a_compensation_and_a_chosen_step_needs_confirmation(app: App, cluster: Cluster):
+    job = app.start("saga")
+    job.wait()
+    app.deploy(FIXED)
+    with pytest.raises(FailedPrecondition, match="may have undone earlier steps") as refusal:
+        job.retry()
+    shown = cluster.cli("job", "get", job.id)
+    assert not re.search(r"--from \d", f"{refusal.value} {shown.stdout} {shown.stderr}")
+
+    plan = r"(?s)Kept: 1 load\('reserve'\).*same idem.*: 2 transform.*new idem.*: 3 load\('release'\).*rolled back"
+    with pytest.raises(FailedPrecondition, match=plan):
+        job.retry(from_step=2)
+    done = cluster.cli("job", "retry", job.id, "--from", "2")
+    assert re.search(f"{plan}.*without a terminal.*--yes", done.stderr)
+    assert re.search(f"{plan}.*not confirmed", answer(cluster, "n", "job", "retry", job.id, "--from", "2").stdout)
+    digest = job.retry(from_step=1, dry_run=True).repair.digest
+    assert app.effects()[0] == ["load", "transform", "load"]
+
+    assert answer(cluster, "y", "job", "retry", job.id, "--from", "1").returncode == 0
+    assert job.wait().state == "succeeded"
+    with pytest.raises(FailedPrecondition, match="has changed since the plan was shown"):
+        job.retry(from_step=1, confirm=digest)
+    assert app.effects()[0][3:] == ["load", "transform", "load"]
 
 
 def test_a_step_of_a_child_is_no_way_around_the_undone_work_of_its_parent(app: App):
@@ -230,27 +288,76 @@ def test_a_step_of_a_child_is_no_way_around_the_undone_work_of_its_parent(app: A
     job.cancel()
     job.wait()
 
-    with pytest.raises(FailedPrecondition, match="has begun to undo its work"):
-        job.retry(from_step="2.2")
+    with pytest.raises(FailedPrecondition, match="has taken further steps"):
+        job.retry(from_step="2.2", confirm=True)
 
 
-def test_a_child_continues_at_its_failed_step_with_the_command_that_is_shown(app: App, cluster: Cluster):
-    job = app.start("delegating")
-    job.wait()
-    child, command = app.client.job(f"{job.id}-child"), f"`tiflow job retry {job.id} --from 2.2`"
+def test_a_child_continues_at_a_step_unless_its_parent_has_reacted(app: App):
+    reacting = app.start("delegating")
+    reacting.wait()
     app.deploy(FIXED)
-    for one in (job, child):
-        assert command in cluster.cli("job", "get", one.id).stderr
-        with pytest.raises(FailedPrecondition, match=f"{command}.*{child.id} from step 2, job {job.id} from step 3"):
-            one.retry()
+    with pytest.raises(FailedPrecondition, match="has taken further steps after the failure"):
+        reacting.retry(from_step="2.2", confirm=True)
+    with pytest.raises(FailedPrecondition, match=f"is a step of job {reacting.id}"):
+        app.client.job(f"{reacting.id}-child").retry()
+    (app.root / "log").unlink()
 
-    assert job.retry(from_step="2.2").repair.new_keys == 2
+    app.deploy(CODE)
+    job = app.start("trusting")
+    job.wait()
+    app.deploy(FIXED)
+    assert "Kept: 2.1 extract" in job.retry(from_step="2.2", confirm=True).repair.plan
     assert job.result() == 12.5
     names, keys = app.effects()
-    assert names == ["load", "extract", "transform", "load", "load", "transform", "load"]
-    assert (keys[2] == keys[5], keys[4] != keys[6]) == (True, True)
-    with pytest.raises(FailedPrecondition, match=f"has succeeded.*tiflow job run --from {job.id}"):
-        job.retry(from_step=1)
+    assert (names, keys[2]) == (["load", "extract", "transform", "load", "transform"], keys[4])
+
+
+def repeat_after_a_correction(app: App, cluster: Cluster, meanwhile: Callable[[], None]) -> None:
+    """Repeat a scheduled run that has succeeded, with its child, its follow-up, its value and its reply."""
+    (app.root / "source").write_text("wrong")
+    cluster.cli("backfill", f"{app.name}.correcting", "--from", "2024-02-29", "--to", "2024-02-29", "-d", check=True)
+    (info,) = eventually(lambda: app.client.jobs(function=f"{app.name}/correcting"))
+    job = app.client.job(info.id)
+    assert job.ask("check") == "wrong"
+    batch, _ = job.result()
+    reader = app.start("load", job)
+    reader.wait()
+    eventually(lambda: "report" in app.effects()[0])
+    meanwhile()
+
+    (app.root / "source").write_text("right")
+    with pytest.raises(FailedPrecondition, match="has succeeded"):
+        job.retry()
+    cluster.cli("job", "retry", job.id, "--from", "read", "--dry-run", check=True)
+    job.retry(from_step="read", confirm=True)
+    assert job.ask("check") == "right"
+    assert job.result() == (batch, "right" + " " * 100_000)
+    assert list(job.follow("text")) == ["wrong", "right"]
+    assert reader.result()[1].strip() == "wrong"
+    eventually(lambda: app.effects()[0].count("report") == 2)
+    names, keys = app.effects()
+    assert Counter(names) == {"load": 4, "read": 2, "report": 2}
+    assert len(set(keys)) == len(keys)
+    assert (
+        app.client.schedules.grid(f"{app.name}.correcting", before_ms=1_710_000_000_000).columns[0].state
+        == "succeeded"
+    )
+
+
+def test_a_successful_run_is_repeated_from_a_step(app: App, cluster: Cluster):
+    repeat_after_a_correction(app, cluster, lambda: None)
+
+
+def test_the_result_that_came_with_a_start_is_forgotten_in_a_retry(app: App):
+    source = app.root / "source"
+    source.write_text("wrong")
+    read = tiflow.task(lambda: source.read_text())
+    job = tiflow.workflow(lambda: read()).start()
+    job.wait()
+    source.write_text("right")
+
+    job.retry(from_step=1, confirm=True)
+    assert job.result() == "right"
 
 
 def test_a_recording_has_the_arguments_in_each_encoding(app: App):
@@ -271,9 +378,9 @@ def test_a_repeated_child_starts_again_with_new_keys_when_its_id_is_free(app: Ap
     child.signal("price", "wrong")
     job.wait()
     with pytest.raises(FailedPrecondition, match="delete the old one first"):
-        job.retry(from_step=1)
+        job.retry(from_step=1, confirm=True)
     child.delete()
-    job.retry(from_step=1)
+    job.retry(from_step=1, confirm=True)
     eventually(lambda: job.info(details=True).steps.total)
     app.client.job(child.id).signal("price", "2")
 
@@ -290,7 +397,7 @@ def test_a_run_that_has_undone_its_work_repeats_both_with_new_keys(app: App):
         if is_first:
             with pytest.raises(FailedPrecondition, match="--from STEP"):
                 job.retry()
-            job.retry(from_step="extract")
+            job.retry(from_step="extract", confirm=True)
 
     names, keys = app.effects()
     assert (names, len(set(keys))) == (["extract", "load"] * 2, 4)
@@ -340,6 +447,10 @@ def test_an_archived_run_of_another_project_is_retried_with_its_child_over_http(
         assert job.result() == 1.5
         assert app.effects()[0].count("extract") == 1
 
+        archive(cluster, client, len(client.jobs()))
+        (tmp_path / "log").unlink()
+        repeat_after_a_correction(app, cluster, lambda: archive(cluster, client, 4))
+
 
 def wait_for_steps(job: tiflow.Job, count: int) -> None:
     eventually(lambda: job.info(details=True).steps.total == count and not job.info().running)
@@ -366,7 +477,7 @@ def test_a_retry_from_a_step_keeps_a_signal_that_was_not_received(app: App, clus
     job.signal("go")
     job.wait()
 
-    done = cluster.cli("job", "retry", job.id, "--from", "1", check=True)
+    done = cluster.cli("job", "retry", job.id, "--from", "1", "--yes", check=True)
     job.signal("go")
     assert job.result() == 7
     assert "must be sent again, with new keys if they had any: go\n" in done.stderr
@@ -382,7 +493,7 @@ def test_a_retry_from_a_step_takes_back_a_later_cancel(app: App):
         tiflow.testing.replay(app.local("regretting"), job.id)
     app.deploy(CODE.replace("loaded.cancel()", "pass"))
 
-    job.retry(from_step="extract")
+    job.retry(from_step="extract", confirm=True)
     job.signal("price", "3")
     assert job.result() == 3
 
@@ -400,10 +511,10 @@ def test_a_pickled_child_does_not_continue_with_its_old_code(app: App):
     job = app.start("nesting")
     job.wait()
     app.deploy(CODE.replace("1 / 0", "1 / 2"))
-    with pytest.raises(FailedPrecondition, match=r"pickled with its old code.*--from 1`"):
+    with pytest.raises(FailedPrecondition, match=r"pickled with its old code.*step 1 or an earlier step"):
         job.retry()
 
-    job.retry(from_step=1)
+    job.retry(from_step=1, confirm=True)
     assert job.result() == 0.5
 
 

@@ -71,7 +71,7 @@ def _canceled_future_that_was_still_running(run: Run) -> None:
 def _second_round(run: Run) -> None:
     run.ask(workflows.continue_as_new, StepSpec(1, CONTINUE), Outcome())
     run.local(2)
-    run.cluster.report(run.uid)
+    run.fail()
 
 
 @pytest.mark.parametrize(
@@ -234,7 +234,8 @@ def test_each_child_of_a_retry_continues_in_the_way_that_suits_it() -> None:
     assert run.codes() == {1: OK, 2: Code.CANCELED, 3: None}
 
 
-def test_a_retry_from_a_step_of_a_child_repeats_the_reactions_of_the_parent_with_new_keys() -> None:
+@pytest.mark.parametrize("has_reacted", [False, True])
+def test_a_retry_from_a_step_of_a_child_repeats_no_finished_step_of_the_parent(has_reacted: bool) -> None:
     cluster = cluster_with_workflow()
     run = Run.start(cluster)
     child = run.child(1)
@@ -242,13 +243,16 @@ def test_a_retry_from_a_step_of_a_child_repeats_the_reactions_of_the_parent_with
     run.call(3, needs=(1,))
     _failures(child)
     cluster.report(sibling)
-    run.local(4)
-    finished = run.child(5)
-    cluster.report(finished.uid, values=(b"fee",))
+    if has_reacted:
+        run.local(4)
     run.fail(needs=(1, 3))
 
+    if has_reacted:
+        with pytest.raises(FailedPrecondition, match="has taken further steps"):
+            run.retry(1, 2)
+        return
     run.retry(1, 2)
-    assert (list(run.steps), run.read().renewals) == ([2], (Renewal("call/4", 0, 1), Renewal("job/5", 0, 1)))
+    assert (list(run.steps), run.read().renewals) == ([2], ())
     run.child(1)
 
     assert (list(child.steps), child.read().renewals) == ([1], (Renewal("call/3", 0, 1),))
@@ -264,9 +268,21 @@ def test_steps_that_an_earlier_retry_has_repeated_count_as_reactions_to_the_fail
     run.local(2)
     run.fail(needs=(1,))
 
-    run.retry(1, 1)
+    with pytest.raises(FailedPrecondition, match="has taken further steps"):
+        run.retry(1, 1)
 
-    assert run.steps == {}
+
+def test_a_successful_run_renews_the_key_of_a_last_call_that_was_not_recorded() -> None:
+    run = Run.start(cluster_with_workflow())
+    child = run.child(1)
+    child.fail()
+    run.cluster.report(run.uid)
+
+    with pytest.raises(FailedPrecondition, match="choose one of its own steps"):
+        run.retry(1, 1)
+    run.retry(1)
+
+    assert any(renewal.includes(StepSpec(2, CALL, "unrecorded")) for renewal in run.read().renewals)
 
 
 # ---- versions

@@ -3,7 +3,7 @@
 import io
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import redirect_stdout
 from functools import partial
 from typing import Any
@@ -17,7 +17,7 @@ from tiflow.cli.common.options import given, timeout_option
 from tiflow.cli.common.output import echo, note, plural
 from tiflow.cli.common.several import for_each
 from tiflow.cli.common.tasks import TASK
-from tiflow.cli.job.selection import Action, read_ids, select, selection_options
+from tiflow.cli.job.selection import Action, JobSelection, ask, can_ask, read_ids, select, selection_options
 from tiflow.cli.job.text import input_verdict, verdict
 from tiflow.client.job import Job
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError
@@ -119,12 +119,11 @@ def retry(tasks: tuple[int, ...], same_version: bool, from_step: str | None, wai
     canceled.
 
     A workflow continues at the step that failed. An executor first checks that the current version is compatible with
-    the steps that are kept; --dry-run performs this check too. Successful steps that --from reruns get new
-    idempotency keys.
+    the steps that are kept; --dry-run performs this check too.
 
-    If later steps reacted to the failure, for example in a `finally` block, use --from to repeat them too. --from 2.3
-    continues the child workflow of step 2 at its step 3, and also repeats the parent's steps that reacted to the
-    child's failure. `tiflow job get` prints the command for a failed run or child.
+    --from repeats a step and all later steps, even in a run that has succeeded. Successful steps get new idempotency
+    keys, so the command shows its plan and asks first. Nothing is rolled back: if a later step has undone an earlier
+    step, repeat from the earlier step. 2.3 is step 3 of the failed child workflow of step 2.
 
     \b
     Examples:
@@ -138,14 +137,20 @@ def retry(tasks: tuple[int, ...], same_version: bool, from_step: str | None, wai
     def check(job: JobInfo) -> None:
         if job.durable:
             info = retry_job(connect().job(job.id, uid=job.uid), dry_run=True, progress=not given().quiet)
-            _note_repair(info, "would continue")
+            _note_repair(info, "would continue", with_plan=True)
 
-    selection, retried, client = select(RETRY._replace(check=check), **options), [], connect()
+    action = RETRY._replace(check=check)
+    if from_step is not None:
+        action = action._replace(states=(*action.states, "succeeded"))
+    selection, retried, client = select(action, **options), [], connect()
     progress = selection.shows_progress
+    digests: dict[str, str] = {}
+    if from_step is not None and selection.uids and not options["yes"]:
+        digests = _confirm_plans(selection, retry_job)
 
     def change(job: Job[Any]) -> JobInfo:
-        info = retry_job(job, progress=progress)
-        _note_repair(info, "continues")
+        info = retry_job(job, confirm=digests.get(job.id, options["yes"]), progress=progress)
+        _note_repair(info, "continues", with_plan=from_step is not None and not digests)
         if info.failed_input:  # it has ended again at once
             note(input_verdict(info))
         retried.append(client.job(info.id, uid=info.uid))
@@ -159,23 +164,44 @@ def retry(tasks: tuple[int, ...], same_version: bool, from_step: str | None, wai
     return code or wait_code
 
 
-def _note_repair(job: JobInfo, verb: str) -> None:
-    repair = job.repair
-    if repair is None:
+def _confirm_plans(selection: JobSelection, retry_job: Callable[..., JobInfo]) -> dict[str, str]:
+    """Show what a retry from a step would do, and ask. Return the digest of each plan, by the id of its job."""
+    digests = {}
+    for id, uid in selection.uids.items():
+        job = connect().job(id, uid=uid)
+        info = retry_job(job, dry_run=True, progress=selection.shows_progress)
+        assert info.repair is not None
+        echo("\n  ".join((_repair_text(info, "would continue"), *info.repair.plan)), err=True)  # also with --quiet
+        digests[job.id] = info.repair.digest
+    if not can_ask():
+        raise click.UsageError(
+            "--from: cannot ask for confirmation without a terminal; check the plan, then add --yes"
+        )
+    ask(f"Retry {plural(len(digests), 'job')} in this way? [y/N]")
+    return digests
+
+
+def _note_repair(job: JobInfo, verb: str, *, with_plan: bool) -> None:
+    if job.repair is None:
         return
+    lines = [_repair_text(job, verb)]
+    if with_plan:
+        lines += job.repair.plan
+    note("\n  ".join(lines))
+
+
+def _repair_text(job: JobInfo, verb: str) -> str:
+    repair = job.repair
+    assert repair is not None
     if not repair.version:
         text = f"job {job.id} is not a workflow of an app, so it {verb} with its original code"
     elif repair.previous == repair.version:
         text = f"job {job.id} {verb} with the same version, {repair.version} (new code needs `tiflow deploy` first)"
     else:
         text = f"job {job.id} {verb} with version {repair.version}"
-    if repair.from_step:
-        text += f", from step {repair.from_step}"
-    if repair.new_keys:
-        text += f"; new idempotency keys are used for {plural(repair.new_keys, 'step')} that had already run"
     if repair.signals:
         text += f"; these signals must be sent again, with new keys if they had any: {', '.join(repair.signals)}"
-    note(text)
+    return text
 
 
 @command()

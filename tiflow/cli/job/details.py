@@ -155,9 +155,7 @@ def print_errors(info: JobDetails, *, err: bool) -> None:
     if info.durable:  # the job's own error is more useful, because a failed step may be harmless
         if info.state == "failed":
             note(f"to see the output: tiflow job logs {info.id}")
-            if info.retry_advice:
-                note(f"to continue after you have deployed a fix: {info.retry_advice}")
-            elif info.durable and info.version:
+            if info.version:
                 note(f"to see how to continue: tiflow job retry {info.id} --dry-run")
         return
     if info.total == info.failed == 1 and info.errors.errors and info.function:

@@ -104,7 +104,10 @@ def selection_options(function: F) -> F:
     for option in (
         dry_run_option,
         click.option(
-            "-y", "--yes", is_flag=True, help="Do not ask for confirmation. Required for --all without a terminal."
+            "-y",
+            "--yes",
+            is_flag=True,
+            help="Do not ask for confirmation. Without a terminal, a question is an error.",
         ),
         filter_options,
         click.option(
@@ -136,7 +139,7 @@ def select(
         return selection
     if yes and not (named or dry_run):
         raise click.UsageError("--all --yes: needs a filter; add --project '*' if you mean the jobs of all projects")
-    if not (yes or dry_run or (sys.stdin.isatty() and sys.stderr.isatty())):
+    if not (yes or dry_run or can_ask()):
         raise click.UsageError(
             "--all: cannot ask for confirmation without a terminal; check with --dry-run, then add --yes"
         )
@@ -219,7 +222,16 @@ def _confirm(action: Action, jobs: Sequence[JobInfo]) -> None:
     hint, answers = "[y/N]", ("y", "yes")
     if running > TYPED_ABOVE:
         hint, answers = f"Type {running} to confirm:", (str(running), f"{running:,}")
-    print(f"{action.verb.capitalize()} {_extent(jobs)}? {hint} ", end="", file=sys.stderr, flush=True)
+    ask(f"{action.verb.capitalize()} {_extent(jobs)}? {hint}", answers)
+
+
+def can_ask() -> bool:
+    return sys.stdin.isatty() and sys.stderr.isatty()
+
+
+def ask(question: str, answers: Sequence[str] = ("y", "yes")) -> None:
+    """End the command unless the user gives one of these answers."""
+    print(f"{question} ", end="", file=sys.stderr, flush=True)
     if sys.stdin.readline().strip().lower() not in answers:
         raise click.ClickException("not confirmed; nothing has changed")
 

@@ -28,7 +28,6 @@ from tiflow.master.views.explanations import explain_job
 from tiflow.master.views.jobs import job_info
 from tiflow.master.views.problems import failure_of, with_acknowledgement
 from tiflow.master.views.published import with_previews
-from tiflow.master.views.retry_advice import retry_advice
 from tiflow.master.views.tasks import LIST_MAX, get_grid
 from tiflow.master.views.values import with_outcome
 from tiflow.master.work import admission, payloads
@@ -159,8 +158,6 @@ class JobService:
         failure = failure_of(info)
         if failure is not None:
             info = replace(info, acknowledged=with_acknowledgement(self._context.state, failure).acknowledged)
-        if job.kind is Kind.WORKFLOW and job.version and info.state == "failed":
-            info = replace(info, retry_advice=retry_advice(state, job))
         if request.with_spec:
             spec = replace(payloads.spec_of(state, job), id=names.bare(info.id))
             info = replace(info, spec=shown_spec(spec, caller.principal))

@@ -18,7 +18,7 @@ from tiflow.master.archive.archive import has_expired
 from tiflow.master.auth.redaction import shown_steps
 from tiflow.master.context import Context
 from tiflow.master.views.jobs import job_info
-from tiflow.master.views.retry_advice import judge_retry, retry_advice
+from tiflow.master.views.retry_plan import describe_retry
 from tiflow.master.views.step_pages import capture, step_page
 from tiflow.master.work import admission, payloads, repairs, steps
 from tiflow.master.work.input_jobs import responsible_input, with_results
@@ -39,6 +39,19 @@ from tiflow.spec.steps import JOB, RunInput, StepPage, Verdict
 from tiflow.views.records import JobInfo, Repair
 
 WAIT_S_MAX = 30.0  #: for callers that do not wait for the checks themselves
+
+
+def _require_confirmation(job: Call, repair: Repair, request: api.RetryJob) -> None:
+    """A retry from a step repeats effects, and may keep a step that a later step has undone."""
+    if request.confirm in (True, repair.digest):
+        return
+    if request.confirm:
+        raise FailedPrecondition(
+            f"confirm = {request.confirm!r:.80}: job {job.request.id} or its app has changed since the plan was "
+            "shown; nothing has changed, so review the new plan"
+        )
+    summary = f"a retry of job {job.request.id} from a step needs `confirm`; check this plan, then set it to true:"
+    raise FailedPrecondition("\n  ".join((summary, *repair.plan)))
 
 
 class RepairService:
@@ -98,7 +111,7 @@ class RepairService:
             await self._refuse_child(job)
         if request.tasks:
             raise FailedPrecondition(f"job {job_id} can only continue as a whole; do not specify tasks")
-        if job.outcome is not None and job.phase is not Phase.SUCCEEDED:
+        if job.outcome is not None and (job.phase is not Phase.SUCCEEDED or request.from_step is not None):
             await self._unarchive_with_children(job)
             state, job = await self._context.find(self._context.state, job_id, job.uid)
         return await self._continue(state, job, request, caller)
@@ -106,8 +119,10 @@ class RepairService:
     async def _continue(self, state: State, job: Call, request: api.RetryJob, caller: Caller) -> JobInfo:
         how = WorkflowRetry(repairs.path_of(state, job, request.from_step), request.same_version)
         plan = repairs.plan_retry(state, job, how)
-        repair, needs_check = repairs.describe_retry(state, plan), repairs.needs_check(state, plan)
+        repair, needs_check = describe_retry(state, plan), repairs.needs_check(state, plan)
         self._check_stored(state, plan)
+        if how.path and not request.dry_run:
+            _require_confirmation(job, repair, request)
         how = replace(how, checked=plan[0].move.digest)
         sources = await self._jobs.find_failed_sources(state, job)
 
@@ -125,7 +140,7 @@ class RepairService:
             if isinstance(verdicts, JobInfo):
                 return verdicts
             await self._unarchive_with_children(job)  # the checks may have taken a long time
-            judge_retry(self._context.state, plan, verdicts)
+            repairs.judge_retry(self._context.state, plan, verdicts)
         if not request.dry_run:
             await self._jobs.change(job.request.id, job.uid, retry, is_trial=False)
         return await self._info(job, repair)
@@ -145,8 +160,7 @@ class RepairService:
         if Phase.SUCCEEDED in (run.phase, child.phase):
             remedy = rerun
         elif run.outcome is not None:
-            await self._unarchive_with_children(run)
-            remedy = retry_advice(self._context.state, child) or "retry that job instead"
+            remedy = "retry that job instead"
         raise FailedPrecondition(
             f"job {child_id} is a step of job {run.request.id}, and cannot be retried alone; {remedy}"
         )

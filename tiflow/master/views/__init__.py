@@ -14,7 +14,7 @@ job, which is loaded as a small state of its own.
     problems.py                the failures that the overview shows, and their acknowledgements
     executors.py, placed.py    executors and what occupies them; `usage.py` adds up their CPU and memory
     apps.py, functions.py      apps, and the calls and failures of their functions
-    step_pages.py              the steps of a workflow; `retry_advice.py` says how a failed workflow can continue
+    step_pages.py              the steps of a workflow; `retry_plan.py` says which of them a retry repeats
     schedules.py, limits.py    schedules with their runs, and limits with their queues
     naming.py                  converts the keys of jobs and schedules to the names that a caller uses, and back
 

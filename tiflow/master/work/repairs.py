@@ -5,7 +5,6 @@ code with which each of them will be replayed.
 """
 
 import re
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import TypeAlias
@@ -26,8 +25,6 @@ from tiflow.spec import names
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import CheckedRun, JobSpec, Python, TaskSpec
 from tiflow.spec.steps import CONTINUE, END, JOB, JOB_CANCELED, RecordedStep, Verdict
-from tiflow.views.records import Repair
-from tiflow.views.schedule_grid import ROWS_MAX, row_of
 
 CHECK_MS_MAX = 600_000  #: a check may have to wait for a slot, and to install packages
 
@@ -84,11 +81,6 @@ def plan_retry(state: State, job: Call, how: WorkflowRetry) -> Plan:
     Raises:
         Rejected: The workflow cannot be retried now, or not in this way.
     """
-    if job.phase is Phase.SUCCEEDED:
-        raise FailedPrecondition(
-            f"job {job.request.id} has succeeded, so it cannot be retried; `tiflow job run --from "
-            f"{names.shown(job.request.id)}` runs all its steps again, in a new job"
-        )
     root, *on_path = retrying.plan(state, job, how)
     plan = [_with_preview(state, _change_of(state, root))]
     for parent in plan:  # the list grows during the loop
@@ -115,8 +107,8 @@ def _check_jobs_may_repeat(state: State, move: Move, preview: Preview) -> None:
     for row in preview.continued:
         if 0 < move.rewind.from_step <= row.canceled_by:
             raise FailedPrecondition(
-                f"a step that would be repeated has canceled job {row.job_id}; repeat that job, too, with "
-                f"`{retry_command(state, move.job, row.number)}`"
+                f"a step that would be repeated has canceled job {row.job_id}; to repeat that job too, choose step "
+                f"{path_text(state, move.job, row.number)} or an earlier step"
             )
     for row in preview.renewed:
         started = state.calls.get(row.call)
@@ -151,9 +143,9 @@ def _change_of_child(state: State, move: Move, parent: WorkflowRepair) -> Workfl
     if own.functions:
         raise FailedPrecondition(
             f"job {move.job.request.id} cannot use the current version, because its workflow {own.function} is not "
-            "defined at the top level of a module, and was pickled with its old code; repeat it and all later steps "
-            f"with `{retry_command(state, parent.move.job, move.job.position)}`, or keep the old code with "
-            "--same-version"
+            "defined at the top level of a module, and was pickled with its old code; keep the old code with "
+            f"--same-version, or choose step {path_text(state, parent.move.job, move.job.position)} or an earlier "
+            "step with --from"
         )
     task = replace(
         change.task_spec,
@@ -188,36 +180,13 @@ def path_of(state: State, job: Call, given: int | str | None) -> tuple[int, ...]
     return (found[0],)
 
 
-def path_to(state: State, job: Call) -> tuple[Call, tuple[int, ...]]:
-    """Return the oldest ancestor of a job that is in the state, and the steps that lead from there to the job."""
-    path: tuple[int, ...] = ()
+def path_text(state: State, job: Call, number: int) -> str:
+    """Return how --from names a step of a job, which may be a child."""
+    path = [number]
     while job.owner in state.calls:
-        path = (job.position, *path)
+        path.insert(0, job.position)
         job = state.calls[job.owner]
-    return job, path
-
-
-def retry_command(state: State, job: Call, step: int | str) -> str:
-    """Return the command line that repeats a step of a job, which may be a child."""
-    root, path = path_to(state, job)
-    return f"tiflow job retry {names.shown(root.request.id)} --from {'.'.join(map(str, (*path, step)))}"
-
-
-def describe_retry(state: State, plan: Plan) -> Repair:
-    """Describe a retry for its caller."""
-    new_keys = 0
-    signals: set[str] = set()
-    for change in plan:
-        assert change.preview is not None
-        new_keys += len(change.preview.renewed)
-        chosen = selection.Selection(change.move.rewind, selection.last_steps(state, change.move.job.uid))
-        signals |= {row.spec.name for row in change.preview.repeated if row.signal and not chosen.is_unclaimed(row)}
-
-    move, preview = plan[0].move, plan[0].preview
-    assert preview is not None
-    repeated = Counter(filter(None, (row_of(row.spec) for row in preview.repeated))).most_common(ROWS_MAX)
-    previous, first = version_of(state, move.job), move.rewind.child_step or move.rewind.from_step
-    return Repair(move.version or previous, previous, first, new_keys, tuple(sorted(signals)), dict(repeated))
+    return ".".join(map(str, path))
 
 
 # ---- checks
@@ -295,6 +264,26 @@ def require_fit(plan: Plan, verdicts: list[Verdict], remedy: str) -> None:
             raise FailedPrecondition(f"job {job_id} could not be checked against {code}: {verdict.failure}")
         if verdict.difference:
             raise FailedPrecondition(f"job {job_id} is not compatible with {code}: {verdict.difference}; {remedy}")
+
+
+def judge_retry(state: State, plan: Plan, verdicts: list[Verdict]) -> None:
+    """Raise FailedPrecondition unless the retry may happen."""
+    remedy = "nothing has changed; repeat the step that differs, or an earlier step, with --from STEP"
+    if any(change.is_new_code for change in plan):
+        remedy += ", or keep the old code with --same-version"
+    require_fit(plan, verdicts, remedy)
+
+    continued = (row for change in plan if change.preview for row in change.preview.continued)
+    restarts_child = any(row.call not in state.calls for row in continued)
+    if restarts_child or not all(verdict.error for verdict in verdicts):
+        return
+    job_id = plan[0].move.job.request.id
+    raise FailedPrecondition(
+        f"a retry of job {job_id} would run no step, and fail with {verdicts[0].error}; a failure is kept once later "
+        "steps have reacted to it, because they may have undone earlier steps. Fix the workflow, or use --from STEP "
+        f"with the first step whose work is wrong, missing or undone; `tiflow job get {names.shown(job_id)}` lists "
+        "the steps"
+    )
 
 
 def judge_upgrade(plan: Plan, verdicts: list[Verdict]) -> None:

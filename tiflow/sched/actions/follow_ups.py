@@ -28,7 +28,7 @@ def follow(state: State, job: Call) -> None:
     """Start the follow-ups of a job that has ended, if it has any, and note that in the job's history."""
     options = options_of(state, job)
     if job.phase is Phase.SUCCEEDED and options.on_success and not job.has_reported_success:
-        _start_after(state, replace(job, has_reported_success=True), options.on_success, "success", 1)
+        _start_after(state, replace(job, has_reported_success=True), options.on_success, "success", job.repeats + 1)
     if job.phase not in (Phase.FAILED, Phase.SKIPPED):
         return
 

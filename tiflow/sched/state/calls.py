@@ -349,3 +349,4 @@ class Call(Record, frozen=True):
     retry_token: str = ""  #: identifies the newest retry by a user, so that a repeated request does nothing
     reported_failures: int = 0  #: how often `on_failure` was due, which is a part of the follow-up's key
     has_reported_success: bool = False  #: a job succeeds a second time if it recomputes a lost result
+    repeats: int = 0  #: how often a workflow was retried after a success, which is a part of the key of `on_success`

@@ -75,3 +75,16 @@ def order(total):
         results.append(result)
         (total, _), _ = result
     return results
+
+
+@tiflow.workflow(keep_warm=KEEP_WARM)
+def mended(total, fixed_in):
+    """Run two steps, fail in the versions before `fixed_in`, and run two more steps."""
+    results = []
+    for position in (1, 2, 3, 4):
+        if position == 3 and fixed_in > VERSION:
+            raise ValueError(f"version {VERSION} has a bug")
+        result = step(position, total)
+        results.append(result)
+        (total, _), _ = result
+    return results

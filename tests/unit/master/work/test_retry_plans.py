@@ -11,6 +11,7 @@ from tests.unit.sched.runs import Run
 from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition
 from tiflow.master.api.repairs import RepairService
+from tiflow.master.views.retry_plan import describe_retry
 from tiflow.master.work import repairs
 from tiflow.sched.actions import archive, workflows
 from tiflow.sched.actions.lookup import key_of
@@ -46,7 +47,7 @@ def test_a_step_that_has_canceled_a_child_is_repeated_only_together_with_the_chi
     child.fail(Code.OWNER_CANCELED)
     run.fail()
 
-    with pytest.raises(FailedPrecondition, match=r"has canceled job .*--from 1`"):
+    with pytest.raises(FailedPrecondition, match=r"has canceled job .*step 1 or an earlier step"):
         plan(run, 2)
     assert plan(run)
     run.cluster.run(archive.delete_job, child.job.request.id)  # the function has chosen its id
@@ -65,12 +66,19 @@ def test_a_step_is_not_repeated_while_the_job_that_it_has_started_is_unfinished(
     assert plan(run, 1)
 
 
-def test_a_successful_run_is_not_repeated_from_a_step_because_it_may_lack_its_last_step(run: Run):
-    run.local(1)
+def test_the_plan_counts_many_steps_and_shows_the_new_key_of_a_failed_call_in_a_successful_run(run: Run):
+    run.local(1, Code.RAISED)
+    for number in range(2, 14):
+        run.local(number)
     run.cluster.report(run.uid)
 
-    with pytest.raises(FailedPrecondition, match="has succeeded"):
-        plan(run, 1)
+    repair = describe_retry(run.cluster.state, plan(run, 1))
+    assert repair.new_keys == 13
+    assert repair.plan[0].startswith("Repeated with new idempotency keys: 13 steps between 1 and 13: ")
+
+    run.retry(2)
+    run.fail(needs=(1,))
+    assert describe_retry(run.cluster.state, plan(run, 1)).new_keys == 1
 
 
 @pytest.mark.parametrize(("keeps_version", "letter"), [(True, "a"), (False, "b")])

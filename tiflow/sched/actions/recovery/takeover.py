@@ -132,6 +132,7 @@ def _at_beginning(state: State, lost: Call) -> Call:
         notes=notes,
         reported_failures=lost.reported_failures,
         has_reported_success=lost.has_reported_success,
+        repeats=lost.repeats,
     )
 
 

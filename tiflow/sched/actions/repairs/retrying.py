@@ -14,6 +14,7 @@ from tiflow.sched.state.parts import Chore, Rewind, Step, Work, WorkflowRow
 from tiflow.sched.state.state import State
 from tiflow.spec.keys import derive_key
 from tiflow.spec.names import bare
+from tiflow.spec.steps import ALL_CALLS
 
 
 class WorkflowRetry(Struct, frozen=True):
@@ -57,11 +58,15 @@ def plan(state: State, job: Call, how: WorkflowRetry) -> list[Move]:
         raise FailedPrecondition(
             f"job {job.request.id} has succeeded, so there is nothing to retry; use --from STEP to repeat steps"
         )
+    if job.phase is Phase.SUCCEEDED and len(how.path) > 1:
+        raise FailedPrecondition(
+            f"--from {how.path_text}: job {job.request.id} has succeeded, so choose one of its own steps"
+        )
     version = job.version
     if version and not how.keeps_version:
         version = current_version(state, job)
 
-    moves = moves_on_path(state, job, version, how.path)
+    moves = _moves_on_path(state, job, version, how.path)
     for move in moves:
         _check_may_continue(state, move)
 
@@ -72,12 +77,13 @@ def plan(state: State, job: Call, how: WorkflowRetry) -> list[Move]:
     return moves
 
 
-def moves_on_path(state: State, job: Call, version: str, path: tuple[int, ...]) -> list[Move]:
+def _moves_on_path(state: State, job: Call, version: str, path: tuple[int, ...]) -> list[Move]:
     """Return the moves from a workflow down to the child that has the last step of a path. See `plan`."""
     moves = []
     for number in path[:-1]:
         step, child = _find_failed_child(state, job, number)
-        moves.append(Move(job, version, Rewind(_first_reaction(state, step), number)))
+        _check_has_not_reacted(state, job, step)
+        moves.append(Move(job, version, Rewind(child_step=number)))
         job, version = child, version_of_child(state, child, version)
     return [*moves, Move(job, version, _last_rewind(state, job, path))]
 
@@ -88,6 +94,10 @@ def prepare(state: State, job: Call, how: WorkflowRetry) -> Call:
     check_digest(move, how.checked)
     for child in children:
         state.workflows.put(replace(state.workflows[child.job.uid], rewind=child.rewind))
+    if job.phase is Phase.SUCCEEDED:
+        progress = state.workflows[job.uid]
+        state.workflows.put(replace(progress, renewals=(*progress.renewals, ALL_CALLS)))
+        job = replace(job, repeats=job.repeats + 1, has_reported_success=False)
     begin_rewind(state, job.uid, move.rewind)
     return with_version(state, job, move.version)
 
@@ -100,18 +110,24 @@ def _find_failed_child(state: State, parent: Call, number: int) -> tuple[Step, C
     is_child = child is not None and child.owner == parent.uid and child.kind is Kind.WORKFLOW
     if step is None or child is None or not is_child or child.phase is Phase.SUCCEEDED:
         raise FailedPrecondition(
-            f"step {number} of job {parent.request.id} is not a failed child workflow that still exists; end the "
-            f"path of --from at {number} to repeat that step as a whole, and all later steps"
+            f"step {number} of job {parent.request.id} is not a failed child workflow that still exists; "
+            "choose a step of that job itself"
         )
     return step, child
 
 
-def _first_reaction(state: State, step: Step) -> int:
-    """Return the first step that may have reacted to the failure of a child; 0 if the function has not reacted."""
-    chosen = selection.Selection(Rewind(), selection.last_steps(state, step.uid))
-    if chosen.repeats(step, has_lost_input=False):
-        return 0
-    return step.newest_at_end + 1
+def _check_has_not_reacted(state: State, parent: Call, step: Step) -> None:
+    """Refuse to continue a child if its parent has taken steps that may depend on the failure. These steps cannot be
+    kept, and cannot be repeated under their old keys either, because other steps may now take their place."""
+    last = selection.last_steps(state, parent.uid)
+    newest = selection.newest_taken(last)
+    if newest is None or newest.number <= max(step.number, step.newest_at_end):
+        return
+    if not selection.Selection(Rewind(), last).repeats(step, has_lost_input=False):
+        raise FailedPrecondition(
+            f"job {step.job_id} cannot continue, because its parent {parent.request.id} has taken further steps "
+            "after the failure; choose a step of the parent with --from, which starts its later children anew"
+        )
 
 
 def _last_rewind(state: State, job: Call, path: tuple[int, ...]) -> Rewind:
@@ -133,7 +149,7 @@ def _check_may_continue(state: State, move: Move) -> None:
     if cleanup is None:
         return
     first = state.steps.get((uid, rewind.from_step))
-    if first is None or first.spec.is_cleanup or rewind.child_step:
+    if first is None or first.spec.is_cleanup:
         raise FailedPrecondition(
             f"job {job_id} was canceled, and has begun to undo its work at step {cleanup.number} "
             f"({cleanup.spec.line}); start a new job, or repeat the first undone step and all later steps with "

@@ -5,9 +5,8 @@ further steps. The END step lists those to which it has reacted. Steps that were
 repeated steps keep their keys.
 
 A retry from a step also repeats that step and all later steps, and the earlier steps that these have canceled. Among
-the later steps, those that have succeeded get new keys. If the step is in a child, each ancestor repeats the steps
-that may have reacted to the failure of its child. These get new keys in the same way, because the function may now
-take other steps in their place, which a service must not mistake for repeats.
+the later steps, those that have succeeded get new keys. If the step is in a child, each ancestor has a plain
+retry that also continues that child.
 """
 
 from collections.abc import Iterable, Sequence
@@ -38,13 +37,14 @@ def last_steps(state: State, uid: int) -> list[Step]:
 
 def cleanup_step(last: Sequence[Step]) -> Step | None:
     """Return the newest step that a function began after `Canceled`. Such a step may have undone earlier steps."""
-    step = _newest_taken(last)
+    step = newest_taken(last)
     if step is None or not step.spec.is_cleanup:
         return None
     return step
 
 
-def _newest_taken(last: Sequence[Step]) -> Step | None:
+def newest_taken(last: Sequence[Step]) -> Step | None:
+    """Return the newest step that the function itself has begun."""
     return next((step for step in reversed(last) if step.spec.kind not in (END, CANCELED)), None)
 
 
@@ -54,7 +54,7 @@ class Selection:
     def __init__(self, rewind: Rewind, last: Sequence[Step]) -> None:
         self._rewind = rewind
         self._newest_number = last[-1].number if last else 0
-        self._newest_taken = _newest_taken(last)
+        self._newest_taken = newest_taken(last)
         self._unclaimed: frozenset[int] = frozenset()
         self._reacted_to: frozenset[int] | None = None  #: None if the function may have reacted to any step
         if last and last[-1].spec.kind == END:

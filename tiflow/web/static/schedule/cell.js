@@ -31,35 +31,23 @@ const askToRetry = (run, row, text, body) =>
     return `Retrying ${run.id}`;
   });
 
-function describeRepair({ repeated, from_step, new_keys, signals, version, previous }) {
-  const steps = Object.entries(repeated).map(([name, count]) => `${name} (${plural(count, "step")})`);
-  return [
-    from_step > 0 && `Step ${from_step} and all later steps run again, even if they have succeeded.`,
-    steps.length ? `This repeats ${steps.join(", ")}.` : "No recorded step is repeated.",
-    "The other steps keep their results, and the workflow then continues.",
-    new_keys > 0 && `${plural(new_keys, "step")} will use new idempotency keys, so side effects will be repeated.`,
+function describeRepair({ plan, signals, version, previous }) {
+  const lines = [
+    ...plan,
     signals.length > 0 && `The workflow waits for these signals again: ${signals.join(", ")}.`,
     version !== previous && `The app version changes from ${previous} to ${version}.`,
-  ]
-    .filter(Boolean)
-    .join(" ");
+    "The workflow then continues.",
+  ];
+  return lines.filter(Boolean).map((line) => html`${line}<br />`);
 }
 
-/** The dry run of the masters decides what the dialog says. */
-async function retryWorkflow(run, row, cell) {
-  const check = async (body) => (await retryOf(run, { ...body, dry_run: true })).repair;
+/** The dry run of the masters decides what the dialog says. They refuse the retry if that plan is out of date. */
+async function retryWorkflow(run, row, body) {
   toast.value = "Checking what would run again…";
   try {
-    let body = {};
-    // A plain retry keeps succeeded steps, and also the failures to which the workflow has reacted.
-    let repair =
-      cell?.state === "succeeded" ? null : await check(body).catch((error) => (cell ? null : Promise.reject(error)));
-    if (cell && !repair?.repeated[row]) {
-      body = { from_step: cell.step };
-      repair = await check(body);
-    }
+    const { repair } = await retryOf(run, { ...body, dry_run: true });
     toast.value = "";
-    askToRetry(run, row, describeRepair(repair), body);
+    askToRetry(run, row, describeRepair(repair), { ...body, confirm: repair.digest });
   } catch ({ message }) {
     toast.value = `This cannot be retried: ${message}`;
   }
@@ -79,19 +67,21 @@ function runAgain(run) {
   });
 }
 
-/** A run that has succeeded cannot be retried; only a new run repeats its tasks. */
+/** Only "Retry from here" chooses a step, because the workflow may have undone the steps before a failed step. */
 function Remedy({ run, row, cell }) {
   const isWorkflow = run.type === "workflow";
-  const isRetryable = isWorkflow || cell?.state !== "succeeded";
-  if (run.id && ["failed", "canceled"].includes(run.state) && isRetryable) {
-    const text = cell?.state === "succeeded" ? "Retry from here" : "Retry";
-    const retry = isWorkflow ? retryWorkflow : retryTasks;
-    return html`<${Action} needs="submitter" text=${text} onClick=${() => retry(run, cell ? row : "", cell)} />`;
-  }
+  const action = (text, onClick) => html`<${Action} needs="submitter" text=${text} onClick=${onClick} />`;
   const isOver = run.id ? run.ended_at_ms : run.state !== "planned";
-  if (!isOver || run.is_triggered || run.until_ms) return null;
-  const text = run.state === "missing" ? "Run this time" : "Run this time again";
-  return html`<${Action} needs="submitter" text=${text} onClick=${() => runAgain(run)} />`;
+  const actions = [];
+  if (run.id && ["failed", "canceled"].includes(run.state) && (isWorkflow || cell?.state !== "succeeded")) {
+    actions.push(action("Retry", () => (isWorkflow ? retryWorkflow(run, "", {}) : retryTasks(run, cell ? row : ""))));
+  } else if (isOver && !run.is_triggered && !run.until_ms) {
+    actions.push(action(run.state === "missing" ? "Run this time" : "Run this time again", () => runAgain(run)));
+  }
+  if (isWorkflow && cell && isOver) {
+    actions.push(action("Retry from here", () => retryWorkflow(run, row, { from_step: cell.step })));
+  }
+  return actions;
 }
 
 const Line = ({ state, link, name, input, error, result }) =>
