@@ -240,7 +240,7 @@ def outcome_if_skipped(inputs: Iterable[RecordedStep]) -> StepOutcome | None:
 class Renewal(Record, frozen=True):
     """Steps with the ordinals [start, stop) that a retry repeats on purpose, so they get new keys."""
 
-    series: str  #: see `StepSpec.series`
+    series: str  #: see `StepSpec.series`; "" only in ALL_CALLS
     start: int
     stop: int
 

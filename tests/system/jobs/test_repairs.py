@@ -240,7 +240,7 @@ def test_a_retry_that_would_run_nothing_is_refused(app: App, cluster: Cluster):
             job.retry()
 
     done = cluster.cli("job", "retry", job.id, "--from", "extract", "--yes", check=True)
-    assert "new idempotency keys: 1 extract, 3 load('alarm')" in done.stderr
+    assert "new idempotency keys: 1 extract, 3 load(value='alarm')" in done.stderr
     assert job.result() == 12.5
     names, keys = app.effects()
     assert names == ["extract", "transform", "load", "extract", "transform"]
@@ -266,7 +266,7 @@ def test_no_step_is_suggested_after_a_compensation_and_a_chosen_step_needs_confi
     shown = cluster.cli("job", "get", job.id)
     assert not re.search(r"--from \d", f"{refusal.value} {shown.stdout} {shown.stderr}")
 
-    plan = r"(?s)Kept: 1 load\('reserve'\).*same idem.*: 2 transform.*new idem.*: 3 load\('release'\).*rolled back"
+    plan = r"(?s)Kept: 1 load\(value='reserve'\).*same idem.*: 2 transform.*new idem.*: 3 load\(value='release'\).*rolled back"
     with pytest.raises(FailedPrecondition, match=plan):
         job.retry(from_step=2)
     done = cluster.cli("job", "retry", job.id, "--from", "2")
@@ -315,7 +315,7 @@ def test_a_child_continues_at_a_step_unless_its_parent_has_reacted(app: App):
 def repeat_after_a_correction(app: App, cluster: Cluster, meanwhile: Callable[[], None]) -> None:
     """Repeat a scheduled run that has succeeded, with its child, its follow-up, its value and its reply."""
     (app.root / "source").write_text("wrong")
-    cluster.cli("backfill", f"{app.name}.correcting", "--from", "2024-02-29", "--to", "2024-02-29", "-d", check=True)
+    app.client.schedules.backfill(f"{app.name}.correcting", "2024-02-29", "2024-02-29")
     (info,) = eventually(lambda: app.client.jobs(function=f"{app.name}/correcting"))
     job = app.client.job(info.id)
     assert job.ask("check") == "wrong"
@@ -328,7 +328,9 @@ def repeat_after_a_correction(app: App, cluster: Cluster, meanwhile: Callable[[]
     (app.root / "source").write_text("right")
     with pytest.raises(FailedPrecondition, match="has succeeded"):
         job.retry()
-    cluster.cli("job", "retry", job.id, "--from", "read", "--dry-run", check=True)
+    cluster.cli(
+        "job", "retry", f"{app.client.project or 'default'}:{job.id}", "--from", "read", "--dry-run", check=True
+    )
     job.retry(from_step="read", confirm=True)
     assert job.ask("check") == "right"
     assert job.result() == (batch, "right" + " " * 100_000)

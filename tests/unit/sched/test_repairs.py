@@ -14,7 +14,7 @@ from tiflow.sched.actions.repairs.retrying import WorkflowRetry
 from tiflow.sched.state.calls import CallRequest, Code, Outcome, Phase
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.parts import Rewind
-from tiflow.spec.steps import CALL, CANCELED, CONTINUE, END, START, TIMEOUT, Renewal, StepSpec
+from tiflow.spec.steps import ALL_CALLS, CALL, CANCELED, CONTINUE, END, START, TIMEOUT, Renewal, StepSpec
 
 OK = Code.SUCCEEDED
 
@@ -120,7 +120,7 @@ def test_a_retry_of_many_steps_takes_small_entries_and_survives_an_election_and_
     run.retry()
 
     assert list(run.steps) == list(range(1, 11))
-    assert run.read().renewals == (Renewal("call/", 10, 2_000),)
+    assert run.read().renewals == (ALL_CALLS, Renewal("call/", 10, 2_000))
     assert max(map(len, cluster.entries[before:])) < 10_000
 
 

@@ -187,7 +187,7 @@ def _note_repair(job: JobInfo, verb: str, *, with_plan: bool) -> None:
     lines = [_repair_text(job, verb)]
     if with_plan:
         lines += job.repair.plan
-    note("\n  ".join(lines))
+    note("\n".join(lines))
 
 
 def _repair_text(job: JobInfo, verb: str) -> str:

@@ -50,8 +50,10 @@ def _require_confirmation(job: Call, repair: Repair, request: api.RetryJob) -> N
             f"confirm = {request.confirm!r:.80}: job {job.request.id} or its app has changed since the plan was "
             "shown; nothing has changed, so review the new plan"
         )
-    summary = f"a retry of job {job.request.id} from a step needs `confirm`; check this plan, then set it to true:"
-    raise FailedPrecondition("\n  ".join((summary, *repair.plan)))
+    raise FailedPrecondition(
+        f"a retry of job {job.request.id} from a step needs `confirm`; check this plan, then set `confirm` to true. "
+        + ". ".join(repair.plan)
+    )
 
 
 class RepairService:
