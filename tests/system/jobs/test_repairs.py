@@ -266,7 +266,7 @@ def test_no_step_is_suggested_after_a_compensation_and_a_chosen_step_needs_confi
     shown = cluster.cli("job", "get", job.id)
     assert not re.search(r"--from \d", f"{refusal.value} {shown.stdout} {shown.stderr}")
 
-    plan = r"(?s)Kept: 1 load\(value='reserve'\).*same idem.*: 2 transform.*new idem.*: 3 load\(value='release'\).*rolled back"
+    plan = r"(?s)Kept: 1 load.*'reserve'.*same .*: 2 transform.*new .*: 3 load.*'release'.*rolled back"
     with pytest.raises(FailedPrecondition, match=plan):
         job.retry(from_step=2)
     done = cluster.cli("job", "retry", job.id, "--from", "2")

@@ -210,7 +210,7 @@ def _retry_offer(retries: list[Retried], left_out: int) -> tuple[tuple[str, ...]
     if left_out:
         notes.append(
             f"The retry leaves out {left_out:,} of these jobs: a workflow has handled the failure or has not failed, "
-            "or the same time has a later run. `tiflow job retry ID --from STEP` repeats a handled step."
+            "or the same time has a later run."
         )
     return tuple(map(names.shown, ids)), " ".join(notes)
 
