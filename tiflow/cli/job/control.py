@@ -143,6 +143,7 @@ def retry(tasks: tuple[int, ...], same_version: bool, from_step: str | None, wai
     if from_step is not None:
         action = action._replace(states=(*action.states, "succeeded"))
     selection, retried, client = select(action, **options), [], connect()
+    selection = selection.with_runs_in_order()
     progress = selection.shows_progress
     digests: dict[str, str] = {}
     if from_step is not None and selection.uids and not options["yes"]:
