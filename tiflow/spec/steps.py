@@ -240,9 +240,19 @@ def outcome_if_skipped(inputs: Iterable[RecordedStep]) -> StepOutcome | None:
 class Renewal(Record, frozen=True):
     """Steps with the ordinals [start, stop) that a retry repeats on purpose, so they get new keys."""
 
-    series: str  #: see `StepSpec.series`
+    series: str  #: see `StepSpec.series`; "" only in ALL_CALLS
     start: int
     stop: int
+
+    def includes(self, step: "StepSpec") -> bool:
+        if not self.series:
+            return step.kind == CALL
+        return self.start <= step.ordinal < self.stop and self.series == step.series
+
+
+#: Renews every call. A run that has succeeded needs this when it is repeated, because its last call may have run
+#: without being recorded, and a service would ignore the repeat of that call under its old key.
+ALL_CALLS = Renewal("", 0, 0)
 
 
 class Verdict(Record, frozen=True):
