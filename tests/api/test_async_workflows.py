@@ -6,11 +6,13 @@ import concurrent.futures
 import gc
 import os
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import anyio.to_thread
 import pytest
 
 import tiflow
@@ -18,6 +20,7 @@ from tests.support.calls import steps_of
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.work.durable import fail_unless, note, same, wait_for
 from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.replay.futures import Waiter
 from tiflow.spec.steps import PARKED_STEPS_MIN
 from tiflow.testing import EagerClient, replay
 
@@ -197,6 +200,260 @@ def test_canceling_the_job_lets_each_branch_finish_its_cleanup(client: tiflow.Cl
     assert sorted(names(log)) == ["finally", "undo-car-0", "undo-car-1", "undo-car-2", "undo-hotel-0"]
 
 
+@pytest.mark.parametrize("is_signaled", [False, True])
+def test_a_canceled_job_first_learns_what_has_happened(tiflow_eager: EagerClient, log: Path, is_signaled: bool):
+    """The cancel comes from a step, so the function has seen neither the signals nor the success of that step."""
+
+    @tiflow.task
+    def cancel():
+        job = tiflow.connect().job("trip")
+        for name in ("hotel", "car") * is_signaled:
+            job.signal(name)
+        job.cancel()
+
+    async def book(name):
+        state = "waiting"
+        try:
+            await tiflow.signal(name)
+            state = "booked"
+            tiflow.publish("booked", name)
+            await note(log, "too-late")
+        except asyncio.CancelledError:
+            await asyncio.gather(note(log, f"undo-{name}-{state}"))
+            raise
+
+    async def nested():
+        async with asyncio.TaskGroup() as group:
+            group.create_task(asyncio.wait_for(book("car"), 3_600))
+
+    async def trip():
+        async with asyncio.TaskGroup() as group:
+            group.create_task(book("hotel"))
+            group.create_task(nested())
+            await asyncio.sleep(1)
+            await cancel()
+
+    with pytest.raises(tiflow.Canceled):
+        tiflow.workflow(trip, id="trip").start().result()
+
+    state = "booked" if is_signaled else "waiting"
+    assert sorted(names(log)) == [f"undo-car-{state}", f"undo-hotel-{state}"]
+
+
+@pytest.mark.parametrize("main_waits_for", ["nothing", "call", "worker"])
+def test_a_background_task_of_a_canceled_job_is_canceled_once(tiflow_eager: EagerClient, log: Path, main_waits_for):
+    async def work():
+        try:
+            await same(tiflow.signal("never"))
+        except asyncio.CancelledError:
+            for number in range(3):
+                await note(log, f"undo-{number}")
+            raise
+
+    async def flow():
+        worker = asyncio.create_task(work())
+        try:
+            await tiflow.signal("stop")
+        finally:
+            if main_waits_for == "call":
+                await same(1)
+                worker.cancel()
+            if main_waits_for != "nothing":
+                await worker
+
+    job = start(flow)
+    job.cancel()
+
+    with pytest.raises(tiflow.Canceled):
+        job.result()
+    assert names(log) == ["undo-0", "undo-1", "undo-2"]
+
+
+@pytest.mark.tier(2)
+@pytest.mark.parametrize("shape", ["gather", "background", "lock"])
+def test_a_retry_repeats_a_failure_that_other_branches_have_not_noticed(client: tiflow.Client, log: Path, shape):
+    async def flow():
+        lock, failing = asyncio.Lock(), fail_unless.submit(log, "gated", log.with_name("gate"))
+
+        async def fail():
+            if shape != "lock":
+                return await failing
+            async with lock:
+                return await failing
+
+        async def pay():
+            await asyncio.sleep(0.5 * SLOWDOWN)
+            async with lock:
+                await note(log, "pay")
+
+        task = asyncio.create_task(fail())
+        if shape == "gather":
+            await asyncio.gather(task, pay(), return_exceptions=True)
+        else:
+            await pay()
+        return await task
+
+    job = start(flow)
+    with pytest.raises(LookupError):
+        job.result(timeout=LONG_S)
+    log.with_name("gate").touch()
+
+    if shape == "lock":
+        with pytest.raises(FailedPrecondition, match="would run no step"):
+            job.retry()
+    else:
+        job.retry()
+        assert job.result(timeout=LONG_S) == "gated"
+        assert sorted(names(log)) == ["gated", "gated", "pay"]
+
+
+@pytest.mark.tier(2)
+def test_the_clock_does_not_count_time_that_passed_before_a_wait(client: tiflow.Client):
+    async def flow():
+        earlier = tiflow.task(lambda: time.sleep(0.05)).submit()
+        await same(earlier)
+        await earlier
+        return asyncio.get_running_loop().time()
+
+    assert start(flow).result(timeout=LONG_S) == 0
+
+
+def test_a_timer_keeps_its_step_if_the_code_changes_another_duration(tiflow_eager: EagerClient):
+    durations = {"remind": 5, "expire": 3_600}
+
+    async def flow():
+        sleeps = [asyncio.sleep(seconds, name) for name, seconds in durations.items()]
+        return await next(iter(asyncio.as_completed(sleeps)))
+
+    job = start(flow)
+    durations["remind"] = 7_200
+
+    assert job.result() == "remind"
+
+
+def test_timers_expire_in_order_however_long_it_takes_to_begin_them(tiflow_eager: EagerClient, monkeypatch):
+    def begin_slowly(waiter, kind, name, duration_ms, begin=Waiter.begin):
+        number = begin(waiter, kind, name, duration_ms)
+        tiflow_eager._masters.scheduler.now_ms += 10
+        return number
+
+    async def flow():
+        return [await one for one in asyncio.as_completed([asyncio.sleep(1 + ms / 1_000, ms) for ms in (3, 2, 1)])]
+
+    monkeypatch.setattr(Waiter, "begin", begin_slowly)
+
+    assert start(flow).result() == [1, 2, 3]
+
+
+def test_a_timeout_of_zero_drains_an_inbox(tiflow_eager: EagerClient):
+    async def flow():
+        await asyncio.sleep(1)
+        received = []
+        with suppress(TimeoutError):
+            while True:
+                async with asyncio.timeout(0):
+                    received.append(await tiflow.signal("message"))
+        return received
+
+    job = start(flow)
+    for number in range(3):
+        job.signal("message", number)
+
+    assert job.result() == [0, 1, 2]
+
+
+def test_gathering_signals_takes_linear_time(tiflow_eager: EagerClient, monkeypatch):
+    offered = []
+
+    def offer(waiter, futures, offer=Waiter.offer):
+        offered.extend(futures)
+        return offer(waiter, futures)
+
+    async def flow():
+        offered.clear()
+        return await asyncio.gather(*(tiflow.signal(f"vote{number % 25}") for number in range(50)))
+
+    monkeypatch.setattr(Waiter, "offer", offer)
+    job = start(flow)
+    for number in range(50):
+        job.signal(f"vote{number % 25}", number)
+
+    assert job.result() == list(range(50))
+    assert len(offered) <= 50 * 3
+
+
+def test_a_task_that_has_recovered_from_a_cancellation_is_canceled_at_the_end(tiflow_eager: EagerClient):
+    async def poll():
+        with suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(tiflow.task(lambda: int("x"))())
+        await tiflow.signal("never")
+
+    async def ignore_once():
+        with suppress(asyncio.CancelledError):
+            await tiflow.signal("never")
+        await tiflow.signal("never")
+
+    async def flow():
+        tasks = [asyncio.create_task(poll()), asyncio.create_task(ignore_once())]
+        await asyncio.sleep(1)
+        tasks[1].cancel()
+        return await same("done")
+
+    assert start(flow).result() == "done"
+
+
+def test_a_background_task_can_continue_as_new(tiflow_eager: EagerClient, log: Path):
+    async def roll_over(rounds):
+        await asyncio.sleep(1)
+        tiflow.continue_as_new(rounds - 1)
+
+    async def flow(rounds):
+        if rounds:
+            task = asyncio.create_task(roll_over(rounds))
+            try:
+                await tiflow.signal("stop")
+            finally:
+                await note(log, f"ended-{task.done()}")
+
+    start(flow, 2).result()
+
+    assert names(log) == ["ended-True"] * 2
+
+
+def test_a_call_need_not_be_awaited_if_it_was_closed_or_its_task_was_canceled(tiflow_eager: EagerClient):
+    async def later(*calls):
+        own = same(3)
+        await asyncio.sleep(100)
+        return await asyncio.gather(own, *calls)
+
+    async def flow():
+        same(0).close()
+        asyncio.create_task(asyncio.wait_for(same(1), 5)).cancel()
+        kept, task = same(2), asyncio.create_task(later())
+        await asyncio.sleep(1)
+        task.cancel()
+        return await kept
+
+    assert start(flow).result() == 2
+
+
+@pytest.mark.parametrize("is_canceled", [False, True])
+def test_a_cleanup_that_was_not_awaited_is_reported(tiflow_eager: EagerClient, is_canceled: bool):
+    async def flow():
+        try:
+            await asyncio.wait_for(tiflow.signal("never"), 1)
+        finally:
+            same("release")
+
+    job = start(flow)
+    if is_canceled:
+        job.cancel()
+
+    with pytest.raises((FailedPrecondition, TimeoutError), match="same at .* was never awaited"):
+        job.result()
+
+
 @pytest.mark.tier(2)
 def test_a_retry_repeats_the_failure_that_has_canceled_a_task_group(client: tiflow.Client, log: Path):
     async def flow():
@@ -268,6 +525,34 @@ async def forgets_to_await():
     await same(2)
 
 
+async def keeps_a_call():
+    kept = same(1)
+    await same(f"{type(kept)}")
+
+
+SHARED = asyncio.Semaphore(2)
+
+
+async def shares_a_semaphore():
+    async with SHARED:
+        await same(1)
+
+
+async def leaves_a_generator():
+    async def pages(lock):
+        async with lock:
+            yield
+
+    lock = asyncio.Lock()
+    await anext(pages(lock))
+    await anext(pages(lock))
+
+
+async def is_refused_in_a_group():
+    async with asyncio.TaskGroup() as group:
+        group.create_task(asyncio.to_thread(int))
+
+
 async def ignores_an_exception():
     task = asyncio.create_task(tiflow.task(lambda: int("x"))())
     await asyncio.wait([task])
@@ -289,6 +574,14 @@ async def awaits_a_canceled_task():
     ("function", "error", "message"),
     [
         (forgets_to_await, FailedPrecondition, r"same at test_async_workflows.py:\d+ was never awaited"),
+        (keeps_a_call, FailedPrecondition, "same at .* was never awaited"),
+        (shares_a_semaphore, FailedPrecondition, "global Semaphore SHARED.*create it in the workflow"),
+        (leaves_a_generator, FailedPrecondition, "aclosing"),
+        (lambda: branches.submit(tiflow.signal("never")), FailedPrecondition, "pass `await future`"),
+        (lambda: anyio.to_thread.run_sync(pytest.fail), FailedPrecondition, "write the tool as an `async def`"),
+        (lambda: tiflow.publish("name", 1), TypeError, "but not publish"),
+        (lambda: same.map([1]), TypeError, r"asyncio.gather\(\*task.map"),
+        (lambda: tiflow.publish("name", [same(1)]), InvalidArgument, "a call that was not awaited"),
         (ignores_an_exception, ValueError, "invalid literal"),
         (expects_canceled, FailedPrecondition, "except asyncio.CancelledError"),
         (awaits_a_canceled_task, concurrent.futures.CancelledError, "asyncio task that was canceled"),
@@ -313,6 +606,13 @@ def test_a_mistake_fails_the_job_and_names_the_remedy(tiflow_eager: EagerClient,
     with pytest.raises(error, match=message):
         job.result()
     gc.collect()
+
+
+def test_the_error_of_a_job_names_the_first_exception_of_a_group(tiflow_eager: EagerClient):
+    job = start(is_refused_in_a_group)
+    job.wait()
+
+    assert "move this code into a task" in job.info().error
 
 
 def test_a_plain_workflow_cannot_call_an_async_one(tiflow_eager: EagerClient):

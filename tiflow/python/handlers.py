@@ -72,6 +72,20 @@ def stack_has_handlers() -> bool:
     return found or any(map(_coroutine_has_handlers, paused.get()()))
 
 
+def has_passed_handlers(error: BaseException) -> bool:
+    """Whether an exception was raised inside a `try` or `with` block of the user, whose code may have reacted."""
+    link = error.__traceback__
+    while link is not None:
+        if not _is_trusted(link.tb_frame) and _caught_names(link.tb_frame.f_code, link.tb_lasti) != ():
+            return True
+        link = link.tb_next
+    return False
+
+
+def _is_trusted(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).startswith(("tiflow.", "asyncio."))
+
+
 def _coroutine_has_handlers(coroutine: Any) -> bool:
     while type(coroutine) in _PAUSED_PARTS:
         frame, awaited = (getattr(coroutine, name) for name in _PAUSED_PARTS[type(coroutine)])
@@ -97,7 +111,7 @@ def _generators_have_handlers() -> bool:
 
 
 def _has_handler(frame: FrameType, *, skips_async_exits: bool = False) -> bool:
-    if str(frame.f_globals.get("__name__")).startswith(("tiflow.", "asyncio.")) or not frame.f_code.co_exceptiontable:
+    if not frame.f_code.co_exceptiontable or _is_trusted(frame):
         return False
     names = _caught_names(frame.f_code, frame.f_lasti)
     if names is None or (_ASYNC_EXIT in names and not skips_async_exits):

@@ -4,8 +4,8 @@ The loop runs until no callback is ready. Then the calls, signals and timers tha
 become steps, and the loop learns the outcome of exactly one step: the awaited step that ended first. The ledger
 records that order, and the loop has no other input, so each replay interleaves the tasks in the same way.
 
-If the job is canceled, the loop first learns all outcomes that are not late (see `Ledger.is_late`). Calls and children
-that begin meanwhile are recorded as canceled, and never run. Then the main task is canceled, as in asyncio.
+If the job is canceled, the loop first learns all outcomes that are not late (see `Ledger.is_late`). The calls and
+children that begin meanwhile are recorded as canceled, and never run. Then the main task is canceled, as in asyncio.
 """
 
 import asyncio
@@ -31,6 +31,7 @@ from tiflow.python.running import Continuing, Leaving
 from tiflow.replay.futures import SignalFuture, StepFuture, Waiter
 from tiflow.replay.loop import EventLoop, LoopTask, LoopTimer
 from tiflow.replay.replay import Replay
+from tiflow.spec.failures import describe
 from tiflow.spec.steps import CALL, JOB, JOB_CANCELED, SLEEP, TIMEOUT, WAIT_MS_MAX
 
 Callback = Callable[[StepFuture], object]
@@ -57,8 +58,16 @@ class _MadeCall:
     """A call of a task whose coroutine the function must await."""
 
     description: str
-    #: the task whose cancellation or failure excuses the call; None if the call belongs to an exception handler
-    owner: asyncio.Task[Any] | None
+    #: the `LoopTask` that has made the call; None if the call was made in an exception handler
+    owner: Any
+
+    def check_excused(self) -> None:
+        """Raise the error for a call that was not awaited."""
+        if self.owner is None or not self.owner.has_given_up():
+            raise FailedPrecondition(
+                f"the call of {self.description} was never awaited, so it did not run; in an async workflow, await "
+                "every call of a task, or use `submit`"
+            )
 
 
 def run(replay: Replay, coroutine: Coroutine[Any, Any, Any]) -> Any:
@@ -88,7 +97,7 @@ class Awaits:
         self._clock_ms = 0  #: the recorded time up to which the loop's clock has counted
         self._lone_call = 0  #: the newest step that was the only thing to wait for; see `_call_here`
         self._canceled_at = 0  #: the step at which the job's cancellation has reached the function
-        self._waits = Counter[int]()  #: by step: how many waits have begun
+        self._waits = Counter[int]()  #: by step: how often the function has waited for it or asked about it
         self._errors: dict[int, tuple[BaseException, int]] = {}  #: by id: the exceptions of steps, with the steps
         self._kept: dict[Any, _MadeCall] = {}  #: by coroutine: the calls that the function may await later
         # The remaining fields describe what has happened since the loop last waited.
@@ -114,9 +123,8 @@ class Awaits:
                 raise Canceled(JOB_CANCELED.error) from None
             # The caller of the job was not canceled, so it must not receive the exception of asyncio.
             raise CancelledError("the workflow has awaited an asyncio task that was canceled") from error
-        except TypeError as error:
-            if "can't be" in str(error) and "await" in str(error):  # Python's wording depends on its version
-                error.add_note(_NOT_AWAITABLE)
+        except Exception as error:
+            self._add_notes(error)
             raise
         finally:
             for task in self._loop.failed:
@@ -127,6 +135,16 @@ class Awaits:
                 if _is_unstarted(coroutine):
                     coroutine.close()
             ledger.is_active, ledger.loop, self._waiter.awaits = True, None, None
+
+    def _add_notes(self, error: Exception) -> None:
+        text = describe(error)
+        if text.startswith("TypeError") and "can't be" in text and "await" in text:  # Python's wording varies
+            error.add_note(_NOT_AWAITABLE)
+        try:
+            self._check_all_awaited()
+        except FailedPrecondition as forgotten:
+            if str(forgotten) not in text:
+                error.add_note(f"tiflow: {forgotten}")
 
     def _run_to_end(self) -> Any:
         try:
@@ -187,20 +205,19 @@ class Awaits:
             self._loop.run_ready()
 
     def _note_failure(self, task: LoopTask) -> None:
-        """If the failure of a step has only ended its task, the function has not reacted until other code looks at
-        that task. The steps of other branches meanwhile do not keep a retry from repeating the step.
-
-        The guess is wrong if a branch has noticed the failure in another way, such as by a lock. The replay then
-        cannot reach the recorded steps without the outcome, so the check before the retry refuses it.
-        """
-        seen = self._waiter.seen
-        _, number = self._errors.get(id(asyncio.Task.exception(task)), (None, 0))
+        """If the failure of a step has ended its task without passing a handler, the function has not reacted until
+        other code looks at that task. So the steps that other branches take meanwhile do not depend on the failure,
+        and a retry can repeat the step."""
+        seen, error = self._waiter.seen, asyncio.Task.exception(task)
+        if error is None or id(error) not in self._errors or handlers.has_passed_handlers(error):
+            return
+        _, number = self._errors[id(error)]
 
         def react() -> None:
             if self._waits[number] == 1:
                 seen[number] = self._ledger.count
 
-        if seen.get(number) == self._ledger.count:
+        if seen[number] == self._ledger.count:
             task.on_noticed = react
 
     # ---- calls that are never awaited
@@ -211,14 +228,14 @@ class Awaits:
         self._made.clear()
         for reference, call in unstarted:
             if reference() is None:
-                _check_excused(call)
+                call.check_excused()
             else:
                 self._kept[reference()] = call
 
     def _check_all_awaited(self) -> None:
         for coroutine, call in (self._kept | self._made).items():
             if _is_unstarted(coroutine) and coroutine not in self._loop.dropped:
-                _check_excused(call)
+                call.check_excused()
 
     # ---- in the tasks
 
@@ -318,6 +335,7 @@ class Awaits:
 
     def is_pending(self, future: StepFuture) -> bool:
         """See `futures.AsyncWaits`."""
+        self._waits[future.number] += 1
         return future in self._withdrawn and future.number not in self._waiter.seen
 
     def check_done(self, futures: Sequence[StepFuture]) -> None:
@@ -522,18 +540,6 @@ def _is_unstarted(coroutine: Any) -> bool:
     return inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED
 
 
-def _check_excused(call: _MadeCall) -> None:
-    """Raise an error for a call that was not awaited, unless its task had no chance to await it."""
-    owner = call.owner
-    if owner is not None and asyncio.Task.done(owner):
-        if owner.cancelled() or isinstance(asyncio.Task.exception(owner), Exception):
-            return
-    raise FailedPrecondition(
-        f"the call of {call.description} was never awaited, so it did not run; in an async workflow, await every "
-        "call of a task, or use `submit`"
-    )
-
-
 def _deadlock(*, has_generators: bool) -> FailedPrecondition:
     remedy = "move threads and I/O into a task, and await the task"
     if has_generators:
@@ -555,8 +561,8 @@ def _check_function(code: CodeType, variables: dict[str, Any]) -> None:
         name = instruction.argval
         if instruction.opname == "LOAD_GLOBAL" and name in shared:
             raise FailedPrecondition(
-                f"{code.co_name} uses the global {type(variables[name]).__name__} {name}, but each replay needs a new "
-                "one; create it in the workflow, or use tiflow.Limit to limit the calls of all jobs"
+                f"{code.co_name} uses the global {type(variables[name]).__name__} {name}, but each replay needs a "
+                "new one; create it in the workflow, or use tiflow.Limit to limit the calls of all jobs"
             )
         if name != "Canceled" or not may_expect_canceled:
             continue

@@ -130,6 +130,10 @@ class LoopTask(asyncio.Task[Any]):
             )
         super().add_done_callback(fn, **options)
 
+    def has_given_up(self) -> bool:
+        """Whether the task was canceled or has failed, and so had no chance to await its remaining coroutines."""
+        return super().done() and (self.cancelled() or isinstance(super().exception(), Exception))
+
     def is_cleaning_up(self) -> bool:
         """Whether the task is paused in a handler of `CancelledError`, or works for such a handler. `cancelling`
         cannot tell, because it stays set after the handler, and after a failed `TaskGroup` in Python 3.11."""
@@ -160,7 +164,7 @@ class EventLoop(asyncio.AbstractEventLoop):
         # The loop keeps its tasks and async generators alive, so that the garbage collector never runs their code.
         self.tasks: dict[LoopTask, None] = {}  #: those that have not ended, oldest first
         self.failed: list[LoopTask] = []  #: the tasks with an exception, which may not have been retrieved
-        self.dropped: set[object] = set()  #: `LoopTask.given` of the tasks that were canceled
+        self.dropped: set[object] = set()  #: `LoopTask.given` of the tasks that have given up
         self.generators: list[AsyncGeneratorType[Any, Any]] = []
         self._ready: deque[Handle] = deque()
         self._started_early: dict[object, LoopTask] = {}  #: by coroutine; see `_start_in_order`
@@ -269,9 +273,9 @@ class EventLoop(asyncio.AbstractEventLoop):
 
     def _note_end(self, task: LoopTask) -> None:
         del self.tasks[task]
-        if task.cancelled():
+        if task.has_given_up():
             self.dropped.update(task.given)
-        elif asyncio.Task.exception(task) is not None and not task.is_retrieved:
+        if not (task.cancelled() or task.is_retrieved or asyncio.Task.exception(task) is None):
             self.failed.append(task)
             self._on_failure(task)
 

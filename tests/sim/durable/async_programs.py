@@ -16,6 +16,11 @@ from tiflow.python.runner import workflow_runner
 
 _WEIGHTS = {"call": 6, "submit": 2, "result": 2, "sleep": 2, "signal": 2, "race": 1.5, "now": 0.5, "fail": 0.2}
 _WITH_BLOCKS = {"branches": 6, "timeout": 3, "attempt": 2, "guard": 2, "locked": 1, "child": 1, "renew": 0.3}
+_BOOKS = [["book"], ["now"], ["book"], ["book"]]
+#: branches at several depths, for schedules that cancel their jobs
+BOOKINGS = [
+    ["branches", "group", [_BOOKS, [["branches", "group", [_BOOKS, [["branches", "gather", [_BOOKS] * 2]]]]]]]
+]
 _JOINS = ("gather", "group", "as_completed", "first")
 
 
@@ -141,6 +146,22 @@ class AsyncRun:
         except asyncio.CancelledError:
             self.see("undo")
             await self.block(undo)
+            raise
+
+    async def book(self) -> None:
+        """In a program without timeouts, a canceled job must know of each success, and finish each cleanup."""
+        require, future = self._process.model.require, programs.act.submit("", self._run.seen, 0)
+        try:
+            with suppress(*programs.CAUGHT):
+                self.see(await future)
+        except asyncio.CancelledError:
+            self.see("undo")
+            require(self._ledger.steps[future.number].outcome.error, "a cancellation hides a success", future)
+            try:
+                await self.attempt([["call", {}]], [])
+            except asyncio.CancelledError:
+                require(False, "a cleanup is interrupted", future)
+            self._process.model.counts["undone"] += 1
             raise
 
     async def locked(self, options: dict[str, Any]) -> None:

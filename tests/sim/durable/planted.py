@@ -127,6 +127,13 @@ PLANTS = {
         "= max(one.ended_at_ms for one in self._ledger.steps.values()) -",
         _ASYNC,
     ),
+    "cancel-hides-successes": _plant(
+        Awaits,
+        "_is_held",
+        "return self._ledger.is_late(number)",
+        "return self._ledger.count >= self._ledger._recorded",
+        _ASYNC | _CANCELS,
+    ),
     "lost-wait-takes-a-signal": _plant(
         Awaits, "remove_callback", "if not callbacks:", "if False:", _ASYNC | {"signal": 0.05}
     ),

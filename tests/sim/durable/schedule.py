@@ -84,6 +84,8 @@ def run(seed, *, changes=None, steps=STEPS, trace=None, may_be_async=True) -> Co
                 ]
             if is_async:
                 program, held = async_programs.draw(rng, rng.randint(2, 6)) + changes.get("async_last", []), ()
+                if changes.get("guards"):
+                    program[1:1] = async_programs.BOOKINGS
             if has_values:
                 program = deepcopy(program)  # it shares operations with `changes`
                 values.add_to(rng, program)

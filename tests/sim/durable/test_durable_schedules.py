@@ -46,6 +46,13 @@ def test_async_workflows_violate_no_invariant():
     assert counts["replayed"], counts
 
 
+@pytest.mark.tier(2)
+def test_canceled_async_workflows_learn_of_all_successes_and_finish_their_cleanups():
+    counts = sum((run(seed, changes={"async": True, "guards": True}) for seed in range(4)), Counter())
+
+    assert counts["undone"] >= 4, counts
+
+
 def test_a_step_with_a_failed_input_is_skipped_even_if_its_process_is_killed_at_that_moment():
     assert run(195840649662, may_be_async=False)["replayed"]
 
