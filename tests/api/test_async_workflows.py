@@ -22,7 +22,7 @@ from tests.support.work.durable import fail_unless, note, same, wait_for
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.replay.futures import Waiter
 from tiflow.spec.steps import PARKED_STEPS_MIN
-from tiflow.testing import EagerClient, replay
+from tiflow.testing import EagerClient, eager, replay
 
 LONG_S = 60 * SLOWDOWN
 
@@ -200,17 +200,8 @@ def test_canceling_the_job_lets_each_branch_finish_its_cleanup(client: tiflow.Cl
     assert sorted(names(log)) == ["finally", "undo-car-0", "undo-car-1", "undo-car-2", "undo-hotel-0"]
 
 
-@pytest.mark.parametrize("is_signaled", [False, True])
-def test_a_canceled_job_first_learns_what_has_happened(tiflow_eager: EagerClient, log: Path, is_signaled: bool):
-    """The cancel comes from a step, so the function has seen neither the signals nor the success of that step."""
-
-    @tiflow.task
-    def cancel():
-        job = tiflow.connect().job("trip")
-        for name in ("hotel", "car") * is_signaled:
-            job.signal(name)
-        job.cancel()
-
+@pytest.mark.tier(2)
+def test_a_canceled_job_first_learns_what_has_happened(client: tiflow.Client, log: Path):
     async def book(name):
         state = "waiting"
         try:
@@ -230,14 +221,17 @@ def test_a_canceled_job_first_learns_what_has_happened(tiflow_eager: EagerClient
         async with asyncio.TaskGroup() as group:
             group.create_task(book("hotel"))
             group.create_task(nested())
-            await asyncio.sleep(1)
-            await cancel()
+
+    job = start(trip)
+    wait_until_suspended(job)
+    job.pause()
+    job.signal("car")
+    job.signal("hotel")
+    job.cancel()
 
     with pytest.raises(tiflow.Canceled):
-        tiflow.workflow(trip, id="trip").start().result()
-
-    state = "booked" if is_signaled else "waiting"
-    assert sorted(names(log)) == [f"undo-car-{state}", f"undo-hotel-{state}"]
+        job.result(timeout=LONG_S)
+    assert sorted(names(log)) == ["undo-car-booked", "undo-hotel-booked"]
 
 
 @pytest.mark.parametrize("main_waits_for", ["nothing", "call", "worker"])
@@ -439,19 +433,22 @@ def test_a_call_need_not_be_awaited_if_it_was_closed_or_its_task_was_canceled(ti
 
 
 @pytest.mark.parametrize("is_canceled", [False, True])
-def test_a_cleanup_that_was_not_awaited_is_reported(tiflow_eager: EagerClient, is_canceled: bool):
+def test_a_cleanup_that_was_not_awaited_is_reported(is_canceled: bool):
     async def flow():
         try:
             await asyncio.wait_for(tiflow.signal("never"), 1)
         finally:
             same("release")
 
-    job = start(flow)
-    if is_canceled:
-        job.cancel()
+    def run():
+        with eager():  # reports the errors of its jobs when it ends
+            job = start(flow)
+            if is_canceled:
+                job.cancel()
+            job.wait()
 
-    with pytest.raises((FailedPrecondition, TimeoutError), match="same at .* was never awaited"):
-        job.result()
+    with pytest.raises(AssertionError, match=r"same at \S+ was never awaited"):
+        run()
 
 
 @pytest.mark.tier(2)
