@@ -332,8 +332,7 @@ def _write_code_uses(connection: _Connection, records: Sequence[JobRecord], writ
     for record in {record.uid: record for record in records}.values():
         job = record.job
         if job is not None and job.code in with_blobs:
-            can_be_retried = job.state != "succeeded" and job.type != "calls"
-            key = job.code, Use.RETRY if can_be_retried else Use.SPARE
+            key = job.code, job.use_of_code
             ends_ms[key] = max(ends_ms.get(key, 0), job.ended_at_ms)
     rows = [(digest, int(use), at_ms) for (digest, use), at_ms in ends_ms.items()]
     keep_latest = "ON CONFLICT (digest, use) DO UPDATE SET ended_at_ms = max(ended_at_ms, excluded.ended_at_ms)"

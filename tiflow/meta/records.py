@@ -33,6 +33,13 @@ class JobRow(Struct, frozen=True, kw_only=True, gc=False, array_like=True):
     archived_bytes: int = 0  #: approximate size of the job in the archive, without its code
     info: bytes | None = None  #: msgpack of `JobInfo` if the job has ended
 
+    @property
+    def use_of_code(self) -> Use:
+        """Why a job that has ended keeps the blobs of its code."""
+        if self.state == "succeeded" or self.type == "calls":
+            return Use.SPARE
+        return Use.RETRY
+
 
 class SharedCode(Struct, frozen=True, gc=False):
     """The templates that a job needs. They are stored once, for as long as any job refers to them."""

@@ -56,7 +56,7 @@ from tiflow.views.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttem
 from tiflow.views.events import EventBatch
 from tiflow.views.hosts import HostInfo
 from tiflow.views.job_filter import JobFilter
-from tiflow.views.overview import ClusterOverview, Overview, Problem
+from tiflow.views.overview import ClusterOverview, Overview, Problem, RebuildReport
 from tiflow.views.records import (
     EndedTasks,
     EventPage,
@@ -865,6 +865,14 @@ class FinalizeUpgrade(Request[int], frozen=True):
     """Raise the log format to the format of the masters' release, if it is lower. Return the log format."""
 
     right = Right(ADMIN)
+
+
+class ResumeCluster(Request[RebuildReport], frozen=True):
+    """End the pause that follows a rebuild from the metadata database. Return what the rebuild has lost."""
+
+    right = Right(ADMIN)
+    limits: bool = False  #: whether to resume the limits that the rebuild has paused too
+    dry_run: bool = False
 
 
 class HoldCluster(Request[None], frozen=True):

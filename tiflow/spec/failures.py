@@ -149,7 +149,7 @@ def cut(text: str) -> str:
 
 COPIES_ARE_AWAY = (
     "the task succeeded, but both machines with a copy of its result are offline; start one of them with its data "
-    "directory, or submit the job again if their disks are lost (backups omit the large results of ended jobs)"
+    "directory, or submit the job again if their disks are lost"
 )
 
 

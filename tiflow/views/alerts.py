@@ -8,17 +8,22 @@ from shlex import quote
 
 from tiflow.base.values import is_local_address
 from tiflow.views.health import alone_warning, diagnose, master_warnings
-from tiflow.views.overview import Alert, ClusterOverview, Problem
+from tiflow.views.overview import Alert, ClusterOverview, Overview, Problem
 from tiflow.views.records import HoldInfo, MasterInfo, MetadataInfo, UpgradeInfo
 from tiflow.views.upgrade import obstacles, pending_upgrade
 
 CRITICAL, WARNING, INFO = "critical", "warning", "info"
+CLUSTER_IS_PAUSED = (
+    "the cluster is paused after a rebuild from its database; nothing runs until an administrator has reviewed the "
+    "losses with `tiflow cluster resume`"
+)
+STEPS_ARE_LOST = "its steps were lost in a rebuild, so `tiflow job resume` repeats all of them"
 #: for each problem state: the verb, the command that shows one problem, and the command that lists them all
 _PROBLEMS = {
     "gone": ("is gone", "executor get", "executor list"),
     "unhealthy": ("is unhealthy", "executor get", "executor list"),
     "blocked": ("cannot start", "schedule get", "schedule list"),
-    "stopped": ("cannot continue after the restore", "job get", "job list --state paused"),
+    "stopped": ("is paused", "job get", "job list --state paused"),
     "failed": ("failed", "job get", "job list --state failed"),
     "undelivered": ("needs attention", "job get", "job list --type notification"),
     "failing": ("is failing", "job get", "job list --state running"),
@@ -30,7 +35,7 @@ def alerts_of(overview: ClusterOverview) -> tuple[Alert, ...]:
     """Return the alerts, the most severe first."""
     stale = " --stale" if overview.stale else ""
     silent = f"the leader does not answer {overview.answered_by}" if overview.stale else ""
-    found = [*master_alerts(overview.masters, silent), *storage_alerts(overview.metadata), *_executors(overview)]
+    found = [*master_alerts(overview.masters, silent), *storage_alerts(overview), *_executors(overview)]
     found += (_problem(one, stale) for one in overview.problems)
     for state in filter(_PROBLEMS.__contains__, overview.more):
         kind = next(one.kind for one in overview.problems if one.state == state)
@@ -68,7 +73,10 @@ def master_alerts(masters: Sequence[MasterInfo], other_trouble: str = "") -> Ite
         yield Alert(WARNING, topic, warning, "tiflow raft status")
 
 
-def storage_alerts(database: MetadataInfo) -> Iterator[Alert]:
+def storage_alerts(overview: Overview) -> Iterator[Alert]:
+    database = overview.metadata
+    if overview.paused:
+        yield Alert(CRITICAL, "paused", CLUSTER_IS_PAUSED, "tiflow cluster resume")
     if database.archive_error:
         text = f"the archive of the leader has an error: {database.archive_error}"
         yield Alert(WARNING, "archive", text, "tiflow status -o wide")

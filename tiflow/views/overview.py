@@ -13,7 +13,7 @@ class Problem(Struct, frozen=True):
     kind: str  #: one of "job", "executor", "schedule" or "data"
     name: str  #: id of the job, or name of the executor, the schedule or the project
     #: One of failed, failing, waiting, unhealthy, gone, stopped, blocked, degraded, lost or undelivered. A job is
-    #: stopped if it cannot continue after a restore from the metadata database. A schedule is blocked if it could not
+    #: stopped if it is a workflow that has lost its steps in a rebuild. A schedule is blocked if it could not
     #: start a run. Data is degraded if it has too few copies, and lost if no copy is left. A job or a schedule is
     #: undelivered if its notification failed, even while the delivery is still being retried.
     state: str
@@ -82,6 +82,20 @@ class Overview(Struct, frozen=True):
     #: a few tokens that expire soon, earliest first. Only administrators see other users' tokens
     expiring_tokens: tuple[ExpiringToken, ...] = ()
     acknowledged: tuple[Problem, ...] = ()  #: the most recently acknowledged problems
+    paused: bool = False  #: whether nothing runs until `client.admin.resume`, after a rebuild from the database
+
+
+class RebuildReport(Struct, frozen=True):
+    """What a rebuild from the metadata database has lost, and what that means for the work in the cluster now."""
+
+    paused: bool  #: whether the cluster is still paused
+    lost: tuple[str, ...]  #: everything that a rebuild loses, with the remedies
+    missing_apps: tuple[str, ...]  #: apps that waiting jobs need; the cluster cannot be resumed without them
+    missing_secrets: tuple[str, ...]  #: secrets that jobs wait for
+    paused_workflows: tuple[str, ...]  #: ids of the workflows that repeat all their steps if you resume them
+    paused_limits: tuple[str, ...]  #: limits that hold back their calls
+    active_apps: tuple[str, ...]  #: apps that run once the cluster is resumed
+    active_schedules: tuple[str, ...]  #: schedules that start runs once the cluster is resumed
 
 
 class Alert(Struct, frozen=True):
@@ -89,8 +103,8 @@ class Alert(Struct, frozen=True):
 
     level: str  #: one of "critical" (the cluster cannot schedule tasks), "warning" or "info"
     #: what the alert is about: a `Problem.state`, or one of "masters", "executors", "archive", "metadata", "backup",
-    #: "alone", "joining", "hold", "upgrade", "versions" or "tokens". `tiflow doctor` adds "connection", "credentials"
-    #: and "clock", which are about the client
+    #: "alone", "paused", "joining", "hold", "upgrade", "versions" or "tokens". `tiflow doctor` adds "connection",
+    #: "credentials" and "clock", which are about the client
     topic: str
     text: str  #: what is wrong
     command: str  #: a command that shows details or fixes the problem; "" if there is none

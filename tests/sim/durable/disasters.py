@@ -85,6 +85,7 @@ class Disasters:
             world.model.jobs[job.uid] = KnownJob(identity=known[job.uid], was_canceled=is_stopping)
             world.apply(takeover.restore_job, rows_of_job(old, job.uid) | {"inputs": []})
         world.apply(takeover.finish)
+        world.apply(takeover.resume, with_limits=True)
         world.apply(name_history)
         world.found()
         for job_id in world.submissions:

@@ -91,6 +91,9 @@ class Archive(dict[int, Rows]):
     async def with_id(self, job_id: str) -> Call | None:
         return self.find(job_id)
 
+    async def lost_with_id(self, job_id: str) -> Call | None:
+        return None  # as if the operator had deleted the ended jobs of a lost cluster
+
     async def job(self, job_id: str, uid: int) -> State | None:
         if uid not in self:
             return None

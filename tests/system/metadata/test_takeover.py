@@ -12,16 +12,11 @@ from tests.system.metadata.test_projector import in_database, store_of
 from tiflow.config.master import MasterConfig
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition, OutcomeUnknown
-from tiflow.master.archive.takeover import Takeover, why_it_cannot_continue
-from tiflow.master.views.jobs import restore_note
+from tiflow.master.archive.takeover import Takeover
 from tiflow.meta.tables import JOB_ARCHIVES, open_engine
 from tiflow.meta.takeover import adopt, find
 from tiflow.meta.writer import ForeignWriter
 from tiflow.sched.actions.admin.cluster import name_history
-from tiflow.sched.state.calls import Call, CallRequest, Kind
-from tiflow.sched.state.cluster import Template
-from tiflow.sched.state.options import CallOptions
-from tiflow.spec.limits import LimitSpec
 from tiflow.spec.model import Attachment, Blob
 
 BLOB = Blob("0" * 64, 10)
@@ -62,7 +57,7 @@ async def test_a_takeover_restores_jobs_and_names_those_that_cannot_continue(url
     async with lost.leading(url) as archive:
         lost.start("good")
         bare, done = lost.start("bare"), lost.ended("done")
-        data = lost.start("data", attachments=(Attachment(BLOB),))
+        lost.start("data", attachments=(Attachment(BLOB),))
         await mirrored(archive)
     engine = open_engine(url)
     with engine.begin() as connection:
@@ -73,42 +68,24 @@ async def test_a_takeover_restores_jobs_and_names_those_that_cannot_continue(url
     with capture_logs() as logs:
         assert any([await take_over(new, url) for _ in range(10)])
 
-    assert {entry["job_id"] for entry in logs if entry["event"] == "job_cannot_continue"} == {"bare", "data"}
-    assert {job.request.id: job.is_paused for job in new.state.calls.values()} == {"good": False, "data": True}
-    assert "its uploaded code or data is lost" in restore_note(new.cluster[data.uid])
+    assert {entry["job_id"] for entry in logs if entry["event"] == "job_cannot_continue"} == {"bare"}
+    assert (set(new.state.index.jobs), new.state.cluster_row.is_paused) == ({"good", "data"}, True)
     assert done.uid in {receipt.uid for receipt in new.state.receipts.values()}, "a repeated start runs no job again"
     new.cluster.run(name_history)
     async with new.leading(url) as archive:
         assert await archive.deleted([done.uid]) == [], "executors have the only copy of its files"
         await mirrored(archive)
         assert list((await archive.job("done")).calls) == [done.uid]
+        assert [(await archive.lost_with_id(job_id)).uid for job_id in ("done", "bare")] == [done.uid, bare.uid]
+        await archive.delete("done")
+        assert await archive.lost_with_id("done") is None
     states = {row.id: row.state for row in in_database(url).values()}
-    assert states == {"good": "waiting", "bare": "failed", "done": "canceled", "data": "paused"}
+    assert states == {"good": "waiting", "bare": "failed", "data": "waiting"}
     assert await take_over(new, "sqlite:////no/such/directory.db"), "later leaders do not need the database"
     assert not adopt(engine, before, "newer", []), "another cluster was faster"
     with pytest.raises(ForeignWriter, match="belongs to cluster new"):
         store_of(url, "lost").claim()
     engine.dispose()
-
-
-@pytest.mark.parametrize(
-    ("kind", "template", "reason"),
-    [
-        (Kind.CALL, Template("f"), ""),
-        (Kind.SUBMISSIONS, Template("f"), "its calls and their results are lost"),
-        (Kind.WORKFLOW, Template("f"), "its steps are lost"),
-        (Kind.CALL, Template("f", blobs=(BLOB,)), "its uploaded code or data is lost"),
-        (Kind.CALL, Template("f", options=CallOptions(secrets=("default/db",))), "store default/db again"),
-        (Kind.CALL, Template("shop/send", "v1", blobs=(BLOB,)), "its app is lost; deploy shop again"),
-        (Kind.CALL, Template("f", options=CallOptions(limits=(LimitSpec("default:db"),))), "set db again"),
-        (Kind.CALL, Template("f", options=CallOptions(limits=(LimitSpec("default:db", concurrency=1),))), ""),
-    ],
-)
-def test_a_job_needs_more_than_its_rows(kind: Kind, template: Template, reason: str):
-    job = Call(1, CallRequest(template.name, id="j"), 0, kind=kind)
-    found = why_it_cannot_continue({"calls": [job], "templates": [template]})
-    assert reason in found
-    assert found.count(" lost") == bool(reason)
 
 
 def test_a_database_without_an_owner_cannot_be_taken_over(url: str) -> None:

@@ -53,7 +53,7 @@ ALLOWED = {
     "|(Deploy|Rollback|Pause|Resume|Delete)App"
     "|(Keep|Find|Read|Write)Blobs|GetArguments|RenewLeases|SendSignal|WatchReply|UpgradeJob|SetLimit|StartCall",
     "operator": "SetProject|(Drain|Undrain|Acknowledge)Executor|RaftTransfer|HoldCluster",
-    "admin": "DeleteProject|RaftSnapshot|FinalizeUpgrade|BackupCluster|(Create|List)Tokens?|Revoke.*"
+    "admin": "DeleteProject|RaftSnapshot|FinalizeUpgrade|(Backup|Resume)Cluster|(Create|List)Tokens?|Revoke.*"
     "|CloseJoining|GetAuthority|.*Secrets?|RotateSecretKey|Report(Master|Executor)",
     "executor": "GetCaller|Sessions/Session|IssueCertificate"
     "|(Find|Read|Report)Blobs|RefusePlacement|JoinGang|KeepResult|IsHolderDown",

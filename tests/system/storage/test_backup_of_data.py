@@ -1,10 +1,11 @@
-"""Backups contain the code and data of unfinished jobs and of schedules, or they name what would be lost."""
+"""Backups contain the code and data of all jobs and schedules, or they name what would be lost."""
 
 import json
 import os
 import shutil
 import signal
 from collections.abc import Callable
+from http.client import IncompleteRead
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ import tiflow
 from tests.support.apps import write_app
 from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually, leader_overview
+from tests.system.rest.test_downloads import get
 from tiflow.security.certificates import Authority, create_authority
 
 pytestmark = pytest.mark.tier(2)
@@ -81,7 +83,7 @@ def restore(cluster: Cluster, name: str, *args: object) -> tuple[int, dict[str, 
     return run(cluster, "cluster", "restore", *args, *where, "--peers", cluster.master_addrs)
 
 
-def named(report: dict[str, Any], key: str = "cannot_continue") -> set[str]:
+def named(report: dict[str, Any], key: str = "missing") -> set[str]:
     assert all(one["reason"] and one["remedy"] for one in report[key])
     return {f"{one['kind']} {one['name']}" for one in report[key]}
 
@@ -124,8 +126,7 @@ def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
     new = Cluster(masters=3, executors=0, slots=3)
     needs_key = {"job a", "job payment-a", "app shop", "secret default/card"}
     code, report = run(new, "cluster", "backup", "--verify", backup)
-    omits_results = f"cluster {report['cluster_id']}"
-    assert (code, named(report), named(report, "at_risk")) == (0, set(), needs_key | {omits_results})
+    assert (code, named(report), named(report, "notes")) == (0, set(), {"secret default/card"})
     code, report = restore(new, "m1", backup)
     assert (code, named(report), new.data_dir("m1").exists()) == (5, needs_key, False)
     for name in new.masters:
@@ -142,9 +143,41 @@ def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
         assert client.job(name).result(60) == 7
         assert list(client.job(name).follow("state")) == ["saved", "resumed"]
     assert client.function("shop/report").start().result() == "all is well"
-    with pytest.raises(tiflow.TaskFailed, match="backups omit the large results of ended jobs"):
-        list(client.job("ended").results())
-    assert client.job("ended").info().state == "succeeded"
+    assert list(client.job("ended").results()) == [bytes(100_000)]
+
+
+def test_a_backup_has_the_data_of_archived_jobs_or_fails(new_cluster: Callable[..., Cluster], tmp_path: Path):
+    old = new_cluster(masters=1, executors=1, master_config={"metadata": {"retention": "1s"}})
+    client, fixed, argument = old.client(), tmp_path / "fixed", os.urandom(300_000)
+
+    @tiflow.task
+    def measure(data: bytes) -> int:
+        return len(data + fixed.read_bytes())
+
+    start_map(client, "builtins:bytes", [100_000], id="report").wait(timeout=60)
+    assert start_map(client, measure, [argument], id="failed", retries=0).wait(timeout=60).state == "failed"
+    eventually(lambda: leader_overview(client).archived == 2)
+    whole, partial = tmp_path / "whole", tmp_path / "partial"
+    code, report = run(old, "cluster", "backup", whole)
+    assert (code, report["result"], report["notes"]) == (0, "ok", [])
+
+    for path in (*blob_files(old, "m1"), *blob_files(old, "e1")):
+        if path.stat().st_size < len(argument):
+            path.unlink()
+    new = Cluster(masters=1, executors=1)
+    outcomes = run(old, "cluster", "backup", partial), run(new, "cluster", "backup", "--verify", partial)
+    outcomes += (restore(new, "m1", partial),)
+    assert [code for code, _ in outcomes] == [1, 1, 5]
+    assert all("job report" in named(report) for _, report in outcomes)
+    with pytest.raises((AssertionError, IncompleteRead)):  # an error status, or a download that breaks off
+        get(old, "cluster/backup")
+
+    assert restore(new, "m1", whole)[0] == 0
+    client = new_cluster(new).client()
+    assert list(client.job("report").results()) == [bytes(100_000)]
+    fixed.touch()
+    client.job("failed").retry()
+    assert list(client.job("failed").results()) == [len(argument)]
 
 
 def test_a_move_keeps_the_blobs_of_masters_and_executors_or_is_refused(
@@ -199,8 +232,8 @@ def test_a_move_keeps_the_results_of_ended_jobs_or_is_refused(new_cluster: Calla
     whole, partial = tmp_path / "whole", tmp_path / "partial"
     assert run(old, "cluster", "backup", "--offline", old.data_dir("m1"), whole)[1]["result"] == "ok"
     old.kill_host("e1")
-    _, report = run(old, "cluster", "backup", "--offline", old.data_dir("m1"), partial)
-    assert (report["result"], named(report)) == ("incomplete", {"job ended"})
+    code, report = run(old, "cluster", "backup", "--offline", old.data_dir("m1"), partial)
+    assert (code, report["result"], named(report)) == (1, "incomplete", {"job ended"})
 
     new = Cluster(masters=1, executors=0)
     for code, expected in ((1, run(new, "cluster", "backup", "--verify", partial)), (5, restore(new, "m1", partial))):
@@ -224,7 +257,7 @@ def test_a_restore_is_refused_without_the_ca_that_the_masters_had(
     def outcome(keys: Path) -> tuple[int, list[str]]:
         where = "--data-dir", tmp_path / f"with-{keys.name}", "--advertise-addr", "127.0.0.1:1"
         code, report = run(cluster, "cluster", "restore", backup, *where, "--keys", keys)
-        return code, [one["kind"] for one in report["cannot_continue"]]
+        return code, [one["kind"] for one in report["missing"]]
 
     assert outcome(tmp_path) == outcome(tmp_path / "other") == (5, ["cluster"])
     assert outcome(own) == outcome(tmp_path / "successor") == (0, [])
@@ -251,7 +284,7 @@ def test_incomplete_scheduled_backups_are_reported_and_leave_the_last_complete_o
     cluster.kill("m1")
     assert len([path for path in directory.glob("*.backup") if "incomplete" not in path.name]) == 1
     code, report = run(cluster, "cluster", "backup", "--verify", directory)
-    assert (code, named(report), named(report, "at_risk")) == (1, {"job lost"}, {"job rerun"})
+    assert (code, named(report), named(report, "notes")) == (1, {"job lost"}, {"job rerun"})
     assert named(restore(cluster, "m1", directory)[1]) == {"job lost"}
 
 
@@ -275,5 +308,4 @@ def charge(bank="north", card=os.environ["CARD"]):
     _, report = run(cluster, "cluster", "backup", backup)
 
     assert (report["jobs"], b"hunter2-hunter2" in backup.read_bytes()) == (25, False)
-    assert len(named(report, "at_risk")) == 27, "the jobs, the app and the secret"
-    assert "and 7 more" in cluster.cli("cluster", "backup", "--verify", str(backup)).stdout
+    assert named(report, "notes") == {"secret default/card"}

@@ -6,15 +6,18 @@ import signal
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+import tiflow
 from tests.support.apps import write_app
 from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, channel_of, eventually, leader_overview
 from tests.support.mysql import Server
 from tests.system.faults.test_database_outage import metadata
-from tiflow.errors import FailedPrecondition, NotFound
+from tiflow import Job
+from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
 from tiflow.spec.model import Command, JobSpec, Selector, TaskSpec
@@ -106,9 +109,7 @@ def test_a_new_cluster_restores_the_jobs_from_the_database(
     with pytest.raises(FailedPrecondition, match="has no results"):
         list(client.job("done").results())
     assert (client.job("done").info().uid, client.job("done").info().state) == (done.uid, "succeeded")
-    assert "job_cannot_continue" in logs(cluster)
-    assert client.job("secretive").info().state == "paused"
-    assert "job secretive cannot continue after the restore: its secrets" in cluster.cli("status").stdout
+    assert client.admin.resume().missing_secrets == ("default/db",)
     assert client.job("half").info().uid == half.uid
     assert client.job("paused").info().state == "paused"
     with pytest.raises(NotFound):
@@ -131,6 +132,44 @@ def test_a_new_cluster_restores_the_jobs_from_the_database(
     cluster.wait_leader()
     assert client.job("half").info().state == "succeeded"
     eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0, within_s=30)
+
+
+def test_after_a_rebuild_ids_stay_taken_and_nothing_runs_until_the_cluster_is_resumed(
+    new_cluster: Callable[..., Cluster], tmp_path: Path
+):
+    config = {"keepalive-ttl": "3s", "keepalive-stretch-max": "0s"}
+    cluster = new_cluster(masters=1, executors=1, metadata_url=f"sqlite:///{tmp_path}/db", master_config=config)
+    client, book = cluster.client(), tmp_path / "book"
+
+    def write(name: str, **options: Any) -> Job:
+        return start_command(client, ["sh", "-c", f"echo {name} >> {book}"], id=name, **options)
+
+    write("charge").wait(timeout=60)
+    client.limits.set("mail", rate="1/m", paused=True)
+    newsletter = write("newsletter", limit=tiflow.Limit("mail", rate="100/s"))
+    eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0)
+    lose_all_disks(cluster)
+    restore(cluster)
+    eventually(lambda: "jobs_restored" in logs(cluster))
+    cluster.kill("m1")  # the next leader knows no more than the log
+    cluster.restart("m1")
+    cluster.wait_executors(1, within_s=30)
+
+    with pytest.raises(AlreadyExists):
+        start_command(client, ["true"], id="charge")
+    new = write("new")
+    assert "tiflow cluster resume" in new.info().waiting[0]
+    assert "tiflow cluster resume" in cluster.cli("status").stdout
+    assert not client.admin.diagnose().healthy
+    refused = cluster.cli("cluster", "resume")
+    assert (refused.returncode, "checkpoints" in refused.stdout, leader_overview(client).paused) == (2, True, True)
+
+    cluster.cli("cluster", "resume", "--yes", check=True)
+    new.wait(timeout=60)
+    assert "limit mail is paused" in newsletter.info().waiting[0]
+    client.admin.resume(limits=True)
+    newsletter.wait(timeout=60)
+    assert book.read_text().split() == ["charge", "new", "newsletter"]
 
 
 @pytest.mark.parametrize("choice", ["refuse", "restore"])
@@ -184,7 +223,7 @@ def test_after_a_rebuild_a_job_of_a_project_gets_its_data_and_keeps_its_result_a
     eventually(lambda: "jobs_restored" in logs(cluster))
     cluster.wait_executors(1, within_s=30)
     cluster.add_executor("e2", labels={"later": "1"})
-    client.job("shop:copy").resume()
+    client.admin.resume()
 
     assert list(client.job("shop:copy").results()) == [data]
     eventually((tmp_path / "reported").exists, within_s=30)
@@ -209,8 +248,11 @@ def test_after_a_rebuild_the_jobs_of_an_app_continue_when_it_is_deployed_again(
     eventually(lambda: "jobs_restored" in logs(cluster))
     cluster.add_executor("e2", labels={"later": "1"})
     cluster.wait_executors(2, within_s=30)
-    note = client.job("queued").info().waiting[-1]
+    with pytest.raises(FailedPrecondition, match="these apps would fail: shop;"):
+        client.admin.resume()
     client.apps.deploy(write_app(tmp_path / "app", f"{SHOP}VERSION = 2"))
+    assert set(client.admin.resume(limits=True).paused_workflows) == {"a", "b", "payment-a", "payment-b"}
+    assert "job a is paused: its steps were lost" in cluster.cli("status").stdout
 
     client.job("a").resume()
     client.job("payment-a").signal("pay")
@@ -220,12 +262,10 @@ def test_after_a_rebuild_the_jobs_of_an_app_continue_when_it_is_deployed_again(
     assert client.job("payment-b").result(timeout=120) == ("b", "north", 2), "a child can run before its parent"
     client.job("b").resume()
     assert client.job("b").result(timeout=120) == ("b", "north", 2)
-    client.job("queued").resume()
     assert client.job("queued").result(timeout=120) == 7
     clone = client.start(from_job="payment-a")
     clone.signal("pay")
     assert clone.result(timeout=120) == ("a", "north", 2), "the clone of a child has no parent either"
-    assert note.endswith("database: its app is lost; deploy shop again before you resume it")
 
 
 def test_a_backup_of_a_running_cluster_is_restored_as_another_cluster(

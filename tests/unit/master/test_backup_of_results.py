@@ -1,8 +1,10 @@
-"""The check of a backup finds the durable results of archived jobs."""
+"""The check of a backup finds the blobs of archived jobs."""
 
-from tiflow.master.archive.backup_check import ended_results
+from msgspec.structs import replace
+
+from tiflow.master.archive.backup_check import ended_jobs
 from tiflow.meta.archive_file import ArchivePage
-from tiflow.meta.records import JobRecord, JobRow
+from tiflow.meta.records import JobRecord, JobRow, SharedCode
 from tiflow.sched.machine import Machine
 from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Blob
@@ -15,9 +17,14 @@ def archived(uid: int, use: Use) -> JobRecord:
     return JobRecord(uid, JobRow(**fields), blobs=((KEY.blob, use),))
 
 
-def test_only_the_results_that_the_archive_still_refers_to_are_needed():
+def test_the_values_and_the_code_that_the_archive_still_refers_to_are_found():
+    code = SharedCode("digest", "default", b"", (Blob("1" * 64, 100_000),))
     records = [archived(uid, Use.RESULT) for uid in (1, 2, 3)]
-    records += [JobRecord(2), archived(3, Use.RETRY), archived(4, Use.SPARE)]
+    failed = archived(3, Use.RETRY)
+    records += [JobRecord(2), replace(failed, job=replace(failed.job, state="failed", code="digest"), code=code)]
     pages = [ArchivePage(at, at + 1, ((at + 1, record),)) for at, record in enumerate(records)]
 
-    assert ended_results(Machine().state, pages) == [("job-1", [KEY])]
+    assert ended_jobs(Machine().state, pages) == [
+        ("job-1", {KEY: Use.RESULT}),
+        ("job-3", {KEY: Use.RETRY, Key("default", code.blobs[0]): Use.RETRY}),
+    ]

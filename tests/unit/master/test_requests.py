@@ -63,6 +63,7 @@ WRITES = {
     "RaftSnapshot",
     "RaftTransfer",
     "RerunLost",
+    "ResumeCluster",
     "ResumeJob",
     "ResumeSchedule",
     "RetryJob",

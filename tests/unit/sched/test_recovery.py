@@ -8,16 +8,18 @@ import pytest
 from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import Cluster, own
 from tiflow.errors import AlreadyExists, FailedPrecondition, Unavailable
-from tiflow.sched.actions import archive, jobs, retries, workflows
+from tiflow.sched.actions import archive, jobs, limits, retries, workflows
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import key_of
 from tiflow.sched.actions.recovery import takeover, unarchiving
+from tiflow.sched.actions.schedules import backfills
 from tiflow.sched.entries import cluster_of
 from tiflow.sched.leader import ARCHIVE_PAUSE_MS, SchedulerLeader
 from tiflow.sched.machine import rows_of_job
 from tiflow.sched.state.calls import Code, Outcome, Phase
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.options import CallOptions, FollowUp
+from tiflow.spec.deployed.apps import Timing
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.steps import CALL, StepSpec
 
@@ -199,7 +201,7 @@ def test_a_workflow_is_archived_although_the_deletion_of_its_project_has_removed
 # ---- a lost cluster
 
 
-def take_over(lost: Cluster) -> Cluster:
+def take_over(lost: Cluster, *, resumes: bool = True) -> Cluster:
     cluster = Cluster()
     cluster.now_ms = lost.now_ms
     unfinished = [uid for uid in sorted(lost.state.index.jobs.values()) if lost[uid].outcome is None]
@@ -209,12 +211,72 @@ def take_over(lost: Cluster) -> Cluster:
         cluster.commit(*(partial(takeover.restore_job, rows=rows_of_job(lost.state, uid)) for uid in unfinished))
     cluster.run(takeover.finish)
     cluster.join(slots=8)
+    if resumes:
+        cluster.run(takeover.resume, with_limits=True)
     return cluster
+
+
+def test_nothing_runs_or_fails_until_the_cluster_is_resumed() -> None:
+    lost = cluster_with_workflow()
+    lost.deploy("v1", Template("app/f"))
+    uids = [lost.start(), lost.start("app/f")]
+    workflow = lost.start("w")
+    cluster = take_over(lost, resumes=False)
+    uids.append(cluster.start(id="new"))
+
+    cluster.leader = SchedulerLeader(cluster.state, cluster.conditions)
+    cluster.advance(60_000)
+    cluster.deploy("v2", Template("app/f"), Template("app/tick", timing=Timing("* * * * *")))
+    cluster.advance(60_000)
+    assert [job.phase for job in cluster.state.calls.values() if job.uid != workflow] == [Phase.QUEUED] * 3
+
+    cluster.run(takeover.resume)
+    assert [cluster[uid].phase for uid in uids] == [Phase.RUNNING] * 3
+    assert cluster[workflow].phase is Phase.PAUSED
+
+
+def test_resuming_lifts_the_pause_of_a_limit_only_on_request_and_never_the_pause_of_a_user() -> None:
+    lost = cluster_with_workflow()
+    specs = [LimitSpec(f"default:{name}", concurrency=1) for name in ("free", "mail", "bare", "of-app")]
+    limits_of_jobs = [specs[0], specs[1], LimitSpec("default:bare")]
+    lost.run(limits.define, "default", specs)
+    uids = [lost.start(overrides=own(limits=(spec,))) for spec in limits_of_jobs]
+    cluster = take_over(lost, resumes=False)
+    cluster.deploy("v1", Template("app/f", options=CallOptions(limits=(specs[3],))))
+    uids.append(cluster.start("app/f", id="new"))
+    cluster.run(limits.set_limit, "default", "default:mail", is_paused=True)
+
+    cluster.run(takeover.resume)
+    assert [cluster[uid].phase for uid in uids] == [Phase.QUEUED] * 4
+    cluster.run(takeover.resume, with_limits=True)
+    assert [cluster[uid].phase for uid in uids] == [Phase.RUNNING, Phase.QUEUED, Phase.QUEUED, Phase.RUNNING]
+
+
+def test_a_backfill_neither_reuses_the_ids_of_a_lost_cluster_nor_takes_its_times_for_missing() -> None:
+    def backfill(cluster: Cluster, token: str, *only: str) -> str:
+        (schedule,) = cluster.state.schedules.values()
+        times = backfills.select(schedule, "1970-01-02", "1970-01-02", only, cluster.state.clock.wall_ms)
+        cluster.run(backfills.start, schedule.name, token, times)
+        cluster.advance(1_000)
+        uid = max(cluster.state.index.jobs.values())
+        cluster.report(uid)
+        return cluster.id_of(uid)
+
+    template = Template("app/daily", timing=Timing("0 0 * * *"))
+    lost = cluster_with_workflow()
+    lost.advance(3 * 86_400_000)
+    lost.deploy("v1", template)
+    ids = [backfill(lost, token) for token in ("a", "b")]
+    cluster = take_over(lost)
+    cluster.deploy("v1", template)
+
+    with pytest.raises(FailedPrecondition, match="cannot tell which earlier times have run"):
+        backfill(cluster, "c", "missing")
+    assert backfill(cluster, "c") not in ids
 
 
 def test_restored_jobs_start_from_their_beginning_with_their_keys_unless_they_need_a_user() -> None:
     lost = cluster_with_workflow()
-    lost.deploy("v1", Template("app/f"))
     running = lost.start(overrides=own(limits=(LIMIT,)))
     phases = {
         running: Phase.RUNNING,
@@ -222,7 +284,6 @@ def test_restored_jobs_start_from_their_beginning_with_their_keys_unless_they_ne
         lost.start(items=3): Phase.OPEN,
         lost.start(delay_ms=60_000): Phase.DELAYED,
         lost.start("w"): Phase.PAUSED,
-        lost.start("app/f"): Phase.PAUSED,
         lost.start(client="gone"): Phase.FAILED,
         lost.start(id="canceled"): Phase.CANCELED,
     }

@@ -29,7 +29,7 @@ _keys_option = click.option(
     help="Directory that contains secret-keys/ and tls/ from an old master, such as its data directory.",
 )
 
-RISKS_SHOWN = 20  #: without --keys, every waiting call of an app with a secret is at risk
+NOTES_SHOWN = 20  #: each secret and each running map may have a note
 
 
 @command()
@@ -53,14 +53,15 @@ RISKS_SHOWN = 20  #: without --keys, every waiting call of an app with a secret 
 def backup(file: str, data_dir: Path | None, executor_dir: tuple[Path, ...], verify: bool, keys: Path | None) -> int:
     """Back up the cluster to FILE, or verify a backup.
 
-    A backup contains jobs, schedules, projects, executors and archived jobs, and the code and data of unfinished jobs
-    and schedules. It contains no keys. For regular backups, see [backup] in the masters' settings.
+    A backup contains the masters' state and archive, and the code, arguments, step values and durable results of all
+    jobs. It contains no keys. If anything is missing, the command writes the rest, lists what is missing, and exits
+    with code 1. For regular backups, see [backup] in the masters' settings.
 
-    To move a cluster without losing any change, stop all masters and back up each of them with --offline, which also
-    saves the large results of ended jobs. Leave the executors running, because code and data are read from them. If
+    To move a cluster without losing any change, stop all masters and back up each of them with --offline. Leave the
+    executors running, because code and data are read from them. If
     the master's settings contain ca-path, cert-path or key-path, pass the same --ca-path, --cert-path and --key-path.
 
-    --verify restores FILE under $TMPDIR, and lists the jobs and schedules that could not continue. FILE may also be a
+    --verify restores FILE under $TMPDIR, and lists what is missing. FILE may also be a
     URL, or a directory of regular backups. The exit code is 1 if a restore would lose something. Missing keys count
     as a loss only if you pass --keys.
 
@@ -80,10 +81,8 @@ def backup(file: str, data_dir: Path | None, executor_dir: tuple[Path, ...], ver
     if verify:
         return _verify(file, keys)
     if data_dir:
-        save(_offline_parts(data_dir, executor_dir), Path(file))
-    else:
-        save(connect().admin.backup(), Path(file))
-    return 0
+        return save(_offline_parts(data_dir, executor_dir), Path(file))
+    return save(connect().admin.backup(), Path(file))
 
 
 def _offline_parts(data_dir: Path, executor_dirs: Iterable[Path]) -> Iterable[bytes]:
@@ -121,8 +120,8 @@ def _credentials(data_dir: Path, ca_path: str, cert_path: str, key_path: str) ->
     return None
 
 
-def save(parts: Iterable[bytes], file: Path) -> None:
-    """Write a backup, and show what it contains and what is missing."""
+def save(parts: Iterable[bytes], file: Path) -> int:
+    """Write a backup, and show what it contains and what is missing. Return the exit code."""
     from tiflow.master.archive import backup as backup_file
 
     with _disk_errors(file):
@@ -131,12 +130,11 @@ def save(parts: Iterable[bytes], file: Path) -> None:
         found = {"file": str(file), "size": file.stat().st_size} | facts(made.backup, made.machine.state)
         findings = backup_file.inspect(made)
     if findings.lacks:
-        echo(
-            f"warning: {file} lacks {findings.lacks}; only other masters or older backups may contain them", err=True
-        )
+        echo(f"error: {file} lacks {findings.lacks}; only other masters or older backups may contain them", err=True)
     elif not findings.is_complete:
-        echo(f"warning: {file} lacks code or data of jobs or schedules; other backups may contain them", err=True)
+        echo(f"error: {file} lacks code or data of jobs or schedules; other backups may contain them", err=True)
     show_facts(found, findings)
+    return 0 if findings.is_complete else 1
 
 
 def _verify(source: str, keys: Path | None) -> int:
@@ -290,15 +288,15 @@ def show_facts(facts: dict[str, Any], findings: "BackupFindings", *, is_refused:
     archive = f"without {findings.lacks}" if findings.lacks else "included"
     facts = facts | {"archive": archive}
     losses = [one for one in findings.problems if one.is_loss]
-    risks = [one for one in findings.problems if not one.is_loss]
-    risks.sort(key=lambda one: one.kind == "job")  # many jobs must not hide a missing CA
-    if print_data(facts | {"cannot_continue": losses, "at_risk": risks, "result": result}):
+    notes = [one for one in findings.problems if not one.is_loss]
+    notes.sort(key=lambda one: one.kind == "job")  # many jobs must not hide a missing CA
+    if print_data(facts | {"missing": losses, "notes": notes, "result": result}):
         return
     if "size" in facts:
         facts["size"] = size(facts["size"])
     lines = [(name.replace("_", " "), str(value)) for name, value in facts.items()]
-    lines += [("cannot continue", str(one)) for one in losses]
-    lines += [("at risk", str(one)) for one in risks[:RISKS_SHOWN]]
-    if len(risks) > RISKS_SHOWN:
-        lines.append(("at risk", f"and {len(risks) - RISKS_SHOWN:,} more; --json lists all of them"))
+    lines += [("missing", str(one)) for one in losses]
+    lines += [("note", str(one)) for one in notes[:NOTES_SHOWN]]
+    if len(notes) > NOTES_SHOWN:
+        lines.append(("note", f"and {len(notes) - NOTES_SHOWN:,} more; --json lists all of them"))
     print_fields([*lines, ("result", result)])

@@ -1,19 +1,22 @@
 """`tiflow cluster`: cluster maintenance."""
 
+import sys
+
 import click
 
 from tiflow.cli.admin.backup import backup, restore
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.options import DurationType
-from tiflow.cli.common.output import print_data, print_fields, print_outcome
+from tiflow.cli.common.output import echo, print_data, print_fields, print_outcome, shows_data
 from tiflow.rpc.api import HOLD_MS_MAX, HOLD_MS_MIN
 from tiflow.views.alerts import describe_hold
+from tiflow.views.overview import RebuildReport
 
 
 @click.group(cls=Group)
 def cluster() -> None:
-    """Back up, restore, hold and upgrade the cluster.
+    """Back up, restore, resume, hold and upgrade the cluster.
 
     \b
     Example: tiflow cluster backup tiflow.backup
@@ -55,6 +58,55 @@ def close_joining() -> None:
 
 cluster.add_command(backup)
 cluster.add_command(restore)
+
+
+@cluster.command()
+@click.option("--limits", is_flag=True, help="Also resume the limits that the rebuild has paused.")
+@click.option("--dry-run", is_flag=True, help="Only list the losses.")
+@click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation. Required without a terminal.")
+def resume(*, limits: bool, dry_run: bool, yes: bool) -> None:
+    """Resume the cluster after a rebuild from MySQL.
+
+    The command lists what the rebuild has lost, and asks before it lets jobs run. Restored workflows stay paused,
+    because they would repeat all their steps. Limits stay paused too, because the database does not know which of
+    them you had paused. --limits resumes the limits that have values, unless you have paused them again.
+
+    \b
+    Example: tiflow cluster resume --limits
+    """
+    admin = connect().admin
+    report = admin.resume(dry_run=True)
+    if not shows_data():
+        _print_losses(report)
+    if dry_run:
+        print_data(report)
+        return
+    if not yes and (shows_data() or not sys.stdin.isatty()):
+        raise click.UsageError("cannot ask for confirmation; read the losses with --dry-run, then add --yes")
+    if not yes and not click.confirm("Resume the cluster?", err=True):
+        raise click.ClickException("not confirmed; nothing has changed")
+    report = admin.resume(limits=limits)
+    print_outcome(report, "the cluster is resumed")
+    if report.paused_workflows:
+        echo(f"workflows that stay paused until `tiflow job resume ID`: {len(report.paused_workflows):,}", err=True)
+    if report.paused_limits:
+        echo(
+            f"limits that stay paused until `tiflow limit set NAME --resume`: {len(report.paused_limits):,}", err=True
+        )
+
+
+def _print_losses(report: RebuildReport) -> None:
+    print_fields(
+        [
+            ("lost", "\n".join(report.lost)),
+            ("missing apps", ", ".join(report.missing_apps)),
+            ("missing secrets", ", ".join(report.missing_secrets)),
+            ("paused workflows", ", ".join(report.paused_workflows)),
+            ("paused limits", ", ".join(report.paused_limits)),
+            ("active apps", ", ".join(report.active_apps)),
+            ("active schedules", ", ".join(report.active_schedules)),
+        ]
+    )
 
 
 @cluster.command()

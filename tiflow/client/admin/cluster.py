@@ -20,7 +20,7 @@ from tiflow.views.attempts import PlacedTask
 from tiflow.views.events import ClusterEvent
 from tiflow.views.executors import STATES, matches
 from tiflow.views.health import leader_of
-from tiflow.views.overview import ClusterOverview, Dashboard, Diagnosis, Problem
+from tiflow.views.overview import ClusterOverview, Dashboard, Diagnosis, Problem, RebuildReport
 from tiflow.views.records import ExecutorInfo, HoldInfo, MasterInfo
 
 OVERVIEW_S_MAX = 2.5  #: a master waits up to 1 s for other masters that hang
@@ -203,6 +203,22 @@ class Admin:
             FailedPrecondition: A master runs an older release or is unreachable. Nothing has changed.
         """
         return self._masters.call(api.FinalizeUpgrade())
+
+    def resume(self, *, limits: bool = False, dry_run: bool = False) -> RebuildReport:
+        """Resume the cluster after a rebuild from the metadata database, and return what the rebuild has lost.
+
+        Restored workflows stay paused, because they would repeat all their steps.
+
+        Args:
+            limits: Also resume the limits that the rebuild has paused, if they have values.
+            dry_run: Only return the report.
+
+        Raises:
+            FailedPrecondition: The cluster was not rebuilt, or waiting jobs need an app that is not deployed.
+        """
+        check_type("limits", limits, bool)
+        check_type("dry_run", dry_run, bool)
+        return self._masters.call(api.ResumeCluster(limits, dry_run))
 
     def backup(self) -> Iterator[bytes]:
         """Yield a backup of the masters' state in chunks. `tiflow cluster backup` writes them to a file."""

@@ -141,6 +141,7 @@ class Services:
             api.RaftStatus: self.masters.raft_status,
             api.RaftTransfer: self.masters.raft_transfer,
             api.FinalizeUpgrade: self.masters.finalize_upgrade,
+            api.ResumeCluster: self.masters.resume_cluster,
             api.HoldCluster: self.masters.hold_cluster,
             api.RaftSnapshot: self.masters.raft_snapshot,
             api.InspectMaster: self.hosts.inspect_master,

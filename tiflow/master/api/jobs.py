@@ -134,7 +134,7 @@ class JobService:
         state = self._context.state
         if job_id in state.index.jobs:
             return state.calls[state.index.jobs[job_id]]
-        return await archive.with_id(job_id)
+        return await archive.with_id(job_id) or await archive.lost_with_id(job_id)
 
     async def started_info(self, receipt: Receipt) -> JobInfo:
         """Return the reply to a start. If the request is a repeat, the job may be archived or deleted."""
@@ -176,9 +176,6 @@ class JobService:
             found = tuple(explanations(leader, job))
             waiting = (*preparing, *(explanation.summary for explanation in found))
             info = replace(info, preparing=preparing, explanations=found, waiting=waiting)
-        note = views.restore_note(job)
-        if note:
-            info = replace(info, waiting=(*info.waiting, f"paused by the restore from the metadata database: {note}"))
         if leader is not None and info.running:
             info = replace(info, usage=await usage.of_job(state, leader.sessions, job))
         return info

@@ -4,18 +4,21 @@ import os
 
 from tiflow import __version__
 from tiflow.base.values import normal_address
-from tiflow.errors import InvalidArgument, redact
+from tiflow.errors import FailedPrecondition, InvalidArgument, redact
 from tiflow.master.api.storage import StorageService
+from tiflow.master.archive.rebuild_report import rebuild_report
 from tiflow.master.context import Context
 from tiflow.master.replica.upgrade import Upgrade, UpgradeTimer
 from tiflow.master.sessions.leases import margin_s
 from tiflow.raft.api import NodeStatus
 from tiflow.rpc import api
 from tiflow.sched.actions.admin.cluster import extend_hold
+from tiflow.sched.actions.recovery import takeover
 from tiflow.sched.state.cluster import FORMAT
 from tiflow.security.principal import Caller
 from tiflow.store.holder import Holder
 from tiflow.views.health import mark_silent
+from tiflow.views.overview import RebuildReport
 from tiflow.views.records import (
     MasterInfo,
     PeerInfo,
@@ -92,6 +95,21 @@ class MasterService:
 
     async def finalize_upgrade(self, request: api.FinalizeUpgrade, caller: Caller) -> int:
         return await self.upgrade.finalize(caller.name)
+
+    async def resume_cluster(self, request: api.ResumeCluster, caller: Caller) -> RebuildReport:
+        state = await self._context.read()
+        if not state.cluster_row.restored_from:
+            raise FailedPrecondition("this cluster is not paused, because it was not rebuilt from a database")
+        report = await rebuild_report(state)
+        if request.dry_run:
+            return report
+        if report.paused and report.missing_apps:
+            raise FailedPrecondition(
+                f"the jobs of these apps would fail: {', '.join(report.missing_apps)}; deploy the apps first, or "
+                "pause or cancel their jobs"
+            )
+        await self._proposer.propose(takeover.resume, with_limits=request.limits)
+        return await rebuild_report(self._context.state)
 
     async def hold_cluster(self, request: api.HoldCluster, caller: Caller) -> None:
         masters = tuple(normal_address(address, "new-masters") for address in request.new_masters)

@@ -22,7 +22,7 @@ from tiflow.master.monitoring.activity import Activity
 from tiflow.master.monitoring.gauges import count_executors
 from tiflow.master.views.executors import trouble_of
 from tiflow.master.views.job_index import JobIndex
-from tiflow.master.views.jobs import job_info, restore_note
+from tiflow.master.views.jobs import has_lost_steps, job_info
 from tiflow.master.views.problems import (
     ALL_EXECUTORS,
     ALL_PROJECTS,
@@ -45,6 +45,7 @@ from tiflow.security.principal import ADMIN, JOIN, OPERATOR, Caller, Principal
 from tiflow.security.tokens import EXPIRY_WARNING_MS
 from tiflow.spec import names
 from tiflow.spec.model import DAY_MS, NOTIFICATION
+from tiflow.views.alerts import STEPS_ARE_LOST
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.overview import ExpiringToken, Overview, Problem
 from tiflow.views.records import JobInfo, MetadataInfo
@@ -110,6 +111,7 @@ class OverviewService:
             open_join=self._open_join.info(),
             expiring_tokens=expiring_tokens(state.tokens.values(), principal, now_ms),
             acknowledged=tuple(seen[:EACH_MAX]),
+            paused=cluster.is_paused,
         )
 
     async def acknowledge(self, request: api.Acknowledge, caller: Caller) -> tuple[Problem, ...]:
@@ -259,11 +261,11 @@ def expiring_tokens(tokens: Iterable[AccessToken], principal: Principal, now_ms:
 
 
 def _stopped_jobs(state: State, index: JobIndex, principal: Principal) -> list[Problem]:
-    """Return the jobs that a restore from the metadata database has paused, because they cannot simply continue."""
+    """Return the workflows that a rebuild from the metadata database has paused."""
     if not state.cluster_row.restored_from:
         return []
     jobs = [state.calls[uid] for uid in index.oldest(principal.projects, "paused", PAUSED_MAX)]
-    return [Problem("job", job.request.id, "stopped", restore_note(job)) for job in jobs if restore_note(job)]
+    return [Problem("job", job.request.id, "stopped", STEPS_ARE_LOST) for job in jobs if has_lost_steps(job)]
 
 
 def _queued_jobs(state: State, principal: Principal) -> Iterator[int]:

@@ -10,20 +10,22 @@ from typing import Any
 import structlog
 from msgspec import msgpack
 
+from tiflow.daemon.pacing import in_slices
 from tiflow.daemon.tasks import Scope
-from tiflow.errors import InvalidArgument, NotFound, NotLeader, PermissionDenied
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, NotLeader, PermissionDenied, Unavailable
 from tiflow.master.archive import backup as backup_file
 from tiflow.master.archive.archive import Archive, Retention
 from tiflow.master.archive.backup_download import as_file
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.scheduled_backups import ScheduledBackups
 from tiflow.master.blobs import for_backup
+from tiflow.master.blobs.references import References, add_archived
 from tiflow.master.context import Context
 from tiflow.meta.archive_file import ArchiveFile, Keep
 from tiflow.raft import backup
 from tiflow.rpc import api
 from tiflow.security.principal import Caller
-from tiflow.spec.data.blobs import Key
+from tiflow.spec.data.blobs import Use
 
 log = structlog.get_logger()
 
@@ -120,35 +122,46 @@ class StorageService:
                 self.archive = None
 
     def backup_cluster(self, request: api.BackupCluster, caller: Caller) -> AsyncIterator[bytes]:
-        parts = self._backup_parts()
-        return as_file(parts) if request.as_file else parts
+        if request.as_file:
+            return as_file(self._backup_parts(_refuse_download))
+        return self._backup_parts()
 
     async def _backup_parts(
         self, on_missing: Callable[[str], None] = lambda reason: None
     ) -> AsyncGenerator[bytes, None]:
         """Yield the parts of a backup of the current state; see `backup_file`. Missing data does not abort the
-        backup, because everything else must still be saved. `on_missing` is called with the reason."""
+        backup, because everything else must still be saved. `on_missing` is called with the reason, and may raise."""
 
         def note_missing(reason: str) -> None:
             log.error("backup_incomplete", throttle="backup", reason=reason)
             on_missing(reason)
 
         await self._raft.barrier()
-        if self.archive is None:
+        archive = self.archive
+        if archive is None:
             raise NotLeader(None)
-        async with self.archive.without_expiry():
+        async with archive.without_expiry():
             blobs = self._context.leader.blobs
-            wanted = await for_backup.wanted_blobs(blobs.rows)
+            found = await blobs.rows.find()
             # there is no await between these reads, so they all describe the same state
             node, slices = self._raft.status(), self._machine.snapshot()
             head = backup.head(backup.online(node, self._members))
             until = self._machine.state.cluster_row.archive_changes
-            with for_backup.leased(blobs.catalog, wanted):
+            await add_archived(self._context.replica, found, archive)
+            if not found.has_archive:
+                raise Unavailable("the leader cannot read its archive; `tiflow status` shows why")
+
+            # A lease counts for the quota of its project, so the blobs that the cluster may evict get no lease.
+            needed = [key for key, (use, _) in found.uses.items() if use >= Use.RESULT]
+            lost = next((key for key in needed if not blobs.catalog.holders(*key)), None)
+            if lost is not None and blobs.knows_holders:  # before the first part, a download can still report it
+                note_missing(for_backup.describe_missing(lost))
+            with for_backup.leased(blobs.catalog, needed):
                 async for part in _state_parts(head, slices):
                     yield part
                 for part in backup_file.authority_parts(Path(self._config.data_dir)):
                     yield part
-                async for part in self._blob_parts(wanted, note_missing):
+                async for part in self._blob_parts(found, note_missing):
                     yield part
             position = 0
             while position < until:
@@ -157,15 +170,16 @@ class StorageService:
                 for part in backup_file.page_parts(page):
                     yield part
 
-    async def _blob_parts(self, wanted: dict[Key, bool], on_missing: Callable[[str], None]) -> AsyncIterator[bytes]:
+    async def _blob_parts(self, found: References, on_missing: Callable[[str], None]) -> AsyncIterator[bytes]:
         context = self._context
-        for key, is_needed in wanted.items():
+        async for key, (use, _) in in_slices(found.uses.items()):
             try:
                 async for data in for_backup.from_cluster(key, lambda: context.leader.blobs, context.channels):
                     yield backup_file.blob_part(key, data)
             except NotFound as error:
-                if is_needed:
+                if for_backup.is_owed(context.leader.blobs.catalog, key, use):
                     on_missing(str(error))
+                    yield backup_file.blob_part(key, b"")
 
     # ---- other masters
 
@@ -177,6 +191,13 @@ class StorageService:
     def _check_master(self, cluster_id: str, caller: Caller) -> None:
         if not (caller.forwarded and cluster_id and cluster_id == self._raft.cluster_id):
             raise PermissionDenied("only the other masters of this cluster may call this method")
+
+
+def _refuse_download(reason: str) -> None:
+    """Nobody checks a download, so it must fail instead of being incomplete."""
+    raise FailedPrecondition(
+        f"the backup would be incomplete: {reason}; `tiflow cluster backup FILE` saves the rest, and names the jobs"
+    )
 
 
 async def _state_parts(head: bytes, slices: Iterable[bytes]) -> AsyncIterator[bytes]:

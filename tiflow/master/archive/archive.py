@@ -24,7 +24,7 @@ from tiflow.sched.actions.recovery import unarchiving
 from tiflow.sched.actions.recovery.code import Rows
 from tiflow.sched.leader import Action
 from tiflow.sched.machine import Applied
-from tiflow.sched.state.calls import Call
+from tiflow.sched.state.calls import Call, CallRequest
 from tiflow.sched.state.state import State
 from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Millis
@@ -157,6 +157,22 @@ class Archive:
         if found is None or found.job.uid in self._machine.state.calls:
             return None
         return found.state.calls[found.job.uid]
+
+    async def lost_with_id(self, job_id: str) -> Call | None:
+        """Return the job with this id that a lost cluster has left in the metadata database.
+
+        Such a job never expires, so its id stays taken until a user deletes the job. Raises Unavailable.
+        """
+        cluster = self._machine.state.cluster_row
+        if not cluster.restored_from or self.mirror is None:
+            return None
+        try:
+            job = await self.mirror.read(partial(_read_call, job_id=job_id))
+        except Unavailable as error:
+            raise Unavailable(f"cannot check whether job {job_id} has run before the rebuild: {error}") from None
+        if job is None or job.uid > cluster.histories[1].after:
+            return None
+        return job
 
     async def job(self, job_id: str, uid: int = 0) -> State | None:
         """Return a state that contains only this job, which is archived or has expired; None if there is no such
@@ -410,6 +426,16 @@ def _read_expired(history: MirrorReader, job_id: str, uid: int) -> State | None:
     state = rows.state_of(rows.unpack(record))
     state.is_expired = True
     return state
+
+
+def _read_call(history: MirrorReader, job_id: str) -> Call | None:
+    job = history.find(job_id)
+    if job is None:
+        return None
+    state = _read_expired(history, job_id, job.uid)
+    if state is None:  # its rows are lost, but its id is still taken
+        return Call(job.uid, CallRequest("", id=job_id), 0)
+    return state.calls[job.uid]
 
 
 def _read_batches(history: MirrorReader, uid: int) -> list[unarchiving.ReturnedRows]:

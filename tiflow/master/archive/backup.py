@@ -4,7 +4,7 @@ A backup that contains only the state uses the format of `raft.backup`. Any othe
 
     state                       the state, in the format of `raft.backup`
     authority                   the certificate of the CA, if the masters have created their own; never its key
-    blobs/PROJECT/SHA256/SIZE   a blob; it counts as missing if it is truncated, because its holders failed midway
+    blobs/PROJECT/SHA256/SIZE   a blob; an empty or truncated member means that the backup owes it, but lacks it
     archive/POSITION            msgpack of a `ArchivePage`
 
 The leader first streams the parts of `raft.backup`, and then the other members of the ZIP file. Each part of a member
@@ -48,7 +48,7 @@ from tiflow.sched.machine import ArchiveUpdate
 from tiflow.sched.state.cluster import History
 from tiflow.sched.state.state import State
 from tiflow.security.files import write_file
-from tiflow.spec.data.blobs import Key
+from tiflow.spec.data.blobs import Key, Use
 from tiflow.store.files import BlobFiles, Incoming
 
 PART: Final = b"TIFPART1"
@@ -124,9 +124,11 @@ def parts_of_member(data_dir: Path, executors: backup_blobs.ExecutorAccess) -> I
     yield made.state
     yield from authority_parts(data_dir)
     with DirectoryLock(directory), closing(ArchiveFile(directory)) as file:
-        ended = backup_check.ended_results(state, _pages_of_member(file, state, updates))
-        results = {key for _, keys in ended for key in keys}
-        for key, data in backup_blobs.from_stopped_master(data_dir, state, results, made.cluster_id, executors):
+        uses: dict[Key, Use] = {}
+        for _, job_uses in backup_check.ended_jobs(state, _pages_of_member(file, state, updates)):
+            for key, use in job_uses.items():
+                uses[key] = max(use, uses.get(key, use))
+        for key, data in backup_blobs.from_stopped_master(data_dir, state, uses, made.cluster_id, executors):
             yield blob_part(key, data)
         for page in _pages_of_member(file, state, updates):
             yield from page_parts(page)
@@ -164,7 +166,7 @@ class BackupReader:
             self.position = int(self._page_names[-1].removeprefix("archive/")) if self._page_names else 0
             self.backup = backup.decode(self._zip.read("state"), path) if self._zip else backup.load(path)
             self.authority = self._zip.read("authority") if self._zip and "authority" in self._names else b""
-            self.blobs = _blobs_in(self._zip) if self._zip else set()
+            self.blobs, self.missing_blobs = _blobs_in(self._zip.infolist() if self._zip else ())
 
     @cached_property
     def machine(self) -> ReplicaMachine:
@@ -223,15 +225,15 @@ class BackupReader:
             raise InvalidArgument(f"{self.path}: is damaged ({error}); copy it again, or back up again") from None
 
 
-def _blobs_in(file: zipfile.ZipFile) -> set[Key]:
-    """Raises ValueError, also for a name that could lead out of the store."""
-    blobs = set()
-    for member in file.infolist():
+def _blobs_in(members: Iterable[zipfile.ZipInfo]) -> tuple[set[Key], set[Key]]:
+    """Return the complete and the missing blobs. Raises ValueError, also for a name that leads out of the store."""
+    complete, missing = set[Key](), set[Key]()
+    for member in members:
         if member.filename.startswith("blobs/"):
             _, project, sha256, size = member.filename.split("/")
-            if member.file_size == int(size):
-                blobs.add(convert((project, (sha256, member.file_size)), Key))
-    return blobs
+            keys = complete if member.file_size == int(size) else missing
+            keys.add(convert((project, (sha256, int(size))), Key))
+    return complete, missing
 
 
 class BackupFindings(Struct, frozen=True):
@@ -254,7 +256,7 @@ class WouldLose(FailedPrecondition):
 
 def inspect(newest: BackupReader, others: Sequence[BackupReader] = (), keys: Sequence[Path] = ()) -> BackupFindings:
     """Check the state in `newest` against the data in all the backups. `keys` are directories that hold keys, laid
-    out like a master's data directory. Without `keys`, anything that needs a key is reported, but not as a loss."""
+    out like a master's data directory. Without `keys`, the keys are reported, but not as a loss."""
     state, readers = newest.machine.state, (newest, *others)
     lacks = ""
     if newest.missing_changes:
@@ -267,7 +269,7 @@ def inspect(newest: BackupReader, others: Sequence[BackupReader] = (), keys: Seq
     available = Available(blobs, key_ids)
     problems = [
         *backup_check.problems(state, available),
-        *backup_check.of_results(newest.backup, backup_check.ended_results(state, newest.pages()), blobs),
+        *backup_check.of_ended_jobs(state, newest.pages(), newest.missing_blobs - blobs),
         *backup_check.of_authority(newest.backup.cluster_id, newest.authority, authority),
     ]
     return BackupFindings(lacks, problems)

@@ -6,7 +6,7 @@ leader to ask, so it takes all blobs in that master's store, and asks the execut
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from msgspec import Struct
@@ -17,7 +17,7 @@ from tiflow.rpc import api
 from tiflow.rpc.to_peers import Channels
 from tiflow.sched.state.state import State
 from tiflow.security.tls import Credentials
-from tiflow.spec.data.blobs import PART_BYTES, Key, Route
+from tiflow.spec.data.blobs import PART_BYTES, Key, Route, Use
 from tiflow.store.files import BlobFiles
 from tiflow.store.holder import READ_S_MAX
 
@@ -58,12 +58,11 @@ class ExecutorAccess(Struct, frozen=True):
 
 
 def from_stopped_master(
-    data_dir: Path, state: State, results: set[Key], cluster_id: str, executors: ExecutorAccess
+    data_dir: Path, state: State, ended: dict[Key, Use], cluster_id: str, executors: ExecutorAccess
 ) -> Iterator[tuple[Key, bytes]]:
-    """Yield the parts of all intact blobs of a master, and of the needed blobs that only executors have. `results`
-    are the durable results of ended jobs, which are needed too. Raises OSError."""
-    needed = {key for needs in needs_of(state) for key in needs.blobs}
-    needed |= results
+    """Yield the parts of all intact blobs of a master, and of the needed blobs that only executors have. `ended`
+    has the blobs of the ended jobs. Raises OSError."""
+    needed = ended | {key: Use.ACTIVE for needs in needs_of(state) for key in needs.blobs}
     lineage, own, found = [history.id for history in state.lineage(cluster_id)], data_dir / "blobs", set[Key]()
     for store in (own, *executors.stores):
         for key, path in BlobFiles(str(store), 0).intact_files(lineage):
@@ -73,19 +72,23 @@ def from_stopped_master(
             with open(path, "rb") as file:
                 for _ in range(0, max(1, key.blob.size_bytes), PART_BYTES):
                     yield key, file.read(PART_BYTES)
-    if missing := needed - found:
-        yield from _from_running_executors(sorted(missing), state, executors)
+    missing = {key: use for key, use in sorted(needed.items()) if key not in found}
+    if missing:
+        yield from _from_running_executors(missing, state, executors)
 
 
 def _from_running_executors(
-    keys: Iterable[Key], state: State, executors: ExecutorAccess
+    uses: dict[Key, Use], state: State, executors: ExecutorAccess
 ) -> Iterator[tuple[Key, bytes]]:
     known = sorted(state.executors.values(), key=lambda one: not one.is_alive)
     routes = {Route(one.uid, one.address): one for one in known}
     channels = Channels(executors.credentials)
     with asyncio.Runner() as runner:
         try:
-            for key in keys:
+            for key, use in uses.items():
+                # Only a leader knows which blobs were evicted. Spare blobs often are, so they are not owed.
+                if use > Use.SPARE:
+                    yield key, b""
                 download = Download(key, channels)
                 for route in list(routes):
                     try:

@@ -1,4 +1,4 @@
-"""Finds the jobs and schedules of a backup that could not continue after a restore, and lost results. No I/O."""
+"""Finds the jobs and schedules of a backup that could not continue after a restore, or would lack data. No I/O."""
 
 from collections.abc import Container, Iterable, Iterator
 
@@ -9,7 +9,6 @@ from tiflow.master.views.results import present_ranges, results_from
 from tiflow.master.work import blobs, payloads
 from tiflow.master.work.outcomes import decode_result
 from tiflow.meta.archive_file import ArchivePage
-from tiflow.raft.backup import Backup
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.machine import rows_of_job
 from tiflow.sched.state.calls import Call, Code, Kind
@@ -28,7 +27,7 @@ class BackupProblem(Struct, frozen=True):
     name: str
     reason: str
     remedy: str
-    #: whether a restore loses it, and so requires --allow-loss; if not, the outcome depends on more than the backup
+    #: whether a restore loses it, and so requires --allow-loss; if not, no backup ever contains it
     is_loss: bool = True
 
     def __str__(self) -> str:
@@ -119,52 +118,49 @@ def problems(state: State, available: Available) -> Iterator[BackupProblem]:
         yield BackupProblem("secret", "", name, reason, remedy, is_loss=key_ids is not None)
 
 
-def ended_results(state: State, archive: Iterable[ArchivePage]) -> list[tuple[str, list[Key]]]:
-    """Return the id of each ended job that has durable results in blobs, with these blobs."""
-    by_uid: dict[int, tuple[str, list[Key]]] = {}
+def ended_jobs(state: State, archive: Iterable[ArchivePage]) -> list[tuple[str, dict[Key, Use]]]:
+    """Return the id of each ended job that refers to blobs, with these blobs, including those of its code."""
+    by_uid: dict[int, tuple[str, dict[Key, Use]]] = {}
+    code: dict[str, tuple[Blob, ...]] = {}  # by digest
 
-    def replace_job(uid: int, job_id: str, project: str, uses: Iterable[tuple[Blob, Use]]) -> None:
+    def replace_job(uid: int, job_id: str, project: str, uses: dict[Blob, Use]) -> None:
         by_uid.pop(uid, None)
-        keys = [Key(project, blob) for blob, use in uses if use == Use.RESULT]
-        if keys:
-            by_uid[uid] = job_id, keys
+        if uses:
+            by_uid[uid] = job_id, {Key(project, blob): use for blob, use in uses.items()}
 
     for page in archive:
         for _, record in page.changes:
-            if record.job is None:
+            if record.code is not None:
+                code[record.code.digest] = record.code.blobs
+            row = record.job
+            if row is None:
                 by_uid.pop(record.uid, None)
             else:
-                replace_job(record.uid, record.job.id, record.job.project, record.blobs)
+                of_code = dict.fromkeys(code.get(row.code, ()), row.use_of_code)
+                replace_job(record.uid, row.id, row.project, of_code | dict(record.blobs))
     for job_id, uid in state.index.jobs.items():
         job, uses = state.calls[uid], {}
         if job.outcome is not None:
-            uses = blobs.uses_of_rows(rows_of_job(state, uid), blobs.use_of(job))
-        replace_job(uid, job_id, job.request.project, uses.items())
+            rows, use = rows_of_job(state, uid), blobs.use_of(job)
+            uses = dict.fromkeys(blobs.of_code(rows), use) | blobs.uses_of_rows(rows, use)
+        replace_job(uid, job_id, job.request.project, uses)
     return list(by_uid.values())
 
 
-def of_results(
-    made: Backup, results: Iterable[tuple[str, list[Key]]], kept: Container[Key]
-) -> Iterator[BackupProblem]:
-    """Yield the problems with the `ended_results` that are not among `kept`.
-
-    An offline backup promises to lose nothing. An online backup omits these results by design, so its restore must
-    not need --allow-loss, which would also accept every other loss.
-    """
-    missing = [(job_id, keys[0].project) for job_id, keys in results if not all(key in kept for key in keys)]
-    if not made.online:
-        remedy = (
-            "restore it together with the backups of all other masters, or back up again while the executors are "
-            "running (--executor-dir reads stopped ones); if the old cluster had already dropped it, use --allow-loss"
-        )
-        for job_id, project in missing:
-            yield BackupProblem(
-                "job", project, job_id, "has ended, and its large result is not in the backup", remedy
-            )
-    elif missing:
-        reason = f"online backups omit the large results of ended jobs ({len(missing):,}, such as {missing[0][0]})"
-        remedy = "only the copies on executors survive a restore; to keep all results, back up with --offline"
-        yield BackupProblem("cluster", "", made.cluster_id, reason, remedy, is_loss=False)
+def of_ended_jobs(state: State, archive: Iterable[ArchivePage], missing: set[Key]) -> Iterator[BackupProblem]:
+    """Yield the ended jobs that refer to `missing` blobs, which the backup owes but lacks."""
+    if not missing:
+        return
+    remedy = (
+        "back up again while the machines with its data are running (--executor-dir reads stopped executors), or add "
+        "the backups of other masters; if the data is gone for good, delete the job, or restore with --allow-loss"
+    )
+    for job_id, uses in ended_jobs(state, archive):
+        keys = missing.intersection(uses)
+        if keys:
+            size = terminal.size(sum(key.blob.size_bytes for key in keys))
+            reason = f"has ended, and {size} of its results, arguments and code are not in the backup"
+            yield BackupProblem("job", min(keys).project, job_id, reason, remedy)
 
 
 def of_authority(cluster_id: str, expected: bytes, found: bytes | None) -> Iterator[BackupProblem]:
@@ -192,10 +188,10 @@ def _of_needs(needs: Needs, locked: Container[str], available: Available) -> Ite
         )
         yield BackupProblem(*subject, f"{size} of its code and data are not in the backup", remedy)
     names = sorted(name for name in needs.secrets if name in locked)
-    if names:
+    if names and available.key_ids is not None:
         reason = f"needs the secret {', '.join(names)}, whose key is in no backup"
         remedy = f"{_KEYS_REMEDY}, or store the secret again"
-        yield BackupProblem(*subject, reason, remedy, is_loss=available.key_ids is not None)
+        yield BackupProblem(*subject, reason, remedy)
 
 
 def _of_map(state: State, job: Call) -> Iterator[BackupProblem]:

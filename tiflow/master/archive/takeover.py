@@ -21,7 +21,6 @@ from tiflow.master.archive import rows
 from tiflow.master.replica.clocks import check_clock_for_restore
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
-from tiflow.master.work import blobs, payloads
 from tiflow.meta.connection import reader_of
 from tiflow.meta.job_records import PAGE_JOBS
 from tiflow.meta.records import JobRecord
@@ -29,11 +28,9 @@ from tiflow.meta.schema import UnknownSchema
 from tiflow.meta.sql import chunks, reason
 from tiflow.meta.takeover import LostCluster, adopt, find, foreign_jobs
 from tiflow.sched.actions.recovery import takeover
-from tiflow.sched.actions.recovery.code import Rows
-from tiflow.sched.state.calls import Kind
 from tiflow.sched.state.cluster import Receipt
 from tiflow.spec.keys import FENCES_PER_MS
-from tiflow.spec.names import bare
+from tiflow.views.alerts import CLUSTER_IS_PAUSED
 
 RETRY_S = 0.5
 CHECK_S_MAX = 2.0  #: a new cluster waits this long for its database before it accepts jobs
@@ -121,21 +118,20 @@ class Takeover:
 
         uids = await asyncio.to_thread(history.unfinished)
         unrestored: list[int] = []
-        done = stopped = 0
+        done = 0
         while done < len(uids):
             records = await asyncio.to_thread(history.records, uids[done : done + PAGE_JOBS])
             done += len(records)
             # The actions are queued in the order of the uids, so the source of an input comes first.
             for record, obstacle in zip(records, await asyncio.gather(*map(self._restore, records)), strict=True):
-                if obstacle and record.job is not None:
+                if obstacle and record.job is not None and record.uid not in state.calls:
                     log.error("job_cannot_continue", job_id=record.job.id, reason=obstacle)
-                    stopped += 1
-                if record.uid not in state.calls and obstacle:
                     unrestored.append(record.uid)
         if not await _retry_while_unavailable(partial(adopt, self._engine, lost, self._cluster_id, unrestored)):
             return False
         jobs = len(uids) - len(unrestored)
-        log.warning("jobs_restored", lost_cluster_id=lost.cluster_id, jobs=jobs, cannot_continue=stopped)
+        log.warning("jobs_restored", lost_cluster_id=lost.cluster_id, jobs=jobs, cannot_continue=len(unrestored))
+        log.warning("cluster_paused", reason=CLUSTER_IS_PAUSED)
         return True
 
     async def _restore(self, record: JobRecord) -> str:
@@ -144,46 +140,11 @@ class Takeover:
             job_rows = rows.unpack(record)
         except Unavailable as error:
             return str(error)
-        obstacle = why_it_cannot_continue(job_rows)
         try:
-            await self._proposer.propose_internal(takeover.restore_job, job_rows, obstacle=obstacle)
+            await self._proposer.propose_internal(takeover.restore_job, job_rows)
         except Rejected as error:
             return str(error)
-        return obstacle
-
-
-def why_it_cannot_continue(job_rows: Rows) -> str:
-    """Describe what a job needs besides its rows, with the remedy. Return "" if it needs nothing."""
-    (job,) = job_rows["calls"]
-    if job.stop is not None or job.cleanup_from:
         return ""
-    if job.kind is Kind.SUBMISSIONS:
-        return "its calls and their results are lost; run its program again"
-    templates = job_rows.get("templates", ())
-    own_code = [template for template in templates if not template.version]  # a deploy restores any other code
-    options = [one.options for one in templates if not one.version or one.name == job.request.function]
-    if job.request.overrides is not None:
-        options.append(job.request.overrides.values)
-    functions = [job.request.function]
-    functions += [one.function for some in options for one in (some.on_failure, some.on_success) if one is not None]
-
-    reasons = []
-    if job.kind is Kind.WORKFLOW:
-        reasons.append("its steps are lost, so resuming it repeats all of them")
-    apps = {bare(function.partition("/")[0]) for function in functions if payloads.is_deployed(function)}
-    if apps:
-        reasons.append(f"its app is lost; deploy {', '.join(sorted(apps))} again before you resume it")
-    if blobs.of_code({"templates": own_code}) or blobs.uses_of_rows(job_rows, blobs.use_of(job)):
-        reasons.append("its uploaded code or data is lost unless an executor still has it; otherwise submit it again")
-    secrets = {name for some in options for name in some.secrets}
-    if secrets:
-        reasons.append(f"its secrets are lost; store {', '.join(sorted(secrets))} again before you resume it")
-    limits = [limit for some in options for limit in some.limits]
-    undefined = {limit.name for limit in limits} - {limit.name for limit in limits if not limit.is_reference}
-    if undefined and not apps:
-        names = ", ".join(sorted(name.partition(":")[2] for name in undefined))
-        reasons.append(f"its limits are lost; set {names} again, and resume them before you resume the job")
-    return "; ".join(reasons)
 
 
 async def _retry_while_unavailable(work: Callable[[], T], event: str = "restore_delayed") -> T:

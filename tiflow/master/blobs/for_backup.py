@@ -10,21 +10,23 @@ from time import monotonic
 from tiflow.errors import NotFound, ResourceExhausted, TiflowError
 from tiflow.master.archive.backup_blobs import Download
 from tiflow.master.blobs.catalog import Catalog
-from tiflow.master.blobs.references import BlobRows
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.rpc.to_peers import Channels
-from tiflow.spec.data.blobs import Key
+from tiflow.spec.data.blobs import Key, Use
 
 HOLDERS_WAIT_S = 0.1
 
 
-async def wanted_blobs(rows: BlobRows) -> dict[Key, bool]:
-    """Return the blobs of the unfinished jobs, the schedules and the apps, and whether each blob is indispensable.
+def is_owed(catalog: Catalog, key: Key, use: Use) -> bool:
+    """Whether a backup is incomplete without a blob.
 
-    The state changes during the search, so capture the state for the backup as soon as this function returns.
+    The cluster may evict the blobs below `Use.RESULT`, so a backup owes them only while a holder still has them.
     """
-    found = await rows.find()
-    return dict.fromkeys(found.changed, False) | dict.fromkeys(found.active, True)
+    return use >= Use.RESULT or bool(catalog.holders(*key))
+
+
+def describe_missing(key: Key) -> str:
+    return f"no running executor or master has the data {key.blob.sha256} of project {key.project}"
 
 
 @contextmanager
@@ -53,7 +55,7 @@ async def from_cluster(
         blobs = replicator()
         holders = set(blobs.catalog.holders(*key)).intersection(blobs.places().live) - failed
         if not holders and blobs.knows_holders:
-            raise NotFound(f"no running executor or master has the data {key.blob.sha256} of project {key.project}")
+            raise NotFound(describe_missing(key))
         if not holders:
             await asyncio.sleep(HOLDERS_WAIT_S)
             continue

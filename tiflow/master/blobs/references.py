@@ -274,10 +274,11 @@ class _ReferenceScan:
                 self.found.scheduled.add(Key(project, blob))
 
 
-async def find_references(replica: Replica, rows: BlobRows, archive: Archive) -> References:
-    """The archive is read last, so it has every job that has left the state in the meantime. It also still has a job
+async def add_archived(replica: Replica, found: References, archive: Archive) -> None:
+    """Add the blobs of the archive to the result of `BlobRows.find`.
+
+    The archive is read last, so it has every job that has left the state in the meantime. It also still has a job
     that has returned to the state."""
-    found = await rows.find()
     now_ms, ended_after_ms = replica.proposer.wall_ms(), 0
     if found.changed:
         async for key in in_slices(found.changed):
@@ -304,4 +305,3 @@ async def find_references(replica: Replica, rows: BlobRows, archive: Archive) ->
             # The job can still be retried, but its old data must not fill a disk that new work needs, so the data is
             # spare. The later time makes the quota evict the data of all succeeded jobs first.
             found.add(key, Use.SPARE, now_ms + ended_at_ms)
-    return found

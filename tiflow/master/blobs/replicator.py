@@ -23,7 +23,7 @@ from tiflow.master.archive.archive import Archive
 from tiflow.master.blobs.catalog import Catalog, CatalogEntry
 from tiflow.master.blobs.census import Census
 from tiflow.master.blobs.copies import CopyTarget, Places
-from tiflow.master.blobs.references import BlobRows, References, find_references
+from tiflow.master.blobs.references import BlobRows, References, add_archived
 from tiflow.master.replica.replica import Replica
 from tiflow.master.sessions.session import Session
 from tiflow.master.sessions.tickets import ticket_for
@@ -405,7 +405,8 @@ class BlobReplicator:
         catalog, state = self.catalog, self._replica.state
         leased = (state.calls[uid] for one in self._returning for uid in state.index.leased_on(one))
         awaited = {call.request.project for call in leased if call.count == 1}  # see `_note_returns`
-        found = await find_references(self._replica, self.rows, self._archive)
+        found = await self.rows.find()
+        await add_archived(self._replica, found, self._archive)
         self._has_references = bool(found.uses) or not found.has_archive
         may_remove = found.has_archive and began_s > self._settled_s
         # without all leases and all archived jobs, any blob may still be needed

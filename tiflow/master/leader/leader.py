@@ -37,6 +37,7 @@ from tiflow.sched.machine import Applied
 from tiflow.sched.plan.fit import Conditions
 from tiflow.sched.plan.planner import Planner
 from tiflow.sched.state.calls import Call
+from tiflow.spec.deployed.apps import DESCRIBE_APP
 from tiflow.spec.model import Python
 
 REVIEW_S = 1.0  #: interval at which the leader checks for changes that no log entry announces
@@ -80,6 +81,7 @@ class Leader:
             self._is_secret_usable,
             self.blobs.local_bytes,
             has_worker=self._has_worker,
+            checks_deploy=self._checks_deploy,
             is_entry_late=self._proposer.is_entry_late,
         )
         self.refusals = Refusals(term, self.conditions, self.waits)
@@ -161,6 +163,12 @@ class Leader:
 
     def _has_worker(self, call: Call) -> bool:
         return isinstance(payloads.task_spec_of(self.term.state, call).work, Python)
+
+    def _checks_deploy(self, call: Call) -> bool:
+        if payloads.is_deployed(call.request.function):  # its template may be missing
+            return False
+        work = payloads.task_spec_of(self.term.state, call).work
+        return isinstance(work, Python) and work.function == DESCRIBE_APP
 
     def _is_secret_usable(self, name: str) -> bool:
         return is_usable(self._machine.state, self._secrets.key_ids, name)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from tiflow.base.terminal import size, span
 from tiflow.base.values import show_duration
-from tiflow.master.views.jobs import task_counts
+from tiflow.master.views.jobs import has_lost_steps, task_counts
 from tiflow.master.work.input_jobs import responsible_input
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.outcomes import limit_text
@@ -32,6 +32,7 @@ from tiflow.sched.state.state import Clock, State
 from tiflow.spec.names import bare
 from tiflow.spec.selectors import selects, show
 from tiflow.spec.steps import ANY, SIGNAL
+from tiflow.views.alerts import CLUSTER_IS_PAUSED, STEPS_ARE_LOST
 from tiflow.views.records import Explanation, Filter
 
 NAMES_MAX = 5  #: reserved executors that an explanation lists by name
@@ -69,7 +70,16 @@ def explain_job(state: State, conditions: Conditions, job: Call, clock: Clock) -
     text = f"{counts.waiting} of {counts.total} tasks wait: "
     subject = _Subject("", counts.waiting, counts.total, text)
 
-    if job.is_paused:
+    is_held = state.index.is_paused and not conditions.checks_deploy(job)
+    if is_held:
+        yield _held_explanation(
+            subject._replace(text=""), _Held("paused", CLUSTER_IS_PAUSED, "tiflow cluster resume")
+        )
+    if has_lost_steps(job):
+        yield _held_explanation(subject._replace(text=""), _Held("paused", STEPS_ARE_LOST, "tiflow job resume"))
+    elif is_held:
+        return
+    elif job.is_paused:
         if counts.waiting:
             yield _held_explanation(subject, _Held("paused", "the job is paused"))
     elif job.phase in HELD_BACK:

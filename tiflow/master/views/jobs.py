@@ -314,11 +314,9 @@ def follow_up_of(job: Call) -> tuple[str, bool] | None:
     return None
 
 
-def restore_note(job: Call) -> str:
-    """Return why a restore from the metadata database has paused a job; "" if it has not."""
-    if not (job.is_paused and job.notes and job.notes[-1].event is Event.RESTORED):
-        return ""
-    return job.notes[-1].text
+def has_lost_steps(job: Call) -> bool:
+    """Whether a job is a workflow that a rebuild from the metadata database has paused."""
+    return job.kind is Kind.WORKFLOW and job.is_paused and bool(job.notes) and job.notes[-1].event is Event.RESTORED
 
 
 def data_bytes(state: State, job: Call) -> int:

@@ -103,7 +103,7 @@ def set_limit(
     if rate is not None:
         limit = replace(limit, set_rate=rate)
     if is_paused is not None:
-        limit = replace(limit, is_paused=is_paused)
+        limit = replace(limit, is_paused=is_paused, is_pause_assumed=False)
     return state.limits.put(limit)
 
 
@@ -123,7 +123,10 @@ def _new_limit(state: State, project: str, spec: LimitSpec) -> LimitRow:
         raise ResourceExhausted(
             f"project {project} can have at most {most} limits; use one limit with a key instead of many names"
         )
-    return LimitRow(spec.name, spec, project=project, check_at_ms=state.clock.now_ms + state.bounds.unused_kept_ms)
+    limit = LimitRow(spec.name, spec, project=project, check_at_ms=state.clock.now_ms + state.bounds.unused_kept_ms)
+    if state.index.is_paused:
+        return replace(limit, is_paused=True, is_pause_assumed=True)
+    return limit
 
 
 def _check_compatible(state: State, limit: LimitRow, spec: LimitSpec, app: str) -> None:

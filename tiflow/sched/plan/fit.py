@@ -36,6 +36,7 @@ class Reason(Enum):
     """Why a call cannot start. The comments name the subject of the obstacle."""
 
     # These reasons hold on every executor.
+    CLUSTER_PAUSED = auto()
     APP_PAUSED = auto()  #: the app
     PROJECT_MEMORY = auto()  #: the project
     PROJECT_STALLED = auto()  #: the project, many of whose tasks wait for room for their values
@@ -94,6 +95,8 @@ class Conditions(Struct, frozen=True):
     full: dict[str, set[str]] = {}  #: by project, the executors on which its files use too much of the disk
     #: returns whether a call runs in a worker process that stays warm, which a command does not
     has_worker: Callable[[Call], bool] = lambda call: False
+    #: returns whether a call only imports a new version of an app, which must be possible in a paused cluster
+    checks_deploy: Callable[[Call], bool] = lambda call: False
     warmth: dict[Bucket, Warmth] = {}  #: only the planner changes it
     #: Returns whether the log entry that is being made has taken too long, because the leader is short of CPU. Each
     #: loop that adds to the entry then ends, once it has had ROUNDS_MIN rounds.
@@ -135,6 +138,8 @@ def demand_of(state: State, lane: Lane) -> Demand | None:
 
 def lane_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obstacle | None:
     """Return what keeps all queues of a lane from starting on any executor."""
+    if state.index.is_paused and not conditions.checks_deploy(demand.call):
+        return Obstacle(Reason.CLUSTER_PAUSED)
     if demand.template.app in state.index.paused_apps:
         return Obstacle(Reason.APP_PAUSED, demand.template.app)
     project = find_project(state, demand.lane.project)

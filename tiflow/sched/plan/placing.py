@@ -11,6 +11,7 @@ from tiflow.sched.plan import fit, seats, warmth
 from tiflow.sched.plan.fit import Conditions, Demand, Obstacle, Reason
 from tiflow.sched.plan.seats import IsWanted
 from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, Seat
+from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.index import Bucket
 from tiflow.sched.state.queues import Lane
 from tiflow.sched.state.state import State
@@ -36,6 +37,8 @@ def serve(
     queues = state.index.lanes[lane]
     call = state.calls[queues[keys].head]
     template, options = template_of(state, call), options_of(state, call)
+    if template is None and state.index.is_paused:  # it must not fail before its app was deployed again
+        return Blocked(Obstacle(Reason.CLUSTER_PAUSED), Demand(lane, call, Template(lane.function), options))
     if grants.move_if_misplaced(state, call, template, options):
         return None
     assert template is not None

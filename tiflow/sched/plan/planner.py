@@ -211,7 +211,7 @@ class Planner:
         for table, key, old in state.journal[self._followed_writes :]:
             if table is state.calls:
                 self._follow_call(old, table.get(key))
-            elif table is state.apps:
+            elif table is state.apps or (table is state.cluster and old is not None and old.is_paused):
                 self.wake_all()
             elif table is state.limits:
                 self._waker.wake_groups(key, Awaited.ROOM)  # a lane that is blocked now must release its reservation

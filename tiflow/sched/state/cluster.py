@@ -60,6 +60,8 @@ class Cluster(Record, frozen=True):
     restored_from: str = ""  #: the id of the lost cluster whose jobs this cluster has taken over
     is_restoring: bool = False  #: whether more jobs of that cluster may follow
     histories: tuple[History, ...] = ()  #: oldest first; empty if the cluster was never restored
+    restored_at_ms: Millis = 0  #: wall clock at which the takeover began
+    is_paused: bool = False  #: whether calls wait until an operator has seen what the takeover could not restore
 
 
 class KeyParameter(Record, frozen=True):
@@ -140,6 +142,8 @@ class LimitRow(Record, frozen=True):
     hides_keys: bool = False
     project: str = DEFAULT_PROJECT
     check_at_ms: Millis = 0
+    #: Whether it is paused only because the lost cluster may have paused it. A user's pause or resume resets this.
+    is_pause_assumed: bool = False
 
     @property
     def concurrency(self) -> int:

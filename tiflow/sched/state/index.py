@@ -21,6 +21,7 @@ from tiflow.sched.state.access import Secret
 from tiflow.sched.state.calls import ENDED, HELD_BACK, Call, CallRequest, Kind, Lease, Phase, Role, Seat
 from tiflow.sched.state.cluster import (
     App,
+    Cluster,
     Drain,
     Executor,
     Faults,
@@ -181,6 +182,7 @@ class Index:
         self.template_uses = Counter[tuple[str, str]]()
         self.limit_uses = Counter[str]()
         self.paused_apps: dict[str, None] = {}
+        self.is_paused = False  #: `Cluster.is_paused`, which the planner reads without a function call
 
         self.scheduled: dict[str, str] = {}  #: by deployed function, the name of the schedule that it declares
         self.planned_schedules: SortedSet[tuple[Millis, str]] = SortedSet()  #: `planned_at_ms` and name
@@ -505,6 +507,9 @@ class Index:
     def _charge_code(self, project: str, size_bytes: int) -> None:
         self.charge(project, size_bytes)
         self.usage[project].code_bytes += size_bytes
+
+    def move_cluster(self, old: Cluster | None, new: Cluster | None) -> None:
+        self.is_paused = new is not None and new.is_paused
 
     def count_app(self, app: App, sign: int) -> None:
         self.usage[app.project].apps += sign

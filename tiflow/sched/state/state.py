@@ -129,6 +129,7 @@ class State:
         A row that a bug keeps out of the indexes is skipped. Its call may never run, but the master can still start.
         """
         index = self.index = Index()
+        self.cluster.reindex = index.move_cluster
         self.calls.reindex = index.move_call
         self.chunks.reindex = _recount(index.count_chunk)
         self.pages.reindex = _recount(index.count_page)

@@ -51,7 +51,7 @@ async def get_overview(call: RouteRequest) -> Summary:
     raft = await get_raft(call)  # first, because it waits for masters that hang
     overview, page = await call.ask(api.GetOverview()), await call.ask(api.ListJobs(JOBS_MAX))
     jobs = [job_view(job) for job in page.jobs]
-    alerts = [*master_alerts(raft.masters), *storage_alerts(overview.metadata)]
+    alerts = [*master_alerts(raft.masters), *storage_alerts(overview)]
     return Summary(**asdict(overview), raft=raft, caller=await get_caller(call), newest_jobs=jobs, alerts=alerts)
 
 

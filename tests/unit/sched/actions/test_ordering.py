@@ -91,8 +91,7 @@ def test_a_restore_keeps_keys_and_lines_even_before_the_app_is_deployed(cluster:
     restored.run(takeover.finish)
     restored.deploy("v1", template)
     restored.join(slots=4)
-    for uid in reversed(uids):
-        restored.run(jobs.set_paused, restored.id_of(uid), is_paused=False)
+    restored.run(takeover.resume, with_limits=True)
     assert running(restored) == uids[::2]
 
 

@@ -77,6 +77,7 @@ def _restore_limits(state: State, project: str, specs: Iterable[LimitSpec], chec
         if spec.name in state.limits:
             continue
         if spec.is_reference:  # its values are unknown, so its calls wait until a user sets them and resumes it
-            state.limits.put(LimitRow(spec.name, spec, is_paused=True, project=project, check_at_ms=check_at_ms))
+            limit = LimitRow(spec.name, spec, is_paused=True, project=project, check_at_ms=check_at_ms)
+            state.limits.put(replace(limit, is_pause_assumed=state.index.is_paused))
         else:
             limits.define(state, project, [spec])

@@ -3,6 +3,9 @@
 The leader commits `begin`, then `restore_receipts` and `restore_job` as often as needed, and then `finish`. It serves
 no requests and registers no executors until then. Each action is safe to repeat, so a new leader starts again from
 the beginning. The database has no results of items and no steps, so each job starts from its beginning.
+
+The database has no apps, secrets, limits or schedules either. So the cluster stays paused until an operator has
+recreated them and calls `resume`. Meanwhile, no call starts, schedules skip their times, and new limits begin paused.
 """
 
 from collections.abc import Iterable
@@ -10,8 +13,8 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition
-from tiflow.sched.actions import calls, inputs, jobs, ordering
-from tiflow.sched.actions.lookup import options_of, template_of
+from tiflow.sched.actions import calls, inputs, jobs, limits, ordering
+from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.actions.recovery.code import Rows, restore_code
 from tiflow.sched.actions.recovery.sources import restore_input
 from tiflow.sched.state.calls import Call, Code, Event, Kind, Note, Outcome
@@ -39,7 +42,7 @@ def begin(state: State, cluster_id: str, origin: str, next_uid: int) -> None:
     state.next_uid = max(state.next_uid, next_uid)
     histories = History(cluster_id), History("", after=state.next_uid - 1)
     cluster = replace(cluster, origin=origin, restored_from=cluster_id, is_restoring=True, histories=histories)
-    state.cluster.put(cluster)
+    state.cluster.put(replace(cluster, restored_at_ms=state.clock.wall_ms, is_paused=True))
 
 
 def has_had_jobs(state: State) -> bool:
@@ -48,6 +51,16 @@ def has_had_jobs(state: State) -> bool:
 
 def finish(state: State) -> None:
     state.cluster.put(replace(state.cluster_row, is_restoring=False))
+
+
+def resume(state: State, *, with_limits: bool = False) -> None:
+    """Let calls start. `with_limits` also resumes the limits that have values and that no user has paused."""
+    state.cluster.put(replace(state.cluster_row, is_paused=False))
+    if not with_limits:
+        return
+    for limit in list(state.limits.values()):
+        if limit.is_pause_assumed and (limit.concurrency or limit.rate):
+            limits.set_limit(state, limit.project, limit.id, is_paused=False)
 
 
 def restore_receipts(state: State, receipts: Iterable[Receipt]) -> None:
@@ -60,16 +73,11 @@ def restore_receipts(state: State, receipts: Iterable[Receipt]) -> None:
             state.receipts.put(replace(receipt, check_at_ms=check_at_ms))
 
 
-def restore_job(state: State, rows: Rows, *, obstacle: str = "") -> Call:
+def restore_job(state: State, rows: Rows) -> Call:
     """Restore a job from its rows in the tables `calls`, `inputs` and `templates`, and return it.
 
     Restore jobs in the order of their uids, so that the source of an input comes first, and ordered limits keep their
-    order. A job is paused if it cannot simply continue: if it is a workflow, whose steps would all run again, or if
-    its app must be deployed first.
-
-    Args:
-        obstacle: What the job needs that was lost, such as blobs or secrets. This pauses the job too, and becomes the
-            text of its note.
+    order. A workflow is paused, because all its steps would run again.
 
     Raises:
         AlreadyExists: Another job has the id.
@@ -85,7 +93,7 @@ def restore_job(state: State, rows: Rows, *, obstacle: str = "") -> Call:
         state.projects.put(Project(project))
 
     job = restore_code(state, _at_beginning(state, lost), rows.get("templates", ()), ())
-    if obstacle or job.kind is Kind.WORKFLOW or template_of(state, job) is None:
+    if job.kind is Kind.WORKFLOW:
         job = replace(job, is_paused=True)
     if jobs.end_of_delay(job) > state.clock.wall_ms:
         job = replace(job, start_at_ms=jobs.end_of_delay(job))
@@ -95,7 +103,7 @@ def restore_job(state: State, rows: Rows, *, obstacle: str = "") -> Call:
         restore_input(state, row)
     job = jobs.with_inputs(state, job, sum(row.outcome is None for row in inputs.inputs_of(state, job.uid)))
 
-    job = calls.with_note(state, job, Event.RESTORED, text=obstacle)
+    job = calls.with_note(state, job, Event.RESTORED)
     store = calls.wait if job.kind is Kind.CALL else jobs.store_owner
     job = store(state, job)
     saved = (template for template in rows.get("templates", ()) if template.name == job.request.function)

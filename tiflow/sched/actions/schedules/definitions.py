@@ -163,6 +163,11 @@ def _created(state: State, new: Schedule) -> Schedule:
     if state.index.usage[new.project].schedules >= most:
         raise ResourceExhausted(f"project {new.project} can have at most {most} schedules; delete some")
     schedule = Schedule(new.name, new.timing, new.request, app=new.app, created_at_ms=wall_ms)
+    restored_at_ms = state.cluster_row.restored_at_ms
+    if restored_at_ms:
+        # A lost cluster may have had runs for the earlier times. Backfills number their ids from the second of the
+        # takeover, which is above every number that the lost cluster has used.
+        schedule = replace(schedule, cron_since_ms=restored_at_ms, backfills=restored_at_ms // 1_000)
     deleted = state.deleted_schedules.get(new.name)
     if deleted is not None:
         state.deleted_schedules.delete(new.name)

@@ -32,6 +32,10 @@ def fire(state: State, name: str, items: Items | None = None) -> None:
         _report_unknown_zone(state, schedule)
         return
 
+    if state.index.is_paused:  # the schedule may have been paused in the lost cluster, so no runs may pile up
+        state.schedules.put(planned(state, schedule, wall_ms))
+        return
+
     is_missed = wall_ms - at_ms > MISSED_AFTER_MS
     if is_missed and timing.missed == "run-once":
         at_ms = cron.last_fire_ms(timing.cron, timing.timezone, wall_ms) or at_ms

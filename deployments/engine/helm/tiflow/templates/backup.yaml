@@ -42,8 +42,8 @@ container:
       cd /backups
       # a backup is verified before it is renamed and replaces an old one
       trap 'rm -f "$HOSTNAME.tmp"' EXIT
-      /tiflow cluster backup "$HOSTNAME.tmp"
-      /tiflow cluster backup --verify "$HOSTNAME.tmp" || { mv -v "$HOSTNAME.tmp" "$PREFIX.incomplete"; exit 1; }
+      /tiflow cluster backup "$HOSTNAME.tmp" && /tiflow cluster backup --verify "$HOSTNAME.tmp" ||
+        { mv -v "$HOSTNAME.tmp" "$PREFIX.incomplete"; exit 1; }
       mv -v "$HOSTNAME.tmp" "$PREFIX-`date -u +%Y%m%dT%H%M%SZ`.backup"
       ls "$PREFIX"-????????T??????Z.backup | head -n "-$KEEP" | xargs -r rm -v
   env:
