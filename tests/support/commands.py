@@ -117,6 +117,7 @@ LINES = (
     Line("raft status", overview.RaftHealth),
     Line("cluster finalize-upgrade", _keys(format=int)),
     Line("cluster close-joining", _keys(joining=str)),
+    Line("cluster resume --yes", overview.RebuildReport),
     Line("cluster hold 20s", records.HoldInfo),
     Line("raft transfer", _keys(leader=str)),
     Line("config set-context other --master-addrs 127.0.0.1:1", ContextInfo),
@@ -128,7 +129,7 @@ LINES = (
 #: servers, and commands that work on the data of masters or on keys; their own tests run them
 OTHERS = {
     "dev", "master", "executor", "cert ca", "cert issue", "cert rotate",
-    "cluster backup", "cluster restore", "cluster resume",
+    "cluster backup", "cluster restore",
 }  # fmt: skip
 
 

@@ -89,7 +89,7 @@ class RebuildReport(Struct, frozen=True):
     """What a rebuild from the metadata database has lost, and what that means for the work in the cluster now."""
 
     paused: bool  #: whether the cluster is still paused
-    lost: tuple[str, ...]  #: everything that a rebuild loses, with the remedies
+    lost: tuple[str, ...]  #: everything that a rebuild loses, with the remedies; empty if there was no rebuild
     missing_apps: tuple[str, ...]  #: apps that waiting jobs need; the cluster cannot be resumed without them
     missing_secrets: tuple[str, ...]  #: secrets that jobs wait for
     paused_workflows: tuple[str, ...]  #: ids of the workflows that repeat all their steps if you resume them

@@ -191,7 +191,7 @@ ROUTES = (
     direct("POST", "overview/acknowledge-all", "Acknowledge all failures", api.AcknowledgeAll),
     RestRoute("GET", "search", "Find jobs, tasks, executors and schedules", overview.search, overview.Hits,
               overview.Search),
-    RestRoute("GET", "cluster/backup", "Download a backup; it fails if data is missing", downloads.backup, (downloads.ZIP,)),
+    RestRoute("GET", "cluster/backup", "Download a complete backup", downloads.backup, (downloads.ZIP,)),
 
     direct("GET", "tokens", "List tokens", api.ListTokens, key="tokens"),
     RestRoute("POST", "tokens", "Create a token", access.create_token, access.NewToken, body=access.TokenSettings,

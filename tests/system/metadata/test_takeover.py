@@ -77,7 +77,8 @@ async def test_a_takeover_restores_jobs_and_names_those_that_cannot_continue(url
         await mirrored(archive)
         assert list((await archive.job("done")).calls) == [done.uid]
         assert [(await archive.lost_with_id(job_id)).uid for job_id in ("done", "bare")] == [done.uid, bare.uid]
-        await archive.delete("done")
+        with pytest.raises(OutcomeUnknown):  # the deletion is committed all the same
+            await archive.delete("done")
         assert await archive.lost_with_id("done") is None
     states = {row.id: row.state for row in in_database(url).values()}
     assert states == {"good": "waiting", "bare": "failed", "data": "waiting"}

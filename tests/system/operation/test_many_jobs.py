@@ -221,7 +221,7 @@ def manage(ask: Ask) -> None:
         ask(kind())
     for request in (api.SetProject("p"), api.DeleteProject("p"), api.DrainExecutor("e1"), api.UndrainExecutor("e1")):
         ask(request)
-    for request in (api.HoldCluster(1_000), api.BackupCluster(), api.RaftSnapshot()):
+    for request in (api.HoldCluster(1_000), api.ResumeCluster(), api.BackupCluster(), api.RaftSnapshot()):
         ask(request)
     for request in (api.CreateToken(id := uuid4().hex[:12], bytes(32), "t", "viewer"), api.RevokeToken(id)):
         ask(request)

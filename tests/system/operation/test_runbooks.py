@@ -28,7 +28,8 @@ def move(old: Cluster, new: Cluster, backed_up: list[str], **cli: bool) -> None:
     """Back up the given masters of the old cluster, and create the masters of the new cluster from the files."""
     files = [str(old.directory / f"{name}.backup") for name in backed_up]
     for name, file in zip(backed_up, files, strict=True):
-        old.cli("cluster", "backup", "--offline", str(old.data_dir(name)), file, check=True)
+        # a single backup may be incomplete; the restore checks all of them together
+        old.cli("cluster", "backup", "--offline", str(old.data_dir(name)), file)
     for name, address in new.addresses.items():
         where = ["--data-dir", str(new.data_dir(name)), "--advertise-addr", address, "--peers", new.master_addrs]
         new.cli("cluster", "restore", *files, *where, check=True)

@@ -222,7 +222,7 @@ def test_nothing_runs_or_fails_until_the_cluster_is_resumed() -> None:
     uids = [lost.start(), lost.start("app/f")]
     workflow = lost.start("w")
     cluster = take_over(lost, resumes=False)
-    uids.append(cluster.start(id="new"))
+    uids.append(cluster.run(lost.starting()).uid)
 
     cluster.leader = SchedulerLeader(cluster.state, cluster.conditions)
     cluster.advance(60_000)
@@ -243,7 +243,7 @@ def test_resuming_lifts_the_pause_of_a_limit_only_on_request_and_never_the_pause
     uids = [lost.start(overrides=own(limits=(spec,))) for spec in limits_of_jobs]
     cluster = take_over(lost, resumes=False)
     cluster.deploy("v1", Template("app/f", options=CallOptions(limits=(specs[3],))))
-    uids.append(cluster.start("app/f", id="new"))
+    uids.append(cluster.run(lost.starting("app/f")).uid)
     cluster.run(limits.set_limit, "default", "default:mail", is_paused=True)
 
     cluster.run(takeover.resume)
@@ -255,7 +255,7 @@ def test_resuming_lifts_the_pause_of_a_limit_only_on_request_and_never_the_pause
 def test_a_backfill_neither_reuses_the_ids_of_a_lost_cluster_nor_takes_its_times_for_missing() -> None:
     def backfill(cluster: Cluster, token: str, *only: str) -> str:
         (schedule,) = cluster.state.schedules.values()
-        times = backfills.select(schedule, "1970-01-02", "1970-01-02", only, cluster.state.clock.wall_ms)
+        times = backfills.select(schedule, "1971-01-02", "1971-01-02", only, cluster.state.clock.wall_ms)
         cluster.run(backfills.start, schedule.name, token, times)
         cluster.advance(1_000)
         uid = max(cluster.state.index.jobs.values())
@@ -264,7 +264,7 @@ def test_a_backfill_neither_reuses_the_ids_of_a_lost_cluster_nor_takes_its_times
 
     template = Template("app/daily", timing=Timing("0 0 * * *"))
     lost = cluster_with_workflow()
-    lost.advance(3 * 86_400_000)
+    lost.advance(400 * 86_400_000)
     lost.deploy("v1", template)
     ids = [backfill(lost, token) for token in ("a", "b")]
     cluster = take_over(lost)

@@ -98,6 +98,7 @@ def resume(*, limits: bool, dry_run: bool, yes: bool) -> None:
 def _print_losses(report: RebuildReport) -> None:
     print_fields(
         [
+            ("cluster", "paused" if report.paused else "not paused"),
             ("lost", "\n".join(report.lost)),
             ("missing apps", ", ".join(report.missing_apps)),
             ("missing secrets", ", ".join(report.missing_secrets)),

@@ -214,7 +214,7 @@ class Admin:
             dry_run: Only return the report.
 
         Raises:
-            FailedPrecondition: The cluster was not rebuilt, or waiting jobs need an app that is not deployed.
+            FailedPrecondition: Waiting jobs need an app that is not deployed.
         """
         check_type("limits", limits, bool)
         check_type("dry_run", dry_run, bool)

@@ -97,10 +97,7 @@ class MasterService:
         return await self.upgrade.finalize(caller.name)
 
     async def resume_cluster(self, request: api.ResumeCluster, caller: Caller) -> RebuildReport:
-        state = await self._context.read()
-        if not state.cluster_row.restored_from:
-            raise FailedPrecondition("this cluster is not paused, because it was not rebuilt from a database")
-        report = await rebuild_report(state)
+        report = await rebuild_report(await self._context.read())
         if request.dry_run:
             return report
         if report.paused and report.missing_apps:

@@ -38,7 +38,7 @@ async def rebuild_report(state: State) -> RebuildReport:
             apps.update(name.partition("/")[0] for name in (job.request.function, *follow_ups) if is_deployed(name))
     return RebuildReport(
         paused=state.cluster_row.is_paused,
-        lost=LOST,
+        lost=LOST if state.cluster_row.restored_from else (),
         missing_apps=tuple(shown(name) for name in sorted(apps) if name not in state.apps),
         missing_secrets=tuple(name for name in sorted(secrets) if name not in state.secrets),
         paused_workflows=tuple(map(shown, workflows)),
