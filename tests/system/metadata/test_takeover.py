@@ -80,6 +80,7 @@ async def test_a_takeover_restores_jobs_and_names_those_that_cannot_continue(url
         with pytest.raises(OutcomeUnknown):  # the deletion is committed all the same
             await archive.delete("done")
         assert await archive.lost_with_id("done") is None
+        await mirrored(archive)
     states = {row.id: row.state for row in in_database(url).values()}
     assert states == {"good": "waiting", "bare": "failed", "data": "waiting"}
     assert await take_over(new, "sqlite:////no/such/directory.db"), "later leaders do not need the database"

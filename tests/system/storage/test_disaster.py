@@ -46,6 +46,19 @@ def order(name):
     return payment.options(id=f"payment-{name}").submit(name).result()
 """
 
+GREETING = """
+@tiflow.task
+def greet(book):
+    with open(book, "a") as file:
+        print("greeting", file=file)
+
+@tiflow.workflow
+def signup(book):
+    job = greet.options(id="greeting").start(book)
+    tiflow.signal("confirm").result()
+    return job.id
+"""
+
 
 def lose_all_disks(cluster: Cluster) -> None:
     for name in cluster.masters:
@@ -145,6 +158,9 @@ def test_after_a_rebuild_ids_stay_taken_and_nothing_runs_until_the_cluster_is_re
         return start_command(client, ["sh", "-c", f"echo {name} >> {book}"], id=name, **options)
 
     write("charge").wait(timeout=60)
+    client.apps.deploy(write_app(tmp_path / "app", GREETING))
+    signup = client.function("shop/signup").start(str(book))
+    eventually(lambda: client.job("greeting").info().state == "succeeded", retry=(NotFound,), within_s=60)
     client.limits.set("mail", rate="1/m", paused=True)
     newsletter = write("newsletter", limit=tiflow.Limit("mail", rate="100/s"))
     eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0)
@@ -161,6 +177,7 @@ def test_after_a_rebuild_ids_stay_taken_and_nothing_runs_until_the_cluster_is_re
     assert "tiflow cluster resume" in new.info().waiting[0]
     assert "tiflow cluster resume" in cluster.cli("status").stdout
     assert not client.admin.diagnose().healthy
+    client.apps.deploy(tmp_path / "app")
     refused = cluster.cli("cluster", "resume")
     assert (refused.returncode, "checkpoints" in refused.stdout, leader_overview(client).paused) == (2, True, True)
 
@@ -169,7 +186,11 @@ def test_after_a_rebuild_ids_stay_taken_and_nothing_runs_until_the_cluster_is_re
     assert "limit mail is paused" in newsletter.info().waiting[0]
     client.admin.resume(limits=True)
     newsletter.wait(timeout=60)
-    assert book.read_text().split() == ["charge", "new", "newsletter"]
+    assert signup.info().state == "paused"
+    signup.resume()
+    signup.signal("confirm")
+    assert signup.result(timeout=60) == "greeting"
+    assert book.read_text().split() == ["charge", "greeting", "new", "newsletter"]
 
 
 @pytest.mark.parametrize("choice", ["refuse", "restore"])

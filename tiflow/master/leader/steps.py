@@ -29,6 +29,7 @@ from tiflow.master.sessions.session import Session
 from tiflow.master.work import payloads, repairs, step_requests
 from tiflow.master.work.step_requests import CheckedSteps
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.actions.calls import is_given_up
 from tiflow.sched.actions.lookup import call_with_fence, key_of
 from tiflow.sched.actions.quotas import QuotaExceeded
 from tiflow.sched.state.calls import Call, Kind
@@ -37,7 +38,7 @@ from tiflow.sched.state.state import State
 from tiflow.spec.keys import id_is_taken
 from tiflow.spec.model import CheckedRun
 from tiflow.spec.names import bare, shown
-from tiflow.spec.steps import AWAIT, EXIT, StepReply, StepRequest
+from tiflow.spec.steps import AWAIT, EXIT, START, StepReply, StepRequest
 
 TOLD_MAX = 4  #: queued steps of one lease for which no process waits; a correct executor sends at most two
 RETRY_PAUSE_S = 0.2  #: before a request is repeated that may succeed in a moment
@@ -215,7 +216,7 @@ class StepRequests:
         if not was_in_state and self._archive.has_jobs and (holder.uid, spec.number) not in state.steps:
             archived = await self._archive.with_id(job_id)
         if archived is None and not was_in_state and state.cluster_row.restored_from:
-            await self._check_not_lost(admitted, job_id)
+            admitted = replace(admitted, lost_job=await self._lost_job(admitted, job_id))
         if archived is None or holder.uid not in self._term.state.calls:
             await self._proposer.propose_internal(take_steps)
             return
@@ -226,20 +227,27 @@ class StepRequests:
         except FailedPrecondition as error:  # it has just expired, so the next try begins it again
             raise Unavailable(str(error)) from None
 
-    async def _check_not_lost(self, admitted: CheckedSteps, job_id: str) -> None:
-        """Raise AlreadyExists if a new step would repeat a job that has ended in a lost cluster."""
+    async def _lost_job(self, admitted: CheckedSteps, job_id: str) -> Call | None:
+        """Return the job that the same step has started in a lost cluster, if that job has ended there.
+
+        Raises:
+            AlreadyExists: The id belongs to another job of the lost cluster, or the step needs the lost result.
+        """
         state, spec = self._term.state, admitted.request.begin
         workflow = state.calls.get(admitted.holder.uid)
         if workflow is None or spec is None or (workflow.uid, spec.number) in state.steps:
-            return
+            return None
         is_new = workflow.uid > state.cluster_row.histories[1].after
         if is_new and bare(job_id) == spec.child_id(key_of(state, workflow)):
-            return  # the lost cluster cannot have had this id, so the workflow does not depend on the database
-        if await self._archive.lost_with_id(job_id) is not None:
-            raise AlreadyExists(
-                f"job {job_id} has ended before the cluster was rebuilt, and its result is lost; to let it run "
-                f"again, use `tiflow job delete {shown(job_id)}`, and retry the workflow"
-            )
+            return None  # the lost cluster cannot have had this id, so the workflow does not depend on the database
+        key = step_requests.key_of_child(state, admitted)
+        job = await self._archive.lost_with_id(job_id)
+        if job is None or (spec.kind == START and job.request.key == key and not is_given_up(job)):
+            return job
+        raise AlreadyExists(
+            f"job {job_id} has ended before the cluster was rebuilt, and its result is lost; to let it run again, "
+            f"use `tiflow job delete {shown(job_id)}`, and retry the workflow"
+        )
 
     async def _begin_await(self, admitted: CheckedSteps) -> None:
         """Commit a step that waits for a job, which may be in the archive."""

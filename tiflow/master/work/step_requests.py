@@ -87,6 +87,7 @@ class CheckedSteps(Struct, frozen=True):
     calls: tuple[Admitted, ...] = ()  #: one for each of `request.calls`
     child: Admitted | None = None
     archived: InputSource | None = None  #: for an AWAIT whose job has left the state; see `source_in_archive`
+    lost_job: Call | None = None  #: for a START whose job has already ended in a cluster that was lost
 
     @property
     def has_changes(self) -> bool:
@@ -307,6 +308,8 @@ def _try_to_begin(
     try:
         if work is None:
             _begin_without_work(state, admitted, spec)
+        elif remote is None and admitted.lost_job is not None:
+            workflows.record_start(state, holder, spec, admitted.lost_job)
         else:
             _begin_work(state, holder, spec, remote, work)
     except QuotaExceeded as error:

@@ -136,6 +136,14 @@ def start_job(state: State, holder: LeaseHolder, spec: StepSpec, request: CallRe
     add_step(state, step, Level.ADDED)
 
 
+def record_start(state: State, holder: LeaseHolder, spec: StepSpec, job: Call) -> None:
+    """Record a step whose job has already run in a lost cluster, so that the job does not run again."""
+    workflow = _admit_step(state, holder, spec)
+    if workflow is not None:
+        step = replace(new_step(state, workflow, spec), outcome=Outcome(), call=job.uid, job_id=job.request.id)
+        add_step(state, step, Level.ADDED)
+
+
 def await_job(state: State, holder: LeaseHolder, spec: StepSpec, source: InputSource, job_id: str = "") -> None:
     """Begin a step that ends with the outcome of a job which the workflow does not own. See also `inputs.link`."""
     workflow = _admit_step(state, holder, spec)
