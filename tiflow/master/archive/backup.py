@@ -6,6 +6,7 @@ A backup that contains only the state uses the format of `raft.backup`. Any othe
     authority                   the certificate of the CA, if the masters have created their own; never its key
     blobs/PROJECT/SHA256/SIZE   a blob; an empty or truncated member means that the backup owes it, but lacks it
     archive/POSITION            msgpack of a `ArchivePage`
+    contents                    the names of all other members, one on each line, so that none can go missing unseen
 
 The leader first streams the parts of `raft.backup`, and then the other members of the ZIP file. Each part of a member
 consists of PART, the member's name, a newline and the data.
@@ -108,8 +109,13 @@ def _write(parts: Iterable[bytes], file: IO[bytes]) -> Backup:
             for name, pieces in groupby((part[len(PART) :].split(b"\n", 1) for part in same), lambda pair: pair[0]):
                 with members.open(name.decode(), "w", force_zip64=True) as member:
                     member.writelines(data for _, data in pieces)
+            write_contents(members)
     assert made is not None, "the stream is empty"
     return made
+
+
+def write_contents(members: zipfile.ZipFile) -> None:
+    members.writestr("contents", "\n".join(members.namelist()))
 
 
 def parts_of_member(data_dir: Path, executors: backup_blobs.ExecutorAccess) -> Iterator[bytes]:
@@ -162,6 +168,8 @@ class BackupReader:
         with self._reading(), path.open("rb") as file:
             self._zip = zipfile.ZipFile(path) if file.read(2) == b"PK" else None
             self._names = set(self._zip.namelist() if self._zip else ())
+            if self._zip and not self._names.issuperset(self._zip.read("contents").decode().splitlines()):
+                raise ValueError("a part is missing")
             self._page_names = sorted(name for name in self._names if name.startswith("archive/"))
             self.position = int(self._page_names[-1].removeprefix("archive/")) if self._page_names else 0
             self.backup = backup.decode(self._zip.read("state"), path) if self._zip else backup.load(path)

@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator
 from contextlib import ExitStack, aclosing
 from typing import Any
 
-from tiflow.master.archive.backup import PART
+from tiflow.master.archive.backup import PART, write_contents
 from tiflow.raft import backup
 
 
@@ -35,6 +35,8 @@ async def as_file(parts: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, N
                     current, member = name, opened.enter_context(members.open(name.decode(), "w", force_zip64=True))
                 member.write(data)
                 yield pipe.take()
+            opened.close()
+            write_contents(members)
     yield pipe.take()
 
 
