@@ -179,7 +179,7 @@ def _retry_note(left_out: int) -> str:
         return ""
     return (
         f"The retry leaves out {left_out:,} of these jobs: a workflow has handled the failure or has not failed, "
-        "or the same time has a later run. `tiflow job retry ID --from STEP` repeats a handled step."
+        "or the same time has a later run."
     )
 
 
