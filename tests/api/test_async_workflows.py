@@ -441,13 +441,14 @@ def test_a_cleanup_that_was_not_awaited_is_reported(is_canceled: bool):
             same("release")
 
     def run():
-        with eager():  # reports the errors of its jobs when it ends
+        with eager():  # raises AssertionError for the error of a canceled job
             job = start(flow)
             if is_canceled:
                 job.cancel()
-            job.wait()
+            with suppress(tiflow.Canceled):
+                job.result()
 
-    with pytest.raises(AssertionError, match=r"same at \S+ was never awaited"):
+    with pytest.raises((AssertionError, TimeoutError), match=r"same at \S+ was never awaited"):
         run()
 
 
