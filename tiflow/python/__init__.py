@@ -8,6 +8,6 @@ commands                            what the task of a command has instead of a 
 texts                               short texts for arguments and results, which masters can also derive
 discovery, signatures               the functions of an app, and their parameters
 determinism                         the warnings about a workflow that reads the clock or draws random numbers
-running, middleware, event_loop, loop_state, progress, exiting
+running, middleware, event_loop, progress, exiting
                                     what surrounds a call in a worker process
 """
