@@ -11,12 +11,15 @@ from tiflow.replay.events import JobEnd
 from tiflow.replay.requests import ReceivedRequest
 from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
+from tiflow.spec.deployed.apps import Commit
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import Options
 from tiflow.views.apps import (
     AppInfo,
     CallStats,
     Change,
+    Comparison,
+    DeployInfo,
     Deployment,
     FunctionDetails,
     FunctionError,
@@ -67,8 +70,11 @@ __all__ = [
     "Change",
     "ClusterEvent",
     "ClusterOverview",
+    "Commit",
+    "Comparison",
     "CurrentAttempt",
     "Dashboard",
+    "DeployInfo",
     "Deployment",
     "Diagnosis",
     "ErrorGroup",

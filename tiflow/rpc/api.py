@@ -36,7 +36,7 @@ from tiflow.spec.data.blobs import (
     Route,
     Sources,
 )
-from tiflow.spec.deployed.apps import AppVersion
+from tiflow.spec.deployed.apps import AppVersion, Commit
 from tiflow.spec.model import (
     ARGUMENTS_MAX,
     CLIENT_TTL_MS_MAX,
@@ -702,6 +702,8 @@ class DeployApp(Request[Deployment], frozen=True):
     token: Text
     replaces: Count = 0  #: the `AppInfo.revision` that the caller last saw; 0: the app is new
     dry_run: bool = False  #: only return what would change
+    commit: Commit | None = None
+    files: dict[str, str] = {}  #: a checksum of each file, by its name; empty if there are too many files
 
 
 class RollbackApp(Request[Deployment], frozen=True):
@@ -731,6 +733,9 @@ class GetApp(Request[AppInfo], frozen=True):
     right = Right(VIEWER, app="name")
     reads = True
     name: Text
+    version: Text = ""  #: show the changes of the newest deploy of this version, instead of the current version
+    deploy: Count = 0  #: show the changes of the deploy with this number
+    against: Text = ""  #: compare with this version, instead of the version that the deploy replaced
 
 
 class GetFunction(Request[FunctionDetails], frozen=True):

@@ -2,6 +2,7 @@
 
 from msgspec import Struct
 
+from tiflow.spec.deployed.apps import Commit
 from tiflow.spec.model import Millis
 from tiflow.views.records import JobInfo
 
@@ -88,6 +89,36 @@ class VersionInfo(Struct, frozen=True):
     jobs: int  #: number of unfinished jobs that use the version
 
 
+class Change(Struct, frozen=True):
+    """A difference between two versions of an app."""
+
+    action: str  #: one of "add", "change" or "remove"
+    kind: str  #: what has changed: "function", "schedule", "limit", "setting", "file", or "app" for all files
+    name: str  #: name of that function, schedule, limit, setting or file
+    detail: str = ""  #: human-readable description of what was added or changed
+
+
+class DeployInfo(Struct, frozen=True):
+    """A deploy or a rollback in the history of an app."""
+
+    number: int  #: position in the history, from 1
+    version: str  #: id of the version that became current
+    previous: str  #: id of the version that it replaced; "" if the app was new
+    at_ms: Millis  #: time of the deploy
+    by: str  #: name of the authenticated caller
+    commit: Commit | None  #: git commit of the version; None if it is unknown
+    is_rollback: bool  #: whether an earlier version was restored
+
+
+class Comparison(Struct, frozen=True):
+    """The differences between the version of a deploy and another version."""
+
+    deploy: DeployInfo  #: the deploy whose version is compared
+    against: str  #: id of the other version; "" if the app was new
+    changes: tuple[Change, ...]  #: what leads from the other version to the version of the deploy, with files last
+    omitted: int  #: number of further changes that were not kept
+
+
 class AppInfo(Struct, frozen=True):
     """A deployed app."""
 
@@ -101,15 +132,8 @@ class AppInfo(Struct, frozen=True):
     paused: bool = False  #: whether the app is paused, so that its new and waiting calls do not run
     #: number of calls that are on an executor, including steps and the calls that tasks have submitted
     running: int = 0
-
-
-class Change(Struct, frozen=True):
-    """A difference between two versions of an app."""
-
-    action: str  #: one of "add", "change" or "remove"
-    kind: str  #: what has changed: "function", "schedule", "limit", "setting", or "app" for the uploaded files
-    name: str  #: name of that function, schedule, limit or setting
-    detail: str = ""  #: human-readable description of what was added or changed
+    deploys: tuple[DeployInfo, ...] = ()  #: the last 500 deploys and rollbacks, newest first; empty in a list of apps
+    comparison: Comparison | None = None  #: the changes of the requested deploy; None in a list of apps
 
 
 class Deployment(Struct, frozen=True):
@@ -124,3 +148,4 @@ class Deployment(Struct, frozen=True):
     older_workflows: int = 0  #: number of unfinished workflows that keep another version
     #: names of the environment variables that tasks get, without those of tiflow; empty unless the app was imported
     variables: tuple[str, ...] = ()
+    commit: Commit | None = None  #: git commit of the version; None if it is unknown, or if nothing was deployed

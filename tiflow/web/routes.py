@@ -136,7 +136,7 @@ ROUTES = (
               takes_key=True),
 
     direct("GET", "apps", "List apps", api.ListApps, key="apps"),
-    direct("GET", "apps/{name}", "Get an app with its functions and versions", api.GetApp),
+    direct("GET", "apps/{name}", "Get an app with its functions, deploys and changes", api.GetApp),
     direct("POST", "apps/{name}/rollback", "Make an earlier version current", api.RollbackApp, (409, 429)),
     direct("POST", "apps/{name}/pause", "Pause an app, so that its new and waiting calls do not run", api.PauseApp),
     direct("POST", "apps/{name}/resume", "Resume a paused app", api.ResumeApp),

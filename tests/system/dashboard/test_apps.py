@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 
-from tests.support.apps import write_app
+from tests.support.apps import commit_all, write_app
 from tests.support.cluster import Cluster
 from tests.support.rest import Http
 from tests.system.dashboard.browser import Person
@@ -112,6 +112,30 @@ def test_the_form_passes_an_empty_text_and_seconds(person: Person, cluster: Clus
     assert list(cluster.client().job(person.page.locator("h1").inner_text()).result()) == ["", 90]
 
 
+def test_a_link_to_a_version_shows_what_its_deploy_changed(person: Person, cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+    code = "@tiflow.task(retries={}, cron='{}')\ndef report(): ..."
+    first = client.apps.deploy(write_app(tmp_path, code.format(1, "0 1 * * *"), app="books")).version
+    write_app(tmp_path, code.format(3, "0 2 * * *"), app="books")
+    commit = commit_all(tmp_path, "Run the <b>report</b> later, and retry it when the database is still busy")
+    second = client.apps.deploy(tmp_path).version
+    for number in range(15):
+        (tmp_path / f"page-{number:02}.html").write_text("")
+    third = client.apps.deploy(tmp_path).version
+    client.apps.rollback("books", first)
+
+    person.opens(f"apps/books?version={second}", f"Changes in {second}*{commit[:7]} Run the <b>report</b>*Functions")
+    person.sees("retries 1 -> 3", "Change schedule books.report: 0 1 * * *-> 0 2", "Change file tasks.py")
+    person.finds_it_accessible()
+    person.page.get_by_label("Compared with").select_option(third)
+    person.sees("Remove file page-00.html")
+    person.chooses(third, "link")
+    person.sees(f"Changes in {third}*uncommitted changes*Add file page-00.html*3 more changes")
+    person.opens(f"apps/books?version={first}", f"Changes in {first}*Rolled back by*retries 3 -> 1")
+    person.main.locator(".comparison a").click()
+    person.sees("Deployed by*Add function report")
+
+
 def test_a_rollback_and_a_bulk_retry_repair_failed_calls(person: Person, visit, http: Http, cluster, tmp_path: Path):
     client = cluster.client()
     good = client.apps.deploy(write_app(tmp_path, CHARGE.format(is_broken=False), app="pay")).version
@@ -130,7 +154,7 @@ def test_a_rollback_and_a_bulk_retry_repair_failed_calls(person: Person, visit, 
     person.finds_it_accessible()
     person.chooses(f"Roll back to {good}")
     dialog = person.page.get_by_role("dialog")
-    expect(dialog).to_contain_text("Change app files")
+    expect(dialog).to_contain_text("Change file tasks.py")
     dialog.get_by_role("button", name="Roll back").press("Enter")
     person.sees(f"Version {good}")
     for verb in ("Pause", "Resume"):

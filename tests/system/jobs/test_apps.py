@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.apps import write_app
+from tests.support.apps import commit_all, write_app
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import Http
 from tiflow import testing
@@ -109,12 +109,13 @@ def test_a_renamed_function_loses_its_schedule_and_a_pause_stays(cluster: Cluste
     assert client.apps.deploy(tmp_path) == planned
 
     assert changes(planned) == [
-        "change app files",
         "add function mail",
         "remove function send",
         "add schedule billing.mail",
         "remove schedule billing.send",
         "add setting env",
+        "change file pyproject.toml",
+        "change file tasks.py",
     ]
     schedules = {one.name: one.paused for one in client.schedules.list() if one.app == "billing"}
     assert schedules == {"billing.mail": False, "billing.tick": True}
@@ -122,6 +123,65 @@ def test_a_renamed_function_loses_its_schedule_and_a_pause_stays(cluster: Cluste
     assert client.schedules.trigger("billing.tick").result() == "new"
     with pytest.raises(FailedPrecondition, match="belongs to the app billing"):
         client.schedules.delete("billing.mail")
+
+
+def test_the_history_says_what_each_deploy_changed_after_its_code_is_gone(cluster: Cluster, tmp_path: Path):
+    client, http = cluster.client(), Http.of(cluster)
+    code = "@tiflow.task(retries={0}, timeout='{0}m', env=dict(PIN='{1}'))\ndef send(): ..."
+    settings = 'env = {{ KEY = "{}" }}'
+    root = write_app(tmp_path / "app", code.format(1, 90210), app="past", settings=settings.format("hunter2"))
+    (root / "old.txt").write_text("")
+    first = client.apps.deploy(root)
+    commit_all(tmp_path, "Start")
+    assert client.apps.deploy(root).version == first.version
+
+    write_app(root, code.format(2, 90211), app="past", settings=settings.format("hunter3"))
+    (root / "old.txt").rename(root / "new\x1b[2J.txt")
+    commit = commit_all(tmp_path, "Retry \x1b[31mmore")
+    planned = cluster.cli("deploy", str(root), "--dry-run", check=True).stdout
+    second = client.apps.deploy(root).version
+    lines = f"""
+  commit {commit[:7]} Retry \\u001b[31mmore
+  change function send: env, retries 1 -> 2, timeout 1m -> 2m
+  change setting env: KEY
+  add file new\\u001b[2J.txt
+  remove file old.txt
+  change file pyproject.toml
+  change file tasks.py
+"""
+    assert lines in planned
+    assert cluster.cli("app", "get", "past", check=True).stdout.endswith(f"compared with {first.version}{lines}")
+
+    for number in range(200):
+        (root / f"page-{number}.html").write_text("")
+    third = client.apps.deploy(root).version
+    assert len(client.apps.get("past").comparison.changes) == 200
+    assert len(client.apps.get("past", against=first.version).comparison.changes) == 206
+    assert "and 180 more" in cluster.cli("app", "get", "past", check=True).stdout
+    client.apps.rollback("past", second)
+    app = client.apps.get("past", deploy=2)
+    history = [(one.version, one.is_rollback, one.commit and one.commit.dirty) for one in app.deploys]
+    assert history == [
+        (second, True, False),
+        (third, False, True),
+        (second, False, False),
+        (first.version, False, None),
+    ]
+    assert app.comparison.against == first.version
+
+    # Another user's deploys push these versions out.
+    tokens = {role: http("POST", "tokens", {"name": role, "role": role})["token"] for role in ("viewer", "submitter")}
+    with cluster.client(token=tokens["submitter"]) as other:
+        for number in range(11):
+            (root / "count.txt").write_text(str(number))
+            other.apps.deploy(root)
+    eventually(lambda: cluster.cli("app", "get", "past", "--against", second).returncode)
+    assert lines in cluster.cli("app", "get", "past", "--deploy", "2", check=True).stdout
+    seen = Http(http.address, token=tokens["viewer"])("GET", f"apps/past?version={third}")
+    assert 0 < seen["comparison"]["omitted"] == 200 - len(seen["comparison"]["changes"])
+    assert seen["deploys"][0]["by"] == "submitter" != seen["deploys"][-1]["by"]
+    with pytest.raises(NotFound, match="no deploy of version abc"):
+        client.apps.get("past", version="abc")
 
 
 def test_a_removed_hook_stops_firing(cluster: Cluster, tmp_path: Path):

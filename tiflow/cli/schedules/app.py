@@ -9,12 +9,14 @@ from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import APP
 from tiflow.cli.common.options import DurationType, dry_run_option
-from tiflow.cli.common.output import echo, note, print_data, print_fields, print_table, when
+from tiflow.cli.common.output import echo, is_wide, note, print_data, print_fields, print_table, when
 from tiflow.cli.common.several import delete_each, for_each
+from tiflow.spec.deployed.apps import Commit
 from tiflow.spec.names import bare
-from tiflow.views.apps import AppInfo, Deployment, FunctionDetails, FunctionInfo, ParameterInfo
+from tiflow.views.apps import AppInfo, Change, Comparison, Deployment, FunctionDetails, FunctionInfo, ParameterInfo
 
 NUMBERS = ("CALLS/S", "SUCCEEDED", "FAILED", "QUEUED", "WAIT P50/P95", "RUN P50/P95")
+FILES_SHOWN = 20  #: changed files that are printed without `-o wide`
 
 names_argument = click.argument("names", nargs=-1, required=True, type=APP, metavar="NAME...")
 
@@ -54,23 +56,29 @@ def list_() -> None:
 
 @app.command(reads=True, stale=True)
 @names_argument
-def get(names: tuple[str, ...]) -> int:
+@click.option("--version", default="", metavar="VERSION", help="Show the changes of this version's newest deploy.")
+@click.option("--deploy", default=0, type=click.IntRange(0), metavar="N", help="Show the changes of this deploy.")
+@click.option("--against", default="", metavar="VERSION", help="Compare with this version, not the previous one.")
+def get(names: tuple[str, ...], version: str, deploy: int, against: str) -> int:
     """Show apps, or single functions of an app.
 
-    NAME is APP, to show its functions and versions, or APP/FUNCTION, to show that function's failures. The
+    NAME is APP, to show its functions and deploys, or APP/FUNCTION, to show that function's failures. The
     statistics cover the last 15 minutes, or less if the leader changed more recently.
 
     \b
     Examples:
       tiflow app get shop
+      tiflow app get shop --version 3ae1cee0fb1b
       tiflow app get shop/send_invoice
     """
+    if (version or deploy or against) and any("/" in name for name in names):
+        raise click.UsageError("--version, --deploy and --against need the name of an app, not of a function")
     apps = connect().apps
 
     def read(name: str) -> AppInfo | FunctionDetails:
         if "/" in name:
             return apps.function(name)
-        return apps.get(name)
+        return apps.get(name, version=version, deploy=deploy, against=against)
 
     return for_each(names, read, _print_details, spaced=True)
 
@@ -148,11 +156,7 @@ def print_deployment(deployment: Deployment, *, dry_run: bool = False, err: bool
         outcome = f"replaces {deployment.previous}"
     prefix = "dry run: " if dry_run else ""
     echo(f"{prefix}app {deployment.name}: version {deployment.version} ({outcome})", err=err)
-    for change in deployment.changes:
-        line = f"  {change.action} {change.kind} {change.name}"
-        if change.detail:
-            line += f": {change.detail}"
-        echo(line, err=err)
+    _print_changes(deployment.commit, deployment.changes, err=err)
     if deployment.variables:
         echo(f"tasks get only these environment variables: {', '.join(deployment.variables)}", err=err)
         echo("  add others with `env` or `secrets` in [tool.tiflow], or with `pass-env` on the executors", err=err)
@@ -161,6 +165,34 @@ def print_deployment(deployment: Deployment, *, dry_run: bool = False, err: bool
         echo(f"workflows that remain on older versions: {count:,}; `tiflow job upgrade` moves them", err=err)
     for warning in deployment.warnings:
         echo(f"warning: {warning}", err=True)
+
+
+def _print_changes(
+    commit: Commit | None, changes: tuple[Change, ...], omitted: int = 0, *, err: bool = False
+) -> None:
+    if commit is not None:
+        echo(f"  commit {_commit_text(commit)}", err=err)
+    shown = changes
+    if not is_wide():
+        shown = changes[: sum(change.kind != "file" for change in changes) + FILES_SHOWN]
+    for change in shown:
+        line = f"  {change.action} {change.kind} {change.name}"
+        if change.detail:
+            line += f": {change.detail}"
+        echo(line, err=err)
+    if len(shown) < len(changes):
+        echo(
+            f"  and {len(changes) - len(shown):,} more files; `-o wide` lists them, also in `tiflow app get`", err=err
+        )
+    if omitted:
+        echo(f"  and {omitted:,} more, which the history has not kept", err=err)
+
+
+def _commit_text(commit: Commit | None) -> str:
+    if commit is None:
+        return "-"
+    remark = {True: " (dirty)", False: "", None: " (possibly dirty)"}[commit.dirty]
+    return f"{commit.id[:7]}{remark} {commit.subject}"
 
 
 def _state(info: AppInfo) -> str:
@@ -244,8 +276,31 @@ def _print_app(info: AppInfo) -> None:
     echo()
     print_table(("FUNCTION", *NUMBERS), [(one.name, *_numbers(one)) for one in info.functions])
     echo()
-    versions = [
-        (one.id, when(one.deployed_at_ms), one.by or "-", terminal.size(one.size_bytes), one.jobs)
-        for one in info.versions
-    ]
-    print_table(("VERSION", "DEPLOYED", "BY", "SIZE", "ACTIVE"), versions)
+    _print_history(info)
+    if info.comparison is not None:
+        echo()
+        _print_comparison(info.comparison)
+
+
+def _print_history(info: AppInfo) -> None:
+    """Print the deploys of the kept versions, or with `-o wide` all deploys."""
+    kept = {one.id: (terminal.size(one.size_bytes), one.jobs) for one in info.versions}
+    rows = []
+    for one in info.deploys:
+        if one.version in kept or is_wide():
+            kind = "rollback" if one.is_rollback else "deploy"
+            size, jobs = kept.get(one.version, ("not kept", "-"))
+            rows.append(
+                (one.number, kind, one.version, when(one.at_ms), one.by, size, jobs, _commit_text(one.commit))
+            )
+    print_table(("DEPLOY", "KIND", "VERSION", "WHEN", "BY", "SIZE", "ACTIVE", "COMMIT"), rows)
+
+
+def _print_comparison(comparison: Comparison) -> None:
+    deploy = comparison.deploy
+    kind = "rollback" if deploy.is_rollback else "deploy"
+    line = f"{kind} {deploy.number} by {deploy.by}, {when(deploy.at_ms)}: version {deploy.version}"
+    if comparison.against:
+        line += f", compared with {comparison.against}"
+    echo(line)
+    _print_changes(deploy.commit, comparison.changes, comparison.omitted)

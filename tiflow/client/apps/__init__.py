@@ -8,5 +8,6 @@ A deploy (`manager.Apps.deploy`) takes these steps:
    current, the deploy ends.
 4. `check` imports the modules in a job on an executor, which returns a description of their functions.
 5. `functions` converts the options of each function to a job. It does not trust the description.
-6. One request makes the version current, together with its schedules and limits.
+6. One request makes the version current, together with its schedules and limits. It carries the git commit and
+   the checksums of the files from `origin`, for the app's history.
 """

@@ -58,7 +58,7 @@ class Apps:
                 error, the traceback is attached as a note.
             FailedPrecondition: No executor imported the version in time, or a concurrent deploy finished first.
         """
-        from tiflow.client.apps import check, code, files, functions, settings
+        from tiflow.client.apps import check, code, files, functions, origin, settings
 
         check_type("project", project, str)
         timeout_ms = duration_ms(timeout, "timeout", 1, DAY_MS)
@@ -77,19 +77,33 @@ class Apps:
             upload.flush()  # even if the version is current, because its files may have been lost with their machines
             if known is not None and known.version == version.id:
                 return Deployment(known.name, version.id, version.id)
+            commit, checksums = origin.read_commit(app.root, sources), origin.checksums(sources)
             old_names = {one.target: one.name for one in known.functions} if known else {}
             found = check.describe(client, app.name, project, version, [modules, old_names], timeout_ms)
             built = functions.build_functions(app, sources, found.functions, upload)
             version = replace(code.with_findings(version, found), functions=built, classes=found.classes)
             upload.flush()
             replaces = known.revision if known else 0
-            done = client._masters.call(api.DeployApp(name, version, ids.new_uid(client._rng), replaces, dry_run))
+            token = ids.new_uid(client._rng)
+            done = client._masters.call(api.DeployApp(name, version, token, replaces, dry_run, commit, checksums))
         return replace(done, warnings=done.warnings + found.warnings, variables=found.variables)
 
-    def get(self, name: str) -> AppInfo:
-        """Return an app with its functions and versions. Raises NotFound."""
+    def get(self, name: str, *, version: str = "", deploy: int = 0, against: str = "") -> AppInfo:
+        """Return an app with its functions, its history, and the changes of one deploy.
+
+        Args:
+            version: Describe the newest deploy of this version. Default: the current version.
+            deploy: Describe the deploy with this number.
+            against: Compare with this version. Default: the version that the deploy replaced.
+
+        Raises:
+            NotFound: There is no such app or deploy, or `against` needs a version that is no longer kept.
+        """
         check_type("name", name, str)
-        return self._client._masters.call(api.GetApp(name))
+        check_type("version", version, str)
+        check_type("deploy", deploy, int)
+        check_type("against", against, str)
+        return self._client._masters.call(api.GetApp(name, version, deploy, against))
 
     def function(self, name: str, *, minutes: int = 15) -> FunctionDetails:
         """Return a function with its parameters, its recent calls, and its failures grouped by error.

@@ -8,8 +8,10 @@ from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import NotFound
 from tiflow.master.api.jobs import JobService
+from tiflow.master.auth.redaction import shown_changes
 from tiflow.master.context import Context
 from tiflow.master.monitoring.activity import PERIOD_MS, SHOWN, Activity
+from tiflow.master.views import apps as app_views
 from tiflow.master.views import functions as views
 from tiflow.master.views.apps import app_info, call_warnings, changes, function_info, running_calls
 from tiflow.master.work import apps, payloads
@@ -17,14 +19,13 @@ from tiflow.master.work.apps import AdmittedVersion, find_app
 from tiflow.master.work.named_calls import find_function
 from tiflow.rpc import api
 from tiflow.sched.actions import templates
-from tiflow.sched.state.cluster import App
+from tiflow.sched.state.cluster import App, Deploy
 from tiflow.sched.state.state import State
 from tiflow.security.principal import SUBMITTER, Caller
 from tiflow.spec import names
-from tiflow.spec.deployed.apps import AppVersion
 from tiflow.spec.model import TOKEN_CHARS_MAX
 from tiflow.spec.rules import Length
-from tiflow.views.apps import AppInfo, CallStats, Deployment, FunctionDetails, FunctionError
+from tiflow.views.apps import AppInfo, CallStats, Comparison, Deployment, FunctionDetails, FunctionError
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.records import JobInfo
 
@@ -55,15 +56,13 @@ class AppService:
         admitted = await offload(lambda: apps.admit_version(request.name, request.version, wall_ms))
         state = await self._context.read()
         admitted = apps.stored_version(state, request.name, request.version.id) or admitted
+        admitted = apps.with_origin(admitted, request.commit, request.files)
         return await self._make_current(state, request, admitted, caller)
 
     async def rollback_app(self, request: api.RollbackApp, caller: Caller) -> Deployment:
         state = await self._context.read()
         find_app(state, request.name)
-        admitted = apps.stored_version(state, request.name, request.version)
-        if admitted is None:
-            name = request.name
-            raise NotFound(f"app {name} has no version {request.version[:80]}; `tiflow app get {name}` lists them")
+        admitted = _kept_version(state, request.name, request.version)
         return await self._make_current(state, request, admitted, caller)
 
     async def _make_current(
@@ -71,20 +70,26 @@ class AppService:
     ) -> Deployment:
         Length(1, TOKEN_CHARS_MAX).check("token", request.token)
         name, version, previous = request.name, admitted.version, _replaced_version(state, request)
-        changed_parts = await offload(lambda: changes(names.bare(name), previous, version))
+        changed_parts = await offload(lambda: changes(previous, admitted))
+        summary = await offload(lambda: app_views.encode_summary(changed_parts))
+        is_rollback = isinstance(request, api.RollbackApp)
+        old = previous.version if previous else None
         job_index = self._context.job_index
-        warnings = await call_warnings(self._context.state, job_index, admitted, previous)
+        warnings = await call_warnings(self._context.state, job_index, admitted, old)
         workflows = job_index.started_workflows(name)
         older = workflows.total() - workflows[version.id]
 
         def deploy(state: State) -> None:
-            apps.deploy(state, admitted, request.token, request.replaces, caller.name)
+            apps.deploy(
+                state, admitted, request.token, request.replaces, caller.name, summary, is_rollback=is_rollback
+            )
 
         if request.dry_run:
             self._proposer.dry_run(deploy)
         else:
             await self._proposer.propose(deploy)
-        return Deployment(name, version.id, previous.id if previous else "", changed_parts, warnings, older)
+        commit = admitted.release.commit
+        return Deployment(name, version.id, old.id if old else "", changed_parts, warnings, older, commit=commit)
 
     async def pause_app(self, request: api.PauseApp, caller: Caller) -> AppInfo:
         await self._proposer.propose(templates.set_paused, request.name, is_paused=True)
@@ -113,7 +118,12 @@ class AppService:
     async def get_app(self, request: api.GetApp, caller: Caller) -> AppInfo:
         await self._context.job_index.catch_up()
         state = await self._context.read()
-        info = app_info(state, find_app(state, request.name), self._context.job_index, running_calls(state))
+        app = find_app(state, request.name)
+        info = app_info(state, app, self._context.job_index, running_calls(state))
+        deploys = templates.deploys_of(state, app)
+        deploy = app_views.find_deploy(app.name, deploys, request.version, request.deploy)
+        comparison = shown_changes(await _compare(state, deploy, request.against), caller.principal)
+        info = replace(info, deploys=tuple(map(app_views.deploy_info, deploys)), comparison=comparison)
         now_ms = self._proposer.wall_ms()
         from_ms = (now_ms // PERIOD_MS + 1 - SHOWN) * PERIOD_MS
         functions, queued = [], views.queued_calls(state)
@@ -218,7 +228,26 @@ class AppService:
         return found
 
 
-def _replaced_version(state: State, request: api.DeployApp | api.RollbackApp) -> AppVersion | None:
+async def _compare(state: State, deploy: Deploy, against: str) -> Comparison:
+    """Compare the version of a deploy with `against`, or else with the version that it replaced. Raises NotFound."""
+    found, omitted = app_views.decode_summary(deploy.summary)
+    has_code = all((deploy.app, version) in state.releases for version in (deploy.version, deploy.previous))
+    other = against or deploy.previous
+    if other != deploy.previous or (omitted and has_code):
+        old = _kept_version(state, deploy.app, other)
+        new = _kept_version(state, deploy.app, deploy.version)
+        found, omitted = await offload(lambda: changes(old, new)), 0
+    return Comparison(app_views.deploy_info(deploy), other, found, omitted)
+
+
+def _kept_version(state: State, app: str, version: str) -> AdmittedVersion:
+    admitted = apps.stored_version(state, app, version)
+    if admitted is None:
+        raise NotFound(f"app {app} has no version {version[:80]}; `tiflow app get {app}` lists the kept versions")
+    return admitted
+
+
+def _replaced_version(state: State, request: api.DeployApp | api.RollbackApp) -> AdmittedVersion | None:
     """Return the version that a request replaces, or has replaced if the request is a repeat."""
     app = state.apps.get(request.name)
     if app is None or not request.replaces:
@@ -226,4 +255,4 @@ def _replaced_version(state: State, request: api.DeployApp | api.RollbackApp) ->
     versions = app.versions
     if state.releases[app.name, versions[0]].token == request.token and len(versions) > 1:
         versions = versions[1:]
-    return payloads.version_of(state, state.releases[app.name, versions[0]])
+    return apps.stored_version(state, app.name, versions[0])

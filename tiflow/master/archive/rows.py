@@ -193,10 +193,10 @@ class RecordPacker:
         key = (project, *map(id, templates), *map(id, releases))
         known = self._code.get(key)
         if known is None:
-            # These fields change while the code stays the same.
+            # These fields change while the code stays the same. No job needs the checksums of the files.
             code_rows: Rows = {
                 "templates": [replace(template, is_current=True, check_at_ms=0) for template in templates],
-                "releases": [replace(release, check_at_ms=0) for release in releases],
+                "releases": [replace(release, check_at_ms=0, files=b"") for release in releases],
             }
             body = pack(code_rows)
             digest = blake2b(project.encode() + body, digest_size=16).hexdigest()

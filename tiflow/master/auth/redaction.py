@@ -13,6 +13,7 @@ from tiflow.security.principal import SUBMITTER, Principal
 from tiflow.spec.follow_ups import changed
 from tiflow.spec.model import Command, JobSpec, Python, TaskSpec, Work
 from tiflow.spec.steps import SIGNAL, RecordedStep
+from tiflow.views.apps import Comparison
 from tiflow.views.records import JobInfo, JobUpdate, LimitInfo, TaskInfo
 from tiflow.views.steps import as_result
 
@@ -37,6 +38,14 @@ def _for_viewers(task: TaskSpec) -> TaskSpec:
     """A variable or a package URL may contain a password, and the keys of limits are copies of the items."""
     limits = tuple(replace(use, keys=()) for use in task.limits)
     return replace(task, work=_outline(task.work), packages=None, env={}, limits=limits)
+
+
+def shown_changes(comparison: Comparison, principal: Principal) -> Comparison:
+    """Viewers learn only that the packages have changed. No change contains the value of a variable."""
+    if principal.has_role(SUBMITTER):
+        return comparison
+    changes = (replace(one, detail="") if one.name == "packages" else one for one in comparison.changes)
+    return replace(comparison, changes=tuple(changes))
 
 
 def shown_job(info: JobInfo, principal: Principal) -> JobInfo:

@@ -1,24 +1,37 @@
 """Converts apps to the values that clients see, and compares their versions."""
 
+import re
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from itertools import accumulate
 from typing import Any, NamedTuple
 
+from msgspec import Raw, msgpack
+
 from tiflow.base import terminal
+from tiflow.errors import NotFound, escape
 from tiflow.master.views.job_index import JobIndex, Shape
 from tiflow.master.work import payloads
 from tiflow.master.work.apps import AdmittedVersion
 from tiflow.sched.state.calls import Phase
-from tiflow.sched.state.cluster import App, Template
+from tiflow.sched.state.cluster import App, Deploy, Template
 from tiflow.sched.state.state import State
 from tiflow.spec import packages
 from tiflow.spec.deployed.apps import APP_VARIABLE, AppFunction, AppVersion, app_of, class_key, schedule_name
 from tiflow.spec.deployed.signatures import signature_text
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.names import bare
-from tiflow.views.apps import AppInfo, Change, FunctionInfo, VersionInfo
+from tiflow.views.apps import AppInfo, Change, DeployInfo, FunctionInfo, VersionInfo
 
 WARNINGS_MAX = 20  #: in the reply to a deploy
+SUMMARY_BYTES_MAX = 4_096  #: of the changes that the history keeps for one deploy
+CHANGE_CHARS_MAX = 300  #: of the name and of the detail of a change
+
+#: Matches the JSON of a number, a switch, a duration or a size. Other values of options may be secret.
+_is_plain_value = re.compile(rb'[\d.e+-]{1,20}|true|false|null|"[\d.]{1,12} ?[A-Za-z]{1,3}"').fullmatch
+_decode_files = msgpack.Decoder(dict[str, str]).decode
+decode_summary = msgpack.Decoder(tuple[tuple[Change, ...], int]).decode
 
 
 def app_info(state: State, app: App, job_index: JobIndex, running: Counter[str]) -> AppInfo:
@@ -130,6 +143,26 @@ def _size_bytes(version: AppVersion) -> int:
     return sum(attachment.blob.size_bytes for attachment in version.code.attachments)
 
 
+def deploy_info(row: Deploy) -> DeployInfo:
+    return DeployInfo(row.number, row.version, row.previous, row.at_ms, row.by, row.commit, row.is_rollback)
+
+
+def find_deploy(app: str, deploys: list[Deploy], version: str, number: int) -> Deploy:
+    """Return the first deploy with this version and this number, each of which is optional. Raises NotFound."""
+    for row in deploys:
+        if version in ("", row.version) and number in (0, row.number):
+            return row
+    wanted = number or f"of version {version[:80]}"
+    raise NotFound(f"app {app} has no deploy {wanted} in its history; `tiflow app get {app} -o wide` lists them")
+
+
+def encode_summary(found: tuple[Change, ...]) -> bytes:
+    """Encode the first changes, and the number of the changes for which the history has no room."""
+    sizes = accumulate(len(msgpack.encode(change)) for change in found)
+    kept = bisect_right(list(sizes), SUMMARY_BYTES_MAX)
+    return msgpack.encode((found[:kept], len(found) - kept))
+
+
 class _Part(NamedTuple):
     """Something that a version declares."""
 
@@ -137,32 +170,51 @@ class _Part(NamedTuple):
     content: Any  #: the value to compare; for a dict, the names of the differing entries are shown instead of `text`
 
 
-def changes(app: str, old: AppVersion | None, new: AppVersion) -> tuple[Change, ...]:
-    """Return what a version adds, changes and removes. `app` is the name of the app without its project."""
-    before = dict(_parts(app, old)) if old else {}
-    after = dict(_parts(app, new))
+def changes(old: AdmittedVersion | None, new: AdmittedVersion) -> tuple[Change, ...]:
+    """Return what a version adds, changes and removes. Files come last, because a long list may be cut off."""
+    names_files = bool(old and old.release.files and new.release.files)
+    before = dict(_parts(old, names_files=names_files)) if old else {}
+    after = dict(_parts(new, names_files=names_files))
     found = []
-    for key in sorted(before | after):
+    for key in sorted(before | after, key=lambda key: (key[0] == "file", key)):
         if key not in before:
-            found.append(Change("add", *key, after[key].text))
+            action, detail = "add", after[key].text
         elif key not in after:
-            found.append(Change("remove", *key))
+            action, detail = "remove", ""
         elif before[key].content != after[key].content:
-            found.append(Change("change", *key, _difference(before[key], after[key])))
+            action, detail = "change", _difference(before[key], after[key])
+        else:
+            continue
+        kind, name = key
+        found.append(Change(action, kind, escape(name)[:CHANGE_CHARS_MAX], escape(detail)[:CHANGE_CHARS_MAX]))
     return tuple(found)
 
 
 def _difference(old: _Part, new: _Part) -> str:
     if isinstance(new.content, Mapping):
-        keys = old.content | new.content
-        return ", ".join(key for key in keys if old.content.get(key) != new.content.get(key))
+        entries = ((key, old.content.get(key), new.content.get(key)) for key in old.content | new.content)
+        return ", ".join(_entry_text(key, before, after) for key, before, after in entries if before != after)
     if old.text == new.text:
         return new.text
     return f"{old.text} -> {new.text}"
 
 
-def _parts(app: str, version: AppVersion) -> Iterator[tuple[tuple[str, str], _Part]]:
+def _entry_text(key: str, *values: object) -> str:
+    """Name an entry that differs. Add its old and its new value only if it is an option, and both are harmless."""
+    texts = []
+    for value in values:
+        if value is None:
+            texts.append("default")
+        elif isinstance(value, Raw) and _is_plain_value(bytes(value)):
+            texts.append(bytes(value).decode().strip('"'))
+        else:
+            return key
+    return f"{key} {' -> '.join(texts)}"
+
+
+def _parts(admitted: AdmittedVersion, *, names_files: bool) -> Iterator[tuple[tuple[str, str], _Part]]:
     """Yield the kind and the name of each part of a version, with the part."""
+    app, version = bare(admitted.release.app), admitted.version
     for name, function in version.functions.items():
         content = {"kind": _kind(function), "module": function.target, "parameters": function.parameters}
         text = _kind(function) + signature_text(function.parameters)
@@ -174,7 +226,10 @@ def _parts(app: str, version: AppVersion) -> Iterator[tuple[tuple[str, str], _Pa
         yield ("limit", limit.name), _Part(_limit_text(limit), limit)
     code = version.code
     files = [attachment for attachment in code.attachments if attachment.role != "packages"]
-    if files:
+    if names_files:
+        for name, checksum in _decode_files(admitted.release.files).items():
+            yield ("file", name), _Part("", checksum)
+    elif files:
         yield ("app", "files"), _Part(terminal.size(_size_bytes(version)), files)
     env = {name: value for name, value in code.env.items() if not name.startswith(APP_VARIABLE)}
     settings = {

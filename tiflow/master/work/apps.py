@@ -3,7 +3,7 @@
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
-from tiflow.errors import InvalidArgument, NotFound
+from tiflow.errors import InvalidArgument, NotFound, escape
 from tiflow.master.work import admission, options, payloads
 from tiflow.sched.actions import templates as template_actions
 from tiflow.sched.actions.admin.secrets import find_secret
@@ -14,7 +14,7 @@ from tiflow.sched.state.options import FollowUp
 from tiflow.sched.state.state import State
 from tiflow.spec import cron, names, validate
 from tiflow.spec.deployed import apps
-from tiflow.spec.deployed.apps import AppFunction, AppVersion
+from tiflow.spec.deployed.apps import AppFunction, AppVersion, Commit
 from tiflow.spec.deployed.signatures import KEYWORD_ONLY, POSITIONAL_OR_KEYWORD, check_hints
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_task_specs, changed
@@ -22,7 +22,7 @@ from tiflow.spec.job_file import in_project
 from tiflow.spec.limits import check_keys
 from tiflow.spec.model import ATTACHMENTS_MAX, JobSpec, Millis, Python
 from tiflow.spec.record import check_depth
-from tiflow.spec.rules import InProject, Length, check_fields
+from tiflow.spec.rules import InProject, Length, check_fields, check_id
 
 _encode = msgpack.Encoder().encode
 
@@ -78,13 +78,34 @@ def stored_version(state: State, app: str, version: str) -> AdmittedVersion | No
     return AdmittedVersion(payloads.version_of(state, release), release, functions)
 
 
-def deploy(state: State, admitted: AdmittedVersion, token: str, replaces: int, by: str) -> App:
+def with_origin(admitted: AdmittedVersion, commit: Commit | None, files: dict[str, str]) -> AdmittedVersion:
+    """Add what a client has reported about the files of a version. Raises InvalidArgument."""
+    if commit is not None:
+        check_fields(commit, "commit.")
+        check_id("commit.id", commit.id)
+        commit = replace(commit, subject=escape(commit.subject)[: apps.SUBJECT_CHARS_MAX])
+    encoded = _encode(files)
+    if not files or len(encoded) > apps.LISTED_FILES_BYTES_MAX:
+        encoded = b""
+    return replace(admitted, release=replace(admitted.release, commit=commit, files=encoded))
+
+
+def deploy(
+    state: State,
+    admitted: AdmittedVersion,
+    token: str,
+    replaces: int,
+    by: str,
+    summary: bytes = b"",
+    *,
+    is_rollback: bool = False,
+) -> App:
     """An action that makes a version current, with its limits and schedules. See `templates.deploy`."""
     release = replace(admitted.release, token=token, by=by)
     stored = state.releases.get((release.app, release.version))
     if stored is not None and stored.token == token and release.app in state.apps:
         return state.apps[release.app]
-    app = template_actions.deploy(state, release, admitted.functions, replaces)
+    app = template_actions.deploy(state, release, admitted.functions, replaces, summary, is_rollback=is_rollback)
     for template in admitted.follow_ups:
         template_actions.put_template(state, template, Level.DONE)  # a project that is full of calls can deploy
     for task in admitted.version.task_specs():

@@ -16,7 +16,7 @@ from tiflow.sched.actions.quotas import Level, check_code_quota, check_quota
 from tiflow.sched.actions.schedules.definitions import follow_app
 from tiflow.sched.state import sizes
 from tiflow.sched.state.calls import ENDED, Phase
-from tiflow.sched.state.cluster import App, Release, Template
+from tiflow.sched.state.cluster import App, Deploy, Release, Template
 from tiflow.sched.state.state import State
 from tiflow.spec.names import bare
 
@@ -59,7 +59,15 @@ def _retire(state: State, template: Template) -> None:
 # ---- apps
 
 
-def deploy(state: State, release: Release, templates: Sequence[Template], replaces: int) -> App:
+def deploy(
+    state: State,
+    release: Release,
+    templates: Sequence[Template],
+    replaces: int,
+    summary: bytes = b"",
+    *,
+    is_rollback: bool = False,
+) -> App:
     """Make a version of an app current, and return the app. A repeat with the same `release.token` does nothing.
 
     If the app was deleted in between, a repeat of its first deploy creates it again.
@@ -69,6 +77,7 @@ def deploy(state: State, release: Release, templates: Sequence[Template], replac
         templates: Its functions. They are ignored if the version is stored.
         replaces: `App.deploy` as the caller has seen it; 0 if the app is new. A late request thus never undoes a
             newer deploy.
+        summary: The changes, for the app's history.
 
     Raises:
         FailedPrecondition: Another deploy has come first, or a limit conflicts with that of another app.
@@ -83,15 +92,18 @@ def deploy(state: State, release: Release, templates: Sequence[Template], replac
             "command again"
         )
     old_functions: Sequence[str] = ()
+    previous = ""
     if app is None:
         _check_room_for_app(state, release.project)
     else:
-        old_functions = state.releases[app.name, app.versions[0]].functions
+        previous = app.versions[0]
+        old_functions = state.releases[app.name, previous].functions
         _withdraw(state, app)
 
     if stored is None:
         stored = _store_version(state, release, templates)
-    state.releases.put(replace(stored, token=release.token, by=release.by, at_ms=state.clock.wall_ms, check_at_ms=0))
+    stored = replace(stored, token=release.token, by=release.by, commit=release.commit, files=release.files)
+    stored = state.releases.put(replace(stored, at_ms=state.clock.wall_ms, check_at_ms=0))
     templates = _templates_of(state, stored)
     for template in templates:
         if template.name in state.index.current:
@@ -106,9 +118,25 @@ def deploy(state: State, release: Release, templates: Sequence[Template], replac
     for uid in list(state.index.loads):
         executors.review_leases(state, uid)  # calls that have not begun must get the new version
     app = state.apps.get(release.app) or App(release.app, (), 0, release.project)
-    app = state.apps.put(replace(app, versions=(release.version, *older[:kept]), deploy=state.new_uid()))
+    number = app.deploys + 1
+    app = replace(app, versions=(release.version, *older[:kept]), deploy=state.new_uid(), deploys=number)
+    state.apps.put(app)
+    row = Deploy(app.name, number, stored.version, previous, stored.at_ms, stored.by, stored.commit)
+    state.deploys.put(replace(row, is_rollback=is_rollback, summary=summary, project=app.project))
+    for old in deploys_of(state, app)[state.bounds.deploys_kept :]:
+        state.deploys.delete((app.name, old.number))
     follow_app(state, app.name, old_functions)
     return app
+
+
+def deploys_of(state: State, app: App) -> list[Deploy]:
+    """Return the history of an app, newest first."""
+    deploys = []
+    number = app.deploys
+    while (app.name, number) in state.deploys:
+        deploys.append(state.deploys[app.name, number])
+        number -= 1
+    return deploys
 
 
 def set_paused(state: State, name: str, *, is_paused: bool) -> None:
@@ -148,6 +176,8 @@ def delete_app(state: State, name: str, replaces: int, *, force: bool = False) -
         )
     _withdraw(state, app)
     _unlist(state, name, app.versions)
+    for row in deploys_of(state, app):
+        state.deploys.delete((name, row.number))
     state.apps.delete(name)
     follow_app(state, name, functions)
 
@@ -176,7 +206,7 @@ def _check_room_for_app(state: State, project: str) -> None:
 
 
 def _store_version(state: State, release: Release, templates: Sequence[Template]) -> Release:
-    total_bytes = sizes.CALL_BYTES + len(release.payload)
+    total_bytes = sizes.CALL_BYTES + len(release.payload) + len(release.files)
     rows = []
     for template in templates:
         if not template.name.startswith(f"{release.app}/"):

@@ -9,7 +9,7 @@ from typing import Literal, TypeAlias
 from msgspec import Struct
 
 from tiflow.sched.state.options import CallOptions
-from tiflow.spec.deployed.apps import Timing
+from tiflow.spec.deployed.apps import Commit, Timing
 from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.model import DEFAULT_PROJECT, Blob, Millis
 from tiflow.spec.names import project_in
@@ -110,6 +110,24 @@ class Release(Record, frozen=True):
     at_ms: Millis = 0  #: wall clock
     project: str = DEFAULT_PROJECT
     check_at_ms: Millis = 0  #: 0 while its app lists it
+    commit: Commit | None = None  #: of its newest deploy
+    #: The encoded checksums of its files; empty if they are unknown. They are not in `payload`, which calls need.
+    files: bytes = b""
+
+
+class Deploy(Record, frozen=True):
+    """A deploy or a rollback in the history of an app. It refers to no code, so it can outlive its release."""
+
+    app: str
+    number: int  #: counts from 1 in each app
+    version: str
+    previous: str = ""  #: the version that it replaced
+    at_ms: Millis = 0  #: wall clock
+    by: str = ""
+    commit: Commit | None = None
+    is_rollback: bool = False
+    summary: bytes = b""  #: its encoded changes, which the scheduler does not read
+    project: str = DEFAULT_PROJECT
 
 
 class App(Record, frozen=True):
@@ -119,6 +137,7 @@ class App(Record, frozen=True):
     project: str = DEFAULT_PROJECT
     is_paused: bool = False
     resumed_at_ms: Millis = 0  #: log time at which its last pause has ended
+    deploys: int = 0  #: the number of its newest `Deploy` row
 
 
 class RunTime(Record, frozen=True):
@@ -319,6 +338,7 @@ class Bounds(Struct, frozen=True):
     stalled_max: int = 16  #: stalled tasks of a project at which it starts no more jobs; see `fit.lane_obstacle`
     apps_max: int = 100  #: per project
     versions_kept: int = 10  #: older versions of an app that stay although no call uses them
+    deploys_kept: int = 500  #: the length of an app's history, which covers 30 days at 16 deploys a day
     limits_max: int = 10_000  #: per project
     schedules_max: int = 1_000  #: per project
     schedule_runs_max: int = 100  #: unfinished regular runs of a schedule, and the concurrency of a backfill

@@ -22,6 +22,7 @@ from tiflow.sched.state.calls import ENDED, HELD_BACK, Call, CallRequest, Kind, 
 from tiflow.sched.state.cluster import (
     App,
     Cluster,
+    Deploy,
     Drain,
     Executor,
     Faults,
@@ -92,7 +93,7 @@ class ProjectUsage(Struct):
     slots: int = 0
     stalled: int = 0  #: tasks that wait for room for their values
     memory_bytes: int = 0
-    code_bytes: int = 0  #: the part of `memory_bytes` that templates and releases take
+    code_bytes: int = 0  #: the part of `memory_bytes` that templates, releases and deploys take
     apps: int = 0
     limits: int = 0
     follow_ups: int = 0  #: follow-ups that have not ended
@@ -501,8 +502,11 @@ class Index:
             _set_entry(self.current, template.name, template, sign)
 
     def count_release(self, release: Release, sign: int) -> None:
-        self._charge_code(release.project, sign * (sizes.CALL_BYTES + len(release.payload)))
+        self._charge_code(release.project, sign * (sizes.CALL_BYTES + len(release.payload) + len(release.files)))
         self._count_timer(release.check_at_ms, Timer.RELEASE, (release.app, release.version), sign)
+
+    def count_deploy(self, deploy: Deploy, sign: int) -> None:
+        self._charge_code(deploy.project, sign * (sizes.CALL_BYTES + len(deploy.summary)))
 
     def _charge_code(self, project: str, size_bytes: int) -> None:
         self.charge(project, size_bytes)

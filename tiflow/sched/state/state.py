@@ -13,6 +13,7 @@ from tiflow.sched.state.cluster import (
     ArchiveChange,
     Bounds,
     Cluster,
+    Deploy,
     Drain,
     Executor,
     Faults,
@@ -90,6 +91,7 @@ class State:
         self.templates: Table[tuple[str, str], Template] = self._table("templates", Template, "name", "version")
         self.releases: Table[tuple[str, str], Release] = self._table("releases", Release, "app", "version")
         self.apps: Table[str, App] = self._table("apps", App, "name")
+        self.deploys: Table[tuple[str, int], Deploy] = self._table("deploys", Deploy, "app", "number")
         self.run_times: Table[str, RunTime] = self._table("run_times", RunTime, "function")
         self.limits: Table[str, LimitRow] = self._table("limits", LimitRow, "id")
         self.starts: Table[tuple[str, str, int], Starts] = self._table("starts", Starts, "limit", "key", "at_ms")
@@ -142,6 +144,7 @@ class State:
         self.templates.reindex = _recount(index.count_template)
         self.releases.reindex = _recount(index.count_release)
         self.apps.reindex = _recount(index.count_app)
+        self.deploys.reindex = _recount(index.count_deploy)
         self.limits.reindex = _recount(index.count_limit)
         self.starts.reindex = _recount(index.count_starts)
         self.executors.reindex = _recount(index.count_executor)

@@ -40,6 +40,9 @@ VERSION_BYTES_MAX = 2 << 20  #: size of a version in the log; its files are blob
 #: the size of the shared settings times the number of functions, because the leader checks each combination
 COMBINED_BYTES_MAX = 16 << 20
 VERSION_ID_CHARS = 12
+SUBJECT_CHARS_MAX = 200
+#: If a version has more files, or if their names and checksums take more bytes, a comparison names no single files.
+LISTED_FILES_MAX, LISTED_FILES_BYTES_MAX = 10_000, 512 << 10
 
 _decode_options = json.Decoder(dict[str, Raw]).decode
 _is_app_name = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*").fullmatch
@@ -53,6 +56,15 @@ class Timing(Record, frozen=True):
     timezone: Annotated[str, Length(1, model.TOKEN_CHARS_MAX)] = "UTC"
     overlap: Annotated[str, OneOf(("skip", "allow", "replace"))] = "skip"
     missed: Annotated[str, OneOf(("skip", "run-once"))] = "skip"
+
+
+class Commit(Record, frozen=True):
+    """The git commit from which a version was deployed, as reported by the client."""
+
+    id: Annotated[str, Length(40, 64)]  #: full hash of the commit
+    subject: Annotated[str, Length(0, SUBJECT_CHARS_MAX)]  #: first line of the commit message
+    #: whether deployed files had uncommitted changes; None if git did not answer. Files that git ignores do not count
+    dirty: bool | None
 
 
 class AppFunction(Record, frozen=True):

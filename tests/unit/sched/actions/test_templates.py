@@ -72,6 +72,19 @@ def test_a_late_repeat_or_a_concurrent_deploy_undoes_nothing() -> None:
     assert cluster.state.apps["app"].versions == ("v2", "v1")
 
 
+def test_the_history_of_an_app_is_bounded_and_ends_with_the_app() -> None:
+    cluster = Cluster(versions_kept=0, deploys_kept=3)
+    for version in ("v1", "v2", "v3", "v4"):
+        cluster.deploy(version, F)
+    app = cluster.state.apps["app"]
+    cluster.run(templates.deploy, cluster.state.releases["app", "v4"], [F], app.deploy)  # a repeat
+
+    history = [(one.number, one.previous, one.version) for one in cluster.state.deploys.values()]
+    assert sorted(history) == [(2, "v1", "v2"), (3, "v2", "v3"), (4, "v3", "v4")]
+    cluster.run(templates.delete_app, "app", app.deploy)
+    assert not cluster.state.deploys
+
+
 def test_a_script_cannot_take_the_place_of_a_deployed_function() -> None:
     cluster = Cluster()
     cluster.function("app/g")

@@ -28,6 +28,7 @@ _project_field = attrgetter("project")
 #: rows that it refers to, so that the state is consistent after each slice.
 _PROJECT_OF: dict[str, Callable[[Any], str]] = {
     "apps": _project_field,
+    "deploys": _project_field,
     "secrets": _project_field,
     "backfills": _project_field,
     "schedules": _project_field,

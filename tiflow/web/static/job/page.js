@@ -111,7 +111,7 @@ function Byline({ job, spec }) {
   const work = job.command || job.function;
   const app = job.function.includes("/") && job.function.split("/")[0];
   const code = html`<code title=${work}>${app ? html`<a href=${href("functions", work)}>${work}</a>` : work}</code>`;
-  const version = app ? html`<a href=${href("apps", app)}>${job.version}</a>` : job.version;
+  const version = app ? html`<a href=${href("apps", app, { version: job.version })}>${job.version}</a>` : job.version;
   const labels = Object.entries(job.labels).map((pair) => pair.join("="));
   const secrets = [...new Set(Object.values(spec?.tasks?.secrets ?? {}))].join(", ");
   return html`<p class="byline">

@@ -1,23 +1,66 @@
-// An app: how are its functions doing, which version is current, and what still runs on the others?
+// An app: how are its functions doing, what did each deploy change, and what still runs on older versions?
 import { html } from "../vendor/preact.js";
 import { pathOf, send, useData } from "../api.js";
 import { LIVE, Rules, measured, rate, stateOf } from "../app/parts.js";
 import { Action, confirm } from "../confirm.js";
-import { paged, unseen } from "../controls.js";
-import { bytes, capital, number, plural, timeOfDay } from "../format.js";
-import { href } from "../route.js";
+import { Select, paged, unseen } from "../controls.js";
+import { absolute, bytes, capital, number, plural, timeOfDay } from "../format.js";
+import { here, href, route, withQuery } from "../route.js";
 import { Heading, Name, Section, State, Table, Time, loaded, toast, useStyle } from "../ui.js";
 
 const CHANGES_MAX = 12;
 
-function Changes({ changes }) {
+function Changes({ changes, omitted = 0 }) {
   const line = ({ action, kind, name, detail }) =>
     html`<li>${capital(action)} ${kind} <b>${name}</b>${detail && html`<span class="muted">: ${detail}</span>`}</li>`;
+  const rest = changes.slice(CHANGES_MAX);
   return html`<ul class="changes">
-    ${changes.slice(0, CHANGES_MAX).map(line)}
-    ${changes.length > CHANGES_MAX && html`<li>${plural(changes.length - CHANGES_MAX, "more change")}</li>`}
+    ${changes.slice(0, CHANGES_MAX).map(line)} ${!changes.length && html`<li>No changes</li>`}
+    ${
+      rest.length > 0 &&
+      html`<li><details>
+      <summary>${plural(rest.length, "more change")}</summary>
+      <ul class="changes">${rest.map(line)}</ul>
+    </details></li>`
+    }
+    ${omitted > 0 && html`<li class="muted">${plural(omitted, "more change")}, which the history has not kept</li>`}
   </ul>`;
 }
+
+const DIRTY = { true: "uncommitted changes", null: "possibly uncommitted changes" };
+
+function Origin({ of: { commit, is_rollback } }) {
+  const tag = (text) => text && html`<span class="tag">${text}</span> `;
+  if (!commit) return html`${tag(is_rollback && "rollback")}<span class="muted">No git commit</span>`;
+  return html`${tag(is_rollback && "rollback")}<code title=${commit.id}>${commit.id.slice(0, 7)}</code>${" "}
+    ${tag(DIRTY[commit.dirty])}<span title=${commit.subject}>${commit.subject}</span>`;
+}
+
+function Comparison({ app }) {
+  const { deploy, against, changes, omitted } = app.comparison;
+  const kept = app.versions.map((one) => one.id);
+  const others = kept.filter(
+    (id) => kept.includes(deploy.version) && id !== deploy.version && id !== deploy.previous,
+  );
+  const options = [["", deploy.previous || "nothing"], ...others.map((id) => [id])];
+  let aside = against && `Compared with ${against}`;
+  if (others.length)
+    aside = html`Compared with <${Select} name="against" label="Compared with" options=${options} />`;
+  const link = (one) => html` <a href=${deployHref(app, one)}>${absolute(one.at_ms)}</a>`;
+  const repeats = app.deploys.filter((one) => one.version === deploy.version && one.number !== deploy.number);
+  return html`<${Section} title="Changes in ${deploy.version}" aside=${aside}>
+    <ul class="card comparison">
+      <li>
+        <p><${Origin} of=${deploy} /></p>
+        <p class="muted">${deploy.is_rollback ? "Rolled back" : "Deployed"} by ${deploy.by}, ${absolute(deploy.at_ms)}</p>
+        ${repeats.length > 0 && html`<p class="muted">This version also became current at${repeats.map(link)}</p>`}
+      </li>
+      <li><${Changes} changes=${changes} omitted=${omitted} /></li>
+    </ul>
+  <//>`;
+}
+
+const deployHref = (app, { version, number }) => href("apps", app.name, { version, deploy: number });
 
 /** `replaces` makes the request fail if someone has deployed since the dialog was opened. */
 async function rollBack(app, version) {
@@ -84,25 +127,38 @@ function Functions({ app }) {
   return html`<${Section} title="Functions" aside=${aside}>${paged(app.functions, table)}<//>`;
 }
 
-function Versions({ app }) {
-  const action = ({ id }) => {
+function History({ app }) {
+  const kept = (one) => app.versions.find(({ id }) => id === one.version);
+  const newest = (one) => (app.deploys.find(({ version }) => version === one.version) === one ? kept(one) : null);
+  const action = (one) => {
+    const id = newest(one)?.id;
     if (id === app.version) return html`<${State} of="active">Current<//>`;
-    return html`<${Action} needs="submitter" text="Roll back" of="to ${id}" onClick=${() => rollBack(app, id)} />`;
+    return (
+      id && html`<${Action} needs="submitter" text="Roll back" of="to ${id}" onClick=${() => rollBack(app, id)} />`
+    );
   };
+  const link = (one) =>
+    html`<a href=${deployHref(app, one)} onClick=${() => scrollTo(0, 0)}><code>${one.version}</code></a>`;
   const columns = [
-    ["Version", "", (one) => html`<code>${one.id}</code>`],
-    ["Deployed", "w3 muted wide", (one) => html`<${Time} ms=${one.deployed_at_ms} />`],
-    ["By", "w4 muted wide", (one) => one.by || "–"],
-    ["Size", "w2 number muted wide", (one) => bytes(one.size_bytes)],
-    ["Active jobs", "w3 number", (one) => number(one.jobs)],
+    ["Version", "w4", link],
+    ["Commit", "wide", (one) => html`<${Origin} of=${one} />`],
+    ["Deployed", "w2 muted wide", (one) => html`<${Time} ms=${one.at_ms} />`],
+    ["By", "w3 muted wide", (one) => one.by || "–"],
+    ["Active jobs", "w3 number wide", (one) => newest(one) && number(kept(one).jobs)],
+    ["Size", "w2 number muted wide", (one) => newest(one) && bytes(kept(one).size_bytes)],
     [unseen("Status"), "w4 number buttons", action],
   ];
-  return html`<${Section} title="Versions">
-    <${Table} label="Versions" columns=${columns} rows=${app.versions} id=${(one) => one.id} />
+  const rows = app.deploys.filter((one) => route.value.query.all || kept(one));
+  const aside = rows.length < app.deploys.length && html`<a href=${here({ all: 1 })}>Show older deploys</a>`;
+  return html`<${Section} title="Deploys" aside=${aside}>
+    <${Table} label="Deploys" columns=${columns} rows=${rows} id=${(one) => one.number} />
   <//>`;
 }
 
 function Details({ app }) {
+  const { version, deploy } = route.value.query;
+  const comparison = html`<${Comparison} app=${app} />`;
+  const isChosen = Boolean(version || deploy); // the visitor has come for the changes, so they are at the top
   return html`<p class="byline">
       <span>Version <code>${app.version}</code></span>
       <span>Deployed <${Time} ms=${app.versions[0].deployed_at_ms} /></span>
@@ -110,13 +166,16 @@ function Details({ app }) {
       <span>${plural(app.jobs, "active job")}</span>
       <span>${plural(app.running, "running call")}</span>
     </p>
+    ${isChosen && comparison}
     <${Functions} app=${app} />
-    <${Versions} app=${app} />`;
+    ${!isChosen && comparison}
+    <${History} app=${app} />`;
 }
 
 export default function App({ name }) {
   useStyle("apps");
-  const answer = useData(pathOf("apps", name), LIVE);
+  const { version, deploy, against } = route.value.query;
+  const answer = useData(withQuery(pathOf("apps", name), { version, deploy, against }), { ...LIVE, keeps: true });
   const state = answer.data?.paused ? stateOf(answer.data) : undefined;
   return html`<${Heading} parent="apps" title=${name} state=${state} command="tiflow app get ${name}">
       ${answer.data && html`<${PauseOrResume} app=${answer.data} />`}
