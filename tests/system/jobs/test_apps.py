@@ -128,21 +128,21 @@ def test_a_renamed_function_loses_its_schedule_and_a_pause_stays(cluster: Cluste
 def test_the_history_says_what_each_deploy_changed_after_its_code_is_gone(cluster: Cluster, tmp_path: Path):
     client, http = cluster.client(), Http.of(cluster)
     code = "@tiflow.task(retries={0}, timeout='{0}m', env=dict(PIN='{1}'))\ndef send(): ..."
-    settings = 'env = {{ KEY = "{}" }}'
-    root = write_app(tmp_path / "app", code.format(1, 90210), app="past", settings=settings.format("hunter2"))
+    settings = 'env = {{ KEY = "hunter{0}" }}\ndefaults = {{ priority = {0} }}'
+    root = write_app(tmp_path / "app", code.format(1, 90210), app="past", settings=settings.format(2))
     (root / "old.txt").write_text("")
     first = client.apps.deploy(root)
     commit_all(tmp_path, "Start")
     assert client.apps.deploy(root).version == first.version
 
-    write_app(root, code.format(2, 90211), app="past", settings=settings.format("hunter3"))
+    write_app(root, code.format(2, 90211), app="past", settings=settings.format(3))
     (root / "old.txt").rename(root / "new\x1b[2J.txt")
     commit = commit_all(tmp_path, "Retry \x1b[31mmore")
     planned = cluster.cli("deploy", str(root), "--dry-run", check=True).stdout
     second = client.apps.deploy(root).version
     lines = f"""
   commit {commit[:7]} Retry \\u001b[31mmore
-  change function send: env, retries 1 -> 2, timeout 1m -> 2m
+  change function send: env, priority 2 -> 3, retries 1 -> 2, timeout 1m -> 2m
   change setting env: KEY
   add file new\\u001b[2J.txt
   remove file old.txt

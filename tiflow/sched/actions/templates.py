@@ -118,8 +118,8 @@ def deploy(
     for uid in list(state.index.loads):
         executors.review_leases(state, uid)  # calls that have not begun must get the new version
     app = state.apps.get(release.app) or App(release.app, (), 0, release.project)
-    number = app.deploys + 1
-    app = replace(app, versions=(release.version, *older[:kept]), deploy=state.new_uid(), deploys=number)
+    number = app.deploy_count + 1
+    app = replace(app, versions=(release.version, *older[:kept]), deploy=state.new_uid(), deploy_count=number)
     state.apps.put(app)
     row = Deploy(app.name, number, stored.version, previous, stored.at_ms, stored.by, stored.commit)
     state.deploys.put(replace(row, is_rollback=is_rollback, summary=summary, project=app.project))
@@ -132,7 +132,7 @@ def deploy(
 def deploys_of(state: State, app: App) -> list[Deploy]:
     """Return the history of an app, newest first."""
     deploys = []
-    number = app.deploys
+    number = app.deploy_count
     while (app.name, number) in state.deploys:
         deploys.append(state.deploys[app.name, number])
         number -= 1

@@ -137,7 +137,7 @@ class App(Record, frozen=True):
     project: str = DEFAULT_PROJECT
     is_paused: bool = False
     resumed_at_ms: Millis = 0  #: log time at which its last pause has ended
-    deploys: int = 0  #: the number of its newest `Deploy` row
+    deploy_count: int = 0  #: the number of its newest `Deploy` row
 
 
 class RunTime(Record, frozen=True):

@@ -9,12 +9,16 @@ from msgspec.structs import replace
 
 from tests.unit.sched.support import WALL_MS, Cluster
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, PermissionDenied
+from tiflow.master.auth.redaction import shown_changes
+from tiflow.master.views.apps import changes, deploy_info
 from tiflow.master.work import admission, apps, named_calls, payloads
 from tiflow.python.signatures import parameters_of
 from tiflow.rpc.api import EncodedArguments
 from tiflow.sched.actions import jobs
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.calls import Call, Code
+from tiflow.sched.state.cluster import Deploy
+from tiflow.security.principal import Principal
 from tiflow.spec import model
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import AppFunction, AppVersion, Timing
@@ -26,12 +30,14 @@ from tiflow.spec.model import (
     Blob,
     Command,
     JobSpec,
+    Packages,
     Python,
     RetryPolicy,
     Selector,
     TaskSpec,
 )
 from tiflow.spec.rules import check_fields
+from tiflow.views.apps import Comparison
 
 CODE = TaskSpec(Python("", (".",)))
 ADA = EncodedArguments(items_encode(["ada"]), 1, keys=(("ada",),), texts=(("", "'ada'"),))
@@ -374,3 +380,16 @@ def test_a_caller_with_the_code_reaches_its_own_function_or_none():
     deploy(cluster, "c", **other)
     with pytest.raises(NotFound, match="has no such function"):
         named_calls.find_function(cluster.state, "shop/send", "m:send")
+
+
+def test_viewers_learn_only_that_the_packages_have_changed() -> None:
+    old = admit(replace(CODE, packages=Packages(requirements=("private==1",))))
+    new = admit(replace(CODE, packages=Packages(requirements=("private==2",))), "b")
+    comparison = Comparison(deploy_info(Deploy("shop", 2, "b")), "a", changes(old, new), 0)
+
+    details = [
+        shown_changes(comparison, Principal("user", "ada", role)).changes[0].detail
+        for role in ("submitter", "viewer")
+    ]
+
+    assert details == ["[private==1] -> [private==2]", ""]

@@ -4,7 +4,7 @@ import { pathOf, send, useData } from "../api.js";
 import { LIVE, Rules, measured, rate, stateOf } from "../app/parts.js";
 import { Action, confirm } from "../confirm.js";
 import { Select, paged, unseen } from "../controls.js";
-import { absolute, bytes, capital, number, plural, timeOfDay } from "../format.js";
+import { absolute, capital, number, plural, timeOfDay } from "../format.js";
 import { here, href, route, withQuery } from "../route.js";
 import { Heading, Name, Section, State, Table, Time, loaded, toast, useStyle } from "../ui.js";
 
@@ -27,7 +27,7 @@ function Changes({ changes, omitted = 0 }) {
   </ul>`;
 }
 
-const DIRTY = { true: "uncommitted changes", null: "possibly uncommitted changes" };
+const DIRTY = { true: "dirty", null: "possibly dirty" };
 
 function Origin({ of: { commit, is_rollback } }) {
   const tag = (text) => text && html`<span class="tag">${text}</span> `;
@@ -47,12 +47,14 @@ function Comparison({ app }) {
   if (others.length)
     aside = html`Compared with <${Select} name="against" label="Compared with" options=${options} />`;
   const link = (one) => html` <a href=${deployHref(app, one)}>${absolute(one.at_ms)}</a>`;
+  const verb = deploy.is_rollback ? "Rolled back" : "Deployed";
   const repeats = app.deploys.filter((one) => one.version === deploy.version && one.number !== deploy.number);
   return html`<${Section} title="Changes in ${deploy.version}" aside=${aside}>
     <ul class="card comparison">
       <li>
         <p><${Origin} of=${deploy} /></p>
-        <p class="muted">${deploy.is_rollback ? "Rolled back" : "Deployed"} by ${deploy.by}, ${absolute(deploy.at_ms)}</p>
+        ${deploy.commit?.dirty && html`<p class="muted">Some deployed files had uncommitted changes.</p>`}
+        <p class="muted">${verb} by ${deploy.by}, ${absolute(deploy.at_ms)}</p>
         ${repeats.length > 0 && html`<p class="muted">This version also became current at${repeats.map(link)}</p>`}
       </li>
       <li><${Changes} changes=${changes} omitted=${omitted} /></li>
@@ -140,13 +142,12 @@ function History({ app }) {
   const link = (one) =>
     html`<a href=${deployHref(app, one)} onClick=${() => scrollTo(0, 0)}><code>${one.version}</code></a>`;
   const columns = [
-    ["Version", "w4", link],
+    ["Version", "w3", link],
     ["Commit", "wide", (one) => html`<${Origin} of=${one} />`],
-    ["Deployed", "w2 muted wide", (one) => html`<${Time} ms=${one.at_ms} />`],
+    ["Deployed", "w2 muted", (one) => html`<${Time} ms=${one.at_ms} />`],
     ["By", "w3 muted wide", (one) => one.by || "–"],
     ["Active jobs", "w3 number wide", (one) => newest(one) && number(kept(one).jobs)],
-    ["Size", "w2 number muted wide", (one) => newest(one) && bytes(kept(one).size_bytes)],
-    [unseen("Status"), "w4 number buttons", action],
+    [unseen("Status"), "w3 number buttons", action],
   ];
   const rows = app.deploys.filter((one) => route.value.query.all || kept(one));
   const aside = rows.length < app.deploys.length && html`<a href=${here({ all: 1 })}>Show older deploys</a>`;
@@ -160,7 +161,7 @@ function Details({ app }) {
   const comparison = html`<${Comparison} app=${app} />`;
   const isChosen = Boolean(version || deploy); // the visitor has come for the changes, so they are at the top
   return html`<p class="byline">
-      <span>Version <code>${app.version}</code></span>
+      <span>Version <code>${app.version}</code> is current</span>
       <span>Deployed <${Time} ms=${app.versions[0].deployed_at_ms} /></span>
       <span>Project ${app.project}</span>
       <span>${plural(app.jobs, "active job")}</span>
