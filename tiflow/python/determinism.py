@@ -34,12 +34,17 @@ _OF_RANDOM = (
     "lognormvariate normalvariate paretovariate randbytes randint random randrange sample shuffle triangular uniform "
     "vonmisesvariate weibullvariate"
 )
+_DRAWS = (
+    *(f"random.{name}" for name in _OF_RANDOM.split()),
+    *(f"secrets.{name}" for name in ("choice", "randbelow", "randbits", "token_bytes", "token_hex", "token_urlsafe")),
+    "os.urandom",
+)
 _SLEEP, _TASK = "time.sleep", "tiflow.task"
 #: what to tell the user, by the full name of the function
 _ADVICE = {
     **dict.fromkeys(_CLOCKS, "gives another time in each replay; use tiflow.now()"),
     **dict.fromkeys(("uuid.uuid1", "uuid.uuid4", "uuid.uuid7"), "gives another id in each replay; use tiflow.uuid()"),
-    **{f"random.{name}": "gives another value in each replay; call it in a task" for name in _OF_RANDOM.split()},
+    **dict.fromkeys(_DRAWS, "gives another value in each replay; call it in a task"),
     _SLEEP: "blocks a process, and waits again in each replay; use tiflow.sleep()",
 }
 _ASYNC_ADVICE = _ADVICE | {_SLEEP: _ADVICE[_SLEEP].replace("tiflow.sleep", "await asyncio.sleep")}

@@ -4,6 +4,7 @@ from functools import partial
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import Cluster, own
@@ -21,7 +22,7 @@ from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.options import CallOptions, FollowUp
 from tiflow.spec.deployed.apps import Timing
 from tiflow.spec.limits import LimitSpec
-from tiflow.spec.steps import CALL, StepSpec
+from tiflow.spec.steps import ALL_CALLS, CALL, StepSpec
 
 SOON = {"ended_kept_ms": 1_000, "unused_kept_ms": 5_000}
 LIMIT = LimitSpec("default:one", concurrency=1)
@@ -301,6 +302,30 @@ def test_restored_jobs_start_from_their_beginning_with_their_keys_unless_they_ne
         cluster.run(takeover.restore_job, rows_of_job(lost.state, running))
     with pytest.raises(FailedPrecondition, match="only an empty cluster"):
         lost.run(takeover.begin, "other", "", 0)
+
+
+@pytest.mark.parametrize("was_resumed", [False, True])
+def test_a_retry_does_not_repeat_lost_steps_unless_a_user_has_resumed_the_workflow(was_resumed: bool) -> None:
+    lost = cluster_with_workflow()
+    uid = Run.start(lost, id="run").uid
+    cluster = take_over(lost)
+    if was_resumed:
+        cluster.run(jobs.set_paused, "run", is_paused=False)
+        cluster.report(uid, Code.RAISED)
+    else:
+        cluster.run(jobs.cancel, "run")
+
+    cluster.run(retries.retry, "run", uid, "retry")
+
+    assert cluster[uid].phase is (Phase.RUNNING if was_resumed else Phase.PAUSED)
+
+
+def test_a_run_that_was_being_repeated_keeps_its_new_keys() -> None:
+    lost = cluster_with_workflow()
+    uid = Run.start(lost).uid
+    lost.run(lambda state: state.workflows.put(replace(state.workflows[uid], renewals=(ALL_CALLS,))))
+
+    assert take_over(lost).state.workflows[uid].renewals == (ALL_CALLS,)
 
 
 def test_a_restored_workflow_that_is_resumed_adopts_and_resumes_its_child() -> None:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from tests.unit.sched import invariants
 from tests.unit.sched.support import WALL_MS, Cluster, own
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
+from tiflow.master.views.schedules import _backfill_info
 from tiflow.sched.actions import archive, jobs, retries, templates
 from tiflow.sched.actions.admin import cluster as cluster_actions
 from tiflow.sched.actions.admin import projects
@@ -206,6 +207,32 @@ def test_a_backfill_has_its_own_concurrency_and_can_stop_at_the_first_failure() 
     assert cluster.one_by_one() == ["07:02", "08:01"]
     cluster.backfill("07:00", "07:03", only=("failed", "missing"))
     assert cluster.one_by_one() == ["07:01", "07:03"]
+
+
+def test_a_backfill_that_has_stopped_names_every_run_that_failed() -> None:
+    cluster = Scheduled()
+    cluster.backfill("07:00", "07:09", concurrency=3, stops_on_failure=True)
+    first, second, third = cluster.running()
+
+    cluster.report(third, Code.RAISED)
+    early = _backfill_info(cluster.state, cluster.state.schedules["s"])
+    cluster.report(second)
+    cluster.report(first, Code.RAISED)
+    final = _backfill_info(cluster.state, cluster.state.schedules["s"])
+
+    assert (early.state, early.advice, final.state) == ("running", "", "stopped")
+    assert final.advice.startswith(f"tiflow job retry {first.request.id} {third.request.id} --wait && ")
+
+
+def test_a_day_that_is_retried_during_its_backfill_goes_before_the_remaining_days() -> None:
+    cluster = Scheduled()
+    cluster.backfill("07:00", "07:03")
+    (failed,) = cluster.running()
+    cluster.report(failed, Code.RAISED)
+
+    cluster.retry(failed.uid)
+
+    assert cluster.one_by_one() == ["07:01", "07:00", "07:02", "07:03"]
 
 
 def test_a_backfill_that_the_quota_refuses_does_not_wait_for_the_runs_behind_it() -> None:

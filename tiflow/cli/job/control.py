@@ -115,8 +115,8 @@ def retry(tasks: tuple[int, ...], same_version: bool, from_step: str | None, wai
     """Retry the failed tasks of jobs that have ended.
 
     Tasks that failed or were canceled run again. Tasks that succeeded keep their results. Functions of an app run
-    with the app's current version; other jobs keep their code. --all includes canceled jobs only if you add --state
-    canceled.
+    with the app's current version; other jobs keep their code. --all includes canceled or succeeded jobs only if you
+    name them with --state.
 
     A workflow continues at the step that failed. An executor first checks that the current version is compatible with
     the steps that are kept; --dry-run performs this check too.

@@ -22,7 +22,7 @@ from tiflow.master.monitoring.activity import Activity
 from tiflow.master.monitoring.gauges import count_executors
 from tiflow.master.views.executors import trouble_of
 from tiflow.master.views.job_index import JobIndex
-from tiflow.master.views.jobs import has_lost_steps, job_info
+from tiflow.master.views.jobs import is_paused_by_rebuild, job_info
 from tiflow.master.views.problems import (
     ALL_EXECUTORS,
     ALL_PROJECTS,
@@ -265,7 +265,7 @@ def _stopped_jobs(state: State, index: JobIndex, principal: Principal) -> list[P
     if not state.cluster_row.restored_from:
         return []
     jobs = [state.calls[uid] for uid in index.oldest(principal.projects, "paused", PAUSED_MAX)]
-    return [Problem("job", job.request.id, "stopped", STEPS_ARE_LOST) for job in jobs if has_lost_steps(job)]
+    return [Problem("job", job.request.id, "stopped", STEPS_ARE_LOST) for job in jobs if is_paused_by_rebuild(job)]
 
 
 def _queued_jobs(state: State, principal: Principal) -> Iterator[int]:

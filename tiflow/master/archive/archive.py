@@ -329,8 +329,10 @@ class Archive:
         found = await self.job(job_id, uid)
         if found is not None and found.is_expired:
             (job,) = found.calls.values()
-            job_id = job.request.id
-            raise has_expired(job_id, f"it cannot be changed; `tiflow job run --from {shown(job_id)}` runs it again")
+            rerun = f"`tiflow job run --from {shown(job.request.id)}` repeats all its work, with new idempotency keys"
+            raise has_expired(
+                job.request.id, f"it cannot be changed; check that nothing has redone it, because {rerun}"
+            )
         ticket = 0
         if found is not None:
             (uid,) = found.calls
@@ -452,6 +454,6 @@ def _add_last_batch(state: State, ticket: int, batch: unarchiving.ReturnedRows, 
 
 def has_expired(job_id: str, consequence: str) -> FailedPrecondition:
     return FailedPrecondition(
-        f"job {job_id} has expired on the masters (see the option `keep`), and the metadata database has no "
-        f"results or steps, so {consequence}"
+        f"job {job_id} has expired on the masters (see the option `keep`) or ended before a rebuild, and the "
+        f"metadata database has no results or steps, so {consequence}"
     )

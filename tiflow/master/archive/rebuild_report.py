@@ -1,7 +1,7 @@
 """The report that an operator reads before resuming a cluster that was rebuilt from the metadata database."""
 
 from tiflow.daemon.pacing import in_slices
-from tiflow.master.views.jobs import has_lost_steps
+from tiflow.master.views.jobs import is_paused_by_rebuild
 from tiflow.master.work.payloads import is_deployed
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.state import State
@@ -17,6 +17,7 @@ LOST = (
     "the steps and signals of workflows: a resumed workflow repeats all its steps, and needs its signals again",
     "checkpoints, published values and the progress of maps: unfinished jobs run all their tasks again",
     "the results of ended jobs, and the calls of `submit` and `map`: run their programs again",
+    "the steps of ended jobs: failed jobs cannot be retried, so start them again unless a later run did their work",
     "uploaded code and data that no executor has: start their jobs again",
     "jobs that the database could not read: they have failed, and the leader has logged job_cannot_continue",
     "whatever happened after the last write to the database: new jobs are missing, and ended jobs may run again",
@@ -31,7 +32,7 @@ async def rebuild_report(state: State) -> RebuildReport:
             continue
         options = options_of(state, job)
         secrets.update(options.secrets)
-        if has_lost_steps(job):
+        if is_paused_by_rebuild(job):
             workflows.append(job.request.id)
         if not job.is_paused:
             follow_ups = [one.function for one in (options.on_failure, options.on_success) if one is not None]

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from tiflow.base.terminal import size, span
 from tiflow.base.values import show_duration
-from tiflow.master.views.jobs import has_lost_steps, task_counts
+from tiflow.master.views.jobs import is_paused_by_rebuild, task_counts
 from tiflow.master.work.input_jobs import responsible_input
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.outcomes import limit_text
@@ -75,7 +75,7 @@ def explain_job(state: State, conditions: Conditions, job: Call, clock: Clock) -
         yield _held_explanation(
             subject._replace(text=""), _Held("paused", CLUSTER_IS_PAUSED, "tiflow cluster resume")
         )
-    if has_lost_steps(job):
+    if is_paused_by_rebuild(job):
         yield _held_explanation(subject._replace(text=""), _Held("paused", STEPS_ARE_LOST, "tiflow job resume"))
     elif is_held:
         return

@@ -13,6 +13,7 @@ from tiflow.master.work.steps import warnings_of
 from tiflow.meta.records import JobRow
 from tiflow.python import texts
 from tiflow.sched.actions import results
+from tiflow.sched.actions.calls import has_lost_steps
 from tiflow.sched.actions.jobs import end_of_delay
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Event, Kind, Phase
@@ -314,9 +315,9 @@ def follow_up_of(job: Call) -> tuple[str, bool] | None:
     return None
 
 
-def has_lost_steps(job: Call) -> bool:
+def is_paused_by_rebuild(job: Call) -> bool:
     """Whether a job is a workflow that a rebuild from the metadata database has paused."""
-    return job.kind is Kind.WORKFLOW and job.is_paused and bool(job.notes) and job.notes[-1].event is Event.RESTORED
+    return job.is_paused and has_lost_steps(job)
 
 
 def data_bytes(state: State, job: Call) -> int:

@@ -5,17 +5,21 @@ Nothing here or elsewhere proposes a step from which to repeat. Only the user kn
 
 from collections import Counter
 
+from tiflow.master.work.outcomes import TASK_FAILURES
 from tiflow.master.work.repairs import Plan, WorkflowRepair, path_text, version_of
 from tiflow.sched.actions.repairs import selection
 from tiflow.sched.state.calls import Phase
 from tiflow.sched.state.parts import Step
 from tiflow.sched.state.state import State
-from tiflow.spec.steps import CALL, CANCELED, CONTINUE, END
+from tiflow.spec.steps import CALL, CANCELED, CONTINUE, END, JOB
 from tiflow.views.records import Repair
 
 LISTED_MAX = 10  #: of the steps in one line; more steps are counted by name
 ARGUMENT_CHARS_MAX = 60
-CAUTION = "Nothing is rolled back. If a repeated step has undone a kept step, repeat from that kept step instead."
+CAUTION = (
+    "A step is repeated only if the workflow reaches it again, and then with the arguments of that time. "
+    "Nothing is rolled back. If a repeated step has undone a kept step, repeat from that kept step instead."
+)
 
 
 def describe_retry(state: State, plan: Plan) -> Repair:
@@ -72,9 +76,17 @@ def _lines(state: State, change: WorkflowRepair, renewed: set[int]) -> list[str]
             first, last = (path_text(state, change.move.job, row.number) for row in (shown[0], shown[-1]))
             lines.append(f"{title}: {len(shown):,} steps between {first} and {last}: {_counts(shown)}")
         elif shown:
-            labels = [f"{path_text(state, change.move.job, row.number)} {_call(row)}" for row in shown]
-            lines.append(f"{title}: {', '.join(labels)}")
+            lines.append(f"{title}: {', '.join(_label(state, change, row, renewed) for row in shown)}")
     return lines
+
+
+def _label(state: State, change: WorkflowRepair, row: Step, renewed: set[int]) -> str:
+    label = f"{path_text(state, change.move.job, row.number)} {_call(row)}"
+    if row.spec.kind == JOB and row.number in renewed:
+        return f"{label} (from its beginning)"
+    if row.outcome is not None and row.outcome.code in TASK_FAILURES:
+        return f"{label} (failed)"
+    return label
 
 
 def _name(row: Step) -> str:

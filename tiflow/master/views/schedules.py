@@ -78,7 +78,8 @@ def _backfill_info(state: State, schedule: Schedule) -> BackfillInfo | None:
         return None
     running = len(state.index.runs.with_prefix((schedule.name, Role.BACKFILL), start=(backfill.uid,)))
     status, error, advice = "ended", "", ""
-    if backfill.stop is not None:
+    may_fail_again = backfill.stop is BackfillStop.RUN_FAILED and running  # the advice must name every failed run
+    if backfill.stop is not None and not may_fail_again:
         status = "stopped"
     elif backfill.pending or running:
         status = "running"
@@ -87,8 +88,9 @@ def _backfill_info(state: State, schedule: Schedule) -> BackfillInfo | None:
     elif backfill.stop is BackfillStop.TIMES_CHANGED:
         error = "the times of the schedule were changed"
     elif backfill.stop is BackfillStop.RUN_FAILED:
-        error = f"the run {shown(backfill.failed_run)} did not succeed"
-        advice = _how_to_continue(schedule, backfill)
+        first, *others = sorted(backfill.failed_runs)
+        error = f"the run {shown(first)}{f' and {len(others)} more' if others else ''} did not succeed"
+        advice = "" if running else _how_to_continue(schedule, backfill)
     next_at_ms = backfill.pending[0][0] if backfill.pending else None
     return BackfillInfo(
         status, backfill.total, backfill.started, running, backfill.concurrency, next_at_ms, error, advice
@@ -96,7 +98,7 @@ def _backfill_info(state: State, schedule: Schedule) -> BackfillInfo | None:
 
 
 def _how_to_continue(schedule: Schedule, backfill: Backfill) -> str:
-    """A retry keeps the finished steps of the failed run, and the new backfill repeats no run that has begun."""
+    """A retry keeps the finished steps of the failed runs, and the new backfill repeats no run that has begun."""
     start = cron.iso_local(backfill.stopped_before_ms, schedule.timing.timezone)
     end = cron.iso_local(backfill.last_at_ms, schedule.timing.timezone)
     command = f"tiflow backfill {shown(schedule.name)} --from {start} --to {end} --stop-on-failure"
@@ -104,7 +106,8 @@ def _how_to_continue(schedule: Schedule, backfill: Backfill) -> str:
         command += f" --only {','.join(backfill.only)}"
     if backfill.concurrency > 1:
         command += f" --concurrency {backfill.concurrency}"
-    return f"tiflow job retry {shown(backfill.failed_run)} --wait && {command}"
+    failed = " ".join(map(shown, sorted(backfill.failed_runs)))
+    return f"tiflow job retry {failed} --wait && {command}"
 
 
 # ---- what has happened at the last scheduled time

@@ -70,7 +70,10 @@ _PARK = StepReply(must_exit=True, may_park=True)
 #: A workflow that has met a quota tries again after this multiple of `linger_ms`, so its replays cost little.
 QUOTA_PAUSE_FACTOR = 20
 
-_IS_GONE = calls.Outcome(Code.CANNOT_RUN, message="it was deleted or has expired before the workflow waited for it")
+_IS_GONE = calls.Outcome(
+    Code.CANNOT_RUN,
+    message="it was deleted or has expired before the workflow waited for it, or a rebuild has lost its result",
+)
 #: only a `unique` key can make a workflow join a map
 _IS_MAP = calls.Outcome(Code.CANNOT_RUN, message="it is a map, whose results only a task can read")
 

@@ -282,6 +282,14 @@ def has_job_options(call: Call) -> bool:
     return bool(call.request.id) and call.kind is not Kind.SUBMISSIONS
 
 
+def has_lost_steps(job: Call) -> bool:
+    """Whether a job is a workflow whose steps were lost in a rebuild, and that no user has resumed since."""
+    if job.kind is not Kind.WORKFLOW:
+        return False
+    events = [note.event for note in job.notes if note.event in (Event.RESTORED, Event.PAUSED, Event.RESUMED)]
+    return events[-1:] == [Event.RESTORED]
+
+
 def with_note(state: State, call: Call, event: Event, by: str = "", text: str = "") -> Call:
     """Return a call with one more event in its history."""
     note = Note(event, state.clock.wall_ms, by, text[:NOTE_CHARS_MAX])

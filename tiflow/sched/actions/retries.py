@@ -53,7 +53,9 @@ def retry(
     if job.kind is Kind.WORKFLOW and ranges:
         raise InvalidArgument(f"tasks: job {job_id} is a workflow; use --from STEP to choose what it repeats")
     if job.kind is Kind.WORKFLOW:
-        return reopen(state, retrying.prepare(state, job, how), token, by, how.path_text)
+        job = retrying.prepare(state, job, how)
+        job = replace(job, is_paused=calls.has_lost_steps(job))  # only a resume may repeat those steps
+        return reopen(state, job, token, by, how.path_text)
     if how != PLAIN_RETRY:
         raise InvalidArgument(f"--from and --same-version apply only to workflows, and job {job_id} is not one")
     retrying.check_is_root(state, job, "retry")

@@ -358,3 +358,8 @@ class Call(Record, frozen=True):
         if time is None or not time.at_ms or time.run_id != self.request.id:
             return None
         return time
+
+    @property
+    def is_retried_run(self) -> bool:
+        """Whether this is the run for a time of a schedule, which has joined the queue again after its end."""
+        return self.role is Role.MANUAL and self.scheduled_time is not None

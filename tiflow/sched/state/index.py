@@ -624,6 +624,6 @@ def _rank_of_run(run: Call) -> float:
     """Retried runs go first, in the order of their scheduled times. Their uids do not give that order, because a
     backfill may have created the run for an early time long after the runs for later times."""
     time = run.scheduled_time
-    if run.role is Role.MANUAL and time is not None:
+    if time is not None and run.is_retried_run:
         return time.at_ms
     return float("inf")

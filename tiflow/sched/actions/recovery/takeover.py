@@ -74,7 +74,7 @@ def restore_receipts(state: State, receipts: Iterable[Receipt]) -> None:
 
 
 def restore_job(state: State, rows: Rows) -> Call:
-    """Restore a job from its rows in the tables `calls`, `inputs` and `templates`, and return it.
+    """Restore a job from its rows in the tables `calls`, `workflows`, `inputs` and `templates`, and return it.
 
     Restore jobs in the order of their uids, so that the source of an input comes first, and ordered limits keep their
     order. A workflow is paused, because all its steps would run again.
@@ -106,6 +106,8 @@ def restore_job(state: State, rows: Rows) -> Call:
     job = calls.with_note(state, job, Event.RESTORED)
     store = calls.wait if job.kind is Kind.CALL else jobs.store_owner
     job = store(state, job)
+    for workflow in rows.get("workflows", ()):  # a service would ignore a deliberate repeat that had its old key
+        state.workflows.put(replace(state.workflows[job.uid], renewals=workflow.renewals))
     saved = (template for template in rows.get("templates", ()) if template.name == job.request.function)
     return ordering.line_up(state, job, next(saved, None))
 

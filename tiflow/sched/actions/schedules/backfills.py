@@ -167,7 +167,7 @@ def _has_room(state: State, schedule: Schedule, backfill: Backfill) -> bool:
     if schedule.timing.overlap == "allow":
         return True
     waiting = runs.first_waiting(state, schedule.name)
-    if waiting is not None and waiting.uid < backfill.uid:
+    if waiting is not None and runs.precedes(waiting, backfill):
         return False
     active = state.index.active_runs.with_prefix((schedule.name,), backfill.concurrency)
     return all(state.calls[uid].role is Role.BACKFILL for _, uid in active)

@@ -16,7 +16,7 @@ from tiflow.sched.actions.quotas import QuotaExceeded
 from tiflow.sched.actions.schedules import history
 from tiflow.sched.state.calls import Call, CallRequest, Code, Outcome, Phase, Role
 from tiflow.sched.state.parts import Chore, Work
-from tiflow.sched.state.schedules import BackfillStop, RunState, Schedule
+from tiflow.sched.state.schedules import Backfill, BackfillStop, RunState, Schedule
 from tiflow.sched.state.sorted_set import SortedSet
 from tiflow.sched.state.state import State
 from tiflow.spec import cron
@@ -151,7 +151,14 @@ def _is_next(state: State, name: str, run: Call) -> bool:
 def is_behind_backfill(state: State, run: Call) -> bool:
     """A backfill that cannot start its run lets other runs pass, because they may use up the project's quota."""
     backfill = state.backfills.get(run.request.schedule)
-    return backfill is not None and bool(backfill.pending) and backfill.refusal is None and backfill.uid < run.uid
+    if backfill is None or not backfill.pending or backfill.refusal is not None:
+        return False
+    return not precedes(run, backfill)
+
+
+def precedes(run: Call, backfill: Backfill) -> bool:
+    """Whether a waiting run goes before the remaining runs of a backfill."""
+    return run.uid < backfill.uid or run.is_retried_run
 
 
 def check_can_wait(state: State, caller: Call, uid: int) -> None:
@@ -190,11 +197,11 @@ def wake_backfill(state: State, name: str) -> None:
         state.backfills.put(replace(backfill, check_at_ms=max(1, state.clock.now_ms)))
 
 
-def end_backfill(state: State, name: str, reason: BackfillStop, failed_run: str = "") -> None:
+def end_backfill(state: State, name: str, reason: BackfillStop) -> None:
     """Drop the times of a backfill whose runs have not begun."""
     backfill = state.backfills.get(name)
     if backfill is not None and backfill.pending:
-        backfill = replace(backfill, stop=reason, failed_run=failed_run, stopped_before_ms=backfill.pending[0][0])
+        backfill = replace(backfill, stop=reason, stopped_before_ms=backfill.pending[0][0])
         state.backfills.put(replace(backfill, pending=(), refusal=None, check_at_ms=0))
 
 
@@ -212,7 +219,9 @@ def settle(state: State, run: Call) -> None:
     backfill = state.backfills.get(name)
     is_failed_backfill = run.role is Role.BACKFILL and not has_succeeded
     if is_failed_backfill and backfill is not None and backfill.stops_on_failure and run.uid > backfill.uid:
-        end_backfill(state, name, BackfillStop.RUN_FAILED, run.request.id)
+        end_backfill(state, name, BackfillStop.RUN_FAILED)
+        backfill = state.backfills[name]
+        state.backfills.put(replace(backfill, failed_runs=(*backfill.failed_runs, run.request.id)))
     state.calls.put(replace(run, role=Role.MANUAL, has_turn=False))
     pass_turn(state, name)
 
