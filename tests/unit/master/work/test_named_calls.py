@@ -388,7 +388,7 @@ def test_viewers_learn_only_that_the_packages_have_changed() -> None:
     comparison = Comparison(deploy_info(Deploy("shop", 2, "b")), "a", changes(old, new), 0)
 
     details = [
-        shown_changes(comparison, Principal("user", "ada", role)).changes[0].detail
+        shown_changes(comparison, Principal("user", "ada", role)).changes[-1].detail
         for role in ("submitter", "viewer")
     ]
 

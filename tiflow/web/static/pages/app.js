@@ -142,12 +142,12 @@ function History({ app }) {
   const link = (one) =>
     html`<a href=${deployHref(app, one)} onClick=${() => scrollTo(0, 0)}><code>${one.version}</code></a>`;
   const columns = [
-    ["Version", "w3", link],
+    ["Version", "w4", link],
     ["Commit", "wide", (one) => html`<${Origin} of=${one} />`],
-    ["Deployed", "w2 muted", (one) => html`<${Time} ms=${one.at_ms} />`],
+    ["Deployed", "w2 muted wide", (one) => html`<${Time} ms=${one.at_ms} />`],
     ["By", "w3 muted wide", (one) => one.by || "–"],
     ["Active jobs", "w3 number wide", (one) => newest(one) && number(kept(one).jobs)],
-    [unseen("Status"), "w3 number buttons", action],
+    [unseen("Status"), "w4 number buttons", action],
   ];
   const rows = app.deploys.filter((one) => route.value.query.all || kept(one));
   const aside = rows.length < app.deploys.length && html`<a href=${here({ all: 1 })}>Show older deploys</a>`;
