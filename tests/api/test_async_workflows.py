@@ -7,6 +7,7 @@ import gc
 import os
 import threading
 import time
+import warnings
 from collections.abc import Iterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -232,6 +233,109 @@ def test_a_canceled_job_first_learns_what_has_happened(client: tiflow.Client, lo
     with pytest.raises(tiflow.Canceled):
         job.result(timeout=LONG_S)
     assert sorted(names(log)) == ["undo-car-booked", "undo-hotel-booked"]
+
+
+def test_the_end_of_a_canceled_job_does_not_interrupt_cleanups_in_a_nested_gather(tiflow_eager: EagerClient, log):
+    async def book(name):
+        try:
+            await tiflow.signal(name)
+        except asyncio.CancelledError:
+            try:
+                raise ValueError
+            except ValueError:
+                await note(log, f"release-{name}")
+            await note(log, f"refund-{name}")
+            raise
+
+    async def bookings():
+        await asyncio.gather(book("hotel"), book("car"))
+
+    async def trip():
+        await asyncio.gather(tiflow.signal("approve"), bookings())
+
+    job = start(trip)
+    job.cancel()
+
+    assert job.wait().state == "canceled"
+    assert sorted(names(log)) == ["refund-car", "refund-hotel", "release-car", "release-hotel"]
+
+
+def test_a_task_that_only_holds_a_cancellation_is_canceled_at_the_end(tiflow_eager: EagerClient):
+    async def supervise():
+        task = asyncio.create_task(asyncio.sleep(100))
+        task.cancel()
+        (error,) = await asyncio.gather(task, return_exceptions=True)
+        await tiflow.signal("never")
+        return error
+
+    async def flow():
+        task = asyncio.create_task(supervise())
+        await asyncio.sleep(1)
+        return task.done()
+
+    assert start(flow).result() is False
+
+
+def test_a_signal_that_was_in_time_wins_although_other_signals_arrived_before_it(
+    client: tiflow.Client, tmp_path: Path
+):
+    async def order():
+        comments = []
+
+        async def collect():
+            while True:
+                comments.append(await tiflow.signal("comment"))
+
+        task = asyncio.create_task(collect())
+        approval, deadline = tiflow.signal("approve"), wait_for.submit(tmp_path / "late")
+        done, _ = await asyncio.wait([approval, deadline], return_when=asyncio.FIRST_COMPLETED)
+        task.cancel()
+        return done == {approval}, comments
+
+    job = start(order)
+    eventually(lambda: [step.state for step in steps_of(job).steps] == ["running", "waiting", "waiting"])
+    job.pause()
+    for name, value in (("comment", 1), ("comment", 2), ("approve", "yes")):
+        job.signal(name, value)
+    (tmp_path / "late").touch()
+    eventually(lambda: job.info().state == "paused" and steps_of(job).steps[0].state == "succeeded")
+    job.resume()
+
+    assert job.result(timeout=LONG_S) == (True, [1, 2])
+
+
+def test_suspending_a_workflow_with_several_timers_runs_no_handler(tiflow_eager: EagerClient, log: Path):
+    async def flow():
+        try:
+            async with asyncio.timeout(600):
+                await asyncio.sleep(60)
+        except Exception as error:
+            log.write_text(repr(error))  # noqa: ASYNC240  a step would not be taken
+            raise
+
+    start(flow).result()
+
+    assert log.read_text() == ""
+
+
+def test_a_call_inside_the_arguments_of_a_canceled_task_need_not_be_awaited(tiflow_eager: EagerClient):
+    async def flow():
+        semaphore = asyncio.Semaphore()
+
+        async def limited(coroutine):
+            async with semaphore:
+                return await coroutine
+
+        calls = (asyncio.wait_for(same(number), 60) for number in range(3))
+        tasks = [asyncio.create_task(limited(call)) for call in calls]
+        await tasks[0]
+        for task in tasks:
+            task.cancel()
+        return "done"
+
+    with warnings.catch_warnings(action="ignore", category=RuntimeWarning):  # Python's own, about `wait_for`
+        assert start(flow).result() == "done"
+        gc.collect()
 
 
 @pytest.mark.parametrize("main_waits_for", ["nothing", "call", "worker"])

@@ -63,7 +63,8 @@ def _alive(author: Author) -> Iterator[None]:
         yield
         return
     call, at_end = (author.fence, author.task_index), None if running.is_shared else running.at_end_of_task()
-    progress.writer.repeat(call, at_end, lasts=True)
+    # A child process may be terminated within the block, and its heartbeat would then last forever.
+    progress.writer.repeat(call, at_end, lasts=running.attempt_pid == os.getpid())
     try:
         yield
     finally:

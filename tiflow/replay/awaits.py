@@ -14,7 +14,7 @@ import inspect
 import itertools
 import sys
 import weakref
-from collections import Counter
+from collections import ChainMap, Counter
 from collections.abc import Callable, Container, Coroutine, Sequence
 from concurrent.futures import CancelledError
 from contextvars import copy_context
@@ -91,7 +91,7 @@ class Awaits:
         self._offered: dict[int, SignalFuture] = {}  #: the same futures, by the steps that they would take
         self._claims = -1  #: `Waiter.claims` for which `_offered` is valid; -1 if the futures have changed
         # These heaps keep the replay of a large `gather` from taking quadratic time.
-        self._ended: list[tuple[int, int]] = []  #: the order and the number of the ended `_steps`
+        self._ended: list[tuple[int, int]] = []  #: the order and the number of the ended `_steps` and `_offered`
         self._arrived: list[tuple[int, int]] = []  #: the arrival and the number of the ended `_offered`
         self._known = 0  #: how much of `Ledger.ended` the heaps have seen
         self._clock_ms = 0  #: the recorded time up to which the loop's clock has counted
@@ -183,16 +183,12 @@ class Awaits:
             if not loop.tasks:
                 self._run_until(loop.create_task(loop.generators.pop().aclose()).done)
                 continue
-            # For example, the branches of a canceled `gather` may still be cleaning up.
-            spared = [task for task in loop.tasks if task.is_cleaning_up()]
-            left = [task for task in loop.tasks if not task.is_cleaning_up()]
+            left = loop.cancel_tasks()
             if left and self._main.done() and not self._ledger.has_raised:
                 print(f"tiflow: canceled {len(left)} asyncio tasks that the workflow did not await", file=sys.stderr)
             for task in left:
-                task.cancel()
-            for task in left:
                 self._run_until(partial(asyncio.Task.done, task))
-            for task in spared:
+            for task in list(loop.tasks):  # for example, the branches of a canceled `gather` may still clean up
                 self._run_until(lambda: not task.is_cleaning_up())  # noqa: B023  it is called at once
 
     def _run_until(self, is_over: Callable[[], bool]) -> None:
@@ -301,6 +297,10 @@ class Awaits:
     def add_callback(self, future: StepFuture, callback: Callback) -> None:
         """See `futures.AsyncWaits`."""
         self._ledger.check_caller()
+        self._add_callback(future, callback)
+
+    def _add_callback(self, future: StepFuture, callback: Callback) -> None:
+        """Unlike `add_callback`, this never raises an exception, so it is safe while the tasks are discarded."""
         self._waits[future.number] += 1
         if future.number in self._waiter.seen and not self._is_held(future.number):
             self._loop.call_soon(callback, future)
@@ -449,7 +449,7 @@ class Awaits:
             self._expire(timer, future)
 
         timer.on_cancel = end_wait
-        self.add_callback(future, expire)
+        self._add_callback(future, expire)
 
     def _expire(self, timer: LoopTimer, future: StepFuture) -> None:
         self._loop.now_s = max(self._loop.now_s, timer.due_s)
@@ -486,9 +486,9 @@ class Awaits:
     def _note_if_ended(self, number: int) -> None:
         if not self._ledger.has_ended(number):
             return
-        if number in self._steps:
+        if number in self._steps or number in self._offered:
             heappush(self._ended, (self._ledger.order_of(number), number))
-        elif number in self._offered:
+        if number in self._offered:
             heappush(self._arrived, (self._ledger.steps[number].arrival, number))
 
     def _first_ended(self) -> int:
@@ -496,8 +496,10 @@ class Awaits:
         for number in self._ledger.ended[self._known :]:
             self._note_if_ended(number)
         self._known = len(self._ledger.ended)
-        first = self._first_of(self._ended, self._steps), self._first_of(self._arrived, self._offered)
-        return min(filter(None, first), key=self._ledger.order_of, default=0)
+        first = self._first_of(self._ended, ChainMap[int, Any](self._steps, self._offered))
+        if first in self._offered and first not in self._steps:
+            return self._first_of(self._arrived, self._offered)
+        return first
 
     def _first_of(self, heap: list[tuple[int, int]], awaited: Container[int]) -> int:
         while heap and heap[0][1] not in awaited:

@@ -84,7 +84,7 @@ class LoopTask(asyncio.Task[Any]):
         self._serial = next(loop.serials)
         self.line = loop.note_line()
         #: the coroutines among its arguments, which only this task is expected to await
-        self.given = [one for one in gc.get_referents(coroutine) if type(one) is CoroutineType]
+        self.given = list(_coroutines_in(coroutine))
         #: the task whose cleanup has created this task
         self._helps: Any = None
         if isinstance(sys.exception(), asyncio.CancelledError):
@@ -130,6 +130,10 @@ class LoopTask(asyncio.Task[Any]):
             )
         super().add_done_callback(fn, **options)
 
+    def cancel(self, msg: Any = None) -> bool:
+        loop: Any = self.get_loop()
+        return self not in loop.spared and super().cancel(msg)
+
     def has_given_up(self) -> bool:
         """Whether the task was canceled or has failed, and so had no chance to await its remaining coroutines."""
         return super().done() and (self.cancelled() or isinstance(super().exception(), Exception))
@@ -139,10 +143,26 @@ class LoopTask(asyncio.Task[Any]):
         cannot tell, because it stays set after the handler, and after a failed `TaskGroup` in Python 3.11."""
         coroutine: Any = self.get_coro()
         while type(coroutine) is CoroutineType:
-            if any(isinstance(one, asyncio.CancelledError) for one in gc.get_referents(coroutine)):
+            if _handles_cancellation(coroutine):
                 return True
             coroutine = coroutine.cr_await
         return self._helps is not None and self._helps.is_cleaning_up()
+
+
+def _coroutines_in(coroutine: Any) -> Iterator[Any]:
+    """Yield the coroutines among the arguments of a new coroutine, and among their arguments."""
+    for one in gc.get_referents(coroutine):
+        if type(one) is CoroutineType and not one.cr_running and not one.cr_suspended:
+            yield one
+            yield from _coroutines_in(one)
+
+
+def _handles_cancellation(coroutine: Any) -> bool:
+    """CPython lists the exception that a paused coroutine is handling as its last referent."""
+    handled = gc.get_referents(coroutine)[-1]
+    while isinstance(handled, BaseException) and not isinstance(handled, asyncio.CancelledError):
+        handled = handled.__context__
+    return isinstance(handled, asyncio.CancelledError)
 
 
 class EventLoop(asyncio.AbstractEventLoop):
@@ -165,6 +185,7 @@ class EventLoop(asyncio.AbstractEventLoop):
         self.tasks: dict[LoopTask, None] = {}  #: those that have not ended, oldest first
         self.failed: list[LoopTask] = []  #: the tasks with an exception, which may not have been retrieved
         self.dropped: set[object] = set()  #: `LoopTask.given` of the tasks that have given up
+        self.spared: set[LoopTask] = set()  #: the tasks that ignore `cancel`; see `cancel_tasks`
         self.generators: list[AsyncGeneratorType[Any, Any]] = []
         self._ready: deque[Handle] = deque()
         self._started_early: dict[object, LoopTask] = {}  #: by coroutine; see `_start_in_order`
@@ -188,6 +209,14 @@ class EventLoop(asyncio.AbstractEventLoop):
             asyncio._set_running_loop(outer)
         self.generators[:] = [one for one in self.generators if one.ag_frame is not None]
         self.failed = [task for task in self.failed if not task.is_retrieved]
+
+    def cancel_tasks(self) -> list[LoopTask]:
+        """Cancel and return the tasks that are not cleaning up. A task passes its cancellation on to the tasks that
+        it awaits, which must not interrupt their cleanup either."""
+        self.spared = {task for task in self.tasks if task.is_cleaning_up()}
+        canceled = [task for task in self.tasks if task.cancel()]
+        self.spared = set()
+        return canceled
 
     def note_line(self) -> str:
         """Return FILE:LINE of the user's code that is running, or else of the code that created the running task."""

@@ -49,7 +49,9 @@ def test_values_and_checkpoints_outlast_an_outage(monkeypatch: pytest.MonkeyPatc
         attempt_outbox.save(AUTHOR, b"checkpoint")
 
 
-def test_an_attempt_counts_as_alive_only_while_it_waits_for_the_masters(monkeypatch, tmp_path):
+@pytest.mark.parametrize("is_child", [False, True])
+def test_an_attempt_counts_as_alive_only_while_it_waits_for_the_masters(monkeypatch, tmp_path, is_child: bool):
+    """A child process may be terminated while it waits, so its heartbeat must not last."""
     box, reader, ages = SimpleNamespace(path=str(tmp_path), uid=None), ProgressReader(), []
     spec = TaskSpec(Python("m:f"), heartbeat_ms=1)
     assignments = {AUTHOR.fence: Assignment(AUTHOR.fence, "job", 1, spec, 0, 1, 1)}
@@ -61,12 +63,13 @@ def test_an_attempt_counts_as_alive_only_while_it_waits_for_the_masters(monkeypa
     monkeypatch.setenv(progress.FILE_VARIABLE, layout.progress_path(box.path))
     monkeypatch.setattr(progress, "writer", progress.Writer())
     monkeypatch.setattr(running, "task_spec", spec)
+    monkeypatch.setattr(running, "attempt_pid", os.getppid() if is_child else os.getpid())
     monkeypatch.setattr(running, "at_end_of_task", ExitStack)
     monkeypatch.setattr(connect, "client_of_worker", lambda: SimpleNamespace(_masters=SimpleNamespace(call=note_age)))
     attempt_outbox.save(AUTHOR, b"checkpoint")
     note_age()
 
-    assert ages[0] == 0 < ages[1]
+    assert [age > 0 for age in ages] == [is_child, True]
 
 
 def test_a_thread_that_belongs_to_no_call_of_a_shared_process_is_told_how_to_save(monkeypatch: pytest.MonkeyPatch):
