@@ -1,4 +1,4 @@
-"""A shared store of results: a directory that all machines mount (file:///…) or an object store (s3://…).
+"""A shared store of results and logs: a directory that all machines mount (file:///…) or an object store (s3://…).
 
 URLs are handled by fsspec, which is imported on first use. Its errors are raised as OSError, so that a task whose
 result cannot be stored is retried.
@@ -80,8 +80,9 @@ def put(url: str, data: bytes) -> None:
         raise failure from None
 
 
-def get(url: str, size_bytes: int) -> bytes:
-    """Read an object of a known size. Tasks can write to the store, so the object may have been replaced by anything.
+def get(url: str, size_bytes: int, *, is_exact: bool = True) -> bytes:
+    """Read an object of a known size, or of at most that size unless `is_exact` is set. Tasks can write to the store,
+    so the object may have been replaced by anything.
 
     Raises:
         FileNotFoundError: There is no regular file or object of this size.
@@ -90,6 +91,8 @@ def get(url: str, size_bytes: int) -> bytes:
     files, path = _open(url)
     try:
         info = files.info(path)
+        if not is_exact:
+            size_bytes = min(size_bytes, info["size"])
         if info["type"] != "file" or info.get("islink") or info["size"] != size_bytes:
             raise FileNotFoundError(f"{url} is not a file of {size_bytes} bytes")
         if "file" in files.protocol:
@@ -102,6 +105,19 @@ def get(url: str, size_bytes: int) -> bytes:
     except Exception as error:  # noqa: BLE001  fsspec's backends raise errors of their own
         raise OSError(redact(f"{url} cannot be read: {error}", url)) from None
     return data
+
+
+def names_in(url: str) -> list[str]:
+    """Return the names of the entries of a directory, which need not exist. Raises OSError."""
+    files, path = _open(url)
+    try:
+        return [entry.rstrip("/").rpartition("/")[2] for entry in files.ls(path, detail=False)]
+    except FileNotFoundError:
+        return []
+    except Exception as error:  # noqa: BLE001  fsspec's backends raise errors of their own
+        raise OSError(redact(f"{url} cannot be listed: {error}", url)) from None
+    finally:
+        files.invalidate_cache()  # other machines write to the store too, so the list is soon outdated
 
 
 def remove(url: str) -> None:

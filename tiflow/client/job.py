@@ -378,6 +378,9 @@ class Job(HasFuture[R_co]):
     ) -> Iterator[LogChunk]:
         """Yield the output of a task. Yields nothing if the task wrote nothing, or if its log has expired.
 
+        If the executor no longer has the log, this yields the copy in the shared store, or else the last 4 KiB of
+        each stream of a failed attempt. A line that begins with ``[tiflow:`` says if older output is missing.
+
         A workflow function starts a new attempt after each wait. `StepInfo.attempt` tells you which attempt ran a
         step's call.
 
@@ -398,7 +401,7 @@ class Job(HasFuture[R_co]):
                 time.
 
         Raises:
-            NotFound: The task does not exist, has not started, or ran on an executor that is gone.
+            NotFound: The task does not exist, has not started, or its log was lost with its executor.
         """
         since_ms = round(_seconds(since, "since") * 1_000)
         job = self.info()

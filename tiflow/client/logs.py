@@ -1,9 +1,9 @@
-"""Reads the output of tasks from the executors that have it."""
+"""Reads the output of tasks from the executors that have it, or else what the cluster has kept of it."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from copy import copy
 from typing import TYPE_CHECKING
 
@@ -73,6 +73,11 @@ def read_logs(
             or _has_ended(task, request.attempt)
             or masters.call(api.GetJob(id, uid=request.job_uid)).ended
         ):
+            rest = next((one for one in rests.values() if one.offsets), copy(request))
+            rest.attempt = rest.attempt or latest_attempt(task)
+            was_kept = yield from _read_kept(masters, id, rest)
+            if was_kept:
+                return
             if unanswered is not None:
                 raise unanswered
             gone = [executor.name for executor in masters.call(api.ListExecutors()) if executor.state == "gone"]
@@ -84,6 +89,17 @@ def read_logs(
                 return
             raise NotFound(f"task {request.index} of job {id} has no output: {reason.text}")
         time.sleep(POLL_S)
+
+
+def _read_kept(masters: MasterChannel, id: str, request: pb.LogsRequest) -> Generator[LogChunk, None, bool]:
+    """Yield what the cluster has kept of a log, and return whether it has kept anything."""
+    was_kept = False
+    for reply in masters.stream(lambda: api.ReadKeptLog(id, request.SerializeToString(), request.job_uid)):
+        was_kept, chunk = True, pb.LogChunk.FromString(reply)
+        if chunk.data:
+            request.offsets[chunk.stream] = chunk.end  # a broken stream continues here
+            yield LogChunk(chunk.stream, chunk.data, chunk.attempt, chunk.at_ms or None)
+    return was_kept
 
 
 def _has_ended(task: TaskInfo | None, attempt: int) -> bool:

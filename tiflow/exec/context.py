@@ -8,8 +8,7 @@ from tiflow.exec.agent.core import Agent
 from tiflow.exec.boxes.guardian_client import GuardianClient
 from tiflow.exec.boxes.pool import Boxes
 from tiflow.exec.data.attempts import AttemptStore
-from tiflow.exec.data.call_logs import CallLogs
-from tiflow.exec.data.recent_output import RecentOutput
+from tiflow.exec.data.task_logs import TaskLogs
 from tiflow.exec.linux.capacity import OomKills
 from tiflow.exec.linux.gpus import Gpus
 from tiflow.exec.reports.journal import ReportJournal
@@ -47,6 +46,7 @@ class ExecutorContext:
     boxes: Boxes
     journal: ReportJournal
     ended_attempts: AttemptStore
+    task_logs: TaskLogs
     channels: Channels
     masters: Masters
     tasks: Scope  #: background tasks that live at most as long as the executor; a failure stops the executor
@@ -54,8 +54,6 @@ class ExecutorContext:
     gpus: Gpus = field(default_factory=Gpus)
     image_engine: str = ""  #: the program that pulls images; "": this executor runs no containers
     cluster: JoinedCluster = field(default_factory=JoinedCluster)
-    call_logs: CallLogs = field(default_factory=CallLogs)
-    recent_output: RecentOutput = field(default_factory=RecentOutput)
     progress: ProgressReader = field(default_factory=ProgressReader)
     usage: UsageReport = field(default_factory=UsageReport)
     oom_kills: OomKills = field(default_factory=OomKills)

@@ -25,9 +25,10 @@ from tiflow.exec.boxes.guardian_client import GuardianClient
 from tiflow.exec.boxes.pool import Boxes
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data.attempts import AttemptStore
-from tiflow.exec.data.call_logs import KEPT_BYTES_MAX, CallLogs
 from tiflow.exec.data.disk import DiskMonitor
 from tiflow.exec.data.location import location
+from tiflow.exec.data.stored_logs import COPIERS
+from tiflow.exec.data.task_logs import KEPT_BYTES_MAX, TaskLogs
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.gpus import Gpus
 from tiflow.exec.linux.procs import now
@@ -195,6 +196,8 @@ class ExecutorProcess:
         context.tasks.spawn(expiry.warn(self._startup.tls))
         context.tasks.spawn(self._blobs.holder.run())
         context.tasks.spawn(context.boxes.keep_published())
+        for _ in range(COPIERS):
+            context.tasks.spawn(context.task_logs.stored.copy_pending())
         if enrollment is not None:
             context.tasks.spawn(enrollment.renew(context, lambda: self._session.is_open))
 
@@ -243,6 +246,8 @@ class ExecutorProcess:
             await runner.workers.end_idle()
         async with _at_most(left_s()):
             await self._blobs.holder.hand_over(lambda: session.is_open)
+        async with _at_most(min(left_s(), LEADER_WAIT_S_MAX)):
+            await self._context.task_logs.flush(HANDOVER_S_MAX)
 
     async def _wait_for_tasks(self, timeout_s: float) -> None:
         """Wait until no task runs, the time is up, or a further signal arrives."""
@@ -292,7 +297,13 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
         boxes=Boxes(data_dir, key, startup.tls, sandbox.policy, sandbox.uids, config.env),
         journal=ReportJournal(f"{data_dir}/journal"),
         ended_attempts=AttemptStore(f"{data_dir}/attempts.db"),
-        call_logs=CallLogs(min(KEPT_BYTES_MAX, config.retention.logs_size.bytes // 10)),
+        task_logs=TaskLogs(
+            data_dir,
+            config.log_bytes_max,
+            min(KEPT_BYTES_MAX, config.retention.logs_size.bytes // 10),
+            config.results.store,
+            prints=config.print_task_logs,
+        ),
         channels=channels,
         masters=Masters(channels, config.join),
         tasks=tasks,

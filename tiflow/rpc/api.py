@@ -825,6 +825,21 @@ class ReadExecutor(Request[bytes], frozen=True):
     request: Annotated[bytes, Meta(max_length=16 << 10)] = b""
 
 
+class ReadKeptLog(Request[bytes], frozen=True):
+    """Read a log that its executor no longer has: the copy in the shared store, or else the log's end.
+
+    The request is an encoded `LogsRequest` with an attempt, and the replies are encoded `LogChunk` messages. If the
+    log exists, the last reply is empty. Otherwise there are no replies.
+    """
+
+    right = Right(VIEWER, job="id", is_audited=True)
+    reads = True
+    streams = True
+    id: Text
+    request: Annotated[bytes, Meta(max_length=1 << 10)] = b""
+    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
+
+
 class GetResultStore(Request[str], frozen=True):
     """Return the redacted URL of the shared store from which clients may read results; "" if there is none."""
 

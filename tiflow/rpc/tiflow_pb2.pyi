@@ -179,7 +179,7 @@ class AttemptUsage(_message.Message):
     def __init__(self, placement: _Optional[int] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., cpu_cores: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., calls: _Optional[int] = ..., gpus: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class TaskEvent(_message.Message):
-    __slots__ = ("placement", "start", "stop", "kind", "results", "error", "exit_code", "final", "run_us", "cpu_us", "memory_bytes", "exception", "step", "retry_after_ms")
+    __slots__ = ("placement", "start", "stop", "kind", "results", "error", "exit_code", "final", "run_us", "cpu_us", "memory_bytes", "exception", "step", "retry_after_ms", "log_ends")
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
@@ -194,6 +194,7 @@ class TaskEvent(_message.Message):
     EXCEPTION_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     RETRY_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
+    LOG_ENDS_FIELD_NUMBER: _ClassVar[int]
     placement: int
     start: int
     stop: int
@@ -208,7 +209,8 @@ class TaskEvent(_message.Message):
     exception: bytes
     step: int
     retry_after_ms: int
-    def __init__(self, placement: _Optional[int] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., kind: _Optional[str] = ..., results: _Optional[bytes] = ..., error: _Optional[str] = ..., exit_code: _Optional[int] = ..., final: bool = ..., run_us: _Optional[int] = ..., cpu_us: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., exception: _Optional[bytes] = ..., step: _Optional[int] = ..., retry_after_ms: _Optional[int] = ...) -> None: ...
+    log_ends: bytes
+    def __init__(self, placement: _Optional[int] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., kind: _Optional[str] = ..., results: _Optional[bytes] = ..., error: _Optional[str] = ..., exit_code: _Optional[int] = ..., final: bool = ..., run_us: _Optional[int] = ..., cpu_us: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., exception: _Optional[bytes] = ..., step: _Optional[int] = ..., retry_after_ms: _Optional[int] = ..., log_ends: _Optional[bytes] = ...) -> None: ...
 
 class Events(_message.Message):
     __slots__ = ("seq", "events")
@@ -233,10 +235,12 @@ class Held(_message.Message):
     def __init__(self, placements: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Kept(_message.Message):
-    __slots__ = ("job_uids",)
+    __slots__ = ("job_uids", "has_store")
     JOB_UIDS_FIELD_NUMBER: _ClassVar[int]
+    HAS_STORE_FIELD_NUMBER: _ClassVar[int]
     job_uids: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, job_uids: _Optional[_Iterable[int]] = ...) -> None: ...
+    has_store: bool
+    def __init__(self, job_uids: _Optional[_Iterable[int]] = ..., has_store: bool = ...) -> None: ...
 
 class Progress(_message.Message):
     __slots__ = ("tasks",)
@@ -259,16 +263,18 @@ class TaskProgress(_message.Message):
     def __init__(self, placement: _Optional[int] = ..., index: _Optional[int] = ..., done: _Optional[float] = ..., total: _Optional[float] = ..., message: _Optional[str] = ...) -> None: ...
 
 class StepCall(_message.Message):
-    __slots__ = ("id", "placement", "index", "request")
+    __slots__ = ("id", "placement", "index", "request", "log_ends")
     ID_FIELD_NUMBER: _ClassVar[int]
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
+    LOG_ENDS_FIELD_NUMBER: _ClassVar[int]
     id: int
     placement: int
     index: int
     request: bytes
-    def __init__(self, id: _Optional[int] = ..., placement: _Optional[int] = ..., index: _Optional[int] = ..., request: _Optional[bytes] = ...) -> None: ...
+    log_ends: bytes
+    def __init__(self, id: _Optional[int] = ..., placement: _Optional[int] = ..., index: _Optional[int] = ..., request: _Optional[bytes] = ..., log_ends: _Optional[bytes] = ...) -> None: ...
 
 class StepAnswer(_message.Message):
     __slots__ = ("id", "reply")
@@ -486,14 +492,16 @@ class Hold(_message.Message):
     def __init__(self, revision: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., masters: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Deleted(_message.Message):
-    __slots__ = ("job_uids", "secrets", "results")
+    __slots__ = ("job_uids", "secrets", "results", "lists_store")
     JOB_UIDS_FIELD_NUMBER: _ClassVar[int]
     SECRETS_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
+    LISTS_STORE_FIELD_NUMBER: _ClassVar[int]
     job_uids: _containers.RepeatedScalarFieldContainer[int]
     secrets: _containers.RepeatedScalarFieldContainer[str]
     results: _containers.RepeatedCompositeFieldContainer[FetchRequest]
-    def __init__(self, job_uids: _Optional[_Iterable[int]] = ..., secrets: _Optional[_Iterable[str]] = ..., results: _Optional[_Iterable[_Union[FetchRequest, _Mapping]]] = ...) -> None: ...
+    lists_store: bool
+    def __init__(self, job_uids: _Optional[_Iterable[int]] = ..., secrets: _Optional[_Iterable[str]] = ..., results: _Optional[_Iterable[_Union[FetchRequest, _Mapping]]] = ..., lists_store: bool = ...) -> None: ...
 
 class Ended(_message.Message):
     __slots__ = ("job_uids", "programs")
@@ -624,7 +632,7 @@ class Chunk(_message.Message):
     def __init__(self, data: _Optional[bytes] = ...) -> None: ...
 
 class LogsRequest(_message.Message):
-    __slots__ = ("job_uid", "index", "attempt", "follow", "stream", "tail_bytes", "since_ms", "offsets", "tail_lines", "timestamps")
+    __slots__ = ("job_uid", "index", "attempt", "follow", "stream", "tail_bytes", "since_ms", "offsets", "tail_lines", "timestamps", "from_store")
     class OffsetsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -642,6 +650,7 @@ class LogsRequest(_message.Message):
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     TAIL_LINES_FIELD_NUMBER: _ClassVar[int]
     TIMESTAMPS_FIELD_NUMBER: _ClassVar[int]
+    FROM_STORE_FIELD_NUMBER: _ClassVar[int]
     job_uid: int
     index: int
     attempt: int
@@ -652,7 +661,8 @@ class LogsRequest(_message.Message):
     offsets: _containers.ScalarMap[str, int]
     tail_lines: int
     timestamps: bool
-    def __init__(self, job_uid: _Optional[int] = ..., index: _Optional[int] = ..., attempt: _Optional[int] = ..., follow: bool = ..., stream: _Optional[str] = ..., tail_bytes: _Optional[int] = ..., since_ms: _Optional[int] = ..., offsets: _Optional[_Mapping[str, int]] = ..., tail_lines: _Optional[int] = ..., timestamps: bool = ...) -> None: ...
+    from_store: bool
+    def __init__(self, job_uid: _Optional[int] = ..., index: _Optional[int] = ..., attempt: _Optional[int] = ..., follow: bool = ..., stream: _Optional[str] = ..., tail_bytes: _Optional[int] = ..., since_ms: _Optional[int] = ..., offsets: _Optional[_Mapping[str, int]] = ..., tail_lines: _Optional[int] = ..., timestamps: bool = ..., from_store: bool = ...) -> None: ...
 
 class OutputRequest(_message.Message):
     __slots__ = ("job_uid", "position", "follow", "reader")

@@ -40,7 +40,7 @@ def test_the_gone_executor_of_the_latest_attempt_is_named(new_cluster: Callable[
     cluster = new_cluster(masters=1, executors=2)
     client = cluster.client()
     client.admin.drain("e2")
-    start_command(client, ["sh", "-c", "echo text; exit 3"], id="j", retries=0).wait()
+    start_command(client, ["sh", "-c", "echo text; test $TIFLOW_ATTEMPT = 2"], id="j", retries=0).wait()
     client.admin.drain("e1")
     client.admin.undrain("e2")
     client.job("j").retry()

@@ -11,7 +11,7 @@ LONG_S = 60 * SLOWDOWN
 
 
 def test_the_logs_of_successes_push_out_only_each_other(new_cluster):
-    patches = {"e1": "from tiflow.exec.data import call_logs; call_logs.KEPT_MAX = 2"}
+    patches = {"e1": "from tiflow.exec.data import task_logs; task_logs.KEPT_MAX = 2"}
     cluster = new_cluster(masters=1, executors=1, patches=patches)
     say = tiflow.task(lambda number: print(f"call {number}") or 1 / number)
 

@@ -39,3 +39,15 @@ def test_lists_show_the_call_and_the_arguments_of_a_failed_item(cluster: Cluster
     person.opens(f"jobs/{regions.id}?tab=tasks", "region='eu'", "'EU'")
     expect(person.page.get_by_role("row").filter(has_text="region='asia'")).to_contain_text("ValueError: bad amount")
     person.finds_it_accessible()
+
+
+@pytest.mark.tier(3)
+def test_the_end_of_a_log_is_shown_after_its_executor_is_gone(cluster: Cluster, person: Person):
+    cluster.add_executor("leaves", labels={"leaves": "yes"})
+    argv = ["sh", "-c", "seq -f 'row %g was copied to the warehouse, and has passed all checks there' 500; exit 3"]
+    start_command(cluster.client(), argv, id="kept", selectors=["leaves"], retries=0).wait()
+    cluster.kill("leaves")
+
+    person.opens("jobs/kept?tab=logs", "only the end of this log was kept*row 500 was copied")
+    expect(person.main.get_by_role("button", name="Load older output")).to_have_count(0)
+    person.page.screenshot(path="/tmp/logs_shot.png")  # TEMP

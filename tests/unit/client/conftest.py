@@ -213,6 +213,9 @@ class FakeMaster:
     def renew_leases(self, request: api.RenewLeases, context: Any) -> tuple[str, ...]:
         return ()
 
+    def read_kept_log(self, request: api.ReadKeptLog, context: Any) -> Iterator[bytes]:
+        yield from ()
+
     def read_executor(self, request: api.ReadExecutor, context: Any) -> None:
         fail(context, Unavailable("the executor does not answer"))
 

@@ -30,6 +30,7 @@ from tiflow.daemon.tasks import Scope
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.boxes.pool import Boxes
 from tiflow.exec.context import ExecutorContext
+from tiflow.exec.data.task_logs import TaskLogs
 from tiflow.exec.reports.journal import ReportJournal
 from tiflow.exec.sandbox.policy import Policy
 from tiflow.exec.worker.main import Settings
@@ -404,6 +405,7 @@ def context_in(data_dir: Path, **parts: Any) -> ExecutorContext:
         "boxes": boxes_in(data_dir),
         "journal": ReportJournal(str(data_dir / "journal")),
         "ended_attempts": Mock(),
+        "task_logs": TaskLogs(str(data_dir), 1 << 20),
         "channels": Mock(),
         "masters": Mock(),
         "tasks": Scope("test"),

@@ -7,7 +7,7 @@ from msgspec import msgpack
 
 from tiflow.exec.agent.actions import Assignment, EndedAttempt
 from tiflow.exec.data.attempts import AttemptStore
-from tiflow.exec.data.logs import LastLine
+from tiflow.exec.data.task_logs import last_line
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import Command, TaskSpec
 
@@ -60,9 +60,5 @@ async def test_recording_continues_after_damage_that_sqlite_does_not_call_so(tmp
 
 
 def test_the_last_line_is_short_and_printable():
-    line = LastLine()
-    for part in (b"10 %\r\x1b[31mno \xc3", b"\xa4\x00\xff\x1b[0m\r\n \n"):
-        line.write(part)
-    assert line.text() == "no ä \ufffd"
-    line.write(b"x" * 100_000)
-    assert line.text() == "x" * 199 + "…"
+    assert last_line(b"10 %\r\x1b[31mno \xc3\xa4\x00\xff\x1b[0m\r\n \n") == "no ä \ufffd"
+    assert last_line(b"x" * 100_000) == "x" * 199 + "…"

@@ -3,13 +3,15 @@
 import os
 import struct
 import time
+from unittest.mock import Mock
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tiflow.exec.agent.actions import EndedAttempt
 from tiflow.exec.data import logs
-from tiflow.exec.data.call_logs import CallLogs
 from tiflow.exec.data.logs import BoundedLog, LogReader
+from tiflow.exec.data.task_logs import AttemptOutput, TaskLogs
 from tiflow.spec.keys import FIRST_FENCE_MAX
 
 STEPS = st.lists(st.one_of(st.integers(1, 3_000), st.just("read")), max_size=30)
@@ -135,13 +137,14 @@ def test_a_job_that_keeps_running_loses_the_oldest_logs_of_its_ended_tasks(tmp_p
 
 
 def test_submitted_calls_that_succeed_push_out_only_each_other(tmp_path):
-    calls = CallLogs(bytes_max=250)
+    calls = TaskLogs(str(tmp_path), 1 << 20, kept_bytes_max=250)
+    task = Mock(job_uid=7, attempt=1)
+    task.spec = Mock(is_attached=True, ulimits=Mock(output_bytes=0), work=Mock(reader=""))
     for index in range(6):
-        log = logs.BoundedLog(f"{tmp_path}/{index}.1.out", 1 << 20)
-        calls.add(7, index, 1, log)
-        log.write(bytes(100))
-        log.close()
-        calls.end(7, [index], 1, has_succeeded=index != 1)
+        output = AttemptOutput(calls, task, index)
+        output.write("stdout", bytes(100))
+        output.close()
+        calls.end([EndedAttempt(task, 0.0, index, 1, "failed" if index == 1 else "succeeded", 0, "", None)])
 
-    assert sorted(os.listdir(tmp_path)) == ["1.1.out", "4.1.out", "5.1.out"]
+    assert sorted(os.listdir(tmp_path / "logs/7")) == ["1.1.out", "4.1.out", "5.1.out"]
     assert not calls.unended

@@ -13,10 +13,13 @@ RETRY_S = 1.0  #: time between attempts to report dropped lines, if nothing else
 class QueuedStream(io.TextIOBase):
     """A bounded queue in front of `sink`. `notice` returns the line that reports a number of dropped lines."""
 
-    def __init__(self, sink: Callable[[bytes], int], notice: Callable[[int], str]) -> None:
+    def __init__(
+        self, sink: Callable[[bytes], int], notice: Callable[[int], str], bytes_max: int = QUEUE_BYTES_MAX
+    ) -> None:
         self.dropped = 0  #: number of lines dropped since the start
         self._reported = 0  #: how many of the dropped lines the log has reported
         self._sink = sink
+        self._bytes_max = bytes_max
         self._notice = notice
         self._changed = threading.Condition()  # reentrant, because finalizers and signal handlers may log
         self._queue = bytearray()  #: includes the bytes that are being written
@@ -29,7 +32,7 @@ class QueuedStream(io.TextIOBase):
         with self._changed:
             self._recent += data
             del self._recent[:-RECENT_BYTES_MAX]
-            if len(self._queue) + len(data) > QUEUE_BYTES_MAX:
+            if len(self._queue) + len(data) > self._bytes_max:
                 self.dropped += data.count(b"\n")
             else:
                 self._queue += data
@@ -41,7 +44,7 @@ class QueuedStream(io.TextIOBase):
 
         Such text may come in masses, so it leaves room for other lines, and is not a part of `recent`."""
         with self._changed:
-            if len(self._queue) > QUEUE_BYTES_MAX // 2:
+            if len(self._queue) > self._bytes_max // 2:
                 return False
             self._queue += text.encode(errors="backslashreplace")
             self._changed.notify_all()

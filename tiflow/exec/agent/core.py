@@ -77,6 +77,7 @@ from tiflow.exec.agent.shared import (
     SharedProcess,
     silence_error,
 )
+from tiflow.spec.data.logs import LogEnd
 from tiflow.spec.failures import cut
 from tiflow.spec.gangs import GANG_BROKEN
 from tiflow.spec.model import (
@@ -109,6 +110,7 @@ class _Unreported(Struct):
     error: str = ""  #: "": the task has succeeded
     final: bool = False
     retry_after_ms: int = 0
+    log_ends: Sequence[LogEnd] = ()
 
 
 class _Placement(Struct):
@@ -204,6 +206,8 @@ class Agent:
         self.hold_followers: Callable[[int], int] = lambda _slot: 0
         #: Asks when the tasks in a slot have last shown that they are alive. It is used once a task seems silent.
         self.read_beats: Callable[[int], Beats] = lambda _slot: {}
+        #: Asks for the end of the log of a task that has failed or was canceled. There is none without output.
+        self.read_log_end: Callable[[Assignment, int], Sequence[LogEnd]] = lambda _task, _index: ()
         self.slots = slots
         self._devices = devices
         self._killing = False  #: whether a KillAll is in progress
@@ -641,6 +645,7 @@ class Agent:
         index = placement.assignment.start
         end = partial(self.outbox.ended, placement_id, index, index + 1, run_us=task.run_us, **task.used)
         if task.error:
+            end = partial(end, log_ends=task.log_ends)
             end("failed", error=task.error, final=task.final, retry_after_ms=task.retry_after_ms, exception=result)
         elif result is not None:
             self.outbox.succeeded(placement_id, index, [result], task.run_us, **task.used)
@@ -1305,6 +1310,7 @@ class Agent:
     def _report_failure(self, batch: _Batch, task: _Unreported, exception: Result | None, code: int) -> list[Action]:
         placement = batch.placement
         if is_only_here(exception) and placement.assignment.spec.has_durable_result and not placement.ending:
+            task.log_ends = self.read_log_end(placement.assignment, batch.next)
             placement.unreported = task
             return [Replicate(placement.assignment, exception)]
         self._report(
@@ -1340,6 +1346,9 @@ class Agent:
     ) -> None:
         if kind == "failed" and batch.reason == "timeout":
             exit_code = TIMED_OUT
+        log_ends: Sequence[LogEnd] = ()
+        if kind in ("failed", "canceled"):
+            log_ends = self.read_log_end(batch.placement.assignment, start)
         if batch.placement.ending != "forgotten":
             self.outbox.ended(
                 batch.placement.assignment.placement,
@@ -1353,6 +1362,7 @@ class Agent:
                 exception=exception,
                 step=step,
                 run_us=run_us,
+                log_ends=log_ends,
                 **used,
             )
 

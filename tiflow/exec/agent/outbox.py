@@ -11,6 +11,7 @@ from typing import TypedDict
 
 from msgspec import Struct
 
+from tiflow.spec.data.logs import LogEnd
 from tiflow.spec.model import Result
 
 BATCHES_IN_FLIGHT_MAX = 2
@@ -46,6 +47,7 @@ class PendingReport(Struct, array_like=True):
     exception: Result | None = None  #: the exception that each of the failed tasks raised
     step: int = 0
     retry_after_ms: int = 0
+    log_ends: tuple[LogEnd, ...] = ()  #: no part of the outcome, so tasks that print different text share a report
 
 
 class ReportBatch(Struct, frozen=True):
@@ -116,6 +118,7 @@ class Outbox:
         retry_after_ms: int = 0,
         exception: Result | None = None,
         step: int = 0,
+        log_ends: Sequence[LogEnd] = (),
         run_us: int = 0,
         cpu_us: int = 0,
         memory_bytes: int = 0,
@@ -127,6 +130,9 @@ class Outbox:
         report.exception = exception
         report.bytes += 4 * len(error) + _size(exception or b"")
         report.step, report.retry_after_ms = step, retry_after_ms
+        if log_ends:
+            report.log_ends = tuple(log_ends)
+            report.bytes += sum(64 + len(stream.data) for end in log_ends for stream in end.streams)
         self._end(report)
 
     def take(self) -> ReportBatch:
@@ -196,6 +202,9 @@ class Outbox:
             if last.results is not None and report.results is not None:
                 last.results += report.results
                 last.bytes += report.bytes - 64
+            elif report.log_ends:
+                last.log_ends += report.log_ends
+                last.bytes += report.bytes
             if number not in self.unjournaled:  # the journal has the first part of the report
                 self._number += 1
                 self.unjournaled[self._number] = report

@@ -9,7 +9,8 @@ the directory of its job, where no task can reach them, and only then reports th
     outputs         in a child: selects the output files of a task; in the agent: opens stored files for readers
     persist         moves results and output files out of a box
     logs            stdout and stderr of tasks, limited in size, and readable while they are written
-    call_logs       removes the older logs of submitted calls that have succeeded
+    task_logs       passes the output of attempts to its readers, and keeps its end for the report of a failure
+    stored_logs     copies the logs of ended attempts to the shared store
     recent_output   the newest output of submitted calls, in memory
     attempts        times and outcomes of ended attempts, in SQLite
     disk            prunes logs, and reports a full disk

@@ -12,7 +12,6 @@ Standard library only: worker processes import this.
 
 import contextlib
 import os
-import re
 import struct
 import sys
 import time
@@ -27,9 +26,6 @@ _STAMP = struct.Struct("<QQ")
 _STAMP_S_MIN = 1.0  #: minimum interval between two time stamps of a log
 _STAMP_AGES = 1_000  #: the interval grows to the age of the log divided by this number, which limits the stamps
 _BLOCK_BYTES = 64 << 10
-TAIL_BYTES = 4_096  #: how much of the end of stderr `LastLine` searches
-LINE_CHARS_MAX = 200
-_COLORS = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
 
 
 def log_path(data_dir: str, job_uid: int, index: int, attempt: int, stream: str) -> str:
@@ -129,11 +125,16 @@ class BoundedLog:
     def size_bytes(self) -> int:
         return self._size + (self._segment_max if self._previous_path else 0)
 
+    @property
+    def paths(self) -> list[str]:
+        """The files that the log may have."""
+        return list(filter(None, (self._segment_path(), self._previous_path, f"{self._path}.at")))
+
     def remove(self) -> None:
         """Delete the files of the log. Later output is dropped."""
         self.close()
         self._lost = True
-        for path in (self._segment_path(), self._previous_path, f"{self._path}.at"):
+        for path in self.paths:
             with contextlib.suppress(OSError):
                 os.unlink(path)
 
@@ -345,21 +346,3 @@ def _names(directory: str) -> list[str]:
         return os.listdir(directory)
     except (FileNotFoundError, NotADirectoryError, PermissionError):  # a task may have changed it
         return []
-
-
-class LastLine:
-    """The last line of a task's stderr, which usually says why the task has failed."""
-
-    def __init__(self) -> None:
-        self._tail = b""
-
-    def write(self, data: bytes) -> None:
-        self._tail = (self._tail + data[-TAIL_BYTES:])[-TAIL_BYTES:]
-
-    def text(self) -> str:
-        """Return the last line that is not empty, shortened, without colors and control characters."""
-        lines = _COLORS.sub("", self._tail.decode(errors="replace")).strip().splitlines() or [""]
-        line = "".join(char if char.isprintable() else " " for char in lines[-1]).strip()
-        if len(line) > LINE_CHARS_MAX:
-            return f"{line[: LINE_CHARS_MAX - 1]}…"
-        return line

@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 import os
+import tempfile
 import time
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
@@ -48,7 +49,8 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         self._uid = context.uid
         self._config = context.config
         self._data_dir = context.data_dir
-        self._recent = context.recent_output
+        self._recent = context.task_logs.recent
+        self._stored_logs = context.task_logs.stored
         self._agent = context.agent
         self._attempts = context.ended_attempts
         self._guardian = context.guardian
@@ -142,10 +144,26 @@ class Server(ExecutorServicer):  # type: ignore[misc]
             yield pb.FileList(files=[pb.KeptFile(**file) for file in files])
 
     async def Logs(self, request: pb.LogsRequest, context: _Context) -> AsyncIterator[pb.LogChunk]:
+        if not request.from_store:
+            async for chunk in self._read_log(self._data_dir, request):
+                yield chunk
+            return
+        if not self._stored_logs.url:
+            raise FailedPrecondition("this executor has no results.store")
+        with tempfile.TemporaryDirectory(dir=layout.boxes_dir(self._data_dir), prefix="log-") as copy_dir:
+            task = request.job_uid, request.index, request.attempt
+            try:
+                await asyncio.wrap_future(self._store_reader.submit(self._stored_logs.download, *task, copy_dir))
+            except OSError as error:
+                raise Unavailable(str(error)) from None
+            async for chunk in self._read_log(copy_dir, request):
+                yield chunk
+
+    async def _read_log(self, data_dir: str, request: pb.LogsRequest) -> AsyncIterator[pb.LogChunk]:
         streams = _streams(request.stream)
-        attempt = self._attempt(request)
+        attempt = self._attempt(data_dir, request)
         task = (request.job_uid, request.index, attempt)
-        readers = [(stream, logs.LogReader(logs.log_path(self._data_dir, *task, stream))) for stream in streams]
+        readers = [(stream, logs.LogReader(logs.log_path(data_dir, *task, stream))) for stream in streams]
         for stream, reader in readers:
             if stream in request.offsets:
                 reader.begin_at(request.offsets[stream])
@@ -190,15 +208,16 @@ class Server(ExecutorServicer):  # type: ignore[misc]
             raise NotFound(f"result of task {task.index} not found in the shared store")
         return data
 
-    def _attempt(self, request: pb.LogsRequest) -> int:
+    def _attempt(self, data_dir: str, request: pb.LogsRequest) -> int:
         """Return the requested attempt, or the newest one. Raises NotFound if it neither runs nor has a log here."""
         task = (request.job_uid, request.index)
         if request.attempt:
-            paths = (logs.log_path(self._data_dir, *task, request.attempt, stream) for stream in logs.STREAMS)
-            if self._agent.runs(*task, request.attempt) or any(logs.LogReader(path).exists() for path in paths):
+            paths = (logs.log_path(data_dir, *task, request.attempt, stream) for stream in logs.STREAMS)
+            is_running = not request.from_store and self._agent.runs(*task, request.attempt)
+            if is_running or any(logs.LogReader(path).exists() for path in paths):
                 return request.attempt
         else:
-            newest = logs.newest_attempt(self._data_dir, *task)
+            newest = logs.newest_attempt(data_dir, *task)
             running = next((a for a in range(newest, newest + 600) if self._agent.runs(*task, a)), 0)
             if newest or running:
                 return max(newest, running)

@@ -382,7 +382,11 @@ class LeaderSession:
                 kept = await asyncio.to_thread(self._job_data.job_uids)
                 if len(kept) > KEPT_MAX:  # at random, so that each job gets its turn
                     kept = Random().sample(kept, KEPT_MAX)
-                stream.send(pb.ExecutorMessage(kept=pb.Kept(job_uids=kept)))
+                stream.send(
+                    pb.ExecutorMessage(
+                        kept=pb.Kept(job_uids=kept, has_store=bool(self._context.settings.results_url))
+                    )
+                )
             if now() >= progress_at:
                 progress_at = now() + PROGRESS_S
                 self._context.progress.read_all(self._runner.boxes())
@@ -573,6 +577,8 @@ class LeaderSession:
                 self._runner.workers.end_with_secrets(set(message.deleted.secrets))
             case "deleted":
                 self._job_data.remove(list(message.deleted.job_uids))
+                if message.deleted.lists_store:
+                    self._job_data.list_store()
                 self._job_data.remove_results(list(message.deleted.results))
             case "ended":
                 self._runner.workers.end_jobs(list(message.ended.job_uids))

@@ -91,6 +91,7 @@ def event(report: PendingReport) -> pb.TaskEvent:
         final=report.final,
         retry_after_ms=report.retry_after_ms,
         step=report.step,
+        log_ends=_encode(report.log_ends) if report.log_ends else b"",
         run_us=report.run_us,
         cpu_us=report.cpu_us,
         memory_bytes=report.memory_bytes,

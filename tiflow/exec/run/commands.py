@@ -20,8 +20,8 @@ from tiflow.exec.agent.outbox import Used
 from tiflow.exec.boxes.pool import clear
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, persist
-from tiflow.exec.data.logs import LastLine
 from tiflow.exec.data.results import NO_ROOM_PAUSE_S, ResultTooLarge, ResultWriter, is_out_of_room
+from tiflow.exec.data.task_logs import AttemptOutput
 from tiflow.exec.guardian.protocol import (
     ChildEnded,
     Exited,
@@ -33,7 +33,7 @@ from tiflow.exec.linux import task_user
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.driver import Driver, Position, identity_variables
 from tiflow.exec.run.input_jobs import JobResults
-from tiflow.exec.run.pipes import OutputPipes, open_log
+from tiflow.exec.run.pipes import OutputPipes
 from tiflow.exec.worker import streams, task_paths
 from tiflow.spec import placeholders
 from tiflow.spec.data.items import item_text
@@ -111,10 +111,9 @@ class CommandProcess:
         self.box.write_token(run)
         self.work_dir = self.box.work_dir
         self._boxes = context.boxes
-        self._recent_output = context.recent_output
-        self.last_line = LastLine()
+        self.last_line = ""  #: of its stderr, without notes; set by `read_remaining`
         self._masks = [run.assignment.mask() for _ in streams.NAMES]
-        self._logs = [open_log(context, run, run.start, stream) for stream in streams.NAMES]
+        self._output = AttemptOutput(context.task_logs, run.assignment, run.start)
         self._pipes = OutputPipes(self._copy)
         self.child_fds = [*self._pipes.write_ends]  #: for the guardian
         self.has_room = False  #: whether the directory exists; if not, the program fails to start with a message
@@ -141,7 +140,7 @@ class CommandProcess:
 
     def note(self, text: str) -> None:
         """Add a line to the stderr log."""
-        self._logs[-1].write(f"{text}\n".encode(errors="backslashreplace"))
+        self._output.write("stderr", f"{text}\n".encode(errors="backslashreplace"), is_shown=False)
 
     async def store(self, result_writer: ResultWriter) -> Result | None:
         """Store and return the result of a command that has succeeded, if it has one. Raises ResultTooLarge,
@@ -155,8 +154,7 @@ class CommandProcess:
 
     def close(self, *, may_run: bool = False) -> None:
         self.read_remaining()
-        for log in self._logs:
-            log.close()
+        self._output.close()
         self._boxes.release(self.box, may_run=may_run)
         if self._stdout_result is not None:
             self._stdout_result.close()
@@ -168,6 +166,7 @@ class CommandProcess:
         self._pipes.close()
         for number, mask in enumerate(self._masks):
             self._log(number, mask.flush())
+        self.last_line = self._output.last_line()
 
     def has_left_files(self) -> bool:
         """Return whether the working directory has files; otherwise remove it."""
@@ -187,15 +186,9 @@ class CommandProcess:
         return len(data)
 
     def _log(self, number: int, data: bytes) -> None:
-        self._logs[number].write(data)
-        if streams.NAMES[number] == "stderr":
-            self.last_line.write(data)
-        elif self._stdout_result is not None:
-            return  # the caller receives this output as the result
-        assignment = self.run.assignment
-        reader = assignment.spec.work.reader
-        if data and reader:
-            self._recent_output.add(reader, assignment.job_uid, self.run.start, streams.NAMES[number], data)
+        stream = streams.NAMES[number]
+        is_result = stream == "stdout" and self._stdout_result is not None  # the caller receives it anyway
+        self._output.write(stream, data, is_shown=not is_result)
 
 
 @dataclass
@@ -317,6 +310,7 @@ class CommandDriver(Driver[CommandProcess]):
         outcome = self._outcome(end, kill_reason)
         if not command.has_room:
             outcome.final = False  # another executor may have space
+        command.read_remaining()  # before any note, so that the error gets the command's own last line
         if kill_reason:
             await asyncio.to_thread(clear, command.work_dir)  # its files are not kept
         if kill_reason or isinstance(end, StartFailed):
@@ -340,7 +334,6 @@ class CommandDriver(Driver[CommandProcess]):
         """Store the output files and the result. If that is not possible, the task fails."""
         run = command.run
         try:
-            command.read_remaining()
             if run.assignment.spec.outputs or command.has_left_files():
                 await self._outputs.collect(run, run.start, command.box, command.note)
             if not outcome.error and self._is_current(command):
@@ -410,7 +403,7 @@ class CommandDriver(Driver[CommandProcess]):
 def _explain(command: CommandProcess, outcome: CommandOutcome) -> None:
     """Add the last line of stderr to the outcome of a failed command, and how its sandbox may have caused it."""
     directory = command.run.assignment.spec.directory
-    last_line = command.last_line.text() if outcome.exit_code not in (0, EXECUTOR_FAULT) else ""
+    last_line = command.last_line if outcome.exit_code not in (0, EXECUTOR_FAULT) else ""
     if last_line:
         outcome.last_line = command.box.explain(last_line, directory)
     elif outcome.error:

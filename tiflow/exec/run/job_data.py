@@ -17,6 +17,8 @@ from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.store.local import Store
 
+LISTED_AT_ONCE = 20_000  #: jobs from the list of the shared store in one `Kept` message
+
 log = structlog.get_logger()
 
 
@@ -28,20 +30,36 @@ class JobData:
         self._workers = workers
         self._blobs = blobs
         self._lineages = LineageStore(context.data_dir)
+        self._stored_logs = context.task_logs.stored
+        self._listed: list[int] = []  #: jobs with logs in the shared store about which the leader was not asked yet
+        self._asked: set[int] = set()  #: such jobs in the last `Kept` message
 
     def join_cluster(self, welcome: pb.Welcome) -> None:
         """Set aside the data of jobs that the cluster cannot know. Raises OSError, FailedPrecondition."""
         lineage = tuple((one.id, one.after) for one in welcome.histories)
         set_aside = self._lineages.join(welcome.cluster_id, lineage, welcome.replaces)
         self._blobs.join([id for id, _ in self._lineages.lineage])
+        self._stored_logs.lineage = self._lineages.lineage
         if set_aside:
             self._forget(welcome.cluster_id, set_aside)
         if self._context.settings.results_url:
             layout.set_store_dir(self._context.data_dir, welcome.store_dir)
 
     def job_uids(self) -> list[int]:
-        """Return the uids of the jobs that have results or logs here. Blocks."""
-        return layout.job_uids(self._context.data_dir)
+        """Return the uids of the jobs that have results or logs here, and the next uids of `list_store`. Blocks."""
+        self._asked = set(self._listed[-LISTED_AT_ONCE:])
+        del self._listed[-LISTED_AT_ONCE:]
+        return sorted(self._asked.union(layout.job_uids(self._context.data_dir)))
+
+    def list_store(self) -> None:
+        """Find the jobs with logs in the shared store in the background. Their executors may be gone."""
+        asyncio.get_running_loop().run_in_executor(REMOVER, self._list_store)
+
+    def _list_store(self) -> None:
+        try:
+            self._listed = list(self._stored_logs.job_uids())
+        except OSError as error:
+            log.warning("store_listing_failed", error=str(error))
 
     def remove(self, job_uids: Sequence[int]) -> None:
         """Remove the results and logs of deleted jobs in the background."""
@@ -65,6 +83,9 @@ class JobData:
             try:
                 if url:
                     self._remove_shared(url, uid)
+                # all executors hear of a deletion, and most of them need not ask the store
+                if url and (uid in self._asked or os.path.exists(f"{self._context.data_dir}/logs/{uid}")):
+                    self._stored_logs.remove(uid)
             except Exception as error:  # noqa: BLE001  fsspec's backends raise their own
                 log.warning("result_removal_failed", job_uid=uid, store=url, error=str(error))
                 continue  # the mark stays, so that the removal is retried after the next `Kept` message

@@ -1,4 +1,4 @@
-"""The pipes through which the agent reads the stdout and stderr of a process, and the logs that it writes."""
+"""The pipes through which the agent reads the stdout and stderr of a process."""
 
 import asyncio
 import fcntl
@@ -6,9 +6,6 @@ import os
 import select
 from collections.abc import Callable
 
-from tiflow.exec.agent.actions import Run
-from tiflow.exec.context import ExecutorContext
-from tiflow.exec.data import logs
 from tiflow.exec.worker.streams import NAMES, READ_BYTES_MAX
 
 
@@ -61,13 +58,3 @@ class OutputPipes:
             asyncio.get_running_loop().remove_reader(fd)
             os.close(fd)
         self._read_ends.clear()
-
-
-def open_log(context: ExecutorContext, run: Run, index: int, stream: str) -> logs.BoundedLog:
-    """Return a log of a task. Its size is limited by the executor and by the job."""
-    task, bytes_max = run.assignment, context.settings.log_bytes_max
-    path = logs.log_path(context.data_dir, task.job_uid, index, task.attempt, stream)
-    log = logs.BoundedLog(path, min(task.spec.ulimits.output_bytes or bytes_max, bytes_max))
-    if task.spec.is_attached:
-        context.call_logs.add(task.job_uid, index, task.attempt, log)
-    return log

@@ -71,6 +71,7 @@ class AgentRunner:
         self._agent.warm_for = self.workers.warm_for
         self._agent.count_ended = self._count_ended
         self._agent.read_beats = self._read_beats
+        self._agent.read_log_end = context.task_logs.end_of
         self._agent.hold_followers = self._python_driver.hold_followers
         self.gpu_gate = DeviceGate(context, self.workers, self._started_slots)
         self.shares = DiskShares(context.data_dir, context.config.retention.disk_reserve.bytes)
@@ -152,16 +153,11 @@ class AgentRunner:
             context.journal.keep(agent.outbox)  # before the reports are sent, and with one write for all actions
         if agent.ended:
             context.ended_attempts.add(context.cluster.id, agent.ended, now())
-            if context.call_logs.unended:
-                self._end_call_logs()
+            if context.task_logs.unended:
+                context.task_logs.end(agent.ended)
             agent.ended.clear()
         self._set_timer()
         self.on_change()
-
-    def _end_call_logs(self) -> None:
-        for ended in self._agent.ended:
-            task, indexes = ended.assignment, range(ended.start, ended.start + ended.tasks)
-            self._context.call_logs.end(task.job_uid, indexes, task.attempt, has_succeeded=ended.kind == "succeeded")
 
     def _driver_for(self, assignment: Assignment) -> Driver[Any]:
         match assignment.spec.work:

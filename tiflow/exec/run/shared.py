@@ -16,11 +16,11 @@ from tiflow.exec.agent.actions import Action, CallEnd, Perform, Run, Stage, call
 from tiflow.exec.agent.mask import Mask
 from tiflow.exec.agent.shared import Death
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.data import logs, persist
+from tiflow.exec.data import persist
+from tiflow.exec.data.task_logs import AttemptOutput
 from tiflow.exec.guardian.protocol import ChildEnded
 from tiflow.exec.linux.procs import boot_ns, now
 from tiflow.exec.run.driver import Driver, Position, RunningTasks, identity_variables
-from tiflow.exec.run.pipes import open_log
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.exec.run.worker_process import WorkerProcess, tasks_of, template_of
@@ -44,8 +44,8 @@ log = structlog.get_logger()
 class _RunningCall:
     run: Run
     index: int
-    #: by stream, added on the first write
-    files: dict[str, tuple[logs.BoundedLog, Mask]] = field(default_factory=dict)
+    output: AttemptOutput | None = None  #: set by the first write
+    masks: dict[str, Mask] = field(default_factory=dict)  #: by stream, added on the first write
     request_id: int = 0  #: id of the call's last request to the leader
     failure: CallEnd | None = None  #: see `protocol.Failed`
 
@@ -286,8 +286,8 @@ class _Channel:
             raise ValueError(f"a result has {len(result)} bytes")
         task, placement = persist.task_of(call.run, call.index), call.run.assignment.placement
         (end,) = persist.store_ends(box.path, task, [ended.end], has_outputs=False, placement=placement)
-        if end.trace:  # only in the log: a client must not print it, because it may handle the exception
-            self._log(call, "stderr", end.trace.encode(), is_shown=False)
+        if end.trace:
+            self._log(call, "stderr", end.trace.encode(), is_last=True, is_traceback=True)
         return CallEnd(
             ended.call,
             end.result,
@@ -310,22 +310,19 @@ class _Channel:
         return True
 
     def _log(
-        self, call: _RunningCall, stream: str, data: bytes, *, is_last: bool = False, is_shown: bool = True
+        self, call: _RunningCall, stream: str, data: bytes, *, is_last: bool = False, is_traceback: bool = False
     ) -> None:
         assignment = call.run.assignment
-        if stream not in call.files:
-            call.files[stream] = open_log(self._context, call.run, call.index, stream), assignment.mask()
-        file, mask = call.files[stream]
-        data = mask.feed(data, is_last=is_last or not is_shown)
-        file.write(data)
-        file.close()  # there may be thousands of calls
-        work = assignment.spec.work
-        if data and is_shown and isinstance(work, Python) and work.reader:
-            self._context.recent_output.add(work.reader, assignment.job_uid, call.index, stream, data)
+        if call.output is None:
+            call.output = AttemptOutput(self._context.task_logs, assignment, call.index)
+        if stream not in call.masks:
+            call.masks[stream] = assignment.mask()
+        call.output.write(stream, call.masks[stream].feed(data, is_last=is_last), is_traceback=is_traceback)
+        call.output.close()  # there may be thousands of calls
 
     def _finish(self, call: _RunningCall) -> None:
         self._step_calls.forget(call.request_id)
-        for stream in call.files:
+        for stream in call.masks:
             self._log(call, stream, b"", is_last=True)
 
     def death(self, error: str) -> Death:

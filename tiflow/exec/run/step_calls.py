@@ -1,6 +1,6 @@
 """Passes the requests of workflows from worker processes to the leader, and the replies back.
 
-The agent does not decode requests. Each process has at most one pending request, which is resent in each new session
+Each process has at most one pending request, which is resent in each new session
 until it is answered. Requests are batched briefly, because a message and a commit cost more than the steps in them.
 
 A request that a process has left without waiting for the reply (`tell`) must reach the leader before the report that
@@ -33,25 +33,35 @@ class StepCalls:
         self._last_id = 0
 
     def ask(
-        self, placement: int, index: int, request: bytes, on_reply: Callable[[bytes], None], last: int = 0
+        self,
+        placement: int,
+        index: int,
+        request: bytes,
+        on_reply: Callable[[bytes], None],
+        last: int = 0,
+        log_ends: bytes = b"",
     ) -> int:
         """Queue a request, and return its id for `forget`. `last` is the id of the process's previous request."""
         self._pending.pop(last, None)
         self.unsent.pop(last, None)
         self.expected.discard(last)
-        id = self._queue(placement, index, request, on_reply)
+        id = self._queue(placement, index, request, on_reply, log_ends)
         if len(self.unsent) == 1 or not self.expected:
             self.on_call()
         return id
 
-    def tell(self, placement: int, index: int, request: bytes) -> None:
+    def tell(self, placement: int, index: int, request: bytes, log_ends: bytes = b"") -> None:
         """Queue a request that stays pending until it is answered, even after its task has ended. The caller must
         let the session know, after it has queued the reports that belong in the same message."""
-        self._queue(placement, index, request, None)
+        self._queue(placement, index, request, None, log_ends)
 
-    def _queue(self, placement: int, index: int, request: bytes, on_reply: Callable[[bytes], None] | None) -> int:
+    def _queue(
+        self, placement: int, index: int, request: bytes, on_reply: Callable[[bytes], None] | None, log_ends: bytes
+    ) -> int:
         id = self._last_id = self._last_id + 1
-        call = self.unsent[id] = pb.StepCall(id=id, placement=placement, index=index, request=request)
+        call = self.unsent[id] = pb.StepCall(
+            id=id, placement=placement, index=index, request=request, log_ends=log_ends
+        )
         self._pending[id] = call, on_reply
         return id
 
@@ -78,7 +88,7 @@ class StepCalls:
         for id, call in unsent.items():
             if self._pending[id][1] is not None:
                 self.expected.add(id)
-            more_bytes = len(call.request)
+            more_bytes = len(call.request) + len(call.log_ends)
             is_full = len(messages[-1].step_calls) == CALLS_PER_MESSAGE_MAX
             if is_full or (size_bytes and size_bytes + more_bytes > REQUEST_BYTES_MAX):
                 messages.append(pb.ExecutorMessage())

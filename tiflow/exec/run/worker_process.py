@@ -22,18 +22,18 @@ from tiflow.exec.agent.devices import Share
 from tiflow.exec.agent.mask import Mask
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, logs, persist
-from tiflow.exec.data.logs import LastLine
 from tiflow.exec.data.results import NO_ROOM_PAUSE_S, End, is_out_of_room
+from tiflow.exec.data.task_logs import AttemptOutput
 from tiflow.exec.linux import procs
 from tiflow.exec.reports import salvage
 from tiflow.exec.run.driver import identity_variables
-from tiflow.exec.run.pipes import OutputPipes, open_log
+from tiflow.exec.run.pipes import OutputPipes
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.worker import functions, streams
 from tiflow.exec.worker import main as worker
 from tiflow.spec.failures import STOP_REASONS, cut, stop_reason_for_task
 from tiflow.spec.model import KeptResult, Python
-from tiflow.spec.steps import EXIT, REQUEST_BYTES_MAX
+from tiflow.spec.steps import EXIT, REQUEST_BYTES_MAX, StepRequest
 from tiflow.views.attempts import STACK_S_MAX
 
 FIXED_SIZE = procs.F_SEAL_SHRINK | procs.F_SEAL_GROW | procs.F_SEAL_SEAL  #: seals of the shared memory
@@ -45,6 +45,7 @@ _STACK_LINE = re.compile(rb'^(?:Thread 0x|Current thread 0x|  File "|  \.\.\.).*
 
 PERSIST_THREADS = ThreadPoolExecutor(8, thread_name_prefix="tiflow-persist")
 _encode = msgpack.Encoder().encode
+_decode_request = msgpack.Decoder(StepRequest).decode
 _barrier = threading.Lock()  #: a processor may reorder a write and a later read, unless a lock changes hands between
 
 
@@ -126,9 +127,8 @@ class WorkerProcess:
         self._unreported: list[End] = []  #: those of them that `ends` has not returned yet
         self._ends = 0  #: number of the Ends of `run` that it has returned
         self._damaged = False  #: whether a task has overwritten the shared memory
-        self._logs: dict[tuple[int, int, str], logs.BoundedLog] = {}  #: by batch, task and stream
+        self._logs: dict[tuple[int, int], AttemptOutput] = {}  #: by batch and task
         self._logged: tuple[Run, int] | None = None  #: the task whose logs are open
-        self._last_line = LastLine()  #: last stderr line of that task
         self._stack_readers: dict[object, bytearray] = {}  #: stderr since each call of `dump_stack` began
         self._sending = Scope("worker process")  #: sends the messages that did not fit into the socket
         self.sock, process_end = procs.socket_to_task()
@@ -399,9 +399,9 @@ class WorkerProcess:
         for at, end in enumerate(ends):
             has_stored |= type(end.result or end.exception) is KeptResult
             if end.trace:  # not through the pipe, whose data a client prints even if it handles the exception
-                log = self._log_of(run, first + at, "stderr")
-                log.write(end.trace.encode())
-                log.close()
+                output = self._output_of(run, first + at)
+                output.write("stderr", end.trace.encode(), is_traceback=True)
+                output.close()
             if end.error:
                 ends[at] = replace(end, error=cut(self.box.explain(end.error, run.assignment.spec.directory)))
         if run.assignment.spec.outputs:
@@ -430,7 +430,7 @@ class WorkerProcess:
         request = self._memory[worker.TOLD_AT : worker.TOLD_AT + (told & 0xFFFFFFFF)]
         if self._words[worker.TOLD] == told:  # otherwise the process has sent the step itself in the meantime
             self._told = told
-            self._step_calls.tell(run.assignment.placement, run.start, request)
+            self._step_calls.tell(run.assignment.placement, run.start, request, self._log_ends_for(run, request))
 
     def _must_wait_for_room(self, run: Run, end: End) -> bool:
         """Try to move a durable result out of the box. If the disk is full, call `on_ends` again later."""
@@ -476,7 +476,7 @@ class WorkerProcess:
         run, index, _ = position
         if not self._is_logged(run, index):
             self._close_logs()
-            self._logged, self._last_line = (run, index), LastLine()
+            self._logged = run, index
         if self._masks:
             data = self._masks[stream].feed(data)
         self._log(stream, data)
@@ -489,36 +489,41 @@ class WorkerProcess:
         return self._logged is not None and self._logged[0] is run and self._logged[1] == index
 
     def _log(self, stream: str, data: bytes) -> None:
-        if self._logged is None or not data:
-            return
-        run, index = self._logged
-        if stream == "stderr":
-            self._last_line.write(data)
-        self._log_of(run, index, stream).write(data)
-        work = run.assignment.spec.work
-        if isinstance(work, Python) and work.reader:
-            self._context.recent_output.add(work.reader, run.assignment.job_uid, index, stream, data)
+        if self._logged is not None:
+            self._output_of(*self._logged).write(stream, data)
 
-    def _log_of(self, run: Run, index: int, stream: str) -> logs.BoundedLog:
-        key = run.number, index, stream
+    def _output_of(self, run: Run, index: int) -> AttemptOutput:
+        key = run.number, index
         if key not in self._logs:
-            self._logs[key] = open_log(self._context, run, index, stream)
+            self._logs[key] = AttemptOutput(self._context.task_logs, run.assignment, index)
         return self._logs[key]
+
+    def _log_ends_for(self, run: Run, request: bytes) -> bytes:
+        """Return `StepCall.log_ends`. A step that fails in the process of its workflow has written to the workflow's
+        log, and the workflow's attempt may end without a report of a failure."""
+        self._pipes.drain()
+        if self._logged is None:
+            return b""
+        with contextlib.suppress(ValueError, RecursionError):  # the leader rejects an invalid request
+            steps = _decode_request(request)
+            if any(one.run_us and one.outcome.error for one in steps.finished) or any(
+                one.failure for one in steps.calls
+            ):
+                return _encode(self._context.task_logs.end_of(run.assignment, run.start))
+        return b""
 
     def last_line(self, index: int | None) -> str:
         """Return the last line of stderr of the current task."""
         self._flush_masks()
-        return self._last_line.text() if self._is_logged(self.run, index) else ""
+        if self._logged is None or not self._is_logged(self.run, index):
+            return ""
+        return self._output_of(*self._logged).last_line()
 
     def _close_logs(self) -> None:
         if self._logged is None:  # no task has written anything
             return
         self._flush_masks()
-        run, index = self._logged
-        for stream in streams.NAMES:
-            log = self._logs.get((run.number, index, stream))
-            if log is not None:
-                log.close()
+        self._output_of(*self._logged).close()
         self._logged = None
 
     def end_batch(self) -> None:
@@ -595,7 +600,8 @@ class WorkerProcess:
         placement, may_yield = run.assignment.placement, self._words[worker.YIELDS]
         if not may_yield:  # the request may suspend the workflow, whose last report is shown while it waits
             self._context.progress.read(self.box, {placement: run.assignment})
-        self._call_id = self._step_calls.ask(placement, index, request, self._on_reply, self._call_id)
+        log_ends = self._log_ends_for(run, request)
+        self._call_id = self._step_calls.ask(placement, index, request, self._on_reply, self._call_id, log_ends)
         if may_yield and (actions := self._context.agent.yield_slot(run.slot, run.number, procs.now())):
             self._perform(actions)
 

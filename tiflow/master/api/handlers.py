@@ -170,6 +170,7 @@ class Services:
             api.ExpectBlobs: self.blobs.expect_blobs,
             api.CopyBlobs: self.blobs.copy_blobs,
             api.ReadExecutor: self.read_relay.read_executor,
+            api.ReadKeptLog: self.read_relay.read_kept_log,
             api.GetCaller: self.tokens.get_caller,
             api.Authenticate: self.tokens.authenticate,
             api.CreateToken: self.tokens.create_token,

@@ -24,7 +24,7 @@ from tiflow.sched.actions.results import decode_result
 from tiflow.sched.machine import ArchiveUpdate
 from tiflow.sched.state.calls import Call, Outcome, Phase
 from tiflow.sched.state.cluster import Bounds, Release, Template
-from tiflow.sched.state.parts import Chunk, Input, Map, Page, Published, Signal, Step, WorkflowRow
+from tiflow.sched.state.parts import Chunk, Input, KeptLog, Map, Page, Published, Signal, Step, WorkflowRow
 from tiflow.sched.state.state import State
 from tiflow.spec.model import NOTIFICATION
 from tiflow.views.records import JobInfo, TaskCounts
@@ -50,6 +50,7 @@ class _Body(TypedDict, total=False):
     steps: list[Step]
     signals: list[Signal]
     published: list[Published]
+    logs: list[KeptLog]
     templates: list[Template]
     releases: list[Release]
 
@@ -224,7 +225,7 @@ def archived_for_mirror(record: JobRecord) -> JobRecord:
 
 
 def _without_values(rows: Rows) -> Rows:
-    """Return the metadata of an ended job: its errors stay, but its results, inputs, steps and values do not."""
+    """Return the metadata of an ended job: its errors, but no results, inputs, steps, values or logs."""
     (job,) = rows["calls"]
     assert job.outcome is not None
     outcome = _without_value(job.outcome)

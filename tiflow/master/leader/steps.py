@@ -26,6 +26,7 @@ from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
 from tiflow.master.leader.waits import Waits
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.sessions.session import Session
+from tiflow.master.sessions.task_events import keep_log_ends
 from tiflow.master.work import payloads, repairs, step_requests
 from tiflow.master.work.step_requests import CheckedSteps
 from tiflow.rpc import tiflow_pb2 as pb
@@ -66,6 +67,8 @@ class StepRequests:
             if call is None or call.lease is None or call.lease.seat.executor != session.executor_uid:
                 _send(session, message, EXIT)
                 continue
+            if message.log_ends:  # first, because the request may end the lease
+                self._proposer.enqueue(partial(keep_log_ends, fence=message.placement, data=message.log_ends))
             try:
                 request = step_requests.decode(message.request)
                 only_finished = StepRequest(request.after, request.finished, confirms=request.confirms)

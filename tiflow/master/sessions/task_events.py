@@ -1,17 +1,20 @@
 """The actions that record what executors report about tasks. The events are validated and limited in size."""
 
-from msgspec import convert, msgpack
+from typing import Annotated
+
+from msgspec import Meta, convert, msgpack
 
 from tiflow.base.counting import array_length
 from tiflow.master.replica.ending import ends_work
 from tiflow.master.work import outcomes, payloads
 from tiflow.master.work.locations import location_of
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.actions import attempts
+from tiflow.sched.actions import attempts, logs
 from tiflow.sched.actions.attempts import FREE_FAULTS, Report
 from tiflow.sched.actions.lookup import call_with_fence
-from tiflow.sched.state.calls import Call, Code, Outcome
+from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, Code, Outcome
 from tiflow.sched.state.state import State
+from tiflow.spec.data.logs import LogEnd
 from tiflow.spec.failures import cut, describe
 from tiflow.spec.model import (
     AMOUNT_MAX,
@@ -32,6 +35,7 @@ from tiflow.spec.model import (
 EXCEPTION_BYTES_MAX = 2 * DURABLE_INLINE_BYTES_MAX + 4 * KEPT_TEXT_CHARS_MAX
 
 _CODES = {NOT_STARTED: Code.NOT_STARTED, EXECUTOR_FAULT: Code.EXECUTOR_FAULT, TIMED_OUT: Code.TIMED_OUT}
+_decode_log_ends = msgpack.Decoder(Annotated[list[LogEnd], Meta(max_length=LEASE_ITEMS_MAX)]).decode
 _decode_batch = msgpack.Decoder(tuple[BatchResult, ...]).decode
 
 
@@ -60,6 +64,10 @@ def record_event(state: State, *, executor: str, incarnation: int, event: pb.Tas
         outcome = _interruption(event)
     else:
         return
+    if event.log_ends and outcome is not None:
+        keep_log_ends(
+            state, fence=event.placement, data=event.log_ends, is_final=outcome.is_final or kind != "failed"
+        )
     report = Report(
         call.uid,
         event.placement,
@@ -71,6 +79,22 @@ def record_event(state: State, *, executor: str, incarnation: int, event: pb.Tas
         step=event.step,
     )
     attempts.record(state, executor, report)
+
+
+def keep_log_ends(state: State, *, fence: int, data: bytes, is_final: bool = False) -> None:
+    """Keep the ends of the logs of some tasks of a lease. Ends that are invalid, or come too late, are ignored."""
+    call = call_with_fence(state, fence)
+    if call is None or call.lease is None:
+        return
+    try:
+        ends = _decode_log_ends(data)
+    except ValueError:
+        return
+    location = location_of(state, call)
+    for end in ends:
+        item = end.task - location.index
+        if item >= 0 and call.lease.left >> item & 1:
+            logs.keep_end(state, location.job, call, end, is_final=is_final)
 
 
 @ends_work

@@ -35,7 +35,7 @@ from tiflow.sched.state.cluster import (
 )
 from tiflow.sched.state.loads import SUSPECT_LOSSES, Load, SeatUse, add_to
 from tiflow.sched.state.options import CallOptions
-from tiflow.sched.state.parts import Chore, Chunk, Input, LinePlace, Page, Published, Signal, Step, Work
+from tiflow.sched.state.parts import Chore, Chunk, Input, KeptLog, LinePlace, Page, Published, Signal, Step, Work
 from tiflow.sched.state.queues import Lane, Queue, lane_of
 from tiflow.sched.state.schedules import Backfill, DeletedSchedule, Schedule
 from tiflow.sched.state.sorted_set import SortedSet
@@ -93,6 +93,7 @@ class ProjectUsage(Struct):
     stalled: int = 0  #: tasks that wait for room for their values
     memory_bytes: int = 0
     code_bytes: int = 0  #: the part of `memory_bytes` that templates and releases take
+    log_bytes: int = 0  #: the part of `memory_bytes` that the ends of logs take
     apps: int = 0
     limits: int = 0
     follow_ups: int = 0  #: follow-ups that have not ended
@@ -486,6 +487,12 @@ class Index:
         add_to(usage.bytes_by_name, row.name, size_bytes)
         if not usage.bytes_by_name:
             del self.published[row.uid]
+
+    def count_log(self, row: KeptLog, sign: int) -> None:
+        size_bytes = sign * sizes.log_bytes(row)
+        self.parts.update((row.uid, "logs", (row.uid, row.task, row.attempt)), sign)
+        self.charge(row.project, size_bytes)
+        self.usage[row.project].log_bytes += size_bytes
 
     def count_chore(self, chore: Chore, sign: int) -> None:
         _set_entry(self.chores, (chore.uid, chore.work, chore.position, chore.executor), None, sign)

@@ -7,6 +7,7 @@ its project, so that its size can be charged without looking at the call.
 from enum import IntEnum
 
 from tiflow.sched.state.calls import Outcome, PastAttempt
+from tiflow.spec.data.logs import StreamEnd
 from tiflow.spec.model import DEFAULT_PROJECT, Blob, Millis
 from tiflow.spec.record import Record
 from tiflow.spec.steps import Renewal, StepSpec
@@ -224,6 +225,18 @@ class Published(Record, frozen=True):
     @property
     def stop(self) -> int:
         return self.number + len(self.values)
+
+
+class KeptLog(Record, frozen=True):
+    """The end of the log of a failed attempt. Output may contain personal data, so the mirror never gets this row."""
+
+    uid: int  #: of the job
+    task: int  #: the index of the task in the job
+    attempt: int
+    streams: tuple[StreamEnd, ...]
+    at_ms: Millis  #: wall clock
+    is_last: bool = False  #: whether the call had no retry left
+    project: str = DEFAULT_PROJECT
 
 
 class Work(IntEnum):

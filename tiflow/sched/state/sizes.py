@@ -2,7 +2,7 @@
 
 from tiflow.sched.state.access import Secret
 from tiflow.sched.state.calls import Call, Outcome
-from tiflow.sched.state.parts import Chunk, Input, Page, Published, Signal, Step
+from tiflow.sched.state.parts import Chunk, Input, KeptLog, Page, Published, Signal, Step
 
 CALL_BYTES = 1_000
 #: CALL_BYTES includes one attempt with a message of this length, so a call costs the same while it waits for a retry.
@@ -45,6 +45,10 @@ def signal_bytes(signal: Signal) -> int:
 
 def published_bytes(row: Published) -> int:
     return ROW_BYTES + VALUE_BYTES * len(row.values) + sum(map(len, row.values))
+
+
+def log_bytes(row: KeptLog) -> int:
+    return ROW_BYTES + sum(RECORD_BYTES + len(end.data) for end in row.streams)
 
 
 def secret_bytes(secret: Secret) -> int:

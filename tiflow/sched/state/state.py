@@ -29,7 +29,19 @@ from tiflow.sched.state.cluster import (
     Unarchiving,
 )
 from tiflow.sched.state.index import ChoreKey, Index
-from tiflow.sched.state.parts import Chore, Chunk, Input, LinePlace, Map, Page, Published, Signal, Step, WorkflowRow
+from tiflow.sched.state.parts import (
+    Chore,
+    Chunk,
+    Input,
+    KeptLog,
+    LinePlace,
+    Map,
+    Page,
+    Published,
+    Signal,
+    Step,
+    WorkflowRow,
+)
 from tiflow.sched.state.schedules import Backfill, DeletedSchedule, Schedule
 from tiflow.sched.state.table import Change, Row, Table, Write
 from tiflow.spec.keys import first_fence
@@ -85,6 +97,7 @@ class State:
         self.published: Table[tuple[int, str, int], Published] = self._table(
             "published", Published, "uid", "name", "number"
         )
+        self.logs: Table[tuple[int, int, int], KeptLog] = self._table("logs", KeptLog, "uid", "task", "attempt")
         self.chores: Table[ChoreKey, Chore] = self._table("chores", Chore, "uid", "work", "position", "executor")
 
         self.templates: Table[tuple[str, str], Template] = self._table("templates", Template, "name", "version")
@@ -138,6 +151,7 @@ class State:
         self.steps.reindex = index.move_step
         self.signals.reindex = _recount(index.count_signal)
         self.published.reindex = _recount(index.count_published)
+        self.logs.reindex = _recount(index.count_log)
         self.chores.reindex = _recount(index.count_chore)
         self.templates.reindex = _recount(index.count_template)
         self.releases.reindex = _recount(index.count_release)

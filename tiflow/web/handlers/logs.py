@@ -60,7 +60,7 @@ async def get_logs(call: RouteRequest) -> StreamedResponse:
 
 
 async def _chunks(call: RouteRequest, request: pb.LogsRequest) -> AsyncGenerator[pb.LogChunk, None]:
-    """Find the executor that has the log, and read it."""
+    """Find the executor that has the log, and read it. Otherwise read what the cluster has kept of the log."""
     id = call.path["id"]
     while True:
         listed = await call.ask(api.ListTasks(id, request.index, limit=1))
@@ -88,9 +88,17 @@ async def _chunks(call: RouteRequest, request: pb.LogsRequest) -> AsyncGenerator
                 if received:
                     raise
                 unanswered = error
+        waits = request.follow and task.state in ("waiting", "placed", "running")
+        if exact.attempt and not waits:
+            kept = api.ReadKeptLog(id, exact.SerializeToString(), request.job_uid)
+            async with aclosing(call.master.stream(kept, call.by)) as replies:
+                async for reply in replies:
+                    if not reply:
+                        return
+                    yield pb.LogChunk.FromString(reply)
         if unanswered is not None:
             raise unanswered
-        if not (request.follow and task.state in ("waiting", "placed", "running")):
+        if not waits:
             gone = {holder, *(one.name for one in executors)} - {"", *(one.name for one in alive)}
             raise (Gone if holder in gone else _NoOutput)(
                 f"task {task.index} of job {id} has no output: {why_no_output(task, request.attempt, gone).text}"

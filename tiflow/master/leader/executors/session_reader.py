@@ -21,6 +21,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.cluster import Ending
 
 KEPT_AT_ONCE = 5_000  #: jobs of a `Kept` message that are looked up without a pause
+SWEEP_S = 3_600.0  #: how often the shared store is searched for the logs of jobs that no longer exist
 KEPT_PAUSE_S = 0.005
 BATCHES_PENDING_MAX = 8  #: maximum number of uncommitted event batches per executor; a correct executor sends 2
 PENDING_PAUSE_S = 0.005
@@ -43,6 +44,7 @@ class SessionReader:
         self._steps = steps
         self._progress = progress
         self._archive = archive
+        self._sweep_at_s = 0.0
 
     async def read(self, session: Session, messages: AsyncIterator[pb.ExecutorMessage]) -> None:
         """Process the messages of an executor until its stream ends."""
@@ -73,6 +75,8 @@ class SessionReader:
                     log.error("session_diverged", executor_uid=session.executor_uid)
                     session.close()  # the executor reconnects with a Hello and receives its complete state
             elif kind == "kept":
+                if message.kept.has_store:
+                    self._sweep_store(session)
                 if answering is None or answering.done():  # each may be large; the executor asks again later
                     answering = self._term.spawn_for(session, self._answer_kept(session, message.kept.job_uids))
             elif kind == "goodbye":
@@ -87,6 +91,13 @@ class SessionReader:
         self._term.review_session(session)
         if session.preparing:
             note_builds(self._term, session)
+
+    def _sweep_store(self, session: Session) -> None:
+        """Let one executor list the shared store now and then, because the writers of its logs may be gone."""
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= self._sweep_at_s:
+            self._sweep_at_s = now_s + SWEEP_S
+            session.send(pb.LeaderMessage(deleted=pb.Deleted(lists_store=True)))
 
     async def _answer_kept(self, session: Session, uids: Sequence[int]) -> None:
         for start in range(0, len(uids), KEPT_AT_ONCE):
