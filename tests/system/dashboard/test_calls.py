@@ -50,4 +50,3 @@ def test_the_end_of_a_log_is_shown_after_its_executor_is_gone(cluster: Cluster, 
 
     person.opens("jobs/kept?tab=logs", "only the end of this log was kept*row 500 was copied")
     expect(person.main.get_by_role("button", name="Load older output")).to_have_count(0)
-    person.page.screenshot(path="/tmp/logs_shot.png")  # TEMP
