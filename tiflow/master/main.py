@@ -149,7 +149,13 @@ class _Master:
         context.stale_archive = storage.stale_archive
         self._monitoring = MasterMonitoring(context, storage)
         self._services = Services(
-            context, storage, open_join, self._holder, self._monitoring.activity, self._upgrade_timer
+            context,
+            storage,
+            open_join,
+            self._holder,
+            self._monitoring.activity,
+            self._monitoring.stats,
+            self._upgrade_timer,
         )
 
         # the servers
@@ -194,6 +200,7 @@ class _Master:
 
         background = Scope("master")
         stack.push_async_callback(background.close)
+        stack.push_async_callback(self._monitoring.store_stats)  # while this master still leads
         background.spawn(leadership.run())
         for loop in self._loops():
             background.spawn(loop)

@@ -51,7 +51,7 @@ from tiflow.spec.model import (
 from tiflow.spec.published import NEWEST, Author, ValueBatch, ValuePage
 from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.steps import StepFilter, StepPage
-from tiflow.views.apps import AppInfo, Deployment, FunctionDetails
+from tiflow.views.apps import AppInfo, Deployment, FunctionDetails, Last
 from tiflow.views.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, TaskStack, Timeline
 from tiflow.views.events import EventBatch
 from tiflow.views.hosts import HostInfo
@@ -731,6 +731,7 @@ class GetApp(Request[AppInfo], frozen=True):
     right = Right(VIEWER, app="name")
     reads = True
     name: Text
+    last: Last = "hour"  #: how far the statistics go back
 
 
 class GetFunction(Request[FunctionDetails], frozen=True):
@@ -738,7 +739,7 @@ class GetFunction(Request[FunctionDetails], frozen=True):
     reads = True
     name: Text  #: name of the app
     function: Text
-    minutes: Annotated[int, Meta(ge=1, le=60)] = 15  #: how far `stats` and `history` go back
+    last: Last = "hour"  #: how far the statistics go back
     errors: bool = True  #: whether to group the failed jobs, which is the slow part
 
 

@@ -1,9 +1,14 @@
 """The records that describe apps to clients. They omit variable values and webhook URLs, which may be secret."""
 
+from typing import Literal, TypeAlias
+
 from msgspec import Struct
 
 from tiflow.spec.model import Millis
 from tiflow.views.records import JobInfo
+
+#: the span of time that statistics cover, up to now; a month has 30 days
+Last: TypeAlias = Literal["hour", "day", "week", "month"]
 
 
 class CallStats(Struct, frozen=True):
@@ -12,16 +17,32 @@ class CallStats(Struct, frozen=True):
     Durations are rounded down by at most an eighth, and are None if nothing was measured.
     """
 
-    from_ms: Millis  #: start of the span, or the later time at which the leader's records of the calls begin
+    from_ms: Millis  #: start of the span
     per_s: float  #: number of calls that ended per second
     succeeded: int  #: number of calls that succeeded
     failed: int  #: number of calls that failed after their last retry
-    queued_max: int | None  #: longest queue length, sampled every few seconds; None if there are no samples
+    queued_max: int  #: longest queue length, sampled every few seconds
     #: median time that a call waited between becoming ready and being placed on an executor
     wait_p50_ms: Millis | None
     wait_p95_ms: Millis | None  #: 95th percentile of that waiting time
     run_p50_ms: Millis | None  #: median running time of an attempt, or of a whole workflow
     run_p95_ms: Millis | None  #: 95th percentile of the running time
+
+
+class Trend(Struct, frozen=True):
+    """How the median running time of a function has changed."""
+
+    before_ms: Millis  #: at the start of the span
+    after_ms: Millis  #: in the newest calls
+    slower_since_ms: Millis | None = None  #: None unless the time has grown by half, and beyond its usual range
+    versions: tuple[str, ...] = ()  #: versions deployed around that time
+
+
+class DeployMark(Struct, frozen=True):
+    """A deploy or a rollback."""
+
+    version: str  #: id of the version
+    at_ms: Millis  #: when it became current
 
 
 class FunctionInfo(Struct, frozen=True):
@@ -35,7 +56,8 @@ class FunctionInfo(Struct, frozen=True):
     limits: tuple[str, ...] = ()  #: names of the limits that the function's calls acquire
     summary: str = ""  #: first paragraph of the function's docstring
     queued: int | None = None  #: number of calls that are waiting to run; None in a list of apps
-    stats: CallStats | None = None  #: statistics on recent calls; None in a list of apps, or if no leader answered
+    stats: CallStats | None = None  #: statistics on recent calls; None in a list of apps
+    trend: Trend | None = None  #: None if there are too few calls. In a list of apps, it covers a week
 
 
 class ParameterInfo(Struct, frozen=True):
@@ -72,8 +94,8 @@ class FunctionDetails(FunctionInfo, frozen=True, kw_only=True):
     parameters: tuple[ParameterInfo, ...]  #: parameters, in the order in which they are defined
     from_ms: Millis  #: the start of `history`
     period_ms: Millis  #: the length of each period of `history`
-    #: statistics for each period, oldest first; None for periods that the leader has no data for
-    history: tuple[CallStats | None, ...]
+    history: tuple[CallStats, ...]  #: statistics for each period, oldest first
+    deploys: tuple[DeployMark, ...]  #: deploys during `history`
     errors: tuple[FunctionError, ...]  #: calls of the newest failed jobs, grouped by error, most frequent first
     warning: str  #: why `errors` may be incomplete; "" if it is complete
 

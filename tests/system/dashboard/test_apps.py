@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 
+from tests.support import past_week
 from tests.support.apps import write_app
 from tests.support.cluster import Cluster
 from tests.support.rest import Http
@@ -148,3 +149,32 @@ def test_a_rollback_and_a_bulk_retry_repair_failed_calls(person: Person, visit, 
     dialog.get_by_role("button", name="Retry jobs").press("Enter")
     person.sees("1 job could not be retried charge-1:*not found", "Some failed calls are not listed")
     assert [job.result() for job in jobs] == [None, None]
+
+
+def test_the_function_that_got_slower_and_its_deploy_are_found(visit, new_cluster, tmp_path: Path):
+    cluster = new_cluster(masters=1, executors=1, patches=past_week.patches(masters=1))
+    versions = past_week.simulate(cluster.client(), tmp_path)
+    culprit = versions[past_week.SLOW_DEPLOY]
+    assert f"(deploy of {culprit})" in cluster.cli("app", "get", "store", "--last", "week").stderr
+
+    person = visit(Http.of(cluster))
+    person.opens("overview")
+    person.page.get_by_role("link", name="Apps", exact=True).click()
+    rows = person.main.get_by_role("table", name="Slower functions").locator("tbody tr")
+    expect(rows).to_have_count(1)
+    person.sees(f"Slower in the last week*store/render_invoice*+2*%*{culprit}")
+    person.finds_it_accessible()
+
+    person.chooses("store/render_invoice", "link")
+    marks = person.main.locator(".plot").last.locator(".deploy")
+    expect(marks).to_have_count(3)
+    person.finds_it_accessible()
+    person.chooses("Month", "link")
+    person.page.reload()
+    expect(marks).to_have_count(4)
+    marks.nth(past_week.SLOW_DEPLOY).click()
+    expect(person.page).to_have_url(f"{person.url}#/apps/store?version={culprit}")
+
+    person.opens("apps/store?last=week", "render_invoice*+2*%")
+    person.finds_it_accessible()
+    assert person.faults == []

@@ -1,5 +1,6 @@
 """The numbers and the failures of the functions of an app."""
 
+import json
 from pathlib import Path
 
 import pytest
@@ -40,7 +41,7 @@ def waits():
 """
 
 
-def test_calls_count_however_they_were_made_and_a_new_leader_does_not_claim_to_know_them(new_cluster, tmp_path: Path):
+def test_calls_count_however_they_were_made_and_survive_a_crash(new_cluster, tmp_path: Path):
     cluster = new_cluster(masters=1, executors=1, slots=4, master_config={"metadata": {"retention": "1s"}})
     client, http = cluster.client(), Http.of(cluster)
     client.apps.deploy(write_app(tmp_path, CODE, app="calc"))
@@ -71,7 +72,7 @@ def test_calls_count_however_they_were_made_and_a_new_leader_does_not_claim_to_k
     assert "ZeroDivisionError" in client.apps.function("calc/flow").errors[0].message
     eventually(lambda: client.apps.function("calc/stuck").stats.queued_max == 122)
 
-    path = "apps/calc/functions/invert?minutes=60"
+    path = "apps/calc/functions/invert?last=week"
     http("PUT", "projects/other", {})
     stranger = http("POST", "tokens", {"name": "stranger", "role": "submitter", "projects": ["other"]})["token"]
     viewer = http("POST", "tokens", {"name": "viewer", "role": "viewer"})["token"]
@@ -83,14 +84,31 @@ def test_calls_count_however_they_were_made_and_a_new_leader_does_not_claim_to_k
     assert defaults == ["'m'", ""]
 
     eventually(lambda: http("GET", "overview")["archived"] >= len(jobs))
-    before_ms = client.apps.function("calc/invert").stats.from_ms
+    invert.start(1).wait()
     cluster.kill("m1")
     cluster.restart("m1")
     cluster.wait_leader()
     after = client.apps.function("calc/invert")
-    assert after.stats is None or after.stats.from_ms > before_ms
-    assert after.history[:-3] == (None,) * 87
+    assert (after.stats.succeeded, after.stats.failed) == (8, 3)
     assert after.errors == details.errors
+
+
+def test_statistics_survive_a_handover_and_a_crash_of_the_leader(new_cluster, tmp_path: Path):
+    cluster = new_cluster(masters=3, executors=1)
+    client = cluster.client()
+    client.apps.deploy(write_app(tmp_path, CODE, app="calc"))
+
+    def counts_after_two_calls(change_leader) -> tuple[int, int]:
+        for number in (0, 1):
+            client.function("calc/invert").start(number).wait()
+        leader = cluster.wait_leader()
+        change_leader(leader)
+        cluster.wait_leader(other_than=leader)
+        stats = json.loads(cluster.cli("app", "get", "calc/invert", "--last", "month", "--json").stdout)["stats"]
+        return stats["succeeded"], stats["failed"]
+
+    assert counts_after_two_calls(lambda _: client.admin.transfer_leadership()) == (1, 1)
+    assert counts_after_two_calls(cluster.kill) == (2, 2)
 
 
 RETRIED = """

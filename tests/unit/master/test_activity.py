@@ -28,17 +28,3 @@ def test_the_percentile_counts_tasks():
         activity.count_wait(NOON_MS, wait_ms, tasks)
 
     assert 2_625 <= activity.throughput(NOON_MS).wait_p95_ms <= 3_000
-
-
-def test_calls_that_were_missed_or_dropped_are_unknown(monkeypatch):
-    monkeypatch.setattr("tiflow.master.monitoring.activity.CALLS_MAX", 2)
-    activity = Activity()
-    activity.start_calls(NOON_MS)
-    for minute in range(3):
-        activity.calls("shop/f", NOON_MS + minute * MINUTE_MS).succeeded += 1
-
-    assert activity.call_stats("shop/f", NOON_MS, NOON_MS + 9_999) is None
-    stats = activity.call_stats("shop/f", NOON_MS, NOON_MS + 210_000 - 1)
-    assert (stats.from_ms, stats.succeeded, stats.per_s, stats.queued_max) == (NOON_MS + 10_000, 2, 0.01, None)
-    activity.stop_calls()
-    assert activity.call_stats("shop/f", NOON_MS, NOON_MS + 210_000) is None

@@ -20,6 +20,7 @@ from tiflow.daemon.metrics import MetricsPage
 from tiflow.master.events.event_log import EventLog
 from tiflow.master.monitoring import gauges
 from tiflow.master.monitoring.projects import IDLE_MS, LABELS_MAX
+from tiflow.master.monitoring.stats import call_stats, total
 from tiflow.master.monitoring.work import WorkMetrics
 from tiflow.master.views.job_index import JobIndex
 from tiflow.sched.actions import archive, jobs, workflows
@@ -119,8 +120,10 @@ def test_a_follower_counts_only_the_throughput():
     assert not any(cluster.scrape().values())
 
 
-def test_calls_and_steps_count_for_the_function_of_their_app():
+@pytest.mark.parametrize("is_leader", [True, False])
+def test_calls_and_steps_count_for_the_function_of_their_app(is_leader: bool):
     cluster = Counted()
+    cluster.role.is_leader = is_leader
     cluster.join(slots=2)
     cluster.function()
     cluster.deploy("v1", Template("app/f"), Template("app/flow", is_workflow=True))
@@ -132,8 +135,11 @@ def test_calls_and_steps_count_for_the_function_of_their_app():
     cluster.report(cluster.running()[0], Code.RAISED, run_us=8_000)
     cluster.report(uid)
 
-    from_ms, to_ms = cluster.clock.wall_ms - 8, cluster.clock.wall_ms
-    of_task, of_workflow = (cluster.work.activity.call_stats(name, from_ms, to_ms) for name in ("app/f", "app/flow"))
+    now_ms, stats = cluster.clock.wall_ms, cluster.work.stats
+    of_task, of_workflow = (
+        call_stats(total(stats.periods(cluster.state, name, "hour", now_ms), 0), now_ms)
+        for name in ("app/f", "app/flow")
+    )
     assert (of_task.succeeded, of_task.failed, of_task.run_p50_ms, of_task.run_p95_ms) == (1, 1, 2, 8)
     assert (of_workflow.succeeded, of_workflow.run_p50_ms) == (1, 8)
 

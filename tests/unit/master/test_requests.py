@@ -90,7 +90,7 @@ def test_exactly_these_methods_write():
 def handlers() -> dict[type[Request[Any]], Any]:
     context = context_of(lone_replica(ReplicaMachine()))
     storage, open_join = object.__new__(StorageService), object.__new__(OpenJoinService)
-    return Services(context, storage, open_join, Mock(), Mock(), Mock()).handlers()
+    return Services(context, storage, open_join, Mock(), Mock(), Mock(), Mock()).handlers()
 
 
 @pytest.mark.parametrize(

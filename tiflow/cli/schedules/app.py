@@ -1,6 +1,8 @@
 """`tiflow app`: inspects, pauses, rolls back and deletes apps."""
 
+from collections.abc import Iterable
 from functools import partial
+from typing import get_args
 
 import click
 
@@ -12,9 +14,9 @@ from tiflow.cli.common.options import DurationType, dry_run_option
 from tiflow.cli.common.output import echo, note, print_data, print_fields, print_table, when
 from tiflow.cli.common.several import delete_each, for_each
 from tiflow.spec.names import bare
-from tiflow.views.apps import AppInfo, Deployment, FunctionDetails, FunctionInfo, ParameterInfo
+from tiflow.views.apps import AppInfo, Deployment, FunctionDetails, FunctionInfo, Last, ParameterInfo
 
-NUMBERS = ("CALLS/S", "SUCCEEDED", "FAILED", "QUEUED", "WAIT P50/P95", "RUN P50/P95")
+NUMBERS = ("CALLS/S", "SUCCEEDED", "FAILED", "QUEUED", "WAIT P50/P95", "RUN P50/P95", "CHANGE")
 
 names_argument = click.argument("names", nargs=-1, required=True, type=APP, metavar="NAME...")
 
@@ -50,29 +52,32 @@ def list_() -> None:
         for one in apps
     ]
     print_table(("NAME", "STATE", "VERSION", "DEPLOYED", "FUNCTIONS", "ACTIVE"), rows)
+    for one in apps:
+        _note_slowdowns(one.name, one.functions)
 
 
 @app.command(reads=True, stale=True)
 @names_argument
-def get(names: tuple[str, ...]) -> int:
+@click.option("--last", type=click.Choice(get_args(Last)), default="hour", help="What the statistics cover.")
+def get(names: tuple[str, ...], last: Last) -> int:
     """Show apps, or single functions of an app.
 
-    NAME is APP, to show its functions and versions, or APP/FUNCTION, to show that function's failures. The
-    statistics cover the last 15 minutes, or less if the leader changed more recently.
+    NAME is APP, to show its functions and versions, or APP/FUNCTION, to show that function's failures. CHANGE
+    compares the newest median running time with the median at the start.
 
     \b
     Examples:
-      tiflow app get shop
+      tiflow app get shop --last week
       tiflow app get shop/send_invoice
     """
     apps = connect().apps
 
     def read(name: str) -> AppInfo | FunctionDetails:
         if "/" in name:
-            return apps.function(name)
-        return apps.get(name)
+            return apps.function(name, last=last)
+        return apps.get(name, last=last)
 
-    return for_each(names, read, _print_details, spaced=True)
+    return for_each(names, read, partial(_print_details, last=last), spaced=True)
 
 
 @app.command()
@@ -169,21 +174,35 @@ def _state(info: AppInfo) -> str:
     return "pausing" if info.running else "paused"
 
 
-def _print_details(info: AppInfo | FunctionDetails) -> None:
+def _print_details(info: AppInfo | FunctionDetails, last: Last) -> None:
     if isinstance(info, AppInfo):
-        _print_app(info)
+        _print_app(info, last)
     else:
-        _print_function(info)
+        _print_function(info, last)
 
 
 def _numbers(function: FunctionInfo) -> tuple[object, ...]:
     """Return the cells of the columns `NUMBERS`."""
     stats = function.stats
-    if stats is None:
-        return ("unknown", "unknown", "unknown", function.queued, "unknown", "unknown")
+    assert stats is not None
     waits = _times(stats.wait_p50_ms, stats.wait_p95_ms)
     runs = _times(stats.run_p50_ms, stats.run_p95_ms)
-    return (f"{stats.per_s:.2f}", stats.succeeded, stats.failed, function.queued, waits, runs)
+    change = "-"
+    if function.trend and function.trend.before_ms:
+        change = f"{function.trend.after_ms / function.trend.before_ms - 1:+.0%}"
+    return (f"{stats.per_s:.2f}", stats.succeeded, stats.failed, function.queued, waits, runs, change)
+
+
+def _note_slowdowns(app_name: str, functions: Iterable[FunctionInfo]) -> None:
+    for function in functions:
+        trend = function.trend
+        if trend is None or trend.slower_since_ms is None:
+            continue
+        cause = "no deploy at that time"
+        if trend.versions:
+            cause = f"deploy of {' or '.join(trend.versions)}"
+        times = f"from {_times(trend.before_ms)} to {_times(trend.after_ms)}"
+        note(f"{app_name}/{function.name} slowed down {times}, {when(trend.slower_since_ms)} ({cause})")
 
 
 def _times(*times_ms: int | None) -> str:
@@ -196,7 +215,7 @@ def _type(parameter: ParameterInfo) -> str:
     return parameter.type
 
 
-def _print_function(info: FunctionDetails) -> None:
+def _print_function(info: FunctionDetails, last: Last) -> None:
     print_fields(
         [
             (info.kind, f"{info.app}/{info.name}{info.signature}"),
@@ -204,12 +223,13 @@ def _print_function(info: FunctionDetails) -> None:
             ("code", f"{info.target}, version {info.version}"),
             ("cron", info.cron),
             ("limits", ", ".join(info.limits)),
-            ("counted since", when(info.stats.from_ms) if info.stats else "unknown"),
+            ("statistics", f"last {last}"),
             ("jobs", f"tiflow job list --function {bare(info.app)}/{info.name} --project {info.project}"),
         ]
     )
     echo()
     print_table(NUMBERS, [_numbers(info)])
+    _note_slowdowns(info.app, [info])
     if info.parameters:
         echo()
         rows = [(one.name, _type(one), one.default or "-") for one in info.parameters]
@@ -224,7 +244,7 @@ def _print_function(info: FunctionDetails) -> None:
         note(info.warning)
 
 
-def _print_app(info: AppInfo) -> None:
+def _print_app(info: AppInfo, last: Last) -> None:
     print_fields(
         [
             ("app", info.name),
@@ -233,6 +253,7 @@ def _print_app(info: AppInfo) -> None:
             ("version", info.version),
             ("active jobs", info.jobs),
             ("running calls", info.running),
+            ("statistics", f"last {last}"),
         ]
     )
     echo()
@@ -243,6 +264,7 @@ def _print_app(info: AppInfo) -> None:
     print_table(("FUNCTION", "KIND", "CRON", "LIMITS", "CODE"), functions, wide=("CODE",))
     echo()
     print_table(("FUNCTION", *NUMBERS), [(one.name, *_numbers(one)) for one in info.functions])
+    _note_slowdowns(info.name, info.functions)
     echo()
     versions = [
         (one.id, when(one.deployed_at_ms), one.by or "-", terminal.size(one.size_bytes), one.jobs)

@@ -14,7 +14,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
 from tiflow.rpc import api
 from tiflow.spec import names
 from tiflow.spec.model import DAY_MS, DEFAULT_PROJECT
-from tiflow.views.apps import AppInfo, Deployment, FunctionDetails
+from tiflow.views.apps import AppInfo, Deployment, FunctionDetails, Last
 
 _POLL_S = 0.2  #: how often `pause` asks whether calls are still running
 
@@ -86,24 +86,24 @@ class Apps:
             done = client._masters.call(api.DeployApp(name, version, ids.new_uid(client._rng), replaces, dry_run))
         return replace(done, warnings=done.warnings + found.warnings, variables=found.variables)
 
-    def get(self, name: str) -> AppInfo:
-        """Return an app with its functions and versions. Raises NotFound."""
+    def get(self, name: str, *, last: Last = "hour") -> AppInfo:
+        """Return an app with its functions and versions. `last` is as for `function`. Raises NotFound."""
         check_type("name", name, str)
-        return self._client._masters.call(api.GetApp(name))
+        return self._client._masters.call(api.GetApp(name, last))
 
-    def function(self, name: str, *, minutes: int = 15) -> FunctionDetails:
+    def function(self, name: str, *, last: Last = "hour") -> FunctionDetails:
         """Return a function with its parameters, its recent calls, and its failures grouped by error.
 
         Args:
             name: Name of the function, as `APP/FUNCTION`.
-            minutes: How many minutes of history the statistics cover, from 1 to 60.
+            last: What the statistics cover: "hour", "day", "week" or "month".
 
         Raises:
             NotFound: There is no such app or function.
         """
         check_type("name", name, str)
         app, _, function = name.partition("/")
-        return self._client._masters.call(api.GetFunction(app, function, minutes))
+        return self._client._masters.call(api.GetFunction(app, function, last))
 
     def rollback(self, name: str, version: str = "", *, dry_run: bool = False) -> Deployment:
         """Make an earlier version current again, with its schedules and limits. Return what changed.

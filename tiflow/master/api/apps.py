@@ -1,7 +1,5 @@
 """Request handlers for apps."""
 
-from math import ceil
-
 from msgspec.structs import asdict, replace
 
 from tiflow.daemon.offload import offload
@@ -9,7 +7,8 @@ from tiflow.daemon.pacing import in_slices
 from tiflow.errors import NotFound
 from tiflow.master.api.jobs import JobService
 from tiflow.master.context import Context
-from tiflow.master.monitoring.activity import PERIOD_MS, SHOWN, Activity
+from tiflow.master.monitoring.stats import SCALES, FunctionStats, Period, call_stats, total
+from tiflow.master.monitoring.trends import trend_of
 from tiflow.master.views import functions as views
 from tiflow.master.views.apps import app_info, call_warnings, changes, function_info, running_calls
 from tiflow.master.work import apps, payloads
@@ -24,7 +23,7 @@ from tiflow.spec import names
 from tiflow.spec.deployed.apps import AppVersion
 from tiflow.spec.model import TOKEN_CHARS_MAX
 from tiflow.spec.rules import Length
-from tiflow.views.apps import AppInfo, CallStats, Deployment, FunctionDetails, FunctionError
+from tiflow.views.apps import AppInfo, DeployMark, Deployment, FunctionDetails, FunctionError, FunctionInfo, Last
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.records import JobInfo
 
@@ -39,9 +38,9 @@ UNLISTED = (
 
 
 class AppService:
-    def __init__(self, context: Context, jobs: JobService, activity: Activity) -> None:
+    def __init__(self, context: Context, jobs: JobService, stats: FunctionStats) -> None:
         self._jobs = jobs
-        self._activity = activity
+        self._stats = stats
         self._failures: dict[tuple[str, int, int], views.JobFailures] = {}  #: by function, uid and revision
         self._failures_size = 0
         self._context = context
@@ -107,20 +106,25 @@ class AppService:
         async for name in in_slices(sorted(state.apps)):
             app = state.apps.get(name)  # it may have been deployed or deleted in the meantime
             if app is not None and caller.principal.sees(app.project):
-                infos.append(app_info(state, app, self._context.job_index, running))
+                info = app_info(state, app, self._context.job_index, running)
+                functions = [self._with_trend(app, one) async for one in in_slices(info.functions)]
+                infos.append(replace(info, functions=tuple(functions)))
         return infos
+
+    def _with_trend(self, app: App, function: FunctionInfo) -> FunctionInfo:
+        periods = self._periods(app, function, "week", self._proposer.wall_ms())
+        return replace(function, trend=trend_of(periods, SCALES["week"].period_ms, app.deploys))
 
     async def get_app(self, request: api.GetApp, caller: Caller) -> AppInfo:
         await self._context.job_index.catch_up()
         state = await self._context.read()
-        info = app_info(state, find_app(state, request.name), self._context.job_index, running_calls(state))
+        app = find_app(state, request.name)
+        info = app_info(state, app, self._context.job_index, running_calls(state))
         now_ms = self._proposer.wall_ms()
-        from_ms = (now_ms // PERIOD_MS + 1 - SHOWN) * PERIOD_MS
         functions, queued = [], views.queued_calls(state)
         async for function in in_slices(info.functions):
-            key = f"{info.name}/{function.name}"
-            stats = self._stats(key, from_ms, now_ms)
-            functions.append(replace(function, queued=queued[key], stats=stats))
+            function = replace(function, queued=queued[f"{app.name}/{function.name}"])
+            functions.append(self._with_stats(app, function, request.last, now_ms))
         return replace(info, functions=tuple(functions))
 
     async def get_function(self, request: api.GetFunction, caller: Caller) -> FunctionDetails:
@@ -133,35 +137,39 @@ class AppService:
         warning = "failed jobs were not requested"
         if request.errors:
             errors, warning = await self._errors(state, app, key, caller)
-        now_ms = self._proposer.wall_ms()
-        span_ms = request.minutes * 60_000
-        period_ms = PERIOD_MS * ceil(span_ms / PERIOD_MS / SHOWN)
-        from_ms = (now_ms // period_ms + 1 - span_ms // period_ms) * period_ms
-        starts = in_slices(range(from_ms, now_ms + 1, period_ms))
-        history = [self._stats(key, at_ms, min(now_ms, at_ms + period_ms - 1)) async for at_ms in starts]
-        info = function_info(request.function, function)
         sees_input = caller.principal.has_role(SUBMITTER)
         parameters = await offload(lambda: views.parameter_infos(function, sees_input=sees_input))
-        stats = self._stats(key, from_ms, now_ms)
-        if stats and stats.failed > sum(error.count for error in errors):
+
+        now_ms = self._proposer.wall_ms()
+        info = self._with_stats(app, function_info(request.function, function), request.last, now_ms)
+        starts = SCALES[request.last].starts(now_ms)
+        periods = {from_ms: Period(from_ms) for from_ms in starts}
+        periods |= {period.from_ms: period for period in self._periods(app, info, request.last, now_ms)}
+        history = [call_stats(period, min(now_ms, period.from_ms + starts.step)) for period in periods.values()]
+        if info.stats and info.stats.failed > sum(error.count for error in errors):
             warning = warning or UNLISTED
         return FunctionDetails(
-            **asdict(replace(info, queued=views.queued_calls(state)[key], stats=stats)),
+            **asdict(replace(info, queued=views.queued_calls(state)[key])),
             app=app.name,
             project=app.project,
             version=template.version,
             parameters=parameters,
-            from_ms=from_ms,
-            period_ms=period_ms,
+            from_ms=starts.start,
+            period_ms=starts.step,
             history=tuple(history),
+            deploys=tuple(DeployMark(one.version, one.at_ms) for one in app.deploys if one.at_ms >= starts.start),
             errors=errors,
             warning=warning,
         )
 
-    def _stats(self, key: str, from_ms: int, to_ms: int) -> CallStats | None:
-        if self._context.reading_leader is None:
-            return None
-        return self._activity.call_stats(key, from_ms, to_ms)
+    def _with_stats(self, app: App, function: FunctionInfo, last: Last, now_ms: int) -> FunctionInfo:
+        periods = self._periods(app, function, last, now_ms)
+        starts = SCALES[last].starts(now_ms)
+        stats = call_stats(total(periods, starts.start), now_ms)
+        return replace(function, stats=stats, trend=trend_of(periods, starts.step, app.deploys))
+
+    def _periods(self, app: App, function: FunctionInfo, last: Last, now_ms: int) -> list[Period]:
+        return self._stats.periods(self._context.state, f"{app.name}/{function.name}", last, now_ms)
 
     async def _errors(
         self, state: State, app: App, key: str, caller: Caller

@@ -29,6 +29,7 @@ from tiflow.master.api.storage import StorageService
 from tiflow.master.context import Context
 from tiflow.master.events.event_log import EventLog
 from tiflow.master.monitoring.activity import Activity
+from tiflow.master.monitoring.stats import FunctionStats
 from tiflow.master.replica.upgrade import UpgradeTimer
 from tiflow.master.views.item_pages import Pages
 from tiflow.rpc import api
@@ -49,6 +50,7 @@ class Services:
         open_join: OpenJoinService,
         holder: Holder,
         activity: Activity,
+        stats: FunctionStats,
         upgrade_timer: UpgradeTimer,
     ) -> None:
         self.storage = storage
@@ -58,7 +60,7 @@ class Services:
         self.submissions = SubmissionService(context, self.jobs)
         self.values = ValueService(context)
         self.repairs = RepairService(context, self.jobs)
-        self.apps = AppService(context, self.jobs, activity)
+        self.apps = AppService(context, self.jobs, stats)
         self.schedules = ScheduleService(context, self.jobs)
         self.projects = ProjectService(context)
         self.limits = LimitService(context)

@@ -1,7 +1,7 @@
 """Counts what happens to jobs and tasks, by comparing the old and the new rows of each log entry.
 
 All masters apply each entry, and apply it again after a restart. Only the leader counts it for the metrics, so the
-sum over all masters contains an event at most once. Nothing here is a part of the replicated state.
+sum over all masters contains an event at most once. Every master counts the calls of deployed functions for `stats`.
 
 Every call passes through `WorkMetrics.count` on every master, so that method only adds to a `_Tally`. Equal events
 share an entry of the tally, which is added to the metrics when somebody reads them, or when a period ends.
@@ -13,7 +13,9 @@ from typing import Protocol
 from tiflow.daemon.histogram import DURATION_S, Histogram
 from tiflow.daemon.metrics import MetricsPage
 from tiflow.master.monitoring.activity import PERIOD_MS, Activity
+from tiflow.master.monitoring.durations import add_duration
 from tiflow.master.monitoring.projects import ProjectMetrics
+from tiflow.master.monitoring.stats import FunctionStats
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.views.functions import function_of, function_of_step
 from tiflow.master.views.history import outcome_name
@@ -82,6 +84,7 @@ class WorkMetrics:
         self._tally = _Tally(0, is_leader=False)
         self.projects = ProjectMetrics()
         self.activity = Activity(self.catch_up)
+        self.stats = FunctionStats(self.catch_up)
 
         self._placed = 0
         self._attempts = dict.fromkeys(("succeeded", "failed", "canceled", "released", "preempted", "lost"), 0)
@@ -93,7 +96,7 @@ class WorkMetrics:
         self._start = Histogram(DURATION_S)
         self._run = Histogram(DURATION_S)
         machine.listeners.append(self.count)
-        machine.on_restored += [self.catch_up, self.activity.note_snapshot]
+        machine.on_restored += [self.catch_up, self.activity.note_snapshot, self.stats.note_snapshot]
 
     # ---- the tally
 
@@ -106,7 +109,10 @@ class WorkMetrics:
         state, changes, tally = self._machine.state, applied.changes, self._tally
         wall_ms, is_leader = state.clock.wall_ms, self._role.is_leader
         is_full = len(tally.attempts) + len(tally.grants) + len(tally.functions) >= TALLY_ENTRIES_MAX
-        if is_full or tally.period != wall_ms // PERIOD_MS or tally.is_leader != is_leader or "apps" in changes:
+        if "apps" in changes or "stats" in changes:
+            tally = self._begin_tally(wall_ms, is_leader)
+            self.stats.drop_stored(state, changes.get("stats", ()))
+        elif is_full or tally.period != wall_ms // PERIOD_MS or tally.is_leader != is_leader:
             tally = self._begin_tally(wall_ms, is_leader)
 
         ended: list[tuple[str, PastAttempt, int]] = []  #: with the function and the number of tasks
@@ -115,14 +121,14 @@ class WorkMetrics:
                 continue
             request, lease = call.request, call.lease
             function = request.function
-            if call.owner and is_leader and state.apps:
+            if call.owner and state.apps:
                 known = tally.functions.get((call.owner, function))
                 function = tally.learn_function(state, call.owner, call) if known is None else known
 
             has_new_attempt = call.attempts and (old is None or old.attempts is not call.attempts)
             if has_new_attempt and call.attempts[-1].ended_at_ms == wall_ms:
                 ended.append(("" if call.kind is Kind.WORKFLOW else function, call.attempts[-1], call.count))
-            if not is_leader:
+            if not is_leader and "/" not in function:
                 continue
 
             if lease is not None and (old is None or old.lease is None or old.lease.fence != lease.fence):
@@ -150,7 +156,7 @@ class WorkMetrics:
             tally.cpu_us += attempt.cpu_us
             tally.memory_bytes = max(tally.memory_bytes, attempt.memory_bytes)
 
-        if is_leader and "maps" in changes:
+        if "maps" in changes and (is_leader or state.apps):
             self._count_items(state, changes["maps"])
         if is_leader and ("executors" in changes or "schedules" in changes):
             self._count_cluster(state, changes)
@@ -165,9 +171,9 @@ class WorkMetrics:
         if "/" not in request.function or job.phase is Phase.CANCELED or job.kind is Kind.SUBMISSIONS:
             return
 
-        calls = self.activity.calls(request.function, state.clock.wall_ms)
+        calls = self.stats.pending(request.function, state.clock.wall_ms)
         if job.kind is Kind.WORKFLOW and job.started_at_ms:
-            calls.runs_ms.add(job.ended_at_ms - job.started_at_ms, 1)
+            add_duration(calls.runs_ms, job.ended_at_ms - job.started_at_ms, 1)
         if job.kind is Kind.MAP:  # its canceled items fail with it, for example if it has expired
             progress = state.maps[job.uid]
             calls.failed += 0 if progress.failed else progress.canceled
@@ -201,7 +207,7 @@ class WorkMetrics:
 
     def _count_submitted(self, function: str, succeeded: int, failed: int) -> None:
         """Count submitted calls for their function. Their job counts them for the project."""
-        calls = self.activity.calls(function, self._tally.wall_ms)
+        calls = self.stats.pending(function, self._tally.wall_ms)
         calls.succeeded += max(0, succeeded)
         calls.failed += max(0, failed)
 
@@ -211,7 +217,7 @@ class WorkMetrics:
         for _, old, step in changes:
             if step is None or step.ended_at_ms != wall_ms or (old is not None and old.outcome is not None):
                 continue
-            function = function_of_step(state, step) if tally.is_leader and state.apps else ""
+            function = function_of_step(state, step) if state.apps else ""
             if step.call and is_task(step):
                 tally.tasks[step.project, function, _task_outcome(step.outcome)] += 1
                 if step.attempts and step.attempts[-1].ended_at_ms == wall_ms and step.call not in state.calls:
@@ -226,9 +232,9 @@ class WorkMetrics:
         name = _task_outcome(step.outcome)
         if name not in ("succeeded", "failed"):
             return
-        calls = self.activity.calls(function, wall_ms)
-        calls.waits_ms.add(0, 1)
-        calls.runs_ms.add(step.attempts[-1].run_us // 1_000 if step.attempts else 0, 1)
+        calls = self.stats.pending(function, wall_ms)
+        add_duration(calls.waits_ms, 0, 1)
+        add_duration(calls.runs_ms, step.attempts[-1].run_us // 1_000 if step.attempts else 0, 1)
         calls.succeeded += name == "succeeded"
         calls.failed += name == "failed"
 
@@ -258,28 +264,35 @@ class WorkMetrics:
             self._add_grants(tally)
             self._add_attempts(tally)
             self._add_ends(tally)
-
-        if not is_leader:
-            self.activity.stop_calls()
-        elif not tally.is_leader:
-            self.activity.start_calls(wall_ms)
+        self._add_to_stats(tally)
         return self._tally
+
+    def _add_to_stats(self, tally: _Tally) -> None:
+        for (_, function, wait_ms), tasks in tally.grants.items():
+            if "/" in function and wait_ms is not None:
+                add_duration(self.stats.pending(function, tally.wall_ms).waits_ms, wait_ms, tasks)
+        for (function, code, _, _, run_ms, _), tasks in tally.attempts.items():
+            if "/" in function and outcome_name(code) in ("succeeded", "failed"):
+                add_duration(self.stats.pending(function, tally.wall_ms).runs_ms, run_ms, tasks)
+        for (_, function, name), tasks in tally.tasks.items():
+            if "/" in function and name == "succeeded":
+                self.stats.pending(function, tally.wall_ms).succeeded += tasks
+            elif "/" in function and name == "failed":
+                self.stats.pending(function, tally.wall_ms).failed += tasks
 
     def _add_grants(self, tally: _Tally) -> None:
         now_ms = self._machine.state.clock.now_ms
-        for (project, function, wait_ms), tasks in tally.grants.items():
+        for (project, _, wait_ms), tasks in tally.grants.items():
             self._placed += tasks
             if wait_ms is None:
                 continue
             self.projects.of(project, now_ms).wait.observe(wait_ms / 1_000, tasks)
             self.activity.count_wait(tally.wall_ms, wait_ms, tasks)
-            if "/" in function:
-                self.activity.calls(function, tally.wall_ms).waits_ms.add(wait_ms, tasks)
 
     def _add_attempts(self, tally: _Tally) -> None:
         self._cpu_us += tally.cpu_us
         self._memory_bytes = max(self._memory_bytes, tally.memory_bytes)
-        for (function, code, exit_code, _, run_ms, taken_ms), tasks in tally.attempts.items():
+        for (_, code, exit_code, _, run_ms, taken_ms), tasks in tally.attempts.items():
             name = outcome_name(code)
             self._attempts[name] += tasks
             if code is Code.LOST:
@@ -289,19 +302,13 @@ class WorkMetrics:
 
             self._run.observe(run_ms / 1_000, tasks)
             self._start.observe((taken_ms - run_ms) / 1_000, tasks)  # the start of a short task is not reported
-            if "/" in function:
-                self.activity.calls(function, tally.wall_ms).runs_ms.add(run_ms, tasks)
 
     def _add_ends(self, tally: _Tally) -> None:
         now_ms = self._machine.state.clock.now_ms
         for (project, phase), jobs in tally.jobs.items():
             self.projects.of(project, now_ms).jobs[ENDED_STATES[phase]] += jobs
-        for (project, function, name), tasks in tally.tasks.items():
+        for (project, _, name), tasks in tally.tasks.items():
             self.projects.of(project, now_ms).tasks[name] += tasks
-            if "/" in function and name == "succeeded":
-                self.activity.calls(function, tally.wall_ms).succeeded += tasks
-            elif "/" in function and name == "failed":
-                self.activity.calls(function, tally.wall_ms).failed += tasks
 
     def write(self, page: MetricsPage, state: State) -> None:
         self.catch_up()

@@ -2,6 +2,8 @@
 
 import asyncio
 from collections import Counter
+from contextlib import suppress
+from functools import partial
 from heapq import nlargest
 from typing import Any, Final
 
@@ -13,7 +15,7 @@ from tiflow.config.executor_groups import parse_executor_groups
 from tiflow.daemon.eventloop import next_round
 from tiflow.daemon.log import dropped_lines
 from tiflow.daemon.metrics import MetricsPage, ProcessMetrics
-from tiflow.errors import NotLeader
+from tiflow.errors import NotLeader, TiflowError
 from tiflow.master.api.job_list import job_counts
 from tiflow.master.api.masters import CLOCKS_SHOWN_MAX
 from tiflow.master.api.storage import StorageService
@@ -28,7 +30,9 @@ from tiflow.sched.state.cluster import FORMAT
 from tiflow.security import expiry
 from tiflow.web.monitoring import HttpMetrics, health_routes, metrics_route
 
-QUEUES_INTERVAL_S: Final = 4.0  #: each period of `activity` gets at least two samples
+QUEUES_INTERVAL_S: Final = 4.0
+STORE_INTERVAL_S: Final = 10.0  #: how often the leader stores the statistics of functions
+STORE_S_MAX: Final = 2.0  #: a master that is stopping waits no longer for that
 READY_LAG_MAX: Final = 1_000  #: maximum number of committed entries that a ready master has not applied yet
 
 log = structlog.get_logger()
@@ -49,6 +53,7 @@ class MasterMonitoring:
         self._refusals = Counter(dict.fromkeys(refusals.FILTERS, 0))
         self._work = WorkMetrics(machine, raft)
         self.activity = self._work.activity
+        self.stats = self._work.stats
 
     def routes(self) -> list[Route]:
         return [
@@ -59,8 +64,31 @@ class MasterMonitoring:
     async def run(self) -> None:
         """Take samples until canceled."""
         await asyncio.gather(
-            self._process.measure_lag(), self._sample_refusals(), self._sample_queues(), expiry.warn(self._tls)
+            self._process.measure_lag(),
+            self._sample_refusals(),
+            self._sample_queues(),
+            self._store_stats_regularly(),
+            expiry.warn(self._tls),
         )
+
+    async def _store_stats_regularly(self) -> None:
+        while True:
+            await next_round(STORE_INTERVAL_S)
+            try:
+                await self.store_stats()
+            except Exception:  # a bug in metrics must not stop the master
+                log.exception("metrics_failed", throttle="metrics")
+
+    async def store_stats(self) -> None:
+        """Let a leader store its pending statistics. If that fails, they remain pending."""
+        functions = self.stats.unstored(self._machine.state)
+        if not functions or self._leader() is None:
+            return
+        proposer = self._context.proposer
+        with suppress(TiflowError, TimeoutError):
+            async with asyncio.timeout(STORE_S_MAX):
+                stores = [proposer.enqueue(partial(self.stats.store, function=one)) for one in functions]
+                await asyncio.gather(*stores, proposer.enqueue(self.stats.prune))
 
     async def _sample_queues(self) -> None:
         while True:
@@ -70,7 +98,7 @@ class MasterMonitoring:
                 if self._leader() is None:
                     continue
                 queues = queued_calls(self._machine.state)
-                self.activity.note_queues(queues, self._context.proposer.wall_ms())
+                self.stats.note_queues(self._machine.state, queues, self._context.proposer.wall_ms())
             except Exception:  # a bug in metrics must not stop the master
                 log.exception("metrics_failed", throttle="metrics")
 

@@ -16,7 +16,7 @@ from tiflow.sched.actions.quotas import Level, check_code_quota, check_quota
 from tiflow.sched.actions.schedules.definitions import follow_app
 from tiflow.sched.state import sizes
 from tiflow.sched.state.calls import ENDED, Phase
-from tiflow.sched.state.cluster import App, Release, Template
+from tiflow.sched.state.cluster import STATS_KEPT_MS, App, Deploy, Release, Template
 from tiflow.sched.state.state import State
 from tiflow.spec.names import bare
 
@@ -106,6 +106,9 @@ def deploy(state: State, release: Release, templates: Sequence[Template], replac
     for uid in list(state.index.loads):
         executors.review_leases(state, uid)  # calls that have not begun must get the new version
     app = state.apps.get(release.app) or App(release.app, (), 0, release.project)
+    deploys = [one for one in app.deploys if one.at_ms > state.clock.wall_ms - STATS_KEPT_MS]
+    deploys.append(Deploy(release.version, state.clock.wall_ms))
+    app = replace(app, deploys=tuple(deploys[-state.bounds.deploys_max :]))
     app = state.apps.put(replace(app, versions=(release.version, *older[:kept]), deploy=state.new_uid()))
     follow_app(state, app.name, old_functions)
     return app
@@ -149,6 +152,9 @@ def delete_app(state: State, name: str, replaces: int, *, force: bool = False) -
     _withdraw(state, app)
     _unlist(state, name, app.versions)
     state.apps.delete(name)
+    for function, span in list(state.stats):
+        if function.startswith(f"{name}/"):
+            state.stats.delete((function, span))
     follow_app(state, name, functions)
 
 

@@ -11,11 +11,12 @@ from msgspec import Struct
 from tiflow.sched.state.options import CallOptions
 from tiflow.spec.deployed.apps import Timing
 from tiflow.spec.limits import LimitSpec, Rate
-from tiflow.spec.model import DEFAULT_PROJECT, Blob, Millis
+from tiflow.spec.model import DAY_MS, DEFAULT_PROJECT, Blob, Millis
 from tiflow.spec.names import project_in
 from tiflow.spec.record import Record
 
 FORMAT = 1  #: the newest format of rows that this release can read; see `tiflow.spec.record`
+STATS_KEPT_MS = 31 * DAY_MS  #: a month, and the period of the statistics in which that month begins
 Subject: TypeAlias = tuple[str, str, str]  #: the kind, the name and the state of a problem
 
 
@@ -112,6 +113,13 @@ class Release(Record, frozen=True):
     check_at_ms: Millis = 0  #: 0 while its app lists it
 
 
+class Deploy(Record, frozen=True):
+    """A time at which a version became current, by a deploy or a rollback. It may outlive the version."""
+
+    version: str
+    at_ms: Millis  #: wall clock
+
+
 class App(Record, frozen=True):
     name: str
     versions: tuple[str, ...]  #: the current version first, then the versions that are kept for rollbacks
@@ -119,6 +127,21 @@ class App(Record, frozen=True):
     project: str = DEFAULT_PROJECT
     is_paused: bool = False
     resumed_at_ms: Millis = 0  #: log time at which its last pause has ended
+    deploys: tuple[Deploy, ...] = ()  #: for the time that the statistics cover, oldest first
+
+
+class StatsRow(Record, frozen=True):
+    """The calls of a deployed function during a span of time. `master.monitoring.stats` encodes its periods.
+
+    The log carries only the fields that change. So the newest period, which changes often, has a field of its own.
+    """
+
+    function: str
+    span: str  #: such as "week"
+    earlier: bytes = b""
+    newest: bytes = b""
+    revision: int = 0  #: of the state to which the newest counts were added
+    stored_at_ms: Millis = 0  #: wall clock
 
 
 class RunTime(Record, frozen=True):
@@ -319,6 +342,8 @@ class Bounds(Struct, frozen=True):
     stalled_max: int = 16  #: stalled tasks of a project at which it starts no more jobs; see `fit.lane_obstacle`
     apps_max: int = 100  #: per project
     versions_kept: int = 10  #: older versions of an app that stay although no call uses them
+    deploys_max: int = 1_000  #: `Deploy` records of an app
+    stats_bytes_max: int = 64 << 20  #: of all functions together
     limits_max: int = 10_000  #: per project
     schedules_max: int = 1_000  #: per project
     schedule_runs_max: int = 100  #: unfinished regular runs of a schedule, and the concurrency of a backfill

@@ -23,6 +23,7 @@ from tiflow.sched.state.cluster import (
     Release,
     RunTime,
     Starts,
+    StatsRow,
     Subject,
     TakenId,
     Template,
@@ -91,6 +92,7 @@ class State:
         self.releases: Table[tuple[str, str], Release] = self._table("releases", Release, "app", "version")
         self.apps: Table[str, App] = self._table("apps", App, "name")
         self.run_times: Table[str, RunTime] = self._table("run_times", RunTime, "function")
+        self.stats: Table[tuple[str, str], StatsRow] = self._table("stats", StatsRow, "function", "span")
         self.limits: Table[str, LimitRow] = self._table("limits", LimitRow, "id")
         self.starts: Table[tuple[str, str, int], Starts] = self._table("starts", Starts, "limit", "key", "at_ms")
         self.projects: Table[str, Project] = self._table("projects", Project, "name")

@@ -1,9 +1,26 @@
 // A chart of values over time, drawn by uPlot.
 import { html, useLayoutEffect, useRef, useState } from "./vendor/preact.js";
 import uPlot from "./vendor/uplot.js";
-import { number, timeOfDay, timeParts, zone } from "./format.js";
+import { absolute, number, timeParts, zone } from "./format.js";
 import { colorScheme, resolveColor } from "./job/canvas.js";
 import { useStyle, useWidth } from "./ui.js";
+
+const DAY_MS = 86400000;
+const PADDING = { left: 60, right: 16 }; // around the plotted area, in pixels
+const LABEL_PIXELS = 56; // the room that the label of a mark needs
+
+/** Return the date if ticks are days apart, and otherwise the time of day. */
+function tickOf(ms, stepMs) {
+  const [date, time] = timeParts(ms);
+  return stepMs >= DAY_MS ? date.slice(5) : time.slice(0, 5);
+}
+
+/** Ticks at round times of the chosen zone. uPlot knows only the zone of the browser. */
+function ticksOf(_, __, fromMs, toMs, stepMs) {
+  const shiftMs = Date.parse(`${timeParts(fromMs).slice(0, 2).join("T")}Z`) - 1000 * Math.floor(fromMs / 1000);
+  const firstMs = Math.ceil((fromMs + shiftMs) / stepMs) * stepMs - shiftMs;
+  return Array.from({ length: (toMs - firstMs) / stepMs + 1 }, (_, at) => firstMs + at * stepMs);
+}
 
 function optionsOf(box, { series, format, bars }, onPoint) {
   const axis = {
@@ -11,7 +28,6 @@ function optionsOf(box, { series, format, bars }, onPoint) {
     font: `11px ${getComputedStyle(box).fontFamily}`,
     ticks: { show: false },
   };
-  const clock = (ms) => timeParts(ms)[1].replace(/:00$/, "");
   const lineOf = ({ tone }) => {
     const color = resolveColor(box, tone);
     if (bars) return { fill: color, width: 0, paths: uPlot.paths.bars({ size: [0.7] }), points: { show: false } };
@@ -21,15 +37,23 @@ function optionsOf(box, { series, format, bars }, onPoint) {
     width: box.clientWidth,
     height: box.clientHeight,
     ms: 1,
-    padding: [8, 16, 0, 0],
+    padding: [18, PADDING.right, 0, 0],
     legend: { show: false },
     cursor: { y: false, drag: { x: false }, points: { show: false } },
-    scales: { y: { range: (_, __, most) => [0, 1.05 * most || 1] } },
+    scales: { x: { range: (plot) => extentOf(plot.data[0]) }, y: { range: (_, __, most) => [0, 1.05 * most || 1] } },
     axes: [
-      { ...axis, size: 24, space: 80, grid: { show: false }, values: (_, times) => times.map(clock) },
       {
         ...axis,
-        size: 60,
+        size: 24,
+        space: 56,
+        grid: { show: false },
+        incrs: [10, 20, 30, 180, 360, 480, 1440, 2880, 10080, 20160].map((minutes) => minutes * 60000),
+        splits: ticksOf,
+        values: (_, times, __, ___, stepMs) => times.map((ms) => tickOf(ms, stepMs)),
+      },
+      {
+        ...axis,
+        size: PADDING.left,
         space: 36,
         grid: { stroke: resolveColor(box, "line"), width: 1 },
         values: (_, values) => values.map((value) => format(value)),
@@ -40,9 +64,26 @@ function optionsOf(box, { series, format, bars }, onPoint) {
   };
 }
 
+/** Each value is drawn in the middle of its period. */
+function extentOf(times) {
+  const halfMs = (times[1] - times[0]) / 2;
+  return [times[0] - halfMs, times.at(-1) + halfMs];
+}
+
+/** Lines at the deploys. A label is shown only on hover or focus if the previous mark leaves no room for it. */
+function Marks({ marks, fromMs, spanMs, width }) {
+  const pixelsOf = ({ atMs }) => PADDING.left + ((atMs - fromMs) / spanMs) * (width - PADDING.left - PADDING.right);
+  return marks.map((mark, at) => {
+    const isCrowded = at > 0 && pixelsOf(mark) - pixelsOf(marks[at - 1]) < LABEL_PIXELS;
+    const title = `Deploy of ${mark.version}, ${absolute(mark.atMs)}`;
+    return html`<a class="deploy ${isCrowded ? "crowded" : ""}" style=${{ left: `${pixelsOf(mark)}px` }}
+      href=${mark.href} title=${title} aria-label=${title}><code>${mark.version.slice(0, 7)}</code></a>`;
+  });
+}
+
 /** Bars are stacked with the first series on top: each is drawn as the sum of itself and the later ones. */
 function dataOf({ fromMs, periodMs, series, bars }) {
-  const times = series[0].values.map((_, at) => fromMs + at * periodMs);
+  const times = series[0].values.map((_, at) => fromMs + (at + 0.5) * periodMs);
   const stacked = (one, position) =>
     one.values.map((_, at) => series.slice(position).reduce((total, { values }) => total + values[at], 0));
   return [times, ...series.map(bars ? stacked : (one) => one.values)];
@@ -54,11 +95,12 @@ function dataOf({ fromMs, periodMs, series, bars }) {
  * @param {number} chart.fromMs The time of the first value.
  * @param {number} chart.periodMs The time between two values.
  * @param {{name: string, tone: string, values: (number | null)[]}[]} chart.series `tone` is the name of a color in
- *   base.css, such as "ok" or "run-soft". A value is null if it is unknown.
+ *   base.css, such as "ok" or "run-soft". A value is null if nothing was measured.
+ * @param {{atMs: number, version: string, href: string}[]} chart.marks The deploys, oldest first.
  * @param {(value: number) => string} [chart.format]
  * @param {boolean} [chart.bars] Whether the series are stacked bars instead of lines.
  */
-export function TimeChart({ label, fromMs, periodMs, series, format = number, bars = false }) {
+export function TimeChart({ label, fromMs, periodMs, series, marks, format = number, bars = false }) {
   const chart = { fromMs, periodMs, series, format, bars };
   const [box, width] = useWidth();
   const plot = useRef();
@@ -73,16 +115,17 @@ export function TimeChart({ label, fromMs, periodMs, series, format = number, ba
     };
   }, [width, hasStyle, colorScheme.value, zone.value, series.length]);
   useLayoutEffect(() => void plot.current?.setData(dataOf(chart)), [JSON.stringify([fromMs, series])]);
-  const valueOf = ({ values }) => (values[pointed] === null ? "unknown" : format(values[pointed]));
+  const valueOf = ({ values }) => (values[pointed] === null ? "–" : format(values[pointed]));
   const entry = (one) =>
     html`<span>
       <i style=${{ background: `var(--${one.tone})` }} />${one.name}${pointed != null && html`<b>${valueOf(one)}</b>`}
     </span>`;
   return html`<div class="plot">
     <div ref=${box} role="img" aria-label=${label} />
+    <${Marks} marks=${marks} fromMs=${fromMs} spanMs=${periodMs * series[0].values.length} width=${width} />
     <div class="legend">
       ${series.map(entry)}
-      ${pointed != null && html`<span class="muted last">${timeOfDay(fromMs + pointed * periodMs)}</span>`}
+      ${pointed != null && html`<span class="muted last">${absolute(fromMs + pointed * periodMs)}</span>`}
     </div>
   </div>`;
 }

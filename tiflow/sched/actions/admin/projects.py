@@ -35,6 +35,7 @@ _PROJECT_OF: dict[str, Callable[[Any], str]] = {
     "releases": _project_field,
     "templates": _project_field,
     "run_times": lambda row: project_in(row.function),
+    "stats": lambda row: project_in(row.function),
     "starts": _project_field,
     "limits": _project_field,
     "taken_ids": _project_field,

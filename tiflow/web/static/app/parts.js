@@ -1,7 +1,9 @@
 // What the pages of an app and of a function have in common.
 import { html } from "../vendor/preact.js";
-import { duration, number } from "../format.js";
+import { Chips } from "../controls.js";
+import { capital, duration, number } from "../format.js";
 import { href } from "../route.js";
+import { Name, Section, Table, Time } from "../ui.js";
 
 /** The numbers also change while nothing happens, because their window moves on. */
 export const LIVE = { everyMs: 3000 };
@@ -9,11 +11,47 @@ export const LIVE = { everyMs: 3000 };
 /** A slow function must not look idle, so small rates keep two digits. */
 export const rate = (perS) => (perS > 0 && perS < 1 ? `${Number(perS.toPrecision(2))}` : number(perS));
 
-/** Format a duration of `stats`, which is null if the leader does not know the calls. */
-export function measured(stats, key) {
-  if (!stats) return "unknown";
-  return stats[key] === null ? "–" : duration(stats[key]);
+export const measured = (stats, key) => (stats[key] === null ? "–" : duration(stats[key]));
+
+const SPANS = ["hour", "day", "week", "month"].map((span, at) => [at ? span : "", capital(span)]);
+export const Spans = () => html`<${Chips} name="last" label="Time" options=${SPANS} keepsPage />`;
+
+export const versionHref = (app, version) => href("apps", app, { version });
+
+/** How the median running time has changed since the start of the span. */
+export function change({ trend }) {
+  if (!trend) return "–";
+  const { before_ms, after_ms, slower_since_ms } = trend;
+  const percent = Math.round((100 * (after_ms - before_ms)) / (before_ms || 1));
+  return html`<span class=${slower_since_ms ? "error" : "muted"} title=${medians(trend)}>
+    ${percent > 0 && "+"}${percent} %
+  </span>`;
 }
+
+const medians = ({ before_ms, after_ms }) => `${duration(before_ms)} → ${duration(after_ms)}`;
+
+/** The functions that have become noticeably slower, worst first. Each function needs the field `app`. */
+export function Slowdowns({ functions, last = "hour" }) {
+  const factor = ({ trend }) => trend.after_ms / (trend.before_ms || 1);
+  const rows = functions.filter((one) => one.trend?.slower_since_ms).sort((a, b) => factor(b) - factor(a));
+  const key = ({ app, name }) => `${app}/${name}`;
+  const link = (one) => href("functions", key(one), { last: last === "hour" ? "" : last });
+  const deploys = ({ app, trend: { versions } }) =>
+    versions.map((id, at) => html`${at > 0 && " or "}<a href=${versionHref(app, id)}><code>${id}</code></a>`);
+  const columns = [
+    ["Function", "wrap", (one) => html`<${Name} href=${link(one)} text=${key(one)} />`],
+    ["Run, median", "w5 number wide", (one) => medians(one.trend)],
+    ["Change", "w2 number", change],
+    ["Since", "w2 number muted wide", (one) => html`<${Time} ms=${one.trend.slower_since_ms} />`],
+    ["With deploy", "w4 wrap", (one) => (one.trend.versions.length ? deploys(one) : "None at that time")],
+  ];
+  if (!rows.length) return null;
+  return html`<${Section} title="Slower in the last ${last}">
+    <${Table} label="Slower functions" columns=${columns} rows=${rows} id=${key} />
+  <//>`;
+}
+
+export const functionsOf = ({ name, functions }) => functions.map((one) => ({ ...one, app: name }));
 
 export function stateOf({ paused, running }) {
   if (!paused) return "active";

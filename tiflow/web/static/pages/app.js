@@ -1,11 +1,11 @@
 // An app: how are its functions doing, which version is current, and what still runs on the others?
 import { html } from "../vendor/preact.js";
 import { pathOf, send, useData } from "../api.js";
-import { LIVE, Rules, measured, rate, stateOf } from "../app/parts.js";
+import { LIVE, Rules, Slowdowns, Spans, change, functionsOf, measured, rate, stateOf } from "../app/parts.js";
 import { Action, confirm } from "../confirm.js";
 import { paged, unseen } from "../controls.js";
-import { bytes, capital, number, plural, timeOfDay } from "../format.js";
-import { href } from "../route.js";
+import { bytes, capital, number, plural } from "../format.js";
+import { href, route, withQuery } from "../route.js";
 import { Heading, Name, Section, State, Table, Time, loaded, toast, useStyle } from "../ui.js";
 
 const CHANGES_MAX = 12;
@@ -61,27 +61,28 @@ function PauseOrResume({ app: { name, paused } }) {
 }
 
 function Functions({ app }) {
+  const { last } = route.value.query;
   const name = (one) =>
     html`<div class="function">
-      <${Name} href=${href("functions", `${app.name}/${one.name}`)} text=${one.name} />
+      <${Name} href=${href("functions", `${app.name}/${one.name}`, { last })} text=${one.name} />
       ${one.kind === "workflow" && html`<span class="muted">workflow</span>`}
       <${Rules} app=${app.name} of=${one} />
     </div>`;
-  const failed = ({ stats }) => html`<span class=${stats?.failed ? "error" : ""}>${number(stats?.failed)}</span>`;
+  const failed = ({ stats }) => html`<span class=${stats.failed ? "error" : ""}>${number(stats.failed)}</span>`;
   const columns = [
     ["Function", "wrap", name],
-    ["Calls/s", "w1 number", (one) => rate(one.stats?.per_s)],
-    ["Succeeded", "w2 number wide", (one) => number(one.stats?.succeeded)],
+    ["Calls/s", "w1 number wide", (one) => rate(one.stats.per_s)],
+    ["Succeeded", "w2 number wide", (one) => number(one.stats.succeeded)],
     ["Failed", "w1 number", failed],
     ["Queued", "w2 number", (one) => number(one.queued)],
     ["Wait, p95", "w2 number wide", (one) => measured(one.stats, "wait_p95_ms")],
     ["Run, p95", "w2 number wide", (one) => measured(one.stats, "run_p95_ms")],
+    ["Run, change", "w2 number", change],
   ];
-  const stats = app.functions[0]?.stats;
   const table = (rows) =>
     html`<${Table} label="Functions" columns=${columns} rows=${rows} id=${(one) => one.name} />`;
-  const aside = stats ? `Counted since ${timeOfDay(stats.from_ms)}` : "No call statistics without a leader";
-  return html`<${Section} title="Functions" aside=${aside}>${paged(app.functions, table)}<//>`;
+  return html`<${Section} title="Functions" aside=${html`<${Spans} />`}>${paged(app.functions, table)}<//>
+    <${Slowdowns} functions=${functionsOf(app)} last=${last} />`;
 }
 
 function Versions({ app }) {
@@ -116,7 +117,7 @@ function Details({ app }) {
 
 export default function App({ name }) {
   useStyle("apps");
-  const answer = useData(pathOf("apps", name), LIVE);
+  const answer = useData(withQuery(pathOf("apps", name), { last: route.value.query.last }), { ...LIVE, keeps: true });
   const state = answer.data?.paused ? stateOf(answer.data) : undefined;
   return html`<${Heading} parent="apps" title=${name} state=${state} command="tiflow app get ${name}">
       ${answer.data && html`<${PauseOrResume} app=${answer.data} />`}

@@ -1,12 +1,11 @@
 // A function of an app: is it keeping up, why does it fail, and how do I start it?
 import { html, useState } from "../vendor/preact.js";
 import { pathOf, send, useData } from "../api.js";
-import { LIVE, Rules, measured, rate } from "../app/parts.js";
+import { LIVE, Rules, Slowdowns, Spans, measured, rate, versionHref } from "../app/parts.js";
 import { start } from "../app/start.js";
 import { TimeChart } from "../chart.js";
 import { Action, confirm } from "../confirm.js";
-import { Chips } from "../controls.js";
-import { capital, duration, number, percent, plural, timeOfDay } from "../format.js";
+import { capital, duration, number, percent, plural } from "../format.js";
 import { href, withQuery } from "../route.js";
 import { Empty, Heading, Note, Section, Stat, State, Table, Time, loaded, useStyle } from "../ui.js";
 import { JOB_COLUMNS } from "./overview.js";
@@ -81,18 +80,14 @@ function Failures({ path }) {
 }
 
 const JOBS_SHOWN = 10;
-const WINDOWS = [
-  ["", "15 minutes"],
-  ["60", "1 hour"],
-];
 
-/** Each series is [name, tone, function that takes the numbers of a period]. The unknown periods are hatched. */
-function Panel({ details: { from_ms, period_ms, history }, series, children, ...chart }) {
-  const values = series.map(([name, tone, of]) => ({ name, tone, values: history.map((one) => one && of(one)) }));
-  const unknown = Math.min(1, history.filter((one) => !one).length / (history.length - 1));
-  return html`<div class="card" style="--unknown: ${100 * unknown}%">
+/** Each series is [name, tone, function that takes the numbers of a period]. */
+function Panel({ details: { app, from_ms, period_ms, history, deploys }, series, children, ...chart }) {
+  const values = series.map(([name, tone, of]) => ({ name, tone, values: history.map(of) }));
+  const marks = deploys.map(({ version, at_ms }) => ({ atMs: at_ms, version, href: versionHref(app, version) }));
+  return html`<div class="card">
     <dl class="stats">${children}</dl>
-    <${TimeChart} fromMs=${from_ms} periodMs=${period_ms} series=${values} ...${chart} />
+    <${TimeChart} fromMs=${from_ms} periodMs=${period_ms} series=${values} marks=${marks} ...${chart} />
   </div>`;
 }
 
@@ -108,21 +103,20 @@ function Times({ details, label, prefix }) {
 }
 
 function Calls({ details }) {
-  const { stats, queued, from_ms } = details;
-  const ended = stats && stats.succeeded + stats.failed;
+  const { stats, queued } = details;
+  const ended = stats.succeeded + stats.failed;
   const perS = (key) => (one) => one[key] && (one.per_s * one[key]) / (one.succeeded + one.failed);
   const rates = [
     ["Failed", "bad", perS("failed")],
     ["Succeeded", "ok-soft", perS("succeeded")],
   ];
   const queue = [["Queued", "run", (one) => one.queued_max]];
-  const longest = stats && Math.max(queued, stats.queued_max);
-  const since = stats?.from_ms > from_ms && `The leader has recorded calls since ${timeOfDay(stats.from_ms)}.`;
-  return html`<${Section} title="Calls" aside=${html`<${Chips} name="minutes" label="Time" options=${WINDOWS} />`}>
+  const longest = Math.max(queued, stats.queued_max);
+  return html`<${Section} title="Calls" aside=${html`<${Spans} />`}>
     <div class="panels">
       <${Panel} details=${details} label="Calls per second" series=${rates} format=${rate} bars>
-        <${Stat} label="Calls per second" value=${rate(stats?.per_s)}>${stats && `${number(ended)} ended`}<//>
-        <${Stat} label="Failed" value=${number(stats?.failed)}>${ended > 0 && percent(stats.failed, ended)}<//>
+        <${Stat} label="Calls per second" value=${rate(stats.per_s)}>${number(ended)} ended<//>
+        <${Stat} label="Failed" value=${number(stats.failed)}>${ended > 0 && percent(stats.failed, ended)}<//>
       <//>
       <${Panel} details=${details} label="Queued calls" series=${queue}>
         <${Stat} label="Queued now" value=${number(queued)}>for a slot, a limit or a retry<//>
@@ -131,8 +125,6 @@ function Calls({ details }) {
       <${Times} details=${details} label="Waiting time" prefix="wait" />
       <${Times} details=${details} label="Running time" prefix="run" />
     </div>
-    ${since && html`<p class="muted small">${since} There is no data for the hatched period.</p>`}
-    <${Note}>${!stats && "Call statistics are unavailable while there is no leader."}<//>
   <//>`;
 }
 
@@ -150,7 +142,7 @@ function RecentJobs({ app, name, project }) {
   <//>`;
 }
 
-function Details({ details, path }) {
+function Details({ details, path, last }) {
   const { app, kind, target, signature, version, summary } = details;
   return html`<p class="byline">
       <span>${capital(kind)} of <a href=${href("apps", app)}>${app}</a></span>
@@ -158,6 +150,7 @@ function Details({ details, path }) {
       <${Rules} app=${app} of=${details} />
     </p>
     <div><p>${summary}</p><code class="muted">${target}${signature}</code></div>
+    <${Slowdowns} functions=${[details]} last=${last} />
     <${Calls} details=${details} />
     <${Failures} path=${path} />
     <${RecentJobs} ...${details} />`;
@@ -167,10 +160,10 @@ export default function FunctionPage({ name, query }) {
   useStyle("apps");
   const [app, ...rest] = name.split("/");
   const path = pathOf("apps", app, pathOf("functions", rest.join("/")));
-  const answer = useData(withQuery(path, { minutes: query.minutes, errors: false }), { ...LIVE, keeps: true });
+  const answer = useData(withQuery(path, { last: query.last, errors: false }), { ...LIVE, keeps: true });
   const details = answer.data;
   return html`<${Heading} parent="apps" title=${name} command="tiflow app get ${name}">
       ${details && html`<${Action} needs="submitter" text="Start" onClick=${() => start(details)} />`}
     <//>
-    ${loaded(answer, () => html`<${Details} details=${details} path=${path} />`)}`;
+    ${loaded(answer, () => html`<${Details} details=${details} path=${path} last=${query.last} />`)}`;
 }

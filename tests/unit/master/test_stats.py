@@ -1,0 +1,166 @@
+"""The statistics of deployed functions, and the slowdowns that they show."""
+
+import random
+from collections import Counter
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+
+from tests.unit.master.views.support import Viewed
+from tiflow.master.monitoring.durations import add_duration
+from tiflow.master.monitoring.stats import HOUR_MS, MINUTE_MS, SCALES, Period, store_period, total
+from tiflow.master.monitoring.trends import trend_of
+from tiflow.master.monitoring.work import WorkMetrics
+from tiflow.master.replica.machine import ReplicaMachine
+from tiflow.sched.actions import templates
+from tiflow.sched.state.calls import Code
+from tiflow.sched.state.cluster import Deploy, Template
+from tiflow.spec.model import DAY_MS
+
+
+class Recorded(Viewed):
+    def __init__(self, **bounds) -> None:
+        super().__init__(**bounds)
+        self.stats = WorkMetrics(self.machine, SimpleNamespace(is_leader=True)).stats
+        self.join(slots=2)
+        self.deploy("v1", Template("app/f"), Template("app/g"))
+
+    def call(self, function: str = "app/f", code: Code = Code.SUCCEEDED) -> None:
+        self.report(self.start(function), code, run_us=5_000)
+
+    def storing(self) -> list:
+        return [partial(self.stats.store, function=one) for one in self.stats.unstored(self.state)]
+
+    def store(self) -> None:
+        self.commit(*self.storing(), self.stats.prune)
+
+    def sum(self, last: str = "hour", function: str = "app/f") -> Period:
+        return total(self.stats.periods(self.state, function, last, self.clock.wall_ms), 0)
+
+
+def test_each_call_counts_once_on_every_master_after_every_entry():
+    cluster = Recorded()
+    follower = ReplicaMachine()
+    of_follower = WorkMetrics(follower, SimpleNamespace(is_leader=False)).stats
+    applied = 0
+
+    def check(succeeded: int, failed: int) -> None:
+        nonlocal applied
+        for entry in cluster.entries[applied:]:
+            follower.apply(entry)
+        applied = len(cluster.entries)
+        for last in SCALES:
+            whole = cluster.sum(last)
+            assert (whole.succeeded, whole.failed, whole.runs_ms) == (succeeded, failed, {5: succeeded + failed})
+            assert total(of_follower.periods(follower.state, "app/f", last, cluster.clock.wall_ms), 0) == whole
+
+    cluster.call()
+    cluster.advance(MINUTE_MS)
+    cluster.call(code=Code.RAISED)
+    check(1, 1)
+    ending = cluster.reporting(cluster[cluster.start("app/f")], run_us=5_000)
+    cluster.commit(ending, *cluster.storing(), *cluster.storing())
+    check(2, 1)
+    cluster.store()
+    check(2, 1)
+    assert not cluster.storing(), "an idle cluster writes no entries"
+    assert not of_follower.unstored(follower.state)
+
+    cluster.call()
+    check(3, 1)
+    cluster.store()
+    applied = len(cluster.entries)
+    follower.restore(b"".join(cluster.machine.snapshot()))
+    check(3, 1)
+
+
+def test_each_span_keeps_a_limited_number_of_periods():
+    cluster = Recorded()
+    now_ms = cluster.clock.wall_ms
+
+    def store_forty_days(state) -> None:
+        for at_ms in range(now_ms - 40 * DAY_MS, now_ms + 1, HOUR_MS):
+            store_period(state, "app/f", Period(at_ms, succeeded=1))
+
+    cluster.run(store_forty_days)
+
+    assert [cluster.sum(last).succeeded for last in SCALES] == [2, 25, 7 * 24 + 1, 30 * 24 + 9]
+    assert len(cluster.state.stats["app/f", "hour"].earlier) < 61 * 16
+
+
+def test_a_queue_that_stands_still_is_stored_once_a_minute():
+    cluster = Recorded()
+    stored = []
+    for _ in range(4):
+        cluster.stats.note_queues(cluster.state, Counter({"app/f": 7}), cluster.clock.wall_ms)
+        stored.append(len(cluster.storing()))
+        cluster.store()
+        cluster.advance(20_000)
+
+    assert (stored, cluster.sum().queued_max) == ([1, 0, 0, 1], 7)
+
+
+@pytest.mark.parametrize(("bounds", "pause_ms"), [({"stats_bytes_max": 3_000}, 1), ({}, 32 * DAY_MS)])
+def test_the_function_that_was_called_least_recently_is_forgotten(bounds: dict, pause_ms: int):
+    cluster = Recorded(**bounds)
+    for function in ("app/f", "app/g"):
+        cluster.advance(pause_ms)
+        cluster.call(function)
+        cluster.store()
+
+    assert {function for function, _ in cluster.state.stats} == {"app/g"}
+
+
+def test_statistics_are_deleted_with_their_app():
+    cluster = Recorded()
+    cluster.call()
+    cluster.store()
+    cluster.call()
+    cluster.run(templates.delete_app, "app", cluster.state.apps["app"].deploy)
+    cluster.deploy("v1", Template("app/f"))
+
+    assert cluster.sum() == Period(0)
+
+
+def test_the_times_of_deploys_outlive_their_versions_for_a_month():
+    cluster = Recorded(versions_kept=0)
+    for version in ("v2", "v3", "v2"):
+        cluster.advance(12 * DAY_MS)
+        cluster.deploy(version, Template("app/f"))
+
+    assert [one.version for one in cluster.state.apps["app"].deploys] == ["v2", "v3", "v2"]
+
+
+def periods_of(medians_ms: list[int], runs: int = 20, spread: float = 0.2, seed: int = 0) -> list[Period]:
+    rng, periods = random.Random(seed), []
+    for hour, median_ms in enumerate(medians_ms):
+        periods.append(Period(hour * HOUR_MS))
+        for _ in range(runs):
+            add_duration(periods[-1].runs_ms, round(median_ms * rng.lognormvariate(0, spread)), 1)
+    return periods
+
+
+@pytest.mark.parametrize(
+    ("medians_ms", "slower_hour", "versions"),
+    [
+        ([100] * 30 + [300] * 54, 30, ("b",)),
+        ([100] * 82 + [300] * 2, 82, ()),
+        ([100] * 10 + [900] + [100] * 19 + [300] * 54, 30, ("b",)),
+        ([100] * 30 + [300] * 50 + [100] * 4, None, ()),  # it has been fixed
+        ([300] * 30 + [100] * 54, None, ()),
+        ([2] * 30 + [6] * 54, None, ()),
+    ],
+)
+def test_a_slowdown_is_traced_to_its_deploy(medians_ms: list[int], slower_hour: int | None, versions: tuple):
+    deploys = [Deploy("a", 10 * HOUR_MS), Deploy("b", 30 * HOUR_MS - 1), Deploy("c", 31 * HOUR_MS)]
+
+    trend = trend_of(periods_of(medians_ms), HOUR_MS, deploys)
+
+    assert (trend.slower_since_ms, trend.versions) == (slower_hour and slower_hour * HOUR_MS, versions)
+
+
+def test_few_or_scattered_running_times_raise_no_alarm():
+    assert trend_of(periods_of([100, 100, 900, 900], runs=1), HOUR_MS, ()) is None
+    for seed in range(50):
+        assert not trend_of(periods_of([100] * 84, runs=5, spread=1.5, seed=seed), HOUR_MS, ()).slower_since_ms
