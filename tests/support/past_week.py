@@ -3,11 +3,12 @@
     with Cluster(masters=3, patches=past_week.patches(masters=3)) as cluster:
         versions = past_week.simulate(cluster.client(), directory)
 
-`store/render_invoice` has been three times slower since the deploy of `versions[SLOW_DEPLOY]`, `store/resize_image`
+`store/render_invoice` has been over three times slower since the deploy of `versions[SLOW_DEPLOY]`, `store/resize_image`
 has become faster, and `store/charge_card` fails now and then. The statistics pass through the log, but no jobs exist.
 """
 
 import random
+from bisect import bisect
 from math import pi, sin
 from pathlib import Path
 
@@ -16,7 +17,7 @@ from msgspec.structs import replace
 import tiflow
 from tests.support.apps import write_app
 from tiflow.master.monitoring.durations import add_duration
-from tiflow.master.monitoring.stats import HOUR_MS, MINUTE_MS, Period, store_period
+from tiflow.master.monitoring.stats import HOUR_MS, MINUTE_MS, SCALES, Period, store_period
 from tiflow.sched.actions import templates
 from tiflow.sched.state.state import State
 
@@ -25,7 +26,7 @@ SLOW_DEPLOY = 2
 #: the median running time with each deploy
 RUNS_MS = {
     "charge_card": (300, 300, 300, 300),
-    "render_invoice": (400, 400, 1_300, 1_300),
+    "render_invoice": (400, 400, 1_400, 1_400),
     "resize_image": (2_000, 900, 900, 900),
     "send_email": (80, 80, 80, 80),
 }
@@ -50,43 +51,53 @@ def simulate(client: tiflow.Client, directory: Path) -> list[str]:
             retries = deploy if name == "send_email" else 0
             code += _FUNCTION.format(name=name, retries=retries, seconds=runs_ms[deploy] / 1_000)
         versions.append(client.apps.deploy(write_app(directory, code, app="store")).version)
-    client.apps.resume("store")
+    for _ in RUNS_MS:  # one function at a time, so that the leader does not stall
+        client.apps.resume("store")
     return versions
 
 
 def install() -> None:
-    """Runs inside a master: lets the first resume of the app write its past."""
+    """Runs inside a master: lets each resume of the app write the past of a function that has none."""
     set_paused = templates.set_paused
 
     def set_paused_and_simulate(state: State, name: str, *, is_paused: bool) -> None:
         set_paused(state, name, is_paused=is_paused)
-        if name == "store" and state.apps[name].deploys[0].at_ms > state.clock.wall_ms - 24 * HOUR_MS:
-            _write_past(state)
+        missing = [function for function in RUNS_MS if (f"store/{function}", "hour") not in state.stats]
+        if name == "store" and missing:
+            _write_past(state, missing[0], _backdate_deploys(state))
 
     templates.set_paused = set_paused_and_simulate
 
 
-def _write_past(state: State) -> None:
-    app, now_ms = state.apps["store"], state.clock.wall_ms
-    deploys = []
+def _backdate_deploys(state: State) -> list[int]:
+    """Return the new times of the deploys."""
+    app, deploys = state.apps["store"], []
     for deploy, hours in zip(app.deploys, DEPLOYED_HOURS_AGO, strict=True):
-        deploys.append(replace(deploy, at_ms=now_ms - hours * HOUR_MS))
-        state.releases.put(replace(state.releases[app.name, deploy.version], at_ms=deploys[-1].at_ms))
+        at_ms = state.clock.wall_ms - hours * HOUR_MS
+        deploys.append(replace(deploy, at_ms=at_ms))
+        state.releases.put(replace(state.releases[app.name, deploy.version], at_ms=at_ms))
     state.apps.put(replace(app, deploys=tuple(deploys)))
+    return [deploy.at_ms for deploy in deploys]
 
-    rng, at_ms = random.Random(0), deploys[0].at_ms
+
+def _write_past(state: State, name: str, deploys_ms: list[int]) -> None:
+    rng, now_ms = random.Random(name), state.clock.wall_ms
+    at_ms = SCALES["week"].start_of(deploys_ms[0]) + 2 * HOUR_MS
     while at_ms < now_ms:
-        current = sum(deploy.at_ms <= at_ms for deploy in deploys) - 1
-        minutes = 20 if at_ms < now_ms - 90 * MINUTE_MS else 1  # only the chart of an hour shows single minutes
+        minutes = 1  # older periods are longer, because no chart shows their details
+        if at_ms < now_ms - 27 * HOUR_MS:
+            minutes = 120
+        elif at_ms < now_ms - 90 * MINUTE_MS:
+            minutes = 20
+        run_ms = RUNS_MS[name][bisect(deploys_ms, at_ms) - 1]
         load = 1 + 0.6 * sin(2 * pi * at_ms / (24 * HOUR_MS))
-        for name, runs_ms in RUNS_MS.items():
-            period = Period(at_ms, queued_max=round(rng.uniform(0, 5) * load**2))
-            for _ in range(round(10 * load)):
-                add_duration(period.runs_ms, round(runs_ms[current] * rng.lognormvariate(0, 0.25)), minutes)
-                add_duration(period.waits_ms, round(20 * load * rng.lognormvariate(0, 0.7)), minutes)
-                if name == "charge_card" and rng.random() < 0.03:
-                    period.failed += minutes
-                else:
-                    period.succeeded += minutes
-            store_period(state, f"store/{name}", period)
+        period = Period(at_ms, queued_max=round(rng.uniform(0, 5) * load**2))
+        for _ in range(round(20 * load)):
+            add_duration(period.runs_ms, round(run_ms * rng.lognormvariate(0, 0.15)), minutes)
+            add_duration(period.waits_ms, round(20 * load * rng.lognormvariate(0, 0.7)), minutes)
+            if name == "charge_card" and rng.random() < 0.03:
+                period.failed += minutes
+            else:
+                period.succeeded += minutes
+        store_period(state, f"store/{name}", period)
         at_ms += minutes * MINUTE_MS

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.unit.master.views.support import Viewed
-from tiflow.master.monitoring.durations import add_duration
+from tiflow.master.monitoring.durations import add_duration, percentile
 from tiflow.master.monitoring.stats import HOUR_MS, MINUTE_MS, SCALES, Period, store_period, total
 from tiflow.master.monitoring.trends import trend_of
 from tiflow.master.monitoring.work import WorkMetrics
@@ -25,6 +25,10 @@ class Recorded(Viewed):
         self.stats = WorkMetrics(self.machine, SimpleNamespace(is_leader=True)).stats
         self.join(slots=2)
         self.deploy("v1", Template("app/f"), Template("app/g"))
+
+    def _apply(self, entry: bytes) -> None:
+        self.entries.append(entry)
+        super()._apply(entry)
 
     def call(self, function: str = "app/f", code: Code = Code.SUCCEEDED) -> None:
         self.report(self.start(function), code, run_us=5_000)
@@ -52,7 +56,7 @@ def test_each_call_counts_once_on_every_master_after_every_entry():
         applied = len(cluster.entries)
         for last in SCALES:
             whole = cluster.sum(last)
-            assert (whole.succeeded, whole.failed, whole.runs_ms) == (succeeded, failed, {5: succeeded + failed})
+            assert (whole.succeeded, whole.failed, sum(whole.runs_ms)) == (succeeded, failed, succeeded + failed)
             assert total(of_follower.periods(follower.state, "app/f", last, cluster.clock.wall_ms), 0) == whole
 
     cluster.call()
@@ -73,6 +77,13 @@ def test_each_call_counts_once_on_every_master_after_every_entry():
     applied = len(cluster.entries)
     follower.restore(b"".join(cluster.machine.snapshot()))
     check(3, 1)
+
+
+def test_a_duration_is_rounded_down_by_at_most_an_eighth():
+    for ms in (*range(300), HOUR_MS, 400 * DAY_MS):
+        durations = []
+        add_duration(durations, ms, 1)
+        assert ms * 7 / 8 <= percentile(durations, 0.5) <= ms
 
 
 def test_each_span_keeps_a_limited_number_of_periods():

@@ -18,7 +18,7 @@ class _Period:
     def __init__(self) -> None:
         self.succeeded = self.failed = 0
         self.failed_on: Counter[str] = Counter()
-        self.waits_ms: Durations = {}
+        self.waits_ms: Durations = []
 
 
 class Activity:
@@ -59,7 +59,7 @@ class Activity:
         self._period(wall_ms)
         numbers, idle = range(wall_ms // PERIOD_MS + 1 - SHOWN, wall_ms // PERIOD_MS + 1), _Period()
         periods = [self._periods.get(number, idle) if number >= self._known_from else None for number in numbers]
-        waits_ms: Durations = {}
+        waits_ms: Durations = []
         for period in filter(None, periods):
             add_durations(waits_ms, period.waits_ms)
         return Throughput(

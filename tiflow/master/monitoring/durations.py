@@ -2,32 +2,37 @@
 
 from bisect import bisect_left
 from itertools import accumulate
+from operator import add
 from typing import TypeAlias
 
 from tiflow.spec.model import Millis
 
 TIME_BITS = 4  #: significant bits of a duration: it is rounded down by at most an eighth
+_PER_DOUBLING = 1 << (TIME_BITS - 1)  #: buckets from one power of two to the next
 
-#: how often each rounded duration has occurred
-Durations: TypeAlias = dict[Millis, int]
+#: The number of measurements in each bucket, up to the last bucket that is used. Buckets are one millisecond wide at
+#: first, and then grow with the duration, as in HdrHistogram. An hour is in bucket 157.
+Durations: TypeAlias = list[int]
 
 
 def add_duration(durations: Durations, ms: Millis, count: int) -> None:
     ms = max(0, ms)  # the clock may have been set back
     cut = max(0, ms.bit_length() - TIME_BITS)
-    ms = ms >> cut << cut
-    durations[ms] = durations.get(ms, 0) + count
+    bucket = cut * _PER_DOUBLING + (ms >> cut)
+    durations += [0] * (bucket + 1 - len(durations))
+    durations[bucket] += count
 
 
 def add_durations(durations: Durations, more: Durations) -> None:
-    for ms, count in more.items():
-        durations[ms] = durations.get(ms, 0) + count
+    durations += [0] * (len(more) - len(durations))
+    durations[: len(more)] = map(add, durations, more)
 
 
 def percentile(durations: Durations, share: float) -> Millis | None:
     """Return the duration that this share of the measurements does not exceed, or None if nothing was measured."""
-    if not durations:
+    if not any(durations):
         return None
-    ordered = sorted(durations)
-    ranks = list(accumulate(map(durations.__getitem__, ordered)))
-    return ordered[bisect_left(ranks, share * ranks[-1])]
+    ranks = list(accumulate(durations))
+    bucket = bisect_left(ranks, share * ranks[-1])
+    cut = max(0, bucket // _PER_DOUBLING - 1)
+    return (bucket - cut * _PER_DOUBLING) << cut

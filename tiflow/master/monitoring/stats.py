@@ -49,7 +49,7 @@ SCALES: dict[Last, Scale] = {
     "hour": Scale(MINUTE_MS, 60),
     "day": Scale(20 * MINUTE_MS, 72),
     "week": Scale(2 * HOUR_MS, 84),
-    "month": Scale(12 * HOUR_MS, 60),
+    "month": Scale(24 * HOUR_MS, 30),
 }
 
 
@@ -60,8 +60,8 @@ class Period(Struct, array_like=True, gc=False):
     succeeded: int = 0
     failed: int = 0
     queued_max: int = 0
-    waits_ms: Durations = {}
-    runs_ms: Durations = {}
+    waits_ms: Durations = []
+    runs_ms: Durations = []
 
     def add(self, other: "Period") -> None:
         self.succeeded += other.succeeded

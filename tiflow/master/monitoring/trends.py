@@ -21,7 +21,7 @@ def trend_of(periods: Sequence[Period], period_ms: Millis, deploys: Sequence[Dep
     half = len(periods) // 2
     before = _first_runs(periods[:half], len(periods) // START_PARTS)
     after = _first_runs(periods[half:][::-1], 1)
-    if min(sum(before.values()), sum(after.values())) < RUNS_MIN:
+    if min(sum(before), sum(after)) < RUNS_MIN:
         return None
 
     before_ms, after_ms = _time_ms(before, 0.5), _time_ms(after, 0.5)
@@ -41,10 +41,10 @@ def trend_of(periods: Sequence[Period], period_ms: Millis, deploys: Sequence[Dep
 
 def _first_runs(periods: Sequence[Period], periods_min: int) -> Durations:
     """Return the running times of as many of the first periods as a median needs."""
-    runs: Durations = {}
+    runs: Durations = []
     for count, period in enumerate(periods, 1):
         add_durations(runs, period.runs_ms)
-        if count >= periods_min and sum(runs.values()) >= RUNS_WANTED:
+        if count >= periods_min and sum(runs) >= RUNS_WANTED:
             break
     return runs
 

@@ -43,7 +43,7 @@ export function Slowdowns({ functions, last = "hour" }) {
     ["Run, median", "w5 number wide", (one) => medians(one.trend)],
     ["Change", "w2 number", change],
     ["Since", "w2 number muted wide", (one) => html`<${Time} ms=${one.trend.slower_since_ms} />`],
-    ["With deploy", "w4 wrap", (one) => (one.trend.versions.length ? deploys(one) : "None at that time")],
+    ["With deploy", "wrap", (one) => (one.trend.versions.length ? deploys(one) : "None at that time")],
   ];
   if (!rows.length) return null;
   return html`<${Section} title="Slower in the last ${last}">

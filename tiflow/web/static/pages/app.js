@@ -74,10 +74,10 @@ function Functions({ app }) {
     ["Calls/s", "w1 number wide", (one) => rate(one.stats.per_s)],
     ["Succeeded", "w2 number wide", (one) => number(one.stats.succeeded)],
     ["Failed", "w1 number", failed],
-    ["Queued", "w2 number", (one) => number(one.queued)],
+    ["Queued", "w1 number", (one) => number(one.queued)],
     ["Wait, p95", "w2 number wide", (one) => measured(one.stats, "wait_p95_ms")],
     ["Run, p95", "w2 number wide", (one) => measured(one.stats, "run_p95_ms")],
-    ["Run, change", "w2 number", change],
+    ["Run trend", "w2 number", change],
   ];
   const table = (rows) =>
     html`<${Table} label="Functions" columns=${columns} rows=${rows} id=${(one) => one.name} />`;
