@@ -162,7 +162,7 @@ def test_the_function_that_got_slower_and_its_deploy_are_found(visit, new_cluste
     person.page.get_by_role("link", name="Apps", exact=True).click()
     rows = person.main.get_by_role("table", name="Slower functions").locator("tbody tr")
     expect(rows).to_have_count(1)
-    person.sees(f"Slower in the last week*store/render_invoice*+2*%*{culprit}")
+    person.sees(f"Slower in the last week*store/render_invoice*+*%*{culprit}")
     person.finds_it_accessible()
 
     person.chooses("store/render_invoice", "link")
@@ -175,6 +175,6 @@ def test_the_function_that_got_slower_and_its_deploy_are_found(visit, new_cluste
     marks.nth(past_week.SLOW_DEPLOY).click()
     expect(person.page).to_have_url(f"{person.url}#/apps/store?version={culprit}")
 
-    person.opens("apps/store?last=week", "render_invoice*+2*%")
+    person.opens("apps/store?last=week", "Run trend*render_invoice*+*%*resize_image*-*%", "Slower in the last week")
     person.finds_it_accessible()
     assert person.faults == []

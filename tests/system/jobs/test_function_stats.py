@@ -8,6 +8,7 @@ import pytest
 from tests.support.apps import write_app
 from tests.support.cluster import eventually
 from tests.support.rest import Http
+from tiflow.errors import InvalidArgument
 
 pytestmark = pytest.mark.tier(2)
 
@@ -71,6 +72,9 @@ def test_calls_count_however_they_were_made_and_survive_a_crash(new_cluster, tmp
     assert "ZeroDivisionError" in cluster.cli("app", "get", "calc/invert").stdout
     assert "ZeroDivisionError" in client.apps.function("calc/flow").errors[0].message
     eventually(lambda: client.apps.function("calc/stuck").stats.queued_max == 122)
+
+    with pytest.raises(InvalidArgument, match="year"):
+        client.apps.get("calc", last="year")
 
     path = "apps/calc/functions/invert?last=week"
     http("PUT", "projects/other", {})

@@ -23,7 +23,7 @@ from tiflow.sched.machine import Machine
 from tiflow.sched.state import cluster as cluster_rows
 from tiflow.sched.state.access import AccessToken, JoinedExecutor, Secret
 from tiflow.sched.state.calls import Code, Phase
-from tiflow.sched.state.cluster import Project, Release, Template
+from tiflow.sched.state.cluster import Project, Release, StatsRow, Template
 from tiflow.sched.state.options import CallOptions, FollowUp
 from tiflow.spec.deployed.apps import Timing
 from tiflow.spec.limits import LimitSpec, Rate
@@ -45,6 +45,7 @@ def test_a_deleted_project_leaves_nothing_to_a_new_project_with_its_name() -> No
     )
     functions = [Template("team:app/f", options=options, timing=Timing("@daily")), Template("team:app/alert")]
     cluster.run(templates.deploy, Release("team:app", "v1", project="team"), functions, 0)
+    cluster.run(lambda state: state.stats.put(StatsRow("team:app/f", "hour")))
     cluster.run(secrets.put_secret, Secret("team/password", "key", b"sealed"))
     cluster.run(cluster_actions.acknowledge, ("project", "team", ""), 1)
     cluster.run(tokens.add_token, token("only", projects=("team",)))
