@@ -3,7 +3,7 @@
     with Cluster(masters=3, patches=past_week.patches(masters=3)) as cluster:
         versions = past_week.simulate(cluster.client(), directory)
 
-`store/render_invoice` has been over three times slower since the deploy of `versions[SLOW_DEPLOY]`, `store/resize_image`
+`store/render_invoice` has been much slower since the deploy of `versions[SLOW_DEPLOY]`, `store/resize_image`
 has become faster, and `store/charge_card` fails now and then. The statistics pass through the log, but no jobs exist.
 """
 
