@@ -25,6 +25,7 @@ from tiflow.views.apps import (
     FunctionError,
     FunctionInfo,
     ParameterInfo,
+    Trend,
     VersionInfo,
 )
 from tiflow.views.attempts import Attempt, ErrorGroup, JobDetails, JobErrors, JobHistory, PlacedTask, TaskStack
@@ -128,6 +129,7 @@ __all__ = [
     "TaskStack",
     "TaskStep",
     "TokenInfo",
+    "Trend",
     "Usage",
     "ValuePreview",
     "VersionInfo",

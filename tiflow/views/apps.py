@@ -1,10 +1,15 @@
 """The records that describe apps to clients. They omit variable values and webhook URLs, which may be secret."""
 
+from typing import Literal, TypeAlias
+
 from msgspec import Struct
 
 from tiflow.spec.deployed.apps import Commit
 from tiflow.spec.model import Millis
 from tiflow.views.records import JobInfo
+
+#: the span of time that statistics cover, up to now; a month has 30 days
+Last: TypeAlias = Literal["hour", "day", "week", "month"]
 
 
 class CallStats(Struct, frozen=True):
@@ -13,16 +18,37 @@ class CallStats(Struct, frozen=True):
     Durations are rounded down by at most an eighth, and are None if nothing was measured.
     """
 
-    from_ms: Millis  #: start of the span, or the later time at which the leader's records of the calls begin
+    from_ms: Millis  #: start of the span
     per_s: float  #: number of calls that ended per second
     succeeded: int  #: number of calls that succeeded
     failed: int  #: number of calls that failed after their last retry
-    queued_max: int | None  #: longest queue length, sampled every few seconds; None if there are no samples
+    queued_max: int  #: longest queue length, sampled every few seconds
     #: median time that a call waited between becoming ready and being placed on an executor
     wait_p50_ms: Millis | None
     wait_p95_ms: Millis | None  #: 95th percentile of that waiting time
     run_p50_ms: Millis | None  #: median running time of an attempt, or of a whole workflow
     run_p95_ms: Millis | None  #: 95th percentile of the running time
+
+
+class Trend(Struct, frozen=True):
+    """How the median running time of a function has changed."""
+
+    before_ms: Millis  #: at the start of the span
+    after_ms: Millis  #: in the newest calls
+    slower_since_ms: Millis | None = None  #: None unless the time has grown by half, and beyond its usual range
+    versions: tuple[str, ...] = ()  #: versions deployed around that time
+
+
+class DeployInfo(Struct, frozen=True):
+    """A deploy or a rollback in the history of an app."""
+
+    number: int  #: position in the history, from 1
+    version: str  #: id of the version that became current
+    previous: str  #: id of the version that it replaced; "" if the app was new
+    at_ms: Millis  #: time of the deploy
+    by: str  #: name of the authenticated caller
+    commit: Commit | None  #: git commit of the version; None if it is unknown
+    is_rollback: bool  #: whether an earlier version was restored
 
 
 class FunctionInfo(Struct, frozen=True):
@@ -36,7 +62,8 @@ class FunctionInfo(Struct, frozen=True):
     limits: tuple[str, ...] = ()  #: names of the limits that the function's calls acquire
     summary: str = ""  #: first paragraph of the function's docstring
     queued: int | None = None  #: number of calls that are waiting to run; None in a list of apps
-    stats: CallStats | None = None  #: statistics on recent calls; None in a list of apps, or if no leader answered
+    stats: CallStats | None = None  #: statistics on recent calls; None in a list of apps
+    trend: Trend | None = None  #: None if there are too few calls. In a list of apps, it covers a week
 
 
 class ParameterInfo(Struct, frozen=True):
@@ -73,8 +100,8 @@ class FunctionDetails(FunctionInfo, frozen=True, kw_only=True):
     parameters: tuple[ParameterInfo, ...]  #: parameters, in the order in which they are defined
     from_ms: Millis  #: the start of `history`
     period_ms: Millis  #: the length of each period of `history`
-    #: statistics for each period, oldest first; None for periods that the leader has no data for
-    history: tuple[CallStats | None, ...]
+    history: tuple[CallStats, ...]  #: statistics for each period, oldest first
+    deploys: tuple[DeployInfo, ...]  #: deploys during `history`
     errors: tuple[FunctionError, ...]  #: calls of the newest failed jobs, grouped by error, most frequent first
     warning: str  #: why `errors` may be incomplete; "" if it is complete
 
@@ -96,18 +123,6 @@ class Change(Struct, frozen=True):
     kind: str  #: what has changed: "function", "schedule", "limit", "setting", "file", or "app" for all files
     name: str  #: name of that function, schedule, limit, setting or file
     detail: str = ""  #: human-readable description of what was added or changed
-
-
-class DeployInfo(Struct, frozen=True):
-    """A deploy or a rollback in the history of an app."""
-
-    number: int  #: position in the history, from 1
-    version: str  #: id of the version that became current
-    previous: str  #: id of the version that it replaced; "" if the app was new
-    at_ms: Millis  #: time of the deploy
-    by: str  #: name of the authenticated caller
-    commit: Commit | None  #: git commit of the version; None if it is unknown
-    is_rollback: bool  #: whether an earlier version was restored
 
 
 class Comparison(Struct, frozen=True):

@@ -14,7 +14,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
 from tiflow.rpc import api
 from tiflow.spec import names
 from tiflow.spec.model import DAY_MS, DEFAULT_PROJECT
-from tiflow.views.apps import AppInfo, Deployment, FunctionDetails
+from tiflow.views.apps import AppInfo, Deployment, FunctionDetails, Last
 
 _POLL_S = 0.2  #: how often `pause` asks whether calls are still running
 
@@ -88,10 +88,13 @@ class Apps:
             done = client._masters.call(api.DeployApp(name, version, token, replaces, dry_run, commit, checksums))
         return replace(done, warnings=done.warnings + found.warnings, variables=found.variables)
 
-    def get(self, name: str, *, version: str = "", deploy: int = 0, against: str = "") -> AppInfo:
+    def get(
+        self, name: str, *, last: Last = "hour", version: str = "", deploy: int = 0, against: str = ""
+    ) -> AppInfo:
         """Return an app with its functions, its history, and the changes of one deploy.
 
         Args:
+            last: What the statistics cover: "hour", "day", "week" or "month".
             version: Describe the newest deploy of this version. Default: the current version.
             deploy: Describe the deploy with this number.
             against: Compare with this version. Default: the version that the deploy replaced.
@@ -103,21 +106,21 @@ class Apps:
         check_type("version", version, str)
         check_type("deploy", deploy, int)
         check_type("against", against, str)
-        return self._client._masters.call(api.GetApp(name, version, deploy, against))
+        return self._client._masters.call(api.GetApp(name, last, version, deploy, against))
 
-    def function(self, name: str, *, minutes: int = 15) -> FunctionDetails:
+    def function(self, name: str, *, last: Last = "hour") -> FunctionDetails:
         """Return a function with its parameters, its recent calls, and its failures grouped by error.
 
         Args:
             name: Name of the function, as `APP/FUNCTION`.
-            minutes: How many minutes of history the statistics cover, from 1 to 60.
+            last: What the statistics cover: "hour", "day", "week" or "month".
 
         Raises:
             NotFound: There is no such app or function.
         """
         check_type("name", name, str)
         app, _, function = name.partition("/")
-        return self._client._masters.call(api.GetFunction(app, function, minutes))
+        return self._client._masters.call(api.GetFunction(app, function, last))
 
     def rollback(self, name: str, version: str = "", *, dry_run: bool = False) -> Deployment:
         """Make an earlier version current again, with its schedules and limits. Return what changed.

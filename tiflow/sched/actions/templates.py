@@ -179,6 +179,9 @@ def delete_app(state: State, name: str, replaces: int, *, force: bool = False) -
     for row in deploys_of(state, app):
         state.deploys.delete((name, row.number))
     state.apps.delete(name)
+    for function, span in list(state.stats):
+        if function.startswith(f"{name}/"):
+            state.stats.delete((function, span))
     follow_app(state, name, functions)
 
 

@@ -140,6 +140,20 @@ class App(Record, frozen=True):
     deploy_count: int = 0  #: the number of its newest `Deploy` row
 
 
+class StatsRow(Record, frozen=True):
+    """The calls of a deployed function during a span of time. `master.monitoring.stats` encodes its periods.
+
+    The log carries only the fields that change. So the newest period, which changes often, has a field of its own.
+    """
+
+    function: str
+    span: str  #: such as "week"
+    earlier: bytes = b""
+    newest: bytes = b""
+    revision: int = 0  #: of the state to which the newest counts were added
+    stored_at_ms: Millis = 0  #: wall clock
+
+
 class RunTime(Record, frozen=True):
     """How long the calls of a function have recently run, within a factor of two. No row means that it is unknown."""
 
@@ -339,6 +353,7 @@ class Bounds(Struct, frozen=True):
     apps_max: int = 100  #: per project
     versions_kept: int = 10  #: older versions of an app that stay although no call uses them
     deploys_kept: int = 500  #: the length of an app's history, which covers 30 days at 16 deploys a day
+    stats_bytes_max: int = 64 << 20  #: of all functions together
     limits_max: int = 10_000  #: per project
     schedules_max: int = 1_000  #: per project
     schedule_runs_max: int = 100  #: unfinished regular runs of a schedule, and the concurrency of a backfill

@@ -24,6 +24,7 @@ from tiflow.sched.state.cluster import (
     Release,
     RunTime,
     Starts,
+    StatsRow,
     Subject,
     TakenId,
     Template,
@@ -106,6 +107,7 @@ class State:
         self.apps: Table[str, App] = self._table("apps", App, "name")
         self.deploys: Table[tuple[str, int], Deploy] = self._table("deploys", Deploy, "app", "number")
         self.run_times: Table[str, RunTime] = self._table("run_times", RunTime, "function")
+        self.stats: Table[tuple[str, str], StatsRow] = self._table("stats", StatsRow, "function", "span")
         self.limits: Table[str, LimitRow] = self._table("limits", LimitRow, "id")
         self.starts: Table[tuple[str, str, int], Starts] = self._table("starts", Starts, "limit", "key", "at_ms")
         self.projects: Table[str, Project] = self._table("projects", Project, "name")
