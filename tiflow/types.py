@@ -26,7 +26,7 @@ from tiflow.views.apps import (
 )
 from tiflow.views.attempts import Attempt, ErrorGroup, JobDetails, JobErrors, JobHistory, PlacedTask, TaskStack
 from tiflow.views.events import ClusterEvent
-from tiflow.views.overview import Alert, ClusterOverview, Dashboard, Diagnosis, Problem
+from tiflow.views.overview import Alert, ClusterOverview, Dashboard, Diagnosis, Health, Problem, SimilarFailures
 from tiflow.views.records import (
     Acknowledged,
     BackfillInfo,
@@ -81,6 +81,7 @@ __all__ = [
     "GpuUsage",
     "GridCell",
     "GridColumn",
+    "Health",
     "HoldInfo",
     "IncomingCall",
     "JobDetails",
@@ -115,6 +116,7 @@ __all__ = [
     "ScheduleGrid",
     "ScheduleInfo",
     "SecretInfo",
+    "SimilarFailures",
     "StepInfo",
     "TaskCounts",
     "TaskFile",

@@ -42,7 +42,7 @@ COMMANDS = {
         "master": ("servers.master:master", "Run a master."),
         "executor": ("servers.executor:executor", "Run an executor; inspect and drain executors."),
         "cluster": ("admin.cluster:cluster", "Back up, restore, hold and upgrade the cluster."),
-        "raft": ("admin.raft:raft", "Inspect and manage the Raft group of the masters."),
+        "raft": ("admin.raft:raft", "Inspect and manage the masters and their leader."),
     },
     "Manage access": {
         "config": ("access.config:config", "Save clusters as contexts, and switch between them."),

@@ -80,6 +80,13 @@ def shown(key: str, current: str | None = None) -> str:
     return name if project == current else f"{project}:{name}"
 
 
+def in_project(project: str) -> str:
+    """Return " in project NAME" for a message, or "" for the default project."""
+    if project == DEFAULT_PROJECT:
+        return ""
+    return f" in project {project[:140]}"
+
+
 def name_of_job(spec: JobSpec) -> str:
     """Return the name of the function or the program of a job."""
     work = spec.task.work

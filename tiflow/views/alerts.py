@@ -1,15 +1,18 @@
 """Derives the alerts of a cluster: what is wrong, and which command to run next.
 
-These are the only health rules. `tiflow status`, `tiflow doctor` and the dashboard all show their results.
+These are the only health rules. The master that answers applies them, so `tiflow status`, `tiflow doctor` and the
+dashboard merely show the result.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from shlex import quote
+
+from msgspec.structs import replace
 
 from tiflow.base.values import is_local_address
 from tiflow.views.health import alone_warning, diagnose, master_warnings
-from tiflow.views.overview import Alert, ClusterOverview, Overview, Problem
-from tiflow.views.records import HoldInfo, MasterInfo, MetadataInfo, UpgradeInfo
+from tiflow.views.overview import Alert, ClusterOverview, Health, Problem
+from tiflow.views.records import HoldInfo, MetadataInfo, UpgradeInfo
 from tiflow.views.upgrade import obstacles, pending_upgrade
 
 CRITICAL, WARNING, INFO = "critical", "warning", "info"
@@ -31,11 +34,23 @@ _PROBLEMS = {
 }
 
 
+def judge(overview: ClusterOverview) -> ClusterOverview:
+    """Return the overview with its alerts and its verdict."""
+    alerts = alerts_of(overview)
+    health = Health("ok", "healthy")
+    if any(alert.level == CRITICAL for alert in alerts):
+        health = Health(CRITICAL, "cannot run tasks")
+    elif any(alert.topic == "executors" for alert in alerts):  # only a warning, because no task is waiting
+        health = Health(WARNING, "cannot run tasks")
+    elif any(alert.level == WARNING for alert in alerts):
+        health = Health(WARNING, "needs attention")
+    return replace(overview, alerts=alerts, health=health)
+
+
 def alerts_of(overview: ClusterOverview) -> tuple[Alert, ...]:
     """Return the alerts, the most severe first."""
     stale = " --stale" if overview.stale else ""
-    silent = f"the leader does not answer {overview.answered_by}" if overview.stale else ""
-    found = [*master_alerts(overview.masters, silent), *storage_alerts(overview), *_executors(overview)]
+    found = [*_masters(overview), *_storage(overview), *_executors(overview)]
     found += (_problem(one, stale) for one in overview.problems)
     for state in filter(_PROBLEMS.__contains__, overview.more):
         kind = next(one.kind for one in overview.problems if one.state == state)
@@ -63,9 +78,12 @@ def describe_backlog(database: MetadataInfo) -> str:
     return text
 
 
-def master_alerts(masters: Sequence[MasterInfo], other_trouble: str = "") -> Iterator[Alert]:
-    """`other_trouble` is a reason why the cluster cannot schedule that the masters' status does not show."""
-    if trouble := diagnose(masters) or other_trouble:
+def _masters(overview: ClusterOverview) -> Iterator[Alert]:
+    masters = overview.masters
+    trouble = diagnose(masters)
+    if overview.stale and not trouble:
+        trouble = f"the leader does not answer {overview.answered_by}"
+    if trouble:
         yield Alert(CRITICAL, "masters", trouble, "tiflow raft status")
     alone = alone_warning([one.address for one in masters])
     for warning in master_warnings(masters):
@@ -73,7 +91,7 @@ def master_alerts(masters: Sequence[MasterInfo], other_trouble: str = "") -> Ite
         yield Alert(WARNING, topic, warning, "tiflow raft status")
 
 
-def storage_alerts(overview: Overview) -> Iterator[Alert]:
+def _storage(overview: ClusterOverview) -> Iterator[Alert]:
     database = overview.metadata
     if overview.paused:
         yield Alert(CRITICAL, "paused", CLUSTER_IS_PAUSED, "tiflow cluster resume")
@@ -93,7 +111,8 @@ def storage_alerts(overview: Overview) -> Iterator[Alert]:
 
 
 def _executors(overview: ClusterOverview) -> Iterator[Alert]:
-    if overview.stale or overview.executors["alive"]:
+    unhealthy = overview.unhealthy_executors
+    if overview.stale or overview.executors["alive"] > unhealthy:
         return
     join = f"tiflow executor --join {','.join(one.address for one in overview.masters)}"
     if not all(is_local_address(one.address) for one in overview.masters):
@@ -101,7 +120,9 @@ def _executors(overview: ClusterOverview) -> Iterator[Alert]:
     if overview.open_join is not None and not overview.open_join.closed:
         join += " --open-join"
     text, command = "no executor is alive", join
-    if overview.executors["draining"] or overview.executors["drained"]:
+    if unhealthy:
+        text, command = "all executors are unhealthy or drained", "tiflow executor list"
+    elif overview.executors["draining"] or overview.executors["drained"]:
         text, command = "all executors are drained", "tiflow executor drain --undo NAME"
     if waiting := overview.tasks_waiting:
         text += f"; waiting tasks: {waiting:,}"
@@ -114,8 +135,16 @@ def _problem(problem: Problem, option: str) -> Alert:
         return Alert(WARNING, problem.state, text, "tiflow executor list -o wide")
     verb, command, _ = _PROBLEMS.get(problem.state, (f"is {problem.state}", f"{problem.kind} get", ""))
     text = f"{problem.kind} {problem.name} {verb}: {problem.reason}"
-    name = problem.notification or problem.name
-    return Alert(WARNING, problem.state, text, f"tiflow {command} {quote(name)}{option}", problem.at_ms)
+    command += f" {quote(problem.notification or problem.name)}"
+    similar = problem.similar
+    if similar is not None and similar.count > 1:
+        jobs = f"{similar.count:,} jobs"
+        if similar.is_lower_bound:
+            jobs = f"at least {jobs}"
+        if similar.function or similar.schedule:
+            jobs += f" of {similar.function or similar.schedule}"
+        text = f"{jobs} failed: {problem.reason}"
+    return Alert(WARNING, problem.state, text, f"tiflow {command}{option}", problem.at_ms)
 
 
 def _maintenance(overview: ClusterOverview) -> Iterator[Alert]:

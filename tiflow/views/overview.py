@@ -7,6 +7,22 @@ from tiflow.spec.model import Millis
 from tiflow.views.records import Acknowledged, Explanation, HoldInfo, MasterInfo, MetadataInfo
 
 
+class SimilarFailures(Struct, frozen=True):
+    """The jobs that ran the same function or command, and failed with the same error in the last 24 hours.
+
+    Errors are the same if they differ only in numbers and paths. The runs of each schedule are counted separately.
+    """
+
+    signature: str  #: a hash of what the jobs have in common
+    project: str  #: project of the jobs
+    function: str  #: see `JobInfo.function`; "" for commands
+    schedule: str  #: name of the schedule without its project; "" if the jobs are not scheduled runs
+    error: str  #: a text that the errors of all these jobs contain
+    since_ms: Millis  #: time at which the first of the jobs was submitted
+    count: int = 1  #: number of jobs
+    is_lower_bound: bool = False  #: whether there may be more jobs than `count`; `Overview.warning` says why
+
+
 class Problem(Struct, frozen=True):
     """A job, an executor, a schedule or the data of a project that needs attention."""
 
@@ -27,6 +43,8 @@ class Problem(Struct, frozen=True):
     revision: int = 0
     notification: str = ""  #: if `state` is "undelivered", the id of the job whose log records the delivery
     acknowledged: Acknowledged | None = None  #: who acknowledged the problem, and when; None while it needs attention
+    #: if `state` is "failed", the jobs that this problem stands for. The other fields describe the newest of them
+    similar: SimilarFailures | None = None
 
 
 class Throughput(Struct, frozen=True):
@@ -59,7 +77,7 @@ class Overview(Struct, frozen=True):
     """A summary of whether work is progressing, and of what needs attention."""
 
     now_ms: Millis  #: time at which the overview was created, in milliseconds since 1970
-    #: a few problems for each `Problem.state`. Only the last failed run of each schedule is included
+    #: a few problems for each `Problem.state`. Similar failures form one problem, and the most frequent come first
     problems: tuple[Problem, ...]
     more: tuple[str, ...]  #: states that have more problems than `problems` lists
     throughput: Throughput  #: numbers of attempts that succeeded and failed in recent periods
@@ -83,6 +101,7 @@ class Overview(Struct, frozen=True):
     expiring_tokens: tuple[ExpiringToken, ...] = ()
     acknowledged: tuple[Problem, ...] = ()  #: the most recently acknowledged problems
     paused: bool = False  #: whether nothing runs until `client.admin.resume`, after a rebuild from the database
+    unhealthy_executors: int = 0  #: number of executors that are alive and not drained, but accept no tasks
 
 
 class RebuildReport(Struct, frozen=True):
@@ -111,6 +130,13 @@ class Alert(Struct, frozen=True):
     at_ms: Millis | None = None  #: time of the problem, as in `Problem.at_ms`
 
 
+class Health(Struct, frozen=True):
+    """The verdict on a cluster, which `tiflow status`, `tiflow doctor` and the dashboard show."""
+
+    level: str  #: "critical" or "warning" if an alert has that level, otherwise "ok"
+    summary: str  #: one of "healthy", "needs attention" or "cannot run tasks"
+
+
 class ClusterOverview(Overview, frozen=True, kw_only=True):
     """The masters, the numbers of jobs, executors and slots, the throughput, and the problems.
 
@@ -128,6 +154,7 @@ class ClusterOverview(Overview, frozen=True, kw_only=True):
     #: master has not heard from a leader since it started
     age_ms: Millis | None
     alerts: tuple[Alert, ...] = ()  #: everything that needs attention, including `problems`, most severe first
+    health: Health = Health("ok", "healthy")  #: the verdict that follows from `alerts`
 
 
 class Diagnosis(Struct, frozen=True):
@@ -137,6 +164,7 @@ class Diagnosis(Struct, frozen=True):
     reached: tuple[str, ...]  #: addresses of the masters that accept this client
     alerts: tuple[Alert, ...]  #: the problems of this client, followed by the alerts of `tiflow status`
     missing: tuple[str, ...] = ()  #: what is missing from the support bundle, and why
+    health: Health | None = None  #: the verdict of `tiflow status`; None if no master has reported it
 
 
 class RaftHealth(Struct, frozen=True):

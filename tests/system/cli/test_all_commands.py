@@ -1,6 +1,7 @@
 """Every command runs once on a new cluster: its exit code, the schema of its JSON, and the other formats."""
 
 import json
+import re
 
 import msgspec
 import pytest
@@ -11,6 +12,36 @@ from tests.api.test_all_commands import run as run
 from tests.support import commands
 from tests.support.cluster import Cluster
 from tests.support.commands import prepared
+
+#: Users need none of these words to understand what their code did.
+JARGON = re.compile(r"\b(groups?|pools?|sessions?|placements?|project:? +default)\b|^default  ", re.I | re.M)
+
+
+def test_everyday_commands_use_the_words_of_users(new_cluster, run, tmp_path, monkeypatch: pytest.MonkeyPatch):
+    cluster: Cluster = new_cluster(masters=1, executors=1, slots=4, data_dir=tmp_path)
+    monkeypatch.chdir(cluster.directory)
+    for name, value in cluster.client_environment().items():
+        monkeypatch.setenv(name, value)
+
+    def check(*args: str) -> None:
+        _, out, err = run(*args)
+        text = (out + err).replace(str(tmp_path), "")
+        assert not JARGON.search(text), f"{args}: {text}"
+        assert not re.search(r"\bPROJECT\b(?![:/])", text), f"{args}: {text}"
+
+    check("--help")
+    for line, args in prepared(cluster):
+        if args[0] == "project":  # from here on, the commands are about projects or for administrators
+            break
+        check(*args)
+        if getattr(COMMANDS[name_of(line.text)], "reads", False):
+            check(*args, "-o", "wide")
+        if line.text == "app get shop":
+            check("app", "get", "shop/ask")
+    for text in ("limit set mail --rate 1/s", "limit list", "executor get e1", "doctor", "job run missing/f"):
+        check(*text.split())
+    for noun in ("job", "app", "schedule", "executor"):
+        check(noun, "get", "missing")
 
 
 def test_each_command_has_its_exit_code_and_formats(new_cluster, run, tmp_path, monkeypatch: pytest.MonkeyPatch):

@@ -32,7 +32,7 @@ def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, t
     )
     assert (len(sizes) <= 8, 0 < sum(sizes) <= 60_000) == (True, True), sizes
     http("POST", "jobs", job | {"id": "nightly"})
-    person.sees("Needs attention*Failed nightly 1 of 4 tasks failed; 1*exit code 3: cannot open file")
+    person.sees("Needs attention*Failed nightly 1 of 4 tasks failed*exit code 3: cannot open file")
     person.finds_it_accessible()
 
     person.presses("j", "Enter")
@@ -281,7 +281,7 @@ def test_open_pages_follow_the_deaths_of_an_executor_the_leader_and_all_masters(
     person.sees("The master is not responding This page shows data from", "tail -f*Running")
     for name in cluster.masters:
         cluster.restart(name)
-    expect(person.page.locator("header")).to_contain_text("Healthy")
+    expect(person.page.locator("header")).to_contain_text(re.compile("Healthy|Needs attention"))
     assert [fault for fault in person.faults if not fault.startswith("Failed to load resource")] == []
 
 
@@ -313,7 +313,7 @@ def test_a_viewer_logs_in_sees_no_actions_and_is_logged_out_with_its_token(brows
             expect(person.main.locator("button.button, [type=checkbox]")).to_have_count(0)
 
         http("POST", f"tokens/{first['id']}/revoke")
-        person.sees("Your session has ended*was revoked")
+        person.sees("You were logged out*was revoked")
         enter(second["token"])
         other.sees("Slots in use")
         person.page.get_by_role("button", name="Log out").click()

@@ -149,7 +149,7 @@ def test_an_old_dialog_does_not_run_a_time_twice(person: Person, cluster: Cluste
 @pytest.mark.tier(3)
 def test_needs_attention_reaches_zero(person: Person, http: Http):
     for number in range(8):
-        http("POST", "jobs", {"id": f"bad{number}", "argv": ["false"]})
+        http("POST", "jobs", {"id": f"bad{number}", "argv": ["false", f"{number}"]})
         http("GET", f"jobs/bad{number}?wait=30s")
     hook = {"url": "http://127.0.0.1:1/", "retries": 0}
     http("POST", "jobs", {"id": "told", "argv": ["true"], "on-success": hook})

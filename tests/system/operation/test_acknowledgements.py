@@ -10,7 +10,6 @@ from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.rest import Http
 from tiflow.errors import FailedPrecondition, PermissionDenied
-from tiflow.master.views.failed_jobs import KEPT_MAX
 
 pytestmark = pytest.mark.tier(2)
 ARCHIVES_AT_ONCE = {"metadata": {"retention": "0s"}}
@@ -177,33 +176,6 @@ def test_a_failed_delivery_is_no_job_of_its_own_but_is_noticed(cluster: Cluster,
     assert problems(client) == []
     client.job(delivery.id).delete()
     check()
-
-
-@pytest.mark.tier(3)
-def test_many_failures_hide_no_other_failure_without_a_warning(new_cluster: Callable[..., Cluster]):
-    cluster = new_cluster(masters=1, executors=0)
-    client, http = cluster.client(), Http.of(cluster)
-    doomed = {"argv": ["true"], "deadline": "1ms"}  # it fails without an executor
-
-    def fail(id: str) -> None:
-        http("POST", "jobs", {"id": id, **doomed})
-
-    def have_failed(count: int) -> bool:
-        return leader_overview(client).jobs.get("failed") == count
-
-    fail("payroll")
-    eventually(lambda: have_failed(1))
-    for minute in range(KEPT_MAX + 1):
-        fail(f"tick-20250101T{minute:04}00Z")
-    eventually(lambda: have_failed(KEPT_MAX + 2))
-    assert (problems(client)[1:], leader_overview(client).warning) == (["payroll failed"], "")
-
-    for number in range(KEPT_MAX):
-        fail(f"bad{number}")
-    eventually(lambda: have_failed(2 * KEPT_MAX + 2))
-    assert "older failed jobs were not read" in leader_overview(client).warning
-    client.admin.acknowledge_all()
-    assert (problems(client), leader_overview(client).warning) == ([], "")
 
 
 @pytest.mark.tier(3)

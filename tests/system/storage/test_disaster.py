@@ -16,6 +16,7 @@ from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, channel_of, eventually, leader_overview
 from tests.support.mysql import Server
 from tests.system.faults.test_database_outage import metadata
+from tests.support.verdicts import assert_verdict
 from tiflow import Job
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
 from tiflow.rpc import tiflow_pb2 as pb
@@ -177,6 +178,7 @@ def test_after_a_rebuild_ids_stay_taken_and_nothing_runs_until_the_cluster_is_re
     assert "tiflow cluster resume" in new.info().waiting[0]
     assert "tiflow cluster resume" in cluster.cli("status").stdout
     assert not client.admin.diagnose().healthy
+    assert_verdict(cluster, "critical", "cannot run tasks", "paused after a rebuild")
     client.apps.deploy(tmp_path / "app")
     refused = cluster.cli("cluster", "resume")
     assert (refused.returncode, "checkpoints" in refused.stdout, leader_overview(client).paused) == (2, True, True)

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from tiflow.cli.admin import status
 from tiflow.security.principal import Principal
 from tiflow.views.alerts import alerts_of
-from tiflow.views.overview import ClusterOverview, Problem, Throughput
+from tiflow.views.overview import ClusterOverview, Problem, SimilarFailures, Throughput
 from tiflow.views.records import HoldInfo, MasterInfo, MetadataInfo
 
 MASTERS = tuple(
@@ -22,6 +22,7 @@ HEALTHY = ClusterOverview(
     stale=False,
     age_ms=0,
 )
+MANY = SimilarFailures("", "default", "a/f", "", "why", 0, count=7, is_lower_bound=True)
 NOBODY = {"alive": 0, "draining": 0, "drained": 0}
 
 
@@ -34,6 +35,8 @@ NOBODY = {"alive": 0, "draining": 0, "drained": 0}
         ({"stale": True}, "critical the leader does not answer"),
         ({"executors": NOBODY}, "warning no executor is alive tiflow executor --join h0:1,"),
         ({"executors": NOBODY | {"drained": 1}, "tasks_waiting": 3}, "critical all executors are drained"),
+        ({"unhealthy_executors": 1}, "warning all executors are unhealthy or drained tiflow executor list"),
+        ({"problems": (Problem("job", "j", "failed", "why", similar=MANY),)}, "at least 7 jobs of a/f failed: why"),
         ({"metadata": MetadataInfo("unavailable", error="refused")}, "warning the metadata database is down"),
         ({"metadata": MetadataInfo("available", behind=5, lag_s=61)}, "warning the metadata database has a backlog"),
         ({"metadata": MetadataInfo("available", behind=10_001)}, "has a backlog of 10,001 changes"),

@@ -1,6 +1,7 @@
 """The list of jobs, the overview and the tasks of a job, as a master without a leader answers them."""
 
-from unittest.mock import Mock
+from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -13,12 +14,13 @@ from tiflow.master.context import Context, reads_stale
 from tiflow.master.monitoring.activity import Activity
 from tiflow.master.monitoring.wait_reasons import WaitReasons
 from tiflow.master.views.item_pages import Pages
-from tiflow.master.views.problems import subject_of
+from tiflow.master.views.problems import ALL_PROJECTS, subject_of
 from tiflow.rpc import api
 from tiflow.sched.actions.admin.cluster import acknowledge
 from tiflow.sched.state.calls import Code
 from tiflow.security.principal import USER, Principal
 from tiflow.views.job_filter import JobFilter
+from tiflow.views.overview import Problem
 
 CALLER = Mock(principal=Principal(USER, "ada", "admin"))
 
@@ -76,6 +78,49 @@ async def test_the_overview_shows_failures_until_they_are_acknowledged(cluster: 
     for problem in overview.problems[:3]:
         cluster.run(acknowledge, subject_of(problem), problem.revision)
     assert [one.name for one in (await service.get_overview(api.GetOverview(), CALLER)).problems] == ["large"]
+
+
+async def test_failures_are_counted_by_function_and_error(
+    cluster: Viewed, context: Context, monkeypatch: pytest.MonkeyPatch
+):
+    reads_stale.set(True)
+    monkeypatch.setattr("tiflow.master.views.failed_jobs.KEPT_MAX", 5)
+    monkeypatch.setattr("tiflow.master.api.overview.LIST_MAX", 2)
+    monkeypatch.setattr(Context, "reading_leader", None)
+    jobs = Mock(wait_reasons=AsyncMock(return_value={}))
+    service = OverviewService(context, jobs, Activity(), Mock(status=dict), Mock())
+    cluster.join()
+    other = cluster.function("other")
+
+    def fail(id: str, error: str, *function: Any) -> None:
+        cluster.report(cluster.start(*function, id=id), Code.RAISED, message=error)
+
+    async def problems() -> list[Problem]:
+        found = (await service.get_overview(api.GetOverview(), CALLER)).problems
+        return [one for one in found if one.state == "failed"]
+
+    async def counts() -> list[tuple[str, int, bool]]:
+        return [(one.name, one.similar.count, one.similar.is_lower_bound) for one in await problems()]
+
+    fail("payroll", "KeyError: 'name'")
+    for number in range(3):
+        fail(f"a{number}", f"OSError: no space for /tmp/{number}")
+    fail("b", "OSError: no space for /tmp/1", other)
+    assert await counts() == [("a2", 3, False), ("b", 1, False), ("payroll", 1, False)]
+    worst, *_ = await problems()
+    assert worst.similar.error == "OSError: no space for"
+
+    fail("a3", "OSError: no space for /tmp/3")
+    cluster.run(acknowledge, subject_of(worst), worst.revision)
+    assert await counts() == [("a3", 1, False), ("b", 1, False), ("payroll", 1, False)]
+
+    # A flood hides no other failure, and no count claims to be exact.
+    for number in range(4):
+        fail(f"flood{number}", "TimeoutError")
+    assert {name for name, _, is_lower_bound in await counts() if is_lower_bound} == {"flood3", "a3", "b", "payroll"}
+    cluster.run(acknowledge, ALL_PROJECTS, cluster.state.revision)
+    fail("late", "TimeoutError")
+    assert await counts() == [("late", 1, False)]
 
 
 async def test_attempts_are_known_although_their_executor_is_gone(cluster: Viewed, context: Context):

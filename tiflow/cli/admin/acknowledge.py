@@ -17,8 +17,9 @@ def acknowledge(names: tuple[str, ...], *, executor: bool, everything: bool) -> 
     """Mark failures as seen, and dismiss their alerts.
 
     NAME is a job that has failed or is failing, or a schedule that could not start a run. The alert disappears from
-    `tiflow status` and the dashboard for all users. Later failures raise a new alert, and the job itself does not
-    change. Alerts for ongoing conditions, such as a waiting job, remain until you remove their cause.
+    `tiflow status` and the dashboard for all users. For a failed job, this includes the earlier jobs of its
+    function with the same error. Later failures raise a new alert, and no job changes. Alerts for ongoing conditions,
+    such as a waiting job, remain until you remove their cause.
 
     \b
     Examples:

@@ -4,7 +4,7 @@ import sys
 
 import click
 
-from tiflow.cli.admin.status import print_alerts
+from tiflow.cli.admin.status import print_alerts, print_health
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.options import given
@@ -82,6 +82,6 @@ def _show(found: Diagnosis) -> None:
         echo_parts((f"This client is connected to {', '.join(found.reached)}.", "ok"))
     else:
         echo_parts(("This client cannot connect.", "critical"))
-    if not found.alerts:
-        echo_parts(("The cluster is healthy.", "ok"))
+    if found.health is not None:
+        print_health(found.health)
     print_alerts(found.alerts, is_complete=True)

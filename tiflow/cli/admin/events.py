@@ -9,6 +9,7 @@ from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import JOB
 from tiflow.cli.common.options import given
 from tiflow.cli.common.output import echo_parts, end_with_reader, is_wide, note, print_data, print_record, when
+from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.views.events import ClusterEvent
 
 _LEVELS = {
@@ -61,7 +62,11 @@ def _show(event: ClusterEvent) -> None:
         at = when(event.at_ms)
     else:  # a relative time would go out of date on the screen
         at = time.strftime("%b %d %H:%M:%S", time.localtime(event.at_ms / 1_000))
-    more = {"by": event.by} | ({"project": event.project, "revision": event.revision} if is_wide() else {})
+    more: dict[str, object] = {"by": event.by}
+    if is_wide():
+        if event.project != DEFAULT_PROJECT:
+            more["project"] = event.project
+        more["revision"] = event.revision
     details = ", ".join(f"{name} {value}" for name, value in more.items() if value)
     echo_parts(
         f"{at}  {event.kind:<8}  {event.name or '-':<16}  ",

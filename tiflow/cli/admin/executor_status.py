@@ -189,7 +189,7 @@ def _conditions(info: ExecutorInfo) -> dict[str, str]:
         return {"health-unknown": "health unknown without a leader"}
     failures = f"{info.failures} failures, last: {info.failure}"
     conditions = {
-        "no-session": "" if info.connected else "no session with the leader",
+        "disconnected": "" if info.connected else "not connected to the leader",
         "unhealthy": info.unhealthy and f"unhealthy: {info.unhealthy}",
         "excluded": f"excluded for {span(info.excluded_ms / 1_000)}: {failures}" if info.excluded_ms else "",
         "stuck": info.stuck and f"cannot kill: {info.stuck}",

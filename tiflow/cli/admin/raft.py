@@ -1,4 +1,4 @@
-"""`tiflow raft`: the Raft group of the masters."""
+"""`tiflow raft`: the masters and their leader."""
 
 from collections.abc import Sequence
 

@@ -26,13 +26,14 @@ from tiflow.cli.common.output import (
 )
 from tiflow.cli.job.listing import print_jobs
 from tiflow.cli.job.text import acknowledged_by
+from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.views.health import leader_of, role_of
 from tiflow.views.records import ENDED
 from tiflow.views.upgrade import pending_upgrade
 
 if TYPE_CHECKING:
     from tiflow.security.principal import Principal
-    from tiflow.views.overview import Alert, ClusterOverview, OpenJoinInfo, Throughput
+    from tiflow.views.overview import Alert, ClusterOverview, Health, OpenJoinInfo, Throughput
 
 ALERTS_MAX = 6  #: so that the output fits 24 lines
 WATCHED_ALERTS_MAX = 2  #: leaves room for the table of jobs
@@ -45,7 +46,8 @@ JOB_STATES = ("running", "waiting", "pausing", "paused", "canceling", "failed", 
 def status() -> int:
     """Show the state of the cluster, what needs attention, and your role.
 
-    Each alert suggests the command to run next. Use `tiflow acknowledge` to dismiss the alerts for failures.
+    Each alert suggests the command to run next. The failures of the last 24 hours are counted by function and error.
+    Use `tiflow acknowledge` to dismiss them.
 
     --watch also lists the unfinished jobs. `-o wide` adds all alerts, your context, and details on the masters, the
     archive, the metadata database and backups. `-o name` prints only the topics of the alerts.
@@ -60,14 +62,8 @@ def status() -> int:
       tiflow status -o wide
     """
     overview = connect().admin.overview()
-    levels = {alert.level for alert in overview.alerts}
     if not print_data(overview, dict.fromkeys(alert.topic for alert in overview.alerts)):
-        if "critical" in levels:
-            echo_parts(("The cluster cannot schedule.", "critical"))
-        elif "warning" in levels:
-            echo_parts(("The cluster works, but needs attention.", "warning"))
-        else:
-            echo_parts(("The cluster is healthy.", "ok"))
+        print_health(overview.health)
         print_alerts(overview.alerts, is_complete=is_wide())
         echo()
         _show_caller(overview.caller)
@@ -80,7 +76,12 @@ def status() -> int:
             _show_storage(overview)
         if given().watch and not overview.stale:
             _show_active_jobs()
-    return 1 if "critical" in levels else 0
+    return 1 if overview.health.level == "critical" else 0
+
+
+def print_health(health: "Health") -> None:
+    predicate = "is healthy" if health.level == "ok" else health.summary
+    echo_parts((f"The cluster {predicate}.", health.level))
 
 
 def print_alerts(alerts: Sequence["Alert"], *, is_complete: bool) -> None:
@@ -129,7 +130,9 @@ def _show_caller(caller: "Principal") -> None:
         client = connect()
         _field("Proof", f"{caller.proof or 'none'} {caller.proof_id}".strip())
         _field("Context", client.context or "none")
-        _field("Project", client.project or caller.default_project or "none")
+        project = client.project or caller.default_project
+        if project != DEFAULT_PROJECT:
+            _field("Project", project or "none")
 
 
 def _show_masters(overview: "ClusterOverview") -> None:

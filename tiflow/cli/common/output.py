@@ -17,6 +17,7 @@ from tiflow.cli.common.options import given
 from tiflow.errors import escape
 
 BROKEN_PIPE = 141  #: exit code, as after SIGPIPE
+_NO_PROJECT = ("default", "")  #: values that tell the reader nothing
 DRAWN_CELLS_MAX = 400  #: larger tables are plain text, because rich would be too slow
 #: for each level: its symbol, an ASCII fallback, and its color
 _LEVELS = {
@@ -198,8 +199,11 @@ def print_table(headers: Sequence[str], rows: Iterable[Sequence[object]], wide: 
     """Print aligned columns, with numbers right-aligned. There are no borders, so `grep` and `awk` work.
 
     `wide` names the columns that only `-o wide` shows. Without `-o wide`, a table is fitted to the terminal.
+    The column PROJECT is left out if it names only the default project.
     """
+    rows = list(rows)
     shown = [column for column, header in enumerate(headers) if is_wide() or header not in wide]
+    shown = [at for at in shown if headers[at] != "PROJECT" or any(row[at] not in _NO_PROJECT for row in rows)]
     headers = [headers[column] for column in shown]
     table = [[escape(str(row[column])) for column in shown] for row in rows]
     columns = list(zip(headers, *table, strict=True))
@@ -235,8 +239,9 @@ def plural(count: int, noun: str) -> str:
 
 
 def print_fields(fields: Iterable[tuple[str, object]]) -> None:
-    """Print `name: value` lines with aligned values. Empty values are left out."""
+    """Print `name: value` lines with aligned values. Empty values and the default project are left out."""
     known = [(name, value) for name, value in fields if value not in (None, "")]
+    known = [(name, value) for name, value in known if name != "project" or value not in _NO_PROJECT]
     width = max(len(name) for name, _ in known) + 2
     for name, value in known:
         first, *rest = str(value).split("\n")

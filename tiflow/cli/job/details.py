@@ -95,7 +95,7 @@ def _show_job(info: JobDetails) -> None:
         ("input", info.arguments),
         ("version", info.version),
         ("parent", info.parent),
-        ("project", info.project if info.project != "default" else ""),
+        ("project", info.project),
         ("unique", info.unique),
         ("labels", ", ".join(f"{key}={value}" for key, value in info.labels.items())),
         ("data", size(info.data_bytes) if info.data_bytes else ""),

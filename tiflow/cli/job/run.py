@@ -22,7 +22,7 @@ from tiflow.cli.job.text import verdict
 from tiflow.client.job import Job
 from tiflow.errors import InvalidArgument, NotFound, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.spec.model import JobSpec
-from tiflow.spec.names import qualified
+from tiflow.spec.names import in_project, qualified
 from tiflow.views.attempts import JobDetails
 from tiflow.views.records import JobInfo
 
@@ -226,7 +226,7 @@ def _start_function(name: str, words: Sequence[str], job_id: str, sets: Sequence
 def _show_check(info: JobInfo) -> None:
     if print_data(info):
         return
-    echo(f"would start job {info.id} with {plural(info.total, 'task')} in project {info.project}")
+    echo(f"would start job {info.id} with {plural(info.total, 'task')}{in_project(info.project)}")
     for one in info.explanations:
         if one.cause == "placement":
             room = f"{one.candidates} of {one.executors} executors have room"

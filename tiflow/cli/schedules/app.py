@@ -11,6 +11,7 @@ from tiflow.cli.common.names import APP
 from tiflow.cli.common.options import DurationType, dry_run_option
 from tiflow.cli.common.output import echo, note, print_data, print_fields, print_table, when
 from tiflow.cli.common.several import delete_each, for_each
+from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.names import bare
 from tiflow.views.apps import AppInfo, Deployment, FunctionDetails, FunctionInfo, ParameterInfo
 
@@ -197,6 +198,9 @@ def _type(parameter: ParameterInfo) -> str:
 
 
 def _print_function(info: FunctionDetails) -> None:
+    jobs = f"tiflow job list --function {bare(info.app)}/{info.name}"
+    if info.project != DEFAULT_PROJECT or connect().project:
+        jobs += f" --project {info.project}"
     print_fields(
         [
             (info.kind, f"{info.app}/{info.name}{info.signature}"),
@@ -205,7 +209,7 @@ def _print_function(info: FunctionDetails) -> None:
             ("cron", info.cron),
             ("limits", ", ".join(info.limits)),
             ("counted since", when(info.stats.from_ms) if info.stats else "unknown"),
-            ("jobs", f"tiflow job list --function {bare(info.app)}/{info.name} --project {info.project}"),
+            ("jobs", jobs),
         ]
     )
     echo()

@@ -4,8 +4,6 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 
-from msgspec.structs import replace
-
 from tiflow.base.arguments import check_type
 from tiflow.base.values import duration_ms, split_commas
 from tiflow.errors import FailedPrecondition, InvalidArgument
@@ -15,7 +13,6 @@ from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.principal import Principal
 from tiflow.spec.model import TIMEOUT_MS_MAX
 from tiflow.spec.options import Duration
-from tiflow.views.alerts import alerts_of
 from tiflow.views.attempts import PlacedTask
 from tiflow.views.events import ClusterEvent
 from tiflow.views.executors import STATES, matches
@@ -135,14 +132,13 @@ class Admin:
         Raises:
             Unavailable: No master answers within 2.5 s.
         """
-        found = race(self._masters, api.GetStatus(), lambda found: not found.stale, OVERVIEW_S_MAX)
-        return replace(found, alerts=alerts_of(found))
+        return race(self._masters, api.GetStatus(), lambda found: not found.stale, OVERVIEW_S_MAX)
 
     def acknowledge(self, name: str) -> tuple[Problem, ...]:
         """Dismiss the failures of a job or schedule from the overview for all users, and return those failures.
 
-        Acknowledging a scheduled run also dismisses the runs that failed before it. Later failures appear in the
-        overview again. The job itself does not change.
+        Acknowledging a failed job also dismisses the earlier jobs of its function that failed with the same error.
+        Later failures appear in the overview again. The jobs themselves do not change.
 
         Raises:
             NotFound: There is no such job or schedule.

@@ -1,13 +1,13 @@
 """Explains why a client cannot connect, and writes the archive for a bug report.
 
 `facts` contacts each master, `connection` judges these contacts, and `bundle` writes the archive. The doctor has no
-rules about the cluster itself: it repeats the alerts of `tiflow.views.alerts`.
+rules about the cluster itself: it repeats the alerts and the verdict of `tiflow.views.alerts`.
 """
 
 from tiflow.client.doctor.connection import client_alerts
 from tiflow.client.doctor.facts import Facts, gather
 from tiflow.rpc.to_masters import MasterChannel
-from tiflow.views.alerts import CRITICAL, alerts_of
+from tiflow.views.alerts import CRITICAL
 from tiflow.views.overview import Diagnosis
 
 
@@ -23,8 +23,10 @@ def diagnose(masters: MasterChannel | str, bundle: str = "") -> Diagnosis:
         from tiflow.client.doctor.bundle import write_bundle
 
         missing = write_bundle(bundle, channel, facts, alerts)
+    health = None
     if facts.overview is not None:
-        alerts += alerts_of(facts.overview)
+        alerts += facts.overview.alerts
+        health = facts.overview.health
     is_healthy = all(alert.level != CRITICAL for alert in alerts)
     reached = tuple(one.address for one in facts.contacts if one.own)
-    return Diagnosis(is_healthy, reached, alerts, tuple(missing))
+    return Diagnosis(is_healthy, reached, alerts, tuple(missing), health)

@@ -19,9 +19,9 @@ from tiflow.rpc import api
 from tiflow.rpc.host import host_info
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.files import write_output
-from tiflow.views.alerts import alerts_of
+from tiflow.views.alerts import judge
 from tiflow.views.hosts import HostInfo
-from tiflow.views.overview import Alert, Overview, Problem
+from tiflow.views.overview import Alert, ClusterOverview, Problem
 from tiflow.views.records import JobPage
 
 EXECUTORS_MAX = 10  #: how many executors' settings and logs are included, starting with the unhealthy ones
@@ -65,7 +65,7 @@ def _parts(masters: MasterChannel | None, facts: Facts, alerts: tuple[Alert, ...
     """Yield the name of each part, with its content or the error that prevented reading it."""
     overview = _without_task_output(facts.overview)
     if overview is not None:
-        alerts += alerts_of(overview)  # from the masked overview, because alerts quote the errors of jobs
+        alerts += overview.alerts
     yield "alerts.json", alerts
     yield "client.json", {"host": host_info(None), "contacts": facts.contacts}
     if masters is None or overview is None:
@@ -111,15 +111,14 @@ def _without_task_output(reply: Any) -> Any:
     if isinstance(reply, JobPage):
         jobs = (replace(job, command="", arguments="") for job in reply.jobs)
         return [replace(job, error=job.error and MASK, waiting=(), spec=None) for job in jobs]
-    if isinstance(reply, Overview):
-        return replace(
-            reply, problems=_without_errors(reply.problems), acknowledged=_without_errors(reply.acknowledged)
-        )
+    if isinstance(reply, ClusterOverview):
+        problems, acknowledged = _without_errors(reply.problems), _without_errors(reply.acknowledged)
+        return judge(replace(reply, problems=problems, acknowledged=acknowledged))  # alerts quote the errors too
     return reply
 
 
 def _without_errors(problems: tuple[Problem, ...]) -> tuple[Problem, ...]:
-    return tuple(replace(one, reason=MASK) if one.kind == "job" else one for one in problems)
+    return tuple(replace(one, reason=MASK, similar=None) if one.kind == "job" else one for one in problems)
 
 
 def _file(name: str) -> str:

@@ -221,7 +221,7 @@ class BlobService:
             if is_other or request.holder in self._masters:
                 raise PermissionDenied(f"{principal} may only report its own data")
         if session is None and request.holder not in self._masters:
-            raise Unavailable("this executor has no session with the leader")
+            raise Unavailable("this executor is not connected to the leader")
         orders = replicator.take_report(request)
         if orders.remove:
             await self._context.read()  # a newer leader may need them

@@ -20,7 +20,8 @@ from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
 from tiflow.master.monitoring.activity import Activity
 from tiflow.master.monitoring.gauges import count_executors
-from tiflow.master.views.executors import trouble_of
+from tiflow.master.views.executors import count_unhealthy, trouble_of
+from tiflow.master.views.failed_jobs import full_failure
 from tiflow.master.views.job_index import JobIndex
 from tiflow.master.views.jobs import has_lost_steps, job_info
 from tiflow.master.views.problems import (
@@ -28,11 +29,13 @@ from tiflow.master.views.problems import (
     ALL_PROJECTS,
     failing_delivery,
     failure_of,
+    merge_similar,
     subject_of,
     under_its_cause,
     with_acknowledgement,
 )
 from tiflow.master.views.schedules import is_blocked, problem_of
+from tiflow.master.views.tasks import LIST_MAX
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.outcomes import ENDINGS
 from tiflow.rpc import api
@@ -86,7 +89,10 @@ class OverviewService:
         problems, warning = await self._problems(state, now_ms, principal)
         unseen = [one for one in problems if one.acknowledged is None]
         by_state = {name: [one for one in unseen if one.state == name] for name in STATES}
-        seen = sorted((one for one in problems if one.acknowledged), key=_acknowledged_ms, reverse=True)
+        for name in ("failed", "undelivered"):
+            by_state[name] = merge_similar(by_state[name], is_complete=not warning)
+        seen = merge_similar((one for one in problems if one.acknowledged), is_complete=not warning)
+        seen.sort(key=_acknowledged_ms, reverse=True)
         executors, slots = count_executors(state, sessions)
         tasks_due, cluster = self._context.job_index.tasks_due(), state.cluster_row
         return Overview(
@@ -112,6 +118,7 @@ class OverviewService:
             expiring_tokens=expiring_tokens(state.tokens.values(), principal, now_ms),
             acknowledged=tuple(seen[:EACH_MAX]),
             paused=cluster.is_paused,
+            unhealthy_executors=count_unhealthy(state, sessions, leader.term.proposer.now_ms()) if leader else 0,
         )
 
     async def acknowledge(self, request: api.Acknowledge, caller: Caller) -> tuple[Problem, ...]:
@@ -119,7 +126,7 @@ class OverviewService:
         problems, _ = await self._problems(state, self._context.clocks.own.now_ms(), caller.principal)
         named = [one for one in problems if one.kind in ("job", "schedule") and one.name == name]
         if not named and name not in state.schedules:  # the overview has only recent jobs
-            failure = failure_of(job_info(*await self._context.find(state, name)))
+            failure = full_failure(*await self._context.find(state, name))
             named = [failure] if failure else []
         chosen = [one for one in named if request.state in ("", one.state)]
         return await self._acknowledge(names.shown(name), chosen, request.revision, caller)
@@ -170,15 +177,16 @@ class OverviewService:
         return [with_acknowledgement(state, one) async for one in in_slices(problems)], warning
 
     async def _failed_jobs(self, state: State, now_ms: int, principal: Principal) -> tuple[list[Problem], str]:
-        # jobs that were acknowledged one by one must not push the others off the page
-        seen = len(
-            [
-                row
-                for row in state.acknowledgements.values()
-                if row.subject[0] == "job" and now_ms - row.at_ms < DAY_MS
-            ]
-        )
-        request = api.ListJobs(JOBS_MAX + seen, filter=JobFilter(state=("failed",), notifications=True))
+        failures, warning = {}, ""
+        if self._may_lack_failures(state, now_ms, principal):
+            failures, warning = await self._listed_failures(principal)
+        failures |= self._failed.by_uid
+        recent = [one for one in failures.values() if now_ms - (one.at_ms or 0) < DAY_MS]
+        return [one for one in recent if principal.sees(names.project_in(one.name))], warning
+
+    async def _listed_failures(self, principal: Principal) -> tuple[dict[int, Problem], str]:
+        """Return the failures of the newest failed jobs by uid, and why some may be missing."""
+        request = api.ListJobs(LIST_MAX, filter=JobFilter(state=("failed",), notifications=True))
         warning = ""
         try:
             async with asyncio.timeout(ARCHIVE_S_MAX):
@@ -186,15 +194,10 @@ class OverviewService:
         except TimeoutError:
             page = await list_jobs(self._context, request, principal.projects, reads_archive=False)
             warning = "archived jobs are missing: reading the archive took too long"
-        if page.next and self._may_lack_failures(state, now_ms, principal):
+        if page.next:
             warning = warning or "older failed jobs were not read; list the failed jobs, or acknowledge all failures"
-        recent = (job for job in self._failed.jobs() if principal.sees(job.project))
-        # `recent` takes precedence, because it includes the errors of tasks
-        jobs = sorted([*page.jobs, *recent], key=attrgetter("failed_revision"))
-        jobs = [job for job in jobs if now_ms - _end_ms(job) < DAY_MS]
-        problems = [failure_of(job) async for job in in_slices(jobs)]
-        newest = {subject_of(problem): problem for problem in problems if problem}
-        return sorted(newest.values(), key=attrgetter("revision"), reverse=True), warning or page.warning
+        failures = {job.uid: failure async for job in in_slices(page.jobs) if (failure := failure_of(job))}
+        return failures, warning or page.warning
 
     def _may_lack_failures(self, state: State, now_ms: int, principal: Principal) -> bool:
         """Whether a failure that is missing from `FailedJobs` may still need attention."""
@@ -283,10 +286,6 @@ def _progress_ms(state: State, job: JobInfo) -> int:
         return job.start_at_ms or job.submitted_at_ms
     step = state.steps[job.uid, newest[2]]
     return max(step.began_at_ms, step.ended_at_ms)
-
-
-def _end_ms(job: JobInfo) -> int:
-    return job.ended_at_ms or 0
 
 
 def _acknowledged_ms(problem: Problem) -> int:

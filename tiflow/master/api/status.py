@@ -1,4 +1,4 @@
-"""The service for `tiflow status`. Each master answers, with or without a leader."""
+"""The service that judges the health of the cluster. Each master answers, with or without a leader."""
 
 import asyncio
 from contextlib import suppress
@@ -13,6 +13,7 @@ from tiflow.master.context import Context, reads_stale
 from tiflow.master.views.naming import with_names
 from tiflow.rpc import api
 from tiflow.security.principal import Caller
+from tiflow.views.alerts import judge
 from tiflow.views.overview import ClusterOverview, Overview
 
 LEADER_S_MAX = 1.0
@@ -35,7 +36,7 @@ class StatusService:
             overview = await self._overview.get_overview(api.GetOverview(), caller)
             overview = with_names(overview, caller.current_project)  # the leader has done this for its own answer
         is_stale = of_leader is None and not self._raft.is_leader
-        return ClusterOverview(
+        status = ClusterOverview(
             **asdict(overview),
             masters=tuple(masters),
             answered_by=self._name,
@@ -43,6 +44,7 @@ class StatusService:
             stale=is_stale,
             age_ms=self._raft.status().leader_contact_ms if is_stale else 0,
         )
+        return judge(status)
 
     async def _ask_leader(self, caller: Caller) -> Overview | None:
         """Return None if this master is the leader, or the leader does not answer."""

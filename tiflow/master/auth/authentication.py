@@ -188,7 +188,7 @@ class Authenticator:
         if call is None or lease is None:
             raise Unauthenticated(_TASK_ENDED)
         if not key:
-            raise Unavailable("the executor of this task has no session with the leader yet; try again")
+            raise Unavailable("the executor of this task is not connected to the leader yet; try again")
         if not hmac.compare_digest(text, signed.task_token(key, fence, start, stop)):
             raise wrong_token()
 

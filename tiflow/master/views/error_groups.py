@@ -123,12 +123,21 @@ def grouped(rows: Iterable[EndedTasks], names: dict[str, str]) -> tuple[ErrorGro
     )
 
 
+def pattern_of(error: str) -> str:
+    """Return an error with "…" in place of the words that vary. Similar errors have the same pattern."""
+    return _pattern(_WORDS.split(error.strip()))
+
+
+def _pattern(words: list[str]) -> str:
+    return "".join(["…" if _VARIES.search(word) and "exit code" not in word else word for word in words])
+
+
 def similar_rows(rows: Iterable[EndedTasks], names: dict[str, str]) -> list[Similar]:
     """Return the most frequent patterns of errors. `names` maps the uids of executors to their names."""
     found: dict[str, Similar] = {}
     for position, row in enumerate(rows):
         words = _WORDS.split(row.error.strip())
-        key = "".join(["…" if _VARIES.search(word) and "exit code" not in word else word for word in words])
+        key = _pattern(words)
         if key not in found and len(found) < MESSAGES_MAX:
             found[key] = Similar(row, list(words))
         similar = found.get(key)

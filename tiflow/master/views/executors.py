@@ -1,5 +1,7 @@
 """The state of an executor, as clients see it."""
 
+from collections.abc import Mapping
+
 from msgspec.structs import replace
 
 from tiflow.master.sessions.session import Session
@@ -80,11 +82,23 @@ def trouble_of(state: State, executor: Executor, session: Session | None, now_ms
     if not executor.is_alive:
         return ""
     if session is None:
-        return "has no session with the leader"
+        return "is not connected to the leader"
     left_ms = _excluded_ms(state, executor, now_ms)
     if left_ms:
         return f"gets no tasks for {left_ms // 1_000} s: {_fault_text(state.faults[executor.name])}"
     return session.unhealthy or session.stuck
+
+
+def count_unhealthy(state: State, sessions: Mapping[str, Session], now_ms: Millis) -> int:
+    """See `Overview.unhealthy_executors`. `now_ms` is log time."""
+    count = 0
+    for uid in state.index.executors.values():
+        executor, session = state.executors[uid], sessions.get(uid)
+        if executor_state(state, executor, session) != "alive":
+            continue
+        if session is None or session.unhealthy or _excluded_ms(state, executor, now_ms):
+            count += 1
+    return count
 
 
 def executor_state(state: State, executor: Executor, session: Session | None) -> str:

@@ -416,7 +416,7 @@ def _conditions(
 ) -> Iterator[tuple[str, str, Reason, Any]]:
     """Yield the name of each condition and what it requires, with the obstacle of an executor that lacks it."""
     obstacles = {obstacle.reason: obstacle for obstacle in found.executors}
-    yield "connected", "a session with the leader", Reason.OFFLINE, None
+    yield "connected", "a connection to the leader", Reason.OFFLINE, None
     yield "drain", "not drained", Reason.DRAINED, None
     for selector in options.selectors:
         yield "selector", show(selector), Reason.SELECTOR, selector
@@ -517,7 +517,7 @@ def _sentence(one: Filter, alive: int) -> str:
     """Describe the effect of a filter, for example "needs gpu=1: 0 of 12 executors have it"."""
     match one.name:
         case "connected":
-            return f"{one.removes} of {alive} have no session with the leader, are stopping, or keep failing"
+            return f"{one.removes} of {alive} are not connected to the leader, are stopping, or keep failing"
         case "drain":
             return f"{one.removes} of {alive} are draining"
         case "disk":

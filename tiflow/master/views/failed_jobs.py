@@ -1,5 +1,6 @@
 """The most recently failed jobs. The archive can list jobs only in the order of their submission."""
 
+from collections import Counter
 from collections.abc import Iterable
 
 from msgspec.structs import replace
@@ -10,55 +11,56 @@ from tiflow.sched.machine import ArchiveUpdate
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import Subject
 from tiflow.sched.state.state import State
-from tiflow.views.records import JobInfo
+from tiflow.spec.model import DAY_MS
+from tiflow.views.overview import Problem
 
-KEPT_MAX = 100
+KEPT_MAX = 2_000  #: failures that are left after a trim, which happens when there are twice as many
 
 
 class FailedJobs:
-    """Keeps only one run and one delivery per schedule, so that a failing schedule cannot hide other jobs. `JobIndex`
-    passes the changes of the state on."""
+    """Keeps the failures as problems. `JobIndex` passes the changes of the state on."""
 
     def __init__(self) -> None:
-        self._by_uid: dict[int, tuple[Subject, JobInfo]] = {}  #: the oldest first
+        self.by_uid: dict[int, Problem] = {}  #: the oldest first
         #: Failures up to this revision and this time may be missing, because they are older than the snapshot from
         #: which this master has started, or because there were too many.
         self.missing_revision = self.missing_ms = 0
 
-    def jobs(self) -> list[JobInfo]:
-        return [info for _, info in self._by_uid.values()]
-
     def reset(self, state: State) -> None:
-        self._by_uid.clear()
+        self.by_uid.clear()
         self.missing_revision, self.missing_ms = state.revision, state.clock.wall_ms
 
     def note(self, state: State, job: Call) -> None:
         """Note the new row of a job that has failed, now or before a retry."""
-        self._by_uid.pop(job.uid, None)
+        self.by_uid.pop(job.uid, None)
         if job_state(state, job) != "failed":
             return
-        info = job_info(state, job)
-        if info.total == 1:
-            info = replace(info, error=full_error(state, job))
-        self._add(info)
+        problem = full_failure(state, job)
+        assert problem is not None
+        self.by_uid[job.uid] = problem
+        if len(self.by_uid) >= 2 * KEPT_MAX:
+            self._trim(state.clock.wall_ms)
 
     def forget_deleted(self, updates: Iterable[ArchiveUpdate]) -> None:
         for update in updates:
             if update.change.action == "delete":
-                self._by_uid.pop(update.change.uid, None)
+                self.by_uid.pop(update.change.uid, None)
 
-    def _add(self, info: JobInfo) -> None:
-        known, problem = self._by_uid, failure_of(info)
-        assert problem is not None
-        subject = subject_of(problem)
-        if subject[0] == "schedule":
-            for other in [other for its_subject, other in known.values() if its_subject == subject]:
-                if other.failed_revision > info.failed_revision:  # an older run has come back from the archive
-                    return
-                del known[other.uid]
+    def _trim(self, now_ms: int) -> None:
+        """Drop what is too old for the overview, and then the oldest of the most frequent failures. A function that
+        fails all the time thus cannot hide other failures."""
+        counts = Counter[Subject]()
+        ranks = {}
+        for uid, problem in reversed(self.by_uid.items()):
+            subject = subject_of(problem)
+            counts[subject] += 1
+            ranks[uid] = now_ms - (problem.at_ms or 0) >= DAY_MS, counts[subject]
+        for uid in sorted(ranks, key=ranks.__getitem__)[KEPT_MAX:]:
+            dropped = self.by_uid.pop(uid)
+            self.missing_revision = max(self.missing_revision, dropped.revision)
+            self.missing_ms = max(self.missing_ms, dropped.at_ms or 0)
 
-        known[info.uid] = subject, info
-        if len(known) > KEPT_MAX:
-            _, oldest = known.pop(next(iter(known)))
-            self.missing_revision = max(self.missing_revision, oldest.failed_revision)
-            self.missing_ms = max(self.missing_ms, oldest.ended_at_ms or 0)
+
+def full_failure(state: State, job: Call) -> Problem | None:
+    """Return `failure_of` a job, with the error of its first failed task."""
+    return failure_of(replace(job_info(state, job), error=full_error(state, job)))

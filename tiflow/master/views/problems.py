@@ -1,32 +1,65 @@
 """Failures as problems of the overview, and the acknowledgements that hide them."""
 
+from collections.abc import Iterable
+from hashlib import sha256
+from operator import attrgetter
+
 from msgspec.structs import replace
 
+from tiflow.master.views.error_groups import pattern_of
 from tiflow.master.views.jobs import last_failure
 from tiflow.sched.state.cluster import Subject
 from tiflow.sched.state.state import State
 from tiflow.spec import names
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.model import NOTIFICATION
-from tiflow.views.overview import Problem
+from tiflow.views.overview import Problem, SimilarFailures
 from tiflow.views.records import Acknowledged, JobInfo
 
 ALL_PROJECTS: Subject = ("project", "", "")
 ALL_EXECUTORS: Subject = ("executor", "", "")
+ERROR_PART_CHARS = 100
 
 
 def failure_of(job: JobInfo) -> Problem | None:
-    """Return the problem of a job that has failed, or that runs with failed tasks."""
+    """Return the problem of a job that has failed, or that runs with failed tasks. `job.error` must be the
+    `full_error` of a failed job."""
     tasks = "its task failed" if job.total == 1 else f"{job.failed:,} of {job.total:,} tasks failed"
     if job.state == "failed":
         problem = Problem("job", job.id, "failed", job.error or tasks, job.ended_at_ms, revision=job.failed_revision)
         if job.type == NOTIFICATION:
             reason = f"the notification was not delivered: {job.error}".removesuffix(": ")
             return under_its_cause(replace(problem, state="undelivered", reason=reason), job)
-        return problem
+        if job.error and job.failed and job.total > 1 and not job.durable:
+            problem = replace(problem, reason=f"{tasks}: {job.error}")
+        return replace(problem, similar=_similar_to(job))
     if job.failed and not (job.ended or job.durable):  # a workflow handles the failures of its steps
         return Problem("job", job.id, "failing", tasks, job.submitted_at_ms, revision=job.failed_revision)
     return None
+
+
+def _similar_to(job: JobInfo) -> SimilarFailures:
+    pattern, schedule = pattern_of(job.error), names.bare(schedule_of(job.id) or "")
+    common = repr((job.function or job.command, schedule, pattern))
+    signature = sha256(common.encode()).hexdigest()[:16]
+    error = max(pattern.split("…"), key=len)[:ERROR_PART_CHARS].strip()
+    return SimilarFailures(signature, job.project, job.function, schedule, error, job.submitted_at_ms)
+
+
+def merge_similar(problems: Iterable[Problem], *, is_complete: bool) -> list[Problem]:
+    """Return the newest problem of each subject. The most frequent come first, and among those the newest."""
+    by_subject: dict[Subject, list[Problem]] = {}
+    for problem in sorted(problems, key=attrgetter("revision"), reverse=True):
+        by_subject.setdefault(subject_of(problem), []).append(problem)
+    merged = []
+    for found in sorted(by_subject.values(), key=len, reverse=True):
+        newest = found[0]
+        if newest.similar is not None:
+            since_ms = min(one.similar.since_ms for one in found if one.similar)
+            similar = replace(newest.similar, count=len(found), since_ms=since_ms, is_lower_bound=not is_complete)
+            newest = replace(newest, similar=similar)
+        merged.append(newest)
+    return merged
 
 
 def failing_delivery(state: State, info: JobInfo) -> Problem | None:
@@ -53,10 +86,12 @@ def under_its_cause(problem: Problem, notification: JobInfo) -> Problem:
 
 
 def subject_of(problem: Problem) -> Subject:
-    """The ended runs of a schedule share a subject, so that an older failed run never takes the place of one that
-    was acknowledged."""
+    """Similar failures share a subject, and so do the deliveries for the runs of a schedule. An acknowledgement thus
+    covers the earlier ones too."""
+    if problem.similar is not None:
+        return "failures", names.key_of(problem.similar.project, problem.similar.signature), problem.state
     schedule = schedule_of(problem.name)
-    if schedule and problem.state in ("failed", "undelivered"):
+    if schedule and problem.state == "undelivered":
         return "schedule", schedule, problem.state
     return problem.kind, problem.name, problem.state
 

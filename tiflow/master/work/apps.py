@@ -41,7 +41,7 @@ def find_app(state: State, name: str) -> App:
     app = state.apps.get(name)
     if app is None:
         raise NotFound(
-            f"app {name[:260]} not found in project {names.project_in(name)[:140]}; `tiflow deploy` "
+            f"app {name[:260]} not found{names.in_project(names.project_in(name))}; `tiflow deploy` "
             "deploys it, and `tiflow app list` lists the apps"
         )
     return app

@@ -91,7 +91,7 @@ async def get_executor(call: RouteRequest) -> ExecutorResponse:
 
 
 async def register_executor(_: RouteRequest) -> None:
-    raise Unimplemented("executors register over their session; start one with `tiflow executor --join`")
+    raise Unimplemented("executors register themselves; start one with `tiflow executor --join`")
 
 
 async def get_project(call: RouteRequest) -> ProjectInfo:

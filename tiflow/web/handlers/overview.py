@@ -9,11 +9,10 @@ from msgspec.structs import asdict
 
 from tiflow.errors import InvalidArgument, NotFound, Unavailable
 from tiflow.rpc import api
-from tiflow.views.alerts import master_alerts, storage_alerts
 from tiflow.views.job_filter import JobFilter
-from tiflow.views.overview import Alert, Overview
-from tiflow.web.engine import JobResponse, job_view
-from tiflow.web.handlers.cluster import CallerInfo, Raft, get_caller, get_raft
+from tiflow.views.overview import ClusterOverview
+from tiflow.web.engine import JobResponse, MasterResponse, job_view, master_view
+from tiflow.web.handlers.cluster import CallerInfo, get_caller
 from tiflow.web.handlers.jobs import find_jobs
 from tiflow.web.route import Parameters, RouteRequest
 
@@ -21,13 +20,12 @@ JOBS_MAX, HITS_MAX = 6, 6
 _TASK = re.compile(r"([^/]+)(?:/([0-9]{1,9}))?")
 
 
-class Summary(Overview, frozen=True, kw_only=True):
+class Summary(ClusterOverview, frozen=True, kw_only=True):
     """Whether the cluster is healthy, whether work is going through, and what needs attention."""
 
-    raft: Raft
-    caller: CallerInfo
+    masters: tuple[MasterResponse, ...]
+    caller: CallerInfo  # type: ignore[assignment]
     newest_jobs: list[JobResponse]
-    alerts: list[Alert]  #: the alerts of `tiflow status` about the masters and their storage
 
 
 class Search(Parameters, frozen=True):
@@ -48,11 +46,10 @@ class Hits(Struct, frozen=True):
 
 
 async def get_overview(call: RouteRequest) -> Summary:
-    raft = await get_raft(call)  # first, because it waits for masters that hang
-    overview, page = await call.ask(api.GetOverview()), await call.ask(api.ListJobs(JOBS_MAX))
-    jobs = [job_view(job) for job in page.jobs]
-    alerts = [*master_alerts(raft.masters), *storage_alerts(overview)]
-    return Summary(**asdict(overview), raft=raft, caller=await get_caller(call), newest_jobs=jobs, alerts=alerts)
+    page = await call.ask(api.ListJobs(JOBS_MAX))
+    status = await call.ask(api.GetStatus())  # last, because it lets the rest of the request read stale data
+    fields = asdict(status) | {"masters": tuple(map(master_view, status.masters)), "caller": await get_caller(call)}
+    return Summary(**fields, newest_jobs=[job_view(job) for job in page.jobs])
 
 
 async def search(call: RouteRequest) -> Hits:

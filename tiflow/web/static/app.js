@@ -46,10 +46,10 @@ effect(() => {
   );
 });
 
-/** @typedef {{state: string, title: string, text: string}} Trouble */
-
-/** @returns {Trouble} */
-const degraded = (title, text) => ({ state: "degraded", title, text });
+/** The states whose shapes and colors stand for the levels of alerts. */
+const LEVELS = { ok: "healthy", warning: "degraded", critical: "down" };
+/** These alerts may last for long or are a choice, so only the overview shows them. */
+const QUIET_TOPICS = ["alone", "joining", "tokens"];
 
 /** `contactMs` is the time since the master's last contact with a leader: a header that is empty if unknown. */
 function describeAge(readAtMs, contactMs, nowMs) {
@@ -70,33 +70,40 @@ function connectionTrouble(error, masters, age) {
   return { state: "unknown", title: capital(error?.message ?? "the master is not responding"), text: age + advice };
 }
 
-/** The masters judge the cluster, by the rules of `tiflow status`. An alert begins with its main point. */
+/** An alert begins with its main point. */
 function alertTrouble({ level, text, command }, outage) {
   const [, title, details] = text.match(/^(.*?)(?:[:;] (.*))?$/s);
   const advice = details ? `${capital(details)}. ` : "";
-  if (level === "critical") return { state: "down", title: capital(title), text: advice + outage };
-  return degraded(capital(title), `${advice}Next step: ${command}`);
+  return { state: LEVELS[level], title: capital(title), text: advice + (outage || `Next step: ${command}`) };
 }
 
-function* clusterTroubles({ alerts, raft }, leader, age) {
-  if (!leader && raft.healthy) yield degraded("This master cannot reach the leader", age);
-  const outage = leader ? "" : `${OUTAGE_EFFECT} ${age}`;
-  // a single master is a choice, which should not put a permanent banner on each page
-  for (const alert of alerts) if (alert.topic !== "alone") yield alertTrouble(alert, outage);
+function clusterTroubles({ alerts, problems, stale }, age) {
+  const isBanner = ({ level, topic }) =>
+    level !== "info" &&
+    !problems.some((one) => one.state === topic) &&
+    (route.value.page === "overview" || !QUIET_TOPICS.includes(topic));
+  const outage = stale && `${OUTAGE_EFFECT} ${age}`;
+  return alerts.filter(isBanner).map((alert) => alertTrouble(alert, alert.level === "critical" && outage));
 }
 
-/** Each {@link Trouble} of the cluster or of this view of it, the worst first. Checked with each tick of `now`. */
+/** The troubles of the cluster or of this view of it, the worst first. Checked with each tick of `now`. */
 const troubles = computed(() => {
-  const { data, error, readAtMs, leader, contactMs } = overview.state.value;
+  const { data, error, readAtMs, contactMs } = overview.state.value;
   const age = describeAge(readAtMs, contactMs, now.value);
-  if (error || Date.now() - readAtMs > OLD_MS) return [connectionTrouble(error, data?.raft.masters ?? [], age)];
-  return data ? [...clusterTroubles(data, leader, age)] : [];
+  if (error || Date.now() - readAtMs > OLD_MS) return [connectionTrouble(error, data?.masters ?? [], age)];
+  return data ? clusterTroubles(data, age) : [];
 });
-const health = computed(() => troubles.value[0]?.state ?? (overview.state.value.data ? "healthy" : "connecting"));
+
+/** The verdict comes from the masters, like that of `tiflow status`. */
+const health = computed(() => {
+  if (troubles.value[0]?.state === "unknown") return { level: "warning", summary: "unknown" };
+  return overview.state.value.data?.health ?? { level: "", summary: "connecting" };
+});
+const Health = ({ level, summary }) => html`<${State} of=${LEVELS[level] ?? summary}>${capital(summary)}<//>`;
 
 effect(() => {
   const { page, name } = route.value;
-  const mark = ["healthy", "connecting"].includes(health.value) ? "" : `(${health.value}) `;
+  const mark = ["healthy", "connecting"].includes(health.value.summary) ? "" : `(${health.value.summary}) `;
   const title = showsLogin.value ? "Log in" : mark + (name || capital(page));
   document.title = `${title} · ${CLUSTER || "tiflow"}`;
 });
@@ -130,7 +137,7 @@ const PageLink = ({ page, text = capital(page) }) =>
 const Navigation = () =>
   html`<header>
     <a class="brand" href="#/"><img src="static/icon.svg" alt="" />tiflow <span>${CLUSTER}</span></a>
-    <a class="health" href="#/masters"><${State} of=${health.value} /></a>
+    <a class="health" href="#/"><${Health} ...${health.value} /></a>
     <button class="find" aria-label="Search" onClick=${() => openDialog("Search")}>
       <${Icon} name="search" /><span>Search</span><kbd>/</kbd>
     </button>

@@ -40,7 +40,7 @@ export default function Login({ cluster }) {
     <div class="card">
       <form onSubmit=${submit}>
         <h1>Log in</h1>
-        <${Note}>${hasEnded && `Your session has ended${reason}.`}<//>
+        <${Note}>${hasEnded && `You were logged out${reason}.`}<//>
         <label>Token<input name="token" type="password" placeholder="tf_…" required autofocus /></label>
         ${error && html`<p class="error" role="alert">${error}</p>`}
         <button class="button primary run" aria-disabled=${isBusy}>Log in</button>

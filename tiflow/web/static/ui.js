@@ -1,6 +1,7 @@
 // The parts that all pages are made of.
 import { html, signal, useEffect, useLayoutEffect, useRef, useState } from "./vendor/preact.js";
 import { overview } from "./api.js";
+import { href } from "./route.js";
 import { absolute, capital, duration, now, percent, relative, sum } from "./format.js";
 
 const RING = "M14 8A6 6 0 1 1 2 8a6 6 0 0 1 12 0Z";
@@ -113,6 +114,9 @@ export const Name = ({ href, text }) =>
 /** Other users of a machine can read the arguments of curl, so the token is not among them. */
 export const CURL = 'curl -H @<(echo "Authorization: Bearer $TIFLOW_TOKEN")';
 export const Command = ({ text }) => html`<span class="command"><code>${text}</code><${Copy} text=${text} /></span>`;
+/** The default project goes without saying. */
+export const Project = ({ name }) =>
+  name !== "default" && html`<span>project <a href=${href("jobs", "", { project: name })}>${name}</a></span>`;
 export const Note = ({ children }) =>
   children && html`<p class="note warn"><${Icon} name="warn" /><span>${children}</span></p>`;
 

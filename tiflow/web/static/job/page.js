@@ -4,7 +4,7 @@ import { pathOf, untilEnd, useData } from "../api.js";
 import { Pager } from "../controls.js";
 import { absolute, capital, number } from "../format.js";
 import { href, withQuery } from "../route.js";
-import { Command, Copy, Empty, Heading, Loading, Note, Table, Took, isWorkflow, loaded, useStyle } from "../ui.js";
+import { Command, Copy, Empty, Heading, Loading, Note, Project, Table, Took, isWorkflow, loaded, useStyle } from "../ui.js";
 import { JobActions } from "./actions.js";
 import { Errors } from "./errors.js";
 import { Logs } from "./logs.js";
@@ -116,7 +116,7 @@ function Byline({ job, spec }) {
   const secrets = [...new Set(Object.values(spec?.tasks?.secrets ?? {}))].join(", ");
   return html`<p class="byline">
     ${work ? code : html`<span>${job.type}</span>`}
-    <span>project <a href=${href("jobs", "", { project: job.project })}>${job.project}</a></span>
+    <${Project} name=${job.project} />
     <span>submitted ${absolute(job.submitted_at_ms)}${by && html` by ${submitter}`}</span>
     ${isWorkflow(job) && html`<span>took <${Took} job=${job} /></span>`}
     ${job.scheduled_at && html`<span>scheduled for ${job.scheduled_at.replace("T", " ")}</span>`}

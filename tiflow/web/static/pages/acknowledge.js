@@ -20,16 +20,17 @@ function acknowledgeAll(revision) {
 }
 
 /** Without a name, this acknowledges all failures. */
-export function acknowledge({ kind, name, state, revision }) {
+export function acknowledge({ kind, name, state, revision, similar }) {
   if (!name) return acknowledgeAll(revision);
+  const subject = similar?.count > 1 ? `${name} and all earlier failures like it` : name;
   confirm({
-    title: `Acknowledge ${name}?`,
+    title: `Acknowledge ${subject}?`,
     text: `This removes it from the list for all users. ${EFFECT}`,
     verb: "Acknowledge",
     async run() {
       if (kind === "executor") await send("POST", pathOf("executors", name, "acknowledge"), { revision });
       else await send("POST", "overview/acknowledge", { name, state, revision });
-      return `Acknowledged ${name}`;
+      return `Acknowledged ${subject}`;
     },
   });
 }

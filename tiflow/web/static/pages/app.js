@@ -6,7 +6,7 @@ import { Action, confirm } from "../confirm.js";
 import { paged, unseen } from "../controls.js";
 import { bytes, capital, number, plural, timeOfDay } from "../format.js";
 import { href } from "../route.js";
-import { Heading, Name, Section, State, Table, Time, loaded, toast, useStyle } from "../ui.js";
+import { Heading, Name, Project, Section, State, Table, Time, loaded, toast, useStyle } from "../ui.js";
 
 const CHANGES_MAX = 12;
 
@@ -106,7 +106,7 @@ function Details({ app }) {
   return html`<p class="byline">
       <span>Version <code>${app.version}</code></span>
       <span>Deployed <${Time} ms=${app.versions[0].deployed_at_ms} /></span>
-      <span>Project ${app.project}</span>
+      <${Project} name=${app.project} />
       <span>${plural(app.jobs, "active job")}</span>
       <span>${plural(app.running, "running call")}</span>
     </p>

@@ -5,7 +5,6 @@ import { Chips, Field, Select, paged } from "../controls.js";
 import { bytes, capital, number, plural, sum } from "../format.js";
 import { href, withQuery } from "../route.js";
 import { Bar, Empty, Heading, Name, Note, State, Table, loaded, toneOf, useStyle } from "../ui.js";
-import { NoExecutors } from "./overview.js";
 
 const PATH = "executors?page_size=1000";
 const SQUARES_FROM = 8; // fewer executors are easier to read in the table
@@ -200,9 +199,16 @@ function List({ all, query, masters }) {
     <${GaugeLegend} />`;
 }
 
+function NoExecutors({ masters }) {
+  const addresses = masters.map((one) => one.address).join();
+  return html`<${Empty} title="No executor can run tasks" command="tiflow executor --join ${addresses}">
+    Start one on each machine that should do work.
+  <//>`;
+}
+
 export default function Executors({ query }) {
   const answer = useData(PATH, { everyMs: 3000, read });
-  const masters = overview.state.value.data?.raft.masters ?? [];
+  const masters = overview.state.value.data?.masters ?? [];
   const isStyled = useStyle("executors");
   return html`<${Heading} title="Executors" command="tiflow executor list" />
     ${loaded(isStyled ? answer : {}, (known) => {

@@ -5,7 +5,7 @@ import { Action, confirm } from "../confirm.js";
 import { paged } from "../controls.js";
 import { duration, now, number, plural, quoted } from "../format.js";
 import { href, withQuery } from "../route.js";
-import { Bar, Empty, Heading, Icon, Name, Section, Stat, State, Table, loaded, useStyle } from "../ui.js";
+import { Bar, Empty, Heading, Icon, Name, Project, Section, Stat, State, Table, loaded, useStyle } from "../ui.js";
 
 const HELD_BY = { concurrency: "No free slots", rate: "Rate limited" };
 
@@ -169,7 +169,7 @@ const Limit = ({ limit }) =>
       <${Action} needs="submitter" text=${limit.paused ? "Resume" : "Pause"} onClick=${() => togglePause(limit)} />
     <//>
     <p class="byline">
-      <span>project ${limit.project}</span>
+      <${Project} name=${limit.project} />
       ${limit.key && html`<span>counted for each <code>${limit.key}</code></span>`}
     </p>
     <${Verdict} limit=${limit} />

@@ -41,25 +41,34 @@ const acknowledge = async (problem) => (await import("./acknowledge.js")).acknow
 const mayAcknowledge = ({ kind, revision }) =>
   revision > 0 && hasRole(kind === "executor" ? "operator" : "submitter");
 
+const titleOf = ({ name, similar }) => similar?.function || similar?.schedule || name;
+
+/** A link to the list of the jobs that have failed in the same way. */
+function Similar({ count, is_lower_bound, project, schedule, error, since_ms, function: called }) {
+  const type = called ? "" : "command";
+  const filter = { state: "failed", function: called, type, schedule, project, error, submitted_after_ms: since_ms - 1 };
+  return html`<a href=${href("jobs", "", filter)}>
+    ${is_lower_bound && "At least "}${plural(count, "job")}<${Icon} name="next" />
+  </a>`;
+}
+
 function Problem(problem) {
-  const { kind, name, state, reason, explanation, at_ms, notification } = problem;
+  const { kind, name, state, reason, explanation, at_ms, notification, similar } = problem;
   const hasErrors = state.startsWith("fail");
-  const errorsOf = notification || (hasErrors && name);
-  const answer = useData(
-    errorsOf && pathOf("jobs", errorsOf, "errors"),
-    state === "failing" ? { everyMs: 5000 } : {},
-  );
+  const errorsOf = notification || (state === "failing" && name);
+  const answer = useData(errorsOf && pathOf("jobs", errorsOf, "errors"), notification ? {} : { everyMs: 5000 });
   const verb = notification ? "Log" : ({ job: "Explain" }[kind] ?? "Inspect");
   const target = kind === "data" ? href("projects") : href(`${kind}s`, name, { tab: hasErrors ? "errors" : "" });
-  const button = html`<button class="copy" title="Acknowledge" aria-label="Acknowledge ${name}, ${state}"
+  const button = html`<button class="copy" title="Acknowledge" aria-label="Acknowledge ${titleOf(problem)}, ${state}"
     onClick=${() => acknowledge(problem)}><${Icon} name="ok" /></button>`;
+  const inspect = html`<a class="wide" href=${notification ? href("jobs", notification, { tab: "logs" }) : target}>
+    ${hasErrors ? "Errors" : verb}<${Icon} name="next" />
+  </a>`;
   return html`<li>
-    <${State} of=${state} /><${Name} href=${target} text=${name} />
+    <${State} of=${state} /><${Name} href=${target} text=${titleOf(problem)} />
     <${Reason} kind=${kind} reason=${reason} explanation=${explanation} error=${answer.data?.errors[0]} />
     <span class="muted">${at_ms && html`<${Time} ms=${at_ms} />`}</span>
-    <a href=${notification ? href("jobs", notification, { tab: "logs" }) : target}>
-      ${hasErrors ? "Errors" : verb}<${Icon} name="next" />
-    </a>
+    ${similar ? html`<${Similar} ...${similar} />` : inspect}
     <span class="seen">${mayAcknowledge(problem) && button}</span>
   </li>`;
 }
@@ -81,8 +90,12 @@ const Acknowledged = ({ kind, name, state, acknowledged: { by, at_ms } }) =>
     <a href=${href(`${kind}s`, name)}>${name}</a> (${state}): acknowledged by ${by}, <${Time} ms=${at_ms} />
   </p>`;
 
+/** The row of similar failures keeps the focus when another job fails. */
+const keyOf = ({ state, name, at_ms, similar }) =>
+  similar ? similar.project + similar.signature : `${state}/${name}/${at_ms}`;
+
 function Problems({ problems, more, warning, acknowledged, revision }) {
-  const rows = problems.map((one) => html`<${Problem} key="${one.state}/${one.name}/${one.at_ms}" ...${one} />`);
+  const rows = problems.map((one) => html`<${Problem} key=${keyOf(one)} ...${one} />`);
   const isFine = !problems.length && !warning;
   const all = html` <button class="tag" onClick=${() => acknowledge({ revision })}>Acknowledge all…</button>`;
   const offersAll = warning ? hasRole("submitter") : problems.some(mayAcknowledge);
@@ -144,10 +157,10 @@ function Work({ throughput, now_ms, tasks_waiting, jobs }) {
   </div>`;
 }
 
-function Capacity({ slots, executors, raft: { masters } }) {
+function Capacity({ slots, executors, masters, unhealthy_executors: unhealthy }) {
   const total = sum(Object.values(slots));
   const leader = masters.find((one) => one.is_leader);
-  const others = Object.entries(executors).filter(([state, count]) => count && state !== "alive");
+  const others = Object.entries({ ...executors, unhealthy }).filter(([state, count]) => count && state !== "alive");
   const lag = Math.max(0, ...(leader?.peers ?? []).filter((peer) => peer.connected).map((peer) => peer.lag));
   const up = masters.filter((one) => !one.error && !one.silent);
   return html`<dl class="card stats capacity">
@@ -206,13 +219,6 @@ export function NoJobs() {
   <//>`;
 }
 
-export function NoExecutors({ masters }) {
-  const addresses = masters.map((one) => one.address).join();
-  return html`<${Empty} title="No executor can run tasks" command="tiflow executor --join ${addresses}">
-    Start one on each machine that should do work.
-  <//>`;
-}
-
 function NewestJobs({ newest_jobs, jobs, caller }) {
   // the counts of projects lack the ended jobs
   const total = caller.projects.length ? "jobs" : number(sum(Object.values(jobs)));
@@ -224,7 +230,6 @@ function NewestJobs({ newest_jobs, jobs, caller }) {
 function Sections({ data }) {
   const hasJobs = data.newest_jobs.length > 0;
   return html`
-    ${!data.executors.alive && html`<${NoExecutors} masters=${data.raft.masters} />`}
     ${hasJobs || data.problems.length ? html`<${Problems} ...${data} />` : html`<${NoJobs} />`}
     <div class="split">
       <${Section} title="Work" aside="Last 15 minutes"><${Work} ...${data} /><//>

@@ -6,7 +6,7 @@ import { capital, duration, now, number, plural } from "../format.js";
 import { here, href, withQuery } from "../route.js";
 import { Chosen } from "../schedule/cell.js";
 import { Grid, inZone } from "../schedule/grid.js";
-import { Bar, Command, Empty, Heading, Note, Section, Stat, State, Time, loaded, useStyle } from "../ui.js";
+import { Bar, Command, Empty, Heading, Note, Project, Section, Stat, State, Time, loaded, useStyle } from "../ui.js";
 import { Orders } from "./schedules.js";
 
 const DAY_MS = 86400000;
@@ -112,7 +112,7 @@ const Byline = ({ cron, timezone, overlap, app, function: called, project }) =>
     <code>${cron}</code><span>${timezone}</span><span>${OVERLAP[overlap]}</span>
     ${app && html`<span>calls <a href=${href("functions", called)}>${called}</a></span>`}
     ${!app && called && html`<code>${called}</code>`}
-    <span>project ${project}</span>
+    <${Project} name=${project} />
   </p>`;
 
 function Stats({ schedule: { paused, times_ms, timezone }, columns }) {
