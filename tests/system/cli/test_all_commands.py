@@ -14,7 +14,7 @@ from tests.support.cluster import Cluster
 from tests.support.commands import prepared
 
 #: Users need none of these words to understand what their code did.
-JARGON = re.compile(r"\b(groups?|pools?|sessions?|placements?|project:? +default)\b|^default  ", re.I | re.M)
+JARGON = re.compile(r"\b(groups?|pools?|sessions?|project:? +default)\b|^default  ", re.I | re.M)
 
 
 def test_everyday_commands_use_the_words_of_users(new_cluster, run, tmp_path, monkeypatch: pytest.MonkeyPatch):

@@ -15,8 +15,8 @@ from tests.support.apps import write_app
 from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, channel_of, eventually, leader_overview
 from tests.support.mysql import Server
-from tests.system.faults.test_database_outage import metadata
 from tests.support.verdicts import assert_verdict
+from tests.system.faults.test_database_outage import metadata
 from tiflow import Job
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
 from tiflow.rpc import tiflow_pb2 as pb

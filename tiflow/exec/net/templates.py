@@ -26,7 +26,5 @@ class ReceivedTemplates:
                 self._templates[number] = str(error)
         found = self._templates.get(number)
         if not isinstance(found, DecodedTemplate):
-            raise InvalidArgument(
-                found or f"template = {number}: the leader has not sent it on this connection"
-            )
+            raise InvalidArgument(found or f"template = {number}: the leader has not sent it on this connection")
         return found
