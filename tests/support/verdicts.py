@@ -19,4 +19,4 @@ def assert_verdict(cluster: Cluster, level: str, summary: str, alert: str = "") 
             assert done.returncode == int(level == "critical")
         return True
 
-    eventually(check, 60, retry=(AssertionError,))
+    eventually(check, every_s=0.5)

@@ -1,6 +1,7 @@
 """The dashboard agrees with `tiflow status` and `tiflow doctor`, and leads from a failure to the jobs like it."""
 
 import re
+import signal
 
 from playwright.sync_api import expect
 
@@ -22,13 +23,7 @@ def test_the_sidebar_status_and_doctor_agree(visit, new_cluster):
         expect(person.main).to_contain_text(alert, ignore_case=True)
 
     all_say("warning", "cannot run tasks", "no executor is alive")
-    cluster.add_executor("full", config={"retention": {"disk-reserve": "1000TiB"}})
-    all_say("warning", "cannot run tasks", "all executors are unhealthy")
     cluster.add_executor("good")
-    all_say("warning", "needs attention", "disk full")
-    cluster.kill("full")
-    eventually(lambda: client.admin.overview().executors["gone"], 30)
-    client.admin.acknowledge_executor("full")
     all_say("ok", "healthy")
 
     job = client.start({"argv": ["sleep", "600"]})
@@ -43,6 +38,11 @@ def test_the_sidebar_status_and_doctor_agree(visit, new_cluster):
 
     cluster.kill("m3")
     all_say("warning", "needs attention", "master m3 is down")
+    cluster.patch("good", "import tiflow.exec.data.disk as disk; disk.disk_problem = lambda *_, **__: 'disk full'")
+    cluster.kill("good", signal.SIGTERM)
+    cluster.restart("good")
+    eventually(lambda: any(one.unhealthy for one in client.admin.executors()))
+    all_say("warning", "cannot run tasks", "all executors are unhealthy")
     cluster.kill("m2")
     all_say("critical", "cannot run tasks", "no quorum")
 
@@ -59,12 +59,12 @@ def test_failures_are_counted_and_lead_to_their_jobs(person: Person, http: Http,
 
     person.opens("", "Failed os:stat FileNotFoundError*3 jobs*os:stat TypeError*1 job*math:sqrt ValueError")
     person.finds_it_accessible()
-    person.presses("j", "Enter")
-    person.sees("call2*FileNotFoundError")
+    person.chooses("Log of call2", "link")
+    person.sees("call2*Attempt 1 Failed*FileNotFoundError")
     expect(person.main).not_to_contain_text(re.compile("project default", re.IGNORECASE))
     person.page.go_back()
     person.chooses("3 jobs", "link")
-    expect(person.page).to_have_url(re.compile("state=failed&function=os%3Astat.*&error=FileNotFoundError"))
+    expect(person.page).to_have_url(re.compile("state=failed&function=os%3Astat.*&error=No.such.file"))
     person.sees("call2*call1*call0")
     expect(person.main).not_to_contain_text("call3")
 

@@ -19,6 +19,7 @@ from tiflow.views.records import Acknowledged, JobInfo
 ALL_PROJECTS: Subject = ("project", "", "")
 ALL_EXECUTORS: Subject = ("executor", "", "")
 ERROR_PART_CHARS = 100
+_PUNCTUATION = " \n:,=()[]'\""  #: what surrounds the words that vary
 
 
 def failure_of(job: JobInfo) -> Problem | None:
@@ -42,7 +43,7 @@ def _similar_to(job: JobInfo) -> SimilarFailures:
     pattern, schedule = pattern_of(job.error), names.bare(schedule_of(job.id) or "")
     common = repr((job.function or job.command, schedule, pattern))
     signature = sha256(common.encode()).hexdigest()[:16]
-    error = max(pattern.split("…"), key=len)[:ERROR_PART_CHARS].strip()
+    error = max(pattern.split("…"), key=len)[:ERROR_PART_CHARS].strip(_PUNCTUATION)
     return SimilarFailures(signature, job.project, job.function, schedule, error, job.submitted_at_ms)
 
 

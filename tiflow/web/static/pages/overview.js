@@ -61,6 +61,7 @@ function Problem(problem) {
   const target = kind === "data" ? href("projects") : href(`${kind}s`, name, { tab: hasErrors ? "errors" : "" });
   const button = html`<button class="copy" title="Acknowledge" aria-label="Acknowledge ${titleOf(problem)}, ${state}"
     onClick=${() => acknowledge(problem)}><${Icon} name="ok" /></button>`;
+  const log = html`<a href=${href("jobs", name, { tab: "logs" })} aria-label="Log of ${name}">Log</a>`;
   const inspect = html`<a class="wide" href=${notification ? href("jobs", notification, { tab: "logs" }) : target}>
     ${hasErrors ? "Errors" : verb}<${Icon} name="next" />
   </a>`;
@@ -68,7 +69,7 @@ function Problem(problem) {
     <${State} of=${state} /><${Name} href=${target} text=${titleOf(problem)} />
     <${Reason} kind=${kind} reason=${reason} explanation=${explanation} error=${answer.data?.errors[0]} />
     <span class="muted">${at_ms && html`<${Time} ms=${at_ms} />`}</span>
-    ${similar ? html`<${Similar} ...${similar} />` : inspect}
+    ${similar ? html`<span class="links">${log}<${Similar} ...${similar} /></span>` : inspect}
     <span class="seen">${mayAcknowledge(problem) && button}</span>
   </li>`;
 }
