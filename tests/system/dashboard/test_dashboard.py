@@ -281,7 +281,7 @@ def test_open_pages_follow_the_deaths_of_an_executor_the_leader_and_all_masters(
     person.sees("The master is not responding This page shows data from", "tail -f*Running")
     for name in cluster.masters:
         cluster.restart(name)
-    expect(person.page.locator("header")).to_contain_text(re.compile("Healthy|Needs attention"))
+    expect(person.page.locator("header")).to_contain_text("Needs attention")  # the executor is still gone
     assert [fault for fault in person.faults if not fault.startswith("Failed to load resource")] == []
 
 

@@ -177,7 +177,8 @@ class OverviewService:
         return [with_acknowledgement(state, one) async for one in in_slices(problems)], warning
 
     async def _failed_jobs(self, state: State, now_ms: int, principal: Principal) -> tuple[list[Problem], str]:
-        failures, warning = {}, ""
+        failures: dict[int, Problem] = {}
+        warning = ""
         if self._may_lack_failures(state, now_ms, principal):
             failures, warning = await self._listed_failures(principal)
         failures |= self._failed.by_uid

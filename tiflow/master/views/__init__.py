@@ -11,7 +11,7 @@ job, which is loaded as a small state of its own.
     explanations.py            why the tasks of a job wait
     error_groups.py            groups the failures of a job that have similar messages
     job_index.py               finds and counts jobs by their states; it follows the log, as does `failed_jobs.py`
-    problems.py                the failures that the overview shows, and their acknowledgements
+    problems.py                the failures of the overview, which are similar, and which are acknowledged
     executors.py, placed.py    executors and what occupies them; `usage.py` adds up their CPU and memory
     apps.py, functions.py      apps, and the calls and failures of their functions
     step_pages.py              the steps of a workflow; `retry_plan.py` says which of them a retry repeats

@@ -46,7 +46,15 @@ const titleOf = ({ name, similar }) => similar?.function || similar?.schedule ||
 /** A link to the list of the jobs that have failed in the same way. */
 function Similar({ count, is_lower_bound, project, schedule, error, since_ms, function: called }) {
   const type = called ? "" : "command";
-  const filter = { state: "failed", function: called, type, schedule, project, error, submitted_after_ms: since_ms - 1 };
+  const filter = {
+    state: "failed",
+    function: called,
+    type,
+    schedule,
+    project,
+    error,
+    submitted_after_ms: since_ms - 1,
+  };
   return html`<a href=${href("jobs", "", filter)}>
     ${is_lower_bound && "At least "}${plural(count, "job")}<${Icon} name="next" />
   </a>`;
@@ -95,9 +103,10 @@ const Acknowledged = ({ kind, name, state, acknowledged: { by, at_ms } }) =>
 const keyOf = ({ state, name, at_ms, similar }) =>
   similar ? similar.project + similar.signature : `${state}/${name}/${at_ms}`;
 
-function Problems({ problems, more, warning, acknowledged, revision }) {
+function Problems({ problems, more, warning, acknowledged, revision, health }) {
   const rows = problems.map((one) => html`<${Problem} key=${keyOf(one)} ...${one} />`);
   const isFine = !problems.length && !warning;
+  const fine = health.level === "ok" ? "No job or executor" : "No job";
   const all = html` <button class="tag" onClick=${() => acknowledge({ revision })}>Acknowledge all…</button>`;
   const offersAll = warning ? hasRole("submitter") : problems.some(mayAcknowledge);
   const aside = [more.map((state) => html`<${More} state=${state} />`), offersAll && all];
@@ -107,7 +116,7 @@ function Problems({ problems, more, warning, acknowledged, revision }) {
   </details>`;
   return html`<${Section} title="Needs attention" aside=${aside}>
     ${rows.length > 0 && html`<ul class="card problems">${rows}</ul>`}
-    ${isFine && html`<p class="card padded"><${State} of="healthy">No job or executor needs attention.<//></p>`}
+    ${isFine && html`<p class="card padded"><${State} of="healthy">${fine} needs attention.<//></p>`}
     ${acknowledged.length > 0 && seen}
     <${Note}>${warning && `This may be incomplete: ${warning}.`}<//>
   <//>`;
