@@ -62,8 +62,10 @@ function Filters({ query, list }) {
       <${Field} name="q" label="Filter by id" />
       <${Field} name="function" label="Function" />
       <${Field} name="label" label="Label, as key=value" pattern=".+=.*" />
-      ${projects.length > 1 &&
-      html`<${Select} name="project" label="Project" options=${[["", "Any project"], ...projects]} />`}
+      ${
+        projects.length > 1 &&
+        html`<${Select} name="project" label="Project" options=${[["", "Any project"], ...projects]} />`
+      }
       <${Select} name="type" label="Type" options=${[["", "Any type"], ...[...types].map((one) => [one])]} />
       <${Select} name="since" label="Submitted" options=${[["", "Any time"], ...times]} />
       ${query.schedule && html`<${ScheduleFilter} name=${query.schedule} />`}
