@@ -22,6 +22,7 @@ from tiflow.sched.state.calls import ENDED, HELD_BACK, Call, CallRequest, Kind, 
 from tiflow.sched.state.cluster import (
     App,
     Cluster,
+    Deploy,
     Drain,
     Executor,
     Faults,
@@ -35,7 +36,7 @@ from tiflow.sched.state.cluster import (
 )
 from tiflow.sched.state.loads import SUSPECT_LOSSES, Load, SeatUse, add_to
 from tiflow.sched.state.options import CallOptions
-from tiflow.sched.state.parts import Chore, Chunk, Input, LinePlace, Page, Published, Signal, Step, Work
+from tiflow.sched.state.parts import Chore, Chunk, Input, KeptLog, LinePlace, Page, Published, Signal, Step, Work
 from tiflow.sched.state.queues import Lane, Queue, lane_of
 from tiflow.sched.state.schedules import Backfill, DeletedSchedule, Schedule
 from tiflow.sched.state.sorted_set import SortedSet
@@ -92,7 +93,8 @@ class ProjectUsage(Struct):
     slots: int = 0
     stalled: int = 0  #: tasks that wait for room for their values
     memory_bytes: int = 0
-    code_bytes: int = 0  #: the part of `memory_bytes` that templates and releases take
+    code_bytes: int = 0  #: the part of `memory_bytes` that templates, releases and deploys take
+    log_bytes: int = 0  #: the part of `memory_bytes` that the ends of logs take
     apps: int = 0
     limits: int = 0
     follow_ups: int = 0  #: follow-ups that have not ended
@@ -487,6 +489,12 @@ class Index:
         if not usage.bytes_by_name:
             del self.published[row.uid]
 
+    def count_log(self, row: KeptLog, sign: int) -> None:
+        size_bytes = sign * sizes.log_bytes(row)
+        self.parts.update((row.uid, "logs", (row.uid, row.task, row.attempt)), sign)
+        self.charge(row.project, size_bytes)
+        self.usage[row.project].log_bytes += size_bytes
+
     def count_chore(self, chore: Chore, sign: int) -> None:
         _set_entry(self.chores, (chore.uid, chore.work, chore.position, chore.executor), None, sign)
         add_to(self.chores_by_call, chore.uid, sign)
@@ -501,8 +509,11 @@ class Index:
             _set_entry(self.current, template.name, template, sign)
 
     def count_release(self, release: Release, sign: int) -> None:
-        self._charge_code(release.project, sign * (sizes.CALL_BYTES + len(release.payload)))
+        self._charge_code(release.project, sign * (sizes.CALL_BYTES + len(release.payload) + len(release.files)))
         self._count_timer(release.check_at_ms, Timer.RELEASE, (release.app, release.version), sign)
+
+    def count_deploy(self, deploy: Deploy, sign: int) -> None:
+        self._charge_code(deploy.project, sign * (sizes.CALL_BYTES + len(deploy.summary)))
 
     def _charge_code(self, project: str, size_bytes: int) -> None:
         self.charge(project, size_bytes)
