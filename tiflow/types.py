@@ -30,7 +30,7 @@ from tiflow.views.apps import (
 )
 from tiflow.views.attempts import Attempt, ErrorGroup, JobDetails, JobErrors, JobHistory, PlacedTask, TaskStack
 from tiflow.views.events import ClusterEvent
-from tiflow.views.overview import Alert, ClusterOverview, Dashboard, Diagnosis, Problem
+from tiflow.views.overview import Alert, ClusterOverview, Dashboard, Diagnosis, Health, Problem, SimilarFailures
 from tiflow.views.records import (
     Acknowledged,
     BackfillInfo,
@@ -88,6 +88,7 @@ __all__ = [
     "GpuUsage",
     "GridCell",
     "GridColumn",
+    "Health",
     "HoldInfo",
     "IncomingCall",
     "JobDetails",
@@ -122,6 +123,7 @@ __all__ = [
     "ScheduleGrid",
     "ScheduleInfo",
     "SecretInfo",
+    "SimilarFailures",
     "StepInfo",
     "TaskCounts",
     "TaskFile",

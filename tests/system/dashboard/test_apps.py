@@ -197,7 +197,7 @@ def test_the_function_that_got_slower_and_its_deploy_are_found(visit, new_cluste
     person.page.reload()
     expect(marks).to_have_count(4)
     marks.nth(past_week.SLOW_DEPLOY).click()
-    expect(person.page).to_have_url(f"{person.url}#/apps/store?version={culprit}")
+    person.sees(f"Changes in {culprit}*Change function send_email: retries 1 -> 2*Change file tasks.py")
 
     person.opens("apps/store?last=week", "Run trend*render_invoice*+*%*resize_image*-*%", "Slower in the last week")
     person.finds_it_accessible()

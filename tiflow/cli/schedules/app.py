@@ -14,6 +14,7 @@ from tiflow.cli.common.options import DurationType, dry_run_option
 from tiflow.cli.common.output import echo, is_wide, note, print_data, print_fields, print_table, when
 from tiflow.cli.common.several import delete_each, for_each
 from tiflow.spec.deployed.apps import Commit
+from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.names import bare
 from tiflow.views.apps import (
     AppInfo,
@@ -257,6 +258,9 @@ def _type(parameter: ParameterInfo) -> str:
 
 
 def _print_function(info: FunctionDetails, last: Last) -> None:
+    jobs = f"tiflow job list --function {bare(info.app)}/{info.name}"
+    if info.project != DEFAULT_PROJECT or connect().project:
+        jobs += f" --project {info.project}"
     print_fields(
         [
             (info.kind, f"{info.app}/{info.name}{info.signature}"),
@@ -265,7 +269,7 @@ def _print_function(info: FunctionDetails, last: Last) -> None:
             ("cron", info.cron),
             ("limits", ", ".join(info.limits)),
             ("statistics", f"last {last}"),
-            ("jobs", f"tiflow job list --function {bare(info.app)}/{info.name} --project {info.project}"),
+            ("jobs", jobs),
         ]
     )
     echo()

@@ -6,7 +6,7 @@ import { Action, confirm } from "../confirm.js";
 import { Select, paged, unseen } from "../controls.js";
 import { absolute, capital, number, plural } from "../format.js";
 import { here, href, route, withQuery } from "../route.js";
-import { Heading, Name, Section, State, Table, Time, loaded, toast, useStyle } from "../ui.js";
+import { Heading, Name, Project, Section, State, Table, Time, loaded, toast, useStyle } from "../ui.js";
 
 const CHANGES_MAX = 12;
 
@@ -164,7 +164,7 @@ function Details({ app }) {
   return html`<p class="byline">
       <span>Version <code>${app.version}</code> is current</span>
       <span>Deployed <${Time} ms=${app.versions[0].deployed_at_ms} /></span>
-      <span>Project ${app.project}</span>
+      <${Project} name=${app.project} />
       <span>${plural(app.jobs, "active job")}</span>
       <span>${plural(app.running, "running call")}</span>
     </p>
