@@ -138,13 +138,15 @@ def test_a_dry_run_and_an_unexpected_number_of_jobs_change_nothing(http: Http):
     for id in ("other", "bulk"):
         http("POST", "jobs", job | {"id": id})
     assert http.send("POST", "jobs?dry_run=true", job | {"id": "bulk"})[0] == 409
-    assert http("POST", "jobs/bulk?dry_run=true", bulk)["ids"] == ["bulk", "other"]
+    assert http("POST", "jobs/bulk?dry_run=true", bulk)["ids"] == ["other", "bulk"]
     assert [http.send("POST", "jobs/bulk", bulk | more)[0] for more in ({}, {"expect": 1})] == [400, 409]
     assert http("GET", "jobs/bulk")["state"] == "waiting"
 
     assert http("POST", "jobs/bulk", bulk | {"expect": 2})["errors"] == {}
 
     assert "canceling/why" in http.all("jobs/bulk/events?", "events", "kind", "message")
+    replaced = {"action": "delete", "ids": ["bulk"], "uids": [http("GET", "jobs/bulk")["uid"] + 1]}
+    assert list(http("POST", "jobs/bulk", replaced)["errors"]) == ["bulk"]
     assert list(http("POST", "jobs/bulk", {"action": "delete", "ids": ["bulk", "none"]})["errors"]) == ["none"]
 
 

@@ -166,6 +166,7 @@ class Client(Connection):
         function: str = "",
         schedule: str = "",
         search: str = "",
+        error: str = "",
         submitted_after_ms: int = 0,
         submitted_before_ms: int = 0,
         before_uid: int = 0,
@@ -181,6 +182,7 @@ class Client(Connection):
             function: Only list the calls of this function: "shop/f" for an app, "module:f", "module.f", or "f".
             schedule: Only list the runs of this schedule.
             search: Only list jobs whose id contains this text.
+            error: Only list jobs whose error contains this text, in any case.
             submitted_after_ms: Only list jobs that were submitted after this time.
             submitted_before_ms: Only list jobs that were submitted before this time.
             before_uid: To get the next page, pass the `next` attribute of the previous page.
@@ -194,6 +196,7 @@ class Client(Connection):
             function=function,
             schedule=schedule,
             q=search,
+            error=error,
             submitted_after_ms=submitted_after_ms,
             submitted_before_ms=submitted_before_ms,
         )

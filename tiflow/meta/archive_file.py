@@ -139,6 +139,15 @@ class ArchiveFile:
         with self._transaction() as connection:
             return [uid for (uid,) in connection.execute(query, [after, limit])]
 
+    def uids_submitted(self, after_ms: Millis, before_ms: Millis) -> tuple[int, int]:
+        """Return a lowest and a highest uid that enclose the jobs that were submitted between two times, and some
+        others; (0, 0) if there are no such jobs. A time of 0 sets no limit."""
+        query = "SELECT min(lowest_uid), max(highest_uid) FROM periods WHERE number BETWEEN ? AND ?"
+        numbers = [at_ms // archive_schema.PERIOD_MS for at_ms in (after_ms, before_ms or 1 << 53)]
+        with self._transaction() as connection:
+            lowest, highest = connection.execute(query, numbers).fetchone()
+        return lowest or 0, highest or 0
+
     def blobs(self, ended_after_ms: Millis) -> list[tuple[Key, Use, Millis]]:
         """Return the blobs of all archived jobs, except the spare blobs of jobs that ended by `ended_after_ms`.
 

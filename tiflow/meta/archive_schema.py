@@ -4,6 +4,7 @@ import sqlite3
 from typing import Final
 
 VERSION: Final = 1  #: stored as the `user_version` of the file, which is 0 in a new file
+PERIOD_MS: Final = 600_000
 
 _STATEMENTS: Final = (
     """CREATE TABLE jobs (
@@ -32,6 +33,13 @@ _STATEMENTS: Final = (
     "CREATE INDEX jobs_by_code ON jobs (code)",
     "CREATE INDEX jobs_by_expiry ON jobs (kept_until_ms, state, ended_at_ms)",
     "CREATE INDEX jobs_by_project ON jobs (project, state, ended_at_ms)",
+    # The range of the uids that were submitted in each period of PERIOD_MS, so that a search by time can skip all
+    # other jobs. Uids alone would not do, because clocks can go back. Rows stay when their jobs are removed.
+    "CREATE TABLE periods (number INTEGER PRIMARY KEY, lowest_uid INTEGER NOT NULL, highest_uid INTEGER NOT NULL)",
+    f"""CREATE TRIGGER extend_period AFTER INSERT ON jobs BEGIN
+        INSERT INTO periods VALUES (new.submitted_at_ms / {PERIOD_MS}, new.uid, new.uid) ON CONFLICT (number)
+        DO UPDATE SET lowest_uid = min(lowest_uid, new.uid), highest_uid = max(highest_uid, new.uid);
+    END""",
     """CREATE TABLE job_archives (
         uid INTEGER NOT NULL,
         part INTEGER NOT NULL,

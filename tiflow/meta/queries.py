@@ -168,6 +168,9 @@ def _conditions(wanted: JobFilter) -> Iterator[Condition]:
             yield "instr(id, ?) > 0", [as_ascii(part)]
     if name := re.split("[/:.]", wanted.function)[-1]:
         yield "instr(info, ?) > 0", [name.encode()]
+    if part := max(re.split("[^ -~]", wanted.error.lower()), key=len):  # SQLite knows only the case of ASCII letters
+        # MySQL does not change the case of binary data. In both databases, this type makes text of any bytes.
+        yield "instr(lower(CAST(info AS CHAR ASCII)), ?) > 0", [part]
     if wanted.submitted_after_ms:
         yield "submitted_at_ms > ?", [wanted.submitted_after_ms]
     if wanted.submitted_before_ms:

@@ -157,7 +157,7 @@ class JobInfo(Struct, frozen=True):
     ended_at_ms: Millis | None = None  #: time at which the job ended; None until then
     #: reasons why tasks are waiting. Lists of jobs give at most one reason, and only if no task is running
     waiting: tuple[str, ...] = ()
-    error: str = ""  #: why the job failed early. `Job.info` also reports the error of the first failed task here
+    error: str = ""  #: why the job failed early. `Job.info` and lists add the error of the first failed task
     revision: int = 0  #: a number that changes whenever the job changes; a later number is not always higher
     result_rows: int = 0  #: a number above the `EndedTasks.row` of all task completions that have been recorded
     spec: JobSpec | None = None  #: description of the job without its items; None unless requested

@@ -90,7 +90,7 @@ ROUTES = (
     RestRoute("POST", "jobs", "Submit a job", jobs.submit_job, engine.JobResponse, jobs.DryRun,
               (JobFile, engine.EngineJob), errors=(404, 409, 429), takes_key=True, converts_body=True,
               ignored=engine.TENANT_FIELDS),
-    RestRoute("POST", "jobs/bulk", "Cancel, pause, resume, retry, upgrade or delete up to 1,000 jobs",
+    RestRoute("POST", "jobs/bulk", "Cancel, pause, resume, retry, upgrade or delete many jobs",
               bulk.change_jobs, bulk.BulkResult, jobs.DryRun, bulk.Bulk, (409,)),
     RestRoute("GET", "jobs/{id}", "Get a job, or wait for it", jobs.get_job, engine.JobResponse, jobs.JobQuery,
               ignored=engine.TENANT_FIELDS),

@@ -534,7 +534,7 @@ def replacing():
     old = app.client.schedules.trigger(f"{app.name}.replacing")
     wait_for_steps(old, 2)
     new = app.client.schedules.trigger(f"{app.name}.replacing")
-    assert old.info().state == "running"
+    assert old.info().state in ("running", "waiting")
     old.cancel()
     assert f"waits for job {old.id} to stop" in new.info().explanations[0].reason
     old.signal("undo")

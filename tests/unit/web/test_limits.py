@@ -90,17 +90,19 @@ def test_secrets_within_strings_are_masked(text: str, secret: str):
 async def test_a_slow_bulk_action_tells_what_it_has_done(monkeypatch: pytest.MonkeyPatch):
     timeout = asyncio.timeout(None)
 
-    async def ask(request: Any, by: str) -> None:
+    async def ask(request: Any, by: str) -> Any:
         if request.id == "slow":
             timeout.reschedule(0)  # it expires now
             await asyncio.Future()
+        return SimpleNamespace(state="succeeded" if request.id == "ended" else "canceled")
 
     monkeypatch.setattr(bulk, "AT_ONCE", 1)
     monkeypatch.setattr(asyncio, "timeout_at", lambda _: timeout)
-    body = bulk.Bulk(action="cancel", ids=("done", "slow", "left"))
+    body = bulk.Bulk(action="cancel", ids=("done", "ended", "slow", "left"))
 
     errors = (await bulk.change_jobs(call_of(DryRun(), body, ask=ask))).errors
 
+    assert "had already succeeded" in errors.pop("ended").message
     assert {id: one.code for id, one in errors.items()} == {"slow": "DEADLINE_EXCEEDED", "left": "UNAVAILABLE"}
 
 

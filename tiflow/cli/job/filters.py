@@ -52,6 +52,7 @@ _OPTIONS = (
         "--schedule", type=SCHEDULE, metavar="NAME", callback=_not_empty, help="Only runs of this schedule."
     ),
     click.option("--search", metavar="TEXT", callback=_not_empty, help="Only jobs whose id contains this text."),
+    click.option("--error", metavar="TEXT", callback=_not_empty, help="Only jobs whose error contains this text."),
     click.option(
         "--since",
         metavar="TIME",
@@ -88,6 +89,7 @@ def list_arguments(filters: dict[str, Any]) -> dict[str, Any]:
         "function": filters["function"] or "",
         "schedule": filters["schedule"] or "",
         "search": filters["search"] or "",
+        "error": filters["error"] or "",
         "submitted_after_ms": _time_ms(filters["since"], "--since"),
         "submitted_before_ms": _time_ms(filters["until"], "--until"),
     }

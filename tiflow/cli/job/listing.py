@@ -103,8 +103,11 @@ def print_jobs(jobs: Sequence[JobInfo], *, with_project: bool = False) -> None:
         "LABELS": lambda job: ",".join(map("=".join, job.labels.items())) or "-",
         "WAITS FOR": _waits_for,
         "CALL": lambda job: long_cell(job.call),
+        "ERROR": lambda job: long_cell(job.error),
     }
     wide = {"UID", "TYPE", "STARTED", "ENDED", "LABELS"} | (set() if with_project else {"PROJECT"})
+    if not any(job.error for job in jobs):
+        wide.add("ERROR")
     print_table(list(columns), ([cell(job) for cell in columns.values()] for job in jobs), wide)
 
 

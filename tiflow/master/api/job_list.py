@@ -13,7 +13,7 @@ from tiflow.daemon.pacing import in_slices
 from tiflow.errors import Unavailable
 from tiflow.master.archive.archive import Archive
 from tiflow.master.context import Context
-from tiflow.master.views.jobs import archived_info, job_function, job_info, job_state, job_type, with_arguments
+from tiflow.master.views.jobs import archived_info, job_function, job_info, job_state, job_type, listed_info
 from tiflow.master.views.tasks import LIST_MAX
 from tiflow.master.work import payloads
 from tiflow.meta.queries import MirrorReader
@@ -76,6 +76,9 @@ class _JobSearch:
     def __init__(self, context: Context, wanted: JobFilter, limit: int) -> None:
         self._context, self._wanted, self._limit = context, wanted, limit
         self._matches, self._states = wanted.matcher(), set(wanted.state or STATES)
+        self._error = wanted.error.lower()
+        if self._error:
+            self._states.discard("succeeded")  # the other states have far fewer jobs to search
         self.ended_states = tuple(name for name in self._states if name in ENDED)
 
     async def in_state(self, before_uid: int) -> JobPage:
@@ -83,17 +86,32 @@ class _JobSearch:
 
     async def with_archived(self, page: JobPage, archive: "Archive | Mirror", before_uid: int) -> JobPage:
         """Add the archived or expired jobs that belong on a page. Raises Unavailable."""
+        wanted, after_uid = self._wanted, 0
+        if isinstance(archive, Archive) and (wanted.submitted_after_ms or wanted.submitted_before_ms):
+            lowest, highest = await archive.uids_submitted(wanted.submitted_after_ms, wanted.submitted_before_ms)
+            after_uid = max(0, lowest - 1)
+            before_uid = min(before_uid or highest + 1, highest + 1)
+        # Each state is read through its index, so that the jobs in other states do not use up the search.
+        for state in self.ended_states if len(self.ended_states) < len(ENDED) else ("",):
+            page = await self._with_range(page, archive, state, after_uid, before_uid)
+        return page
+
+    async def _with_range(
+        self, page: JobPage, archive: "Archive | Mirror", indexed: str, after_uid: int, before_uid: int
+    ) -> JobPage:
+        """Add the jobs between two uids that are in the state `indexed`, or in any state if that is ""."""
         wanted, size = self._wanted, min(self._limit, QUERY_ROWS_MAX)
-        indexed = self.ended_states[0] if len(self.ended_states) == 1 else ""
-        if not wanted.has_only_states or 1 < len(self.ended_states) < len(ENDED):
+        if not wanted.has_only_states:
             size = QUERY_ROWS_MAX
             last = await archive.read(
                 partial(MirrorReader.nth_uid, count=SEARCHED_MAX, state=indexed, before_uid=before_uid)
             )
-            if last > page.next:
+            if last > max(page.next, after_uid):
                 page = JobPage(tuple(job for job in page.jobs if job.uid >= last), last)
         query = partial(MirrorReader.list_jobs, limit=size, state=indexed, like=wanted)
-        while rows := await archive.read(partial(query, before_uid=before_uid, after_uid=max(0, page.next - 1))):
+        while rows := await archive.read(
+            partial(query, before_uid=before_uid, after_uid=max(after_uid, page.next - 1))
+        ):
             known = {job.uid for job in page.jobs}  # a job may move in either direction between the reads
             found = filter(None, (self._archived(row) for row in rows if row.uid not in known))
             jobs = merge(page.jobs, found, key=attrgetter("uid"), reverse=True)
@@ -135,11 +153,12 @@ class _JobSearch:
         function = job_function(job, task, labels)
         if not self._matches(request.id, job_type(job, task), request.project, labels, job.submitted_at_ms, function):
             return None
-        return with_arguments(state, job, job_info(state, job))
+        info = listed_info(state, job, job_info(state, job))
+        return info if self._error in info.error.lower() else None
 
     def _archived(self, row: JobRow) -> JobInfo | None:
         if row.uid in self._context.state.calls:
             return self._current(row.uid)
         job = archived_info(row)
         matches = self._matches(job.id, job.type, job.project, job.labels, job.submitted_at_ms, job.function)
-        return job if matches else None
+        return job if matches and self._error in job.error.lower() else None

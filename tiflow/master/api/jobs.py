@@ -149,10 +149,9 @@ class JobService:
     async def get_job(self, request: api.GetJob, caller: Caller) -> JobInfo:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         self._context.record_wait(request.waiter, job.uid)
-        info = with_outcome(state, job, views.with_arguments(state, job, job_info(state, job)))
+        info = with_outcome(state, job, views.listed_info(state, job, job_info(state, job)))
         info = replace(
             shown_job(with_previews(state, job, info), caller.principal),
-            error=views.full_error(state, job),
             progress=self._context.progress_of(job.uid),
             data_bytes=views.data_bytes(state, job),
         )

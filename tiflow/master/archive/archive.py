@@ -151,6 +151,10 @@ class Archive:
         """Run a query on the archive of the masters. Raises Unavailable."""
         return await self._copy.read(lambda file: work(file.history))
 
+    async def uids_submitted(self, after_ms: Millis, before_ms: Millis) -> tuple[int, int]:
+        """See `ArchiveFile.uids_submitted`. Raises Unavailable."""
+        return await self._copy.read(lambda file: file.uids_submitted(after_ms, before_ms))
+
     async def with_id(self, job_id: str) -> Call | None:
         """Return the archived job that has this id. The id of an expired job is free again. Raises Unavailable."""
         found = await self._from_archive(job_id, 0)

@@ -67,6 +67,8 @@ class JobIndex:
         #: By project, state, and whether the jobs sleep. "pausing" counts as "paused", because it depends on other
         #: rows. No set is empty.
         self._uids: dict[tuple[str, str, bool], SortedSet[int]] = {}
+        #: The state under which each suspended workflow is indexed. That state depends on the calls that it owns.
+        self._suspended: dict[int, str] = {}
         self._notifications: set[int] = set()
         self._notification_counts = Counter[tuple[str, str]]()  #: by project and state
         self._delayed_items = Counter[str]()  #: by project
@@ -77,16 +79,21 @@ class JobIndex:
 
     def _note(self, applied: Applied) -> None:
         changed, changes = self._changed, applied.changes.get("calls", ())
+        owners = []
         for uid, old, new in changes:
             row = old if new is None else new
+            if row.owner in self._suspended:
+                owners.append(row.owner)
             if row.request.id:
                 changed.setdefault(uid, old)
                 if row.failed_revision and new is not None:
                     self.failed.note(self._machine.state, new)
+        for uid in owners:  # an owner whose own row has changed is noted already
+            changed.setdefault(uid, self._machine.state.calls.get(uid))
         if applied.archive:
             self.failed.forget_deleted(applied.archive)
         # The jobs of a snapshot are left to `catch_up`, so that they do not delay the replay of the log.
-        if SLICE_JOBS <= len(changed) <= SLICE_JOBS + len(changes):
+        if SLICE_JOBS <= len(changed) <= SLICE_JOBS + len(changes) + len(owners):
             self._index()
 
     async def catch_up(self) -> None:
@@ -108,11 +115,15 @@ class JobIndex:
             self._changed.clear()  # an empty dict keeps its memory
 
     def _count(self, job: Call, sign: int) -> None:
-        """Add or remove a job. What is counted must depend only on its row, so that the same is removed later."""
+        """Add or remove a job. What is counted must follow from its row or be remembered, to be removed later."""
         state, request = self._machine.state, job.request
         name = job_state(state, job)
         if name == "pausing":
             name = "paused"
+        if job.phase is Phase.SUSPENDED and sign > 0:
+            self._suspended[job.uid] = name
+        elif job.phase is Phase.SUSPENDED:
+            name = self._suspended.pop(job.uid)
         key = (request.project, name, job.phase is Phase.DELAYED or job.phase is Phase.SUSPENDED)
         uids = self._uids.get(key)
         if uids is None:

@@ -104,9 +104,13 @@ def job_info(state: State, job: Call) -> JobInfo:
     )
 
 
-def with_arguments(state: State, job: Call, info: JobInfo) -> JobInfo:
-    """Add the arguments to the view of a job. Views lack them by default, because viewers must not see them."""
-    return replace(info, arguments=payloads.preview_of(state, job))
+def listed_info(state: State, job: Call, info: JobInfo) -> JobInfo:
+    """Add the arguments and the error of the first failed task to the result of `job_info`.
+
+    Views lack the arguments by default, because viewers must not see them.
+    """
+    error = "" if job.phase is Phase.SUCCEEDED else full_error(state, job)
+    return replace(info, arguments=payloads.preview_of(state, job), error=error)
 
 
 def job_state(state: State, job: Call) -> str:
@@ -121,6 +125,8 @@ def job_state(state: State, job: Call) -> str:
         return "pausing"
     if job.is_paused:
         return "paused"
+    if job.phase is Phase.SUSPENDED and not (state.index.owned_calls[job.uid] or state.index.open_children[job.uid]):
+        return "waiting"  # for a signal, a timer or another job, while none of its own steps is at work
     if job.started_at_ms:
         return "running"
     return "waiting"
@@ -350,9 +356,8 @@ class _PackedCounts(TaskCounts, frozen=True, omit_defaults=True):
 
 def pack_info(state: State, job: Call, info: JobInfo) -> bytes:
     """Return `JobRow.info`, given the result of `job_info`. Empty fields are left out, which halves its size."""
-    packed, tasks = _PackedInfo(*astuple(info)), _PackedCounts(*astuple(info.tasks))
-    arguments = payloads.preview_of(state, job)
-    return msgpack.encode(replace(packed, tasks=tasks, arguments=arguments))
+    packed = _PackedInfo(*astuple(listed_info(state, job, info)))
+    return msgpack.encode(replace(packed, tasks=_PackedCounts(*astuple(info.tasks))))
 
 
 def archived_info(row: JobRow) -> JobInfo:

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import repeat
 from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct
@@ -11,21 +12,24 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, T
 from tiflow.rpc import api
 from tiflow.spec.cron import runs_by_time
 from tiflow.views.job_filter import JobFilter
+from tiflow.views.records import JobInfo
 from tiflow.web.engine import JobError
 from tiflow.web.handlers.jobs import find_jobs
 from tiflow.web.route import ANSWER_S_MAX, PAGE_SIZE_MAX, Parameters, RouteRequest
 
-JOBS_MAX, PAGES_MAX, AT_ONCE = 1_000, 100, 20
+JOBS_MAX, MATCHES_MAX, PAGES_MAX, AT_ONCE = 1_000, 10_000, 100, 20
 BULK_S_MAX = ANSWER_S_MAX - 5  #: after this time, the handler responds with what it has done so far
 _ORDERS: dict[str, Any] = {"pause": api.PauseJob, "resume": api.ResumeJob}
 
 
 class Bulk(Parameters, frozen=True):
     """An action for the jobs with these `ids`, or for the jobs that match `filter`. With a filter, `expect` must
-    equal the number of matching jobs."""
+    equal the number of matching jobs. To change exactly the jobs that a dry run has found, pass their `ids` and
+    `uids` in the same order, in one request or in several."""
 
     action: Literal["cancel", "pause", "resume", "retry", "upgrade", "delete"]
     ids: Annotated[tuple[str, ...], Meta(max_length=JOBS_MAX)] = ()
+    uids: Annotated[tuple[api.Count, ...], Meta(max_length=JOBS_MAX)] = ()
     filter: JobFilter | None = None
     expect: api.Count | None = None
     reason: api.Text = ""
@@ -34,9 +38,12 @@ class Bulk(Parameters, frozen=True):
 
 
 class BulkResult(Struct, frozen=True):
-    """The `ids` of all selected jobs, and the `errors`, by job id, for the jobs where the action failed."""
+    """The `ids` and `uids` of all selected jobs, in the order in which they are changed, and the `errors`, by job
+    id, for the jobs where the action failed. `running` counts the running tasks of the jobs that match a filter."""
 
     ids: list[str]
+    uids: list[int]
+    running: int
     errors: dict[str, JobError]
 
 
@@ -53,19 +60,25 @@ async def change_jobs(call: RouteRequest) -> BulkResult:
         )
     if bulk.filter is not None and bulk.expect is None and not call.query.dry_run:
         raise InvalidArgument("expect: is missing; count the jobs with ?dry_run=true, and pass their number")
-    if bulk.filter is None:
-        jobs = [(id, 0) for id in dict.fromkeys(bulk.ids)]
-    else:
-        jobs = await _matching_jobs(call, bulk.filter)
-    result = BulkResult([id for id, _ in jobs], {})
+    if bulk.uids and len(bulk.uids) != len(bulk.ids):
+        raise InvalidArgument(f"uids: has {len(bulk.uids)} values for {len(bulk.ids)} ids; pass one for each id")
+    jobs = list(dict.fromkeys(zip(bulk.ids, bulk.uids or repeat(0), strict=False)))
+    matches = []
+    if bulk.filter is not None:
+        matches = await _matching_jobs(call, bulk.filter)
+        # An expired job may share its id with a newer job that does not match. The oldest job is changed first, so
+        # that a workflow is canceled before it sees the cancellation of its children.
+        jobs = [(job.id, job.uid) for job in reversed(matches)]
+    runs: dict[str, int] = {}
+    if bulk.action == "retry":
+        newest = dict(jobs)  # of the jobs with one id, only the newest can be retried
+        runs = {id: newest[id] for id in runs_by_time(newest)}
+        jobs = list((runs | newest).items())
+    result = BulkResult([id for id, _ in jobs], [uid for _, uid in jobs], sum(job.running for job in matches), {})
     if bulk.expect not in (None, len(result.ids)):
         raise FailedPrecondition(
             f"expect = {bulk.expect}: there are {len(result.ids)} such jobs; nothing has changed"
         )
-    runs: dict[str, int] = {}
-    if bulk.action == "retry":
-        uids = dict(reversed(jobs))  # of the jobs with one id, only the newest can be retried
-        runs = {id: uids[id] for id in runs_by_time(uids)}
     runs_left, others_left = iter(runs.items()), (job for job in jobs if job[0] not in runs)
     errors: dict[tuple[str, int], JobError] = {}
 
@@ -84,7 +97,9 @@ async def change_jobs(call: RouteRequest) -> BulkResult:
                 request = _ORDERS[bulk.action](id, bulk.reason, uid)
             errors[id, uid] = JobError(OutcomeUnknown.code, f"no answer in time; {_remedy(bulk, uid)}")
             try:
-                await call.ask(request)
+                reply = await call.ask(request)
+                if bulk.action == "cancel" and reply.state in ("succeeded", "failed"):
+                    raise FailedPrecondition(f"job {id} had already {reply.state}, so nothing has changed")
                 del errors[id, uid]
             except TiflowError as error:
                 errors[id, uid] = JobError(error.code, str(error))
@@ -107,18 +122,17 @@ def _remedy(bulk: Bulk, uid: int) -> str:
     return "check that the job still exists before you repeat the deletion"
 
 
-async def _matching_jobs(call: RouteRequest, wanted: JobFilter) -> list[tuple[str, int]]:
-    """Return ids together with uids, because an expired job may share its id with a newer job that does not match."""
-    jobs: list[tuple[str, int]] = []
+async def _matching_jobs(call: RouteRequest, wanted: JobFilter) -> list[JobInfo]:
+    jobs: list[JobInfo] = []
     before_uid = 0
     for _ in range(PAGES_MAX):
         page = await find_jobs(call, wanted, before_uid, PAGE_SIZE_MAX)
         if page.warning:
             raise Unavailable(page.warning)
-        jobs += [(job.id, job.uid) for job in page.jobs]
-        if len(jobs) > JOBS_MAX:
-            raise InvalidArgument(f"filter: matches more than {JOBS_MAX} jobs; narrow it, for example by time")
+        jobs += page.jobs
+        if len(jobs) > MATCHES_MAX:
+            raise InvalidArgument(f"filter: matches more than {MATCHES_MAX:,} jobs; narrow it, for example by time")
         before_uid = page.next
         if not before_uid:
             return jobs
-    raise InvalidArgument(f"filter: would search more than {PAGES_MAX * PAGE_SIZE_MAX} jobs; add a state, or use ids")
+    raise InvalidArgument("filter: would search too many jobs; add a state or a time, or use ids")

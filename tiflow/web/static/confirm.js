@@ -81,6 +81,18 @@ export function confirm(question) {
   dialog.value = html`<${Confirm} key=${key} requestKey=${key} ...${question} />`;
 }
 
+/** Show a dialog that asks nothing, and return it. */
+export function inform(title, content) {
+  dialog.value = html`<${Modal} key=${title} label=${title}>
+    <form method="dialog" onSubmit=${() => (dialog.value = null)}>
+      <h2>${title}</h2>
+      ${content}
+      <div class="actions"><button class="button">Close</button></div>
+    </form>
+  <//>`;
+  return dialog.value;
+}
+
 /** `needs` is a role. `of` names the object for screen readers, where each row has the same button. */
 export const Action = ({ needs, text, of = "", onClick }) =>
   hasRole(needs) &&

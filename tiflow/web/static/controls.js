@@ -20,10 +20,11 @@ export const Chips = ({ name, label, options, keepsPage = false }) =>
     ${options.map((option) => html`<${Chip} key=${option[0]} ...${{ name, option, keepsPage }} />`)}
   </nav>`;
 
-/** An option is [value, text]. `also` has further parameters that a change sets. */
+/** An option is [value, text, parameters]. A change sets the parameters of its option, and those in `also`. */
 export function Select({ name, label, options, value = route.value.query[name] ?? "", also = {} }) {
   const all = options.some(([one]) => one === value) ? options : [...options, [value, value]];
-  const onChange = (event) => setQuery({ ...FIRST_PAGE, ...also, [name]: event.target.value });
+  const onChange = ({ target }) =>
+    setQuery({ ...FIRST_PAGE, ...also, ...all[target.selectedIndex][2], [name]: target.value });
   return html`<select aria-label=${label} value=${value} onChange=${onChange}>
     ${all.map(([one, text = one]) => html`<option value=${one}>${text}</option>`)}
   </select>`;

@@ -186,7 +186,7 @@ export function Loading() {
     const timer = setTimeout(() => setSeconds(seconds + 1), 1000);
     return () => clearTimeout(timer);
   });
-  return html`<p class="loading" aria-busy="true">${seconds > 0 && `Waiting for the master: ${seconds} s`}</p>`;
+  return html`<p class="loading" aria-busy="true">${seconds ? `Waiting for the master: ${seconds} s` : "Loading…"}</p>`;
 }
 
 /** Show an answer of `useData`, or why there is none. If no master answers at all, the banner says so. */

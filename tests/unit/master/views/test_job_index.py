@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from tests.unit.master.views.support import Viewed
+from tests.unit.sched.runs import Run
 from tiflow.master.views import job_index
 from tiflow.master.views.job_index import JobIndex, Shape
 from tiflow.sched.actions import archive, jobs, retries
@@ -43,6 +44,30 @@ async def test_the_index_equals_a_scan_of_the_jobs(monkeypatch: pytest.MonkeyPat
         assert index.newest(["default"], ["failed"], 0, 99) == [info.uid for info in infos if info.state == "failed"]
         due = [info for info in infos if not cluster[info.uid].start_at_ms]
         assert index.tasks_due()["default"] == sum(info.tasks.waiting for info in due)
+
+
+def test_a_suspended_workflow_is_waiting_once_none_of_its_steps_is_at_work():
+    cluster = Viewed()
+    index = JobIndex(cluster.machine)
+    cluster.join(slots=2)
+    run = Run.start(cluster, cluster.function("w", is_workflow=True))
+
+    def listed_as() -> str:
+        state = cluster.info(run.uid).state
+        assert (index.counts(), index.newest((), [state], 0, 9)) == ({state: 1}, [run.uid])
+        return state
+
+    step = run.call(1, cluster.function())
+    run.listen(2)
+    run.suspend(2)
+    assert listed_as() == "running"
+    cluster.report(step, Code.SUCCEEDED)  # this leaves the row of the workflow as it is
+    assert listed_as() == "waiting"
+    run.signal(b"\x01")
+    assert listed_as() == "running"
+    run.sleep(3, 60_000)
+    run.suspend(3)
+    assert listed_as() == "waiting"
 
 
 def test_the_waiting_calls_of_an_app_are_counted_by_their_arguments():

@@ -1,21 +1,29 @@
 // The changes of jobs.
-import { html } from "../vendor/preact.js";
+import { html, signal } from "../vendor/preact.js";
 import { get, pathOf, send } from "../api.js";
-import { Action, TYPED_FROM, confirm } from "../confirm.js";
-import { number, plural, sum } from "../format.js";
+import { Action, TYPED_FROM, confirm, inform } from "../confirm.js";
+import { capital, number, plural, sum } from "../format.js";
 import { href, route, setQuery } from "../route.js";
-import { isWorkflow } from "../ui.js";
+import { Loading, Meter, dialog, isWorkflow } from "../ui.js";
 
 const NAMES_MAX = 10;
+const BATCH = 100;
+export const RETRY = {
+  verb: "Retry",
+  done: "Retried",
+  states: ["failed", "canceled"],
+  effect: "Tasks and steps that succeeded do not run again. Functions of an app run with its current version.",
+};
+const CANCEL = {
+  verb: "Cancel",
+  done: "Canceled",
+  states: ["waiting", "running", "paused", "pausing"],
+  effect: "Running tasks will be stopped, and waiting tasks will not start.",
+};
 const ORDERS = [
   { verb: "Pause", done: "Paused", states: ["waiting", "running"], effect: "No new tasks will start." },
   { verb: "Resume", done: "Resumed", states: ["paused", "pausing"], effect: "Waiting tasks may start again." },
-  {
-    verb: "Cancel",
-    done: "Canceled",
-    states: ["waiting", "running", "paused", "pausing"],
-    effect: "Running tasks will be stopped, and waiting tasks will not start.",
-  },
+  CANCEL,
   {
     verb: "Delete",
     done: "Deleted",
@@ -37,59 +45,132 @@ async function unchanged(jobs, states) {
 
 function listNames(ids) {
   const names = ids.slice(0, NAMES_MAX).join(", ");
-  return ids.length > NAMES_MAX ? `${names} and ${ids.length - NAMES_MAX} more` : names;
+  return ids.length > NAMES_MAX ? `${names} and ${number(ids.length - NAMES_MAX)} more` : names;
 }
 
-/** Throws the first error if some of the jobs were not changed. */
-async function sendBulk({ verb, done, ids, reason }) {
-  const answer = await send("POST", "jobs/bulk", { action: verb.toLowerCase(), ids, reason });
-  const errors = Object.entries(answer.errors);
-  if (!errors.length) return;
-  const [id, { message }] = errors[0];
-  throw new Error(`${done} ${ids.length - errors.length} of ${ids.length}. ${id}: ${message}`);
+const Refusal = ({ id, message }) => html`<li><a href=${href("jobs", id)}>${id}</a>: ${message}</li>`;
+
+/**
+ * Change jobs in their order, until all are done or the user closes the dialog. List those that were refused.
+ * @param {{id: string, uid?: number}[]} jobs
+ * @returns {Promise<number>} The number of jobs that were changed.
+ */
+export async function changeJobs({ verb, done }, jobs, reason = "", progress = signal(0)) {
+  const [own, refusals] = [dialog.value, []];
+  let sent = 0;
+  let outage = "";
+  while (sent < jobs.length && dialog.value === own && !outage) {
+    const batch = jobs.slice(sent, sent + BATCH);
+    const [ids, uids] = [batch.map((job) => job.id), batch.map((job) => job.uid ?? 0)];
+    try {
+      const { errors } = await send("POST", "jobs/bulk", { action: verb.toLowerCase(), ids, uids, reason });
+      refusals.push(...Object.entries(errors).map(([id, { message }]) => ({ id, message })));
+      progress.value = sent += batch.length;
+    } catch (error) {
+      if (!sent) throw error;
+      outage = `Stopped with ${plural(jobs.length - sent, "job")} left: ${error.message}.`;
+    }
+  }
+  const count = sent - refusals.length;
+  if (refusals.length || outage) {
+    inform(
+      `${done} ${number(count)} of ${plural(jobs.length, "job")}`,
+      html`<p>${outage} ${refusals.length > 0 && `${plural(refusals.length, "job")} could not be ${done.toLowerCase()}`}</p>
+        <ul class="refusals">${refusals.map((one) => html`<${Refusal} ...${one} />`)}</ul>`,
+    );
+  }
+  return count;
 }
 
-function order({ verb, done, effect, states }, jobs, isList) {
-  const total = sum(jobs, (job) => job.tasks.total);
-  const running = sum(jobs, (job) => job.tasks.running);
-  const ids = jobs.map((job) => job.id);
-  const what = ids.length > 1 ? plural(ids.length, "job") : ids[0];
+/** `find` returns the jobs that fit the question now. Of these, only those that the user has confirmed are changed. */
+function ask(order, { jobs, running }, details, find, isList = true) {
+  const { verb, done, effect } = order;
+  const what = jobs.length > 1 ? plural(jobs.length, "job") : jobs[0].id;
+  const progress = signal(null);
   confirm({
     title: `${verb} ${what}?`,
-    text: `${listNames(ids)}: ${plural(total, "task")}, ${number(running)} running. ${effect}`,
-    verb: `${verb} ${ids.length > 1 ? "jobs" : "job"}`,
+    text: `${details} ${effect}`,
+    verb: `${verb} ${jobs.length > 1 ? "jobs" : "job"}`,
     isDangerous: verb === "Cancel" || verb === "Delete",
     stops: () => (verb === "Cancel" ? running : 0),
-    fields: verb === "Delete" ? [] : [{ label: "Reason (optional)", name: "reason", maxlength: 200 }],
+    fields:
+      verb === "Delete" || verb === "Retry" ? [] : [{ label: "Reason (optional)", name: "reason", maxlength: 200 }],
+    form: () =>
+      progress.value !== null &&
+      html`<${Meter} parts=${{ run: progress.value }} total=${jobs.length}>${number(progress.value)} of ${what}<//>`,
     async run({ reason }) {
-      const left = await unchanged(jobs, states);
-      const runningNow = sum(left, (job) => job.tasks.running);
-      if (verb === "Cancel" && runningNow > (running > TYPED_FROM ? 2 * running : TYPED_FROM)) {
+      const own = dialog.value;
+      if (jobs.length > 1) progress.value = 0;
+      const now = await find();
+      if (dialog.value !== own) return "Nothing was changed";
+      if (verb === "Cancel" && now.running > (running > TYPED_FROM ? 2 * running : TYPED_FROM)) {
         throw new Error(
-          `nothing was done: ${number(runningNow)} tasks are now running; close this dialog and try again`,
+          `nothing was done: ${number(now.running)} tasks are now running; close this dialog and try again`,
         );
       }
       if (verb === "Delete" && !isList) {
         await send("DELETE", pathOf("jobs", what));
         location.hash = href("jobs");
-      } else {
-        await sendBulk({ verb, done, ids: left.map((job) => job.id), reason });
-        setQuery(noSelection(route.value.query));
+        return `${done} ${what}`;
       }
-      if (left.length < jobs.length) return `${done} ${left.length} of ${what}; the others changed in the meantime`;
-      return `${done} ${what}`;
+      const confirmed = new Set(jobs.map((job) => job.uid));
+      const left = now.jobs.filter((job) => confirmed.has(job.uid));
+      const count = await changeJobs(order, left, reason, progress);
+      setQuery(noSelection(route.value.query));
+      if (count === jobs.length) return `${done} ${what}`;
+      const skipped =
+        left.length < jobs.length ? `; ${number(jobs.length - left.length)} changed in the meantime` : "";
+      return `${done} ${number(count)} of ${plural(jobs.length, "job")}${skipped}`;
     },
   });
 }
+
+function askForSelected(order, jobs, isList) {
+  const oldestFirst = (some) => ({ jobs: some.toReversed(), running: sum(some, (job) => job.tasks.running) });
+  const found = oldestFirst(jobs);
+  const tasks = `${plural(
+    sum(jobs, (job) => job.tasks.total),
+    "task",
+  )}, ${number(found.running)} running`;
+  const find = async () => oldestFirst(await unchanged(jobs, order.states));
+  ask(order, found, `${listNames(jobs.map((job) => job.id))}: ${tasks}.`, find, isList);
+}
+
+/** The masters find the jobs, and put them in the order in which they must be changed. */
+async function askForMatching(order, filter) {
+  const find = async () => {
+    const body = { action: order.verb.toLowerCase(), filter };
+    const { ids, uids, running } = await send("POST", "jobs/bulk?dry_run=true", body);
+    if (!ids.length) throw new Error("no jobs match any longer");
+    return { jobs: ids.map((id, at) => ({ id, uid: uids[at] })), running };
+  };
+  const title = `${order.verb} all matching jobs`;
+  const own = inform(title, html`<${Loading} />`);
+  const found = await find().catch((error) => ({ error }));
+  if (dialog.value !== own) return;
+  if (found.error) return inform(title, html`<p class="error">${capital(found.error.message)}</p>`);
+  const names = listNames(found.jobs.map((job) => job.id));
+  ask(order, found, `All ${filter.state.join(", ")} jobs that match the filters, on all pages: ${names}.`, find);
+}
+
+/** Buttons for all jobs that match a filter. As in `tiflow job retry --all`, canceled jobs must be asked for. */
+export const OrdersForAll = ({ filter, jobs }) =>
+  [RETRY, CANCEL].map((one) => {
+    const usual = one === RETRY ? ["failed"] : one.states;
+    const state = filter.state?.filter((name) => one.states.includes(name)) ?? usual;
+    const onClick = () => askForMatching(one, { ...filter, state });
+    const applies = jobs.some((job) => state.includes(job.state));
+    return applies && html`<${Action} needs="submitter" text="${one.verb} all" onClick=${onClick} />`;
+  });
 
 /** The token of a page is valid only with the filter `until` that it was made with. */
 export const noSelection = (query) => ({ selected: "", ...(query.until && { until: "", page: "" }) });
 
 /** A button for each order that applies to some of the jobs. */
 export const Orders = ({ jobs, isList = false }) =>
-  ORDERS.map((one) => {
+  (isList ? [RETRY, ...ORDERS] : ORDERS).map((one) => {
     const affected = jobs.filter((job) => one.states.includes(job.state));
-    const onClick = () => order(one, affected, isList);
+    const onClick = () => askForSelected(one, affected, isList);
     return affected.length > 0 && html`<${Action} needs="submitter" text=${one.verb} onClick=${onClick} />`;
   });
 

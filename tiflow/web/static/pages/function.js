@@ -1,42 +1,28 @@
 // A function of an app: is it keeping up, why does it fail, and how do I start it?
-import { html, useState } from "../vendor/preact.js";
-import { pathOf, send, useData } from "../api.js";
+import { html } from "../vendor/preact.js";
+import { pathOf, useData } from "../api.js";
 import { LIVE, Rules, measured, rate } from "../app/parts.js";
 import { start } from "../app/start.js";
 import { TimeChart } from "../chart.js";
 import { Action, confirm } from "../confirm.js";
 import { Chips } from "../controls.js";
 import { capital, duration, number, percent, plural, timeOfDay } from "../format.js";
+import { RETRY, changeJobs } from "../job/actions.js";
 import { href, withQuery } from "../route.js";
 import { Empty, Heading, Note, Section, Stat, State, Table, Time, loaded, useStyle } from "../ui.js";
 import { JOB_COLUMNS } from "./overview.js";
 
-const REFUSALS_MAX = 20;
-
-function retry({ retry_ids: ids, retry_note, message }, setRefusals) {
+function retry({ retry_ids: ids, retry_note, message }) {
   confirm({
     title: `Retry ${plural(ids.length, "job")}?`,
     text: html`The calls that failed with <code>${message}</code> and any other unhandled failures run again with
       the current version of the app. Steps that succeeded do not run again. ${retry_note}`,
     verb: "Retry jobs",
-    async run(_, key) {
-      const { errors } = await send("POST", "jobs/bulk", { action: "retry", ids }, key);
-      const refusals = Object.entries(errors);
-      setRefusals(refusals);
-      return `Retrying ${number(ids.length - refusals.length)} of ${plural(ids.length, "job")}`;
+    async run() {
+      const jobs = ids.map((id) => ({ id }));
+      return `Retried ${number(await changeJobs(RETRY, jobs))} of ${plural(ids.length, "job")}`;
     },
   });
-}
-
-function Refusals({ refusals }) {
-  const line = ([id, { message }]) => html`<p><a href=${href("jobs", id)}>${id}</a>: ${message}</p>`;
-  return html`<div class="banner warn" role="alert">
-    <div>
-      <strong>${plural(refusals.length, "job")} could not be retried</strong>
-      ${refusals.slice(0, REFUSALS_MAX).map(line)}
-      ${refusals.length > REFUSALS_MAX && html`<p>And ${number(refusals.length - REFUSALS_MAX)} more.</p>`}
-    </div>
-  </div>`;
 }
 
 function Example({ job, message }) {
@@ -48,7 +34,7 @@ function Example({ job, message }) {
   </p>`;
 }
 
-function Failure({ error, setRefusals }) {
+function Failure({ error }) {
   const { count, message, retry_ids: ids, retry_note, examples } = error;
   const text = `Retry ${plural(ids.length, "job")}`;
   return html`<li>
@@ -58,12 +44,12 @@ function Failure({ error, setRefusals }) {
       ${examples.map((job) => html`<${Example} job=${job} message=${message} />`)}
       <${Note}>${retry_note}<//>
     </div>
-    ${ids.length > 0 && html`<${Action} needs="submitter" text=${text} onClick=${() => retry(error, setRefusals)} />`}
+    ${ids.length > 0 && html`<${Action} needs="submitter" text=${text} onClick=${() => retry(error)} />`}
   </li>`;
 }
 
-function Groups({ errors, warning, setRefusals }) {
-  const rows = errors.map((one) => html`<${Failure} key=${one.message} error=${one} setRefusals=${setRefusals} />`);
+function Groups({ errors, warning }) {
+  const rows = errors.map((one) => html`<${Failure} key=${one.message} error=${one} />`);
   const isFine = !errors.length && !warning;
   return html`${errors.length > 0 && html`<ul class="card errors failures">${rows}</ul>`}
     ${isFine && html`<p class="card padded"><${State} of="healthy">No job has failed in this function.<//></p>`}
@@ -72,11 +58,9 @@ function Groups({ errors, warning, setRefusals }) {
 
 /** Failures take longer to read than the numbers of a function, so they are read apart, and less often. */
 function Failures({ path }) {
-  const [refusals, setRefusals] = useState([]);
   const answer = useData(path, { everyMs: 10000 });
   return html`<${Section} title="Failures" aside="Calls in failed jobs, by error">
-    ${refusals.length > 0 && html`<${Refusals} refusals=${refusals} />`}
-    ${loaded(answer, (details) => html`<${Groups} ...${details} setRefusals=${setRefusals} />`)}
+    ${loaded(answer, (details) => html`<${Groups} ...${details} />`)}
   <//>`;
 }
 

@@ -1,9 +1,9 @@
 // Find a job, see which ones are stuck, and act on several.
 import { html } from "../vendor/preact.js";
 import { caller, get, hasRole, useData } from "../api.js";
-import { Chips, Field, Pager, Select, unseen } from "../controls.js";
-import { absolute, capital, now, plural, sum } from "../format.js";
-import { Orders, noSelection } from "../job/actions.js";
+import { Chips, FIRST_PAGE, Field, Pager, Select, unseen } from "../controls.js";
+import { absolute, capital, now, plural, sum, timeParts } from "../format.js";
+import { Orders, OrdersForAll, noSelection } from "../job/actions.js";
 import { countIn, here, setQuery, withQuery } from "../route.js";
 import { Empty, Heading, Note, Table, loaded } from "../ui.js";
 import { JOB_COLUMNS, NoJobs } from "./overview.js";
@@ -21,11 +21,24 @@ const STATES = new Map(
   }),
 );
 const HOURS = { "Last hour": 1, "Last 24 hours": 24, "Last 7 days": 168 };
+const HOUR_MS = 3600000;
 
-function useJobs({ state, page, q, project, type, label, schedule, since, until, ...more }) {
-  const times = { submitted_after_ms: since, submitted_before_ms: until };
-  const filters = { q, project, type, label, schedule, function: more.function, ...times };
-  const path = withQuery("jobs", { ...filters, state: STATES.get(state), page_size: ROWS });
+/** Convert the parameters of the URL, which have the names of the fields of `JobFilter`, to such a filter. */
+function filterOf(query) {
+  const list = (name) => query[name] && [query[name]];
+  const filter = {
+    ...Object.fromEntries(["q", "function", "error", "schedule"].map((name) => [name, query[name]])),
+    ...Object.fromEntries(["project", "type", "label"].map((name) => [name, list(name)])),
+    state: STATES.get(query.state) ?? list("state"),
+    notifications: query.notifications === "true",
+    submitted_after_ms: countIn(query.submitted_after_ms),
+    submitted_before_ms: countIn(query.until ?? query.submitted_before_ms),
+  };
+  return Object.fromEntries(Object.entries(filter).filter(([, value]) => value));
+}
+
+function useJobs(filter, page) {
+  const path = withQuery("jobs", { ...filter, page_size: ROWS });
   return useData(withQuery(path, { page_token: page }), {
     everyMs: 2000,
     keeps: true,
@@ -40,12 +53,27 @@ function useJobs({ state, page, q, project, type, label, schedule, since, until,
   });
 }
 
-const ScheduleFilter = ({ name }) =>
-  html`<a class="button" href=${here({ schedule: "", page: "" })}>Runs of ${name.slice(0, 24)} ×</a>`;
+/** A filter that has no field of its own. A click removes it. */
+const Removable = ({ name, text }) =>
+  html`<a class="button" href=${here({ ...FIRST_PAGE, [name]: "" })}>${text} ×</a>`;
 
-function Filters({ query, list }) {
+function timeOptions(chosen) {
+  const minuteMs = now.peek() - (now.peek() % 60000);
+  const [hours, minutes] = timeParts(minuteMs)[1].split(":").map(Number);
+  const midnightMs = minuteMs - hours * HOUR_MS - minutes * 60000;
+  const option = (text, fromMs, toMs) => [`${fromMs}`, text, { submitted_before_ms: toMs }];
+  const options = [
+    option("Any time", ""),
+    option("Last night, 18:00 to 09:00", midnightMs - 6 * HOUR_MS, midnightMs + 9 * HOUR_MS),
+    ...Object.entries(HOURS).map(([text, count]) => option(text, minuteMs - count * HOUR_MS)),
+  ];
+  if (!chosen || options.some(([value]) => value === chosen)) return options;
+  return [...options, [chosen, `Since ${absolute(countIn(chosen, minuteMs))}`]];
+}
+
+function Filters({ query, filter, list }) {
   const projects = useData("projects").data?.projects.map((one) => [one.name]) ?? [];
-  const isFiltered = ["q", "function", "label", "project", "type", "since", "schedule"].some((name) => query[name]);
+  const isFiltered = Object.keys(filterOf({ ...query, state: "", until: null })).length > 0;
   // the counts are of all jobs, so they do not apply to a filtered list; those of projects lack the ended jobs
   const hasCounts = list && !isFiltered && !caller.value?.projects.length;
   const count = (states) => (hasCounts ? sum(states, (state) => list.counts[state]) : null);
@@ -54,18 +82,21 @@ function Filters({ query, list }) {
     ...[...STATES].map(([key, states]) => [key, capital(key), count(states)]),
   ];
   const types = new Set(["command", "python", "calls", "notification", ...(list?.jobs ?? []).map((job) => job.type)]);
-  const minuteMs = now.peek() - (now.peek() % 60000);
-  const times = new Map(Object.entries(HOURS).map(([text, hours]) => [`${minuteMs - hours * 3600000}`, text]));
-  if (query.since) times.set(query.since, `Since ${absolute(countIn(query.since, minuteMs))}`);
-  return html`<div class="toolbar"><${Chips} name="state" label="State" options=${chips} /></div>
+  const beforeMs = countIn(query.submitted_before_ms, 1e14);
+  return html`<div class="toolbar">
+      <${Chips} name="state" label="State" options=${chips} />
+      <div class="actions"><${OrdersForAll} filter=${filter} jobs=${list?.jobs ?? []} /></div>
+    </div>
     <div class="toolbar">
       <${Field} name="q" label="Filter by id" />
       <${Field} name="function" label="Function" />
+      <${Field} name="error" label="Error" />
       <${Field} name="label" label="Label, as key=value" pattern=".+=.*" />
       <${Select} name="project" label="Project" options=${[["", "Any project"], ...projects]} />
       <${Select} name="type" label="Type" options=${[["", "Any type"], ...[...types].map((one) => [one])]} />
-      <${Select} name="since" label="Submitted" options=${[["", "Any time"], ...times]} />
-      ${query.schedule && html`<${ScheduleFilter} name=${query.schedule} />`}
+      <${Select} name="submitted_after_ms" label="Submitted" options=${timeOptions(query.submitted_after_ms)} />
+      ${beforeMs > 0 && html`<${Removable} name="submitted_before_ms" text="Before ${absolute(beforeMs)}" />`}
+      ${query.schedule && html`<${Removable} name="schedule" text="Runs of ${query.schedule.slice(0, 24)}" />`}
     </div>`;
 }
 
@@ -110,10 +141,11 @@ function List({ query, list }) {
 }
 
 export default function Jobs({ query }) {
-  const answer = useJobs(query);
+  const filter = filterOf(query);
+  const answer = useJobs(filter, query.page);
   const state = STATES.get(query.state)?.join(",");
   return html`<${Heading} title="Jobs" command="tiflow job list${state ? ` --state ${state}` : ""}" />
-    <${Filters} query=${query} list=${answer.data} />
+    <${Filters} query=${query} filter=${filter} list=${answer.data} />
     ${loaded(answer, (list) => {
       const hasJobs = list.jobs.length > 0 || sum(Object.values(list.counts)) > 0;
       return hasJobs ? html`<${List} query=${query} list=${list} />` : html`<${NoJobs} />`;

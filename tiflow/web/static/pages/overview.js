@@ -188,8 +188,12 @@ function callCell({ function: name, arguments: given, command }) {
   return html`<code title=${name + rest}>${link}<span class="muted">${rest}</span></code>`;
 }
 
+const jobCell = ({ id, error }) =>
+  html`<${Name} href=${href("jobs", id)} text=${id} />
+    ${error && html`<p class="error small clamped" title=${error.message}>${error.message}</p>`}`;
+
 export const JOB_COLUMNS = [
-  ["Job", "job", (job) => html`<${Name} href=${href("jobs", job.id)} text=${job.id} />`],
+  ["Job", "job", jobCell],
   ["Call", "wide", callCell],
   ["State", "w3 shape", (job) => html`<${State} of=${job.state} />`],
   ["Progress", "w5 progress", progressCell],

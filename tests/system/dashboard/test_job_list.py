@@ -1,0 +1,88 @@
+"""The list of jobs: its errors, its filters, and changes of all jobs that match."""
+
+import re
+from pathlib import Path
+
+from playwright.sync_api import Route, expect
+
+import tiflow
+from tests.support.cluster import Cluster, eventually
+from tests.support.rest import WAITS, Http
+from tests.system.dashboard.browser import Person
+from tiflow.client.workflows.submission import submit
+
+
+def test_failures_are_found_by_their_error_and_all_retried(
+    person: Person, http: Http, cluster: Cluster, tmp_path: Path
+):
+    @tiflow.workflow
+    def child() -> None:
+        if not (tmp_path / "mended").exists():
+            raise OSError("Disk is full")
+
+    @tiflow.workflow
+    def parent() -> None:
+        child.start().result()
+        tiflow.signal("go").result()
+
+    def fail(id: str, error: str) -> None:
+        script = f"[ -e {tmp_path}/mended ] || {{ echo {error} >&2; exit 3; }}"
+        http("POST", "jobs", {"id": id, "argv": ["sh", "-c", script], "retries": 0})
+        assert http("GET", f"jobs/{id}?wait=30s")["state"] == "failed"
+
+    run = submit(cluster.client(), parent, (), {})
+    run.wait()
+    for id, error in {"full-1": "Disk is full", "full-2": "Disk is full", "other": "No route"}.items():
+        fail(id, error)
+    person.opens("jobs?state=failed", "other exit code 3: No route", "OSError: Disk is full", "5 jobs")
+    person.main.get_by_label("Submitted").select_option(label="Last night, 18:00 to 09:00")
+    person.sees("Before * 09:00:00 UTC+5:30")
+    expect(person.page).to_have_url(re.compile(r"submitted_before_ms=\d+&submitted_after_ms=\d+"))
+
+    person.opens("jobs?error=disk+IS&submitted_after_ms=1", "4 jobs")
+    person.finds_it_accessible()
+    person.chooses("Retry all…")
+    person.sees("Retry 4 jobs?")
+    fail("late", "Disk is full")
+    http("DELETE", "jobs/full-2")
+    (tmp_path / "mended").touch()
+    person.chooses("Retry jobs")
+
+    person.sees("1 job could not be retried*is a step of job", "Retried 2 of 4 jobs; 1 changed in the meantime")
+    person.finds_it_accessible()
+    assert http("GET", "jobs/full-1?wait=30s")["state"] == "succeeded"
+    assert http.all("jobs?state=failed", "jobs", "id") == ["late", "other"]
+    assert "exit code 3: No route" in cluster.cli("job", "list", "--error", "ROUTE", check=True).stdout
+    person.opens("jobs?state=waiting", f"{run.id}*Waiting Signal go")
+    run.cancel()
+
+
+def test_loading_and_progress_are_shown_while_all_pages_are_canceled(person: Person, http: Http):
+    for number in range(101):
+        http("POST", "jobs", WAITS | {"id": f"stuck-{number}"})
+    held: list[Route] = []
+
+    def release() -> None:
+        eventually(lambda: person.page.evaluate("1") and held)
+        held.pop().continue_()
+
+    def shows_loading() -> bool:
+        return person.page.evaluate("getComputedStyle(app, '::before').content") != "none"
+
+    person.opens("jobs?state=waiting", "stuck-100")
+    person.waits_for_data()
+    assert not shows_loading()
+    person.page.route("**/v1/jobs?q=stuck*", lambda route: held.append(route), times=1)
+    person.main.get_by_label("Filter by id").fill("stuck")
+    expect(person.main.locator(".answer")).to_have_css("opacity", "0.4")
+    assert shows_loading()
+    release()
+
+    person.chooses("Cancel all…")
+    person.sees("Cancel 101 jobs?")
+    person.page.route(re.compile(r"/bulk(?!\?dry_run)"), lambda route: held.append(route))
+    person.chooses("Cancel jobs")
+    release()
+    person.sees("100 of 101 jobs")
+    release()
+    person.sees("Canceled 101 jobs", "No matching jobs")
