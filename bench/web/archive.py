@@ -19,7 +19,7 @@ from tiflow.spec.model import DAY_MS
 CALLS = int(os.environ.get("CALLS", "300000"))
 FAILED_EVERY = 100
 ROUNDS = 3
-ROWS, REQUESTS_MAX = 50, 10  #: as in the dashboard's pages/jobs.js
+ROWS, REQUESTS_MAX, SEARCH_S = 50, 10, 0.4  #: as in the dashboard's pages/jobs.js
 APP = """
 @tiflow.task(retries=0)
 def charge():
@@ -38,10 +38,9 @@ def measure() -> Iterator[tuple[str, float, float]]:
     history.write({cluster.addresses["m1"]: directory}, CALLS, FAILED_EVERY)
     with closing(sqlite3.connect(directory / FILE_NAME)) as connection:
         archived, counted_bytes = connection.execute("SELECT position, size_bytes FROM extent").fetchone()
-    print(
-        f"{archived:,} archived calls, written in {time.monotonic() - began_s:.0f} s. Each takes "
-        f"{(directory / FILE_NAME).stat().st_size // archived} bytes, and counts {counted_bytes // archived} toward size-max."
-    )
+    file_bytes = (directory / FILE_NAME).stat().st_size
+    print(f"{archived:,} archived calls, written in {time.monotonic() - began_s:.0f} s")
+    print(f"each takes {file_bytes // archived} bytes, and counts {counted_bytes // archived} toward size-max")
     with cluster:
         client, http = cluster.client(), Http.of(cluster)
         client.apps.deploy(write_app(cluster.directory / "app", APP))
@@ -78,7 +77,7 @@ def _pages() -> dict[str, list[str]]:
         "type=nothing",
     ):
         filters += [rare, f"state=failed&{rare}"]
-    filters += ["schedule=nothing", "submitted_before_ms=1000", "error=submitted"]  # every archived job has this key
+    filters += ["schedule=nothing", "submitted_before_ms=1000", "error=failed"]  # a word outside the error
     pages = {f"jobs?{query}": [f"jobs?page_size={ROWS}&{query}", "projects"] for query in filters}
     return pages | {
         "jobs of an old night": [f"jobs?page_size={ROWS}&{night}"],
@@ -100,15 +99,15 @@ def _pages() -> dict[str, list[str]]:
 
 
 def _load_ms(http: Http, paths: list[str]) -> float:
-    """Like the dashboard, the list of jobs continues a search until it has a page of rows."""
+    """Like the dashboard, the list of jobs continues a search for a while to fill its page."""
     began_s = time.monotonic()
     for path in paths:
         answer = http("GET", path)
         if not path.startswith(f"jobs?page_size={ROWS}"):
             continue
-        rows = len(answer["jobs"])
+        rows, until_s = len(answer["jobs"]), time.monotonic() + SEARCH_S
         for _ in range(REQUESTS_MAX - 1):
-            if rows >= ROWS or not answer["next_page_token"]:
+            if rows >= ROWS or not answer["next_page_token"] or time.monotonic() > until_s:
                 break
             answer = http("GET", f"{path}&page_token={answer['next_page_token']}")
             rows += len(answer["jobs"])

@@ -169,9 +169,16 @@ def _conditions(wanted: JobFilter) -> Iterator[Condition]:
     if name := re.split("[/:.]", wanted.function)[-1]:
         yield "instr(info, ?) > 0", [name.encode()]
     if part := max(re.split("[^ -~]", wanted.error.lower()), key=len):  # SQLite knows only the case of ASCII letters
-        # MySQL does not change the case of binary data. In both databases, this type makes text of any bytes.
-        yield "instr(lower(CAST(info AS CHAR ASCII)), ?) > 0", [part]
+        yield _error_contains(part)
     if wanted.submitted_after_ms:
         yield "submitted_at_ms > ?", [wanted.submitted_after_ms]
     if wanted.submitted_before_ms:
         yield "submitted_at_ms < ?", [wanted.submitted_before_ms]
+
+
+def _error_contains(part: str) -> Condition:
+    """Search `info` between the key of `JobInfo.error` and the next key. Words such as "failed" are in every job."""
+    key, next_key = msgpack.encode("error"), msgpack.encode("revision")
+    error = f"substr(substr(info, 1, instr(info, ?)), instr(info, ?) + {len(key)})"
+    # MySQL does not change the case of binary data. In both databases, this type makes text of any bytes.
+    return f"instr(lower(CAST({error} AS CHAR ASCII)), ?) > 0", [next_key, key, part]

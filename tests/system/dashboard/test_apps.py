@@ -146,5 +146,5 @@ def test_a_rollback_and_a_bulk_retry_repair_failed_calls(person: Person, visit, 
     person.chooses("Retry 3 jobs…")
     jobs.pop(0).delete()
     dialog.get_by_role("button", name="Retry jobs").press("Enter")
-    person.sees("1 job could not be retried charge-1:*not found", "Some failed calls are not listed")
+    person.sees("1 job could not be retried: charge-1:*not found", "Some failed calls are not listed")
     assert [job.result() for job in jobs] == [None, None]

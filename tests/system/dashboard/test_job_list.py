@@ -22,7 +22,7 @@ def test_failures_are_found_by_their_error_and_all_retried(
 
     @tiflow.workflow
     def parent() -> None:
-        child.start().result()
+        child.submit().result()
         tiflow.signal("go").result()
 
     def fail(id: str, error: str) -> None:

@@ -14,7 +14,7 @@ from tiflow.views.job_filter import JobFilter
 
 
 async def test_one_request_finds_old_jobs_by_their_error_or_time(tmp_path: Path, monkeypatch):
-    monkeypatch.setattr(job_list, "SEARCHED_MAX", 4)
+    monkeypatch.setattr(job_list, "SEARCHED_MAX", 5)
     master, times_ms = Master(tmp_path), {}
     cluster, index = master.cluster, JobIndex(master.machine)
     cluster.join()

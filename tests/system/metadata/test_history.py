@@ -39,7 +39,7 @@ def test_jobs_are_read_back_unchanged(url: str) -> None:
 def test_every_search_works_in_each_kind_of_database(url: str) -> None:
     state = State("mine")
     info = msgpack.encode(
-        {"function": "shop/pay", "labels": {"team": "50%? \u00fc"}, "n": 0, "error": "\u00c4 KeyError"}
+        {"function": "shop/pay", "labels": {"team": "50%? \u00fc"}, "n": 0, "error": "\u00c4 KeyError", "revision": 1}
     )
     state.put("nightly-20260101T000000Z", state="succeeded", project="default", info=b"", submitted_at_ms=10)
     state.put("nightly-2-20260101T000000Z", state="failed", project="default", info=b"", submitted_at_ms=20)
@@ -55,7 +55,7 @@ def test_every_search_works_in_each_kind_of_database(url: str) -> None:
         assert uids(state=("failed",)) == uids(q="-2-") == uids(submitted_after_ms=10, submitted_before_ms=30) == [2]
         assert uids(type=("python",)) == uids(project=("p", "\u00fc")) == uids(function="shop/pay") == [3]
         assert uids(label=("team=50%? \u00fc",)) == [3]
-        assert (uids(error="\u00e4 KEYerror"), uids(error="ValueError")) == ([3], [])
+        assert (uids(error="\u00e4 KEYerror"), uids(error="shop")) == ([3], [])
         assert uids(schedule="nightly") == [2, 1]
         assert history.runs("nightly", "nightly-3") == [("nightly-20260101T000000Z", 1, 0)]
         assert [history.nth_uid(count, state="succeeded", before_uid=4) for count in (1, 2, 3)] == [3, 1, 0]

@@ -186,7 +186,8 @@ export function Loading() {
     const timer = setTimeout(() => setSeconds(seconds + 1), 1000);
     return () => clearTimeout(timer);
   });
-  return html`<p class="loading" aria-busy="true">${seconds ? `Waiting for the master: ${seconds} s` : "Loading…"}</p>`;
+  const text = seconds ? `Waiting for the master: ${seconds} s` : "Loading…";
+  return html`<p class="loading" aria-busy="true">${text}</p>`;
 }
 
 /** Show an answer of `useData`, or why there is none. If no master answers at all, the banner says so. */

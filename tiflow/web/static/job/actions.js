@@ -73,16 +73,17 @@ export async function changeJobs({ verb, done }, jobs, reason = "", progress = s
   }
   const count = sent - refusals.length;
   if (refusals.length || outage) {
+    const refused = refusals.length > 0 && `${plural(refusals.length, "job")} could not be ${done.toLowerCase()}:`;
     inform(
-      `${done} ${number(count)} of ${plural(jobs.length, "job")}`,
-      html`<p>${outage} ${refusals.length > 0 && `${plural(refusals.length, "job")} could not be ${done.toLowerCase()}`}</p>
+      `${done} ${plural(count, "job")}`,
+      html`<p>${outage} ${refused}</p>
         <ul class="refusals">${refusals.map((one) => html`<${Refusal} ...${one} />`)}</ul>`,
     );
   }
   return count;
 }
 
-/** `find` returns the jobs that fit the question now. Of these, only those that the user has confirmed are changed. */
+/** `find` returns the jobs that fit the question now. A job that the user has not confirmed is left out. */
 function ask(order, { jobs, running }, details, find, isList = true) {
   const { verb, done, effect } = order;
   const what = jobs.length > 1 ? plural(jobs.length, "job") : jobs[0].id;

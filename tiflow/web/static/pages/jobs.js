@@ -1,5 +1,5 @@
 // Find a job, see which ones are stuck, and act on several.
-import { html } from "../vendor/preact.js";
+import { html, useMemo } from "../vendor/preact.js";
 import { caller, get, hasRole, useData } from "../api.js";
 import { Chips, FIRST_PAGE, Field, Pager, Select, unseen } from "../controls.js";
 import { absolute, capital, now, plural, sum, timeParts } from "../format.js";
@@ -9,7 +9,8 @@ import { Empty, Heading, Note, Table, loaded } from "../ui.js";
 import { JOB_COLUMNS, NoJobs } from "./overview.js";
 
 const ROWS = 50;
-const REQUESTS_MAX = 10; // per page; each looks at 1,000 jobs
+const REQUESTS_MAX = 10; // per page; each searches up to 20,000 archived jobs
+const SEARCH_MS = 400; // after this time, a search sends no further request
 const STATES = new Map(
   Object.entries({
     running: ["running", "pausing", "canceling"],
@@ -39,15 +40,20 @@ function filterOf(query) {
 
 function useJobs(filter, page) {
   const path = withQuery("jobs", { ...filter, page_size: ROWS });
+  // refreshes search as far as the first read did, or else rows would come and go
+  const depth = useMemo(() => ({ requests: REQUESTS_MAX, isSettled: false }), [path, page]);
   return useData(withQuery(path, { page_token: page }), {
     everyMs: 2000,
     keeps: true,
     async read(response) {
+      const untilMs = performance.now() + SEARCH_MS;
       let list = await response.json();
-      for (let count = 1; count < REQUESTS_MAX && list.next_page_token && list.jobs.length < ROWS; count++) {
+      for (let count = 1; count < depth.requests && list.next_page_token && list.jobs.length < ROWS; count++) {
         const more = await get(withQuery(path, { page_token: list.next_page_token }));
         list = { ...more, jobs: [...list.jobs, ...more.jobs] };
+        if (!depth.isSettled && performance.now() > untilMs) depth.requests = count + 1;
       }
+      depth.isSettled = true;
       return list;
     },
   });
