@@ -3,6 +3,7 @@
 import re
 from pathlib import Path
 
+import pytest
 from playwright.sync_api import Route, expect
 
 import tiflow
@@ -57,6 +58,7 @@ def test_failures_are_found_by_their_error_and_all_retried(
     run.cancel()
 
 
+@pytest.mark.tier(3)
 def test_loading_and_progress_are_shown_while_all_pages_are_canceled(person: Person, http: Http):
     for number in range(101):
         http("POST", "jobs", WAITS | {"id": f"stuck-{number}"})

@@ -52,6 +52,7 @@ const Refusal = ({ id, message }) => html`<li><a href=${href("jobs", id)}>${id}<
 
 /**
  * Change jobs in their order, until all are done or the user closes the dialog. List those that were refused.
+ * @param {{verb: string, done: string}} order
  * @param {{id: string, uid?: number}[]} jobs
  * @returns {Promise<number>} The number of jobs that were changed.
  */
@@ -147,9 +148,9 @@ async function askForMatching(order, filter) {
   };
   const title = `${order.verb} all matching jobs`;
   const own = inform(title, html`<${Loading} />`);
-  const found = await find().catch((error) => ({ error }));
+  const found = await find().catch((error) => error);
   if (dialog.value !== own) return;
-  if (found.error) return inform(title, html`<p class="error">${capital(found.error.message)}</p>`);
+  if (found instanceof Error) return inform(title, html`<p class="error">${capital(found.message)}</p>`);
   const names = listNames(found.jobs.map((job) => job.id));
   ask(order, found, `All ${filter.state.join(", ")} jobs that match the filters, on all pages: ${names}.`, find);
 }
