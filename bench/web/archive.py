@@ -67,7 +67,7 @@ def _pages() -> dict[str, list[str]]:
     """Return the paths that each page reads."""
     job, function = f"jobs/{history.job_id(FAILED_EVERY)}", "apps/shop/functions/charge"
     night = "&".join(f"{name}={at_ms}" for name, at_ms in _night(5).items())
-    filters = ["", "state=failed", "state=canceled", "state=waiting", "error=CONNECTION"]
+    filters = ["", "state=failed", "state=canceled", "state=waiting", "error=CONNECTION", "project=default"]
     for rare in (
         "q=nothing",
         "function=nothing",

@@ -159,8 +159,8 @@ def _conditions(wanted: JobFilter) -> Iterator[Condition]:
         yield _is_one_of("type", list(map(as_ascii, wanted.type)))
     if wanted.hides_notifications:
         yield "type != ?", [NOTIFICATION]
-    if wanted.project:
-        yield _is_one_of("project", list(map(as_ascii, wanted.project)))
+    if wanted.project:  # without the plus, SQLite would use the index on `project`, and sort all jobs of the project
+        yield _is_one_of("+project", list(map(as_ascii, wanted.project)))
     for key, value in wanted.labels().items():
         yield "instr(info, ?) > 0", [msgpack.encode(key) + msgpack.encode(value)]
     for part in bare(wanted.q), wanted.schedule:

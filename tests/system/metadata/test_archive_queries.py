@@ -13,6 +13,7 @@ from tiflow.meta.tables import JOB_ARCHIVES, JOB_CODE
 from tiflow.meta.tables import JOBS as JOBS_OF_MIRROR
 from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Blob
+from tiflow.views.job_filter import JobFilter
 
 JOBS = 20_000
 FILL = f"""
@@ -133,6 +134,8 @@ def test_no_query_reads_all_jobs(tmp_path):
         assert uids() == uids(state="succeeded") == [JOBS, JOBS - 1]
         assert uids(state="failed") == uids(state="failed", before_uid=JOBS, after_uid=1) == [5]
         assert (uids(before_uid=7), uids(state="succeeded", before_uid=7)) == ([6, 5], [6, 4])
+        assert uids(like=JobFilter(project=("p",))) == [JOBS, JOBS - 1]
+        assert archive.uids_submitted(0, 9) == (1, JOBS)
         assert archive.history.find("job-7").uid == 7
         assert archive.history.changes([7]) == {7: 7}
         assert archive.deletions(0, 9) == []
