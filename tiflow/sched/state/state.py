@@ -13,6 +13,7 @@ from tiflow.sched.state.cluster import (
     ArchiveChange,
     Bounds,
     Cluster,
+    Deploy,
     Drain,
     Executor,
     Faults,
@@ -29,7 +30,19 @@ from tiflow.sched.state.cluster import (
     Unarchiving,
 )
 from tiflow.sched.state.index import ChoreKey, Index
-from tiflow.sched.state.parts import Chore, Chunk, Input, LinePlace, Map, Page, Published, Signal, Step, WorkflowRow
+from tiflow.sched.state.parts import (
+    Chore,
+    Chunk,
+    Input,
+    KeptLog,
+    LinePlace,
+    Map,
+    Page,
+    Published,
+    Signal,
+    Step,
+    WorkflowRow,
+)
 from tiflow.sched.state.schedules import Backfill, DeletedSchedule, Schedule
 from tiflow.sched.state.table import Change, Row, Table, Write
 from tiflow.spec.keys import first_fence
@@ -85,11 +98,13 @@ class State:
         self.published: Table[tuple[int, str, int], Published] = self._table(
             "published", Published, "uid", "name", "number"
         )
+        self.logs: Table[tuple[int, int, int], KeptLog] = self._table("logs", KeptLog, "uid", "task", "attempt")
         self.chores: Table[ChoreKey, Chore] = self._table("chores", Chore, "uid", "work", "position", "executor")
 
         self.templates: Table[tuple[str, str], Template] = self._table("templates", Template, "name", "version")
         self.releases: Table[tuple[str, str], Release] = self._table("releases", Release, "app", "version")
         self.apps: Table[str, App] = self._table("apps", App, "name")
+        self.deploys: Table[tuple[str, int], Deploy] = self._table("deploys", Deploy, "app", "number")
         self.run_times: Table[str, RunTime] = self._table("run_times", RunTime, "function")
         self.limits: Table[str, LimitRow] = self._table("limits", LimitRow, "id")
         self.starts: Table[tuple[str, str, int], Starts] = self._table("starts", Starts, "limit", "key", "at_ms")
@@ -138,10 +153,12 @@ class State:
         self.steps.reindex = index.move_step
         self.signals.reindex = _recount(index.count_signal)
         self.published.reindex = _recount(index.count_published)
+        self.logs.reindex = _recount(index.count_log)
         self.chores.reindex = _recount(index.count_chore)
         self.templates.reindex = _recount(index.count_template)
         self.releases.reindex = _recount(index.count_release)
         self.apps.reindex = _recount(index.count_app)
+        self.deploys.reindex = _recount(index.count_deploy)
         self.limits.reindex = _recount(index.count_limit)
         self.starts.reindex = _recount(index.count_starts)
         self.executors.reindex = _recount(index.count_executor)
