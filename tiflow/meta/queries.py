@@ -159,8 +159,8 @@ def _conditions(wanted: JobFilter) -> Iterator[Condition]:
         yield _is_one_of("type", list(map(as_ascii, wanted.type)))
     if wanted.hides_notifications:
         yield "type != ?", [NOTIFICATION]
-    if wanted.project:
-        yield _is_one_of("project", list(map(as_ascii, wanted.project)))
+    if wanted.project:  # without the plus, SQLite would use the index on `project`, and sort all jobs of the project
+        yield _is_one_of("+project", list(map(as_ascii, wanted.project)))
     for key, value in wanted.labels().items():
         yield "instr(info, ?) > 0", [msgpack.encode(key) + msgpack.encode(value)]
     for part in bare(wanted.q), wanted.schedule:
@@ -168,7 +168,17 @@ def _conditions(wanted: JobFilter) -> Iterator[Condition]:
             yield "instr(id, ?) > 0", [as_ascii(part)]
     if name := re.split("[/:.]", wanted.function)[-1]:
         yield "instr(info, ?) > 0", [name.encode()]
+    if part := max(re.split("[^ -~]", wanted.error.lower()), key=len):  # SQLite knows only the case of ASCII letters
+        yield _error_contains(part)
     if wanted.submitted_after_ms:
         yield "submitted_at_ms > ?", [wanted.submitted_after_ms]
     if wanted.submitted_before_ms:
         yield "submitted_at_ms < ?", [wanted.submitted_before_ms]
+
+
+def _error_contains(part: str) -> Condition:
+    """Search `info` between the key of `JobInfo.error` and the next key. Words such as "failed" are in every job."""
+    key, next_key = msgpack.encode("error"), msgpack.encode("revision")
+    error = f"substr(substr(info, 1, instr(info, ?)), instr(info, ?) + {len(key)})"
+    # MySQL does not change the case of binary data. In both databases, this type makes text of any bytes.
+    return f"instr(lower(CAST({error} AS CHAR ASCII)), ?) > 0", [next_key, key, part]
