@@ -86,9 +86,9 @@ def _pages() -> dict[str, list[str]]:
         "an old job": [job, f"{job}?include_config=true"]
         + [f"{job}/{part}" for part in ("events", "errors", "grid", "tasks", "tasks/0", "timeline")],
         "search": ["search?q=nothing"],
-        "apps": ["apps", "apps/shop"],
+        "apps": ["apps", "apps/shop", "apps/shop?last=month"],
         "a function": [
-            f"{function}?errors=false",
+            f"{function}?errors=false&last=month",
             function,
             "jobs?function=shop/charge&project=default&page_size=10",
         ],

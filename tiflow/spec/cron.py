@@ -104,9 +104,15 @@ def schedule_of(job_id: str) -> str:
 def runs_by_time(job_ids: Iterable[str]) -> list[str]:
     """Return the ids that belong to runs. The runs of each schedule are in the order of their times.
 
-    Retry these jobs one after another, because the first run that is retried starts at once.
+    Retry these jobs one after another, because the first run that is retried starts at once. Only one run
+    for each time can be retried, so the newest of these runs comes first.
     """
-    return sorted(filter(schedule_of, job_ids))
+    return sorted(filter(schedule_of, job_ids), key=_rank_of_id)
+
+
+def _rank_of_id(job_id: str) -> tuple[str, int]:
+    plain_id, _, number = job_id.rpartition("Z")
+    return plain_id, -int(number.removeprefix("_") or 1)
 
 
 def run_id(schedule: str, at_ms: Millis) -> str:

@@ -7,7 +7,7 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.support.apps import write_app
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, eventually
 from tests.support.rest import Http
 from tests.system.dashboard.browser import Person
 
@@ -153,9 +153,16 @@ def test_the_partition_that_failed_is_found_understood_and_retried(person: Perso
     (tmp_path / "fixed").touch()
     person.chooses("Overview", "link")
     person.chooses("Retry…")
+    person.sees("Kept: 1 extract*Repeated with the same idempotency keys: 4 transform")
     person.chooses("Retry job")
     person.sees("night Succeeded*Result 8*All steps 7 Succeeded 7", "Before the last retry*bad amount")
     assert sorted((tmp_path / "extracted").read_text().split()) == ["asia", "eu", "us"]
+
+    person.opens("jobs/night?step=1", "Step 1: extract")
+    person.chooses("Retry from here…")
+    person.sees("Repeated with new idempotency keys: 1 extract*Nothing is rolled back")
+    person.chooses("Retry job")
+    eventually(lambda: len((tmp_path / "extracted").read_text().split()) == 6)
 
 
 @pytest.mark.tier(3)

@@ -196,7 +196,7 @@ def test_a_start_does_not_join_a_workflow_that_is_cleaning_up(tiflow_eager):
     assert (is_new, tiflow_eager.job(new_id).info().state) == (True, "waiting")
     assert starter.start().result() == (new_id, False)
     tiflow_eager.skip_time("1s")
-    assert (old.info().state, tiflow_eager.job(new_id).info().state) == ("canceled", "running")
+    assert (old.info().state, tiflow_eager.job(new_id).info().state) == ("canceled", "waiting")
 
 
 @pytest.mark.parametrize("if_exists", ["join", "queue", "replace"])
@@ -232,7 +232,7 @@ def test_a_delayed_job_is_replaced_or_withdrawn(tiflow_eager):
 
 def test_workflows_have_steps_children_signals_and_timeouts(tiflow_eager):
     job = order.start(100_000)
-    assert job.info().state == "running"
+    assert job.info().state == "waiting"
     tiflow_eager.skip_time("3d")
     tiflow_eager.job("child").signal("approved", "yes")
     assert job.result(timeout=0) == (100_000, 2, [1.5, "yes"])

@@ -89,7 +89,7 @@ async def test_a_flood_of_refusals_is_counted(log: Log):
 
 async def test_records_wait_for_a_blocked_log_and_a_loss_is_recorded(log: Log, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(module, "QUEUE_MAX", 3)
-    monkeypatch.setattr(queued, "QUEUE_BYTES_MAX", 1)  # one record fills it
+    monkeypatch.setattr(log.stream, "_bytes_max", 1)  # one record fills it
     log.is_writable.clear()
     async with recording() as record:
         for number in range(9):

@@ -12,7 +12,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from tiflow.errors import InvalidArgument
-from tiflow.spec.cron import fire_times, last_fire_ms, next_fire_ms, normalize, run_id, show_local
+from tiflow.spec.cron import fire_times, last_fire_ms, next_fire_ms, normalize, run_id, runs_by_time, show_local
 from tiflow.spec.model import DAY_MS
 
 BERLIN = "Europe/Berlin"
@@ -206,3 +206,10 @@ def test_the_line_of_a_new_schedule_is_normalized():
     with pytest.raises(InvalidArgument, match="a step of the minute must be at most 60, got 90"):
         normalize("*/90 * * * *")
     assert shown("*/90 * * * *", ms(2026, 1, 1), 1, "UTC") == ["2026-01-01 01:00:00 UTC"], "old schedules continue"
+
+
+def test_runs_are_retried_by_their_times_and_the_newest_run_of_a_time_comes_first():
+    first, second = "a-20260301T000000Z", "a-20260302T000000Z"
+    expected = [f"{first}_10", f"{first}_2", first, second]
+
+    assert runs_by_time([second, "other", *sorted(expected[:3])]) == expected

@@ -95,4 +95,4 @@ def test_a_failed_job_is_remembered_until_it_is_retried_or_deleted():
     cluster.advance(600_000)
 
     assert "kept" not in cluster.state.index.jobs
-    assert [(info.id, info.error) for info in failed.jobs()] == [("kept", "KeyError")]
+    assert [(problem.name, problem.reason) for problem in failed.by_uid.values()] == [("kept", "KeyError")]

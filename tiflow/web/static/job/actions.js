@@ -4,7 +4,7 @@ import { get, pathOf, send } from "../api.js";
 import { Action, TYPED_FROM, confirm, inform } from "../confirm.js";
 import { capital, number, plural, sum } from "../format.js";
 import { href, route, setQuery } from "../route.js";
-import { Loading, Meter, dialog, isWorkflow } from "../ui.js";
+import { Loading, Meter, dialog, isWorkflow, toast } from "../ui.js";
 
 const NAMES_MAX = 10;
 const BATCH = 100;
@@ -176,25 +176,53 @@ export const Orders = ({ jobs, isList = false }) =>
     return affected.length > 0 && html`<${Action} needs="submitter" text=${one.verb} onClick=${onClick} />`;
   });
 
-function retry(job) {
-  const { failed, canceled, skipped } = job.tasks;
-  const kinds = Object.entries({ failed, canceled, skipped }).filter(([, count]) => count);
-  const tasks = kinds.map(([state, count]) => plural(count, `${state} task`)).join(" and ");
-  const code = job.function.includes("/") ? "the current version of its app" : "its original code";
-  confirm({
-    title: `Retry ${job.id}?`,
-    text: isWorkflow(job)
-      ? `This continues the job with ${code}. Steps that have succeeded do not run again.`
-      : `This reruns ${tasks}. Tasks that succeeded do not run again.`,
-    verb: isWorkflow(job) ? "Retry job" : "Retry tasks",
-    async run(_, key) {
-      await unchanged([job], [job.state]);
-      await send("POST", pathOf("jobs", job.id, "retry"), {}, key);
-      if (isWorkflow(job)) return `Retrying ${job.id}`;
-      return `Retrying ${plural(failed + canceled + skipped, "task")} of ${job.id}`;
-    },
-  });
+export const retryOf = (job, body, key) => send("POST", pathOf("jobs", job.id, "retry"), body, key);
+
+function describeRepair({ plan, signals, version, previous }) {
+  const lines = [
+    ...plan,
+    signals.length > 0 && `The workflow waits for these signals again: ${signals.join(", ")}.`,
+    version !== previous && `The app version changes from ${previous} to ${version}.`,
+    "The workflow then continues.",
+  ];
+  return lines.filter(Boolean).map((line) => html`${line}<br />`);
 }
+
+/** The dry run of the masters decides what the dialog says. They refuse the retry if that plan is out of date. */
+export async function planRetry(job, body, ask) {
+  toast.value = "Checking what would run again…";
+  try {
+    const { repair } = await retryOf(job, { ...body, dry_run: true });
+    toast.value = "";
+    ask(describeRepair(repair), { ...body, confirm: repair.digest });
+  } catch ({ message }) {
+    toast.value = `This cannot be retried: ${message}`;
+  }
+}
+
+function retry(job, from_step) {
+  const askToRetry = (text, body) =>
+    confirm({
+      title: `Retry ${job.id}?`,
+      text,
+      verb: isWorkflow(job) ? "Retry job" : "Retry tasks",
+      async run(_, key) {
+        await unchanged([job], [job.state]);
+        await retryOf(job, body, key);
+        return isWorkflow(job) ? `Retrying ${job.id}` : `Retrying ${plural(count, "task")} of ${job.id}`;
+      },
+    });
+  const { failed, canceled, skipped } = job.tasks;
+  const count = failed + canceled + skipped;
+  if (isWorkflow(job)) return planRetry(job, { from_step }, askToRetry);
+  const kinds = Object.entries({ failed, canceled, skipped }).filter(([, tasks]) => tasks);
+  const tasks = kinds.map(([state, some]) => plural(some, `${state} task`)).join(" and ");
+  askToRetry(`This reruns ${tasks}. Tasks that succeeded do not run again.`, {});
+}
+
+export const RetryFrom = ({ job, step }) =>
+  job.ended_at_ms > 0 &&
+  html`<${Action} needs="submitter" text="Retry from here" onClick=${() => retry(job, step.number)} />`;
 
 function clone(job) {
   const effect = `It runs ${isWorkflow(job) ? "all steps again" : plural(job.tasks.total, "task")}.`;

@@ -5,6 +5,7 @@ import { Chips, Field, Pager } from "../controls.js";
 import { absolute, capital, duration, now, number, quoted, sum } from "../format.js";
 import { here, href, withQuery, withSession } from "../route.js";
 import { Command, Empty, Icon, State, Time, loaded, toneOf, useWidth } from "../ui.js";
+import { RetryFrom } from "./actions.js";
 import { roundTimeStep } from "./canvas.js";
 import { Log } from "./logs.js";
 import { executorLink } from "./tasks.js";
@@ -134,6 +135,7 @@ function Details({ job, step, query }) {
     </div>
     <p class="pairs muted">
       <${State} of=${step.state} />${facts.filter(Boolean).map((fact) => html`<span>${fact}</span>`)}
+      <${RetryFrom} job=${job} step=${step} />
     </p>
     <div class="parts">
       ${step.arguments && html`<${Part} title="Input"><${Text} of=${withLinks(step)} /><//>`}

@@ -3,13 +3,12 @@ import { html } from "../vendor/preact.js";
 import { get, pathOf, send, untilEnd, useData } from "../api.js";
 import { Action, confirm } from "../confirm.js";
 import { capital, duration, plural, sum } from "../format.js";
+import { planRetry, retryOf } from "../job/actions.js";
 import { href, taskHref, withQuery } from "../route.js";
-import { Section, State, loaded, toast } from "../ui.js";
+import { Section, State, loaded } from "../ui.js";
 import { describeCounts, inZone, timeOf, tookMs, wordOf } from "./grid.js";
 
 const LINES_MAX = 8;
-
-const retryOf = (run, body, key) => send("POST", pathOf("jobs", run.id, "retry"), body, key);
 
 /** The same time may get another run while the dialog is open. */
 function ask(run, title, text, verb, change) {
@@ -31,27 +30,7 @@ const askToRetry = (run, row, text, body) =>
     return `Retrying ${run.id}`;
   });
 
-function describeRepair({ plan, signals, version, previous }) {
-  const lines = [
-    ...plan,
-    signals.length > 0 && `The workflow waits for these signals again: ${signals.join(", ")}.`,
-    version !== previous && `The app version changes from ${previous} to ${version}.`,
-    "The workflow then continues.",
-  ];
-  return lines.filter(Boolean).map((line) => html`${line}<br />`);
-}
-
-/** The dry run of the masters decides what the dialog says. They refuse the retry if that plan is out of date. */
-async function retryWorkflow(run, row, body) {
-  toast.value = "Checking what would run again…";
-  try {
-    const { repair } = await retryOf(run, { ...body, dry_run: true });
-    toast.value = "";
-    askToRetry(run, row, describeRepair(repair), { ...body, confirm: repair.digest });
-  } catch ({ message }) {
-    toast.value = `This cannot be retried: ${message}`;
-  }
-}
+const retryWorkflow = (run, row, body) => planRetry(run, body, (...plan) => askToRetry(run, row, ...plan));
 
 function retryTasks(run, row) {
   const text = "This runs all tasks that have not succeeded. Tasks that succeeded do not run again.";
