@@ -260,6 +260,57 @@ def test_the_end_of_a_canceled_job_does_not_interrupt_cleanups_in_a_nested_gathe
     assert sorted(names(log)) == ["refund-car", "refund-hotel", "release-car", "release-hotel"]
 
 
+@pytest.mark.parametrize("shape", ["after the handler", "generator"])
+def test_a_canceled_branch_may_clean_up_outside_of_its_own_handler(tiflow_eager: EagerClient, log: Path, shape: str):
+    async def undo():
+        await asyncio.gather(note(log, "release"))
+        await note(log, "refund")
+
+    async def stream():
+        try:
+            yield await tiflow.signal("never")
+        finally:
+            await undo()
+
+    async def branch():
+        if shape == "generator":
+            return [value async for value in stream()]
+        with suppress(asyncio.CancelledError):
+            await tiflow.signal("never")
+        return await undo()
+
+    async def flow():
+        await asyncio.gather(tiflow.signal("approve"), branch())
+
+    job = start(flow)
+    job.cancel()
+
+    assert (job.wait().state, names(log)) == ("canceled", ["release", "refund"])
+
+
+def test_a_task_that_was_spared_at_the_end_is_canceled_after_its_cleanup(tiflow_eager: EagerClient, log: Path):
+    async def poll():
+        for _ in range(3):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(10):
+                    try:
+                        await tiflow.signal("never")
+                    finally:
+                        await asyncio.sleep(10)
+            await asyncio.sleep(10)
+            await note(log, "poll")
+
+    async def supervise():
+        await asyncio.gather(poll())
+
+    async def flow():
+        task = asyncio.create_task(supervise())
+        await asyncio.sleep(15)
+        return task.done()
+
+    assert (start(flow).result(), names(log)) == (False, [])
+
+
 def test_a_task_that_only_holds_a_cancellation_is_canceled_at_the_end(tiflow_eager: EagerClient):
     async def supervise():
         task = asyncio.create_task(asyncio.sleep(100))

@@ -77,6 +77,7 @@ class LoopTask(asyncio.Task[Any]):
     unrepeatable moment: when it collects the task."""
 
     is_retrieved = False
+    is_ending = False  #: whether the end of the function has canceled the task
     #: is called once, when other code first learns that the task has failed
     on_noticed: Callable[[], object] | None = None
 
@@ -87,8 +88,9 @@ class LoopTask(asyncio.Task[Any]):
         self.given = list(_coroutines_in(coroutine))
         #: the task whose cleanup has created this task
         self._helps: Any = None
-        if isinstance(sys.exception(), asyncio.CancelledError):
-            self._helps = asyncio.current_task(loop)
+        creator = asyncio.current_task(loop)
+        if creator is not None and (creator.cancelling() or isinstance(sys.exception(), asyncio.CancelledError)):
+            self._helps = creator
         super().__init__(coroutine, loop=loop, name=name or f"Task-{self._serial}", **options)
 
     def __hash__(self) -> int:
@@ -138,15 +140,22 @@ class LoopTask(asyncio.Task[Any]):
         """Whether the task was canceled or has failed, and so had no chance to await its remaining coroutines."""
         return super().done() and (self.cancelled() or isinstance(super().exception(), Exception))
 
-    def is_cleaning_up(self) -> bool:
-        """Whether the task is paused in a handler of `CancelledError`, or works for such a handler. `cancelling`
-        cannot tell, because it stays set after the handler, and after a failed `TaskGroup` in Python 3.11."""
+    def is_cleaning_up(self, *, has_calls: bool) -> bool:
+        """Whether the task reacts to a cancellation, or works for a task that does.
+
+        That is certain in a handler of `CancelledError`. Elsewhere, a task that was canceled may have recovered, and
+        may wait forever. So such a task counts only while `has_calls` says that the workflow awaits calls.
+        """
+        if super().done():
+            return False
+        if self.is_ending or (has_calls and self.cancelling()):
+            return True
         coroutine: Any = self.get_coro()
         while type(coroutine) is CoroutineType:
             if _handles_cancellation(coroutine):
                 return True
             coroutine = coroutine.cr_await
-        return self._helps is not None and self._helps.is_cleaning_up()
+        return self._helps is not None and self._helps.is_cleaning_up(has_calls=has_calls)
 
 
 def _coroutines_in(coroutine: Any) -> Iterator[Any]:
@@ -210,12 +219,14 @@ class EventLoop(asyncio.AbstractEventLoop):
         self.generators[:] = [one for one in self.generators if one.ag_frame is not None]
         self.failed = [task for task in self.failed if not task.is_retrieved]
 
-    def cancel_tasks(self) -> list[LoopTask]:
+    def cancel_tasks(self, *, has_calls: bool) -> list[LoopTask]:
         """Cancel and return the tasks that are not cleaning up. A task passes its cancellation on to the tasks that
         it awaits, which must not interrupt their cleanup either."""
-        self.spared = {task for task in self.tasks if task.is_cleaning_up()}
+        self.spared = {task for task in self.tasks if task.is_cleaning_up(has_calls=has_calls)}
         canceled = [task for task in self.tasks if task.cancel()]
         self.spared = set()
+        for task in canceled:
+            task.is_ending = True
         return canceled
 
     def note_line(self) -> str:

@@ -223,6 +223,23 @@ def test_a_backfill_that_has_stopped_names_every_run_that_failed() -> None:
     assert (early.state, early.advice, final.state) == ("running", "", "stopped")
     assert final.advice.startswith(f"tiflow job retry {first.request.id} {third.request.id} --wait && ")
 
+    cluster.retry(first.uid)
+    cluster.report(first.uid)
+    mended = _backfill_info(cluster.state, cluster.state.schedules["s"])
+    assert mended.advice.startswith(f"tiflow job retry {third.request.id} --wait && ")
+
+
+def test_a_retried_day_waits_for_the_earlier_days_of_a_backfill() -> None:
+    cluster = Scheduled()
+    cluster.backfill("07:00", "07:01")
+    cluster.advance(MINUTE_MS)
+    later = max(cluster.state.calls)
+    cluster.run(jobs.cancel, cluster.id_of(later))
+
+    cluster.retry(later)
+
+    assert cluster.one_by_one() == ["07:00", "07:01", "08:01"]
+
 
 def test_a_day_that_is_retried_during_its_backfill_goes_before_the_remaining_days() -> None:
     cluster = Scheduled()

@@ -3,7 +3,7 @@
 from tiflow.master.views.jobs import ENDED_STATES, job_state
 from tiflow.master.work import payloads
 from tiflow.master.work.outcomes import code_text
-from tiflow.sched.actions.schedules import runs
+from tiflow.sched.actions.schedules import history, runs
 from tiflow.sched.actions.schedules.firing import STUCK_MS
 from tiflow.sched.state.calls import Call, Code, Outcome, Role
 from tiflow.sched.state.schedules import Backfill, BackfillStop, Firing, Schedule
@@ -106,8 +106,10 @@ def _how_to_continue(schedule: Schedule, backfill: Backfill) -> str:
         command += f" --only {','.join(backfill.only)}"
     if backfill.concurrency > 1:
         command += f" --concurrency {backfill.concurrency}"
-    failed = " ".join(map(shown, sorted(backfill.failed_runs)))
-    return f"tiflow job retry {failed} --wait && {command}"
+    failed = [id for id in backfill.failed_runs if history.state_at(schedule, cron.time_in(id) or 0) != "succeeded"]
+    if not failed:
+        return command
+    return f"tiflow job retry {' '.join(map(shown, sorted(failed)))} --wait && {command}"
 
 
 # ---- what has happened at the last scheduled time

@@ -157,8 +157,10 @@ def is_behind_backfill(state: State, run: Call) -> bool:
 
 
 def precedes(run: Call, backfill: Backfill) -> bool:
-    """Whether a waiting run goes before the remaining runs of a backfill."""
-    return run.uid < backfill.uid or run.is_retried_run
+    """Whether a waiting run goes before the remaining runs of a backfill, which must have some."""
+    time = run.scheduled_time
+    is_earlier_day = time is not None and run.is_retried_run and time.at_ms < backfill.pending[0][0]
+    return is_earlier_day or run.uid < backfill.uid
 
 
 def check_can_wait(state: State, caller: Call, uid: int) -> None:
