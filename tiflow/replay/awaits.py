@@ -188,7 +188,8 @@ class Awaits:
             if left and self._main.done() and not self._ledger.has_raised:
                 print(f"tiflow: canceled {len(left)} asyncio tasks that the workflow did not await", file=sys.stderr)
             # A task that was spared comes first, because it must still be canceled if it outlives its cleanup.
-            for task in sorted(list(loop.tasks)[::-1], key=attrgetter("is_ending")):
+            newest_first = reversed(loop.tasks)
+            for task in sorted(newest_first, key=attrgetter("is_ending")):
                 self._run_until(partial(self._has_cleaned_up, task))
                 if task in loop.tasks:
                     break
