@@ -10,12 +10,14 @@ import inspect
 import os
 import pkgutil
 import sys
+import tokenize
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, islice
 from types import ModuleType
 from typing import Annotated, Any, Literal
 from warnings import catch_warnings
+from zlib import crc32
 
 from msgspec import Meta, Struct, msgpack
 from msgspec.structs import replace
@@ -49,6 +51,7 @@ class Found(Struct, frozen=True):
     follow_ups: dict[Literal["on_failure", "on_success"], str]  #: the names of the functions in these options
     summary: str  #: the first paragraph of its docstring
     on_abort: str = ""  #: see `AppFunction`
+    checksum: int = 0  #: see `AppFunction`
 
 
 class Description(Struct, frozen=True):
@@ -269,10 +272,30 @@ def _describe(function: Function, names: Mapping[str, str]) -> Found:
     )
     summary = (inspect.getdoc(inspect.unwrap(signed)) or "").partition("\n\n")[0]
     found = Found(target, function.is_workflow, parameters, options, follow_ups, _line(summary, SUMMARY_CHARS_MAX))
+    found = replace(found, checksum=source_checksum(signed))
     on_abort = _on_abort_of(function)
     if on_abort is not None:
         return replace(found, on_abort=names[_target(on_abort)])
     return found
+
+
+def source_checksum(function: Any) -> int:
+    """Return a checksum of a function's source without decorators, comments and blank lines; 0 if it has no source.
+
+    The checksum covers the text, because syntax trees, tokens and bytecode differ between versions of Python.
+    """
+    try:
+        lines, _ = inspect.getsourcelines(function)
+        tokens = list(tokenize.generate_tokens(iter(lines).__next__))
+    except (OSError, TypeError, SyntaxError, tokenize.TokenError):
+        return 0
+    for token in tokens:
+        if token.type == tokenize.COMMENT:
+            row, column = token.start
+            lines[row - 1] = lines[row - 1][:column]
+    first_row = next((one.start[0] for one in tokens if (one.type, one.string) == (tokenize.NAME, "def")), 1)
+    code = filter(None, map(str.rstrip, lines[first_row - 1 :]))
+    return crc32("\n".join(code).encode(errors="replace"))
 
 
 def _check_takes_event(follow_up: Function, key: str) -> None:

@@ -15,7 +15,7 @@ Last: TypeAlias = Literal["hour", "day", "week", "month"]
 class CallStats(Struct, frozen=True):
     """Statistics on the calls of a function over a time span.
 
-    Durations are rounded down by at most an eighth, and are None if nothing was measured.
+    Durations are accurate to an eighth, or None if nothing was measured.
     """
 
     from_ms: Millis  #: start of the span
@@ -33,7 +33,8 @@ class CallStats(Struct, frozen=True):
 class Trend(Struct, frozen=True):
     """How the median running time of a function has changed."""
 
-    before_ms: Millis  #: at the start of the span
+    last: Last  #: the span
+    before_ms: Millis  #: at its start
     after_ms: Millis  #: in the newest calls
     slower_since_ms: Millis | None = None  #: None unless the time has grown by half, and beyond its usual range
     versions: tuple[str, ...] = ()  #: versions deployed around that time
@@ -63,7 +64,7 @@ class FunctionInfo(Struct, frozen=True):
     summary: str = ""  #: first paragraph of the function's docstring
     queued: int | None = None  #: number of calls that are waiting to run; None in a list of apps
     stats: CallStats | None = None  #: statistics on recent calls; None in a list of apps
-    trend: Trend | None = None  #: None if there are too few calls. In a list of apps, it covers a week
+    trend: Trend | None = None  #: None if there are too few calls. In a list of apps, it covers up to a week
 
 
 class ParameterInfo(Struct, frozen=True):

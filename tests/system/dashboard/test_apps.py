@@ -11,7 +11,7 @@ from tests.support import past_week
 from tests.support.apps import commit_all, write_app
 from tests.support.cluster import Cluster
 from tests.support.rest import Http
-from tests.system.dashboard.browser import Person
+from tests.system.dashboard.browser import PHONE, Person
 
 pytestmark = pytest.mark.tier(3)
 
@@ -182,7 +182,14 @@ def test_the_function_that_got_slower_and_its_deploy_are_found(visit, new_cluste
     assert f"(deploy of {culprit})" in cluster.cli("app", "get", "store", "--last", "week").stderr
 
     person = visit(Http.of(cluster))
-    person.opens("overview")
+    person.opens("overview", f"Slower in the last week*store/render_invoice*{culprit}")
+    person.finds_it_accessible()
+    person.chooses(culprit, "link")
+    person.sees(f"Changes in {culprit}*Slower since this deploy*store/render_invoice*Functions*/minute")
+    person.sees(f"tiflow app get store --last week --version {culprit}")
+    person.page.set_viewport_size(PHONE)
+    expect(person.main.get_by_role("cell", name=f"{culprit} 3 d ago No git commit")).to_be_visible()
+    person.finds_it_accessible()
     person.page.get_by_role("link", name="Apps", exact=True).click()
     rows = person.main.get_by_role("table", name="Slower functions").locator("tbody tr")
     expect(rows).to_have_count(1)
@@ -191,12 +198,15 @@ def test_the_function_that_got_slower_and_its_deploy_are_found(visit, new_cluste
 
     person.chooses("store/render_invoice", "link")
     marks = person.main.locator(".plot").last.locator(".deploy")
-    expect(marks).to_have_count(3)
+    expect(marks).to_have_text(["deploy 2", "deploy 3", "deploy 4"])
+    person.sees("--last week*Running time*Waiting time*Calls per minute")
     person.finds_it_accessible()
     person.chooses("Month", "link")
     person.page.reload()
     expect(marks).to_have_count(4)
+    expect(marks.locator("code:visible")).to_have_text(["deploy 4"])
     marks.nth(past_week.SLOW_DEPLOY).click()
+    person.sees("--last month*Change function render_invoice: code")
     person.sees(f"Changes in {culprit}*Change function send_email: retries 1 -> 2*Change file tasks.py")
 
     person.opens("apps/store?last=week", "Run trend*render_invoice*+*%*resize_image*-*%", "Slower in the last week")

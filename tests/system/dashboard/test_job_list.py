@@ -1,6 +1,7 @@
 """The list of jobs: its errors, its filters, and changes of all jobs that match."""
 
 import re
+import shlex
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,7 @@ from playwright.sync_api import Route, expect
 import tiflow
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import WAITS, Http
-from tests.system.dashboard.browser import Person
+from tests.system.dashboard.browser import PHONE, Person
 from tiflow.client.workflows.submission import submit
 
 
@@ -41,6 +42,13 @@ def test_failures_are_found_by_their_error_and_all_retried(
     expect(person.page).to_have_url(re.compile(r"submitted_before_ms=\d+&submitted_after_ms=\d+"))
 
     person.opens("jobs?error=disk+IS&submitted_after_ms=1", "4 jobs")
+    command = person.main.locator(".heading .command").inner_text()
+    assert command == "tiflow job list --error 'disk IS' --since 1970-01-01T00:00:00.001Z"
+    assert len(cluster.cli(*shlex.split(command)[1:], "-q", check=True).stdout.split()) == 4
+    error = person.main.get_by_text("exit code 3: Disk is full").locator("visible=true").first
+    assert error.evaluate("one => one.closest('td').cellIndex") == 2, "the column of the call"
+    person.page.set_viewport_size(PHONE)
+    assert error.bounding_box()["width"] > 0.6 * PHONE["width"]
     person.finds_it_accessible()
     person.chooses("Retry all…")
     person.sees("Retry 4 jobs?")

@@ -111,6 +111,7 @@ def test_a_renamed_function_loses_its_schedule_and_a_pause_stays(cluster: Cluste
     assert changes(planned) == [
         "add function mail",
         "remove function send",
+        "change function tick",
         "add schedule billing.mail",
         "remove schedule billing.send",
         "add setting env",
@@ -123,6 +124,16 @@ def test_a_renamed_function_loses_its_schedule_and_a_pause_stays(cluster: Cluste
     assert client.schedules.trigger("billing.tick").result() == "new"
     with pytest.raises(FailedPrecondition, match="belongs to the app billing"):
         client.schedules.delete("billing.mail")
+
+
+def test_a_deploy_names_the_functions_whose_own_code_has_changed(cluster: Cluster, tmp_path: Path):
+    old = "@tiflow.task\ndef report():\n    return '#1'\n@tiflow.task\ndef send():\n    return 1\n"
+    new = old.replace("#1", "#2").replace("task\ndef send():", "task()\ndef send():  # é\n\n    # why")
+    cluster.client().apps.deploy(write_app(tmp_path, old, app="edited"))
+
+    deployment = cluster.client().apps.deploy(write_app(tmp_path, f"\n\n{new}", app="edited"))
+
+    assert [(one.name, one.detail) for one in deployment.changes] == [("report", "code"), ("tasks.py", "")]
 
 
 def test_the_history_says_what_each_deploy_changed_after_its_code_is_gone(cluster: Cluster, tmp_path: Path):

@@ -27,4 +27,4 @@ def test_the_percentile_counts_tasks():
     for wait_ms, tasks in ((90_000, 4), (3_000, 2), (5, 94)):
         activity.count_wait(NOON_MS, wait_ms, tasks)
 
-    assert 2_625 <= activity.throughput(NOON_MS).wait_p95_ms <= 3_000
+    assert activity.throughput(NOON_MS).wait_p95_ms == 2_900

@@ -58,7 +58,14 @@ def _function(settings: AppSettings, found: Mapping[str, Found], name: str, uplo
     except (InvalidArgument, TypeError) as error:  # TypeError: an unknown option, or a value that JSON lacks
         raise InvalidArgument(f"{function.target}: {error}") from None
     return AppFunction(
-        function.target, job, function.parameters, options, timing, function.summary, function.on_abort
+        function.target,
+        job,
+        function.parameters,
+        options,
+        timing,
+        function.summary,
+        function.on_abort,
+        function.checksum,
     )
 
 

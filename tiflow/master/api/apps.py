@@ -9,7 +9,7 @@ from tiflow.master.api.jobs import JobService
 from tiflow.master.auth.redaction import shown_changes
 from tiflow.master.context import Context
 from tiflow.master.monitoring.stats import SCALES, FunctionStats, Period, call_stats, total
-from tiflow.master.monitoring.trends import trend_of
+from tiflow.master.monitoring.trends import recent_trend, trend_of
 from tiflow.master.views import apps as app_views
 from tiflow.master.views import functions as views
 from tiflow.master.views.apps import app_info, call_warnings, changes, function_info, running_calls
@@ -118,8 +118,9 @@ class AppService:
         return infos
 
     def _with_trend(self, app: App, function: FunctionInfo, deploys: list[Deploy]) -> FunctionInfo:
-        periods = self._periods(app, function, "week", self._proposer.wall_ms())
-        return replace(function, trend=trend_of(periods, SCALES["week"].period_ms, deploys))
+        now_ms = self._proposer.wall_ms()
+        trend = recent_trend(lambda last: self._periods(app, function, last, now_ms), deploys)
+        return replace(function, trend=trend)
 
     async def get_app(self, request: api.GetApp, caller: Caller) -> AppInfo:
         await self._context.job_index.catch_up()
@@ -179,7 +180,7 @@ class AppService:
         periods = self._periods(app, function, last, now_ms)
         starts = SCALES[last].starts(now_ms)
         stats = call_stats(total(periods, starts.start), now_ms)
-        return replace(function, stats=stats, trend=trend_of(periods, starts.step, deploys))
+        return replace(function, stats=stats, trend=trend_of(periods, last, deploys))
 
     def _periods(self, app: App, function: FunctionInfo, last: Last, now_ms: int) -> list[Period]:
         return self._stats.periods(self._context.state, f"{app.name}/{function.name}", last, now_ms)

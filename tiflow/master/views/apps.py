@@ -216,7 +216,12 @@ def _parts(admitted: AdmittedVersion, *, names_files: bool) -> Iterator[tuple[tu
     """Yield the kind and the name of each part of a version, with the part."""
     app, version = bare(admitted.release.app), admitted.version
     for name, function in version.functions.items():
-        content = {"kind": _kind(function), "module": function.target, "parameters": function.parameters}
+        content = {
+            "kind": _kind(function),
+            "module": function.target,
+            "parameters": function.parameters,
+            "code": function.checksum,
+        }
         text = _kind(function) + signature_text(function.parameters)
         yield ("function", name), _Part(text, content | function.option_texts())
         if timing := function.timing:

@@ -80,6 +80,7 @@ class AppFunction(Record, frozen=True):
     #: Another function of the app, which follows each call that fails without an exception, in addition to any
     #: `on_failure`. An integration sets this to do what its code in the call's own process could not do anymore.
     on_abort: Annotated[str, Length(0, FUNCTION_NAME_CHARS_MAX)] = ""
+    checksum: int = 0  #: of its own source, so that a deploy can name the functions that it changes; 0 if unknown
 
     @property
     def is_workflow(self) -> bool:

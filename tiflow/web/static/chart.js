@@ -7,7 +7,7 @@ import { useStyle, useWidth } from "./ui.js";
 
 const DAY_MS = 86400000;
 const PADDING = { left: 60, right: 16 }; // around the plotted area, in pixels
-const LABEL_PIXELS = 56; // the room that the label of a mark needs
+const LABEL_PIXELS = 64; // the room that the label of a mark needs
 
 /** Return the date if ticks are days apart, and otherwise the time of day. */
 function tickOf(ms, stepMs) {
@@ -70,14 +70,14 @@ function extentOf(times) {
   return [times[0] - halfMs, times.at(-1) + halfMs];
 }
 
-/** Lines at the deploys. A label is shown only on hover or focus if the previous mark leaves no room for it. */
+/** Lines at the deploys. A label is shown only on hover or focus if a newer label needs its room. */
 function Marks({ marks, fromMs, spanMs, width }) {
   const pixelsOf = ({ atMs }) => PADDING.left + ((atMs - fromMs) / spanMs) * (width - PADDING.left - PADDING.right);
   return marks.map((mark, at) => {
-    const isCrowded = at > 0 && pixelsOf(mark) - pixelsOf(marks[at - 1]) < LABEL_PIXELS;
+    const isCrowded = marks[at + 1] && pixelsOf(marks[at + 1]) - pixelsOf(mark) < LABEL_PIXELS;
     const title = `Deploy of ${mark.version}, ${absolute(mark.atMs)}`;
     return html`<a class="deploy ${isCrowded ? "crowded" : ""}" style=${{ left: `${pixelsOf(mark)}px` }}
-      href=${mark.href} title=${title} aria-label=${title}><code>${mark.version.slice(0, 7)}</code></a>`;
+      href=${mark.href} title=${title} aria-label=${title}><code>${mark.text}</code></a>`;
   });
 }
 
@@ -96,7 +96,7 @@ function dataOf({ fromMs, periodMs, series, bars }) {
  * @param {number} chart.periodMs The time between two values.
  * @param {{name: string, tone: string, values: (number | null)[]}[]} chart.series `tone` is the name of a color in
  *   base.css, such as "ok" or "run-soft". A value is null if nothing was measured.
- * @param {{atMs: number, version: string, href: string}[]} chart.marks The deploys, oldest first.
+ * @param {{atMs: number, version: string, text: string, href: string}[]} chart.marks The deploys, oldest first.
  * @param {(value: number) => string} [chart.format]
  * @param {boolean} [chart.bars] Whether the series are stacked bars instead of lines.
  */

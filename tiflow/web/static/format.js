@@ -43,6 +43,13 @@ export const capital = (text) => text.replace(/^.(?![\w-]*\/)/, (first) => first
 /** For a shell. */
 export const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
 
+/** Append options to a command. Empty values are left out, and lists are joined with commas. */
+export const withOptions = (command, options) =>
+  Object.entries(options).reduce(
+    (text, [name, value]) => (value ? `${text} --${name} ${quoted(`${value}`)}` : text),
+    command,
+  );
+
 /** Never rounds to 0 % or 100 %. */
 export function percent(part, whole) {
   const value = whole ? Math.floor((part * 1000) / whole) / 10 : 0;

@@ -109,8 +109,12 @@ export function Copy({ text, name = text }) {
 }
 
 /** The link of a row, which j and k select. */
+/** On a small screen, a long name breaks between its words. */
+const breakable = (text) => text.split(/(?<=[/_])/).map((word) => html`${word}<wbr class="narrow" />`);
 export const Name = ({ href, text }) =>
-  html`<span class="name"><a data-row href=${href} title=${text}>${text}</a><${Copy} text=${text} /></span>`;
+  html`<span class="name">
+    <a data-row href=${href} title=${text}>${breakable(text)}</a><${Copy} text=${text} />
+  </span>`;
 /** Other users of a machine can read the arguments of curl, so the token is not among them. */
 export const CURL = 'curl -H @<(echo "Authorization: Bearer $TIFLOW_TOKEN")';
 export const Command = ({ text }) => html`<span class="command"><code>${text}</code><${Copy} text=${text} /></span>`;

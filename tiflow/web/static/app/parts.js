@@ -8,15 +8,17 @@ import { Name, Section, Table, Time } from "../ui.js";
 /** The numbers also change while nothing happens, because their window moves on. */
 export const LIVE = { everyMs: 3000 };
 
-/** A slow function must not look idle, so small rates keep two digits. */
-export const rate = (perS) => (perS > 0 && perS < 1 ? `${Number(perS.toPrecision(2))}` : number(perS));
+const UNITS = Object.entries({ second: 1, minute: 60, hour: 3600, day: 86400 });
+/** Return the shortest unit of time that has a call, and its seconds. */
+export const unitOf = (perS) => UNITS.find(([, seconds]) => perS * seconds >= 1) ?? UNITS[3];
+
+/** A rare function must not look idle, so small rates keep two digits. */
+export const rate = (calls) => (calls < 1 ? `${Number(calls.toPrecision(2))}` : number(calls));
 
 export const measured = (stats, key) => (stats[key] === null ? "–" : duration(stats[key]));
 
 const SPANS = ["hour", "day", "week", "month"].map((span, at) => [at ? span : "", capital(span)]);
 export const Spans = () => html`<${Chips} name="last" label="Time" options=${SPANS} keepsPage />`;
-
-const versionHref = (app, version) => href("apps", app, { version });
 
 /** How the median running time has changed since the start of the span. */
 export function change({ trend }) {
@@ -31,22 +33,25 @@ export function change({ trend }) {
 const medians = ({ before_ms, after_ms }) => `${duration(before_ms)} → ${duration(after_ms)}`;
 
 /** The functions that have become noticeably slower, worst first. Each function needs the field `app`. */
-export function Slowdowns({ functions, last = "hour" }) {
+export function Slowdowns({ functions, last = "hour", title = `Slower in the last ${last}` }) {
   const factor = ({ trend }) => trend.after_ms / (trend.before_ms || 1);
   const rows = functions.filter((one) => one.trend?.slower_since_ms).sort((a, b) => factor(b) - factor(a));
   const key = ({ app, name }) => `${app}/${name}`;
-  const link = (one) => href("functions", key(one), { last: last === "hour" ? "" : last });
-  const deploys = ({ app, trend: { versions } }) =>
-    versions.map((id, at) => html`${at > 0 && " or "}<a href=${versionHref(app, id)}><code>${id}</code></a>`);
+  // another span may not show the slowdown
+  const link = (page, name, { last }, version) => href(page, name, { version, last: last === "hour" ? "" : last });
+  const deploys = ({ app, trend }) =>
+    trend.versions.map(
+      (id, at) => html`${at > 0 && " or "}<a href=${link("apps", app, trend, id)}><code>${id}</code></a>`,
+    );
   const columns = [
-    ["Function", "wrap", (one) => html`<${Name} href=${link(one)} text=${key(one)} />`],
+    ["Function", "wrap", (one) => html`<${Name} href=${link("functions", key(one), one.trend)} text=${key(one)} />`],
     ["Run, median", "w5 number wide", (one) => medians(one.trend)],
     ["Change", "w2 number", change],
     ["Since", "w2 number muted wide", (one) => html`<${Time} ms=${one.trend.slower_since_ms} />`],
     ["With deploy", "wrap", (one) => (one.trend.versions.length ? deploys(one) : "None at that time")],
   ];
   if (!rows.length) return null;
-  return html`<${Section} title="Slower in the last ${last}">
+  return html`<${Section} title=${title}>
     <${Table} label="Slower functions" columns=${columns} rows=${rows} id=${key} />
   <//>`;
 }

@@ -1,10 +1,10 @@
 // An app: how are its functions doing, what did each deploy change, and what still runs on older versions?
 import { html } from "../vendor/preact.js";
 import { pathOf, send, useData } from "../api.js";
-import { LIVE, Rules, Slowdowns, Spans, change, functionsOf, measured, rate, stateOf } from "../app/parts.js";
+import { LIVE, Rules, Slowdowns, Spans, change, functionsOf, measured, rate, stateOf, unitOf } from "../app/parts.js";
 import { Action, confirm } from "../confirm.js";
 import { Select, paged, unseen } from "../controls.js";
-import { absolute, capital, number, plural } from "../format.js";
+import { absolute, capital, number, plural, withOptions } from "../format.js";
 import { here, href, route, withQuery } from "../route.js";
 import { Heading, Name, Project, Section, State, Table, Time, loaded, toast, useStyle } from "../ui.js";
 
@@ -62,7 +62,8 @@ function Comparison({ app }) {
   <//>`;
 }
 
-const deployHref = (app, { version, number }) => href("apps", app.name, { version, deploy: number });
+const deployHref = (app, { version, number }) =>
+  href("apps", app.name, { version, deploy: number, last: route.value.query.last });
 
 /** `replaces` makes the request fail if someone has deployed since the dialog was opened. */
 async function rollBack(app, version) {
@@ -114,9 +115,13 @@ function Functions({ app }) {
       <${Rules} app=${app.name} of=${one} />
     </div>`;
   const failed = ({ stats }) => html`<span class=${stats.failed ? "error" : ""}>${number(stats.failed)}</span>`;
+  const calls = ({ stats: { per_s } }) => {
+    const [unit, seconds] = unitOf(per_s);
+    return `${rate(per_s * seconds)}/${unit}`;
+  };
   const columns = [
     ["Function", "wrap", name],
-    ["Calls/s", "w1 number wide", (one) => rate(one.stats.per_s)],
+    ["Calls", "w2 number wide", calls],
     ["Succeeded", "w2 number wide", (one) => number(one.stats.succeeded)],
     ["Failed", "w2 number", failed],
     ["Queued", "w2 number wide", (one) => number(one.queued)],
@@ -126,8 +131,7 @@ function Functions({ app }) {
   ];
   const table = (rows) =>
     html`<${Table} label="Functions" columns=${columns} rows=${rows} id=${(one) => one.name} />`;
-  return html`<${Section} title="Functions" aside=${html`<${Spans} />`}>${paged(app.functions, table)}<//>
-    <${Slowdowns} functions=${functionsOf(app)} last=${last} />`;
+  return html`<${Section} title="Functions" aside=${html`<${Spans} />`}>${paged(app.functions, table)}<//>`;
 }
 
 function History({ app }) {
@@ -141,9 +145,13 @@ function History({ app }) {
     );
   };
   const link = (one) =>
-    html`<a href=${deployHref(app, one)} onClick=${() => scrollTo(0, 0)}><code>${one.version}</code></a>`;
+    html`<a href=${deployHref(app, one)} onClick=${() => scrollTo(0, 0)}><code>${one.version}</code></a>
+      <div class="narrow small">
+        <p class="muted"><${Time} ms=${one.at_ms} /></p>
+        <p class="clamped"><${Origin} of=${one} /></p>
+      </div>`;
   const columns = [
-    ["Version", "w4", link],
+    ["Version", "w4 version", link],
     ["Commit", "wide", (one) => html`<${Origin} of=${one} />`],
     ["Deployed", "w2 muted wide", (one) => html`<${Time} ms=${one.at_ms} />`],
     ["By", "w3 muted wide", (one) => one.by || "–"],
@@ -158,9 +166,11 @@ function History({ app }) {
 }
 
 function Details({ app }) {
-  const { version, deploy } = route.value.query;
+  const { version, deploy, last } = route.value.query;
   const comparison = html`<${Comparison} app=${app} />`;
   const isChosen = Boolean(version || deploy); // the visitor has come for the changes, so they are at the top
+  const functions = functionsOf(app);
+  const cameWith = ({ trend }) => isChosen && trend?.versions.includes(app.comparison.deploy.version);
   return html`<p class="byline">
       <span>Version <code>${app.version}</code> is current</span>
       <span>Deployed <${Time} ms=${app.versions[0].deployed_at_ms} /></span>
@@ -169,7 +179,9 @@ function Details({ app }) {
       <span>${plural(app.running, "running call")}</span>
     </p>
     ${isChosen && comparison}
+    <${Slowdowns} functions=${functions.filter(cameWith)} title="Slower since this deploy" />
     <${Functions} app=${app} />
+    <${Slowdowns} functions=${functions.filter((one) => !cameWith(one))} last=${last} />
     ${!isChosen && comparison}
     <${History} app=${app} />`;
 }
@@ -177,12 +189,11 @@ function Details({ app }) {
 export default function App({ name }) {
   useStyle("apps");
   const { last, version, deploy, against } = route.value.query;
-  const answer = useData(withQuery(pathOf("apps", name), { last, version, deploy, against }), {
-    ...LIVE,
-    keeps: true,
-  });
+  const options = { last, version, deploy, against };
+  const answer = useData(withQuery(pathOf("apps", name), options), { ...LIVE, keeps: true });
+  const command = withOptions(`tiflow app get ${name}`, options);
   const state = answer.data?.paused ? stateOf(answer.data) : undefined;
-  return html`<${Heading} parent="apps" title=${name} state=${state} command="tiflow app get ${name}">
+  return html`<${Heading} parent="apps" title=${name} state=${state} command=${command}>
       ${answer.data && html`<${PauseOrResume} app=${answer.data} />`}
     <//>
     ${loaded(answer, (app) => html`<${Details} app=${app} />`)}`;

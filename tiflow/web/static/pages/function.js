@@ -1,13 +1,13 @@
 // A function of an app: is it keeping up, why does it fail, and how do I start it?
 import { html } from "../vendor/preact.js";
 import { pathOf, useData } from "../api.js";
-import { LIVE, Rules, Slowdowns, Spans, measured, rate } from "../app/parts.js";
+import { LIVE, Rules, Slowdowns, Spans, measured, rate, unitOf } from "../app/parts.js";
 import { start } from "../app/start.js";
 import { TimeChart } from "../chart.js";
 import { Action, confirm } from "../confirm.js";
-import { capital, duration, number, percent, plural } from "../format.js";
+import { capital, duration, number, percent, plural, withOptions } from "../format.js";
 import { RETRY, changeJobs } from "../job/actions.js";
-import { href, withQuery } from "../route.js";
+import { href, route, withQuery } from "../route.js";
 import { Empty, Heading, Note, Section, Stat, State, Table, Time, loaded, useStyle } from "../ui.js";
 import { JOB_COLUMNS } from "./overview.js";
 
@@ -68,10 +68,11 @@ const JOBS_SHOWN = 10;
 /** Each series is [name, tone, function that takes the numbers of a period]. */
 function Panel({ details: { app, from_ms, period_ms, history, deploys }, series, children, ...chart }) {
   const values = series.map(([name, tone, of]) => ({ name, tone, values: history.map(of) }));
-  const marks = deploys.map(({ version, at_ms, number: deploy }) => ({
+  const marks = deploys.map(({ version, at_ms, number: deploy, commit }) => ({
     atMs: at_ms,
     version,
-    href: href("apps", app, { version, deploy }),
+    text: commit?.id.slice(0, 7) ?? `deploy ${deploy}`,
+    href: href("apps", app, { version, deploy, last: route.value.query.last }),
   }));
   return html`<div class="card">
     <dl class="stats">${children}</dl>
@@ -93,25 +94,27 @@ function Times({ details, label, prefix }) {
 function Calls({ details }) {
   const { stats, queued } = details;
   const ended = stats.succeeded + stats.failed;
-  const perS = (key) => (one) => one[key] && (one.per_s * one[key]) / (one.succeeded + one.failed);
+  const [unit, seconds] = unitOf(stats.per_s);
+  const label = `Calls per ${unit}`;
+  const rateOf = (key) => (one) => one[key] && (seconds * one.per_s * one[key]) / (one.succeeded + one.failed);
   const rates = [
-    ["Failed", "bad", perS("failed")],
-    ["Succeeded", "ok-soft", perS("succeeded")],
+    ["Failed", "bad", rateOf("failed")],
+    ["Succeeded", "ok-soft", rateOf("succeeded")],
   ];
   const queue = [["Queued", "run", (one) => one.queued_max]];
   const longest = Math.max(queued, stats.queued_max);
   return html`<${Section} title="Calls" aside=${html`<${Spans} />`}>
     <div class="panels">
-      <${Panel} details=${details} label="Calls per second" series=${rates} format=${rate} bars>
-        <${Stat} label="Calls per second" value=${rate(stats.per_s)}>${number(ended)} ended<//>
+      <${Times} details=${details} label="Running time" prefix="run" />
+      <${Times} details=${details} label="Waiting time" prefix="wait" />
+      <${Panel} details=${details} label=${label} series=${rates} format=${rate} bars>
+        <${Stat} label=${label} value=${rate(seconds * stats.per_s)}>${number(ended)} ended<//>
         <${Stat} label="Failed" value=${number(stats.failed)}>${ended > 0 && percent(stats.failed, ended)}<//>
       <//>
       <${Panel} details=${details} label="Queued calls" series=${queue}>
         <${Stat} label="Queued now" value=${number(queued)}>for a slot, a limit or a retry<//>
         <${Stat} label="Longest queue" value=${number(longest)} />
       <//>
-      <${Times} details=${details} label="Waiting time" prefix="wait" />
-      <${Times} details=${details} label="Running time" prefix="run" />
     </div>
   <//>`;
 }
@@ -133,7 +136,7 @@ function RecentJobs({ app, name, project }) {
 function Details({ details, path, last }) {
   const { app, kind, target, signature, version, summary } = details;
   return html`<p class="byline">
-      <span>${capital(kind)} of <a href=${href("apps", app)}>${app}</a></span>
+      <span>${capital(kind)} of <a href=${href("apps", app, { last })}>${app}</a></span>
       <span>Version <code>${version}</code></span>
       <${Rules} app=${app} of=${details} />
     </p>
@@ -150,7 +153,8 @@ export default function FunctionPage({ name, query }) {
   const path = pathOf("apps", app, pathOf("functions", rest.join("/")));
   const answer = useData(withQuery(path, { last: query.last, errors: false }), { ...LIVE, keeps: true });
   const details = answer.data;
-  return html`<${Heading} parent="apps" title=${name} command="tiflow app get ${name}">
+  const command = withOptions(`tiflow app get ${name}`, { last: query.last });
+  return html`<${Heading} parent="apps" title=${name} command=${command}>
       ${details && html`<${Action} needs="submitter" text="Start" onClick=${() => start(details)} />`}
     <//>
     ${loaded(answer, () => html`<${Details} details=${details} path=${path} last=${query.last} />`)}`;

@@ -2,7 +2,7 @@
 import { html, useMemo } from "../vendor/preact.js";
 import { caller, get, hasRole, useData } from "../api.js";
 import { Chips, FIRST_PAGE, Field, Pager, Select, unseen } from "../controls.js";
-import { absolute, capital, now, plural, sum, timeParts } from "../format.js";
+import { absolute, capital, now, plural, sum, timeParts, withOptions } from "../format.js";
 import { Orders, OrdersForAll, noSelection } from "../job/actions.js";
 import { countIn, here, setQuery, withQuery } from "../route.js";
 import { Empty, Heading, Note, Table, loaded } from "../ui.js";
@@ -149,11 +149,16 @@ function List({ query, list }) {
     ${(selected.length > 0 || query.until) && html`<${SelectionBar} jobs=${selected} query=${query} />`}`;
 }
 
+/** The options of the command have the names of the filter's fields, except for those that are taken apart here. */
+function commandOf({ q, submitted_after_ms, submitted_before_ms, notifications, ...options }) {
+  const [since, until] = [submitted_after_ms, submitted_before_ms].map((ms) => new Date(ms).toJSON());
+  return withOptions("tiflow job list", { ...options, search: q, since, until });
+}
+
 export default function Jobs({ query }) {
   const filter = filterOf(query);
   const answer = useJobs(filter, query.page);
-  const state = STATES.get(query.state)?.join(",");
-  return html`<${Heading} title="Jobs" command="tiflow job list${state ? ` --state ${state}` : ""}" />
+  return html`<${Heading} title="Jobs" command=${commandOf(filter)} />
     <${Filters} query=${query} filter=${filter} list=${answer.data} />
     ${loaded(answer, (list) => {
       const hasJobs = list.jobs.length > 0 || sum(Object.values(list.counts)) > 0;

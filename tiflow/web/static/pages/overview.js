@@ -197,7 +197,7 @@ function progressCell(job) {
   if (job.progress) return html`<${Reported} ...${job.progress} />`;
   const [counts, reason] = [job.tasks, shortReason(job)];
   if (reason && !job.ended_at_ms) return html`<p class="muted small clamped" title=${reason}>${capital(reason)}</p>`;
-  if (isWorkflow(job) || counts.total === 1) return html`<span class="muted">–</span>`;
+  if (isWorkflow(job) || counts.total === 1) return html`<span class="muted none">–</span>`;
   if (job.type === "calls") return html`<span class="muted">${counts.running} running</span>`;
   return html`<${Progress} of=${counts} />
     ${counts.failed > 0 && html`<p class="error small">${number(counts.failed)} failed</p>`}`;
@@ -211,13 +211,16 @@ function callCell({ function: name, arguments: given, command }) {
   return html`<code title=${name + rest}>${link}<span class="muted">${rest}</span></code>`;
 }
 
-const jobCell = ({ id, error }) =>
-  html`<${Name} href=${href("jobs", id)} text=${id} />
-    ${error && html`<p class="error small clamped" title=${error.message}>${error.message}</p>`}`;
+const errorOf = ({ error }) =>
+  error && html`<p class="error small clamped" title=${error.message}>${error.message}</p>`;
+
+/** The error is below the call, which has the most room. Small screens omit that column. */
+const jobCell = (job) =>
+  html`<${Name} href=${href("jobs", job.id)} text=${job.id} /><div class="narrow">${errorOf(job)}</div>`;
 
 export const JOB_COLUMNS = [
   ["Job", "job", jobCell],
-  ["Call", "wide", callCell],
+  ["Call", "wide", (job) => [callCell(job), errorOf(job)]],
   ["State", "w3 shape", (job) => html`<${State} of=${job.state} />`],
   ["Progress", "w5 progress", progressCell],
   ["Submitted", "w2 number muted wide", (job) => html`<${Time} ms=${job.submitted_at_ms} />`],
@@ -241,10 +244,22 @@ function NewestJobs({ newest_jobs, jobs, caller }) {
   <//>`;
 }
 
+/** Trends are slow to change and costly to compute, so they are read apart from the overview, and seldom. */
+const RecentSlowdowns = () => useData("apps", { everyMs: 60000, read: slowdownsIn }).data;
+
+/** The table is loaded on demand, so that the first page stays small. */
+async function slowdownsIn(response) {
+  const { apps } = await response.json();
+  if (!apps.some((app) => app.functions.some((one) => one.trend?.slower_since_ms))) return null;
+  const { Slowdowns, functionsOf } = await import("../app/parts.js");
+  return html`<${Slowdowns} functions=${apps.flatMap(functionsOf)} last="week" />`;
+}
+
 function Sections({ data }) {
   const hasJobs = data.newest_jobs.length > 0;
   return html`
     ${hasJobs || data.problems.length ? html`<${Problems} ...${data} />` : html`<${NoJobs} />`}
+    <${RecentSlowdowns} />
     <div class="split">
       <${Section} title="Work" aside="Last 15 minutes"><${Work} ...${data} /><//>
       <${Section} title="Capacity"><${Capacity} ...${data} /><//>
