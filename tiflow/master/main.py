@@ -148,6 +148,7 @@ class _Master:
         storage = StorageService(context, copy, restore=restore)
         context.stale_archive = storage.stale_archive
         self._monitoring = MasterMonitoring(context, storage)
+        storage.before_backup = self._monitoring.store_stats
         self._services = Services(
             context,
             storage,

@@ -179,6 +179,7 @@ def _conditions(wanted: JobFilter) -> Iterator[Condition]:
 def _error_contains(part: str) -> Condition:
     """Search `info` between the key of `JobInfo.error` and the next key. Words such as "failed" are in every job."""
     key, next_key = msgpack.encode("error"), msgpack.encode("revision")
-    error = f"substr(substr(info, 1, instr(info, ?)), instr(info, ?) + {len(key)})"
+    rest = f"substr(info, instr(info, ?) + {len(key)})"
+    error = f"substr({rest}, 1, instr({rest}, ?))"
     # MySQL does not change the case of binary data. In both databases, this type makes text of any bytes.
-    return f"instr(lower(CAST({error} AS CHAR ASCII)), ?) > 0", [next_key, key, part]
+    return f"instr(lower(CAST({error} AS CHAR ASCII)), ?) > 0", [key, key, next_key, part]

@@ -10,6 +10,7 @@ from shlex import quote
 from msgspec.structs import replace
 
 from tiflow.base.values import is_local_address
+from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.views.health import alone_warning, diagnose, master_warnings
 from tiflow.views.overview import Alert, ClusterOverview, Health, Problem
 from tiflow.views.records import HoldInfo, MetadataInfo, UpgradeInfo
@@ -144,6 +145,8 @@ def _problem(problem: Problem, option: str) -> Alert:
         if similar.function or similar.schedule:
             jobs += f" of {similar.function or similar.schedule}"
         text = f"{jobs} failed: {problem.reason}"
+        command = f"job list --like {similar.signature} --project {similar.project}"
+        command = command.removesuffix(f" --project {DEFAULT_PROJECT}")
     return Alert(WARNING, problem.state, text, f"tiflow {command}{option}", problem.at_ms)
 
 

@@ -7,7 +7,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -89,13 +89,17 @@ def test_the_ends_of_failed_attempts_outlive_their_executor(new_cluster: Callabl
         assert text_of(jobs["killed"], follow=True) == "killed 1 None\n"
         assert text_of(jobs["killed"], stream="stderr") == ""
         assert text_of(jobs["async"]).startswith("async\nTraceback")
-        assert text_of(jobs["map"], 7, stream="stdout") == "item-7 1 None\n"
+        kept = []
+        for index in range(150):  # the first 100 failures are kept, in whatever order the items have run
+            with suppress(tiflow.NotFound):
+                kept.append(text_of(jobs["map"], index, stream="stdout") == f"item-{index} 1 None\n")
+        assert kept == [True] * 100
         printed = cluster.cli("job", "logs", jobs["flow"].id).stdout
         assert "local 1 None" in printed
         assert "remote 1 None" in printed
-        for job, index in ((jobs["silent"], 0), (jobs["map"], 149)):
-            with pytest.raises(tiflow.NotFound, match="e1, which is gone"):
-                text_of(job, index)
+        assert text_of(jobs["flow"], attempt=1).endswith("any later output is missing]\n")
+        with pytest.raises(tiflow.NotFound, match="e1, which is gone"):
+            text_of(jobs["silent"])
 
         done = cluster.cli("job", "logs", "command")
         note, _, end = done.stdout.partition("\n")

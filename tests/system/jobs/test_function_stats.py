@@ -1,6 +1,8 @@
 """The numbers and the failures of the functions of an app."""
 
 import json
+import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -9,6 +11,8 @@ from tests.support.apps import write_app
 from tests.support.cluster import eventually
 from tests.support.rest import Http
 from tiflow.errors import InvalidArgument
+from tiflow.master.archive.backup import BackupReader
+from tiflow.master.monitoring.stats import FunctionStats
 
 pytestmark = pytest.mark.tier(2)
 
@@ -177,3 +181,21 @@ def test_a_retry_is_offered_for_the_jobs_in_which_the_call_runs_again(new_cluste
 
     (error,) = client.apps.function("etl/bad").errors
     assert error.retry_ids == ()
+
+
+def test_a_group_of_failures_lists_exactly_its_jobs_and_a_backup_has_their_counts(new_cluster, tmp_path: Path):
+    cluster = new_cluster(masters=1, executors=1, master_config={"metadata": {"retention": "1s"}})
+    client, http = cluster.client(), Http.of(cluster)
+    client.apps.deploy(write_app(tmp_path, "@tiflow.task\ndef fail(text): raise ValueError(text)", app="calc"))
+    errors = {"a": "HTTP 503 for 1", "revision": "HTTP 503 for 2", "c": "HTTP 403 for 3", "d": "HTTP 503 for good"}
+    for job_id, error in errors.items():
+        client.function("calc/fail").options(id=job_id).start(error).wait()
+    cluster.cli("cluster", "backup", str(tmp_path / "backup"), check=True)
+    eventually(lambda: http("GET", "overview")["archived"] == len(errors))
+
+    groups = [problem["similar"] for problem in http("GET", "overview")["problems"]]
+    listed = [[job.id for job in client.jobs(like=one["signature"], error=one["error"])] for one in groups]
+    assert listed == [["revision", "a"], ["d"], ["c"]]
+    with closing(BackupReader(tmp_path / "backup")) as backup:
+        hour = FunctionStats(lambda: None).periods(backup.machine.state, "calc/fail", "hour", time.time_ns() // 10**6)
+    assert sum(period.failed for period in hour) == len(errors)

@@ -42,13 +42,14 @@ def cancel(reason: str, force: bool, running: bool, **options: Any) -> int:
     """Cancel jobs.
 
     Running tasks receive SIGTERM, and SIGKILL after their grace period. In a workflow, tiflow.Canceled is then
-    raised, so that its `except` and `finally` blocks can run cleanup steps.
+    raised, so that its `except` and `finally` blocks can run cleanup steps. A workflow that waits for a signal or
+    a timer is in the state waiting, although it has begun.
 
     \b
     Examples:
       tiflow job cancel nightly train-9 --reason "wrong input"
       tiflow job cancel order-7 --force
-      tiflow job cancel reminder-7 --no-running
+      tiflow job cancel --all --state waiting --no-running
       tiflow job cancel --all --project research --state paused
       tiflow job list --search test- -q | tiflow job cancel -
     """

@@ -253,7 +253,12 @@ def ask(question: str, answers: Sequence[str] = ("y", "yes")) -> None:
 def _extent(jobs: Sequence[JobInfo]) -> str:
     tasks, running = sum(job.total for job in jobs), sum(job.running for job in jobs)
     text = f"{plural(len(jobs), 'job')} with {plural(tasks, 'task')}"
-    return text if all(job.ended for job in jobs) else f"{text}, {running:,} running"
+    if all(job.ended for job in jobs):
+        return text
+    text += f", {running:,} running"
+    if begun := sum(job.state == "waiting" and bool(job.started_at_ms) for job in jobs):
+        text += f", and {plural(begun, 'waiting workflow')} in progress"
+    return text
 
 
 def _check(action: Action, found: Job[Any]) -> JobInfo:

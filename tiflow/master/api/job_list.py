@@ -14,6 +14,7 @@ from tiflow.errors import Unavailable
 from tiflow.master.archive.archive import Archive
 from tiflow.master.context import Context
 from tiflow.master.views.jobs import archived_info, job_function, job_info, job_state, job_type, listed_info
+from tiflow.master.views.problems import similar_to
 from tiflow.master.views.tasks import LIST_MAX
 from tiflow.master.work import payloads
 from tiflow.meta.queries import MirrorReader
@@ -79,6 +80,8 @@ class _JobSearch:
         self._error = wanted.error.lower()
         if self._error:
             self._states.discard("succeeded")  # the other states have far fewer jobs to search
+        if wanted.like:
+            self._states &= {"failed"}
         self.ended_states = tuple(name for name in self._states if name in ENDED)
 
     async def in_state(self, before_uid: int) -> JobPage:
@@ -154,11 +157,16 @@ class _JobSearch:
         if not self._matches(request.id, job_type(job, task), request.project, labels, job.submitted_at_ms, function):
             return None
         info = listed_info(state, job, job_info(state, job))
-        return info if self._error in info.error.lower() else None
+        return info if self._has_wanted_error(info) else None
 
     def _archived(self, row: JobRow) -> JobInfo | None:
         if row.uid in self._context.state.calls:
             return self._current(row.uid)
         job = archived_info(row)
         matches = self._matches(job.id, job.type, job.project, job.labels, job.submitted_at_ms, job.function)
-        return job if matches and self._error in job.error.lower() else None
+        return job if matches and self._has_wanted_error(job) else None
+
+    def _has_wanted_error(self, job: JobInfo) -> bool:
+        if self._wanted.like and similar_to(job).signature != self._wanted.like:
+            return False
+        return self._error in job.error.lower()

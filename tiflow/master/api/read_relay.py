@@ -19,6 +19,7 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import STORE_READERS_MAX, read_error
 from tiflow.rpc.to_peers import Channels
+from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.parts import KeptLog
 from tiflow.security.principal import ADMIN, Caller
 from tiflow.spec.data.logs import StreamEnd
@@ -28,6 +29,7 @@ OUTPUT_STREAMS_MAX = 2_048  #: a job of submitted calls has up to 64, which are 
 #: a fixed window: gRPC would let the buffer of a stream grow with the speed of the network
 _OPTIONS = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 256 << 10))
 _NOTE = b"[tiflow: only the end of this log was kept with the job; %d bytes of older output are missing]\n"
+_LATER_NOTE = b"[tiflow: this log was kept when a step failed; any later output is missing]\n"
 
 
 class ReadRelay:
@@ -90,6 +92,8 @@ class ReadRelay:
         if kept is not None:
             for chunk in _chunks_of(kept, wanted, time.time_ns() // 1_000_000):
                 yield chunk.SerializeToString()
+            if _may_lack_later_output(job, kept):
+                yield _later_note(kept, wanted).SerializeToString()
             yield b""
 
     def _store_readers(self) -> list[str]:
@@ -113,6 +117,19 @@ def _chunks_of(kept: KeptLog, wanted: pb.LogsRequest, now_ms: int) -> Iterator[p
         if start < stop:
             data = end.data[max(0, start - end.offset) :]
             yield pb.LogChunk(stream=end.stream, data=data, attempt=kept.attempt, end=stop)
+
+
+def _may_lack_later_output(job: Call, kept: KeptLog) -> bool:
+    """Whether a workflow's function went on after the step in its process whose failure has kept the log."""
+    if job.kind is not Kind.WORKFLOW or kept.task:
+        return False
+    return not any((one.number, one.ended_at_ms) == (kept.attempt, kept.at_ms) for one in job.attempts)
+
+
+def _later_note(kept: KeptLog, wanted: pb.LogsRequest) -> pb.LogChunk:
+    stream = wanted.stream or "stderr"
+    stop = sum(end.offset + len(end.data) for end in kept.streams if end.stream == stream)
+    return pb.LogChunk(stream=stream, data=_LATER_NOTE, attempt=kept.attempt, end=stop)
 
 
 def _start_of(end: StreamEnd, wanted: pb.LogsRequest) -> int:

@@ -1,7 +1,7 @@
 """The storage of a master: its background loops, the archive of each term, and the requests about them."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -40,6 +40,7 @@ class StorageService:
         if restore and not config.metadata.url:
             raise InvalidArgument("--restore-from-metadata: requires a database; set [metadata] url")
         self.archive: Archive | None = None  #: while this master is the leader
+        self.before_backup: Callable[[], Awaitable[None]]  #: adds to the state what only this master's memory has
         self.backups = ScheduledBackups(config, lambda: raft.cluster_id, self._backup_parts, replica.clocks)
         self._context = context
         self._config = config
@@ -136,6 +137,7 @@ class StorageService:
             log.error("backup_incomplete", throttle="backup", reason=reason)
             on_missing(reason)
 
+        await self.before_backup()
         await self._raft.barrier()
         archive = self.archive
         if archive is None:

@@ -27,7 +27,13 @@ PAGES_MAX = 5_000  #: pages of results that are searched for failures
 ROWS_MAX = 50_000  #: grouping this many rows takes about a second
 MESSAGES_MAX, SHOWN_MAX, EXECUTORS_MAX = 1_000, 100, 20
 
-_WORDS = re.compile(r"((?:^|^worker ended with )exit code \d+|[\w./~%+@-]+)")
+#: The numbers that name a cause: exit codes, and HTTP statuses as the common libraries print them.
+_CODE = re.compile(
+    r"(?:^|^worker ended with )exit code \d+"
+    r"|(?:HTTP(?: Error)?|[Ss]tatus(?:[ _]code)?|Error code)[ :=]+\d{3}\b"
+    r"|\d{3} (?:Client|Server) Error|(?:Client|Server) error '\d{3}"
+)
+_WORDS = re.compile(rf"({_CODE.pattern}|[\w./~%+@-]+)")
 _VARIES = re.compile(r"[\d/]|\.[a-z]+$")  #: numbers, paths and names of files
 
 
@@ -129,7 +135,7 @@ def pattern_of(error: str) -> str:
 
 
 def _pattern(words: list[str]) -> str:
-    return "".join(["…" if _VARIES.search(word) and "exit code" not in word else word for word in words])
+    return "".join(["…" if _VARIES.search(word) and not _CODE.fullmatch(word) else word for word in words])
 
 
 def similar_rows(rows: Iterable[EndedTasks], names: dict[str, str]) -> list[Similar]:

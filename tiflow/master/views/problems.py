@@ -33,13 +33,14 @@ def failure_of(job: JobInfo) -> Problem | None:
             return under_its_cause(replace(problem, state="undelivered", reason=reason), job)
         if job.error and job.failed and job.total > 1 and not job.durable:
             problem = replace(problem, reason=f"{tasks}: {job.error}")
-        return replace(problem, similar=_similar_to(job))
+        return replace(problem, similar=similar_to(job))
     if job.failed and not (job.ended or job.durable):  # a workflow handles the failures of its steps
         return Problem("job", job.id, "failing", tasks, job.submitted_at_ms, revision=job.failed_revision)
     return None
 
 
-def _similar_to(job: JobInfo) -> SimilarFailures:
+def similar_to(job: JobInfo) -> SimilarFailures:
+    """Return the group of a failed job, as if the job were its only member."""
     pattern, schedule = pattern_of(job.error), names.bare(schedule_of(job.id) or "")
     common = repr((job.function or job.command, schedule, pattern))
     signature = sha256(common.encode()).hexdigest()[:16]

@@ -18,7 +18,7 @@ const CANCEL = {
   verb: "Cancel",
   done: "Canceled",
   states: ["waiting", "running", "paused", "pausing"],
-  effect: "Running tasks will be stopped, and waiting tasks will not start.",
+  effect: "Running tasks will be stopped, and waiting tasks will not start. Workflows that have begun end too.",
 };
 const ORDERS = [
   { verb: "Pause", done: "Paused", states: ["waiting", "running"], effect: "No new tasks will start." },

@@ -44,7 +44,7 @@ const mayAcknowledge = ({ kind, revision }) =>
 const titleOf = ({ name, similar }) => similar?.function || similar?.schedule || name;
 
 /** A link to the list of the jobs that have failed in the same way. */
-function Similar({ count, is_lower_bound, project, schedule, error, since_ms, function: called }) {
+function Similar({ count, is_lower_bound, project, schedule, error, signature, since_ms, function: called }) {
   const type = called ? "" : "command";
   const filter = {
     state: "failed",
@@ -53,6 +53,7 @@ function Similar({ count, is_lower_bound, project, schedule, error, since_ms, fu
     schedule,
     project,
     error,
+    like: signature,
     submitted_after_ms: since_ms - 1,
   };
   return html`<a href=${href("jobs", "", filter)}>
