@@ -10,7 +10,7 @@ from playwright.sync_api import Route, expect
 import tiflow
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import WAITS, Http
-from tests.system.dashboard.browser import PHONE, Person
+from tests.system.dashboard.browser import DESKTOP, PHONE, Person
 from tiflow.client.workflows.submission import submit
 
 
@@ -46,7 +46,7 @@ def test_failures_are_found_by_their_error_and_all_retried(
     assert command == "tiflow job list --error 'disk IS' --since 1970-01-01T00:00:00.001Z"
     assert len(cluster.cli(*shlex.split(command)[1:], "-q", check=True).stdout.split()) == 4
     error = person.main.get_by_text("exit code 3: Disk is full").locator("visible=true").first
-    assert error.evaluate("one => one.closest('td').cellIndex") == 2, "the column of the call"
+    assert error.bounding_box()["width"] > 0.25 * DESKTOP["width"]
     person.page.set_viewport_size(PHONE)
     assert error.bounding_box()["width"] > 0.6 * PHONE["width"]
     person.finds_it_accessible()
