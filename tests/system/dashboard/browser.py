@@ -105,7 +105,8 @@ class Person:
     def finds_it_accessible(self) -> None:
         """Check the columns at all widths, the dark theme on a phone, and the light one on a desktop."""
         self.waits_for_data()
-        assert not self.finds_clipped_columns(), self.page.url
+        clipped = self.finds_clipped_columns()
+        assert not clipped, (self.page.url, clipped)
         if not self.page.evaluate("() => Boolean(window.axe)"):
             self.page.evaluate(Axe().axe_script)
         for size, theme in ((PHONE, "dark"), (DESKTOP, "light")):

@@ -128,7 +128,7 @@ def test_the_partition_that_failed_is_found_understood_and_retried(person: Perso
     loaded: list[str] = []
     person.page.on("request", lambda request: loaded.append(request.url))
 
-    person.opens("jobs", "night*bad amount*nightly(day='2026-03-01') Failed")
+    person.opens("jobs", "night*nightly(day='2026-03-01')*bad amount*Failed")
     person.chooses("night", "link")
     person.sees(
         f"version {job.info().version}",

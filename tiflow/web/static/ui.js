@@ -113,7 +113,7 @@ export function Copy({ text, name = text }) {
 const breakable = (text) => text.split(/(?<=[/_])/).map((word) => html`${word}<wbr class="narrow" />`);
 export const Name = ({ href, text }) =>
   html`<span class="name">
-    <a data-row href=${href} title=${text}>${breakable(text)}</a><${Copy} text=${text} />
+    <a data-row href=${href} title=${text} aria-label=${text}>${breakable(text)}</a><${Copy} text=${text} />
   </span>`;
 /** Other users of a machine can read the arguments of curl, so the token is not among them. */
 export const CURL = 'curl -H @<(echo "Authorization: Bearer $TIFLOW_TOKEN")';
