@@ -190,7 +190,7 @@ def test_the_function_that_got_slower_and_its_deploy_are_found(visit, new_cluste
     person.page.set_viewport_size(PHONE)
     expect(person.main.get_by_role("cell", name=f"{culprit} 3 d ago No git commit")).to_be_visible()
     person.finds_it_accessible()
-    person.chooses("Apps", "link")
+    person.page.get_by_role("navigation").get_by_role("link", name="Apps").click()
     rows = person.main.get_by_role("table", name="Slower functions").locator("tbody tr")
     expect(rows).to_have_count(1)
     person.sees(f"Slower in the last week*store/render_invoice*+*%*{culprit}")
