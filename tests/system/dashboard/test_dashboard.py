@@ -275,7 +275,7 @@ def test_open_pages_follow_the_deaths_of_an_executor_the_leader_and_all_masters(
     person.opens("jobs/tail")
     person.chooses("Cancel…")
     person.chooses("Cancel job")
-    expect(person.page.get_by_role("dialog")).to_contain_text("leader")
+    expect(person.page.get_by_role("dialog").get_by_role("alert")).to_contain_text("leader")
     person.presses("Escape")
     cluster.kill(last)
     person.sees("The master is not responding This page shows data from", "tail -f*Running")

@@ -72,6 +72,7 @@ export async function changeJobs({ verb, done }, jobs, reason = "", progress = s
       outage = `Stopped with ${plural(jobs.length - sent, "job")} left: ${error.message}.`;
     }
   }
+  if (jobs.length === 1 && refusals.length) throw new Error(refusals[0].message);
   const count = sent - refusals.length;
   if (refusals.length || outage) {
     const refused = refusals.length > 0 && `${plural(refusals.length, "job")} could not be ${done.toLowerCase()}:`;
