@@ -186,7 +186,7 @@ function describeRepair({ plan, signals, version, previous }) {
     version !== previous && `The app version changes from ${previous} to ${version}.`,
     "The workflow then continues.",
   ];
-  return lines.filter(Boolean).map((line) => html`${line}<br />`);
+  return lines.filter(Boolean).map((line) => html`<span class="sentence">${line}</span>`);
 }
 
 /** The dry run of the masters decides what the dialog says. They refuse the retry if that plan is out of date. */
