@@ -447,4 +447,4 @@ def test_a_replay_has_the_result_of_a_deleted_job_only_if_it_has_waited_for_that
 
     has_value, error = job.result(LONG_S)
     assert has_value
-    assert error.endswith("forgotten has no result: it was deleted or has expired before the workflow waited for it")
+    assert "forgotten has no result: it was deleted or has expired before the workflow waited for it" in error

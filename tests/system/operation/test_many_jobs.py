@@ -34,7 +34,7 @@ NOT_SENT |= {"GetAuthority", "AdmitMaster", "IssueCertificate", "RevokeCertifica
 NOT_SENT |= {"ExpectBlobs", "CopyBlobs", "ReportBlobs"}  # these are part of KeepBlobs
 NOT_SENT |= {"RefusePlacement", "JoinGang", "KeepResult"}  # only executors send them
 NOT_SENT |= {"ReadResult"}  # it needs a result from an executor
-NOT_SENT |= {"GetStack"}  # it needs a running task
+NOT_SENT |= {"GetStack", "Publish", "GetCheckpoint"}  # these need a running task
 NOT_SENT |= {"AcknowledgeExecutor"}  # it needs a lost executor
 NOWHERE = TaskSpec(Command(("true",)), selectors=(Selector("nowhere", "exists"),))
 
@@ -143,7 +143,10 @@ def use_durable(ask: Ask) -> None:
     items = items_encode([{}])
     master = replace(NOWHERE, work=Python("a:b", runs_as="workflow"), items=items)
     ask(api.SubmitJob(JobSpec("durable", master, open=True), *token()))
-    ask(api.SendSignal("durable", "go", b"\xc0", token()[0]))
+    ask(api.SendSignal("durable", "go", b"\xc0", "signal"))
+    ask(api.WatchReply("durable", "signal"))
+    ask(api.WatchValues("durable", "progress"))
+    ask(api.ReadKeptLog("durable"))
     assert ask(api.ListSteps("durable")).signals == {"go": 1}
     for request in (api.CancelJob("durable"), api.DeleteJob("durable")):
         ask(request)
