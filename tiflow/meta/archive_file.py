@@ -36,6 +36,9 @@ FILE_NAME: Final = "archive.db"
 #: moves while another master copies the archive.
 HORIZON_STEP = 1_000_000
 DELETIONS_KEPT = 1_000_000
+#: After the horizon has moved, each write examines this many older changes, or more if the write is large. One pass
+#: over ten million changes would keep the archive from answering for many seconds.
+SWEPT_MIN, SWEPT_PER_CHANGE = 2_000, 50
 
 
 class ArchivePage(Struct, frozen=True):
@@ -63,7 +66,7 @@ class Extent(Struct, frozen=True):
     """How much an archive contains."""
 
     position: int = 0  #: the number of its last change
-    horizon: int = 0  #: all jobs that were removed up to this change are gone, and their changes are not listed
+    horizon: int = 0  #: all jobs that were removed up to this change are gone; their changes may not be listed
     size_bytes: int = 0  #: the approximate size of its jobs and their code
     lost_at_ms: Millis = 0  #: jobs that ended up to this time may be missing, because no master had them; 0: none
 
@@ -85,6 +88,14 @@ class _Connection(sqlite3.Connection):
     is_sqlite = True
 
 
+class _Sweep(Struct, frozen=True):
+    """The changes up to the horizon that may still belong to removed jobs."""
+
+    after: int
+    horizon: int
+    last_dropped_deletion: int
+
+
 class ArchiveFile:
     """The archive in a directory; the first write creates it. Methods raise sqlite3.Error and OSError. One thread
     may write while others read."""
@@ -93,6 +104,7 @@ class ArchiveFile:
         self.path = directory.resolve() / FILE_NAME
         self._idle: list[_Connection] = []  #: open connections that no thread is using
         self._has_tables = False
+        self._sweep: _Sweep | None = None  #: a restart leaves the rest to the next move of the horizon
         self.history = MirrorReader(self._reading)
 
     def extent(self) -> Extent:
@@ -115,7 +127,9 @@ class ArchiveFile:
             write_rows(connection, "changes", ("number", "uid", "is_deleted"), changes)
             horizon = max(old.horizon, page.horizon, (page.to // HORIZON_STEP - 1) * HORIZON_STEP)
             if horizon > old.horizon:
-                _drop_changes_of_removed_jobs(connection, horizon)
+                self._sweep = _Sweep(0, horizon, _last_dropped_deletion(connection))
+            if self._sweep is not None:
+                self._sweep = _sweep_changes(connection, self._sweep, max(SWEPT_MIN, SWEPT_PER_CHANGE * len(changes)))
             _add_to_projects(connection, written.growth)
             size_bytes = old.size_bytes + written.growth.total()
             new = Extent(page.to, horizon, size_bytes, max(old.lost_at_ms, page.lost_at_ms))
@@ -348,11 +362,23 @@ def _write_code_uses(connection: _Connection, records: Sequence[JobRecord], writ
     connection.executemany(f"INSERT INTO code_uses VALUES (?, ?, ?) {keep_latest}", rows)
 
 
-def _drop_changes_of_removed_jobs(connection: _Connection, horizon: int) -> None:
+def _last_dropped_deletion(connection: _Connection) -> int:
     query = "SELECT number FROM changes WHERE is_deleted ORDER BY number DESC LIMIT 1 OFFSET ?"
-    last_dropped = scalar(connection, query, DELETIONS_KEPT) or 0
+    return scalar(connection, query, DELETIONS_KEPT) or 0
+
+
+def _sweep_changes(connection: _Connection, sweep: _Sweep, count: int) -> _Sweep | None:
+    """Drop those of the next `count` changes whose jobs were removed. Return what is left to do, if anything."""
+    query = "SELECT number FROM changes WHERE number > ? ORDER BY number LIMIT 1 OFFSET ?"
+    until = min(scalar(connection, query, sweep.after, count - 1) or sweep.horizon, sweep.horizon)
     is_kept = "EXISTS (SELECT 1 FROM jobs WHERE jobs.uid = changes.uid) OR (is_deleted AND number > ?)"
-    connection.execute(f"DELETE FROM changes WHERE number <= ? AND NOT ({is_kept})", [horizon, last_dropped])
+    connection.execute(
+        f"DELETE FROM changes WHERE number > ? AND number <= ? AND NOT ({is_kept})",
+        [sweep.after, until, sweep.last_dropped_deletion],
+    )
+    if until == sweep.horizon:
+        return None
+    return _Sweep(until, sweep.horizon, sweep.last_dropped_deletion)
 
 
 def _read_changes(connection: _Connection, rows: Sequence[tuple[int, int, int]]) -> Iterator[tuple[int, JobRecord]]:

@@ -84,6 +84,18 @@ def test_a_project_does_not_expire_the_history_of_a_smaller_one(tmp_path):
         assert [job.uid for job in archive.expirable(0, Keep(0, 0), 200, (), 9)] == [1]
 
 
+def test_each_write_drops_only_a_few_old_changes(tmp_path, monkeypatch):
+    for name, value in {"HORIZON_STEP": 8, "SWEPT_MIN": 4, "SWEPT_PER_CHANGE": 0}.items():
+        monkeypatch.setattr(archive_file, name, value)
+    oldest = []
+    with closing(ArchiveFile(tmp_path)) as archive:
+        for uid in range(1, 11):
+            extent = append(archive, record(uid), JobRecord(uid))
+            oldest.append(archive.read(0, extent.position).changes[0][0])
+
+    assert oldest[-4:] == [1, 5, 9, 9]
+
+
 def test_changes_of_removed_jobs_are_dropped_and_a_master_that_needs_them_notices(tmp_path, monkeypatch):
     monkeypatch.setattr(archive_file, "HORIZON_STEP", 4)
     monkeypatch.setattr(archive_file, "DELETIONS_KEPT", 1)
