@@ -18,9 +18,9 @@ from tiflow.client.shipping import program
 from tiflow.client.shipping.refs import Attachments, CallPacker
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
-from tiflow.python import calls, running, texts, versions
+from tiflow.python import calls, running, texts
 from tiflow.python.encoding import call_item, encode_plain, plain_arguments
-from tiflow.python.pickling import culprits, pickler
+from tiflow.python.pickling import culprits, pickler, versions
 from tiflow.python.specs import current_directory
 from tiflow.rpc.api import ListExecutors
 from tiflow.rpc.to_masters import MasterChannel

@@ -40,7 +40,7 @@ from tiflow.exec.run.runner import AgentRunner
 from tiflow.exec.run.sampler import Sampler
 from tiflow.exec.run.thread_disk_limits import LimitEnforcer
 from tiflow.exec.worker.main import Settings
-from tiflow.python import versions
+from tiflow.python.pickling import versions
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.options import RESERVED_ADDRESS, SERVER_OPTIONS
 from tiflow.rpc.server import Connections, GuardedServer

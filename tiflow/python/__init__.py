@@ -1,13 +1,13 @@
 """What clients and worker processes share to run Python functions. Masters and agents only pass on the bytes.
 
 runner, future, limits, workflows   what tasks and workflows are, and what runs their calls
-specs, code, versions               the task specs that Python code submits, and the modules that are sent with them
+specs, code                         the task specs that Python code submits, and the modules that are sent with them
 calls, encoding, pickling/          how functions, arguments and results become bytes
 json_copy, raised, hints            results for other languages, exceptions, and remedies for common errors
 commands                            what the task of a command has instead of a function
 texts                               short texts for arguments and results, which masters can also derive
 discovery, signatures               the functions of an app, and their parameters
 determinism                         the warnings about a workflow that reads the clock or draws random numbers
-running, middleware, event_loop, progress, exiting
+running, middleware, event_loop, loop_state, progress, exiting
                                     what surrounds a call in a worker process
 """

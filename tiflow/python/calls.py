@@ -19,9 +19,9 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
-from tiflow.python import json_copy, texts, versions
+from tiflow.python import json_copy, texts
 from tiflow.python.encoding import PICKLED, RAISED, NoJson, Pickled, encode_plain
-from tiflow.python.pickling import culprits, pickler, singletons
+from tiflow.python.pickling import culprits, pickler, singletons, versions
 from tiflow.python.pickling.constant_functions import FunctionSnapshot, snapshot_of
 from tiflow.python.pickling.packing import Fetch, NeedsPackage, Package, content, expand
 from tiflow.python.pickling.reducers import MAIN_NAMES, hides_directory

@@ -12,7 +12,7 @@ from collections.abc import Coroutine
 from contextvars import ContextVar, copy_context
 from typing import Any
 
-from tiflow.python import running
+from tiflow.python import loop_state
 
 CANCEL_S_MAX = 5.0  #: how long a call's leftover asyncio tasks get to handle their cancellation
 
@@ -23,11 +23,11 @@ _background: set[asyncio.Task[Any]] = set()  #: the other unfinished asyncio tas
 
 def current() -> asyncio.AbstractEventLoop:
     """Return the event loop, and make it the current one."""
-    if running.loop is None or running.loop.is_closed():
-        running.loop = asyncio.new_event_loop()
-        running.loop.set_task_factory(_new_task)
-    asyncio.set_event_loop(running.loop)  # an earlier call may have used `asyncio.run`, which unsets it
-    return running.loop
+    if loop_state.loop is None or loop_state.loop.is_closed():
+        loop_state.loop = asyncio.new_event_loop()
+        loop_state.loop.set_task_factory(_new_task)
+    asyncio.set_event_loop(loop_state.loop)  # an earlier call may have used `asyncio.run`, which unsets it
+    return loop_state.loop
 
 
 def adopt_after_fork(loop: asyncio.AbstractEventLoop) -> None:
@@ -42,7 +42,7 @@ def adopt_after_fork(loop: asyncio.AbstractEventLoop) -> None:
 
 def has_tasks() -> bool:
     """Return whether the event loop has unfinished asyncio tasks."""
-    return running.loop is not None and bool(asyncio.all_tasks(running.loop))
+    return loop_state.loop is not None and bool(asyncio.all_tasks(loop_state.loop))
 
 
 def run(coroutine: Coroutine[Any, Any, Any], *, keeps_tasks: bool) -> Any:

@@ -10,21 +10,14 @@ from contextvars import Context, ContextVar, copy_context
 from datetime import datetime
 from importlib import import_module
 from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType
-from typing import TYPE_CHECKING, Any, NamedTuple, Never, Protocol
+from typing import Any, NamedTuple, Never, Protocol
 
 from tiflow.python import progress
 from tiflow.python.exiting import exit_process
 from tiflow.python.scheduled import with_scheduled
 from tiflow.spec.model import Attachment, Packages, Python, TaskSpec
 
-if TYPE_CHECKING:
-    from asyncio import AbstractEventLoop
-
 _GENERATORS = frozenset({GeneratorType, AsyncGeneratorType})  #: types of values that are not results
-
-#: The event loop of a worker process, which `event_loop` creates for the first async call. The loop is kept here,
-#: because most worker processes never import asyncio.
-loop: "AbstractEventLoop | None" = None
 
 
 class Leaving(BaseException):

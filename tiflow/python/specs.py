@@ -7,7 +7,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
-from tiflow.python import running, versions
+from tiflow.python import running
+from tiflow.python.pickling import versions
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.images import with_inherited_image, with_selector
 from tiflow.spec.model import Command, Files, Python, TaskSpec, Work

@@ -7,7 +7,7 @@ from tests.support.cluster import Cluster
 from tests.support.work.pooled import square
 from tiflow.client import job as job_module
 from tiflow.errors import FailedPrecondition
-from tiflow.python import versions
+from tiflow.python.pickling import versions
 
 
 @pytest.mark.tier(3)

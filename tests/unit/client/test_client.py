@@ -30,9 +30,9 @@ from tiflow.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from tiflow.python import calls, running, versions
+from tiflow.python import calls, running
 from tiflow.python.encoding import call_parts
-from tiflow.python.pickling import script
+from tiflow.python.pickling import script, versions
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import why_no_output

@@ -9,7 +9,8 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tests.unit.exec.fake_leader import eventually, python
-from tiflow.python import code, versions
+from tiflow.python import code
+from tiflow.python.pickling import versions
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import EXECUTOR_FAULT, Packages, Program, TaskSpec

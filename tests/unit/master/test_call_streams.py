@@ -32,8 +32,9 @@ from tiflow.master.server.grpc_server import ClientServer, ServerCounts
 from tiflow.master.server.requests import RequestRouter
 from tiflow.master.work import payloads
 from tiflow.master.work.outcomes import encode_result
-from tiflow.python import calls, versions
+from tiflow.python import calls
 from tiflow.python.encoding import CALL, call_parts
+from tiflow.python.pickling import versions
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.duplex import Duplex

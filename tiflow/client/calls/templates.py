@@ -15,9 +15,9 @@ from tiflow.client.shipping.refs import Attachments, CallPacker
 from tiflow.client.shipping.ship import ship, with_modules
 from tiflow.client.shipping.uploads import Upload
 from tiflow.client.submission import warn_about
-from tiflow.python import calls, running, versions
+from tiflow.python import calls, running
 from tiflow.python.commands import CommandLine
-from tiflow.python.pickling import pickler
+from tiflow.python.pickling import pickler, versions
 from tiflow.python.specs import build_task_spec, current_directory, dependent_task_spec
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.limit_option import with_keys

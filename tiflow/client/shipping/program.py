@@ -19,7 +19,8 @@ from tiflow.base.systems import after_fork
 from tiflow.client.shipping import autoreload
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
-from tiflow.python import code, versions
+from tiflow.python import code
+from tiflow.python.pickling import versions
 from tiflow.python.specs import current_directory
 from tiflow.spec.model import Attachment, Blob, Program
 

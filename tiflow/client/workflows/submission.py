@@ -17,9 +17,9 @@ from tiflow.client.shipping import program
 from tiflow.client.shipping.refs import Attachments, CallPacker, placeholder_for
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
-from tiflow.python import calls, code, determinism, running, texts, versions, workflows
+from tiflow.python import calls, code, determinism, running, texts, workflows
 from tiflow.python.limits import KeyReader
-from tiflow.python.pickling import classes, culprits, manifest, pickler
+from tiflow.python.pickling import classes, culprits, manifest, pickler, versions
 from tiflow.python.pickling.reducers import without_script_directory
 from tiflow.python.runner import Function, callable_of
 from tiflow.python.specs import build_task_spec, current_directory

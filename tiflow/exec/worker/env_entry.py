@@ -13,7 +13,7 @@ import tiflow
 from tiflow.errors import InvalidArgument
 from tiflow.exec.worker import env_imports
 from tiflow.python import running
-from tiflow.python.versions import PYTHON
+from tiflow.python.pickling.versions import PYTHON
 from tiflow.spec.model import TaskSpec
 
 STUB = f"{os.path.dirname(__file__)}/stub"

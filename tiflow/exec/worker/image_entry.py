@@ -16,7 +16,7 @@ from msgspec import msgpack
 from tiflow.base.files import memory_file
 from tiflow.exec.worker import env_imports, functions
 from tiflow.exec.worker import main as worker
-from tiflow.python.versions import PYTHON
+from tiflow.python.pickling.versions import PYTHON
 
 OWN_CODE = "/.tiflow/python"  #: the directory in a container that has the executor's tiflow
 STUB = f"{OWN_CODE}/tiflow/exec/worker/stub"

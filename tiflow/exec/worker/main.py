@@ -37,7 +37,7 @@ from tiflow.exec.worker.preloading import CopyEnded, Preloader
 from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits
 from tiflow.exec.worker.sent_directory import SentDirectory
 from tiflow.exec.worker.streams import Streams
-from tiflow.python import handlers, middleware, running, texts
+from tiflow.python import handlers, loop_state, middleware, running, texts
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.raised import CallFailed, Raised, user_traceback
 from tiflow.spec.failures import STOP_REASONS, CannotRun, cut
@@ -693,7 +693,7 @@ class Worker:
         """Whether this process may begin another call. Otherwise it is replaced once it is idle."""
         if self.lifetime.calls_left <= 0 or self.lifetime.is_leaking:
             return False
-        if running.loop is not None and running.loop.is_closed():  # with the connections and tasks of `setup`
+        if loop_state.loop is not None and loop_state.loop.is_closed():  # with the connections and tasks of `setup`
             return False
         return self.functions.is_reusable and (self._sent is None or not self._sent.is_spent)
 

@@ -13,7 +13,8 @@ from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
 
-from tiflow.python import code, versions
+from tiflow.python import code
+from tiflow.python.pickling import versions
 from tiflow.spec.model import Program
 
 

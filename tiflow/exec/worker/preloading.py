@@ -27,7 +27,7 @@ from tiflow.exec.data import layout
 from tiflow.exec.linux import procs, recipes
 from tiflow.exec.worker import unfinished
 from tiflow.exec.worker.resources import remove
-from tiflow.python import exiting, running
+from tiflow.python import exiting, loop_state
 
 _STATELESS = (os.devnull, "/dev/urandom")
 
@@ -132,10 +132,10 @@ def _wait_for(copy: int, is_renewed: Callable[[], object]) -> Never:
 
 
 def _separate_from_preloader() -> None:
-    if running.loop is not None and not running.loop.is_closed():
+    if loop_state.loop is not None and not loop_state.loop.is_closed():
         from tiflow.python import event_loop  # imported late: few processes need asyncio
 
-        event_loop.adopt_after_fork(running.loop)
+        event_loop.adopt_after_fork(loop_state.loop)
     if "numpy.random" in sys.modules:  # the module `random` does this by itself
         sys.modules["numpy.random"].seed()
 

@@ -30,7 +30,7 @@ from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker import functions, main, streams
 from tiflow.exec.worker import shared_protocol as protocol
 from tiflow.exec.worker.preloading import CopyEnded
-from tiflow.python import middleware, progress, running
+from tiflow.python import loop_state, middleware, progress, running
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.pickling import script
 from tiflow.python.runner import check_async, name_of
@@ -57,7 +57,7 @@ class SharedWorker:
 
     def __init__(self, worker: main.Worker) -> None:
         self.worker = worker
-        self.loop = running.loop = _Loop()
+        self.loop = loop_state.loop = _Loop()
         asyncio.set_event_loop(self.loop)
         pool = ThreadPoolExecutor(2 * CALLS_PER_WORKER_MAX, thread_name_prefix="asyncio")
         self.loop.set_default_executor(pool)

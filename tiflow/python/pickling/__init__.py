@@ -10,4 +10,5 @@ that the script has changed. `initializer` protects what the initializer of an e
 Results and nested calls contain the variables as they arrived; `states` undoes the changes that calls made in place.
 
 A call of a deployed function names its classes instead, and `app_classes` lets a deploy notice that they change.
+`versions` selects the executors whose Python can load a pickle.
 """

@@ -22,7 +22,7 @@ from tiflow.exec.linux import task_user
 from tiflow.exec.prepare.envs import backend
 from tiflow.exec.prepare.envs.index import Opened, PackageIndex
 from tiflow.exec.prepare.envs.index_proxy import IndexProxy
-from tiflow.python.versions import LABEL
+from tiflow.python.pickling.versions import LABEL
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Packages
 from tiflow.spec.packages import (

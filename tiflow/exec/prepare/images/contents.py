@@ -14,7 +14,7 @@ import tiflow
 from tiflow.exec.agent.actions import Mount
 from tiflow.exec.prepare.images.pull import Image
 from tiflow.exec.worker import image_entry
-from tiflow.python.versions import PYTHON
+from tiflow.python.pickling.versions import PYTHON
 from tiflow.spec.failures import CannotRun
 
 NVIDIA_DEVICE = "/dev/nvidiactl"
