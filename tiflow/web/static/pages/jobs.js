@@ -24,7 +24,10 @@ const STATES = new Map(
 const HOURS = { "Last hour": 1, "Last 24 hours": 24, "Last 7 days": 168 };
 const HOUR_MS = 3600000;
 
-/** Convert the parameters of the URL, which have the names of the fields of `JobFilter`, to such a filter. */
+/**
+ * Convert the parameters of the URL, which have the names of the fields of `JobFilter`, to such a filter.
+ * @returns {any}
+ */
 function filterOf(query) {
   const list = (name) => query[name] && [query[name]];
   const filter = {
