@@ -311,6 +311,53 @@ def test_a_task_that_was_spared_at_the_end_is_canceled_after_its_cleanup(tiflow_
     assert (start(flow).result(), names(log)) == (False, [])
 
 
+@pytest.mark.parametrize("recovers_from", ["group", "cancel"])
+def test_a_task_that_has_recovered_makes_no_calls_after_the_end(tiflow_eager: EagerClient, log: Path, recovers_from):
+    async def fail():
+        raise ValueError
+
+    async def work(has_recovered):
+        with suppress(ExceptionGroup, asyncio.CancelledError):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail() if recovers_from == "group" else asyncio.sleep(100))
+        has_recovered.set()
+        for _ in range(3):
+            await note(log, "call")
+
+    async def flow():
+        has_recovered = asyncio.Event()
+        task = asyncio.create_task(work(has_recovered))
+        if recovers_from == "cancel":
+            await asyncio.sleep(1)
+            task.cancel()
+        await has_recovered.wait()
+
+    start(flow).result()
+
+    assert names(log) == []
+
+
+def test_the_end_spares_the_cleanup_of_a_generator_in_a_canceled_task(tiflow_eager: EagerClient, log: Path):
+    async def stream():
+        try:
+            yield await tiflow.signal("never")
+        finally:
+            await asyncio.sleep(5)
+            await note(log, "release")
+
+    async def consume():
+        return [value async for value in stream()]
+
+    async def flow():
+        task = asyncio.create_task(consume())
+        await asyncio.sleep(1)
+        task.cancel()
+
+    start(flow).result()
+
+    assert names(log) == ["release"]
+
+
 def test_a_task_that_only_holds_a_cancellation_is_canceled_at_the_end(tiflow_eager: EagerClient):
     async def supervise():
         task = asyncio.create_task(asyncio.sleep(100))

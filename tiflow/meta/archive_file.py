@@ -368,7 +368,7 @@ def _last_dropped_deletion(connection: _Connection) -> int:
 
 
 def _sweep_changes(connection: _Connection, sweep: _Sweep, count: int) -> _Sweep | None:
-    """Drop those of the next `count` changes whose jobs were removed. Return what is left to do, if anything."""
+    """Examine `count` changes, and drop a change if its job was removed. Return the rest of the sweep, if any."""
     query = "SELECT number FROM changes WHERE number > ? ORDER BY number LIMIT 1 OFFSET ?"
     until = min(scalar(connection, query, sweep.after, count - 1) or sweep.horizon, sweep.horizon)
     is_kept = "EXISTS (SELECT 1 FROM jobs WHERE jobs.uid = changes.uid) OR (is_deleted AND number > ?)"

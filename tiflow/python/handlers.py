@@ -25,7 +25,7 @@ _PASSING = (
     *("LOAD_CONST", "STORE_FAST", "DELETE_FAST", "COPY", "SWAP", "POP_TOP", "NOP", "WITH_EXCEPT_START"),
 )
 _RAISING = ("RERAISE", "CLEANUP_THROW", "END_ASYNC_FOR")  #: the instructions that raise such an exception again
-_ASYNC_EXIT = "async with"  #: stands for the call of an `__aexit__` method among the names of `except` clauses
+_ASYNC_EXIT = "async with"  #: represents the call of an `__aexit__` method among the names of `except` clauses
 #: for each kind of paused function: the attributes with its frame, and with the object that it awaits
 _PAUSED_PARTS: dict[type, tuple[str, str]] = {
     CoroutineType: ("cr_frame", "cr_await"),

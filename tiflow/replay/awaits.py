@@ -19,7 +19,6 @@ from collections.abc import Callable, Container, Coroutine, Sequence
 from concurrent.futures import CancelledError
 from contextvars import copy_context
 from dataclasses import dataclass
-from functools import partial
 from heapq import heappop, heappush
 from operator import attrgetter
 from types import CodeType
@@ -184,24 +183,16 @@ class Awaits:
             if not loop.tasks:
                 self._run_until(loop.create_task(loop.generators.pop().aclose()).done)
                 continue
-            left = loop.cancel_tasks(has_calls=self._has_calls())
+            spared = {task for task in loop.tasks if task.is_cleaning_up()}
+            left = loop.cancel_for_good(loop.tasks, spared=spared)
             if left and self._main.done() and not self._ledger.has_raised:
                 print(f"tiflow: canceled {len(left)} asyncio tasks that the workflow did not await", file=sys.stderr)
             # A task that was spared comes first, because it must still be canceled if it outlives its cleanup.
             newest_first = reversed(loop.tasks)
             for task in sorted(newest_first, key=attrgetter("is_ending")):
-                self._run_until(partial(self._has_cleaned_up, task))
+                self._run_until(lambda: not task.is_cleaning_up())  # noqa: B023  it is called at once
                 if task in loop.tasks:
                     break
-
-    def _has_cleaned_up(self, task: LoopTask) -> bool:
-        return not task.is_cleaning_up(has_calls=self._has_calls())
-
-    def _has_calls(self) -> bool:
-        """Whether any task awaits a call or a child that the cancellation of the job has not stopped."""
-        if any(not call.outcome.done() for call in self._new_calls):
-            return True
-        return any(map(self._is_stoppable, reversed(self._steps)))
 
     def _run_until(self, is_over: Callable[[], bool]) -> None:
         self._loop.run_ready()
@@ -477,7 +468,7 @@ class Awaits:
             if ledger.must_raise:
                 ledger.record_cancellation()
                 self._canceled_at = ledger.count
-                self._main.cancel(JOB_CANCELED.error)
+                self._loop.cancel_for_good([self._main], JOB_CANCELED.error)
                 return
             if not self._callbacks:
                 raise _deadlock(has_generators=bool(self._loop.generators))
@@ -493,7 +484,7 @@ class Awaits:
         if self._ledger.must_raise:
             return self._ledger.is_late(number)
         was_stopped = number < self._canceled_at and self._is_call_or_child(number) and self._ledger.is_late(number)
-        return was_stopped and self._has_calls()
+        return was_stopped and any(map(self._is_stoppable, reversed(self._steps)))
 
     def _note_if_ended(self, number: int) -> None:
         if not self._ledger.has_ended(number):

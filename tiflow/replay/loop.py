@@ -11,7 +11,7 @@ import logging
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from contextvars import Context, copy_context
 from types import AsyncGeneratorType, CoroutineType, FrameType
@@ -77,7 +77,7 @@ class LoopTask(asyncio.Task[Any]):
     unrepeatable moment: when it collects the task."""
 
     is_retrieved = False
-    is_ending = False  #: whether the end of the function has canceled the task
+    is_ending = False  #: whether the job's cancellation or the end of the function has canceled the task
     #: is called once, when other code first learns that the task has failed
     on_noticed: Callable[[], object] | None = None
 
@@ -88,8 +88,8 @@ class LoopTask(asyncio.Task[Any]):
         self.given = list(_coroutines_in(coroutine))
         #: the task whose cleanup has created this task
         self._helps: Any = None
-        creator = asyncio.current_task(loop)
-        if creator is not None and (creator.cancelling() or isinstance(sys.exception(), asyncio.CancelledError)):
+        creator: Any = asyncio.current_task(loop)
+        if creator is not None and (creator.is_ending or isinstance(sys.exception(), asyncio.CancelledError)):
             self._helps = creator
         super().__init__(coroutine, loop=loop, name=name or f"Task-{self._serial}", **options)
 
@@ -134,28 +134,27 @@ class LoopTask(asyncio.Task[Any]):
 
     def cancel(self, msg: Any = None) -> bool:
         loop: Any = self.get_loop()
-        return self not in loop.spared and super().cancel(msg)
+        if loop.spared is not None:
+            if self in loop.spared:
+                return False
+            self.is_ending = True
+        return super().cancel(msg)
 
     def has_given_up(self) -> bool:
         """Whether the task was canceled or has failed, and so had no chance to await its remaining coroutines."""
         return super().done() and (self.cancelled() or isinstance(super().exception(), Exception))
 
-    def is_cleaning_up(self, *, has_calls: bool) -> bool:
-        """Whether the task reacts to a cancellation, or works for a task that does.
+    def is_cleaning_up(self) -> bool:
+        """Whether the task is ending, is paused in a handler of `CancelledError`, or works for such a task.
 
-        That is certain in a handler of `CancelledError`. Elsewhere, a task that was canceled may have recovered, and
-        may wait forever. So such a task counts only while `has_calls` says that the workflow awaits calls.
+        `cancelling` cannot tell, because it stays set after a task has recovered, and after a failed `TaskGroup` in
+        Python 3.11.
         """
         if super().done():
             return False
-        if self.is_ending or (has_calls and self.cancelling()):
+        if self.is_ending or any(map(_handles_cancellation, _awaited_by(self.get_coro()))):
             return True
-        coroutine: Any = self.get_coro()
-        while type(coroutine) is CoroutineType:
-            if _handles_cancellation(coroutine):
-                return True
-            coroutine = coroutine.cr_await
-        return self._helps is not None and self._helps.is_cleaning_up(has_calls=has_calls)
+        return self._helps is not None and self._helps.is_cleaning_up()
 
 
 def _coroutines_in(coroutine: Any) -> Iterator[Any]:
@@ -164,6 +163,17 @@ def _coroutines_in(coroutine: Any) -> Iterator[Any]:
         if type(one) is CoroutineType and not one.cr_running and not one.cr_suspended:
             yield one
             yield from _coroutines_in(one)
+
+
+def _awaited_by(paused: Any) -> Iterator[Any]:
+    """Yield a paused coroutine, and the coroutines and async generators that it awaits, directly or not."""
+    while True:
+        if type(paused).__name__ in ("async_generator_asend", "async_generator_athrow"):
+            paused = gc.get_referents(paused)[0]
+        if type(paused) not in (CoroutineType, AsyncGeneratorType):
+            return
+        yield paused
+        paused = paused.cr_await if type(paused) is CoroutineType else paused.ag_await
 
 
 def _handles_cancellation(coroutine: Any) -> bool:
@@ -194,7 +204,7 @@ class EventLoop(asyncio.AbstractEventLoop):
         self.tasks: dict[LoopTask, None] = {}  #: those that have not ended, oldest first
         self.failed: list[LoopTask] = []  #: the tasks with an exception, which may not have been retrieved
         self.dropped: set[object] = set()  #: `LoopTask.given` of the tasks that have given up
-        self.spared: set[LoopTask] = set()  #: the tasks that ignore `cancel`; see `cancel_tasks`
+        self.spared: Container[LoopTask] | None = None  #: set only during `cancel_for_good`
         self.generators: list[AsyncGeneratorType[Any, Any]] = []
         self._ready: deque[Handle] = deque()
         self._started_early: dict[object, LoopTask] = {}  #: by coroutine; see `_start_in_order`
@@ -219,14 +229,14 @@ class EventLoop(asyncio.AbstractEventLoop):
         self.generators[:] = [one for one in self.generators if one.ag_frame is not None]
         self.failed = [task for task in self.failed if not task.is_retrieved]
 
-    def cancel_tasks(self, *, has_calls: bool) -> list[LoopTask]:
-        """Cancel and return the tasks that are not cleaning up. A task passes its cancellation on to the tasks that
-        it awaits, which must not interrupt their cleanup either."""
-        self.spared = {task for task in self.tasks if task.is_cleaning_up(has_calls=has_calls)}
-        canceled = [task for task in self.tasks if task.cancel()]
-        self.spared = set()
-        for task in canceled:
-            task.is_ending = True
+    def cancel_for_good(
+        self, tasks: Iterable[LoopTask], message: str | None = None, spared: Container[LoopTask] = ()
+    ) -> list[LoopTask]:
+        """Cancel tasks, and return those that accept it. Each task passes its cancellation on to the tasks that it
+        awaits. All these tasks become `LoopTask.is_ending`, unless they are `spared`."""
+        self.spared = spared
+        canceled = [task for task in tasks if task.cancel(message)]
+        self.spared = None
         return canceled
 
     def note_line(self) -> str:

@@ -19,7 +19,7 @@ def publish(name: str, value: object) -> None:
     In a workflow this is a step, so a replay publishes nothing twice. In a task it returns at once, and the values
     travel in batches, about ten times per second. They are durable before the task ends or saves a checkpoint. A
     subprocess of a task waits for each value instead. A step publishes to the job of its workflow. Outside of jobs,
-    and in calls that a script has submitted, nobody could read the value, so it is only checked.
+    and in calls that a script has submitted, the value cannot be read, so it is only checked.
 
     A job can publish under 100 names. Its values can take 64 MiB, including about 500 bytes for each batch.
 

@@ -43,7 +43,7 @@ class Problem(Struct, frozen=True):
     revision: int = 0
     notification: str = ""  #: if `state` is "undelivered", the id of the job whose log records the delivery
     acknowledged: Acknowledged | None = None  #: who acknowledged the problem, and when; None while it needs attention
-    #: if `state` is "failed", the jobs that this problem stands for. The other fields describe the newest of them
+    #: if `state` is "failed", the group of jobs with this problem. The other fields describe its newest job
     similar: SimilarFailures | None = None
 
 

@@ -346,7 +346,7 @@ class BackfillInfo(Struct, frozen=True):
     running: int  #: number of the backfill's runs that have not ended
     concurrency: int  #: maximum number of runs at a time
     next_at_ms: Millis | None  #: scheduled time of the next run; None if no runs are left
-    error: str = ""  #: why the next run cannot start, or why the backfill has stopped by itself
+    error: str = ""  #: why the next run cannot start, or why the backfill has stopped automatically
     advice: str = ""  #: the commands that continue a backfill that a failed run has stopped
 
 

@@ -216,7 +216,7 @@ class RetriedWorkflows(Workflows):
     def run(self, id: str, rng: random.Random) -> None:
         first = rng.randrange(1_000)
         with self.app.unchanged() as broken:
-            job = self.call(id, "mended", first, broken + 1)
+            job = self.call(id, "fixed", first, broken + 1)
             failed = patiently(lambda: job.wait(timeout=30))
         assert "has a bug" in patiently(job.info).error, failed
         fixed = self.app.deploy(self.client)

@@ -22,7 +22,7 @@ from tiflow.client.workflows.submission import submit
 
 
 def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, tmp_path: Path):
-    script = rf"""[ {{index}} != 2 ] || [ -e {tmp_path}/mended ] || {{
+    script = rf"""[ {{index}} != 2 ] || [ -e {tmp_path}/fixed ] || {{
         seq 70000; printf '1%%\r\033[31m<img src=x>\033[0m\ncannot open file\n' >&2; exit 3; }}"""
     job = {"argv": ["sh", "-c", script], "count": 4, "retries": 1, "backoff": "1ms", "env": {"KEY": "hidden"}}
     person.opens("", "Slots in use")
@@ -59,7 +59,7 @@ def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, t
         person.opens(f"jobs/nightly?tab={tab}", text)
         expect(person.main).not_to_contain_text("hidden")
         person.finds_it_accessible()
-    (tmp_path / "mended").touch()
+    (tmp_path / "fixed").touch()
     person.chooses("Retry…")
     person.sees("1 failed task")
     person.chooses("Retry tasks")

@@ -19,7 +19,7 @@ def test_failures_are_found_by_their_error_and_all_retried(
 ):
     @tiflow.workflow
     def child() -> None:
-        if not (tmp_path / "mended").exists():
+        if not (tmp_path / "fixed").exists():
             raise OSError("Disk is full")
 
     @tiflow.workflow
@@ -28,7 +28,7 @@ def test_failures_are_found_by_their_error_and_all_retried(
         tiflow.signal("go").result()
 
     def fail(id: str, error: str) -> None:
-        script = f"[ -e {tmp_path}/mended ] || {{ echo {error} >&2; exit 3; }}"
+        script = f"[ -e {tmp_path}/fixed ] || {{ echo {error} >&2; exit 3; }}"
         http("POST", "jobs", {"id": id, "argv": ["sh", "-c", script], "retries": 0})
         assert http("GET", f"jobs/{id}?wait=30s")["state"] == "failed"
 
@@ -54,7 +54,7 @@ def test_failures_are_found_by_their_error_and_all_retried(
     person.sees("Retry 4 jobs?")
     fail("late", "Disk is full")
     http("DELETE", "jobs/full-2")
-    (tmp_path / "mended").touch()
+    (tmp_path / "fixed").touch()
     person.chooses("Retry jobs")
 
     person.sees("1 job could not be retried*is a step of job", "Retried 2 of 4 jobs; 1 changed in the meantime")

@@ -21,7 +21,7 @@ def extract(day):
 
 @tiflow.task
 def transform(day, part):
-    if (day, part) == ("2025-03-02", "eu") and not pathlib.Path("{folder}/mended").exists():
+    if (day, part) == ("2025-03-02", "eu") and not pathlib.Path("{folder}/fixed").exists():
         raise ValueError("<img src=x> is broken")
 
 @tiflow.workflow(cron="30 2 * * *", timezone="Europe/Berlin")
@@ -81,7 +81,7 @@ def test_nights_are_backfilled_and_a_cell_is_retried(person: Person, cluster: Cl
     shown = cluster.cli("schedule", "get", "etl.nightly", check=True).stdout.split()
     assert "(run) +X_+ extract ++.+ transform +X.+" in " ".join(shown)
 
-    (tmp_path / "mended").touch()
+    (tmp_path / "fixed").touch()
     person.chooses("Retry…")
     person.sees("Kept: 1 extract*Repeated with the same idempotency keys: 3 transform")
     person.chooses("Retry")
@@ -95,13 +95,13 @@ def test_nights_are_backfilled_and_a_cell_is_retried(person: Person, cluster: Cl
 
 @pytest.mark.tier(3)
 def test_a_command_is_retried_and_a_backfill_is_stopped(person: Person, http: Http, tmp_path: Path):
-    script = f"[ -e {tmp_path}/mended ] || exit 3; sleep 600"
+    script = f"[ -e {tmp_path}/fixed ] || exit 3; sleep 600"
     create_daily(http, "files", "sh", "-c", script)
     http("POST", "schedules/files/backfill", {"start": "2025-01-01", "end": "2025-01-01"})
     person.opens("schedules/files")
     cell(person, "tasks: 1 failed").click()
     person.sees("Task 0*exit code 3")
-    (tmp_path / "mended").touch()
+    (tmp_path / "fixed").touch()
     person.chooses("Retry…")
     person.chooses("Retry")
     expect(cell(person, "tasks: 1 running")).to_be_visible()

@@ -6,6 +6,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from tests.support.apps import write_app
 from tests.support.cluster import eventually
@@ -13,6 +14,7 @@ from tests.support.rest import Http
 from tiflow.errors import InvalidArgument
 from tiflow.master.archive.backup import BackupReader
 from tiflow.master.monitoring.stats import FunctionStats
+from tiflow.master.views.problems import similar_to
 
 pytestmark = pytest.mark.tier(2)
 
@@ -124,7 +126,7 @@ import pathlib
 
 @tiflow.task
 def bad():
-    if not pathlib.Path("{folder}/mended").exists():
+    if not pathlib.Path("{folder}/fixed").exists():
         raise ValueError("boom")
 
 @tiflow.task
@@ -166,7 +168,7 @@ def test_a_retry_is_offered_for_the_jobs_in_which_the_call_runs_again(new_cluste
     handles, parent = (client.function(f"etl/{name}").start() for name in ("handles", "parent"))
     cluster.cli("backfill", "etl.yearly", "--from", "2021-01-01", "--to", "2023-01-01")
     handles.wait(), parent.wait()
-    (tmp_path / "mended").touch()
+    (tmp_path / "fixed").touch()
     cluster.cli("backfill", "etl.yearly", "--from", "2021-01-01", "--to", "2021-01-01", check=True)
 
     (error,) = client.apps.function("etl/bad").errors
@@ -196,6 +198,8 @@ def test_a_group_of_failures_lists_exactly_its_jobs_and_a_backup_has_their_count
     groups = [problem["similar"] for problem in http("GET", "overview")["problems"]]
     listed = [[job.id for job in client.jobs(like=one["signature"], error=one["error"])] for one in groups]
     assert listed == [["revision", "a"], ["d"], ["c"]]
+    job = client.job("a").info()
+    assert similar_to(replace(job, project="other")).signature != similar_to(job).signature == groups[0]["signature"]
     with closing(BackupReader(tmp_path / "backup")) as backup:
         hour = FunctionStats(lambda: None).periods(backup.machine.state, "calc/fail", "hour", time.time_ns() // 10**6)
     assert sum(period.failed for period in hour) == len(errors)

@@ -20,7 +20,7 @@ import datetime, pathlib
 @tiflow.task(cron="30 2 * * *", timezone="Europe/Berlin")
 def nightly(day: datetime.date = tiflow.SCHEDULED):
     folder = pathlib.Path({folder!r})
-    assert (folder / "mended").exists()
+    assert (folder / "fixed").exists()
     with open(folder / "log", "a") as log:
         print(day, file=log)
 """
@@ -74,7 +74,7 @@ def test_failed_days_are_retried_oldest_first(cluster: Cluster, tmp_path: Path, 
         client.schedules.backfill(name, f"2025-03-{first:02}", f"2025-03-{last:02}", concurrency=4)
         eventually(lambda: client.schedules.get(name).backfill.state == "ended")
     failed = client.jobs(schedule=name, state="failed")
-    (tmp_path / "mended").touch()
+    (tmp_path / "fixed").touch()
 
     if way == "cli":
         cluster.cli("job", "retry", "--all", "--schedule", name, "--yes", check=True)
@@ -93,7 +93,7 @@ def test_a_backfill_stops_at_the_first_failed_day_and_says_how_to_continue(clust
 
     assert done.returncode == 1
     assert f"1 of 3 runs started; the run {name}-20250329T013000Z did not succeed" in done.stdout
-    (tmp_path / "mended").touch()
+    (tmp_path / "fixed").touch()
     for command in done.stdout.partition("continue with: ")[2].split("&&"):
         cluster.cli(*shlex.split(command)[1:], check=True)
     assert (tmp_path / "log").read_text().split() == ["2025-03-29", "2025-03-30", "2025-03-31"]

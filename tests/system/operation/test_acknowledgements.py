@@ -132,7 +132,7 @@ def test_a_delivery_that_keeps_failing_stays_with_its_job_and_is_acknowledged_fo
     client: tiflow.Client, tmp_path: Path
 ):
     hook = {"url": "http://127.0.0.1:1/", "backoff": "50ms"}
-    job = start_command(client, ["test", "-e", str(tmp_path / "fixed")], id="mended", retries=0, on_failure=hook)
+    job = start_command(client, ["test", "-e", str(tmp_path / "fixed")], id="fixed", retries=0, on_failure=hook)
     job.wait()
     delivery = client.job(job.info().follow_up.id)
     (tmp_path / "fixed").touch()
@@ -141,9 +141,9 @@ def test_a_delivery_that_keeps_failing_stays_with_its_job_and_is_acknowledged_fo
     assert job.info().follow_up.id == delivery.id
 
     (problem,) = eventually(lambda: leader_overview(client).problems, 30)
-    assert (problem.name, problem.state, problem.notification) == ("mended", "undelivered", delivery.id)
+    assert (problem.name, problem.state, problem.notification) == ("fixed", "undelivered", delivery.id)
     assert "refused" in problem.reason
-    client.admin.acknowledge("mended")
+    client.admin.acknowledge("fixed")
     attempts = job.info().follow_up.attempts
     eventually(lambda: job.info().follow_up.attempts > attempts + 1, 30)
     assert problems(client) == []

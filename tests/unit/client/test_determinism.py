@@ -30,6 +30,9 @@ def direct():
     str(uuid.uuid4())  # tiflow.uuid()
     [pick("ab") for _ in "ab"]  # a task
     random.Random()  # a task
+    import os, secrets
+    os.urandom(8)  # a task
+    secrets.token_hex()  # a task
     sleep(1)  # tiflow.sleep()
     def helper():
         from time import monotonic as clock

@@ -225,8 +225,8 @@ def test_a_backfill_that_has_stopped_names_every_run_that_failed() -> None:
 
     cluster.retry(first.uid)
     cluster.report(first.uid)
-    mended = _backfill_info(cluster.state, cluster.state.schedules["s"])
-    assert mended.advice.startswith(f"tiflow job retry {third.request.id} --wait && ")
+    fixed = _backfill_info(cluster.state, cluster.state.schedules["s"])
+    assert fixed.advice.startswith(f"tiflow job retry {third.request.id} --wait && ")
 
 
 def test_a_retried_day_waits_for_the_earlier_days_of_a_backfill() -> None:

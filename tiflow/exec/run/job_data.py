@@ -83,7 +83,7 @@ class JobData:
             try:
                 if url:
                     self._remove_shared(url, uid)
-                # all executors hear of a deletion, and most of them need not ask the store
+                # every executor is told about a deletion, and most of them need not ask the store
                 if url and (uid in self._asked or os.path.exists(f"{self._context.data_dir}/logs/{uid}")):
                     self._stored_logs.remove(uid)
             except Exception as error:  # noqa: BLE001  fsspec's backends raise their own

@@ -1,7 +1,7 @@
 """Passes the requests of workflows from worker processes to the leader, and the replies back.
 
-Each process has at most one pending request, which is resent in each new session
-until it is answered. Requests are batched briefly, because a message and a commit cost more than the steps in them.
+Each process has at most one pending request, which is resent in each new session until it is answered.
+Requests are batched briefly, because a message and a commit cost more than the steps in them.
 
 A request that a process has left without waiting for the reply (`tell`) must reach the leader before the report that
 ends its task. The session therefore never sends a report while a request is unsent.

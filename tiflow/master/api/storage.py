@@ -196,7 +196,7 @@ class StorageService:
 
 
 def _refuse_download(reason: str) -> None:
-    """Nobody checks a download, so it must fail instead of being incomplete."""
+    """A download is not verified afterwards, so it must fail instead of being incomplete."""
     raise FailedPrecondition(
         f"the backup would be incomplete: {reason}; `tiflow cluster backup FILE` saves the rest, and names the jobs"
     )

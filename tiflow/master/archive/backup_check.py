@@ -119,7 +119,7 @@ def problems(state: State, available: Available) -> Iterator[BackupProblem]:
 
 
 def ended_jobs(state: State, archive: Iterable[ArchivePage]) -> list[tuple[str, dict[Key, Use]]]:
-    """Return the id of each ended job that refers to blobs, with these blobs, including those of its code."""
+    """Return the id of each ended job that refers to blobs, with these blobs, including the blobs of its code."""
     by_uid: dict[int, tuple[str, dict[Key, Use]]] = {}
     code: dict[str, tuple[Blob, ...]] = {}  # by digest
 

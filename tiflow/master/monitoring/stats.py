@@ -98,7 +98,7 @@ class FunctionStats:
         return minutes[from_ms]
 
     def note_queues(self, state: State, queues: Counter[str], wall_ms: Millis) -> None:
-        """Record a sample of the number of waiting calls. A queue that stands still is stored once a minute."""
+        """Record a sample of the number of waiting calls. An unchanged queue is stored once a minute."""
         for function, queued in queues.items():
             row = state.stats.get((function, "hour"))
             stored = _decode_period(row.newest) if row else Period(0)

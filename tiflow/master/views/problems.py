@@ -42,7 +42,7 @@ def failure_of(job: JobInfo) -> Problem | None:
 def similar_to(job: JobInfo) -> SimilarFailures:
     """Return the group of a failed job, as if the job were its only member."""
     pattern, schedule = pattern_of(job.error), names.bare(schedule_of(job.id) or "")
-    common = repr((job.function or job.command, schedule, pattern))
+    common = repr((job.project, job.function or job.command, schedule, pattern))
     signature = sha256(common.encode()).hexdigest()[:16]
     error = max(pattern.split("…"), key=len)[:ERROR_PART_CHARS].strip(_PUNCTUATION)
     return SimilarFailures(signature, job.project, job.function, schedule, error, job.submitted_at_ms)

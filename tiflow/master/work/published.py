@@ -20,7 +20,7 @@ def take(state: State, batch: ValueBatch) -> None:
     call, own = _own_checkpoint(state, batch.author)
     own = replace(own, serial=batch.serial)
     by_name = defaultdict(list)
-    if state.calls[own.uid].request.id:  # nobody can read the values of a submitted call
+    if state.calls[own.uid].request.id:  # a submitted call has no id by which to read its values
         for name, data in batch.values:
             by_name[name].append(data)
     for name, values in by_name.items():

@@ -153,7 +153,7 @@ class Index:
         self.listeners: SortedSet[tuple[int, str, int]] = SortedSet()  #: workflow, name of the signal, step
         self.inbox: SortedSet[tuple[int, str, int, str]] = SortedSet()  #: workflow, name, arrival, token
         self.received: SortedSet[tuple[int, int, str]] = SortedSet()  #: workflow, arrival, token
-        self.start_signals: SortedSet[tuple[int, int, str]] = SortedSet()  #: likewise, those of `start` in the inbox
+        self.start_signals: SortedSet[tuple[int, int, str]] = SortedSet()  #: likewise, for unreceived start signals
 
         self.checkpoints = Counter[int]()  #: by the uid of their holder
         self.published: dict[int, PublishedUsage] = {}  #: by the uid of the job

@@ -78,7 +78,7 @@ def order(total):
 
 
 @tiflow.workflow(keep_warm=KEEP_WARM)
-def mended(total, fixed_in):
+def fixed(total, fixed_in):
     """Run two steps, fail in the versions before `fixed_in`, and run two more steps."""
     results = []
     for position in (1, 2, 3, 4):

@@ -81,6 +81,19 @@ def test_the_plan_counts_many_steps_and_shows_the_new_key_of_a_failed_call_in_a_
     assert describe_retry(run.cluster.state, plan(run, 1)).new_keys == 1
 
 
+def test_the_plan_says_that_a_kept_step_has_failed_and_that_a_child_begins_again(run: Run):
+    run.local(1, Code.RAISED)
+    child = run.child(2, "shop/send")
+    run.cluster.report(child.uid)
+    run.fail()
+    run.cluster.run(archive.delete_job, child.job.request.id)
+
+    kept, repeated, _ = describe_retry(run.cluster.state, plan(run, 2)).plan
+
+    assert kept.endswith("(failed)")
+    assert repeated.endswith("(from its beginning)")
+
+
 @pytest.mark.parametrize(("keeps_version", "letter"), [(True, "a"), (False, "b")])
 def test_a_retry_needs_the_code_of_the_version_with_which_it_continues(run: Run, keeps_version: bool, letter: str):
     run.fail()

@@ -126,7 +126,7 @@ def _check_has_not_reacted(state: State, parent: Call, step: Step) -> None:
     if not selection.Selection(Rewind(), last).repeats(step, has_lost_input=False):
         raise FailedPrecondition(
             f"job {step.job_id} cannot continue, because its parent {parent.request.id} has taken further steps "
-            "after the failure; choose a step of the parent with --from, which starts its later children anew"
+            "after the failure; choose a step of the parent with --from, which starts its later children again"
         )
 
 
