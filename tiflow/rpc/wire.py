@@ -11,6 +11,9 @@ from contextlib import suppress
 from tiflow.base.values import address_host, address_port
 
 READ_BYTES, WINDOW_BYTES = 1 << 18, 8 << 20
+#: Each read first allocates a buffer of this size. From 128 KiB on, the C library maps new pages for such a buffer,
+#: which takes five times as long as reading a small message.
+_RECEIVE_BYTES = 1 << 16
 WRITE_S_MAX = 9.0  #: time for which a server may accept no data
 PREFIX = struct.Struct(">BI")  #: prefix of a gRPC message: whether the message is compressed, and its size
 _ACCEPTS_NO_DATA = "the server accepts no data"
@@ -59,7 +62,7 @@ class Wire:
             pass  # `recv` raises the error; another file may have the number that the poll object knows
         elif timeout_s > 0 and not self._poll.poll(min(timeout_s * 1e3, _POLL_MS_MAX)):
             raise TimeoutError("timed out")
-        data = self.socket.recv(READ_BYTES)
+        data = self.socket.recv(_RECEIVE_BYTES)
         if not data:
             raise ConnectionError("Socket closed")
         if self._tls is None:
@@ -67,7 +70,7 @@ class Wire:
         self._incoming.write(data)
         parts = []
         try:
-            while part := self._tls.read(READ_BYTES):
+            while part := self._tls.read(_RECEIVE_BYTES):
                 parts.append(part)
         except ssl.SSLWantReadError:
             pass

@@ -30,7 +30,7 @@ from tiflow.exec.data import layout, outputs
 from tiflow.exec.data.results import NO_ROOM_PAUSE_S, DurableEnd, End, ResultTooLarge, ResultWriter, is_out_of_room
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import boot_ns
-from tiflow.exec.worker import env_entry, functions, task_paths, unfinished
+from tiflow.exec.worker import env_entry, environment, functions, task_paths, unfinished
 from tiflow.exec.worker.functions import Batch, BatchTasks, Functions, Template
 from tiflow.exec.worker.lifetime import Lifetime
 from tiflow.exec.worker.preloading import CopyEnded, Preloader
@@ -149,16 +149,6 @@ _decode_message = msgpack.Decoder(tuple[Template | None, list[BatchTasks]]).deco
 
 _UNLIMITED = Ulimits()
 _NONE = _encode(None)
-_variables: dict[bytes, bytes] = os.environb._data  # type: ignore[attr-defined]
-
-
-def _set_variables(variables: dict[str, str]) -> None:
-    """Set environment variables. Setting one through `os.environ` takes as long as the rest of a short task."""
-    for name, value in variables.items():
-        encoded_name, encoded_value = name.encode(), value.encode()
-        if _variables.get(encoded_name) != encoded_value:
-            os.putenv(encoded_name, encoded_value)
-            _variables[encoded_name] = encoded_value
 
 
 class _NoFiles(Exception):
@@ -430,7 +420,7 @@ class Worker:
         batch = self._batch = tasks.batch(self._template)
         self._number = batch.number
         if template is None:  # a replay would repeat the changes that the function has made to other variables
-            _set_variables(batch.own_variables)
+            environment.set_for_task(batch.own_variables)
         else:
             self._start_batch(batch, is_new_template=True)
         self._meter.begin()
@@ -589,9 +579,9 @@ class Worker:
                 return None
             if index != batch.start:
                 self._restore_handler()
-                _set_variables({"TIFLOW_INDEX": str(index)})
+                environment.set_for_task({"TIFLOW_INDEX": str(index)})
                 if has_item_keys:
-                    _set_variables({"TIFLOW_ITEM_KEY": item_key(batch.items[index - batch.start])})
+                    environment.set_for_task({"TIFLOW_ITEM_KEY": item_key(batch.items[index - batch.start])})
             result = self._run_stoppable_task(batch, index)
             batch = self._batch
             self.lifetime.calls_left -= 1
@@ -780,9 +770,9 @@ class Worker:
                 self._preloader, self._may_fork = Preloader(self._settings.box), True
         if is_new_template:
             self._adopt_variables(batch)
-        elif not self._encoded_variables.items() <= _variables.items():  # an earlier task has changed some
-            _set_variables(self._variables)
-        _set_variables(batch.own_variables)
+        elif not self._encoded_variables.items() <= environment.current.items():  # an earlier task has changed some
+            environment.set_lasting(self._variables)
+        environment.set_for_task(batch.own_variables)
 
     def _adopt_variables(self, batch: Batch) -> None:
         """Set the environment variables of a new template."""
@@ -791,7 +781,7 @@ class Worker:
             os.environ.pop(name, None)
         self._variables = {name: value for name, value in variables.items() if name not in batch.own_variables}
         self._encoded_variables = {name.encode(): value.encode() for name, value in self._variables.items()}
-        _set_variables(self._variables)
+        environment.set_lasting(self._variables)
         if not before:
             time.tzset()  # the C library has read TZ when the guardian started
 

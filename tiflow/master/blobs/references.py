@@ -180,7 +180,7 @@ class _ReferenceScan:
 
     async def add_table(self, table: str, keys: Iterable[Any]) -> None:
         state = self._state
-        if table == "templates":
+        if table == "templates" and not all(version for _, version in keys):  # only scripts depend on ended jobs
             await self._add_ended_jobs()
         async for row in in_slices(filter(None, map(state.tables[table].get, list(keys)))):
             if table == "calls":

@@ -1,0 +1,49 @@
+"""Sets the environment variables of a worker process quickly, and without leaking memory.
+
+`setenv`, which `os.environ` calls, never frees a value, and keeps all values in a search tree. Each call has its own
+id, key and fencing token, so a worker would lose about 400 bytes per call, and would become slower and slower.
+Instead, each of these variables has one buffer, which `putenv` makes a part of the environment.
+"""
+
+import ctypes
+import os
+
+_BUFFER_BYTES = 1 << 10  #: a longer variable is set with `setenv`
+
+#: what `os.environ` shows. Setting a variable through `os.environ` takes as long as the rest of a short task.
+current: dict[bytes, bytes] = os.environb._data  # type: ignore[attr-defined]
+_buffers: dict[bytes, ctypes.Array[ctypes.c_char]] = {}  #: by the name of a variable
+_libc = ctypes.PyDLL(None)
+_libc.calloc.restype = ctypes.c_void_p
+
+
+def set_lasting(variables: dict[str, str]) -> None:
+    """Set variables that rarely change. Libraries may keep pointers to their values."""
+    for name, value in variables.items():
+        encoded_name, encoded_value = name.encode(), value.encode()
+        if current.get(encoded_name) != encoded_value:
+            os.putenv(encoded_name, encoded_value)
+            current[encoded_name] = encoded_value
+
+
+def set_for_task(variables: dict[str, str]) -> None:
+    """Set variables that identify the next task."""
+    for name, value in variables.items():
+        encoded_name, encoded_value = name.encode(), value.encode()
+        if current.get(encoded_name) == encoded_value:
+            continue
+        entry = encoded_name + b"=" + encoded_value
+        if len(entry) < _BUFFER_BYTES:
+            buffer = _buffers.get(encoded_name) or _new_buffer(encoded_name)
+            buffer.value = entry
+            _libc.putenv(buffer)  # again, because a task may have replaced or removed the variable
+        else:
+            os.putenv(encoded_name, encoded_value)
+        current[encoded_name] = encoded_value
+
+
+def _new_buffer(name: bytes) -> ctypes.Array[ctypes.c_char]:
+    """The memory is never freed, because C code may read the environment even after Python has shut down."""
+    address = _libc.calloc(1, _BUFFER_BYTES)
+    _buffers[name] = (ctypes.c_char * _BUFFER_BYTES).from_address(address)
+    return _buffers[name]
