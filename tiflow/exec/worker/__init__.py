@@ -9,6 +9,7 @@ a socket, and writes their outcomes to memory that it shares with the agent (see
     modules                    the import path, and whether the imported modules are still current
     lifetime, preloading       decide when a process is replaced, and fork its replacement after the imports
     streams                    keeps the output of consecutive tasks apart
+    environment                sets the environment variables of each task
     resources, task_paths      limits, usage, the working directory, and search paths
     sent_directory             restores the copy of the job's files between tasks
     unfinished                 waits for the threads of a task, and flushes its files
