@@ -10,7 +10,7 @@ project = "tiflow"
 release = tiflow.__version__
 copyright = "the tiflow authors"
 
-extensions = ["myst_parser"]
+extensions = ["myst_parser", "sphinx_copybutton"]
 root_doc = "index"
 myst_heading_anchors = 4
 
@@ -18,6 +18,21 @@ html_theme = "furo"
 html_title = f"tiflow {release}"
 html_copy_source = False
 html_show_sphinx = False
+html_favicon = "../tiflow/web/static/icon.svg"
+html_static_path = ["site.css", html_favicon]
+html_css_files = ["site.css"]
+html_theme_options = {
+    "light_css_variables": {"color-brand-primary": "#3560e0", "color-brand-content": "#2a52cc"},
+    "dark_css_variables": {"color-brand-primary": "#8aa8ff", "color-brand-content": "#8aa8ff"},
+}
+pygments_style = "friendly"
+pygments_dark_style = "github-dark"
+
+# If a block contains prompts, only its commands are copied. A diff cannot be pasted, so it has no button.
+copybutton_prompt_text = "$ "
+copybutton_line_continuation_character = "\\"
+copybutton_copy_empty_lines = False
+copybutton_selector = "div:not(.highlight-diff) > div.highlight > pre"
 
 DOCS = Path(__file__).parent
 
@@ -35,7 +50,11 @@ def _prepare_page(app: object, name: str, source: list[str]) -> None:
     if name == "index":
         for title, section in re.findall(r"^## (.+)\n((?:(?!## ).*\n)+)", text, re.MULTILINE):
             pages = re.findall(r"^- \[.+?\]\((.+?)\.md\)", section, re.MULTILINE)
-            text += _toctree(pages, f":caption: {title}")
+            if pages:
+                text += _toctree(pages, f":caption: {title}")
+        text = f"---\nhide-toc: true\n---\n{text}"
+    if name == "reference/api/README":
+        text += _toctree(re.findall(r"\]\((\w+)\.md\)", text))
     if name == "contributing/decisions/README":
         text += _toctree(sorted(path.stem for path in (DOCS / name).parent.glob("0*.md")))
     source[0] = text

@@ -1,18 +1,22 @@
-"""Runs functions on a cluster. If no cluster is running or configured, this script starts a temporary one."""
+"""Starts a task and a workflow. If no cluster is running or configured, this script starts a temporary one."""
 
 import tiflow
 
 
 @tiflow.task(retries=3, timeout="30s")
-def square(x):
-    return x * x
+def charge(customer, cents):
+    return f"charged {customer} {cents} cents"
 
 
-@tiflow.task
-def total(numbers):
-    return sum(numbers)
+@tiflow.workflow
+def order(customer):
+    receipt = charge(customer, 1200)  # once finished, a step is not repeated
+    parcel = tiflow.signal("shipped").result()  # can wait for weeks
+    return f"{receipt} for parcel {parcel}"
 
 
 with tiflow.connect():  # connects to your cluster, or starts a local one
-    squares = square.map(range(100))  # 100 calls in parallel
-    print(total.submit(squares).result())  # runs once all squares are done
+    charge.start("bob", 500)  # a background task, on disk when start returns
+    job = order.start("ada")  # a workflow, which continues after a crash
+    job.signal("shipped", 7)
+    print(job.result())

@@ -5,19 +5,56 @@ import subprocess
 import sys
 from pathlib import Path
 
+import tiflow
+
 DOCS = Path(__file__).parents[2] / "docs"
+REFERENCE = DOCS / "reference"
 PAGES = {path: path.read_text() for path in DOCS.rglob("*.md")}
 
 
 def test_the_generated_pages_are_up_to_date(tmp_path: Path):
     subprocess.run([sys.executable, DOCS / "generate.py", tmp_path], check=True)
 
-    committed = {path.name: text for path, text in PAGES.items() if text.startswith("<!-- Generated")}
-    assert committed == {path.name: path.read_text() for path in tmp_path.iterdir()}, "run `make docs`"
+    committed = {path: text for path, text in PAGES.items() if text.startswith("<!-- Generated")}
+    generated = {REFERENCE / path.relative_to(tmp_path): path.read_text() for path in tmp_path.rglob("*.md")}
+    assert committed == generated, "run `make docs`"
+
+
+def test_the_api_reference_describes_every_public_name():
+    text = "".join(text for path, text in PAGES.items() if path.parent == REFERENCE / "api")
+
+    assert set(tiflow.__all__) <= set(re.findall(r"^## (?:tiflow\.)?(\w+)$", text, re.MULTILINE))
+
+
+def test_the_api_reference_shows_overloads_with_their_defaults():
+    assert "def start(*args: P.args, **kwargs: P.kwargs) -> Job[R]" in PAGES[REFERENCE / "api/tasks.md"]
+    assert "= Ellipsis" not in PAGES[REFERENCE / "api/jobs.md"]
+
+
+def test_the_readme_and_the_front_page_quote_the_benchmarks():
+    readme = (DOCS.parent / "README.md").read_text()
+    header, *measured = table_after("begin bench-peers", PAGES[REFERENCE / "benchmarks.md"])
+    systems, _storage, *quoted = table_after("## Speed", readme)
+    columns = [header.index(system) for system in systems[1:]]
+    figures = [[row[column] for column in columns] for row in measured]
+
+    assert [row for row in quoted if row[1:] not in figures] == []
+    for page in (readme, PAGES[DOCS / "index.md"]):
+        reasons = page.partition("## Why tiflow")[2].partition("\n## ")[0]
+        assert set(re.findall(r"\d[\d.,]*\d", reasons)) <= {row[0] for row in figures}
+
+
+def table_after(marker: str, page: str) -> list[list[str]]:
+    """Return the cells of the first table after the marker, without emphasis."""
+    header, _rule, *rows = re.findall(r"(?:^\|.*\n)+", page.partition(marker)[2], re.MULTILINE)[0].splitlines()
+    return [[cell.strip(" *") for cell in row.split("|")[1:-1]] for row in (header, *rows)]
 
 
 def test_the_index_lists_every_page():
     listed = {DOCS / link for link in re.findall(r"\]\((\S+\.md)\)", PAGES[DOCS / "index.md"])}
+    listed |= {
+        REFERENCE / "api" / link for link in re.findall(r"\]\((\S+\.md)\)", PAGES[REFERENCE / "api/README.md"])
+    }
 
     assert {path for path in PAGES if path not in listed and not path.match("decisions/0*")} == {DOCS / "index.md"}
 

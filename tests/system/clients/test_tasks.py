@@ -75,3 +75,4 @@ def test_a_local_cluster_names_its_failed_jobs_when_it_stops(capsys: pytest.Capt
 def test_the_example_is_that_of_the_readme():
     code = (REPOSITORY / "examples/tasks.py").read_text().partition("\n\n")[2]
     assert code in (REPOSITORY / "README.md").read_text()
+    assert code in (REPOSITORY / "docs/index.md").read_text()

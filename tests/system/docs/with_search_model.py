@@ -67,7 +67,7 @@ def test_no_finished_step_runs_twice(reader: Reader, tmp_path: Path):
     program.write_text(fixed)
     reader.type("tiflow deploy && tiflow job retry index && tiflow job wait index")
 
-    pages = len(re.findall(r"\.md\)", (REPOSITORY / "docs/index.md").read_text()))
+    pages = len(set(re.findall(r"\]\((\S+\.md)\)", (REPOSITORY / "docs/index.md").read_text())))
     assert len(before_retry) == 1 + 2 * pages
     assert before_retry.total() - len(before_retry) <= 2, "only the steps in the two slots of e0 were interrupted"
     assert [line.split()[0] for line in (runs() - before_retry).elements()] == ["publish", "publish"]

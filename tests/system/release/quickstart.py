@@ -23,14 +23,14 @@ def main(readme: str, version: str) -> None:
     os.chdir(os.environ["HOME"])
     assert shell("tiflow --version").strip() == version
     Path("tasks.py").write_text(readme.partition("```python\n")[2].partition("```")[0])
-    total = str(sum(x * x for x in range(100)))
-    assert shell("python tasks.py").strip() == total  # it starts a cluster
+    receipt = "charged ada 1200 cents for parcel 7"
+    assert shell("python tasks.py").strip() == receipt  # it starts a cluster
 
     with subprocess.Popen(["tiflow", "dev"], stdout=subprocess.PIPE, text=True) as cluster:
         try:
             assert cluster.stdout is not None
             assert any("The cluster is ready" in line for line in cluster.stdout), "`tiflow dev` has ended"
-            assert shell("python tasks.py 2>&1").strip() == total  # it finds this one
+            assert shell("python tasks.py 2>&1").strip() == receipt  # it finds this one
             assert shell("tiflow job run -- echo hello") == "hello\n"
             assert "succeeded" in shell("tiflow job list")
             assert "2 alive" in shell("tiflow status")
