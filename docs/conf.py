@@ -25,7 +25,6 @@ html_theme_options = {
     "light_css_variables": {"color-brand-primary": "#3560e0", "color-brand-content": "#2a52cc"},
     "dark_css_variables": {"color-brand-primary": "#8aa8ff", "color-brand-content": "#8aa8ff"},
 }
-pygments_style = "friendly"
 pygments_dark_style = "github-dark"
 
 # If a block contains prompts, only its commands are copied. A diff cannot be pasted, so it has no button.

@@ -154,6 +154,7 @@ CLIENT_PARTS = {
 SIGNATURE_COLUMNS_MAX = 80  #: the width of a code block on the site
 #: methods of public classes that only other parts of tiflow call
 INTERNAL_METHODS = {
+    "abort",
     "check_arguments",
     "check_outermost",
     "check_sees",

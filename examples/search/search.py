@@ -51,7 +51,7 @@ def publish(path, urls, vectors):
 
 @tiflow.workflow
 def build_index(home, path):
-    links = sorted(set(re.findall(r"\]\(([\w/-]+\.md)\)", fetch(home))))
+    links = re.findall(r"\]\(([\w/-]+\.md)\)", fetch(home))
     urls = sorted({urljoin(home, link) for link in links})
     pages = fetch.map(urls)
     vectors = tiflow.gather(embed.map(pages))  # each page is embedded as soon as it has been fetched

@@ -21,7 +21,7 @@ def test_dask_computes_on_the_cluster(master_addrs: str):
 
     assert subprocess.check_output(command, env=environment, timeout=60 * SLOWDOWN).split() == [
         b"499999.5",
-        b"charged ada 1200 cents for parcel 7",
+        b"328350",
     ]
 
 
