@@ -17,7 +17,7 @@ _PR_SET_DUMPABLE, _PR_CAPBSET_DROP = 4, 24
 
 def enter(user: str, **lacks: Any) -> None:
     """`user`: root, ordinary, or container (root with four capabilities). `lacks`: maximum values for `Kernel`."""
-    _open_python()
+    open_python()
     if user == "ordinary":
         os.setgroups([])
         os.setresgid(*[ORDINARY_UID] * 3)
@@ -35,7 +35,7 @@ def enter(user: str, **lacks: Any) -> None:
     vars(confinement)["measure"] = measure
 
 
-def _open_python() -> None:
+def open_python() -> None:
     """Let all users reach Python and tiflow, which may be in a private directory. Only this process sees that."""
     namespaces.create(with_user=False)
     needed = sorted({Path(sys.base_prefix).resolve(), Path(sys.prefix).resolve(), Path(tiflow.__file__).parents[1]})
