@@ -28,7 +28,9 @@ PREPARE = f"""
 mkdir etc-changes
 mount -t tmpfs tmpfs etc-changes && mkdir etc-changes/upper etc-changes/work
 mount -t overlay overlay -o lowerdir=/etc,upperdir=etc-changes/upper,workdir=etc-changes/work /etc
-for directory in /var/lib /var/backups /var/log /opt /usr/local/bin; do mount -t tmpfs -o mode=755 tmpfs $directory; done
+for directory in /var/lib /var/backups /var/log /opt /usr/local/bin; do
+    mount -t tmpfs -o mode=755 tmpfs $directory
+done
 mkdir -p /opt/tiflow/current/bin /etc/systemd/system
 printf '#!/bin/sh\\nexec {sys.executable} -P -m tiflow "$@"\\n' > /opt/tiflow/current/bin/tiflow
 printf '#!/bin/sh\\ncd {REPOSITORY} && exec {sys.executable} -m tests.system.deploy.systemctl "$@"\\n' > bin/systemctl

@@ -67,6 +67,8 @@ def test_all_commands_of_a_page_exist(page: Path):
     text = "\n".join("\n".join(re.findall(r"^\$ ((?:.*\\\n)*.*)", one, re.MULTILINE)) or one for one in texts)
     for line in re.split(r"&&|\n| \| (?=tiflow)", text.replace("\\\n", " ")):
         words = shlex.split(line, comments=True)
+        if "|" in words:  # the options after a pipe belong to another program
+            words = words[: words.index("|")]
         if words[:1] == ["make"]:
             targets = [word for word in words[1:] if re.fullmatch(r"[a-z_-]+", word)]
             assert all(f"\n{target}:" in (REPOSITORY / "Makefile").read_text() for target in targets), line
