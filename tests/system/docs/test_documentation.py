@@ -13,7 +13,8 @@ from tests.system.docs.reader import Reader, blocks, missing_lines
 from tiflow.cli.main import cli
 
 DOCS = REPOSITORY / "docs"
-TUTORIALS = sorted(DOCS.glob("start/*.md"))
+#: one-server.md needs root and three machines, so tests/system/deploy/test_one_server.py runs its blocks.
+TUTORIALS = sorted(page for page in DOCS.glob("start/*.md") if page.stem != "one-server")
 PAGES = [REPOSITORY / "README.md", REPOSITORY / "CONTRIBUTING.md", *sorted(DOCS.rglob("*.md"))]
 WITH_CODE = [page for page in PAGES if blocks(page) and page.stem != "search-index"]  # see with_search_model.py
 
@@ -66,6 +67,8 @@ def test_all_commands_of_a_page_exist(page: Path):
     text = "\n".join("\n".join(re.findall(r"^\$ ((?:.*\\\n)*.*)", one, re.MULTILINE)) or one for one in texts)
     for line in re.split(r"&&|\n| \| (?=tiflow)", text.replace("\\\n", " ")):
         words = shlex.split(line, comments=True)
+        if "|" in words:  # the options after a pipe belong to another program
+            words = words[: words.index("|")]
         if words[:1] == ["make"]:
             targets = [word for word in words[1:] if re.fullmatch(r"[a-z_-]+", word)]
             assert all(f"\n{target}:" in (REPOSITORY / "Makefile").read_text() for target in targets), line
