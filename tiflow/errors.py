@@ -264,10 +264,11 @@ class CallCanceled(Canceled, CancelledError):
 
 
 class RemoteError(Exception):
-    """A call raised an exception whose type cannot be loaded in this process.
+    """A call raised an exception that cannot be raised again in this process.
 
-    This happens, for example, if the exception's package is installed only for the task. The message contains the
-    original type name and message, and the cause is the remote traceback.
+    Either its type cannot be loaded, for example because its package is installed only for the task, or it would end
+    the caller, as `SystemExit`, `KeyboardInterrupt` and `asyncio.CancelledError` would. The message contains the
+    original type name and message, and the last cause is the remote traceback.
     """
 
 

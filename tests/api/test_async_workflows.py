@@ -919,3 +919,55 @@ def test_a_long_async_workflow_is_parked(client: tiflow.Client, log: Path):
 
     assert job.result(timeout=LONG_S) == [0, 1, 2]
     assert len(names(log)) == starts[1]  # the first attempt of a workflow is never parked
+
+
+def test_each_branch_sends_the_arguments_as_they_were_at_its_await(tiflow_eager: EagerClient):
+    async def flow():
+        mail = {"first": same.submit("a future")}
+
+        async def send(to):
+            mail["to"] = to
+            return await same(mail)
+
+        return await asyncio.gather(send("a"), send("b"), send("c"))
+
+    assert start(flow).result() == [{"first": "a future", "to": to} for to in "abc"]
+
+
+def test_a_canceled_child_has_cleaned_up_before_its_parent_continues(tiflow_eager: EagerClient, log: Path):
+    @tiflow.workflow
+    async def child():
+        try:
+            await tiflow.signal("never")
+        finally:
+            await asyncio.sleep(5)
+            await note(log, "release")
+
+    async def parent():
+        with suppress(TimeoutError):
+            async with asyncio.timeout(10):
+                await child.submit()
+        await note(log, "fallback")
+
+    start(parent).result()
+
+    assert names(log) == ["release", "fallback"]
+
+
+@pytest.mark.parametrize("error", [asyncio.CancelledError(), SystemExit(2)])
+def test_a_step_cannot_cancel_or_end_its_caller_with_an_exception(client: tiflow.Client, error: BaseException):
+    @tiflow.task
+    def fail():
+        raise error
+
+    async def flow():
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
+        except Exception as failures:  # noqa: BLE001
+            return type(failures.exceptions[0].__cause__)
+
+    assert start(flow).result(LONG_S) is type(error)
+    for call in (fail.submit(), fail.start()):
+        with pytest.raises(tiflow.errors.RemoteError, match=type(error).__name__):
+            call.result(LONG_S)

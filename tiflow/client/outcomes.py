@@ -31,15 +31,20 @@ class TaskOutcome(Struct, frozen=True, gc=False):
     data: bytes | StoredResult | None
     exit_code: int = 0
 
-    def load_exception(self) -> BaseException | None:
-        """Return what the task has raised, if anything. Without valid data, only its description is known."""
+    def load_exception(self, *, is_exact: bool = False) -> BaseException | None:
+        """Return what the task has raised, if anything. Without valid data, only its description is known.
+
+        Args:
+            is_exact: Return even an exception such as `SystemExit` as it is; see `raised.as_failure`.
+        """
         if not (self.error and isinstance(self.data, bytes)):
             return None
         if self.data:
-            from tiflow.python.raised import Raised  # readers of JSON never need it
+            from tiflow.python.raised import Raised, as_failure  # readers of JSON never need it
 
             with suppress(ValueError):
-                return Raised.decode(self.data).load()
+                error = Raised.decode(self.data).load()
+                return error if is_exact else as_failure(error)
         return RemoteError(self.error)
 
 

@@ -25,7 +25,7 @@ from tiflow.python.pickling import culprits, pickler, singletons, versions
 from tiflow.python.pickling.constant_functions import FunctionSnapshot, snapshot_of
 from tiflow.python.pickling.packing import Fetch, NeedsPackage, Package, content, expand
 from tiflow.python.pickling.reducers import MAIN_NAMES, hides_directory
-from tiflow.python.raised import Raised
+from tiflow.python.raised import Raised, as_failure
 from tiflow.python.runner import Function, find_by_name
 from tiflow.python.running import run
 from tiflow.spec.failures import describe
@@ -285,7 +285,7 @@ def decode(data: bytes) -> Any:
 
 def _value_of(value: Any) -> Any:
     if type(value) is Raised:
-        raise value.load()
+        raise as_failure(value.load())
     return value
 
 

@@ -5,6 +5,7 @@ are sent with them as text, for the task's log and for readers that cannot load 
 """
 
 import pickle
+import sys
 import traceback
 from collections.abc import Callable
 from concurrent.futures import BrokenExecutor
@@ -103,6 +104,20 @@ class Raised(Struct, array_like=True, frozen=True):
         for effect, cause in pairwise(chain):
             BaseException.__setattr__(effect, "__cause__", cause)  # a frozen dataclass refuses an assignment
         return chain[0]
+
+
+def as_failure(error: BaseException) -> BaseException:
+    """Return what the caller of a failed call raises, given the call's exception.
+
+    Some exceptions would pass the caller's `except Exception`, and make it exit or believe that it was canceled.
+    """
+    asyncio = sys.modules.get("asyncio")  # loading an exception of asyncio has imported it
+    is_cancellation = asyncio is not None and isinstance(error, asyncio.CancelledError)
+    if not (is_cancellation or isinstance(error, SystemExit | KeyboardInterrupt | GeneratorExit)):
+        return error
+    failure = RemoteError(describe(error))
+    failure.__cause__ = error
+    return failure
 
 
 class CallFailed(BaseException):

@@ -63,6 +63,9 @@ class StepInput:
         """Return the step whose value replaces this future."""
         return self.step_number()
 
+    def __deepcopy__(self, memo: object) -> "StepInput":
+        return self
+
     def __reduce__(self) -> tuple[Any, ...]:
         if (found := _found.get()) is None:
             raise TypeError(

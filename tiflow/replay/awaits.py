@@ -18,6 +18,7 @@ from collections import ChainMap, Counter
 from collections.abc import Callable, Container, Coroutine, Sequence
 from concurrent.futures import CancelledError
 from contextvars import copy_context
+from copy import deepcopy
 from dataclasses import dataclass
 from heapq import heappop, heappush
 from operator import attrgetter
@@ -28,6 +29,7 @@ from tiflow.errors import Canceled, FailedPrecondition
 from tiflow.python import handlers
 from tiflow.python.runner import Arguments, Function, awaited_call
 from tiflow.python.running import Continuing, Leaving
+from tiflow.replay.closures import SCALARS
 from tiflow.replay.futures import SignalFuture, StepFuture, Waiter
 from tiflow.replay.loop import EventLoop, LoopTask, LoopTimer
 from tiflow.replay.replay import Replay
@@ -249,6 +251,8 @@ class Awaits:
         return coroutine  # type: ignore[no-any-return]
 
     async def _await_call(self, task: Function, arguments: Arguments, line: str) -> Any:
+        if self._loop.has_ready_callbacks:  # other tasks run before the step begins, and may change its arguments
+            arguments = _copy_of(arguments)
         outcome = self._loop.create_future()
         self._new_calls.append(_NewCall(task, arguments, line, outcome))
         value, error = await outcome
@@ -533,6 +537,21 @@ class Awaits:
         waited_ms = step.ended_at_ms - max(self._clock_ms, step.began_at_ms)
         self._loop.now_s += max(0, waited_ms) / 1_000
         self._clock_ms = max(self._clock_ms, step.ended_at_ms)
+
+
+def _copy_of(arguments: Arguments) -> Arguments:
+    args, kwargs = arguments
+    if SCALARS.issuperset(map(type, (*args, *kwargs.values()))):
+        return arguments
+    memo: dict[int, Any] = {}  # arguments that share an object also share its copy
+
+    def copied(value: object) -> object:
+        try:
+            return deepcopy(value, memo)
+        except Exception:  # noqa: BLE001  if the value cannot be pickled either, its step reports that
+            return value
+
+    return tuple(map(copied, args)), {name: copied(value) for name, value in kwargs.items()}
 
 
 def _first_in(error: BaseException | None) -> BaseException | None:

@@ -107,7 +107,7 @@ class StepFuture(StepInput, Summarized, Future[Any]):
     def cancel(self, force: bool = False) -> bool:
         """See `Future.cancel`. Timers and children are canceled without `force`, too. The answer is recorded.
 
-        With `force`, this waits until a running call has stopped, so that the next step can undo its work.
+        With `force`, this waits until a running call or child has stopped, so that the next step can undo its work.
         """
         self._waiter.cancel(self, force=force)
         return self.cancelled()
@@ -293,7 +293,7 @@ class Waiter:
             self.seen[number] = count
             if self.is_canceled(number):
                 self._remove_receiver(number)
-        elif force and ledger.steps[number].spec.kind == CALL:
+        elif force and ledger.steps[number].spec.kind in (CALL, JOB):
             next(self.completed([future], None))
 
     def is_canceled(self, number: int) -> bool:

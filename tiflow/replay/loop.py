@@ -214,6 +214,10 @@ class EventLoop(asyncio.AbstractEventLoop):
 
     # ---- for `awaits`
 
+    @property
+    def has_ready_callbacks(self) -> bool:
+        return bool(self._ready)
+
     def run_ready(self) -> None:
         """Run callbacks until none is ready. Only meanwhile is this the running loop, so a step can use another."""
         outer, hooks = asyncio._get_running_loop(), sys.get_asyncgen_hooks()

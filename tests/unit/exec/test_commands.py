@@ -247,6 +247,20 @@ async def test_background_processes_get_the_grace_period_while_other_commands_en
     assert "background processes of this command were killed" in (executor.data_dir / "logs/2/0.1.err").read_text()
 
 
+async def test_the_program_in_a_stopped_script_gets_the_grace_period(start, leader, tmp_path):
+    await start(leader)
+    # The program saves only once the script has died, which would be too late if that ended the grace period.
+    save = f"while kill -0 $PPID; do sleep 0.01; done; sleep 0.1; touch {tmp_path}/saved; exit"
+    (tmp_path / "program").write_text(f"trap '{save}' TERM; touch {tmp_path}/up; while :; do sleep 0.01; done")
+    leader.assign(command(1, "sh", "-c", f"sh {tmp_path}/program; echo done", grace_ms=600_000))
+    await eventually((tmp_path / "up").exists)
+
+    leader.revoke(1)
+    await leader.until(lambda: leader.ends(1))
+
+    assert (tmp_path / "saved").exists()
+
+
 async def test_hidden_and_constantly_forking_processes_of_a_canceled_command_are_killed(start, leader, tmp_path):
     await start(leader, slots=2, limits={"cgroup": "off"})
     leader.assign(command(1, "sleep", "60"))  # a hidden process could belong to this command, too

@@ -72,6 +72,7 @@ class ClusterExecutor(standard.Executor):
                 raise TypeError("initializer must be a callable")
             templates.initializer = initializer, initargs
         self._queue.max_workers = max_workers
+        self._queue.is_of_executor = True
 
     @cached_property
     def _max_workers(self) -> int:

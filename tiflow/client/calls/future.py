@@ -96,7 +96,7 @@ class CallFuture(InputFuture):
             if isinstance(outcome, Ref):
                 self.outcome = outcome
             elif isinstance(outcome, TaskOutcome) and outcome.error:
-                error = outcome.load_exception()
+                error = outcome.load_exception(is_exact=self.queue.is_of_executor)
                 if error is None:
                     error = TaskFailed(
                         outcome.error, self.job.id, outcome.index, self.function_name, outcome.exit_code

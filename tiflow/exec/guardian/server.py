@@ -7,7 +7,8 @@ The guardian never waits for a child. Steps that may hang when a command starts,
 network file system, run in the new process (`program.py`). Each child is a subreaper: processes that its program
 starts remain its descendants, even daemons, and become children of the guardian when it exits. So the guardian kills
 every child that it has not started itself, and reports the end of a task when all of these are gone.
-If a command exits on its own, the rest of its process group gets the grace period first: `tee` may still be writing.
+Unless a command was killed, the rest of its process group gets the grace period first: `tee` may still be writing, and
+a shell dies of SIGTERM before the program that it runs has cleaned up.
 """
 
 import gc
@@ -70,7 +71,7 @@ class Guardian:
         self._outputs: dict[str, list[int]] = {}  #: see `_keep_output_open`
         self._started: dict[str, tuple[int, int, float]] = {}  #: commands: placement, index, start time
         self._ended: dict[str, protocol.EndedCommand] = {}  #: ended commands that the agent may not know of
-        self._graces: dict[int, tuple[int, int]] = {}  #: commands that were not signaled: grace (ms), timeout (ns)
+        self._graces: dict[int, tuple[int, int]] = {}  #: commands that were not killed: grace (ms), timeout (ns)
         #: exited commands whose process groups are still running: deadline (ns, CLOCK_BOOTTIME), status, usage
         self._draining: dict[int, tuple[int, int, resource.struct_rusage]] = {}
         self._killed: dict[int, float] = {}  #: pid → time of the kill, for killed processes that still exist
@@ -174,7 +175,8 @@ class Guardian:
             os.close(fd)
 
     def _signal(self, pid: int, signum: int) -> None:
-        self._graces.pop(pid, None)
+        if pid in self._graces:  # the agent kills the command after its grace period, so its timeout is irrelevant
+            self._graces[pid] = self._graces[pid][0], 0
         self._launchers.forget(pid)
         if signum == signal.SIGKILL or pid in self._draining:
             self._kill(pid)

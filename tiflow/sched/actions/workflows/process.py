@@ -220,8 +220,8 @@ def publish(state: State, holder: LeaseHolder, spec: StepSpec, value: bytes) -> 
 def cancel_step(state: State, holder: LeaseHolder, spec: StepSpec, number: int, *, stops_running: bool) -> None:
     """Cancel the step with this number, and record that as the step `spec`.
 
-    A call that is running keeps its step open until the call has ended. The step of a child ends at once, although
-    the child may still clean up.
+    A call that is running keeps its step open until the call has ended. So does a child that is cleaning up, but
+    only with `stops_running`; otherwise its step ends at once.
     """
     workflow = _admit_step(state, holder, spec)
     if workflow is None:
@@ -243,7 +243,8 @@ def _cancel_open_step(state: State, step: Step, canceled_by: int, stops_running:
     step = state.steps.put(replace(step, canceled_by=canceled_by))
     if call is not None:
         jobs.cancel_call(state, call, Outcome(Code.FUTURE_CANCELED))
-    if not is_running:
+    is_cleaning_up = stops_running and call is not None and call.kind is Kind.WORKFLOW and call.started_at_ms
+    if not (is_running or is_cleaning_up):
         end_step(state, step, Outcome(Code.FUTURE_CANCELED))
 
 
