@@ -78,7 +78,9 @@ def _plant(owner, function, before, after, changes=None, seed=0):
 PLANTS = {
     # the replay
     "step-before-confirmation": _plant(Replay, "_call_here", "self.ledger.confirm()", "pass"),
-    "canceled-not-recorded": _plant(Ledger, "check_canceled", "if known is None:", "if False:", _CANCELS),
+    "canceled-not-recorded": _plant(
+        Ledger, "record_cancellation", "self.record(spec, JOB_CANCELED)", "pass", _CANCELS
+    ),
     "canceled-too-early": _plant(Ledger, "check_canceled", "self.count < self._recorded", "False", _CANCELS),
     "canceled-swallowed": _plant(Replay, "finish", "self.ledger.has_raised", "False", _CANCELS),
     "cleanup-beside-calls": _plant(Replay, "begin", "if ledger.cancel_order:", "if False:", _CANCELS),

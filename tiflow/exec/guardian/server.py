@@ -7,8 +7,8 @@ The guardian never waits for a child. Steps that may hang when a command starts,
 network file system, run in the new process (`program.py`). Each child is a subreaper: processes that its program
 starts remain its descendants, even daemons, and become children of the guardian when it exits. So the guardian kills
 every child that it has not started itself, and reports the end of a task when all of these are gone.
-Unless a command was killed, the rest of its process group gets the grace period first: `tee` may still be writing, and
-a shell dies of SIGTERM before the program that it runs has cleaned up.
+Unless a command was killed, the rest of its process group gets the grace period first: `tee` may still be writing,
+and a shell dies of SIGTERM before the program that it runs has cleaned up.
 """
 
 import gc
