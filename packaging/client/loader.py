@@ -6,7 +6,9 @@ import sys
 from importlib.util import module_from_spec, spec_from_file_location
 
 if __name__ == "__main__":
-    sys.exit("tiflow: error: the command line needs more than tiflow-client; run `pip install tiflow`")
+    sys.exit(
+        "tiflow: error: the command line needs more than tiflow-client; run `pip install .` in a checkout of tiflow"
+    )
 
 _spec = spec_from_file_location(
     "tiflow", os.path.join(os.path.dirname(__file__), "tiflow_client", "tiflow", "__init__.py")

@@ -725,6 +725,11 @@ async def forgets_to_await():
     await same(2)
 
 
+async def gives_a_future_to_a_group():
+    async with asyncio.TaskGroup() as group:
+        group.create_task(same.submit(1))
+
+
 async def keeps_a_call():
     kept = same(1)
     await same(f"{type(kept)}")
@@ -780,6 +785,8 @@ async def awaits_a_canceled_task():
         (lambda: branches.submit(tiflow.signal("never")), FailedPrecondition, "pass `await future`"),
         (lambda: anyio.to_thread.run_sync(pytest.fail), FailedPrecondition, "write the tool as an `async def`"),
         (lambda: tiflow.publish("name", 1), TypeError, "but not publish"),
+        (lambda: asyncio.create_task(tiflow.signal("a")), TypeError, "`create_task` does not accept"),
+        (gives_a_future_to_a_group, ExceptionGroup, "`create_task` does not accept"),
         (lambda: same.map([1]), TypeError, r"asyncio.gather\(\*task.map"),
         (lambda: tiflow.publish("name", [same(1)]), InvalidArgument, "a call that was not awaited"),
         (ignores_an_exception, ValueError, "invalid literal"),

@@ -41,6 +41,15 @@ def test_documentation_and_examples_import_nothing_private():
     assert [(file, module) for file, module in imports if module not in PUBLIC] == []
 
 
+def test_nothing_recommends_installing_tiflow_by_name():
+    """tiflow is not published on PyPI, so a package with its name there would be someone else's."""
+    patterns = ("README.md", "docs/**/*.md", "examples/**/*.py", "packaging/client/*.py", "tiflow/**/*.py")
+    files = [file for pattern in patterns for file in ROOT.glob(pattern)]
+    advice = re.compile(r"""(pip install|pipx install|uv add|uv tool install) ["']?tiflow|`tiflow\[""")
+
+    assert [file for file in files if advice.search(file.read_text())] == []
+
+
 def test_no_two_modules_define_a_class_with_the_same_name():
     files_by_name = defaultdict(list)
     for file in (ROOT / "tiflow").rglob("*.py"):

@@ -27,7 +27,9 @@ def require_linux(what: str, remedy: str) -> None:
 def require_full_package(what: str, alternative: str) -> None:
     """Raise FailedPrecondition if this is `tiflow-client`."""
     if os.path.basename(os.path.dirname(os.path.dirname(tiflow.__file__))) == _CLIENT_DIRECTORY:
-        raise FailedPrecondition(f"{what} needs more than tiflow-client; run `pip install tiflow`, or {alternative}")
+        raise FailedPrecondition(
+            f"{what} needs more than tiflow-client; run `pip install .` in a checkout of tiflow, or {alternative}"
+        )
 
 
 def after_fork(function: Callable[[], object]) -> None:

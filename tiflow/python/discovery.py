@@ -75,6 +75,7 @@ def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> by
     """
     variables = sorted(name for name in os.environ if not name.startswith("TIFLOW_"))
     for name in chain(*modules.values()):
+        had_sentry = middleware.has_sentry()
         try:
             with running.importing():
                 importlib.import_module(name)
@@ -82,6 +83,8 @@ def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> by
             raised = Raised.capture(error)
             reason = f"module {name} cannot be imported: {raised.description}"
             return msgpack.encode(Description(error=reason, traceback=raised.trace))
+        if middleware.has_sentry() and not had_sentry:  # otherwise the tasks of other modules would report nothing
+            middleware.installing_modules[name] = None
     try:
         _check_django_paths()
         found = find_functions(modules)
@@ -162,7 +165,7 @@ def find_functions(modules: Mapping[str, Iterable[str]]) -> dict[str, Function]:
         if not own and middleware.installing_modules.keys().isdisjoint(matched):
             raise InvalidArgument(
                 f"modules: {entry} defines no task or workflow; put @tiflow.task or @tiflow.workflow above a "
-                "function at its top level, or remove the module from the list"
+                "function at its top level, or remove the module from the list; the module of `setup` need not be listed"
             )
         pending += own
     if running.working_dir and any("*" in entry for entry in modules):  # as in Celery, an imported task counts too

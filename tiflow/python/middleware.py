@@ -137,7 +137,8 @@ async def _as_async(manager: AbstractContextManager[object]) -> AsyncIterator[No
 
 
 installed: list[Middleware] = []  #: the outermost first
-installing_modules: dict[str, None] = {}  #: the modules whose import has called `use`, in that order
+#: the modules whose import has called `use` or has initialized Sentry, in that order
+installing_modules: dict[str, None] = {}
 
 
 def use(middleware: Middleware) -> Callable[[], None]:
@@ -231,9 +232,14 @@ def install_for_libraries() -> None:
         installed.insert(0, _SentryScopes())
 
 
+def has_sentry() -> bool:
+    """Whether this process has initialized Sentry."""
+    return hasattr(sys.modules.get("sentry_sdk"), "is_initialized") and sys.modules["sentry_sdk"].is_initialized()
+
+
 def reports_errors() -> bool:
     """Whether this process would tell somebody of a failure, through Sentry or by mail to Django's admins."""
-    if hasattr(sys.modules.get("sentry_sdk"), "is_initialized") and sys.modules["sentry_sdk"].is_initialized():
+    if has_sentry():
         return True
     return running.has_django() and bool(sys.modules["django.conf"].settings.ADMINS)
 

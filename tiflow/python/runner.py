@@ -340,14 +340,16 @@ def options_for(function: Function, place: Place) -> dict[str, Any]:
     The options of a decorator are defaults, so those that cannot apply here are left out. The options of the caller
     all stay, and are refused if they cannot apply. So is `gang`, because a member of a gang cannot run alone.
 
-    In the processes of an app, the app's `defaults` lie beneath the options of each Python task. Other callers need
-    not know them, because the deployed function has them.
+    In the processes of an app, the app's `defaults` lie beneath the options of each Python task. A workflow gets
+    only their follow-ups. Other callers need not know the defaults, because the deployed function has them.
     """
     options, defaults = function.explicit_options, eager_defaults
     if running.task_spec is not None and DEFAULTS_VARIABLE in running.task_spec.env:
         defaults = json.decode(running.task_spec.env[DEFAULTS_VARIABLE])
-    if defaults and not (function.is_workflow or function.is_command):
+    if defaults and not function.is_command:
         unset = set(function.unset_options)
+        if function.is_workflow:
+            unset.update(defaults.keys() - FOLLOW_UPS)
         if "retries" in unset:
             unset.update(NEED_RETRIES)
         options = (

@@ -42,6 +42,10 @@ _NOT_AWAITABLE = (
     "tiflow: await calls of tasks, futures and jobs, but not publish, reply, now, uuid or sending a signal; for a "
     "map, write `await asyncio.gather(*task.map(...))`"
 )
+_NOT_A_COROUTINE = (
+    "tiflow: `submit`, `signal` and `timer` return futures, which `create_task` does not accept; await the future in "
+    "an `async def` function, and pass a call of that function"
+)
 
 
 @dataclass
@@ -142,6 +146,9 @@ class Awaits:
         text = describe(error)
         if text.startswith("TypeError") and "can't be" in text and "await" in text:  # Python's wording varies
             error.add_note(_NOT_AWAITABLE)
+        first = _first_in(error)  # a `TaskGroup` wraps the error
+        if isinstance(first, TypeError) and "a coroutine was expected" in describe(first):
+            error.add_note(_NOT_A_COROUTINE)
         try:
             self._check_all_awaited()
         except FailedPrecondition as forgotten:

@@ -19,7 +19,7 @@ from tiflow.spec.deployed.call_options import argument_keys, recorded
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import job_spec
 from tiflow.spec.model import Blob, CallDetails, JobSpec, Python, RetryPolicy, TaskSpec, Work
-from tiflow.spec.options import STEP, check_options, retry_policy
+from tiflow.spec.options import STEP, WORKFLOW, check_options, retry_policy
 from tiflow.spec.steps import Data
 from tiflow.spec.validate import check_starts_at_once
 
@@ -90,6 +90,11 @@ def task_spec_of_steps(master: TaskSpec, work: Work, options: Mapping[str, Any])
 def child(attempt: WorkflowAttempt, workflow: Function, item: WorkflowItem, id: str = "") -> JobSpec:
     """Return the job of a workflow; `id` is its default id. Raises InvalidArgument, and the errors of pickling."""
     function = callable_of(workflow)
+    if item.is_child:
+        # The parent receives the outcome, as it does for a step, so the app's default follow-ups would report it twice.
+        from_defaults = options_for(workflow, WORKFLOW).keys() - workflow.explicit_options.keys()
+        if from_defaults:
+            workflow = workflow.options(**dict.fromkeys(sorted(from_defaults)))  # type: ignore[attr-defined]
     given = _job_options(attempt, workflow, id)
     work = _python_work(attempt, function)
     call = _call_by_name(work, workflow, given)

@@ -55,7 +55,7 @@ def eager(*, now: datetime | None = None) -> Iterator["EagerClient"]:
     block. Arguments, results and exceptions are copied as on a cluster, and retries do not wait. Timeouts of tasks,
     limits, resources, `secrets` and `setup` have no effect. Commands run in child processes, and `env` applies only
     to them. `on_failure` and `on_success` apply if they are tasks or workflows, except to the jobs that a
-    workflow starts. If the current directory belongs to an app, tasks get the `defaults` of that app.
+    workflow starts. If the current directory belongs to an app, the `defaults` of that app apply.
 
     Delays, sleeps, `deadline`, `expires` and the timeouts of waits follow a simulated clock. It begins at `now`,
     which needs a time zone, and moves only when the test waits for a job or calls `EagerClient.skip_time`.

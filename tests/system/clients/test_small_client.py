@@ -131,8 +131,9 @@ def test_the_small_wheel_works_with_only_its_dependencies(cluster: Cluster, tmp_
     done = run("main.py")
 
     assert done.returncode == 0, done.stderr
-    assert "a local cluster needs more than tiflow-client; run `pip install tiflow`, or specify" in done.stdout
-    assert run("-m", "tiflow").stderr.endswith("needs more than tiflow-client; run `pip install tiflow`\n")
+    advice = "needs more than tiflow-client; run `pip install .` in a checkout of tiflow"
+    assert f"a local cluster {advice}, or specify" in done.stdout
+    assert run("-m", "tiflow").stderr.endswith(f"{advice}\n")
     with_certificate = (
         f"import tiflow; tiflow.connect(cert_path={cluster.tls.cert_path!r}, key_path={cluster.tls.key_path!r})"
     )

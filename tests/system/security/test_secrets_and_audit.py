@@ -149,6 +149,17 @@ def test_the_audit_log_names_a_clone_and_the_owner_of_a_revoked_token(cluster: C
     )
 
 
+def test_the_audit_log_names_the_function_of_a_call_that_has_its_own_id(cluster: Cluster):
+    call = api.StartCall(
+        "shop/order", api.JsonArguments(b"[[], {}]"), "order-1", "token", time.time_ns() // 1_000_000
+    )
+
+    with pytest.raises(tiflow.errors.NotFound):
+        cluster.client()._masters.call(call)
+
+    eventually(lambda: cluster.audit(method="StartCall", object="order-1 from shop/order"))
+
+
 def test_the_audit_log_has_writes_refusals_and_readings(cluster: Cluster):
     admin = cluster.client()
     ops, viewer = (

@@ -223,6 +223,48 @@ def test_every_worker_imports_the_modules_that_install_middleware(app: App, tmp_
         app.client.function("listed/fail").options(recycle_after=5).start().result()
 
 
+def test_every_worker_imports_the_module_that_initializes_sentry(app: App, tmp_path: Path):
+    write_app(tmp_path, "import sentry_sdk\nsentry_sdk.init(default_integrations=False)", module="hooks")
+    code = "import sys\n@tiflow.task(env={'NEW': 'process'})\ndef has_hooks(): return 'hooks' in sys.modules"
+    write_app(tmp_path, code, app="reporting")
+    project = tmp_path / "pyproject.toml"
+    project.write_text(project.read_text().replace('"tasks"', '"*"'))
+    app.client.apps.deploy(tmp_path)
+
+    assert app.client.function("reporting/has_hooks").options(recycle_after=5).start().result()
+
+
+FAILING_WORKFLOWS = """
+@tiflow.task
+def step(): raise KeyError
+
+@tiflow.workflow
+def child(): step()
+
+@tiflow.workflow
+def parent(): child.submit().result()
+
+@tiflow.workflow(on_failure=None)
+def quiet(): step()
+
+@tiflow.workflow
+def alert(event): child.submit().result()
+"""
+
+
+def test_the_default_follow_up_runs_once_for_a_workflow_and_not_for_its_parts(app: App, tmp_path: Path):
+    settings = 'defaults = { on_failure = "tasks:alert", timeout = "5m" }'
+    app.client.apps.deploy(write_app(tmp_path, FAILING_WORKFLOWS, app="nightly", settings=settings))
+
+    parent, quiet = (app.client.function(f"nightly/{name}").start() for name in ("parent", "quiet"))
+
+    assert quiet.wait().state == parent.wait().state == "failed"
+    follow_up = eventually(lambda: parent.info().follow_up, within_s=60)
+    assert app.client.job(follow_up.id).wait().state == "failed"
+    assert [job.follows for job in app.client.jobs(function="nightly/alert")] == [parent.id]
+    assert [job.follows for job in app.client.jobs() if job.follows.startswith((parent.id, quiet.id))] == [parent.id]
+
+
 def test_a_pattern_finds_imported_tasks_and_the_defaults_can_name_a_follow_up(app: App, tmp_path: Path):
     write_app(tmp_path, "@tiflow.task\ndef mail(to): raise KeyError(to)", module="mails")
     code = "import mails\n@tiflow.task\ndef failed(event): return event['args']\n@tiflow.task\ndef done(): pass"

@@ -76,7 +76,7 @@ def subject_of(state: State, right: Right, request: Any) -> tuple[str, str]:
         return _job_subject(state, field(request, right.job, ""), field(request, right.uid, 0))
     if right.project:
         return getattr(request, "name", "data"), request.project
-    name: str = getattr(request, "name", "")
+    name: str = getattr(request, right.app or "name", "")
     if right.schedule or right.app:
         return name, names.project_in(name)
     if type(request) is api.CreateToken:

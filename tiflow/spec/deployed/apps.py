@@ -29,7 +29,8 @@ APP_VARIABLE = "TIFLOW_APP"  #: if it is set, `start` calls the functions of thi
 #: These variables tell the tasks of an app what the decorators in its code do not say: `defaults` as JSON, and the
 #: names that include a module (see `qualified_name`), separated by spaces.
 DEFAULTS_VARIABLE, QUALIFIED_VARIABLE = "TIFLOW_APP_DEFAULTS", "TIFLOW_APP_QUALIFIED"
-MIDDLEWARE_VARIABLE = "TIFLOW_APP_MIDDLEWARE"  #: the modules that install middleware, which every worker imports
+#: the modules that install middleware or initialize Sentry, which every worker imports
+MIDDLEWARE_VARIABLE = "TIFLOW_APP_MIDDLEWARE"
 APP_NAME_CHARS_MAX = 39  #: the app name, a dot and a function name must fit into a schedule name
 FUNCTION_NAME_CHARS_MAX = 60
 FUNCTIONS_MAX = 1_000  #: per version
