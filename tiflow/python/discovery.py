@@ -165,7 +165,7 @@ def find_functions(modules: Mapping[str, Iterable[str]]) -> dict[str, Function]:
         if not own and middleware.installing_modules.keys().isdisjoint(matched):
             raise InvalidArgument(
                 f"modules: {entry} defines no task or workflow; put @tiflow.task or @tiflow.workflow above a "
-                "function at its top level, or remove the module from the list; the module of `setup` need not be listed"
+                "function at its top level, or remove the module from the list; `setup` does not need it there"
             )
         pending += own
     if running.working_dir and any("*" in entry for entry in modules):  # as in Celery, an imported task counts too

@@ -91,7 +91,7 @@ def child(attempt: WorkflowAttempt, workflow: Function, item: WorkflowItem, id: 
     """Return the job of a workflow; `id` is its default id. Raises InvalidArgument, and the errors of pickling."""
     function = callable_of(workflow)
     if item.is_child:
-        # The parent receives the outcome, as it does for a step, so the app's default follow-ups would report it twice.
+        # The parent receives the outcome, so the app's default follow-ups would report it twice.
         from_defaults = options_for(workflow, WORKFLOW).keys() - workflow.explicit_options.keys()
         if from_defaults:
             workflow = workflow.options(**dict.fromkeys(sorted(from_defaults)))  # type: ignore[attr-defined]
