@@ -140,6 +140,7 @@ def test_a_dry_run_and_an_unexpected_number_of_jobs_change_nothing(http: Http):
     assert http.send("POST", "jobs?dry_run=true", job | {"id": "bulk"})[0] == 409
     assert http("POST", "jobs/bulk?dry_run=true", bulk)["ids"] == ["other", "bulk"]
     assert [http.send("POST", "jobs/bulk", bulk | more)[0] for more in ({}, {"expect": 1})] == [400, 409]
+    assert http.send("POST", "jobs/bulk", {"action": "retry", "ids": ["x-20260101T1Z_" + "1" * 5_000]})[0] == 400
     assert http("GET", "jobs/bulk")["state"] == "waiting"
 
     assert http("POST", "jobs/bulk", bulk | {"expect": 2})["errors"] == {}

@@ -60,7 +60,7 @@ class Description(Struct, frozen=True):
     functions: dict[str, Found] = {}
     error: str = ""
     traceback: str = ""
-    classes: dict[int, int] = {}  #: see `AppVersion.classes`
+    classes: dict[str, int] = {}  #: see `AppVersion.classes`
     variables: Annotated[tuple[_Line, ...], Meta(max_length=_VARIABLES_MAX)] = ()  #: see `Deployment.variables`
     warnings: Annotated[tuple[_Line, ...], Meta(max_length=_WARNINGS_MAX)] = ()
     middleware_modules: Annotated[tuple[_Line, ...], Meta(max_length=_VARIABLES_MAX)] = ()  #: in the order of import

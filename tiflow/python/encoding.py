@@ -18,7 +18,7 @@ from typing import Any
 
 from msgspec import MsgspecError, Struct, json, msgpack
 
-from tiflow.base.counting import has_more_values
+from tiflow.base.counting import UNSAFE_KEYS, has_more_values, has_unsafe_keys
 from tiflow.spec.data.items import JOB_RESULTS_BYTES_MAX
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Blob
@@ -114,6 +114,8 @@ def result_for_command(job_id: str, data: bytes | None) -> object:
     problem = f"the result of job {job_id} cannot be the item of a command"
     if data is None or len(data) > JOB_RESULTS_BYTES_MAX or has_more_values(data):
         raise CannotRun(f"{problem}, because it is too large or in a shared store; return the name of a file instead")
+    if has_unsafe_keys(data):
+        raise CannotRun(f"{problem}, because it {UNSAFE_KEYS}")
     try:
         value = decode_plain(data)
     except NoJson as error:

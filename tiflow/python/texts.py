@@ -19,6 +19,7 @@ from urllib.parse import ParseResult, SplitResult
 
 from msgspec import Raw, Struct, msgpack
 
+from tiflow.base.counting import SAFE_BYTES_MAX, UNSAFE_KEYS, has_unsafe_keys
 from tiflow.base.masking import is_secret_name, masked, masked_text
 from tiflow.base.terminal import size
 from tiflow.base.values import elided
@@ -314,8 +315,12 @@ _decode_described = msgpack.Decoder(list[tuple[str, str]]).decode
 
 def _decode_small(data: bytes | Raw) -> Any:
     """Decode an extension, which takes no time, or a small plain value. Raises one of _DAMAGED."""
-    if len(data) > DECODED_BYTES_MAX and not 0xC7 <= memoryview(data)[0] <= 0xC9:
-        raise ValueError("it is too large")
+    size_bytes = len(data)
+    if size_bytes > SAFE_BYTES_MAX and not 0xC7 <= memoryview(data)[0] <= 0xC9:
+        if size_bytes > DECODED_BYTES_MAX:
+            raise ValueError("it is too large")
+        if has_unsafe_keys(data):
+            raise ValueError(UNSAFE_KEYS)
     return _decode(data)
 
 
@@ -342,7 +347,7 @@ def item_text(parameters: Sequence[str], item: Raw) -> str:
         value = _decode_small(item)
         if type(value) is not _Extension:
             return join_arguments(parameters, describe_arguments([value], {}))
-        if value.code == ARGUMENTS and len(item) <= DECODED_BYTES_MAX:
+        if value.code == ARGUMENTS and len(item) <= DECODED_BYTES_MAX and not has_unsafe_keys(value.data):
             return join_arguments(parameters, describe_arguments(*_decode_arguments(value.data)))
         if value.code == CALL:
             return join_arguments(parameters, _decode_described(call_parts(value.data)[1]))

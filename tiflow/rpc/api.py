@@ -15,7 +15,7 @@ from typing import Annotated, Any, ClassVar, Generic, TypeAlias, TypeVar, get_ar
 
 from msgspec import Meta, Struct, msgpack
 
-from tiflow.base.counting import VALUES_MAX, has_more_values
+from tiflow.base.counting import SAFE_BYTES_MAX, UNSAFE_KEYS, VALUES_MAX, has_more_values, has_unsafe_keys
 from tiflow.base.decoders import decoder
 from tiflow.errors import Internal, InvalidArgument
 from tiflow.security import tokens
@@ -243,6 +243,7 @@ class WatchValues(Request[ValuePage], frozen=True):
 
     The values that already exist are sent even with a `wait_ms` of 0. With the name CHECKPOINTS, the values are the
     checkpoints of the job's calls, and their positions are the numbers of the steps or the indexes of the items.
+    Only submitters may read checkpoints.
     """
 
     right = Right(VIEWER, is_audited=True, job="id", uid="uid")
@@ -1363,13 +1364,16 @@ def check_request_size(kind: type[Request[Any]], data: bytes) -> None:
 
 def decode_request(kind: type[Request[Any]], data: bytes) -> Request[Any]:
     """Decode a request. Raises InvalidArgument, which names the field."""
-    if len(data) > VALUES_MAX:  # each value takes at least one byte
+    size_bytes = len(data)
+    if size_bytes > VALUES_MAX:  # each value takes at least one byte
         check_request_size(kind, data)
         if has_more_values(data):
             raise InvalidArgument(
                 f"{kind.__name__}: must have at most {VALUES_MAX} keys and values in all lists and tables together; "
                 "pass long lists as items or in files"
             )
+    if size_bytes > SAFE_BYTES_MAX and has_unsafe_keys(data):
+        raise InvalidArgument(f"{kind.__name__}: {UNSAFE_KEYS}")
     try:
         request: Request[Any] = decoder(kind)(data)
     except (ValueError, RecursionError) as error:
@@ -1383,7 +1387,7 @@ def decode_reply(kind: type[Request[Reply]], data: bytes) -> Reply:
     """Decode a reply. Raises Internal if it is invalid."""
     try:
         reply: Reply = decoder(reply_type(kind))(data)
-    except ValueError as error:
+    except (ValueError, RecursionError) as error:
         raise Internal(f"the reply to {kind.__name__} cannot be decoded: {error}") from None
     return reply
 

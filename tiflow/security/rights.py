@@ -123,7 +123,7 @@ RIGHTS: Final = {
     "GET /api/v1/jobs/{id}/results": _VIEW,
     "GET /api/v1/jobs/{id}/value": _VIEW,
     "GET /api/v1/jobs/{id}/values": _VIEW,
-    "GET /api/v1/jobs/{id}/checkpoints": _VIEW,
+    "GET /api/v1/jobs/{id}/checkpoints": _SUBMIT,
     "POST /api/v1/apps/{app}/functions/{function}/start": _SUBMIT,
     "GET /api/v1/apps": _VIEW,
     "GET /api/v1/apps/{name}": _VIEW,

@@ -97,7 +97,7 @@ def last_fire_ms(cron: str, timezone: str, until_ms: Millis) -> Millis | None:
 
 def schedule_of(job_id: str) -> str:
     """Return the schedule name in an id that `run_id` generated, with or without a suffix like `_2`; else ""."""
-    found = re.fullmatch(r"(.+)-\d{8}T[\d.]+Z(_\d+)?", job_id)
+    found = re.fullmatch(r"(.+)-\d{8}T[\d.]+Z(_\d{1,18})?", job_id)
     return found[1] if found else ""
 
 

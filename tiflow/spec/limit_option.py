@@ -15,6 +15,7 @@ from msgspec import json, msgpack
 from msgspec.structs import replace
 
 from tiflow.base.arguments import check_type
+from tiflow.base.counting import UNSAFE_KEYS, has_unsafe_keys
 from tiflow.base.values import duration_ms, show, suggest
 from tiflow.errors import InvalidArgument
 from tiflow.spec.limits import WINDOW_MS_MAX, LimitSpec, LimitUse, Rate, check_limit, short_key
@@ -204,6 +205,8 @@ def with_item_keys(task: TaskSpec) -> TaskSpec:
         return task
     if task.count and not task.items:
         raise InvalidArgument(f"limit.key = {show(limits[0].key)}: needs items; add them, or remove the key")
+    if any(map(has_unsafe_keys, task.items)):
+        raise InvalidArgument(f"items: an item {UNSAFE_KEYS}")
     items = (item for block in task.items for item in msgpack.decode(block))
     rows = [tuple(_item_key(item, index, field) for field in fields) for index, item in enumerate(items)]
     return with_keys(task, rows)

@@ -134,7 +134,8 @@ class ValuePreview(Struct, frozen=True):
     """The newest value that a job has published under a name, or the checkpoint of one of its calls."""
 
     name: str  #: "" for a checkpoint
-    text: str  #: the value as a short text with secrets masked; "" with the option ``show_values=False``
+    #: the value as a short text with secrets masked; "" with ``show_values=False``, or if a viewer reads a checkpoint
+    text: str
     count: int  #: the number of values that were published under this name; 1 for a checkpoint
     task: int  #: the number of the step, or the index of the item, that the value comes from; otherwise 0
     attempt: int  #: the attempt of that call; 0 if the function of a workflow has published the value

@@ -140,7 +140,7 @@ def spec_of(job: EngineJob) -> JobSpec:
         raise InvalidArgument(f"config: must have at most {VALUES_MAX} values")
     try:
         config = json.decode(job.config) if is_json else tomllib.loads(job.config.decode())
-    except ValueError as error:
+    except (ValueError, RecursionError) as error:
         raise InvalidArgument(f"config: must be JSON or TOML in base64 ({error})") from None
     spec = parse_job(_fake_job(config) | {"project": job.project}, "body", None, job.id)
     selectors = tuple(Selector(one.label, one.op.lower(), (one.target,)) for one in job.selectors)

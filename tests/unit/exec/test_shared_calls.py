@@ -8,7 +8,7 @@ from tests.unit.exec.conftest import TASK_TIMEOUT_MS, TIMED_OUT, alive
 from tests.unit.exec.fake_leader import eventually, python
 
 CALLS = """
-import asyncio, os, pathlib, threading
+import asyncio, contextlib, os, pathlib, stat, threading
 
 HERE = pathlib.Path(__file__).parent
 TASKS = []
@@ -22,6 +22,14 @@ async def hangs(i):
 
 async def pid(i):
     return os.getpid()
+
+async def nests(i):
+    body = b"\\x93\\xa7Refused\\x00" + b"\\x91" * 20_000 + b"\\x00"
+    for fd in range(3, 64):
+        with contextlib.suppress(OSError):
+            if stat.S_ISSOCK(os.fstat(fd).st_mode):
+                os.write(fd, len(body).to_bytes(4, "little") + body)
+    await asyncio.Event().wait()
 
 KEPT, STEPS = [], threading.Semaphore(0)
 
@@ -79,6 +87,16 @@ async def test_a_thread_that_outlasts_the_grace_period_of_its_call_ends_the_proc
     assert (leader.ends()[3, 0].kind, leader.ends()[3, 0].error) == ("failed", TIMED_OUT)
     assert (leader.ends()[1, 0].kind, leader.ends()[1, 0].exit_code) == ("released", 0)
     assert not alive(leader.results(2)[0])
+
+
+async def test_a_message_that_is_nested_too_deeply_ends_only_the_process_that_sent_it(start, leader, call):
+    await start(leader)
+    leader.assign(call(1, "nests", **SHARED))
+    await leader.until(leader.ends)
+    leader.assign(call(2, "pid", **SHARED))
+    await leader.until(lambda: len(leader.ends()) == 2)
+
+    assert leader.results(2)
 
 
 @pytest.mark.parametrize("fields", [{}, SHARED])

@@ -213,3 +213,4 @@ def test_runs_are_retried_by_their_times_and_the_newest_run_of_a_time_comes_firs
     expected = [f"{first}_10", f"{first}_2", first, second]
 
     assert runs_by_time([second, "other", *sorted(expected[:3])]) == expected
+    assert runs_by_time(["x-20260101T1Z_" + "1" * 5_000]) == []  # `int` refuses so many digits

@@ -472,8 +472,9 @@ class Guardian:
         """Return why a child could not execute its program, or None if the program itself had this exit code."""
         with suppress(BlockingIOError):
             for line in os.read(self._failures_r, 1 << 16).splitlines():  # the capacity of a pipe
-                failure = protocol.StartFailed(*json.loads(line))
-                self._failed[failure.token] = failure
+                with suppress(ValueError, TypeError, RecursionError):  # a task of the same user can open the pipe
+                    failure = protocol.StartFailed(*json.loads(line))
+                    self._failed[failure.token] = failure
         return self._failed.pop(token, None)
 
     def _check_killed(self) -> None:

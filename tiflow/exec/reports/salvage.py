@@ -69,7 +69,7 @@ def reports(memory_fd: int, box: str) -> list[PendingReport]:
                 batch = msgspec.json.decode(file.readline(), type=_SalvagedBatch)
             count = sum(part.stop - part.start for part in batch.parts)
             ends = main.ends(memory, 0, filled, count, is_durable=batch.has_durable_result)
-        except (OSError, ValueError, main.DamagedMemory):
+        except (OSError, ValueError, RecursionError, main.DamagedMemory):
             return []
     # this also happens if the copy could not be written
     if not batch.parts or (placement, start) != (batch.parts[0].placement, batch.parts[0].start):

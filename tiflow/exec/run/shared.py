@@ -234,10 +234,10 @@ class _Channel:
                 self._handle(_decode(body))
             if len(self._received) > MESSAGE_BYTES_MAX:
                 raise ValueError(f"a message has more than {MESSAGE_BYTES_MAX} bytes")
-        except ValueError:
+        except (ValueError, RecursionError) as error:  # the decoder recurses even into the values that it skips
             self._is_damaged = True
             self._received.clear()
-            raise
+            raise ValueError(str(error)) from None
         self._renew_token()
 
     def take_outcomes(self) -> tuple[list[CallEnd], list[int], list[CallEnd]]:

@@ -10,6 +10,7 @@ from google.protobuf.message import DecodeError
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tiflow.base.counting import UNSAFE_KEYS, has_unsafe_keys
 from tiflow.base.masking import masked_settings
 from tiflow.daemon.log import recent_lines
 from tiflow.daemon.pacing import next_turn
@@ -110,6 +111,8 @@ class HostService:
                 data = pb.Chunk.FromString(reply).data
                 if len(data) > FACTS_BYTES_MAX and not in_full:
                     raise ValueError("too long")
+                if has_unsafe_keys(data):
+                    raise ValueError(UNSAFE_KEYS)
                 found = msgpack.decode(data, type=HostInfo)
             except grpc.RpcError as failure:
                 found = HostInfo(error=_why(failure))

@@ -5,15 +5,15 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 
 from tiflow.daemon.pacing import next_turn
-from tiflow.errors import NotLeader, Unavailable
+from tiflow.errors import NotLeader, PermissionDenied, Unavailable
 from tiflow.master.api.watch import KEEPALIVE_S
 from tiflow.master.archive.archive import has_expired
 from tiflow.master.context import Context
 from tiflow.master.views.published import has_value, page_of
 from tiflow.master.work import published
 from tiflow.rpc import api
-from tiflow.security.principal import TASK, Caller
-from tiflow.spec.published import NEWEST, Author, ValuePage, outdated
+from tiflow.security.principal import SUBMITTER, TASK, Caller
+from tiflow.spec.published import CHECKPOINTS, NEWEST, Author, ValuePage, outdated
 
 
 class ValueService:
@@ -29,6 +29,8 @@ class ValueService:
         return published.checkpoint_of(await self._context.read(), request.author)
 
     async def watch_values(self, request: api.WatchValues, caller: Caller) -> AsyncIterator[ValuePage]:
+        if request.name == CHECKPOINTS and not caller.principal.has_role(SUBMITTER):
+            raise PermissionDenied("reading checkpoints needs the role submitter; use a token with that role")
         has_sent_values = False
         try:
             async with aclosing(self._pages(request)) as pages:

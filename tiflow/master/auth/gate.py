@@ -132,7 +132,7 @@ def _renewing_executor(tls: Tls, proof: bytes) -> Principal:
 def _origin(data: bytes) -> tuple[Principal, str]:
     try:
         principal, peer = _decode_origin(data)
-    except ValueError as error:
+    except (ValueError, RecursionError) as error:
         raise Unauthenticated(f"{ON_BEHALF}: cannot be decoded ({error})") from None
     if principal.name != printable(principal.name):  # in an insecure cluster, any caller can send it
         raise Unauthenticated(f"{ON_BEHALF}: has an invalid name")

@@ -1,7 +1,8 @@
 """Hides the parts of a job that a caller may not see.
 
-Viewers do not see a job's input: its environment, items, arguments, config and signals. They see an exception only
-as redacted text, because its pickle may hold anything, such as a request with a password.
+Viewers do not see a job's input: its environment, items, arguments, config and signals. The same goes for the values
+of its checkpoints. They see an exception only as redacted text, because its pickle may hold anything, such as a
+request with a password.
 """
 
 from msgspec import msgpack
@@ -49,7 +50,10 @@ def shown_changes(comparison: Comparison, principal: Principal) -> Comparison:
 
 
 def shown_job(info: JobInfo, principal: Principal) -> JobInfo:
-    return info if principal.has_role(SUBMITTER) else replace(info, arguments="")
+    if principal.has_role(SUBMITTER):
+        return info
+    checkpoints = tuple(replace(one, text="") for one in info.checkpoints)
+    return replace(info, arguments="", checkpoints=checkpoints)
 
 
 def shown_limit(info: LimitInfo, principal: Principal) -> LimitInfo:

@@ -88,7 +88,7 @@ def keep_log_ends(state: State, *, fence: int, data: bytes, is_final: bool = Fal
         return
     try:
         ends = _decode_log_ends(data)
-    except ValueError:
+    except (ValueError, RecursionError):
         return
     location = location_of(state, call)
     for end in ends:
@@ -122,7 +122,7 @@ def _success(event: pb.TaskEvent, count: int) -> Outcome:
         values, blobs = outcomes.values_of_results(results)
         if blobs:
             convert(blobs, tuple[Blob, ...])  # the log could not be read back with an invalid name
-    except ValueError as error:
+    except (ValueError, RecursionError) as error:
         return Outcome(
             Code.EXECUTOR_FAULT, message=cut(f"its executor reported results that cannot be read: {error}")
         )
@@ -167,7 +167,7 @@ def _exception_of(event: pb.TaskEvent) -> outcomes.Values:
     try:
         values, blobs = outcomes.values_of_exception(event.exception)
         convert(blobs, tuple[Blob, ...])
-    except ValueError:
+    except (ValueError, RecursionError):
         return (), ()
     return values, blobs
 

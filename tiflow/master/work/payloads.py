@@ -8,6 +8,7 @@ Every function here also accepts the state of an archived job, and a call whose 
 """
 
 from collections.abc import Hashable
+from sys import getsizeof
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -169,7 +170,8 @@ def mismatch_of(template: Template, positional: int, keywords: tuple[str, ...]) 
         check_fit(bare(template.name), function_of(template).parameters, positional, keywords)
     except InvalidArgument as error:
         mismatch = str(error)
-    return _mismatches.add(key, mismatch, len(template.payload) + sum(map(len, keywords)))
+    size_bytes = sum(map(getsizeof, (template.payload, mismatch, keywords, *keywords)))
+    return _mismatches.add(key, mismatch, size_bytes)
 
 
 def refusal_of(state: State, call: Call, arguments: Arguments) -> str:

@@ -247,9 +247,9 @@ def verdict_of(state: State, check: Call) -> Verdict:
     assert check.outcome is not None
     if check.outcome.code is not Code.SUCCEEDED:
         return Verdict(failure=outcomes.error_text(state, check, check.outcome))
-    with suppress(ValueError, TypeError):  # the verdict is untrusted, because user code ran in the same process
+    with suppress(ValueError, RecursionError):  # the verdict is untrusted, because user code ran in the same process
         (value,) = check.outcome.values
-        return msgpack.decode(msgpack.decode(value), type=Verdict)
+        return msgpack.decode(msgpack.decode(value, type=bytes), type=Verdict)
     return Verdict(failure="the check has not returned a verdict")
 
 

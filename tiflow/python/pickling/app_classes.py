@@ -24,7 +24,7 @@ def describe_classes(classes: Iterable[type]) -> tuple[tuple[str, int], ...]:
     return tuple(described[:ARGUMENT_CLASSES_MAX])
 
 
-def classes_below(directory: str) -> dict[int, int]:
+def classes_below(directory: str) -> dict[str, int]:
     """Return `AppVersion.classes` for the imported modules in a directory, whose path ends with a separator.
 
     A class also counts under the names by which these modules import it, because a pickle can use those names.

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 from msgspec import json, msgpack
 
-from tiflow.base.counting import VALUES_MAX, has_more_values
+from tiflow.base.counting import UNSAFE_KEYS, VALUES_MAX, has_more_values, has_unsafe_keys
 from tiflow.errors import InvalidArgument
 from tiflow.spec.data.blocks import items_in, without_header
 from tiflow.spec.field_errors import InvalidField
@@ -128,7 +128,7 @@ def check_items(blocks: Sequence[bytes], key: str) -> int:
 def check_texts(blocks: Sequence[bytes], key: str) -> None:
     """Raise InvalidField for items that cannot be inserted into a command."""
     for position, block in enumerate(blocks):
-        if not has_more_values(block):
+        if not has_more_values(block) and not has_unsafe_keys(block):
             with suppress(TypeError, ValueError, RecursionError):
                 json.encode(msgpack.decode(block))  # much faster than checking each item
                 continue
@@ -167,6 +167,8 @@ def item_text(item: bytes | msgspec.Raw, result_of: Callable[[str, int], Any] = 
 
     `result_of` returns the value for each `job_item` in the item.
     """
+    if has_unsafe_keys(item):
+        raise ValueError(UNSAFE_KEYS)
     try:
         value = msgpack.decode(item, ext_hook=partial(_value_of_job, result_of))
         return value if isinstance(value, str) else json.encode(value).decode()

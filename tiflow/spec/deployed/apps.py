@@ -111,7 +111,7 @@ class AppVersion(Record, frozen=True):
     functions: Annotated[dict[str, AppFunction], Length(0, FUNCTIONS_MAX)] = {}  #: by name, without the app
     modules: tuple[str, ...] = ()  #: the modules in which the functions were found
     #: By the `class_key` of each class in the app's modules, a checksum of its fields. The names would be too large.
-    classes: Annotated[dict[int, int], Length(0, CLASSES_MAX)] = {}
+    classes: Annotated[dict[str, int], Length(0, CLASSES_MAX)] = {}
 
     @property
     def program(self) -> Program:
@@ -190,9 +190,10 @@ def qualified_name(module: str, name: str) -> str:
     return f"{module}.{name}"[-FUNCTION_NAME_CHARS_MAX:].lstrip(".")
 
 
-def class_key(name: str) -> int:
-    """Return the key in `AppVersion.classes` for module:QualName."""
-    return crc32(name.encode(errors="replace"))
+def class_key(name: str) -> str:
+    """Return the key in `AppVersion.classes` for module:QualName. Numbers are unsafe keys; see `base.counting`."""
+    checksum = crc32(name.encode(errors="replace"))
+    return f"{checksum:08x}"
 
 
 def schedule_name(app: str, function: str) -> str:

@@ -28,7 +28,7 @@ class Bulk(Parameters, frozen=True):
     `uids` in the same order, in one request or in several."""
 
     action: Literal["cancel", "pause", "resume", "retry", "upgrade", "delete"]
-    ids: Annotated[tuple[str, ...], Meta(max_length=JOBS_MAX)] = ()
+    ids: Annotated[tuple[api.Text, ...], Meta(max_length=JOBS_MAX)] = ()
     uids: Annotated[tuple[api.Count, ...], Meta(max_length=JOBS_MAX)] = ()
     filter: JobFilter | None = None
     expect: api.Count | None = None

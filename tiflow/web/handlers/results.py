@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Raw, Struct, json, msgpack
 
-from tiflow.base.counting import has_more_values
+from tiflow.base.counting import has_more_values, has_unsafe_keys
 from tiflow.errors import FailedPrecondition, NotFound, Unavailable
 from tiflow.python.encoding import Pickled
 from tiflow.python.json_copy import with_named_floats
@@ -142,6 +142,8 @@ def as_json(data: bytes) -> tuple[str, Raw]:
     """Return the type and the value for a result line. `data` may be any bytes, because tasks control it."""
     if has_more_values(data):
         return "large", _NULL
+    if has_unsafe_keys(data):  # a plain value has only strings as keys
+        return "invalid", _NULL
     with suppress(ValueError, TypeError, OverflowError, RecursionError):
         value = msgpack.decode(data) if data else None
         if isinstance(value, msgpack.Ext):

@@ -393,3 +393,17 @@ def test_viewers_learn_only_that_the_packages_have_changed() -> None:
     ]
 
     assert details == ["[private==1] -> [private==2]", ""]
+
+
+def test_refused_calls_do_not_outgrow_the_cache_of_mismatches(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster()
+    deploy(cluster)
+    template = named_calls.find_function(cluster.state, "shop/send")
+    cache = type(payloads._mismatches)(100_000)
+    monkeypatch.setattr(payloads, "_mismatches", cache)
+    keywords = ("ab",) * 1_000  # as separate strings, they take more than 50 kB
+
+    for positional in range(10):
+        assert payloads.mismatch_of(template, positional, keywords)
+
+    assert len(cache) <= 2

@@ -8,9 +8,10 @@ import pytest
 
 from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import Cluster
-from tiflow.errors import Rejected, ResourceExhausted
+from tiflow.errors import PermissionDenied, Rejected, ResourceExhausted
 from tiflow.master.api.published import ValueService
 from tiflow.master.archive import rows
+from tiflow.master.auth.redaction import shown_job
 from tiflow.master.views.published import page_of
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.published import checkpoint_of, take
@@ -20,8 +21,10 @@ from tiflow.sched.actions.attempts import LOSSES_MAX
 from tiflow.sched.actions.recovery import unarchiving
 from tiflow.sched.state.calls import Call, CallRequest, Code, Phase
 from tiflow.sched.state.sizes import ROW_BYTES
+from tiflow.security.principal import Principal
 from tiflow.spec.model import DAY_MS
-from tiflow.spec.published import Author, ValueBatch
+from tiflow.spec.published import CHECKPOINTS, Author, ValueBatch
+from tiflow.views.records import JobInfo, ValuePreview
 
 _serials = count(1)
 
@@ -167,3 +170,13 @@ def test_the_attempts_of_a_step_in_the_process_of_its_workflow_keep_rising_altho
 
     assert run.read().losses == 0
     assert_nothing_is_left(cluster)
+
+
+def test_viewers_cannot_read_the_value_of_a_checkpoint():
+    viewer = Principal("user", "ada", "viewer")
+    info = JobInfo(checkpoints=(ValuePreview("", "'private'", 1, 0, 1, 0),))
+    pages = ValueService(Mock()).watch_values(api.WatchValues("job", CHECKPOINTS), Mock(principal=viewer))
+
+    assert [one.text for one in shown_job(info, viewer).checkpoints] == [""]
+    with pytest.raises(PermissionDenied, match="needs the role submitter"):
+        asyncio.run(pages.__anext__())
