@@ -10,6 +10,8 @@ from pathlib import Path
 from signal import SIGTERM
 from threading import Event
 
+import pytest
+
 import tiflow
 from tests.support.calls import start_command
 from tests.support.cluster import EARLY, REPOSITORY, Cluster, eventually
@@ -49,6 +51,17 @@ def changed(directory: Path, *edits: tuple[str, str, str]) -> Path:
         text, count = re.subn(pattern, replacement, file.read_text(), count=1, flags=re.MULTILINE)
         assert count, f"{name} does not contain {pattern}"
         file.write_text(text)
+    return directory
+
+
+def previous(directory: Path) -> Path:
+    """Extract the previous release to a directory. The file `previous` contains its commit."""
+    commit = Path(__file__).with_name("previous").read_text().strip()
+    argv = ["git", "-C", str(REPOSITORY), "archive", commit, "tiflow", "tests/unit/golden"]
+    archive = subprocess.run(argv, capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip(f"this checkout lacks the commit {commit} of the previous release; run `git fetch --unshallow`")
+    subprocess.run(["tar", "x", "-C", str(directory)], input=archive.stdout, check=True)
     return directory
 
 

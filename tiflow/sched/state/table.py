@@ -34,6 +34,7 @@ class Table(dict[Key, Row], Generic[Key, Row]):
 
     def __init__(self, name: str, row_type: type[Row], key_fields: tuple[str, ...], journal: list[Write]) -> None:
         self.name = name
+        self.row_type = row_type
         self.key_of: Callable[[Any], Any] = attrgetter(*key_fields)
         self.reindex: Callable[[Row | None, Row | None], None] | None = None
         self._journal = journal

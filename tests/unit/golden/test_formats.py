@@ -1,0 +1,34 @@
+"""This release reads the logs and snapshots of all released formats, and has not changed those formats."""
+
+import pytest
+
+from tests.unit.golden.recording import DIRECTORY, Schema, read_histories
+from tiflow.sched.machine import Machine
+from tiflow.sched.state.cluster import FORMAT
+
+RELEASED = sorted(int(path.stem.removeprefix("format-")) for path in DIRECTORY.glob("format-*.txt"))
+
+
+def test_only_the_newest_format_may_lack_a_recording():
+    assert RELEASED
+    assert RELEASED in (list(range(1, FORMAT)), list(range(1, FORMAT + 1)))
+
+
+@pytest.mark.parametrize("format", RELEASED)
+def test_the_fields_of_a_released_format_are_unchanged(format: int):
+    """A new field or value needs `Since` and a higher `FORMAT`. No field may be removed, or get another default."""
+    assert Schema(format).lines == (DIRECTORY / f"format-{format}.txt").read_text().splitlines()
+
+
+@pytest.mark.parametrize("format", RELEASED)
+def test_a_recorded_log_leads_to_the_state_in_its_snapshot(format: int):
+    for history in read_histories(DIRECTORY / f"format-{format}.log.gz"):
+        replayed, restored = Machine(), Machine()
+        restored.restore(history.snapshot)
+        for entry in history.entries[: history.revision]:
+            assert replayed.apply(entry).bugs == []
+        assert replayed.state.calls
+        assert replayed.state.tables == restored.state.tables
+
+        for entry in history.entries[history.revision :]:
+            assert restored.apply(entry).bugs == []
