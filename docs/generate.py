@@ -154,20 +154,14 @@ CLIENT_PARTS = {
 SIGNATURE_COLUMNS_MAX = 80  #: the width of a code block on the site
 #: methods of public classes that only other parts of tiflow call
 INTERNAL_METHODS = {
-    "abort",
-    "check_arguments",
-    "check_outermost",
     "check_sees",
     "has_role",
     "kinds_by_name",
     "of",
     "path_below",
     "prepare",
-    "read_outcome",
-    "run_here",
 }
-#: attributes of public classes that only other parts of tiflow read
-INTERNAL_ATTRIBUTES = {"JobSpec.since", "Task.target", "Workflow.target"}
+OPAQUE_CLASSES = {"JobSpec"}  #: public classes whose members are all internal
 
 
 def api_overview() -> Iterator[str]:
@@ -237,6 +231,8 @@ def describe_class(title: str, cls: type) -> Iterator[str]:
         yield fenced("python fragment", f"class {title}:\n" + textwrap.indent(constructor, "    "))
     if docstring:
         yield markdown(docstring)
+    if title in OPAQUE_CLASSES:
+        return
     own_classes = []
     inherited_fields = ()
     for base in cls.__mro__:
@@ -257,7 +253,7 @@ def describe_class(title: str, cls: type) -> Iterator[str]:
     rows = [
         (f"`{name}`", attribute_type(cls, name), sentence(text))
         for name, text in attributes.items()
-        if not name.startswith("_") and f"{title}.{name}" not in INTERNAL_ATTRIBUTES
+        if not name.startswith("_")
     ]
     if rows:
         yield table(("Attribute", "Type", "Description"), rows)
@@ -311,7 +307,8 @@ def describe_function(name: str, function: Callable[..., object]) -> Iterator[st
 
 
 def parameters_of(function: Callable[..., object]) -> list[inspect.Parameter]:
-    return [parameter for parameter in inspect.signature(function).parameters.values() if parameter.name != "self"]
+    parameters = inspect.signature(function).parameters.values()
+    return [parameter for parameter in parameters if parameter.name not in ("self", "_refused_s")]
 
 
 def format_signature(head: str, parameters: list[inspect.Parameter], result: str) -> str:

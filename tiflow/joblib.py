@@ -107,7 +107,7 @@ class TiflowBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mis
         for parallel, run in list(self._runs.items()):
             if run.pool is not None and getattr(parallel, "_aborting", True):
                 pool, run.pool = run.pool, None
-                pool.abort()
+                pool._abort()
 
     def terminate(self) -> None:
         for parallel, run in list(self._runs.items()):

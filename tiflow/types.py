@@ -33,6 +33,7 @@ from tiflow.views.events import ClusterEvent
 from tiflow.views.overview import Alert, ClusterOverview, Dashboard, Diagnosis, Health, Problem, SimilarFailures
 from tiflow.views.records import (
     Acknowledged,
+    AttemptEvent,
     BackfillInfo,
     ExecutorInfo,
     Explanation,
@@ -54,7 +55,6 @@ from tiflow.views.records import (
     SecretInfo,
     TaskCounts,
     TaskInfo,
-    TaskStep,
     ValuePreview,
 )
 from tiflow.views.schedule_grid import GridCell, GridColumn, ScheduleGrid
@@ -66,6 +66,7 @@ __all__ = [
     "Alert",
     "AppInfo",
     "Attempt",
+    "AttemptEvent",
     "BackfillInfo",
     "CallStats",
     "Change",
@@ -129,7 +130,6 @@ __all__ = [
     "TaskFile",
     "TaskInfo",
     "TaskStack",
-    "TaskStep",
     "TokenInfo",
     "Trend",
     "Usage",

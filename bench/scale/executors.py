@@ -55,7 +55,6 @@ class SimulatedExecutor:
         self._hello = pb.Hello(
             uid=new_uid(RNG), name=name, address=f"{name}.invalid:1", slots=slots, version=__version__
         )
-        self._hello.reads_more = True
         self._key = LocalKey.load("executor", name)
         self._search = LeaderSearch(masters, BACKOFF, RNG)
         self._leader = ""

@@ -580,16 +580,18 @@ def test_the_error_names_an_incompatible_version_of_cloudpickle(
 
 def test_the_error_names_a_module_that_executors_cannot_import(client: tiflow.Client, tmp_path: Path, monkeypatch):
     (tmp_path / "only_here.py").write_text("def function():\n    pass\n")
-    monkeypatch.syspath_prepend(tmp_path)
-    function = importlib.import_module("only_here").function
+    with monkeypatch.context() as importing:
+        importing.syspath_prepend(tmp_path)
+        function = importlib.import_module("only_here").function
 
     with (
-        client.executor(path=[]) as pool,
+        client.executor() as pool,
         pytest.raises(
             TaskFailed, match="the function cannot be loaded here: ModuleNotFoundError: No module named 'only_here'"
         ),
     ):
         pool.submit(function).result(LONG_S)
+    monkeypatch.syspath_prepend(tmp_path)
     with client.executor() as pool:
         assert pool.submit(function).result(LONG_S) is None, "its directory is in the path of this process"
 
@@ -597,7 +599,6 @@ def test_the_error_names_a_module_that_executors_cannot_import(client: tiflow.Cl
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"client_ttl_s": 0.5}, r"client_ttl_s = 0\.5: must be between 1 and 86400"),
         ({"workers": 3}, "unexpected keyword argument .workers.; valid names are"),
         ({"selectors": ["a=b=c"]}, "selectors"),
     ],

@@ -9,7 +9,7 @@ import pytest
 import tiflow
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.work import marks, pooled
-from tiflow.client.calls import link
+from tiflow.client.calls import link, runner
 from tiflow.errors import ResourceExhausted
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import DESCRIBE_APP
@@ -71,10 +71,13 @@ def test_a_job_with_one_task_does_not_wait_for_a_job_with_very_many(cluster: Clu
 
 @pytest.mark.tier(2)
 @pytest.mark.usefixtures("admin")
-def test_calls_that_wait_for_a_quota_delay_no_cancellation(cluster: Cluster, tmp_path: Path):
+def test_calls_that_wait_for_a_quota_delay_no_cancellation(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(runner, "CLIENT_TTL_S", 600)
     client, notes = cluster.client(), tmp_path / "notes"
     client.projects.set("team", tasks=1)
-    pool = client.executor(project="team", client_ttl_s=600)
+    pool = client.executor(project="team")
     try:
         running = pool.submit(pooled.hold, str(notes), "call", "/nonexistent")
         eventually(lambda: pooled.notes(notes), within_s=LONG_S)
@@ -89,15 +92,16 @@ def test_calls_that_wait_for_a_quota_delay_no_cancellation(cluster: Cluster, tmp
         pool.shutdown(wait=False)
         eventually(lambda: client.job(pool.id).info().ended, within_s=LONG_S)
     finally:
-        pool.abort()
+        pool._abort()
 
 
 @pytest.mark.tier(2)
 @pytest.mark.usefixtures("admin")
-def test_canceling_calls_makes_room_for_a_later_call(cluster: Cluster):
+def test_canceling_calls_makes_room_for_a_later_call(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(runner, "CLIENT_TTL_S", 600)
     client = cluster.client()
     client.projects.set("team", tasks=1)
-    with client.executor(project="team", client_ttl_s=600, selectors=["nowhere"]) as pool:
+    with client.executor(project="team", selectors=["nowhere"]) as pool:
         accepted: Any = pool.submit(abs, 1)
         eventually(lambda: accepted.part)
         refused: Any = pool.submit(abs, 2)
@@ -162,9 +166,10 @@ def test_only_one_job_at_a_time_passes_a_quota_as_the_check_of_a_deploy(cluster:
 @pytest.mark.usefixtures("admin")
 def test_the_callback_of_a_refused_call_can_cancel_the_others(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(link, "CANCEL_S_MAX", 2 * LONG_S)
+    monkeypatch.setattr(runner, "CLIENT_TTL_S", 3 * SLOWDOWN)
     client = cluster.client()
     client.projects.set("team", tasks=1)
-    with client.executor(project="team", client_ttl_s=3 * SLOWDOWN) as pool:
+    with client.executor(project="team") as pool:
         first, second = pool._send(abs, abs, [((1,), {})] * 2, is_wanted=True)
         first.add_done_callback(lambda _: second.cancel())
 

@@ -288,8 +288,11 @@ def test_the_end_warns_of_errors_that_nothing_has_read(connected: tiflow.Client,
     assert line.startswith("tiflow: 2 task exceptions were never retrieved; for example ValueError: invalid")
 
 
-def test_a_call_that_no_executor_can_run_says_why(connected: tiflow.Client, capsys: pytest.CaptureFixture[str]):
-    pool = connected.executor(resources={"gpu": 1}, client_ttl_s=4)
+def test_a_call_that_no_executor_can_run_says_why(
+    connected: tiflow.Client, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("tiflow.client.calls.runner.CLIENT_TTL_S", 4)
+    pool = connected.executor(resources={"gpu": 1})
     pool.submit(abs, 1)
     try:
         eventually(lambda: "gpu=1" in capsys.readouterr().err)

@@ -121,7 +121,7 @@ class Stage:
 
     async def listen(self, session: Session) -> None:
         async def write(message: pb.LeaderMessage) -> None:
-            self.received.append(message)
+            self.received += [message, *message.more]
 
         await session.write_to(write)
 
@@ -154,6 +154,7 @@ class Stage:
         self.sent.put_nowait(pb.ExecutorMessage(heartbeat=pb.Heartbeat(seq=seq, **fields)))
 
     def acks(self) -> list[int]:
+        self.session.flush()  # the newest acknowledgement waits for another message
         return [one.events_ack.seq for one in self.received if one.HasField("events_ack")]
 
     def leases(self) -> list[int]:

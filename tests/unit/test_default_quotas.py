@@ -38,7 +38,7 @@ def test_the_quotas_fit_the_volumes_and_the_memory(name):
     # a follower that installs a snapshot has the old state, the snapshot and the new state
     assert 3 * memory_bytes <= size(masters["resources"]["limits"]["memory"])
     on_master = master.archive.size_max.bytes + 2 * memory_bytes + data_bytes
-    assert on_master <= 0.8 * free_bytes(masters["storage"]["size"], master.raft.disk_reserve_bytes)
+    assert on_master <= 0.8 * free_bytes(masters["storage"]["size"], master.raft.disk_reserve.bytes)
     on_executor = executor.retention.logs_size.bytes + data_bytes
     assert on_executor <= 0.8 * free_bytes(executors["storage"]["size"], executor.retention.disk_reserve.bytes)
 

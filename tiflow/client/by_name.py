@@ -153,7 +153,7 @@ class NamedFunction:
             return self._send(replace(arguments, attachments=(Attachment(blob, "value", 0, 1),)), upload)
 
     def _digest(self, *arguments: object) -> int:
-        """Return `CallDetails.digest`. Only a call with an id can be repeated, so other calls do not pay for it."""
+        """Return `EncodedArguments.digest`. Only a call with an id can be repeated, so only it needs one."""
         if not self._options.get("id"):
             return 0
         from tiflow.replay.digests import exact_digest  # imported late: most calls do not need it
@@ -245,8 +245,8 @@ class DeployedFunctions:
 def _named_function(client: Connection, app: str, function: Function) -> NamedFunction:
     check_app_name(APP_VARIABLE, names.bare(app))
     target = f"{function.__module__}:{function.__qualname__}"
-    name = function.explicit_options.get("name", function.__name__)
-    if function.__module__ == "__main__" and "name" in function.explicit_options:
+    name = function._explicit_options.get("name", function.__name__)
+    if function.__module__ == "__main__" and "name" in function._explicit_options:
         target = ""  # a module of the app may run as a script, and the name identifies its function
     return NamedFunction(client, f"{app}/{name}", check_caller_options(_own_options(function)), target, function)
 
@@ -255,15 +255,15 @@ def _own_options(function: Function) -> dict[str, Any]:
     """Return the options that the deployed decorator does not have. Raises InvalidArgument for a wrapper."""
     if isinstance(function.function, str):  # the app may contain this exact task, or only its function
         given = {name: value for name, value in options_for(function, START).items() if name not in ONLY_DEPLOYED}
-        return given | function.caller_options
+        return given | function._caller_options
     deployed = find_by_name(function)
-    if not isinstance(deployed, Function) or deployed is function.target:
-        return function.caller_options
+    if not isinstance(deployed, Function) or deployed is function._target:
+        return function._caller_options
     if deployed.function is function.function:
-        return options_for(function, START) | function.caller_options
+        return options_for(function, START) | function._caller_options
     if any(layer is deployed.function for layer in layers(function.function)):
         raise InvalidArgument(
             f"{function.__name__} is wrapped in another function, which a call by name would skip; put the wrapper "
             "below the tiflow decorator, and deploy again"
         )
-    return function.caller_options
+    return function._caller_options

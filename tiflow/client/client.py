@@ -167,7 +167,7 @@ class Client(Connection):
         schedule: str = "",
         search: str = "",
         error: str = "",
-        like: str = "",
+        signature: str = "",
         submitted_after_ms: int = 0,
         submitted_before_ms: int = 0,
         before_uid: int = 0,
@@ -184,7 +184,7 @@ class Client(Connection):
             schedule: Only list the runs of this schedule.
             search: Only list jobs whose id contains this text.
             error: Only list jobs whose error contains this text, in any case.
-            like: Only list the failed jobs of the group with this `SimilarFailures.signature`.
+            signature: Only list the failed jobs of the group with this `SimilarFailures.signature`.
             submitted_after_ms: Only list jobs that were submitted after this time.
             submitted_before_ms: Only list jobs that were submitted before this time.
             before_uid: To get the next page, pass the `next` attribute of the previous page.
@@ -199,7 +199,7 @@ class Client(Connection):
             schedule=schedule,
             q=search,
             error=error,
-            like=like,
+            signature=signature,
             submitted_after_ms=submitted_after_ms,
             submitted_before_ms=submitted_before_ms,
         )

@@ -72,7 +72,7 @@ _identities: set[object] = set()  #: the first two different credentials that th
 class Connection:
     """The base of `Client`. See `tiflow.connect` for the arguments.
 
-    `refused_s` is the time after which a request fails if all masters refuse the connection. Default: `timeout`.
+    `_refused_s` is internal; see `refused_s` of `MasterChannel`.
     """
 
     _starts: StartStreams | None = None  #: None in eager mode
@@ -89,7 +89,7 @@ class Connection:
         cert_path: str = "",
         key_path: str = "",
         timeout: float | str | timedelta = TIMEOUT_S,
-        refused_s: float | None = None,
+        _refused_s: float | None = None,
     ) -> None:
         check_type("address", address, str | Sequence[str] | None)
         check_type("context", context, str | None)
@@ -120,8 +120,8 @@ class Connection:
         self._masters = MasterChannel(
             addresses,
             _seconds(timeout),
-            refused_s=refused_s,
-            fails_fast=is_of_web_server and refused_s is None and timeout == TIMEOUT_S,
+            refused_s=_refused_s,
+            fails_fast=is_of_web_server and _refused_s is None and timeout == TIMEOUT_S,
             tls=tls,
             token=chosen.token,
             token_file=chosen.token_file,
@@ -312,7 +312,7 @@ class Connection:
         from tiflow.python.pickling.reducers import once
 
         masters = self._masters
-        settings = {"address": masters.addresses, "timeout": masters.timeout_s, "refused_s": masters.refused_s}
+        settings = {"address": masters.addresses, "timeout": masters.timeout_s, "_refused_s": masters.refused_s}
         return once(self, partial(_reconnect, type(self), settings, self.context, self._paths))
 
     def __repr__(self) -> str:

@@ -45,7 +45,6 @@ else:  # most commands do not need them
     job_file = Deferred("tiflow.spec.job_file")
 
 PROGRESS_POLL_S = 0.25  #: polling interval for a job whose progress is shown but cannot be watched
-NO_ROWS = 1 << 53  #: first row for a watch that needs no rows
 
 T = TypeVar("T")
 R_co = TypeVar("R_co", covariant=True)
@@ -293,7 +292,7 @@ class Job(HasFuture[R_co]):
         found = JobDetails(**asdict(job))
         if job.failed:
             found = replace(found, errors=self._client._masters.call(api.GetErrors(self.id, self.uid)))
-        if job.durable:
+        if job.is_workflow:
             with suppress(FailedPrecondition):  # the steps have expired
                 found = replace(found, steps=self._steps(steps_from, steps_limit, steps_state))
         return found
@@ -328,7 +327,7 @@ class Job(HasFuture[R_co]):
         """
         call = self._client._masters.call
         log = call(api.GetJobStory(self.id, index, self.uid))
-        history = JobHistory(self._events(), log.steps, log.omitted)
+        history = JobHistory(self._events(), log.events, log.omitted)
         if ends:
             history = replace(history, ends=tuple(task_ends(self)))
         if not attempts:
@@ -405,7 +404,7 @@ class Job(HasFuture[R_co]):
         """
         since_ms = round(_seconds(since, "since") * 1_000)
         job = self.info()
-        if index < 0 or (index >= job.total and not job.durable):
+        if index < 0 or (index >= job.total and not job.is_workflow):
             raise NotFound(f"task {index} of job {self.id} not found; the job has {job.total} tasks, numbered from 0")
         request = pb.LogsRequest(
             job_uid=job.uid,
@@ -529,13 +528,13 @@ class Job(HasFuture[R_co]):
             FailedPrecondition: The job is not a waiting workflow of an app, or is incompatible with the current
                 version. Nothing was changed.
         """
-        request = api.UpgradeJob(self.id, ids.new_uid(self._client._rng), dry_run, self.uid)
+        request = api.UpgradeJob(self.id, dry_run, self.uid)
         return self._after_checks(request, progress)
 
     def _after_checks(self, request: api.RetryJob | api.UpgradeJob, progress: bool) -> JobInfo:
         while True:
             info = self._client._masters.call(replace(request, returns_check=True))
-            if info.repair or not info.durable:
+            if info.repair or not info.is_workflow:
                 return info
             if progress:
                 print(
@@ -630,7 +629,7 @@ def _seconds(value: Any, key: str) -> float:
 
 def watch(job: Job[Any]) -> Iterator[JobInfo]:
     """Yield the state of a job now and after each change, until it has ended."""
-    request = api.WatchJob(job.id, job.uid, NO_ROWS, waiter=own_task())
+    request = api.WatchJob(job.id, job.uid, api.NO_ROWS, waiter=own_task())
     with closing(job._client._masters.stream(lambda: request)) as updates:
         for update in updates:
             yield update.job
@@ -650,6 +649,6 @@ def task_ends(job: Job[Any]) -> Iterator[EndedTasks]:
 
 def placed_count(job: Job[Any]) -> int:
     """See `JobUpdate.placed`."""
-    request = api.WatchJob(job.id, job.uid, NO_ROWS)
+    request = api.WatchJob(job.id, job.uid, api.NO_ROWS)
     with closing(job._client._masters.stream(lambda: request)) as updates:
         return next(updates).placed

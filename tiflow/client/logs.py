@@ -110,6 +110,6 @@ def _task(masters: MasterChannel, id: str, request: pb.LogsRequest) -> TaskInfo 
     tasks = masters.call(api.ListTasks(id, request.index, 1, own_task(), uid=request.job_uid))
     task = next((task for task in tasks if task.index == request.index), None)
     if task is not None and 0 < request.attempt < task.attempt:
-        steps = masters.call(api.GetJobStory(id, task.index, uid=request.job_uid)).steps
-        return at_attempt(task, steps, request.attempt)
+        events = masters.call(api.GetJobStory(id, task.index, uid=request.job_uid)).events
+        return at_attempt(task, events, request.attempt)
     return task

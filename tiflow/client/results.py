@@ -147,7 +147,7 @@ class JobReader:
             with_input = f" with its input {job.failed_input}" if job.failed_input else ""
             return CallCanceled(f"job {self._id} was canceled{with_input}")
         reason = record.error
-        if record.state == "canceled" or job.durable:
+        if record.state == "canceled" or job.is_workflow:
             reason = job.error or reason
         exit_code = record.exit_code or job.failed_input_exit_code  # an item that never ran has no row
         return TaskFailed(reason, self._id, record.index, exit_code=exit_code, failed_input=job.failed_input)

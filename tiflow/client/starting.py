@@ -122,7 +122,7 @@ def _start_python(
             return ship_and_submit(client, spec, upload)
         if given.get("show_values", True):
             job.preview = texts.arguments_text(function, *call)
-        has_cron = "cron" in getattr(function, "explicit_options", ())
+        has_cron = "cron" in getattr(function, "_explicit_options", ())
         return start_single(client, job, upload, keys, has_cron=has_cron)
 
 
@@ -225,7 +225,7 @@ class _JobsInItems:
 
     def value_of(self, index: int | None, source: Any) -> Any:
         """Return the placeholder for a job in an item, or else wait for the value. See `commands.plain_item`."""
-        job = refs.placeholder_for(source, upload_for(self._client, self._task.explicit_options))
+        job = refs.placeholder_for(source, upload_for(self._client, self._task._explicit_options))
         if job is None:
             return commands.wait_for_value(source)
         self.attachments.add_job(job.uid, index)
@@ -251,7 +251,7 @@ def start_command_map(
     """Start a job that runs a command for each item."""
     items = iterables[0]
     are_indexes = type(items) is range and len(items) > 1 and items == range(len(items))
-    if are_indexes and "limit" not in task.explicit_options:  # a task without an item receives its index
+    if are_indexes and "limit" not in task._explicit_options:  # a task without an item receives its index
         commands.check_call(task, [0] * len(iterables), kwargs)
         return _start_command(client, task, len(cast("range", items)), ())
     jobs = _JobsInItems(client, task)
@@ -272,7 +272,7 @@ def _start_command(
     given = with_own_limit(check_options(options_for(task, COMMAND), COMMAND), task)
     submission.check_imported()
     line, directory = commands.line_of(task), current_directory()
-    own, options = _split(given, traveling(given, task.caller_options))
+    own, options = _split(given, traveling(given, task._caller_options))
     work = replace(line.work(directory), input_jobs=input_jobs)
     task_spec = _task_spec(work, options, count=count, items=items, files=line.files(directory))
     spec = _with_own(job_spec(with_item_keys(task_spec), options, is_call=arguments is not None), own)

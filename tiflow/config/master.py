@@ -54,7 +54,7 @@ class RaftSettings(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     leader_fallback: Annotated[Duration, SettingRange("50ms", "2m")] = Duration("1s")
     snapshot_entries: Annotated[int, rules.Between(100, 10_000_000)] = 50_000
     #: free disk space below which this master accepts no new work and transfers the leadership
-    disk_reserve_bytes: Annotated[int, rules.Between(0, 1 << 40)] = 64 << 20
+    disk_reserve: Annotated[Size, SettingRange("0B", "1TiB")] = Size("64MiB")
     #: time after which an upgrade of all masters is final
     finalize_after: Annotated[Duration | None, SettingRange("0s", "3650d", off="never")] = Duration("24h")
 

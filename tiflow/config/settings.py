@@ -20,7 +20,7 @@ from tiflow.base.values import (
     parse_address,
     split_commas,
 )
-from tiflow.config.units import parse_units
+from tiflow.config.units import SettingRange, Size, parse_units
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.security.files import check_trusted
 from tiflow.spec import rules
@@ -50,9 +50,16 @@ Config = TypeVar("Config", bound=Struct)
 class LogConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     level: Annotated[str, rules.OneOf(("debug", "info", "warning", "error"))] = "info"
     file: str = ""  #: log file; "": stderr
-    #: size at which the file is rotated; 0: never
-    file_bytes_max: Annotated[int, rules.Between(1 << 20, 1 << 50, or_zero=True)] = 100 << 20
+    #: size at which the file is rotated; None: never
+    file_size_max: Annotated[Size | None, SettingRange("1MiB", "1024TiB", off="never")] = Size("100MiB")
     file_backups: Annotated[int, rules.Between(1, 100)] = 4  #: number of rotated files that are kept
+
+    @property
+    def file_bytes_max(self) -> int:
+        """The size at which the file is rotated; 0: never."""
+        if self.file_size_max is None:
+            return 0
+        return self.file_size_max.bytes
 
 
 class ResultsConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):

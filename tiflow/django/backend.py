@@ -178,7 +178,7 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
         labels = {"django-task": task.module_path, "queue": task.queue_name}
         if task.run_after is not None:
             given["delay"] = task.run_after.astimezone(UTC)  # without USE_TZ, it is a local time
-        own = task.tiflow_task.explicit_options.get("labels", {})
+        own = task.tiflow_task._explicit_options.get("labels", {})
         return given | {"labels": {**own, **given.get("labels", {}), **labels}}
 
     def get_result(self, result_id: str) -> Any:

@@ -87,14 +87,14 @@ def _prepare(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple
             f"start_on_commit needs a task, or a Django task with tiflow's backend, got {task!r:.80}; write "
             "start_on_commit(send_invoice, order.id)"
         )
-    if not task.explicit_options.get("setup"):
+    if not task._explicit_options.get("setup"):
         require_app(task.__name__)
     check_arguments(task, args, kwargs)
     try:
         args, kwargs = pickle.loads(pickler.dumps((args, kwargs)))
     except Exception as error:  # a user's __reduce__ may raise anything
         raise InvalidArgument(f"{culprits.describe_arguments(task, args, kwargs)}: {describe(error)}") from error
-    id = str(task.explicit_options.get("id", uuid.uuid4().hex))
+    id = str(task._explicit_options.get("id", uuid.uuid4().hex))
     with_id = task.options(id=id)  # type: ignore[attr-defined]
     return id, partial(with_id.start, *args, **kwargs)
 

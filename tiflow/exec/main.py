@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import structlog
 from msgspec import Struct
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from tiflow.base.files import atomic_writer
 from tiflow.base.ids import new_uid
@@ -54,7 +54,8 @@ def run(config: ExecutorConfig, config_path: str = "") -> int:
     """Run an executor until SIGTERM or SIGINT. Return the exit code. Raises TiflowError if it cannot run."""
     try:
         config = check_executor(config)
-        with logging_setup.in_background(**asdict(config.log)):
+        logs = config.log
+        with logging_setup.in_background(logs.level, logs.file, logs.file_bytes_max, logs.file_backups):
             return _run(config, config_path)
     except OSError as error:
         raise FailedPrecondition(
@@ -142,7 +143,7 @@ def lock(data_dir: str, wait_s: float = LOCK_S_MAX) -> Iterator[int]:
 
 class _Saved(Struct):
     uid: str
-    magic: str = ""  #: DATA_MAGIC; development versions before 0.1.0.dev0 wrote none
+    magic: str  #: DATA_MAGIC
 
 
 def identity(data_dir: str) -> str:
@@ -158,8 +159,8 @@ def identity(data_dir: str) -> str:
         ) from None
     if saved.magic != DATA_MAGIC:
         raise FailedPrecondition(
-            f"data-dir = {data_dir}: was written by a development version of tiflow whose data cannot be read; start "
-            "this executor with an empty directory"
+            f"data-dir = {data_dir}: was written by an incompatible version of tiflow; start this executor with "
+            "an empty directory"
         )
     return saved.uid
 

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import structlog
-from msgspec.structs import asdict
 
 from tiflow.base.clock import SystemClock
 from tiflow.config.master import MasterConfig, metadata_warning
@@ -70,7 +69,8 @@ def run(config: MasterConfig, *, hide_from_tasks: Callable[[list[str]], object],
             a disk error stopped it.
     """
     try:
-        with logging_setup.in_background(**asdict(config.log)):
+        logs = config.log
+        with logging_setup.in_background(logs.level, logs.file, logs.file_bytes_max, logs.file_backups):
             prepare_data_dir(config.data_dir)
             config.security.check_owners()
             hide_from_tasks([config.data_dir, *(path for _, path in config.security.private_files())])
@@ -139,7 +139,7 @@ class _Master:
         self.context = context = Context(replica, identity, authenticator, audit, secrets, other_masters)
         open_join = OpenJoinService(context, first_start)
         gate.is_joining_open = open_join.is_open
-        blob_files = BlobFiles(str(Path(config.data_dir, "blobs").absolute()), config.raft.disk_reserve_bytes)
+        blob_files = BlobFiles(str(Path(config.data_dir, "blobs").absolute()), config.raft.disk_reserve.bytes)
         blob_store = Store(f"master {config.name}", blob_files)
         self._holder = Holder(config.advertise_addr, blob_store, channels, self._ask)
         self._holder.awaited_copies = 1  # until the leader answers: this master may replace one that had blobs
@@ -296,7 +296,7 @@ def _raft_config(config: MasterConfig, members: tuple[Member, ...]) -> RaftConfi
         leader_fallback_ms=settings.leader_fallback.ms,
         snapshot_entries=settings.snapshot_entries,
         format=FORMAT,
-        disk_reserve_bytes=settings.disk_reserve_bytes,
+        disk_reserve_bytes=settings.disk_reserve.bytes,
     )
 
 

@@ -133,13 +133,13 @@ def check_call(task: Function, args: Sequence[Any], kwargs: Mapping[str, Any]) -
 
 def uses_item(task: Function) -> bool:
     line = line_of(task)
-    texts = [*line.argv, line.cwd, line.stdin, *task.explicit_options.get("env", {}).values()]
+    texts = [*line.argv, line.cwd, line.stdin, *task._explicit_options.get("env", {}).values()]
     return any(map(placeholders.count_items, texts)) or _client_uses_item(task)
 
 
 def _client_uses_item(task: Function) -> bool:
     """Whether the item selects the files that the client uploads, or the key of a limit."""
-    options = task.explicit_options
+    options = task._explicit_options
     paths = [line_of(task).stdin_file, *plain(options.get("inputs", ()))]
     if any(map(placeholders.count_items, paths)):
         return True

@@ -172,11 +172,11 @@ def find_functions(modules: Mapping[str, Iterable[str]]) -> dict[str, Function]:
         function = pending.pop()
         known = found.get(_target(function))
         if known is None:
-            function.check_outermost()
+            function._check_outermost()
             found[_target(function)] = function
             pending += follow_ups_of(function).values()
             pending += filter(None, [_on_abort_of(function)])
-        elif known.explicit_options != function.explicit_options:
+        elif known._explicit_options != function._explicit_options:
             raise InvalidArgument(
                 f"{_target(function)} would be deployed twice with different options; set them in its decorator"
             )
@@ -189,7 +189,7 @@ def _imported_functions() -> Iterator[Function]:
         file = vars(module).get("__file__") if type(module) is ModuleType else None
         if file and os.path.realpath(file).startswith(running.working_dir):
             own = (one for one in _functions_in(module) if one.__module__ == module.__name__)
-            yield from (one for one in own if "cron" not in one.explicit_options and one.target is one)
+            yield from (one for one in own if "cron" not in one._explicit_options and one._target is one)
 
 
 def _on_abort_of(function: Function) -> Function | None:
@@ -208,14 +208,14 @@ def _names_of(functions: Mapping[str, Function], old_names: Mapping[str, str]) -
     Waiting calls and schedules refer to a function by its name, so a function keeps its name when another function
     with the same name appears or disappears.
     """
-    chosen = {one.explicit_options.get("name") for one in functions.values()}
-    counts = Counter(one.__name__ for one in functions.values() if "name" not in one.explicit_options)
+    chosen = {one._explicit_options.get("name") for one in functions.values()}
+    counts = Counter(one.__name__ for one in functions.values() if "name" not in one._explicit_options)
     targets: dict[str, str] = {}
     for target, function in functions.items():
         name, old_name = function.__name__, old_names.get(target)
         qualified = qualified_name(function.__module__, name)
-        if "name" in function.explicit_options:
-            name = function.explicit_options["name"]
+        if "name" in function._explicit_options:
+            name = function._explicit_options["name"]
         elif old_name == qualified or name in chosen or (counts[name] > 1 and old_name != name):
             name = qualified
         if name in targets:
@@ -236,8 +236,8 @@ def _functions_in(module: ModuleType) -> Iterator[Function]:
             continue
         if value.is_command:  # it has no code to deploy, and the app's functions send it with each call
             continue
-        if isinstance(value.target, Function):  # `value` may be a copy with other options
-            value = value.target
+        if isinstance(value._target, Function):  # `value` may be a copy with other options
+            value = value._target
             if not f"{value.__module__}.".startswith(f"{module.__name__}."):
                 continue
         yield value

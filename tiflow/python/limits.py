@@ -119,7 +119,7 @@ def check_plain_call(function: Function) -> None:
     Two kinds of plain calls are allowed: the worker's own call of the function, and a call whose limits the running
     attempt already holds. A rate limit or a keyed limit cannot be shared in this way.
     """
-    options = function.explicit_options
+    options = function._explicit_options
     if not ("limit" in options or "concurrency" in options):
         return
     task = running.own_task_spec()

@@ -189,7 +189,7 @@ def prepared(function: F, method: str, arguments: Arguments | None = None) -> F:
     assert isinstance(function, Function)
     if function.is_command:
         return function
-    options = added_options(function.__name__, method, function.explicit_options, arguments)
+    options = added_options(function.__name__, method, function._explicit_options, arguments)
     if not options:
         return function
     return function.options(**options)  # type: ignore[attr-defined, no-any-return]

@@ -54,23 +54,23 @@ class Function:
     it is pickled by name if it can be imported. Its own fields are slots, so `functools.wraps` does not copy them.
 
     Attributes:
-        explicit_options: The options that were given. Subclasses check them.
-        caller_options: The options that were set after decoration, even to None. A call by name sends only these.
-        unset_options: The names of the options that were set to None, so that the app's defaults do not apply.
+        _explicit_options: The options that were given. Subclasses check them.
+        _caller_options: The options that were set after decoration, even to None. A call by name sends only these.
+        _unset_options: The names of the options that were set to None, so that the app's defaults do not apply.
     """
 
     __slots__ = (
         "__dict__",
         "__weakref__",
         "_as_step",
+        "_caller_options",
+        "_explicit_options",
         "_method",
         "_retry_functions",
         "_reusable",
         "_shapes",
+        "_unset_options",
         "_wrapped",
-        "caller_options",
-        "explicit_options",
-        "unset_options",
     )
     is_workflow = False
     is_command = False
@@ -79,18 +79,18 @@ class Function:
 
     def __init__(self, function: Callable[..., Any] | str, options: Mapping[str, Any]) -> None:
         merged = {**options_of(function), **options}
-        self.explicit_options = {name: value for name, value in merged.items() if value is not None}
-        self.caller_options: dict[str, Any] = {}
+        self._explicit_options = {name: value for name, value in merged.items() if value is not None}
+        self._caller_options: dict[str, Any] = {}
         self._retry_functions = retry_functions(merged["retry_on"]) if "retry_on" in merged else []
-        self.unset_options = tuple(sorted(merged.keys() - self.explicit_options.keys()))
+        self._unset_options = tuple(sorted(merged.keys() - self._explicit_options.keys()))
         #: The calls that are known to fit the function, each as the number of positional arguments and the keywords.
-        #: Callers look here before they call `check_arguments`, so that a correct call costs next to nothing.
+        #: Callers look here before they call `_check_arguments`, so that a correct call costs next to nothing.
         self._shapes: set[tuple[int | str, ...]] = set()
         self._reusable: Any = None  #: what the client has prepared for the newest `submit` or `start`
         self._as_step: Any = None  #: what a replay has derived from the options
         if isinstance(function, Function):
-            self.caller_options = {**function.caller_options, **options}
-            self.unset_options += function.unset_options
+            self._caller_options = {**function._caller_options, **options}
+            self._unset_options += function._unset_options
             self._shapes = function._shapes
             function = function._origin
         self._wrapped = function  #: another `Function`, if this object is a copy of it with different options
@@ -113,7 +113,7 @@ class Function:
         return self._origin._wrapped
 
     @property
-    def target(self) -> Callable[..., Any] | str:
+    def _target(self) -> Callable[..., Any] | str:
         """What to send to a worker: the object that the module has under the function's name, or else the function.
 
         The decorator has rebound the function's name to this object, so the function itself cannot be imported.
@@ -127,7 +127,7 @@ class Function:
             return self
         return self.function
 
-    def run_here(self, /, *args: Any, **kwargs: Any) -> Any:
+    def _run_here(self, /, *args: Any, **kwargs: Any) -> Any:
         """Call the undecorated function in this process."""
         if replacements and self._origin in replacements:
             return replacements[self._origin](*args, **kwargs)
@@ -137,9 +137,9 @@ class Function:
         return function(*args, **with_scheduled(function, args, kwargs))
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        return self.run_here(*args, **kwargs)
+        return self._run_here(*args, **kwargs)
 
-    def check_arguments(self, positional: int, keywords: Collection[str]) -> None:
+    def _check_arguments(self, positional: int, keywords: Collection[str]) -> None:
         """Raise InvalidArgument if Python would refuse to call the function with such arguments."""
         function = self.function
         if not self.is_command and not isinstance(function, str):
@@ -152,12 +152,12 @@ class Function:
         if len(self._shapes) < SHAPES_MAX:
             self._shapes.add((positional, *keywords))
 
-    def check_outermost(self) -> None:
+    def _check_outermost(self) -> None:
         """Raise TypeError if another decorator is above this one, because the cluster would skip that decorator."""
         named = find_by_name(self)
         if named is self or named is self._wrapped:
             return
-        if named is not self.target and any(layer is self._origin for layer in layers(named)):
+        if named is not self._target and any(layer is self._origin for layer in layers(named)):
             raise TypeError(
                 f"{self.__name__} has a decorator above the tiflow decorator, which the cluster would skip; move "
                 "it below the tiflow decorator"
@@ -191,7 +191,7 @@ class Function:
     def __reduce__(self) -> str | tuple[Any, ...]:
         if self.__module__ != "__main__" and find_by_name(self) is self:
             return self.__qualname__
-        state = self._wrapped, self.explicit_options, self.caller_options, self.unset_options, vars(self)
+        state = self._wrapped, self._explicit_options, self._caller_options, self._unset_options, vars(self)
         return _new, (type(self),), state, None, None, _set_state
 
     def __repr__(self) -> str:
@@ -218,8 +218,8 @@ def _new(kind: type[Function]) -> Function:
 
 
 def _set_state(made: Function, state: tuple[Any, ...]) -> None:
-    made._wrapped, made.explicit_options, made.caller_options, made.unset_options, attributes = state
-    made._retry_functions = retry_functions(made.explicit_options.get("retry_on"))
+    made._wrapped, made._explicit_options, made._caller_options, made._unset_options, attributes = state
+    made._retry_functions = retry_functions(made._explicit_options.get("retry_on"))
     vars(made).update(attributes)
     # Each replay loads the tasks of a script again, and should not have to check the most common call again.
     if type(made._wrapped) is FunctionType and not made._wrapped.__code__.co_kwonlyargcount:
@@ -236,7 +236,7 @@ def callable_of(function: Callable[..., Any] | str) -> Callable[..., Any]:
     """Return what a worker calls for a function, for its name, or for a task."""
     if replacements and isinstance(function, Function) and function._origin in replacements:
         return function._origin
-    target = function.target if isinstance(function, Function) else function
+    target = function._target if isinstance(function, Function) else function
     if isinstance(target, str):
         return functools.partial(call_by_name, target, tuple(options_of(function)))
     return target
@@ -246,7 +246,7 @@ def undecorated(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return the function of a task if the task would only pass the call of a worker on, and otherwise the task."""
     if not isinstance(function, Function) or function.is_workflow or replacements:
         return function
-    has_limits = "limit" in function.explicit_options or "concurrency" in function.explicit_options
+    has_limits = "limit" in function._explicit_options or "concurrency" in function._explicit_options
     if has_limits or function._retry_functions or type(function._wrapped) is not FunctionType:
         return function
     return function._wrapped
@@ -329,7 +329,7 @@ def options_of(function: object, place: Place | None = None) -> Mapping[str, Any
         if not issubclass(type(layer), Function):
             continue
         if place is None:
-            return layer.explicit_options  # type: ignore[no-any-return]
+            return layer._explicit_options  # type: ignore[no-any-return]
         return options_for(layer, place)
     return {}
 
@@ -343,11 +343,11 @@ def options_for(function: Function, place: Place) -> dict[str, Any]:
     In the processes of an app, the app's `defaults` lie beneath the options of each Python task. Other callers need
     not know them, because the deployed function has them.
     """
-    options, defaults = function.explicit_options, eager_defaults
+    options, defaults = function._explicit_options, eager_defaults
     if running.task_spec is not None and DEFAULTS_VARIABLE in running.task_spec.env:
         defaults = json.decode(running.task_spec.env[DEFAULTS_VARIABLE])
     if defaults and not (function.is_workflow or function.is_command):
-        unset = set(function.unset_options)
+        unset = set(function._unset_options)
         if "retries" in unset:
             unset.update(NEED_RETRIES)
         options = (
@@ -355,8 +355,8 @@ def options_for(function: Function, place: Place) -> dict[str, Any]:
         )
     if not options:
         return {}
-    kept = {*place.options, *function.caller_options, "gang"}
-    if options.get("unique") is None and "if_exists" not in function.caller_options:
+    kept = {*place.options, *function._caller_options, "gang"}
+    if options.get("unique") is None and "if_exists" not in function._caller_options:
         kept.discard("if_exists")
     return {name: value for name, value in options.items() if name in kept}
 

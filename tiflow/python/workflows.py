@@ -176,7 +176,7 @@ def with_jobs(workflow: Function, spec_of: Callable[[Function], JobSpec]) -> dic
 def with_arguments(spec: JobSpec, workflow: Function, args: Sequence[Any], kwargs: Mapping[str, Any]) -> JobSpec:
     """Return a workflow's job with the text of its arguments, and the limit keys that come from those arguments.
     Raises InvalidArgument."""
-    limits = {"limit": plain(workflow.explicit_options.get("limit", []))}
+    limits = {"limit": plain(workflow._explicit_options.get("limit", []))}
     keys = KeyReader(workflow, limits).keys(args, kwargs)
     text = texts.arguments_text(workflow.function, args, kwargs) if spec.task.show_values else ""
     return replace(spec, task=with_keys(spec.task, [keys]), arguments=text)

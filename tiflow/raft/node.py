@@ -76,9 +76,7 @@ class RaftNode(RaftDriver):
     ) -> None:
         super().__init__(config, machine, rng=rng, security=security, external=external)
         self._on_role: list[Callable[[str, int], None]] = []
-        self._on_applied: list[Callable[[], None]] = []
         self._published: tuple[str, int] = ("forming", 0)
-        self._applied_seen = 0
         self._proposed_bytes = 0
         self._transferring = False
         self._transfer_began_s = 0.0
@@ -154,10 +152,6 @@ class RaftNode(RaftDriver):
     def on_role(self, callback: Callable[[str, int], None]) -> None:
         """Register a callback for changes of (role, term). The role is "leader" only once `is_leader` is true."""
         self._on_role.append(callback)
-
-    def on_applied(self, callback: Callable[[], None]) -> None:
-        """Register a callback that is called after each tick in which entries were applied."""
-        self._on_applied.append(callback)
 
     async def propose(self, entry: bytes, *, use_reserve: bool = False) -> Any:
         """Replicate `entry` and return the state machine's reply.
@@ -355,10 +349,6 @@ class RaftNode(RaftDriver):
 
     def _after_tick(self) -> None:
         core = self._core
-        if core.applied_count != self._applied_seen:
-            self._applied_seen = core.applied_count
-            for callback in self._on_applied:
-                self._notify(callback)
         term = self.term
         self._publish(self._role(), term)
         if term != self._led_term and core.leader_name is not None:

@@ -14,8 +14,8 @@ from tiflow.python.pickling import manifest, packing, script
 from tiflow.python.raised import Raised
 from tiflow.python.running import WorkflowAttempt, WorkflowHost
 from tiflow.replay.ledger import ask
-from tiflow.spec.model import INLINE_BYTES_MAX, Blob
-from tiflow.spec.steps import ERROR_CHARS_MAX, Data, StepOutcome, StepRequest
+from tiflow.spec.model import ERROR_CHARS_MAX, INLINE_BYTES_MAX, Blob
+from tiflow.spec.steps import Data, StepOutcome, StepRequest
 
 if TYPE_CHECKING:
     from tiflow.client.shipping.uploads import Upload

@@ -137,7 +137,7 @@ async def await_without_cluster(task: Function, args: Any, kwargs: Any) -> Any:
 def call_without_cluster(task: Function, /, *args: Any, **kwargs: Any) -> Any:
     """Run a step of a workflow that was itself called as a plain function."""
     args, kwargs, check = _copies(task, args, kwargs)
-    value = task.run_here(*args, **kwargs)
+    value = task._run_here(*args, **kwargs)
     if type(value) is CoroutineType:
         import asyncio  # most worker processes never need these
         from concurrent.futures import ThreadPoolExecutor

@@ -244,7 +244,7 @@ class Replay:
         if task.is_command:
             commands.check_call(task, args, kwargs)
             # Unlike other defaults that cannot apply, this one must not be left out: the files would be lost.
-            check_options({"outputs": task.explicit_options.get("outputs") or None}, STEP)
+            check_options({"outputs": task._explicit_options.get("outputs") or None}, STEP)
         options = with_own_limit(check_options(options_for(task, STEP), STEP), task)
         reader = KeyReader(task, options)
         keys = dict(zip(reader.names, reader.keys(args, kwargs), strict=True))
@@ -440,7 +440,7 @@ class Replay:
         return StartedJob(self._waiter, future.number, step.spec.name, names.bare(step.child_id), not step.has_joined)
 
     def start_map(self, function: Function, iterables: Any, kwargs: Any) -> Never:
-        if function.explicit_options.get("gang"):
+        if function._explicit_options.get("gang"):
             raise FailedPrecondition(f"a workflow cannot use start_map; {GANG_IN_WORKFLOW}")
         raise FailedPrecondition(
             f"a workflow cannot use start_map; use {function.__name__}.map, call {function.__name__}.start for each "

@@ -35,7 +35,7 @@ class StepTraits:
     """
 
     def __init__(self, task: Function) -> None:
-        self.given = task.explicit_options.copy()
+        self.given = task._explicit_options.copy()
         self.function = task.function
         self.name = name_of(task)
         self.binds_nothing = binds_nothing(self.function)
@@ -52,7 +52,7 @@ class StepTraits:
 
 def traits_of(task: Function) -> StepTraits:
     traits: StepTraits | None = task._as_step
-    if traits is None or traits.given != task.explicit_options:
+    if traits is None or traits.given != task._explicit_options:
         traits = task._as_step = StepTraits(task)
     return traits
 
@@ -146,12 +146,12 @@ def _started_call(attempt: WorkflowAttempt, task: Function, arguments: WorkflowI
 
 def _call_by_name(work: Python, function: Function, given: Mapping[str, Any]) -> CallDetails | None:
     """Return the `CallDetails` that let a job move to another version of its app, by the name of its function."""
-    if not work.deployed and "cron" in function.explicit_options:
+    if not work.deployed and "cron" in function._explicit_options:
         return CallDetails(has_cron=True)
     if not work.deployed:
         return None
-    own = {name: given[name] for name in function.caller_options if name in given}
-    return recorded(CallDetails(), function.caller_options, own)
+    own = {name: given[name] for name in function._caller_options if name in given}
+    return recorded(CallDetails(), function._caller_options, own)
 
 
 def _job_options(attempt: WorkflowAttempt, function: Function, id: str) -> dict[str, Any]:

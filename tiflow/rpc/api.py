@@ -336,12 +336,14 @@ class UpgradeJob(Request[JobInfo], frozen=True):
 
     right = Right(SUBMITTER, job="id")
     id: Text
-    token: Text
     dry_run: bool = False  #: whether to only check the new version
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
     #: whether the reply may be an unfinished check job, which has no `repair`. The caller then waits for the check
     #: and repeats the request
     returns_check: bool = False
+
+
+NO_ROWS = 1 << 53  #: the `from_row` of a watch that needs no rows
 
 
 class WatchJob(Request[JobUpdate], frozen=True):

@@ -16,7 +16,7 @@ from tiflow.errors import FailedPrecondition, TiflowError, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.status import CallError, from_rpc_error, is_ours
 from tiflow.spec.data.blobs import Route
-from tiflow.views.records import ExecutorInfo, TaskInfo, TaskStep
+from tiflow.views.records import AttemptEvent, ExecutorInfo, TaskInfo
 
 if TYPE_CHECKING:
     from tiflow.rpc import tiflow_pb2 as pb
@@ -71,11 +71,11 @@ def alive_first(executors: tuple[ExecutorInfo, ...], first: str) -> list[Executo
     return sorted((one for one in executors if one.state != "gone"), key=lambda one: first not in (one.name, one.uid))
 
 
-def at_attempt(task: TaskInfo, steps: Sequence[TaskStep], attempt: int) -> TaskInfo:
+def at_attempt(task: TaskInfo, events: Sequence[AttemptEvent], attempt: int) -> TaskInfo:
     """Return a task as it was after an earlier attempt, if its history still says where that attempt ran."""
-    for step in reversed(steps):
-        if step.attempt == attempt and step.executor:
-            return replace(task, state="failed", attempt=attempt, executor=step.executor)  # that attempt has ended
+    for event in reversed(events):
+        if event.attempt == attempt and event.executor:
+            return replace(task, state="failed", attempt=attempt, executor=event.executor)  # that attempt has ended
     return task
 
 

@@ -50,7 +50,7 @@ class ExecutorMessage(_message.Message):
     def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., draining: _Optional[_Union[Draining, _Mapping]] = ..., kept: _Optional[_Union[Kept, _Mapping]] = ..., held: _Optional[_Union[Held, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., step_calls: _Optional[_Iterable[_Union[StepCall, _Mapping]]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("uid", "boot_id", "incarnation", "name", "address", "slots", "labels", "version", "held", "cluster_id", "gone", "draining", "capacity", "location", "unreachable", "reads_more", "key", "machine")
+    __slots__ = ("uid", "boot_id", "incarnation", "name", "address", "slots", "labels", "version", "held", "cluster_id", "gone", "draining", "capacity", "location", "unreachable", "key", "machine")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -80,7 +80,6 @@ class Hello(_message.Message):
     CAPACITY_FIELD_NUMBER: _ClassVar[int]
     LOCATION_FIELD_NUMBER: _ClassVar[int]
     UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
-    READS_MORE_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     MACHINE_FIELD_NUMBER: _ClassVar[int]
     uid: str
@@ -98,10 +97,9 @@ class Hello(_message.Message):
     capacity: _containers.ScalarMap[str, int]
     location: str
     unreachable: _containers.RepeatedScalarFieldContainer[str]
-    reads_more: bool
     key: bytes
     machine: str
-    def __init__(self, uid: _Optional[str] = ..., boot_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., slots: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., held: _Optional[_Iterable[int]] = ..., cluster_id: _Optional[str] = ..., gone: bool = ..., draining: bool = ..., capacity: _Optional[_Mapping[str, int]] = ..., location: _Optional[str] = ..., unreachable: _Optional[_Iterable[str]] = ..., reads_more: bool = ..., key: _Optional[bytes] = ..., machine: _Optional[str] = ...) -> None: ...
+    def __init__(self, uid: _Optional[str] = ..., boot_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., slots: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., held: _Optional[_Iterable[int]] = ..., cluster_id: _Optional[str] = ..., gone: bool = ..., draining: bool = ..., capacity: _Optional[_Mapping[str, int]] = ..., location: _Optional[str] = ..., unreachable: _Optional[_Iterable[str]] = ..., key: _Optional[bytes] = ..., machine: _Optional[str] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
     __slots__ = ("seq", "unhealthy", "stuck", "clock_offset_ms", "hold", "lease_left_ms", "preparing", "full_projects", "usage")

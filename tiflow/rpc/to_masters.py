@@ -51,23 +51,6 @@ BACKOFF_S_MIN, BACKOFF_S_MAX = 0.05, 0.5  #: the sum of the pauses in one round 
 LEADER_SEARCH_CALLS, LEADER_SEARCH_S = 4, 5.0
 
 
-class StopEvent(threading.Event):
-    """An event that lets another thread stop the retries of a request. Setting it also cancels a stream."""
-
-    _call: Any = None
-
-    def attach(self, call: Any) -> None:
-        """Cancel this call, too, when the event is set."""
-        self._call = call
-        if self.is_set():
-            call.cancel()
-
-    def set(self) -> None:
-        super().set()
-        if self._call is not None:
-            self._call.cancel()
-
-
 class MasterChannel:
     """A channel to the masters of a cluster. Thread-safe.
 
@@ -300,15 +283,12 @@ class MasterChannel:
         self,
         request: Callable[[], api.Request[Reply]],
         *,
-        moves: bool = False,
         limit_s: float | None = STREAM_S_MAX,
-        stop: StopEvent | None = None,
         deadline_s: float = math.inf,
     ) -> Generator[Reply, None, None]:
-        """Yield the messages of a stream until a master ends it, or until `stop` is set.
+        """Yield the messages of a stream until a master ends it.
 
-        If the stream breaks or has lasted `limit_s`, it is reopened with a new `request()`. With `moves`, it is also
-        reopened when the leader has been found.
+        If the stream breaks or has lasted `limit_s`, it is reopened with a new `request()`.
 
         Raises the same errors as `call`. The timeout restarts with each message. A stream without `limit_s` makes no
         progress by being reopened, so its timeout restarts only a few times. No timeout lasts beyond
@@ -325,21 +305,13 @@ class MasterChannel:
             kind, metadata = type(sent), self.metadata(address)
             method = self.channel(address).unary_stream(api.path(kind))
             call = method(api.encode_request(sent), timeout=limit_s, metadata=metadata)
-            if stop is not None:
-                stop.attach(call)
             try:
                 for message in call:
                     received = True
                     attempts.succeeded(address)
                     yield api.decode_reply(kind, message)
-                    if moves and address != self.preferred:
-                        attempts = new_attempts()
-                        break
-                else:
-                    return
+                return
             except CallError as error:
-                if stop is not None and stop.is_set():
-                    return
                 if self._has_new_token(error, address, metadata):
                     continue
                 if received and limit_s is None:

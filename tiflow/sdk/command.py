@@ -23,12 +23,12 @@ class CommandTask(Task[P, R]):
     is_command = True
     _place = COMMAND_TASK
 
-    def run_here(self, /, *args: Any, **kwargs: Any) -> Any:
+    def _run_here(self, /, *args: Any, **kwargs: Any) -> Any:
         check_call(self, args, kwargs)
         replacement = replacement_of(self)
         if replacement is not None:
             return replacement(*args)
-        return line_of(self)(*args, env=self.explicit_options.get("env"))
+        return line_of(self)(*args, env=self._explicit_options.get("env"))
 
     def __repr__(self) -> str:
         return f"<tiflow.command {self.__name__}>"

@@ -49,9 +49,9 @@ class Task(Function, Generic[P, R_co]):
 
     def __init__(self, function: Callable[P, R_co] | str, options: Options) -> None:
         super().__init__(function, options)
-        given = check_options({**self.explicit_options, **options}, self._place)
+        given = check_options({**self._explicit_options, **options}, self._place)
         KeyReader(self, given)  # check now, so that errors point to the line with the mistake
-        if "calls_per_worker" in self.explicit_options and not isinstance(self.function, str):
+        if "calls_per_worker" in self._explicit_options and not isinstance(self.function, str):
             check_async(self.__name__, self.function, InvalidArgument)
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R_co:
@@ -68,13 +68,13 @@ class Task(Function, Generic[P, R_co]):
             return make_coroutine(self, args, kwargs)  # type: ignore[no-any-return]
         if runner is not None:
             if (len(args), *kwargs) not in self._shapes:
-                self.check_arguments(len(args), kwargs)
+                self._check_arguments(len(args), kwargs)
             if make_coroutine is not None:
                 return make_coroutine(self, args, kwargs)  # type: ignore[no-any-return]
             return runner.call(self, args, kwargs)  # type: ignore[no-any-return]
         check_plain_call(self)
         if not in_plain_workflow.get():
-            return call_locally(self.run_here, args, kwargs)  # type: ignore[no-any-return]
+            return call_locally(self._run_here, args, kwargs)  # type: ignore[no-any-return]
         from tiflow.replay.plain_calls import call_without_cluster  # most programs never need it
 
         reset = in_plain_workflow.set(False)
@@ -98,9 +98,9 @@ class Task(Function, Generic[P, R_co]):
             InvalidArgument: An option does not apply to `submit`, or the arguments do not match the function.
         """
         if self._reusable is None:  # otherwise the client repeats the check if the function's name was rebound
-            self.check_outermost()
+            self._check_outermost()
         if (len(args), *kwargs) not in self._shapes:
-            self.check_arguments(len(args), kwargs)
+            self._check_arguments(len(args), kwargs)
         future: Future[Any] = current_runner().submit(self, [(args, kwargs)])[0]
         return future
 
@@ -119,7 +119,7 @@ class Task(Function, Generic[P, R_co]):
         """
         check_iterables("map", iterables)
         if (len(iterables), *kwargs) not in self._shapes:
-            self.check_arguments(len(iterables), kwargs)
+            self._check_arguments(len(iterables), kwargs)
         calls = ((row, kwargs) for row in zip(*iterables, strict=True))
         if all(type(one) in (*_CONTAINERS, FutureList) for one in iterables):
             return FutureList(self._runner().submit(self, list(calls)))
@@ -144,7 +144,7 @@ class Task(Function, Generic[P, R_co]):
             AlreadyExists: Another job has the same `id`.
         """
         if (len(args), *kwargs) not in self._shapes:
-            self.check_arguments(len(args), kwargs)
+            self._check_arguments(len(args), kwargs)
         return self._runner().start(self, args, kwargs)
 
     @overload
@@ -169,7 +169,7 @@ class Task(Function, Generic[P, R_co]):
         """
         check_iterables("start_map", iterables)
         if (len(iterables), *kwargs) not in self._shapes:
-            self.check_arguments(len(iterables), kwargs)
+            self._check_arguments(len(iterables), kwargs)
         return self._runner().start_map(self, iterables, kwargs)
 
     def options(self, **options: Unpack[Options]) -> Self:
@@ -182,7 +182,7 @@ class Task(Function, Generic[P, R_co]):
         return type(self)(self, options)
 
     def _runner(self) -> Runner:
-        self.check_outermost()
+        self._check_outermost()
         return current_runner()
 
 

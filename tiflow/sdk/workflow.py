@@ -52,7 +52,7 @@ class Workflow(Function, Generic[P, T_co]):
 
     def __init__(self, function: Callable[P, T_co], options: Mapping[str, Any]) -> None:
         super().__init__(function, options)
-        given = check_options({**self.explicit_options, **options}, DEPLOY)
+        given = check_options({**self._explicit_options, **options}, DEPLOY)
         KeyReader(self, given)  # check now, so that errors point to the line with the mistake
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T_co:
@@ -72,7 +72,7 @@ class Workflow(Function, Generic[P, T_co]):
         check_plain_call(self)
         reset = in_plain_workflow.set(workflow_runner.get() is None)
         try:
-            value = self.run_here(*args, **kwargs)
+            value = self._run_here(*args, **kwargs)
         except Continuing:
             if is_callee(self, called_by_worker):
                 raise
@@ -124,7 +124,7 @@ class Workflow(Function, Generic[P, T_co]):
         """
         runner = self._replay() or current_runner()
         if (len(args), *kwargs) not in self._shapes:
-            self.check_arguments(len(args), kwargs)
+            self._check_arguments(len(args), kwargs)
         return runner.start(self, args, kwargs)
 
     @overload
@@ -153,7 +153,7 @@ class Workflow(Function, Generic[P, T_co]):
                 f"only a workflow on the cluster can submit {self.__name__}; write {self.__name__}.start()"
             )
         if (len(args), *kwargs) not in self._shapes:
-            self.check_arguments(len(args), kwargs)
+            self._check_arguments(len(args), kwargs)
         return runner.submit(self, [(args, kwargs)])[0]
 
     def options(self, **options: Unpack[Options]) -> "Workflow[P, T_co]":
@@ -166,9 +166,9 @@ class Workflow(Function, Generic[P, T_co]):
 
     def _replay(self) -> Any:
         """Check that this workflow can run now, and return the replay of the calling workflow, if there is one."""
-        self.check_outermost()
-        if self.caller_options:
-            check_options({name: self.caller_options.get(name) for name in SCHEDULE_KINDS}, WORKFLOW)
+        self._check_outermost()
+        if self._caller_options:
+            check_options({name: self._caller_options.get(name) for name in SCHEDULE_KINDS}, WORKFLOW)
         return replay_runner()
 
 

@@ -21,13 +21,12 @@ from typing import TYPE_CHECKING
 from zoneinfo import ZoneInfo
 
 from tiflow.errors import InvalidArgument
-from tiflow.spec.model import CRON_CHARS_MAX, Millis
+from tiflow.spec.model import CRON_CHARS_MAX, DAY_S, Millis
 
 if TYPE_CHECKING:
     from cronsim import CronSim
 
 YEARS_MAX = 50  #: how many years are searched; February 29 is a Monday at least every 40 years
-DAY_S = 86_400
 FORWARD, BACKWARD = 1, -1
 NICKNAMES = {
     "@hourly": "0 * * * *",

@@ -65,12 +65,6 @@ class LimitUse(Record, frozen=True):
     #: empty if the limit has no keys. Otherwise one key for all tasks, or the key of each task; see `short_key`
     keys: tuple[str, ...] = ()
 
-    def key_of(self, index: int) -> str:
-        """Return the key of a task; "" if the limit has no keys. Every index has a key, even in an invalid spec."""
-        if not self.keys:
-            return ""
-        return self.keys[index % len(self.keys)]
-
 
 def limit_id(project: str, name: str) -> str:
     """Return the id of a limit in the state. Names of projects have no colons, so projects share no ids."""

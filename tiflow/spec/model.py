@@ -19,6 +19,7 @@ TASKS_PER_JOB_MAX = 10_000_000
 SPEC_BYTES_MAX = 4 << 20
 STDLIB = "{python-stdlib}"  #: placeholder in patterns for the directory of Python's standard library
 ATTEMPTS_MAX = 1_000_000
+UNLIMITED_RETRIES = -1
 QUOTA_MAX = 1_000_000_000  #: upper bound of a project's quotas for slots, tasks and jobs
 ITEMS_PER_BLOCK = 256  #: items per encoded block of `TaskSpec.items`
 RESULT_INLINE_BYTES_MAX = 256  #: size of a result of a batch in the log; larger ones stay in the executor's store
@@ -54,7 +55,8 @@ RETRY_ON_MAX = 100  #: exit codes or exception types in `RetryPolicy.retry_on`
 TASK_FAILED = "tiflow.errors:TaskFailed"  #: the name of `tiflow.TaskFailed` in `RetryPolicy.retry_on`
 #: stands for the functions in the option `retry_on`, which a worker process finds in the task itself
 RETRY_FUNCTION = "tiflow:function"
-WEBHOOK = "tiflow.exec.worker.webhook:post"  #: stored specs have this name, so it must not change
+#: the function of a job that posts an event to a URL. Stored specs have this name, so it names no real module
+WEBHOOK = "tiflow.builtin:webhook"
 NOTIFICATION = "notification"  #: the type of the job that delivers an event to a URL
 DEFAULT_PROJECT = "default"
 CRON_CHARS_MAX = 256
@@ -505,8 +507,6 @@ class CallDetails(Record, frozen=True):
     #: the fields that the caller has set, such as "timeout_ms" and "env.MODE"
     explicit: Annotated[tuple[str, ...], Length(0, CALLER_SETTINGS_MAX)] = ()
     overrides: TaskSpec | None = None  #: holds the values of the `explicit` fields
-    #: is the same for equal arguments, even if their encodings differ; 0 if it is unknown, or the id was generated
-    digest: Annotated[int, Between(0, (1 << 63) - 1)] = 0
     #: whether the caller sends its own copy of a function that has the option `cron`, and that an app may schedule
     has_cron: bool = False
 
@@ -522,7 +522,10 @@ class StartSignal(Record, frozen=True):
 
 
 class JobSpec(Record, frozen=True):
-    """The description of a job, as submitted. `load_job` reads one from a file."""
+    """The description of a job, as submitted. `load_job` reads one from a file.
+
+    This record is opaque: pass it to the methods that accept it. Its fields, also in JSON, may change in any release.
+    """
 
     #: id of the job, which is unique in its project. If it is "", the client generates an id
     id: Annotated[str, InProject()]
@@ -541,8 +544,6 @@ class JobSpec(Record, frozen=True):
     project: Id = DEFAULT_PROJECT  #: project whose quotas and share of the slots the job uses
     #: whether tasks can be added while the job runs, as in workflows and in the jobs of a client's `submit` calls
     open: bool = False
-    #: time without a request from the client after which the job fails; 0 if the job does not depend on a client
-    client_ttl_ms: Annotated[Millis, Between(0, CLIENT_TTL_MS_MAX)] = 0
     #: job that starts in the same project when this one has failed, or when its schedule cannot start it
     on_failure: "JobSpec | None" = None
     on_success: "JobSpec | None" = None  #: job that starts when this one has succeeded
@@ -559,19 +560,12 @@ class JobSpec(Record, frozen=True):
     arguments: Annotated[str, Length(0, TEXT_CHARS_MAX)] = ""  #: a preview of the arguments of a call or a workflow
     #: for a map, the names of the function's first positional parameters, used in the previews of its items
     parameters: Annotated[tuple[str, ...], Length(0, LABELS_MAX)] = ()
-    #: for a call by name, the preview of the parameters that receive `tiflow.SCHEDULED`. A deploy may change it
-    scheduled_arguments: Annotated[str, Length(0, TEXT_CHARS_MAX)] = ""
     headers: Annotated[dict[str, str], Length(0, HEADERS_MAX)] = {}  #: see the option of this name
     if_exists: IfExists = "join"  #: what happens if an unfinished job has the same `unique` key
     signal: StartSignal | None = None  #: a signal for the workflow that is started or joined
 
     @property
-    def scheduled(self) -> ScheduledTime | None:
-        """The scheduled time of the job, if a schedule started it."""
-        return self.task.scheduled
-
-    @property
-    def durable(self) -> bool:
+    def is_workflow(self) -> bool:
         """Whether the job is a workflow, that is, its first task runs a `tiflow.workflow` function."""
         work = self.task.work
         return type(work) is Python and work.runs_as == "workflow"
@@ -579,22 +573,15 @@ class JobSpec(Record, frozen=True):
     @property
     def is_map(self) -> bool:
         """Whether the result of the job is a list. A map returns a list even if it has a single item."""
-        if self.is_call or self.durable:
+        if self.is_call or self.is_workflow:
             return False
         task = self.task
         return task.count != 1 or bool(task.items) or task.has_pages
 
     @property
-    def is_notification(self) -> bool:
-        """Whether the job delivers an event to a URL. Lists and counts of jobs leave these out."""
-        if self.task.cause is None:
-            return False
-        return getattr(self.task.work, "function", "") == WEBHOOK
-
-    @property
     def has_submitted_calls(self) -> bool:
         """Whether a client adds calls to the job while it runs, as `submit` and `map` do."""
-        return self.open and not self.durable
+        return self.open and not self.is_workflow
 
 
 #: reason of a failure, as reported by the processes of a task

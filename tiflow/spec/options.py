@@ -39,6 +39,7 @@ from tiflow.spec.model import (
     TASKS_PER_JOB_MAX,
     TIMEOUT_MS_MAX,
     UNIQUE_CHARS_MAX,
+    UNLIMITED_RETRIES,
     Files,
     IfExists,
     JobSpec,
@@ -60,8 +61,6 @@ Path: TypeAlias = str | os.PathLike[str]
 Failure: TypeAlias = type[BaseException] | str | Callable[[Any], object] | int
 #: a URL, ``"secret:PROJECT/NAME"``, a command, a job, a job file, a dict with the keys of a job file, or a workflow
 FollowUp: TypeAlias = Path | Sequence[str] | JobSpec | Mapping[str, Any] | Callable[..., Any]
-
-UNLIMITED_RETRIES = -1
 
 
 class Options(TypedDict, total=False):
@@ -486,7 +485,7 @@ class Place(NamedTuple):
 _CALL, _JOB = frozenset(CALL_KINDS), frozenset(JOB_KINDS) - {"signal"}
 _PROCESS = frozenset({"setup", "keep_warm", "recycle_after"})
 NEED_RETRIES = ("retry_on", "backoff", "backoff_max")  #: options that have no effect without `retries`
-_RETRY = frozenset({"retries", *NEED_RETRIES})
+RETRY_OPTIONS = frozenset({"retries", *NEED_RETRIES})
 _NEEDS = frozenset({"cpu", "memory", "gpu", "resources", "selectors", "placement", "grace"})
 _FILES = frozenset({"ulimits", "secrets", "working_dir", "inputs"})
 _OF_WORKFLOWS = frozenset({"packages", "image", "env", "limit", "concurrency", "show_values", "signal"})
@@ -688,7 +687,7 @@ def with_call_options(task: TaskSpec, given: Mapping[str, Any], directory: str |
     if "limit" in given or "concurrency" in given:
         task = with_limits(task, given)
     fields = {field: parsed(given, name) for name, field in TASK_FIELDS.items() if name in given}
-    if not _RETRY.isdisjoint(given):
+    if not RETRY_OPTIONS.isdisjoint(given):
         fields["retry"] = retry_policy(given).with_defaults(task.retry)
     if not given.keys().isdisjoint((*_AMOUNTS, "resources")):
         fields["resources"] = _resources(task, given)

@@ -12,6 +12,7 @@ from msgspec import Meta, Struct
 from tiflow.errors import InvalidArgument
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import (
+    ERROR_CHARS_MAX,
     KEPT_TEXT_CHARS_MAX,
     TEXT_CHARS_MAX,
     TIMEOUT_MS_MAX,
@@ -49,7 +50,6 @@ NAME_CHARS_MAX = 128
 NEEDS_MAX = 20_000  #: futures among the arguments of one call
 UNCOMPARED_MAX = 16
 DATA_BYTES_MAX = 64 << 10
-ERROR_CHARS_MAX = 1_000
 WAIT_MS_MAX = 3_650 * 24 * 3_600_000
 JOB_ID_CHARS_MAX = 260  #: with its project
 BEGIN_MAX = 200  #: calls in one request, which the leader begins in one turn of its event loop
@@ -63,7 +63,6 @@ PARKED_STEPS_MIN = 100
 GRACE = "5m"  #: the default time that a canceled workflow has for cleaning up
 
 Number: TypeAlias = Annotated[int, Meta(ge=1, le=1 << 32)]
-Amount: TypeAlias = Annotated[int, Meta(ge=-(1 << 50), le=1 << 50)]
 Name: TypeAlias = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
 StepState: TypeAlias = Literal["", "waiting", "running", "succeeded", "failed", "canceled", "skipped"]
 Data: TypeAlias = Annotated[bytes, Meta(max_length=DATA_BYTES_MAX)] | Blob

@@ -84,7 +84,7 @@ def _check_follow_up(spec: JobSpec, project: str) -> None:
         raise InvalidField("project", "must match the project of the job that it follows; remove it", spec.project)
     if spec.unique:
         raise InvalidField("unique", "does not apply to a follow-up, which starts once; remove it", spec.unique)
-    if spec.client_ttl_ms or spec.has_submitted_calls:
+    if spec.has_submitted_calls:
         raise InvalidField("open", "submitted calls cannot follow a job, because they need a client")
     task = spec.task
     if task.items_from:
@@ -113,7 +113,7 @@ def _check_one(spec: JobSpec, check: Callable[[TaskSpec], None]) -> None:
         _check_call(spec, spec.call)
     if spec.delay_ms and spec.start_at_ms:
         raise InvalidField("delay", "must be either a duration or a time")
-    if spec.has_submitted_calls or spec.client_ttl_ms:
+    if spec.has_submitted_calls:
         check_starts_at_once(spec, "submitted calls", "remove it")
     _check_durable(spec)
 
@@ -432,5 +432,5 @@ def _check_durable(spec: JobSpec) -> None:
         raise InvalidField("task", "is a step, which only a workflow can start")
     if (task.count, len(task.items)) != (1, 1):
         raise InvalidField("task", "a workflow must have a single task with one item")
-    if not spec.open or spec.client_ttl_ms or spec.max_failures:
-        raise InvalidField("open", "must be true for a workflow, and client_ttl_ms and max_failures must be 0")
+    if not spec.open or spec.max_failures:
+        raise InvalidField("open", "must be true for a workflow, and max_failures must be 0")

@@ -145,7 +145,7 @@ def _problem(problem: Problem, option: str) -> Alert:
         if similar.function or similar.schedule:
             jobs += f" of {similar.function or similar.schedule}"
         text = f"{jobs} failed: {problem.reason}"
-        command = f"job list --like {similar.signature} --project {similar.project}"
+        command = f"job list --signature {similar.signature} --project {similar.project}"
         command = command.removesuffix(f" --project {DEFAULT_PROJECT}")
     return Alert(WARNING, problem.state, text, f"tiflow {command}{option}", problem.at_ms)
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from msgspec import Struct
 
 from tiflow.spec.model import Millis
-from tiflow.views.records import EndedTasks, JobEvent, JobInfo, TaskInfo, TaskStep
+from tiflow.views.records import AttemptEvent, EndedTasks, JobEvent, JobInfo, TaskInfo
 from tiflow.views.steps import JobSteps
 from tiflow.views.usage import Usage
 
@@ -82,7 +82,7 @@ class JobHistory(Struct, frozen=True):
     """The history of a job and its tasks, from `Job.history`. Iterating over it yields its `events`."""
 
     events: tuple[JobEvent, ...]  #: events of the whole job, oldest first
-    tasks: tuple[TaskStep, ...]  #: placements, starts and ends of the job's tasks, oldest first
+    tasks: tuple[AttemptEvent, ...]  #: placements, starts and ends of the job's tasks, oldest first
     omitted: int = 0  #: about how many tasks are left out of `tasks`; ask for their histories one at a time
     attempts: tuple[Attempt, ...] = ()  #: measured attempts, ordered by start time; only if requested
     #: number of attempts that were left out because there were too many, and they could not be merged

@@ -32,7 +32,7 @@ class JobFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_un
     submitted_before_ms: _AtMs = 0
     function: Annotated[_Text, Meta(description="`app/f`, `module:f`, `module.f`, or `f` in any app or module")] = ""
     error: Annotated[_Text, Meta(description="a part of the error, in any case")] = ""
-    like: Annotated[_Text, Meta(description="only the failures that have this `signature` in the overview")] = ""
+    signature: Annotated[_Text, Meta(description="only the failures that have this `signature` in the overview")] = ""
     notifications: Annotated[bool, Meta(description="also list the deliveries to URLs, without a `type`")] = False
 
     @property
@@ -50,7 +50,7 @@ class JobFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_un
         return parse_labels(self.label, "label")
 
     def matcher(self) -> Matcher:
-        """Return a predicate for all fields except `state`, `error` and `like`. Raises InvalidArgument.
+        """Return a predicate for all fields except `state`, `error` and `signature`. Raises InvalidArgument.
 
         The predicate takes plain values, because a `JobInfo` is expensive to create.
         """

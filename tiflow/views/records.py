@@ -220,7 +220,7 @@ class JobInfo(Struct, frozen=True):
         return f"{name}({self.arguments})"
 
     @property
-    def durable(self) -> bool:
+    def is_workflow(self) -> bool:
         """Whether the job is a workflow. The task counts of a workflow do not indicate its progress."""
         return self.type == "workflow"
 
@@ -428,18 +428,17 @@ class EventPage(Struct, frozen=True):
     """A page of a job's history."""
 
     events: tuple[JobEvent, ...]
-    warning: str = ""  #: why events may be missing; "" if none are
 
 
-class TaskStep(Struct, frozen=True):
-    """An event in the history of a job's tasks, from index `start` up to but excluding `stop`.
+class AttemptEvent(Struct, frozen=True):
+    """An event of an attempt, for the tasks from index `start` up to but excluding `stop`.
 
     Identical events of adjacent tasks are merged if they occur within a second. The merged event has the revision and
     the time of the first one.
     """
 
     revision: int  #: as in `JobEvent`
-    at_ms: Millis  #: time of the step
+    at_ms: Millis  #: time of the event
     #: one of "placed", "started", "succeeded", "failed", "lost", "released", "preempted" or "canceled"
     kind: str
     start: int  #: index of the first task
@@ -453,7 +452,7 @@ class TaskStep(Struct, frozen=True):
 class JobStory(Struct, frozen=True):
     """The history of the tasks of a job."""
 
-    steps: tuple[TaskStep, ...]  #: steps, oldest first
+    events: tuple[AttemptEvent, ...]  #: oldest first
     omitted: int = 0  #: about how many tasks are left out; the history of a single task is always complete
 
 

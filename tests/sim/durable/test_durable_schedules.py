@@ -182,7 +182,6 @@ def test_the_last_step_shares_a_log_entry_with_the_end_of_its_workflow():
 
 def test_the_format_has_room_for_what_processes_send():
     assert model.INLINE_BYTES_MAX <= steps.DATA_BYTES_MAX
-    assert model.ERROR_CHARS_MAX <= steps.ERROR_CHARS_MAX
 
 
 @pytest.mark.tier(3)

@@ -29,10 +29,11 @@ from tiflow.sched.actions.repairs.retrying import WorkflowRetry
 from tiflow.sched.actions.schedules import backfills, definitions, firing
 from tiflow.sched.state.calls import CallRequest
 from tiflow.sched.state.cluster import Project, Release
-from tiflow.sched.state.options import UNLIMITED_RETRIES, FollowUp
+from tiflow.sched.state.options import FollowUp
 from tiflow.sched.state.schedules import Schedule
 from tiflow.spec.deployed.apps import Timing
 from tiflow.spec.limits import Rate
+from tiflow.spec.model import UNLIMITED_RETRIES
 from tiflow.spec.rules import check_character
 
 TIMEOUT_MS = 400

@@ -12,9 +12,9 @@ from msgspec import Struct, field
 from tests.sim.sched import catalog
 from tiflow.sched.actions import attempts, limits, results
 from tiflow.sched.state.calls import CANCELLATIONS, CallRequest, Code, Kind, Role
-from tiflow.sched.state.options import UNLIMITED_RETRIES, CallOptions
+from tiflow.sched.state.options import CallOptions
 from tiflow.spec import steps
-from tiflow.spec.model import DEVICE
+from tiflow.spec.model import DEVICE, UNLIMITED_RETRIES
 
 UNCLAIMED = "listen"  #: the `StepSpec.line` of a wait for a signal whose value the workflow never reads
 _OWN_FAILURES = (Code.RAISED, Code.CRASHED, Code.TIMED_OUT)

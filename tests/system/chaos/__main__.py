@@ -47,7 +47,7 @@ from tests.system.chaos.workloads import Load
 CONFIG = {
     "keepalive-ttl": "3s",
     "keepalive-interval": "300ms",
-    "raft": {"disk-reserve-bytes": 16 * MIB, "snapshot-entries": 500},
+    "raft": {"disk-reserve": "16MiB", "snapshot-entries": 500},
     "metadata": {"retention": "10s"},
     "archive": {"keep": "40s", "keep-failed": "40s"},
     "data": {"keep": "20s"},

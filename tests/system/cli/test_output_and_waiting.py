@@ -122,7 +122,7 @@ def test_waiting_outlasts_an_outage(run: Run, cluster: Cluster, monkeypatch: pyt
         real = getattr(owner, name)
         monkeypatch.setattr(owner, name, lambda *given, real=real, **more: (waits.append(1), real(*given, **more))[1])
     with ThreadPoolExecutor() as pool:
-        done = pool.submit(run, line.format(id), int(id != "logs"), refused_s=0.1)
+        done = pool.submit(run, line.format(id), int(id != "logs"), _refused_s=0.1)
         eventually(lambda: waits or done.done())
         cluster.kill("m1")
         try:

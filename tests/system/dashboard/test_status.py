@@ -54,7 +54,7 @@ def test_failures_are_counted_and_lead_to_their_jobs(person: Person, http: Http,
         http("GET", f"jobs/call{number}?wait=30s")
     status = cluster.cli("status").stdout
     assert re.search(
-        r"3 jobs of os:stat failed: FileNotFound.*\n +tiflow job list --like \w+ .*\n.* job call4 fail", status
+        r"3 jobs of os:stat failed: FileNotFound.*\n +tiflow job list --signature \w+ .*\n.* job call4 fail", status
     )
 
     person.opens("", "Failed os:stat FileNotFoundError*3 jobs*os:stat TypeError*1 job*math:sqrt ValueError")

@@ -18,7 +18,7 @@ from tiflow.security.tokens import parse
 NewCluster = Callable[..., Cluster]
 Disks = dict[str, Ballast]
 MASTERS = ["m1", "m2", "m3"]
-RESERVE = {"raft": {"disk-reserve-bytes": 8 * MIB}}
+RESERVE = {"raft": {"disk-reserve": "8MiB"}}
 
 
 @pytest.fixture

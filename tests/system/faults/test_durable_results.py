@@ -19,7 +19,7 @@ from tiflow.errors import NotFound
 NewCluster = Callable[..., Cluster]
 LONG_S = 60 * SLOWDOWN
 WORK = Path(single.__file__).parent
-MASTERS = {"raft": {"disk-reserve-bytes": 2 * MIB}, "data": {"lease": "2s"}}
+MASTERS = {"raft": {"disk-reserve": "2MiB"}, "data": {"lease": "2s"}}
 EXECUTORS = {"retention": {"disk-reserve": "1MiB"}}
 STEP_SIZES = [1_002, 70_001, 70_003, 70_004]
 

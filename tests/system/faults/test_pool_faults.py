@@ -87,7 +87,9 @@ def test_a_map_continues_after_all_masters_were_restarted(new_cluster: NewCluste
 CLIENT = """
 import os, sys, tiflow
 from tests.support.work import pooled
-pool = tiflow.connect(os.environ["TIFLOW_MASTER_ADDRS"]).executor(id="orphan", client_ttl_s=2)
+from tiflow.client.calls import runner
+runner.CLIENT_TTL_S = 2
+pool = tiflow.connect(os.environ["TIFLOW_MASTER_ADDRS"]).executor(id="orphan")
 futures = [pool.submit(pooled.hold, sys.argv[1], str(number), "/nonexistent") for number in range(10)]
 pool.id  # waits until the job exists
 print("submitted", flush=True)

@@ -8,12 +8,12 @@ import pytest
 
 from tests.support.cluster import Cluster
 from tests.support.submissions import Submissions, assert_no_job_was_lost
-from tests.support.volumes import MIB, PowerCut
+from tests.support.volumes import PowerCut
 from tiflow.errors import NotFound
 
 NewCluster = Callable[..., Cluster]
 MASTERS = ["m1", "m2", "m3"]
-CONFIG = {"raft": {"disk-reserve-bytes": 4 * MIB}}
+CONFIG = {"raft": {"disk-reserve": "4MiB"}}
 
 
 @pytest.fixture

@@ -196,7 +196,7 @@ def test_a_group_of_failures_lists_exactly_its_jobs_and_a_backup_has_their_count
     eventually(lambda: http("GET", "overview")["archived"] == len(errors))
 
     groups = [problem["similar"] for problem in http("GET", "overview")["problems"]]
-    listed = [[job.id for job in client.jobs(like=one["signature"], error=one["error"])] for one in groups]
+    listed = [[job.id for job in client.jobs(signature=one["signature"], error=one["error"])] for one in groups]
     assert listed == [["revision", "a"], ["d"], ["c"]]
     job = client.job("a").info()
     assert similar_to(replace(job, project="other")).signature != similar_to(job).signature == groups[0]["signature"]

@@ -163,7 +163,7 @@ def use_app(ask: Ask) -> None:
     ask(api.GetArguments("call"))
     ask(api.GetFunction("shop", "f"))
     ask(api.StartCall("shop/w", api.JsonArguments(b"[[], {}]"), "run", *token()))
-    for request in (api.UpgradeJob("run", token()[0]), api.CancelJob("run"), api.DeleteJob("run")):
+    for request in (api.UpgradeJob("run"), api.CancelJob("run"), api.DeleteJob("run")):
         ask(request)
     ask(api.DeployApp("shop", replace(version, id="b" * 12), token()[0], ask(api.GetApp("shop")).revision))
     ask(api.RollbackApp("shop", version.id, token()[0], ask(api.GetApp("shop")).revision))

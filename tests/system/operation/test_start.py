@@ -43,7 +43,7 @@ def config_file(directory: Path, text: str) -> str:
     [
         (["master"], 'adr = "127.0.0.1:1"', 2, ["adr", "addr"]),
         (["master"], "[raft]\nheartbeat = 100", 2, ["raft.heartbeat", "100"]),
-        (["master"], "[raft]\ndisk-reserve-bytes = -1", 2, ["raft.disk-reserve-bytes", "-1"]),
+        (["master"], "[raft]\ndisk-reserve = -1", 2, ["raft.disk-reserve", "-1"]),
         (["master", "--addr", "nowhere"], "", 2, ["--addr", "nowhere"]),
         (["master", "--addr", "0.0.0.0:10240"], "", 2, ["advertise-addr"]),
         (["master", "--addr", "127.0.0.1:1", "--peers", "a:1,b:1,c:1"], "", 2, ["peers", "127.0.0.1:1"]),

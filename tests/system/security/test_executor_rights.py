@@ -240,6 +240,6 @@ def test_an_executor_cannot_report_errors_of_tasks_that_run_elsewhere(callers: C
     with open_channel(callers.leader, callers.certificate(named("e8")), []) as channel:
         answers = list(SessionsStub(channel).Session((pb.ExecutorMessage(**one) for one in messages), timeout=60))
 
-    assert any(answer.HasField("events_ack") for answer in answers)
+    assert any(answer.HasField("events_ack") for first in answers for answer in (first, *first.more))
     assert "forged" not in repr(job.info())
     job.cancel()

@@ -226,7 +226,8 @@ class Rogue:
         self.send(events=pb.Events(seq=self._events, events=[event]))
 
     def _receive(self) -> None:
-        for message in rpc.SessionsStub(self.channel).Session(iter(self._outgoing.get, None)):
+        writes = rpc.SessionsStub(self.channel).Session(iter(self._outgoing.get, None))
+        for message in (one for first in writes for one in (first, *first.more)):
             for assignment in message.assignments.assignments:
                 self.placement = assignment.placement
             if message.WhichOneof("body") == "lease_grant":

@@ -72,8 +72,8 @@ def test_clients_without_a_certificate_of_the_authority_are_refused(secure: Clus
     certificates.create_authority(tmp_path, days=1)
     other = certificates.issue(tmp_path, named("ops"), [], days=1)
 
-    plain = tiflow.Client(secure.master_addrs, refused_s=0.5)
-    foreign = tiflow.Client(secure.master_addrs, refused_s=0.5, **other._asdict())
+    plain = tiflow.Client(secure.master_addrs, _refused_s=0.5)
+    foreign = tiflow.Client(secure.master_addrs, _refused_s=0.5, **other._asdict())
 
     with plain, pytest.raises(tiflow.errors.InvalidArgument, match="ca-path: is required"):
         plain.admin.executors()

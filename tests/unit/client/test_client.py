@@ -281,7 +281,7 @@ def test_a_client_waits_for_a_leader(client: Client, master: Any):
 def test_a_silent_master_does_not_hide_the_others(master: Any):
     with socket.create_server(("127.0.0.1", 0)) as silent:  # like a host that is down: it does not refuse connections
         host, port = silent.getsockname()
-        with Client(f"{host}:{port},{master.address}", refused_s=0.2) as client:
+        with Client(f"{host}:{port},{master.address}", _refused_s=0.2) as client:
             assert client.jobs() == ()
 
 
@@ -294,7 +294,7 @@ def virtual_time(monkeypatch: pytest.MonkeyPatch) -> VirtualTime:
 
 
 def test_an_error_without_any_master_contains_the_addresses_and_the_remedy(virtual_time: VirtualTime):
-    with Client("127.0.0.1:1,127.0.0.1:2", refused_s=0.2) as client, pytest.raises(Unavailable) as caught:
+    with Client("127.0.0.1:1,127.0.0.1:2", _refused_s=0.2) as client, pytest.raises(Unavailable) as caught:
         client.jobs()
 
     assert str(caught.value) == (

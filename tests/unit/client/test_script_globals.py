@@ -24,7 +24,7 @@ def helper(x=1, *, y=2):
 
 @tiflow.task(env={"A": "1"})
 def task(x: list[int] | None = None):
-    return repr((helper(), math.pi, basename("a/b"), len("ab"), task.explicit_options))
+    return repr((helper(), math.pi, basename("a/b"), len("ab"), task._explicit_options))
 """
 
 
@@ -92,7 +92,7 @@ def test_an_unchanged_function_is_pickled_and_loaded_once(monkeypatch):
         ("", "helper.__kwdefaults__['y'] = 5"),
         ("", "helper.note = 5"),
         ("helper.notes = [[]]", "helper.notes[0].append(5)"),
-        ("", "task.explicit_options['env']['A'] = '2'"),
+        ("", "task._explicit_options['env']['A'] = '2'"),
         ("FACTOR = ([],)", "FACTOR[0].append(5)"),
         ("class Config: x = 1\ndef helper(): return Config.x", "Config.x = 2"),
         ("helper = (lambda x: lambda: x)(1)", "helper.__closure__[0].cell_contents = 2"),

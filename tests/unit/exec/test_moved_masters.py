@@ -48,13 +48,13 @@ def tried_by(client: Client, boxes: Boxes) -> list[str]:
 
 
 def test_a_call_in_progress_and_all_later_clients_follow_a_move(boxes: Boxes):
-    with Client(refused_s=0) as client:
+    with Client(_refused_s=0) as client:
         assert tried_by(client, boxes) == [OLD[0], *NEW]
-    with Client(refused_s=0) as client:
+    with Client(_refused_s=0) as client:
         assert tried_by(client, boxes) == list(NEW)
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:9", OLD[0]])
 def test_a_client_of_another_cluster_or_of_one_master_keeps_its_address(boxes: Boxes, address: str):
-    with Client(address, refused_s=0) as client:
+    with Client(address, _refused_s=0) as client:
         assert tried_by(client, boxes) == [address]

@@ -32,10 +32,9 @@ async def stage() -> AsyncIterator[Stage]:
 
 
 @pytest.fixture
-def merging(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+def merging(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a message that is not urgent wait for the next message, however long that takes."""
     monkeypatch.setattr("tiflow.master.sessions.session.DELAY_S", 3_600)
-    stage.session.merges = True
 
 
 def revocations(stage: Stage) -> list[pb.Revoke]:
@@ -100,7 +99,7 @@ async def test_an_executor_never_waits_for_two_acknowledgements(stage: Stage):
 
     stage.send(2, stage.event(1, "started"))
 
-    await stage.until(lambda: [two.events_ack.seq for two in stage.received[-1].more] == [2])
+    await stage.until(lambda: [one.events_ack.seq for one in stage.received[-2:]] == [1, 2])
 
 
 @pytest.mark.usefixtures("merging")
@@ -111,7 +110,7 @@ async def test_the_last_acknowledgement_waits_for_another_message_unless_the_exe
     stage.sent.put_nowait(pb.ExecutorMessage(draining=pb.Draining()))
 
     await stage.until(lambda: not stage.session.outbox)
-    assert 7 in [one.events_ack.seq for first in stage.received for one in (first, *first.more)]
+    assert 7 in [one.events_ack.seq for one in stage.received]
 
 
 async def test_a_new_session_receives_what_it_has_missed_and_assignments_come_before_revocations(stage: Stage):

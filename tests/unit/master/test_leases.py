@@ -28,7 +28,7 @@ def test_an_older_incarnation_renews_nothing():
     leases.grant("e1", 8, now_s=0.0)
 
     assert not leases.grant("e1", 7, now_s=1.0)
-    assert leases.next_s() == leases.duration_s
+    assert leases.next_s() == leases.duration_s_max
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.floats(0, 100), st.booleans()), max_size=40))
@@ -40,7 +40,7 @@ def test_no_lease_expires_early_and_no_expired_lease_is_renewed(steps: list[tupl
         uid = f"e{executor}"
         if ask:
             for lost, _ in leases.expired(now_s):
-                assert now_s >= granted[lost] + leases.duration_s
+                assert now_s >= granted[lost] + leases.duration_s_max
                 expired.add(lost)
         elif leases.grant(uid, 1, now_s):
             assert uid not in expired

@@ -12,11 +12,12 @@ from tiflow.views.usage import ATTEMPTS_MAX
 async def written(session: Session) -> list[pb.LeaderMessage]:
     messages = asyncio.Queue[pb.LeaderMessage]()
     await session.write_to(messages.put)
-    return [messages.get_nowait() for _ in range(messages.qsize())]
+    writes = [messages.get_nowait() for _ in range(messages.qsize())]
+    return [message for first in writes for message in (first, *first.more)]
 
 
 def test_a_difference_counts_if_it_occurs_twice_in_a_row():
-    session = Session("u1", 1, term=1)
+    session = Session("u1", 1)
 
     assert session.matches(placed=[1, 2, 3], held=[2, 3, 4])  # 1 has not arrived yet, 4 has just ended
     assert session.matches(placed=[1, 2, 3, 5], held=[1, 2, 3])
@@ -26,7 +27,7 @@ def test_a_difference_counts_if_it_occurs_twice_in_a_row():
 
 
 async def test_queued_messages_and_the_last_one_are_written_in_order():
-    session = Session("u1", 1, term=1)
+    session = Session("u1", 1)
     session.send(pb.LeaderMessage(events_ack=pb.EventsAck(seq=1)))
     session.send(pb.LeaderMessage(events_ack=pb.EventsAck(seq=2)))
     session.close(pb.LeaderMessage(expired=pb.Expired()))
@@ -37,8 +38,17 @@ async def test_queued_messages_and_the_last_one_are_written_in_order():
     assert kinds == ["events_ack", "events_ack", "expired"]
 
 
+async def test_the_replies_to_a_final_report_are_not_merged():
+    session = Session("u1", 1)
+    session.final_report = True
+    session.queue(pb.LeaderMessage(events_ack=pb.EventsAck(seq=1)))
+    session.close(pb.LeaderMessage(expired=pb.Expired()))
+
+    assert [len(message.more) for message in await written(session)] == [0, 0]
+
+
 async def test_an_executor_that_does_not_read_loses_its_session():
-    session = Session("u1", 1, term=1)
+    session = Session("u1", 1)
     for seq in range(OUTBOX_MAX):
         session.send(pb.LeaderMessage(events_ack=pb.EventsAck(seq=seq)))
 
@@ -49,8 +59,7 @@ async def test_an_executor_that_does_not_read_loses_its_session():
 
 
 async def test_a_message_that_is_not_urgent_is_written_with_the_next_one_or_later_alone():
-    session = Session("u1", 1, term=1)
-    session.merges = True
+    session = Session("u1", 1)
     messages = asyncio.Queue[pb.LeaderMessage]()
     writer = asyncio.create_task(session.write_to(messages.put))
     session.send(pb.LeaderMessage(events_ack=pb.EventsAck(seq=1)), urgent=False)

@@ -1,4 +1,3 @@
-import zlib
 from random import Random
 
 import msgspec
@@ -96,18 +95,15 @@ def test_every_flipped_bit_is_detected(tmp_path):
             read_identity(tmp_path)
 
 
-@pytest.mark.parametrize("checksum", ["", ',"checksum":"CRC"'])
-async def test_the_directory_of_a_development_version_is_refused_and_left_unchanged(make_cluster, checksum):
+async def test_the_directory_of_an_incompatible_version_is_refused_and_left_unchanged(make_cluster, monkeypatch):
     cluster = make_cluster(names=["m1"])
     await cluster.start()
     await cluster.stop()
     directory = cluster.directory / "m1"
-    fields = '"cluster_id":"c0","may_vote":true,"members":["m1"],"name":"m1","origin":"","term_floor":0'
-    crc = zlib.crc32(f"{{{fields}}}".encode())
-    (directory / "identity.json").write_text("{" + fields + checksum.replace("CRC", f"{crc:08x}") + "}")
+    monkeypatch.setattr("tiflow.raft.storage.identity.MAGIC", "another")
     before = {path: path.read_bytes() for path in directory.iterdir()}
 
-    with pytest.raises(FailedPrecondition, match=r"m1: was written by a development version.*empty data directories"):
+    with pytest.raises(FailedPrecondition, match=r"identity\.json: was written by an incompatible version"):
         await cluster.start()
 
     assert {path: path.read_bytes() for path in directory.iterdir()} == before

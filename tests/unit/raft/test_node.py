@@ -124,13 +124,13 @@ async def test_role_callbacks_report_the_leader_when_its_state_is_complete(clust
 async def test_a_callback_that_raises_does_not_affect_others(cluster):
     leader = await cluster.leader()
     called = []
-    leader.on_applied(lambda: 1 / 0)
-    leader.on_applied(lambda: called.append(leader.status().applied_index))
+    leader.on_role(lambda *_: 1 / 0)
+    leader.on_role(lambda role, _term: called.append(role))
 
-    await propose(leader, "a")
+    await leader.transfer(next(name for name in cluster.roles if name != cluster.name_of(leader)))
 
-    assert called
-    assert leader.is_leader
+    await until(lambda: "follower" in called)
+    await propose(await cluster.leader(), "a")
 
 
 # --- reads

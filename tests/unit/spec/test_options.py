@@ -51,8 +51,8 @@ def test_a_backoff_needs_retries_but_a_task_can_turn_them_off(name):
     with eager(), pytest.raises(InvalidArgument, match=f"{name}: has no effect without retries"):
         tiflow.task(abs, **{name: 1}).start(1)
     retried = tiflow.task(abs, retries=2, **{name: 1})
-    assert retried.options(retries=0).explicit_options == {"retries": 0, name: 1}
-    assert retried.options(retries=None).explicit_options == {}
+    assert retried.options(retries=0)._explicit_options == {"retries": 0, name: 1}
+    assert retried.options(retries=None)._explicit_options == {}
     assert with_options(parse_job({"argv": ["a"], "retries": 1}, "job", None), {name: 1})
 
 

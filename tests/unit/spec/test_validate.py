@@ -103,7 +103,6 @@ def jobs(draw: st.DrawFn) -> JobSpec:
         labels=dict(sorted(draw(st.dictionaries(ids, texts, max_size=2)).items())),
         max_failures=draw(st.integers(0, 10_000_000)),
         open=draw(st.booleans()),
-        client_ttl_ms=draw(st.integers(0, 86_400_000)),
         job_timeout_ms=draw(st.integers(0, 86_400_000)),
         queue_timeout_ms=draw(st.integers(0, 86_400_000)),
     )

@@ -30,7 +30,7 @@ def status() -> int:
              an ex-leader has lost its majority and is about to step down
     LEADER   the leader that a master follows, or none if that leader is gone
     LAG      how many entries a follower is behind the leader
-    DISK     free space; below raft.disk-reserve-bytes a leader accepts no new work
+    DISK     free space; below raft.disk-reserve a leader accepts no new work
     CONTACT  time since the last response to the leader
 
     \b

@@ -65,7 +65,7 @@ def _new_client(timeout_s: float | None) -> "Client":
         options.master_addrs or None,
         context=options.context or None,
         timeout=timeout_s or default_s,
-        refused_s=REFUSED_S,
+        _refused_s=REFUSED_S,
         token=token,
         ca_path=options.ca_path,
         cert_path=options.cert_path,

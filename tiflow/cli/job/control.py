@@ -136,7 +136,7 @@ def retry(tasks: tuple[int, ...], same_version: bool, from_step: str | None, wai
     retry_job = partial(Job.retry, tasks=tasks, same_version=same_version, from_step=from_step)
 
     def check(job: JobInfo) -> None:
-        if job.durable:
+        if job.is_workflow:
             info = retry_job(connect().job(job.id, uid=job.uid), dry_run=True, progress=not given().quiet)
             _note_repair(info, "would continue", with_plan=True)
 
@@ -223,7 +223,7 @@ def upgrade(**options: Any) -> int:
     verb = "would upgrade" if dry_run else "upgraded"
 
     def is_run_of_app(job: JobInfo) -> bool:
-        return job.durable and bool(job.version) and not connect().job(job.id, uid=job.uid).info().parent
+        return job.is_workflow and bool(job.version) and not connect().job(job.id, uid=job.uid).info().parent
 
     def outcome(job: JobInfo) -> str:
         assert job.repair is not None

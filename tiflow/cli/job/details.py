@@ -126,10 +126,10 @@ def _show_job(info: JobDetails) -> None:
     _show_published(info)
     _show_checkpoints(info)
     _show_conditions(info)
-    if info.failed and not info.durable:
+    if info.failed and not info.is_workflow:
         echo()
     if info.traceback:
-        echo(f"\n{info.traceback.rstrip()}" if info.durable else info.traceback.rstrip())
+        echo(f"\n{info.traceback.rstrip()}" if info.is_workflow else info.traceback.rstrip())
     print_errors(info, err=False)
 
 
@@ -152,7 +152,7 @@ def print_errors(info: JobDetails, *, err: bool) -> None:
     if info.failed_input:  # the job has no output
         echo(input_verdict(info), err=err)
         return
-    if info.durable:  # the job's own error is more useful, because a failed step may be harmless
+    if info.is_workflow:  # the job's own error is more useful, because a failed step may be harmless
         if info.state == "failed":
             note(f"to see the output: tiflow job logs {info.id}")
             if info.version:
@@ -211,7 +211,7 @@ def _show_checkpoints(info: JobInfo) -> None:
     shown = info.checkpoints if is_wide() else info.checkpoints[:SHOWN_CHECKPOINTS]
     echo()
     print_table(
-        ("STEP" if info.durable else "TASK", "ATTEMPT", "SAVED", "CHECKPOINT"),
+        ("STEP" if info.is_workflow else "TASK", "ATTEMPT", "SAVED", "CHECKPOINT"),
         [(one.task, one.attempt, when(one.at_ms), long_cell(one.text)) for one in shown],
     )
     if len(shown) < len(info.checkpoints) or len(shown) == CHECKPOINTS_SHOWN_MAX:

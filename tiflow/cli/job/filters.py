@@ -53,7 +53,7 @@ _OPTIONS = (
     ),
     click.option("--search", metavar="TEXT", callback=_not_empty, help="Only jobs whose id contains this text."),
     click.option("--error", metavar="TEXT", callback=_not_empty, help="Only jobs whose error contains this text."),
-    click.option("--like", metavar="SIGNATURE", callback=_not_empty, help="Only these failures of `tiflow status`."),
+    click.option("--signature", metavar="TEXT", callback=_not_empty, help="Only these failures of `tiflow status`."),
     click.option(
         "--since",
         metavar="TIME",
@@ -91,7 +91,7 @@ def list_arguments(filters: dict[str, Any]) -> dict[str, Any]:
         "schedule": filters["schedule"] or "",
         "search": filters["search"] or "",
         "error": filters["error"] or "",
-        "like": filters["like"] or "",
+        "signature": filters["signature"] or "",
         "submitted_after_ms": _time_ms(filters["since"], "--since"),
         "submitted_before_ms": _time_ms(filters["until"], "--until"),
     }

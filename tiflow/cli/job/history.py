@@ -67,7 +67,7 @@ def history(job_id: str, task: int | None, chart: bool, from_s: float | None, to
     if print_data(found, [job.id]):
         pass
     elif chart and is_live():
-        steps = job.info(details=True).steps if info.durable else None
+        steps = job.info(details=True).steps if info.is_workflow else None
         _draw(found.attempts, _step_names(steps), info.submitted_at_ms, from_ms, to_ms or now_ms, now_ms)
     elif chart or task is not None:
         _show_attempts(found.attempts)

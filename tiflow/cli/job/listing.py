@@ -114,7 +114,7 @@ def print_jobs(jobs: Sequence[JobInfo], *, with_project: bool = False) -> None:
 def _progress(job: JobInfo) -> str:
     if job.progress is not None:
         return short_progress(job.progress)
-    if job.durable or not job.total:  # steps come and go, so their number is not meaningful
+    if job.is_workflow or not job.total:  # steps come and go, so their number is not meaningful
         return "   -"
     return f"{percent(job):>4} {job.succeeded}/{job.total}"
 

@@ -110,7 +110,7 @@ def logs(
         printer.print_task(task, _previous(job, task) if previous else attempt or found.attempt, follow)
         return 0
     several = None
-    if info.durable and task is None and not (failed or attempt or previous):
+    if info.is_workflow and task is None and not (failed or attempt or previous):
         return printer.print_attempts(info, follow)
     if task is None and not (failed or every):
         several = _first_failed(job, info)

@@ -263,7 +263,7 @@ def _show_results(job: Job[Any], info: JobDetails) -> bool:
 
     if info.spec is None:
         return True
-    if info.durable or (info.version and not info.is_map):
+    if info.is_workflow or (info.version and not info.is_map):
         (result,) = job.results(details=True, pickles=False)
         if result.ok:
             echo(json_line(result.value).decode().rstrip("\n"))

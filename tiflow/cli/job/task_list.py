@@ -108,7 +108,7 @@ def tasks(job_id: str, state: tuple[str, ...], executor: str, start: int, limit:
     if len(rows) < limit:
         return
     last = rows[-1]
-    if info.durable or (limit < info.total and last.index + 1 < info.total):
+    if info.is_workflow or (limit < info.total and last.index + 1 < info.total):
         note(f"for more tasks: --start {last.index + 1}")
 
 
@@ -116,19 +116,19 @@ def each_task(
     job: Job[Any], info: JobInfo, states: Collection[str], start: int = 0, page: int = PAGE
 ) -> Iterator[TaskInfo]:
     """Yield the tasks in these states. Without `states`, yield all tasks."""
-    stop = STEPS_STOP if info.durable else info.total
+    stop = STEPS_STOP if info.is_workflow else info.total
     return _pages(job, info, states, range(start, stop), page)
 
 
 def each_placed_task(job: Job[Any], info: JobInfo, states: Collection[str], start: int = 0) -> Iterator[TaskInfo]:
     """Like `each_task`, but skip the tasks that were never placed, of which there may be millions."""
-    stop = STEPS_STOP if info.durable else placed_count(job)
+    stop = STEPS_STOP if info.is_workflow else placed_count(job)
     return _pages(job, info, states, range(start, stop), PAGE)
 
 
 def _pages(job: Job[Any], info: JobInfo, states: Collection[str], indexes: range, page: int) -> Iterator[TaskInfo]:
     counts = [getattr(info.tasks, "running" if state == "placed" else state) for state in states]
-    if states and not any(counts) and not info.durable:  # the steps of a workflow are not counted
+    if states and not any(counts) and not info.is_workflow:  # the steps of a workflow are not counted
         return
     index = indexes.start
     while index < indexes.stop:

@@ -22,7 +22,7 @@ def input_verdict(info: JobInfo) -> str:
 def verdict(info: JobInfo) -> str:
     """Return one sentence about how a job has ended."""
     outcome = f"job {info.id} {_OUTCOMES.get(info.state, f'is {info.state}')}"
-    if info.durable or info.total == 1:  # steps come and go, so their number is not meaningful
+    if info.is_workflow or info.total == 1:  # steps come and go, so their number is not meaningful
         outcome += f" after {took(info)}"
         if info.state == "failed" and info.error:
             outcome += f": {info.error.strip()}"

@@ -2,9 +2,8 @@
 
 import hashlib
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from fnmatch import fnmatchcase
-from itertools import chain
 
 from msgspec import json
 from msgspec.structs import replace
@@ -57,9 +56,7 @@ def _has_src(sources: Sequence[SentFile]) -> bool:
     return "src" in names and "src/__init__.py" not in names
 
 
-def ship_code(
-    settings: AppSettings, sources: Sequence[SentFile], modules: Mapping[str, list[str]], upload: Upload
-) -> AppVersion:
+def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload) -> AppVersion:
     """Add the files of an app to an upload. Return its version, still without functions. Raises TiflowError."""
     options = {key: value for key, value in settings.options.items() if key != "inputs"}
     env = {**options.get("env", {}), APP_VARIABLE: settings.name}
@@ -78,8 +75,7 @@ def ship_code(
     )
     task = replace(task, attachments=(*task.attachments, *packer.attachments))
     content = json.encode([settings.modules, task], order="deterministic")
-    imported = tuple(sorted(set(chain(*modules.values()))))
-    return AppVersion(hashlib.sha256(content).hexdigest()[:VERSION_ID_CHARS], task, modules=imported)
+    return AppVersion(hashlib.sha256(content).hexdigest()[:VERSION_ID_CHARS], task)
 
 
 def with_findings(version: AppVersion, found: Description) -> AppVersion:

@@ -73,7 +73,7 @@ class Apps:
         sources = files.list_files(app, project)
         with client._new_upload(project) as upload:
             modules = code.find_modules(app, sources)
-            version = code.ship_code(app, sources, modules, upload)
+            version = code.ship_code(app, sources, upload)
             upload.flush()  # even if the version is current, because its files may have been lost with their machines
             if known is not None and known.version == version.id:
                 return Deployment(known.name, version.id, version.id)

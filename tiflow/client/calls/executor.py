@@ -11,9 +11,8 @@ from itertools import islice
 from types import TracebackType
 from typing import Any, TypeVar
 
-from tiflow.base.paths import absolute
 from tiflow.client.calls.future import CallFuture
-from tiflow.client.calls.queue import CLIENT_TTL_S, SubmitQueue
+from tiflow.client.calls.queue import SubmitQueue
 from tiflow.client.calls.runner import ClusterRunner
 from tiflow.client.display import notebook
 from tiflow.client.submission import check_imported, usable_slots
@@ -23,7 +22,6 @@ from tiflow.python.future import Future, seconds_of
 from tiflow.python.raised import InitializerFailed
 from tiflow.python.runner import Arguments, Function, callable_of, layers, name_of, options_of, refuse_in_workflow
 from tiflow.python.workflows import is_workflow
-from tiflow.spec.model import CLIENT_TTL_MS_MAX
 from tiflow.spec.options import EXECUTOR, check_options
 from tiflow.spec.parse import parse_selector
 
@@ -46,9 +44,6 @@ class ClusterExecutor(standard.Executor):
         max_workers: int | None = None,
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
-        *,
-        path: Any = None,
-        client_ttl_s: float = CLIENT_TTL_S,
         **options: Any,
     ) -> None:
         check_imported()
@@ -56,21 +51,12 @@ class ClusterExecutor(standard.Executor):
         self._split_options = runner.split(self._options)
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
-        if not 1 <= client_ttl_s <= CLIENT_TTL_MS_MAX / 1_000:
-            raise InvalidArgument(
-                f"client_ttl_s = {client_ttl_s:g}: must be between 1 and {CLIENT_TTL_MS_MAX // 1_000}"
-            )
-        self._queue = runner.new_queue(client_ttl_s)
+        self._queue = runner.new_queue()
         weakref.finalize(self, _close, self._queue).atexit = False
-        templates = self._queue.templates
-        if isinstance(path, str | os.PathLike):
-            path = [path]
-        if path is not None:
-            templates.path = tuple(map(absolute, path))
         if initializer is not None:
             if not callable(initializer):
                 raise TypeError("initializer must be a callable")
-            templates.initializer = initializer, initargs
+            self._queue.templates.initializer = initializer, initargs
         self._queue.max_workers = max_workers
         self._queue.is_of_executor = True
 
@@ -144,7 +130,7 @@ class ClusterExecutor(standard.Executor):
         if own:
             task = next(layer for layer in layers(named) if issubclass(type(layer), Function))
             options = self._runner.split(
-                self._options | check_options(own, EXECUTOR), own.keys() & task.caller_options
+                self._options | check_options(own, EXECUTOR), own.keys() & task._caller_options
             )
         prepared = self._runner.prepare(self._queue, named, function, options)
         futures = self._runner.send(prepared, arguments, is_wanted=is_wanted)
@@ -167,7 +153,7 @@ class ClusterExecutor(standard.Executor):
             self._queue.join()
             self._queue.fetch_left()
 
-    def abort(self) -> None:
+    def _abort(self) -> None:
         """Shut down, and stop all calls, including running ones."""
         self.shutdown(wait=False)
         self._queue.abort()
@@ -177,7 +163,7 @@ class ClusterExecutor(standard.Executor):
     ) -> None:
         """Shut down. After Ctrl-C, or if the surrounding asyncio task is canceled, also stop all calls."""
         if isinstance(error, KeyboardInterrupt | asyncio.CancelledError):
-            self.abort()
+            self._abort()
         else:
             self.shutdown()
 

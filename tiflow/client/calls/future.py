@@ -214,7 +214,7 @@ class CallFuture(InputFuture):
         """Fetch the result if it was left in the cluster. Raises TiflowError, and the errors of unpickling."""
         left = self.outcome
         if isinstance(left, Ref):
-            encoded = left.read_outcome()
+            encoded = left._read_outcome()
             with self._condition:
                 if self.outcome is left:  # otherwise another thread was faster
                     self._result = self._decode(encoded)

@@ -13,13 +13,13 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from contextlib import suppress
 from operator import itemgetter
+from typing import Any
 
 from tiflow.base.threads import OwnThread
 from tiflow.client.display.progress_bar import hidden
 from tiflow.errors import TiflowError, escape
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.to_executors import ExecutorChannels
-from tiflow.rpc.to_masters import StopEvent
 from tiflow.spec.packages import BUILDING
 
 EXECUTORS_MAX = 64  #: maximum number of executors whose output is printed; other output is only in the logs
@@ -28,6 +28,23 @@ NAMES_MAX = 10_000  #: of a job, the newest changes of the function that are rem
 PREPARATIONS_MAX = 10  #: maximum number of lines about what executors are preparing
 RETRY_S_MIN, RETRY_S_MAX = 0.5, 10.0  #: each attempt to reach a gone executor is work for the masters
 LAST_S_MAX = 3.0  #: time limit for reading the remaining output after all calls have ended
+
+
+class StopEvent(threading.Event):
+    """An event that lets another thread stop a reader. Setting it also cancels the reader's stream."""
+
+    _call: Any = None
+
+    def attach(self, call: Any) -> None:
+        """Cancel this call, too, when the event is set."""
+        self._call = call
+        if self.is_set():
+            call.cancel()
+
+    def set(self) -> None:
+        super().set()
+        if self._call is not None:
+            self._call.cancel()
 
 
 class ShownOutput:

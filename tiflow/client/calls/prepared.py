@@ -82,7 +82,7 @@ class Surroundings:
 
     def __init__(self, function: Function) -> None:
         self._path = program.import_path()
-        self._given = _copied(function.explicit_options)
+        self._given = _copied(function._explicit_options)
         self._observed = self._observe(function)
 
     def _observe(self, function: Function) -> tuple[Any, ...]:
@@ -90,7 +90,7 @@ class Surroundings:
         return id(find_by_name(function)), program.current(self._path), imports, sys.argv[:2]
 
     def are_unchanged(self, function: Function) -> bool:
-        if function.explicit_options != self._given or "inputs" in self._given:  # files may have changed
+        if function._explicit_options != self._given or "inputs" in self._given:  # files may have changed
             return False
         return self._observe(function) == self._observed
 

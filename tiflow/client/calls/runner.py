@@ -44,14 +44,14 @@ class ClusterRunner:
         self.lock = threading.RLock()  #: reentrant, because the garbage collector closes executors
         self.unread = Unread()
         self._queues: list[SubmitQueue] = []  #: kept until they have ended and their results have been fetched
-        self.queue = self.new_queue(CLIENT_TTL_S)  #: the queue for `submit` and `map`
+        self.queue = self.new_queue()  #: the queue for `submit` and `map`
         self._inputs = Inputs()
         self._deployed = by_name.DeployedFunctions(client)
         self._refusal = ""
         self._is_closing = False
 
-    def new_queue(self, client_ttl_s: float) -> SubmitQueue:
-        queue = SubmitQueue(self.client, self.lock, self.unread, client_ttl_s)
+    def new_queue(self) -> SubmitQueue:
+        queue = SubmitQueue(self.client, self.lock, self.unread, CLIENT_TTL_S)
         with self.lock:
             self._queues = [*(one for one in self._queues if one.left or not one.has_ended()), queue]
         return queue
@@ -67,7 +67,7 @@ class ClusterRunner:
         return self.send(reusable.prepared, calls)
 
     def _prepare_task(self, function: Function) -> Prepared:
-        function.check_outermost()
+        function._check_outermost()
         refuse_submit_in_app(function)
         return self.prepare(self.queue, function, callable_of(function), self._options_of(function))
 
@@ -92,7 +92,7 @@ class ClusterRunner:
         return [call.future for call in ready]
 
     def _options_of(self, task: Function) -> SplitOptions:
-        options = self.split(checked_options(options_for(task, SUBMIT), SUBMIT), task.caller_options)
+        options = self.split(checked_options(options_for(task, SUBMIT), SUBMIT), task._caller_options)
         options.of_job["labels"] = {"function": task.__name__[:LABEL_CHARS_MAX], **options.of_job.get("labels", {})}
         return options
 
@@ -236,7 +236,7 @@ class ClusterRunner:
             queue.detach(FailedPrecondition(self._refusal))
 
     def start(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        if not function.explicit_options.keys().isdisjoint(FOLLOW_UPS) and self._must_send_follow_ups(function):
+        if not function._explicit_options.keys().isdisjoint(FOLLOW_UPS) and self._must_send_follow_ups(function):
             with workflow_submission.sending_follow_ups(self.client, function) as complete:
                 return self.start(complete, args, kwargs)
         if function.is_command:
@@ -249,7 +249,7 @@ class ClusterRunner:
         if function.is_workflow:
             return workflow_submission.submit(self.client, function, args, kwargs)
         options = options_for(function, START)
-        return starting.start_call(self.client, function.target, args, kwargs, options, function.caller_options)
+        return starting.start_call(self.client, function._target, args, kwargs, options, function._caller_options)
 
     def start_map(self, function: Function, iterables: Sequence[Iterable[Any]], kwargs: dict[str, Any]) -> Any:
         if self._must_send_follow_ups(function):
@@ -262,8 +262,8 @@ class ClusterRunner:
             return named.start_map(*iterables, **kwargs)
         if middleware.installed:
             function = middleware.prepared(function, "start_map")
-        options, of_caller = options_for(function, START), function.caller_options
-        return starting.start_map(self.client, function.target, iterables, kwargs, options, of_caller=of_caller)
+        options, of_caller = options_for(function, START), function._caller_options
+        return starting.start_map(self.client, function._target, iterables, kwargs, options, of_caller=of_caller)
 
     def _must_send_follow_ups(self, function: Function) -> bool:
         """Whether functions of this program follow a job. Those of a deployed function are deployed with it."""

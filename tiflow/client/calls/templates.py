@@ -54,7 +54,6 @@ class Templates:
     """The recently used templates of a connection or an executor. Threads may make the same template twice."""
 
     blobs: ClientBlobs
-    path: tuple[str, ...] | None = None  #: import path of the workers; None: the path of this process
     initializer: Any = None  #: the executor's initializer for worker processes, with its arguments
     _shipped: dict[object, ClientTemplate] = field(default_factory=dict)  #: these have only the options in `_SHIPPED`
     _complete: dict[object, ClientTemplate] = field(default_factory=dict)
@@ -65,9 +64,8 @@ class Templates:
         if owner is not None and project == os.environ.get("TIFLOW_PROJECT"):
             return self._of_app(owner, name, project, options)
         files = {key: options[key] for key in _SHIPPED if key in options}
-        own_path = program.import_path()
-        current = program.current(own_path)
-        path = own_path if self.path is None else self.path
+        path = program.import_path()
+        current = program.current(path)
         modules = b"" if files.get("working_dir") else program.packed_modules(path)
         versions_of_files = repr((files, _versions_of(files.get("inputs", ())))) if files else ""
         files_key = project, current_directory(), path, current.id, modules, versions_of_files

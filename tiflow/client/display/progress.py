@@ -26,7 +26,7 @@ def follow(updates: Iterable[JobInfo]) -> JobInfo:
             pause_s = min(LINE_EVERY_S_MAX, max(LINE_EVERY_S, (now_s - began_s) / 10))
             is_due = now_s - due_from_s >= pause_s
             # Most reasons for waiting last only a moment, so they are shown only when a line is due.
-            is_idle = is_due and (info.durable or not info.running)
+            is_idle = is_due and (info.is_workflow or not info.running)
             seen_s = {message: at_s for message, at_s in seen_s.items() if now_s - at_s < FORGET_S + pause_s}
             for message in _messages(info, is_idle):
                 if message not in seen_s:
@@ -42,7 +42,7 @@ def follow(updates: Iterable[JobInfo]) -> JobInfo:
 
 def counts(info: JobInfo) -> str:
     """Format the tasks by state, for example `120 succeeded, 3 failed, 8 running`. Zeros are left out."""
-    if info.durable:  # the function of a workflow is a task, even while it sleeps
+    if info.is_workflow:  # the function of a workflow is a task, even while it sleeps
         return f"{info.running} running" if info.running else "no step is running"
     named = {
         "succeeded": info.succeeded,
@@ -57,7 +57,7 @@ def counts(info: JobInfo) -> str:
 
 def how_far(info: JobInfo) -> str:
     """Return a note on the job's progress, for the end of a timeout message."""
-    if info.durable:
+    if info.is_workflow:
         return f" ({info.waiting[0]})" if info.waiting else ""
     return f" ({_ended(info)} of {info.total} tasks have ended)"
 
@@ -69,7 +69,7 @@ def _measure(info: JobInfo) -> tuple[float, float | None, str]:
         return info.progress.done, info.progress.total, text
     if info.explanations and not info.running:
         text += f"; waits for {info.explanations[0].waits_for}"
-    if info.durable:
+    if info.is_workflow:
         return 0, None, text
     return _ended(info), info.total, text
 

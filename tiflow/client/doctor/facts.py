@@ -19,6 +19,7 @@ from tiflow.views.records import MasterInfo
 
 CONTACT_S = 3.0  #: time limit for a master's own status
 ANSWER_S = 5.0  #: time limit for requests that a master forwards
+AT_ONCE_S = 60.0  #: time limit for all calls of `at_once`
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -82,7 +83,7 @@ def ask(
         return error
 
 
-def at_once(calls: Mapping[K, Callable[[], T]], timeout_s: float = 60.0) -> dict[K, T]:
+def at_once(calls: Mapping[K, Callable[[], T]]) -> dict[K, T]:
     """Return the values of the calls that finish in time. A thread that hangs, as in a DNS lookup, is abandoned."""
     values: dict[K, T] = {}
     bugs: list[Exception] = []
@@ -94,7 +95,7 @@ def at_once(calls: Mapping[K, Callable[[], T]], timeout_s: float = 60.0) -> dict
             bugs.append(bug)
 
     threads = [threading.Thread(target=run, args=(key,), daemon=True) for key in calls]
-    until_s = time.monotonic() + timeout_s
+    until_s = time.monotonic() + AT_ONCE_S
     for thread in threads:
         thread.start()
     for thread in threads:

@@ -62,7 +62,7 @@ class Ref(packing.Reference, Summarized, Generic[T]):
         value: T = calls.unpack(self._package, partial(self._upload.blobs.read, self._upload.project))
         return value
 
-    def read_outcome(self) -> bytes:
+    def _read_outcome(self) -> bytes:
         """Fetch the encoded outcome of a call. Only for handles that `of_outcome` created."""
         return packing.content(self._package, partial(self._upload.blobs.read, self._upload.project))
 
@@ -174,7 +174,7 @@ class Packed:
         if isinstance(outcome, Ref) and _is_same_place(outcome._upload, self.upload):
             return outcome
         if isinstance(outcome, Ref):
-            outcome = outcome.read_outcome()
+            outcome = outcome._read_outcome()
         if isinstance(outcome, bytes | bytearray):
             return of_outcome(outcome, self.upload)
         return self._put(source.result())

@@ -90,7 +90,7 @@ class _Description:
 
 
 def submit(client: Connection, job: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Job[Any]:
-    upload = starting.upload_for(client, job.explicit_options)
+    upload = starting.upload_for(client, job._explicit_options)
     item, input_jobs = arguments_of(job, args, kwargs, upload)
     known: _Description | None = job._reusable
     if known is None or not known.is_current(job):
@@ -100,7 +100,7 @@ def submit(client: Connection, job: Function, args: tuple[Any, ...], kwargs: Map
     preview = texts.arguments_text(job, args, kwargs) if given.get("show_values", True) else ""
     work, attachments = replace(known.work, input_jobs=input_jobs), known.attachments + item.attachments(0)
     call = _WorkflowJob(work, items_encode([item]), attachments, given, {}, preview, item, upload)
-    has_cron = "cron" in job.explicit_options
+    has_cron = "cron" in job._explicit_options
     if not attachments:
         return starting.start_single(client, call, upload, keys, has_cron=has_cron)
     with upload:
@@ -180,7 +180,7 @@ def _version_of(modules: bytes, functions: tuple[bytes, ...], files: str = "") -
 def sending_follow_ups(client: Connection, function: Function) -> Iterator[Function]:
     """Yield a copy of a function that has jobs in place of the functions that follow it. The cluster keeps the data
     of these jobs until the block ends."""
-    with starting.upload_for(client, function.explicit_options) as upload:
+    with starting.upload_for(client, function._explicit_options) as upload:
         specs = {key: _follow_up_of(upload, other) for key, other in workflows.follow_ups_of(function).items()}
         upload.flush()
         yield function.options(**specs)  # type: ignore[attr-defined]
@@ -190,7 +190,7 @@ def _follow_up_of(upload: Upload, job: Function) -> JobSpec:
     if not job.is_workflow:
         given = workflows.with_jobs(job, partial(_follow_up_of, upload))
         work, items, attachments = submission.python_work(
-            job.target, [submission.ArgumentsItem((), {})], None, upload
+            job._target, [submission.ArgumentsItem((), {})], None, upload
         )
         return in_project(starting.PythonJob(work, items, attachments, given, {}).spec(), upload.project, "")
     described = _Description(job, upload)

@@ -278,7 +278,6 @@ class LeaderSession:
             held=self._agent.held(),
             cluster_id=self._cluster_id,
             draining=self._agent.draining,
-            reads_more=True,
             key=self._gate.key,
             unreachable=[address for address, at in self._unreachable.items() if now() - at < UNREACHABLE_S],
         )

@@ -24,7 +24,7 @@ from tiflow.python.running import WorkflowAttempt, WorkflowHost, importing, run
 from tiflow.spec.data.packs import Pack
 from tiflow.spec.deployed.apps import DESCRIBE_APP, MIDDLEWARE_VARIABLE
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
-from tiflow.spec.model import Blob, Python, TaskSpec
+from tiflow.spec.model import WEBHOOK, Blob, Python, TaskSpec
 
 if TYPE_CHECKING:
     from tiflow.exec.worker.calls import Arguments, Calls
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 CODES_MAX = 8  #: versions of `Python.code` that stay unpacked; each workflow of a program has its own
 DURABLE = "tiflow.replay.entry:run_task"
 LOAD_EVENT = "tiflow.replay.events:arguments_for_task"
+_BUILT_IN = {WEBHOOK: "tiflow.exec.worker.webhook:post"}  #: where the functions with a stored name are
 PAUSED = (
     "tiflow: the asyncio tasks that setup has started run only during async calls, and pause during this call; "
     "if this call needs them, make its function async, or do their work in a thread\n"
@@ -301,7 +302,7 @@ class Functions:
 
     def _find(self, name: str) -> Callable[[Any], Any]:
         """Import the function `module:qualified.name`. Raises CannotRun if there is none."""
-        module_name, colon, qualified = name.partition(":")
+        module_name, colon, qualified = _BUILT_IN.get(name, name).partition(":")
         if not (module_name and colon and qualified):
             raise CannotRun(f"function {name!r}: must be MODULE:FUNCTION")
         try:

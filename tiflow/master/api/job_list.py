@@ -80,7 +80,7 @@ class _JobSearch:
         self._error = wanted.error.lower()
         if self._error:
             self._states.discard("succeeded")  # the other states have far fewer jobs to search
-        if wanted.like:
+        if wanted.signature:
             self._states &= {"failed"}
         self.ended_states = tuple(name for name in self._states if name in ENDED)
 
@@ -167,6 +167,6 @@ class _JobSearch:
         return job if matches and self._has_wanted_error(job) else None
 
     def _has_wanted_error(self, job: JobInfo) -> bool:
-        if self._wanted.like and similar_to(job).signature != self._wanted.like:
+        if self._wanted.signature and similar_to(job).signature != self._wanted.signature:
             return False
         return self._error in job.error.lower()

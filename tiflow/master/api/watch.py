@@ -11,7 +11,7 @@ from tiflow.master.archive.archive import has_expired
 from tiflow.master.context import Context
 from tiflow.master.views.jobs import job_info, placed_count
 from tiflow.master.views.results import next_row, rows_from
-from tiflow.rpc.api import WatchJob
+from tiflow.rpc.api import NO_ROWS, WatchJob
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
 from tiflow.views.records import JobUpdate, Progress
@@ -20,7 +20,6 @@ UPDATE_INTERVAL_S = 0.02  #: minimum time between updates of a running job, in s
 #: The first update of a younger job waits this long for a result, so that a short job needs only one update.
 NEW_JOB_MS = 100
 KEEPALIVE_S = 5.0  #: maximum time between updates, so that clients detect a dead connection, in seconds
-NO_ROWS = 1 << 53  #: the first row of a watch that needs no rows
 
 
 class Watch:

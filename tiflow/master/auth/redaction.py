@@ -30,7 +30,7 @@ def _shown(spec: JobSpec, *, sees_input: bool) -> JobSpec:
     task = replace(spec.task, items=(), attachments=())
     if not sees_input:
         task = _for_viewers(task)
-        spec = replace(spec, arguments="", scheduled_arguments="")
+        spec = replace(spec, arguments="")
     return replace(spec, task=task, call=None)  # `call` has parts of the arguments and of `env`
 
 

@@ -221,7 +221,7 @@ async def _list_jobs(call: RouteRequest, request: v1.ListJobsRequest) -> AsyncGe
 async def _watch_job(call: RouteRequest, request: v1.WatchJobRequest) -> AsyncGenerator[v1.Job, None]:
     job, sent = await call.ask(api.GetJob(request.id)), None
     while not job.ended:  # wait again if the job is retried immediately
-        async with aclosing(call.master.stream(api.WatchJob(job.id, job.uid, jobs.NO_ROWS), call.by)) as updates:
+        async with aclosing(call.master.stream(api.WatchJob(job.id, job.uid, api.NO_ROWS), call.by)) as updates:
             async for update in updates:
                 message = _job(update.job)
                 if message != sent and not update.job.ended:

@@ -52,7 +52,6 @@ class Leases:
     def __init__(self, ttl_s: float, stretch_s_max: float = 0.0) -> None:
         self._ttl_s = ttl_s
         self._stretch_ms_max = round(stretch_s_max * 1_000)
-        self.duration_s = self._duration_s(0)
         self.duration_s_max = self._duration_s(self._stretch_ms_max)
         self._leases: dict[str, _Lease] = {}
         self._held_until_s = -inf

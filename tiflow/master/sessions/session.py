@@ -29,15 +29,12 @@ class Session:
     """The state of one stream, which carries changes reliably and in order. It is lost with the stream: a new session
     begins with the complete state (`Hello`)."""
 
-    def __init__(
-        self, executor_uid: str, incarnation: int, term: int, name: str = "", turns: LoopTurns | None = None
-    ) -> None:
+    def __init__(self, executor_uid: str, incarnation: int, name: str = "", turns: LoopTurns | None = None) -> None:
         """`turns`: shared by all sessions, so that they do not all write in the same iteration of the loop."""
         self._turns = turns or LoopTurns()
         self.name = name
         self.executor_uid = executor_uid
         self.incarnation = incarnation
-        self.term = term
         self.closed = False
         self.draining = False  #: whether the executor accepts no more tasks
         self.unhealthy = ""  #: why the executor cannot take tasks; "": it is healthy
@@ -49,7 +46,6 @@ class Session:
         self.caller = Caller(STRANGER)  #: the executor's authenticated identity
         self.key = b""  #: see `security.signed`
         self.machine = ""  #: see `store.holder.machine`
-        self.merges = False  #: whether the executor reads `LeaderMessage.more`
         self.beat_at_s = float("-inf")  #: time of the event loop at the newest heartbeat
         self.clock_offset_ms = 0  #: how far the executor's clock is ahead of the leader's
         self.hold = 0  #: revision of the hold that the executor has confirmed
@@ -98,7 +94,7 @@ class Session:
     def send(self, message: pb.LeaderMessage, *, urgent: bool = True) -> None:
         """Send a message at once, or within DELAY_S."""
         self.queue(message)
-        if urgent or not self.merges:
+        if urgent:
             self.flush()
         elif self._delay is None:
             self._delay = asyncio.get_running_loop().call_later(DELAY_S, self.flush)
@@ -147,7 +143,9 @@ class Session:
                 self._delay = None
             batch, self.outbox, size = self.outbox, [], self._unsent_bytes
             # each write to a gRPC stream costs both sides more than most messages do
-            if self.merges and len(batch) > 1 and size <= MERGED_BYTES_MAX and not batch[0].HasField("welcome"):
+            can_merge = len(batch) > 1 and size <= MERGED_BYTES_MAX
+            # the senders of a final report do not read `more`
+            if can_merge and not self.final_report and not batch[0].HasField("welcome"):
                 batch[0].more.extend(batch[1:])
                 await write(batch[0])
                 self._unsent_bytes -= size

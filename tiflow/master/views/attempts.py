@@ -9,9 +9,7 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from tiflow.views.attempts import Attempt
-from tiflow.views.records import TaskInfo
-
-ENDED = ("succeeded", "failed", "canceled")
+from tiflow.views.records import ENDED, TaskInfo
 
 
 class _Index:

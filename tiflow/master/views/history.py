@@ -25,7 +25,7 @@ from tiflow.sched.state.state import State
 from tiflow.spec.model import Millis
 from tiflow.spec.steps import workflow_warnings
 from tiflow.views.attempts import Attempt
-from tiflow.views.records import EventPage, JobEvent, JobStory, TaskStep
+from tiflow.views.records import AttemptEvent, EventPage, JobEvent, JobStory
 
 #: Bounds of what one request reads about all tasks of a job. The attempts of a single task are always complete.
 PAGES_MAX, ROWS_MAX, STEPS_MAX = 30, 500, 500
@@ -300,30 +300,30 @@ def outcome_name(code: Code) -> str:
 def job_story(state: State, job: Call, index: int | None = None) -> JobStory:
     """Return the placements, starts and ends of all tasks of a job, or of one task. Raises NotFound."""
     log = attempt_log(state, job, index)
-    steps = [step for attempt in log.attempts for step in _steps_of(attempt, log)]
-    merged: list[TaskStep] = []
-    for step in sorted(steps, key=lambda step: (_details_of(step), step.start)):
+    events = [event for attempt in log.attempts for event in _events_of(attempt, log)]
+    merged: list[AttemptEvent] = []
+    for event in sorted(events, key=lambda event: (_details_of(event), event.start)):
         last = merged[-1] if merged else None
-        is_adjacent = last is not None and last.stop == step.start and _details_of(last) == _details_of(step)
-        if job.kind is Kind.WORKFLOW and step.start == 1:  # the function shares no event with its steps
+        is_adjacent = last is not None and last.stop == event.start and _details_of(last) == _details_of(event)
+        if job.kind is Kind.WORKFLOW and event.start == 1:  # the function shares no event with its steps
             is_adjacent = False
-        if last is not None and is_adjacent and abs(step.at_ms - last.at_ms) <= MERGED_MS:
-            merged[-1] = replace(last, stop=step.stop)
+        if last is not None and is_adjacent and abs(event.at_ms - last.at_ms) <= MERGED_MS:
+            merged[-1] = replace(last, stop=event.stop)
         else:
-            merged.append(step)
-    merged.sort(key=lambda step: (step.revision, step.attempt, step.kind != "placed", step.kind != "started"))
+            merged.append(event)
+    merged.sort(key=lambda event: (event.revision, event.attempt, event.kind != "placed", event.kind != "started"))
     return JobStory(tuple(merged), log.omitted)
 
 
-def _steps_of(attempt: Attempt, log: AttemptLog) -> Iterator[TaskStep]:
+def _events_of(attempt: Attempt, log: AttemptLog) -> Iterator[AttemptEvent]:
     tasks = (attempt.index, attempt.index + attempt.tasks, attempt.attempt, attempt.executor)
     for kind, at_ms in (("placed", attempt.placed_at_ms), ("started", attempt.started_at_ms)):
         if at_ms:
-            yield TaskStep(at_ms, at_ms, kind, *tasks, "", again=False)
+            yield AttemptEvent(at_ms, at_ms, kind, *tasks, "", again=False)
     if attempt.ended_at_ms:
         again = (attempt.index, attempt.attempt) in log.retried
-        yield TaskStep(attempt.ended_at_ms, attempt.ended_at_ms, attempt.outcome, *tasks, attempt.reason, again)
+        yield AttemptEvent(attempt.ended_at_ms, attempt.ended_at_ms, attempt.outcome, *tasks, attempt.reason, again)
 
 
-def _details_of(step: TaskStep) -> tuple[str, int, str, str, bool]:
-    return step.kind, step.attempt, step.executor, step.reason, step.again
+def _details_of(event: AttemptEvent) -> tuple[str, int, str, str, bool]:
+    return event.kind, event.attempt, event.executor, event.reason, event.again

@@ -31,10 +31,10 @@ def failure_of(job: JobInfo) -> Problem | None:
         if job.type == NOTIFICATION:
             reason = f"the notification was not delivered: {job.error}".removesuffix(": ")
             return under_its_cause(replace(problem, state="undelivered", reason=reason), job)
-        if job.error and job.failed and job.total > 1 and not job.durable:
+        if job.error and job.failed and job.total > 1 and not job.is_workflow:
             problem = replace(problem, reason=f"{tasks}: {job.error}")
         return replace(problem, similar=similar_to(job))
-    if job.failed and not (job.ended or job.durable):  # a workflow handles the failures of its steps
+    if job.failed and not (job.ended or job.is_workflow):  # a workflow handles the failures of its steps
         return Problem("job", job.id, "failing", tasks, job.submitted_at_ms, revision=job.failed_revision)
     return None
 

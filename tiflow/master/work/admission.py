@@ -153,7 +153,7 @@ def is_expensive(spec: JobSpec | TaskSpec) -> bool:
 def _admit_job(spec: JobSpec, by: str) -> Admitted:
     is_by_name = deployed_work(spec) is not None
     validate.check_job(spec, validate.check_task_spec if is_by_name else validate.check_tasks)
-    if spec.has_submitted_calls or spec.client_ttl_ms:
+    if spec.has_submitted_calls:
         raise InvalidField("open", "applies only to workflows; use submit or map for calls that belong to a client")
     if spec.if_exists != "join" and not spec.unique:
         raise needs_unique(spec.if_exists)
@@ -233,7 +233,7 @@ def _admit_by_name(spec: JobSpec, request: CallRequest, arguments: Arguments) ->
     values |= own_follow_up_options(spec, call.explicit, spec.id, templates)
     overrides = options.with_values(options.overrides_of(call, spec.project), values)
     assert overrides is not None
-    request = replace(request, function=_deployed_name(spec), overrides=overrides, digest=call.digest)
+    request = replace(request, function=_deployed_name(spec), overrides=overrides)
     arguments = replace(arguments, positional=call.positional, keywords=call.keywords)
     keys = _keys_of(task) | keys_by_argument(call.positional, call.keywords, call.keys)
     secrets = overrides.values.secrets + secrets_of(templates)

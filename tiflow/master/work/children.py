@@ -25,7 +25,7 @@ def admit_child(state: State, parent: Call, spec: JobSpec, *, is_owned: bool) ->
     """Admit a child workflow or, without `is_owned`, a job that outlives the workflow. Raises Rejected."""
     if is_owned:
         check_starts_at_once(spec, "a child workflow", "remove it")
-    if not (spec.durable or (spec.is_call and not is_owned)) or spec.task.checks:
+    if not (spec.is_workflow or (spec.is_call and not is_owned)) or spec.task.checks:
         raise InvalidField("child", "must be a workflow, or a call that the workflow starts")
     project = parent.request.project
     job_id = names.new_key("id", spec.id, project)

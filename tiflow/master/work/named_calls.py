@@ -124,7 +124,6 @@ def admit_call(
     by: str,
     job_id: str = "",
     is_id_generated: bool = True,
-    parameters: tuple[str, ...] = (),
 ) -> Admitted:
     """Admit a call or a map. This looks up only single, frozen rows, so it can run in a thread or in an action.
 
@@ -133,7 +132,6 @@ def admit_call(
         given: The caller's options as JSON values, without `id` and `project`.
         job_id: "" for a call that is not a job.
         is_id_generated: If not, an existing job with this id and the same deployed call counts as this job.
-        parameters: The names of the positional parameters, unless the function is deployed.
 
     Raises:
         NotFound: There is no such template. A client must then send the template of its own function again.
@@ -152,7 +150,7 @@ def admit_call(
     if checked is None:
         checked = _checked.add(key, _check_options(state, template, given), template.size_bytes + len(key[-1]))
 
-    request = _with_arguments(checked, template, arguments, checked.parameters or parameters)
+    request = _with_arguments(checked, template, arguments)
     if varying is not None:
         signal = varying.pop("signal", None)
         request = _with_varying(request, varying)
@@ -261,9 +259,7 @@ def _with_varying(request: CallRequest, varying: Mapping[str, Any]) -> CallReque
 # ---- arguments
 
 
-def _with_arguments(
-    checked: _Checked, template: Template, arguments: EncodedArguments, parameters: tuple[str, ...]
-) -> CallRequest:
+def _with_arguments(checked: _Checked, template: Template, arguments: EncodedArguments) -> CallRequest:
     items, count = arguments.items, arguments.map_count
     is_plain = (
         count is None and len(items) == 1 and not arguments.attachments and type(checked.task_spec.work) is Python
@@ -282,9 +278,9 @@ def _with_arguments(
     shown_parameters: tuple[str, ...] = ()
     if count is not None:
         request = replace(request, items=count)
-        shown_parameters = parameters[: texts.ARGUMENTS_MAX]
+        shown_parameters = checked.parameters[: texts.ARGUMENTS_MAX]
     elif arguments.texts and checked.task_spec.show_values:
-        request = replace(request, preview=texts.join_arguments(parameters, arguments.texts))
+        request = replace(request, preview=texts.join_arguments(checked.parameters, arguments.texts))
     encoded = Arguments(items, arguments.attachments, arguments.positional, arguments.keywords, shown_parameters)
     if arguments.classes:
         encoded = replace(encoded, classes=arguments.classes)

@@ -23,7 +23,7 @@ PARTS_MAX = 500  #: maximum number of objects that a snapshot visits; it must st
 _IMMUTABLE = frozenset({int, float, complex, bool, str, bytes, type(None), EllipsisType, CodeType, date, timedelta})
 _OF_FUNCTION = ("__code__", "__defaults__", "__closure__", "__name__", "__qualname__", "__module__", "__doc__")
 _DICTS_OF_FUNCTION = ("__dict__", "__kwdefaults__", "__annotations__")
-_DICTS_OF_TASK = ("__dict__", "explicit_options", "caller_options")
+_DICTS_OF_TASK = ("__dict__", "_explicit_options", "_caller_options")
 _MISSING = object()
 
 

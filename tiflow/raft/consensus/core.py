@@ -99,7 +99,6 @@ class Core(Replication):
         self._snapshot_not_before = 0.0
         self.snapshot_error: BaseException | None = None  #: why the last snapshot was not written
         self._bytes_since_snapshot, self._replay_s = 0, 0.0
-        self.applied_count = 0  #: number of entries applied since the start
 
         conf = SyncObjConf(
             autoTick=False,
@@ -348,7 +347,6 @@ class Core(Replication):
                 break
         # A master that is kept waiting for the CPU must not spend the rest on snapshots.
         self._replay_s += min(now_s() - began_s, thread_time() - began_cpu_s)
-        self.applied_count += self.raftLastApplied - applied
         return False
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> Any:

@@ -44,7 +44,7 @@ class DiskSpace(Struct, frozen=True, kw_only=True):
     def refusal(self, directory: Path) -> str:
         return (
             f"data-dir = {directory}: has {self.free_bytes:,} bytes free, but {self.reserve_bytes:,} are needed "
-            "(raft.disk-reserve-bytes); free some disk space (no restart is needed)"
+            "(raft.disk-reserve); free some disk space (no restart is needed)"
         )
 
 

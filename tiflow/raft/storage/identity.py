@@ -29,13 +29,8 @@ from tiflow.raft.storage.journal import write_atomically
 from tiflow.raft.storage.roster import Roster, propose
 
 FILE_NAME: Final = "identity.json"
-#: Marks the directories that tiflow can read. The log's format number cannot serve this purpose, because development
-#: versions use the same number for different contents.
+#: marks the directories that this version can read
 MAGIC: Final = "tiflow-master-3"
-
-
-class IncompatibleDirectory(ValueError):
-    """The identity file is intact, but does not contain `MAGIC`."""
 
 
 class Identity(Struct, frozen=True, kw_only=True):
@@ -103,30 +98,29 @@ def read_identity(directory: Path) -> Identity | None:
     damaged, or an incompatible version wrote it."""
     path = directory / FILE_NAME
     try:
-        return decode_identity(path.read_bytes())
+        return _decode_identity(path)
     except FileNotFoundError:
         return None
-    except IncompatibleDirectory as error:
-        raise FailedPrecondition(f"{directory}: {error}; start all masters with empty data directories") from None
     except ValueError as error:
         raise FailedPrecondition(
             f"{path}: damaged: {error}; move the directory away and restart this master, which then joins again"
         ) from None
 
 
-def decode_identity(data: bytes) -> Identity:
-    """Decode the identity file. Raises ValueError if it is damaged, and IncompatibleDirectory."""
+def _decode_identity(path: Path) -> Identity:
+    """Decode the identity file. Raises ValueError if it is damaged."""
     try:
-        fields = msgspec.json.decode(data, type=dict[str, Any])
+        fields = msgspec.json.decode(path.read_bytes(), type=dict[str, Any])
         checksum = fields.pop("checksum", None)
         identity = msgspec.convert(fields, Identity)
     except msgspec.DecodeError as error:
         raise ValueError(str(error)) from None
-    has_magic = fields.get("magic") == MAGIC
-    if checksum != _checksum(fields) and (has_magic or checksum is not None):
+    if checksum != _checksum(fields):
         raise ValueError("the contents do not match their checksum")
-    if not has_magic:
-        raise IncompatibleDirectory("was written by a development version of tiflow whose data cannot be read")
+    if fields.get("magic") != MAGIC:
+        raise FailedPrecondition(
+            f"{path}: was written by an incompatible version of tiflow; start this master with that version"
+        )
     return identity
 
 

@@ -54,7 +54,6 @@ class Transfer(Struct):
     file: BinaryIO
     size: int
     index: int
-    term: int
     sent: int = 0
     acknowledged: int = 0
 
@@ -91,7 +90,6 @@ class _SnapshotWriter:
 
     def __init__(self, path: Path, index: int, term: int, slices: Iterator[bytes], *, fsync: bool) -> None:
         self.index = index
-        self.term = term
         self.slices = slices
         self.busy = False
         self.path = path
@@ -238,9 +236,9 @@ class SnapshotStore:
             if not self.index:
                 return None
             file = self._path.open("rb")
-            index, term = HEAD.unpack_from(file.read(_HEAD_BYTES), len(MAGIC))
+            index, _ = HEAD.unpack_from(file.read(_HEAD_BYTES), len(MAGIC))
             file.seek(0)
-            self._transfers[peer] = Transfer(file, os.fstat(file.fileno()).st_size, index, term)
+            self._transfers[peer] = Transfer(file, os.fstat(file.fileno()).st_size, index)
         return self._transfers[peer]
 
     def next_chunk(self, transfer: Transfer) -> tuple[int, bytes, bool]:

@@ -12,10 +12,10 @@ from tiflow.sched.actions.quotas import is_short_of_memory
 from tiflow.sched.state import sizes
 from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, Code, Event, Kind, Lease, Outcome, PastAttempt, Phase
 from tiflow.sched.state.cluster import RunTime
-from tiflow.sched.state.options import UNLIMITED_RETRIES, CallOptions
+from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.parts import Chore, Work
 from tiflow.sched.state.state import State
-from tiflow.spec.model import ERROR_CHARS_MAX, Millis
+from tiflow.spec.model import ERROR_CHARS_MAX, UNLIMITED_RETRIES, Millis
 from tiflow.spec.record import Record
 
 ATTEMPTS_KEPT = 10

@@ -91,7 +91,7 @@ def drain(state: State, name: str, deadline_ms: Millis | None = None) -> Drain:
             raise ResourceExhausted(
                 f"at most {state.bounds.executors_max} executors can be drained; undrain those that no longer exist"
             )
-        row = Drain(name, state.clock.wall_ms)
+        row = Drain(name)
     if deadline_ms is not None and not row.is_overdue:
         deadline_at_ms = max(1, state.clock.now_ms + deadline_ms)
         row = replace(row, deadline_at_ms=min(deadline_at_ms, row.deadline_at_ms or deadline_at_ms))

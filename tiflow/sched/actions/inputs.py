@@ -27,14 +27,6 @@ class InputSource(Struct, frozen=True):
     job_id: str = ""  #: see `Input`
 
 
-class SourceNotFound(NotFound):
-    """An input is not in the state. The leader can look for it in the archive, and repeat the action."""
-
-    def __init__(self, uid: int) -> None:
-        super().__init__("a future or a job among the arguments no longer exists; pass its value instead")
-        self.uid = uid
-
-
 def check_steps(state: State, call: Call, sources: Sequence[InputSource]) -> None:
     """Raise InvalidArgument if a new call waits for a step, unless the call runs a step of the same workflow.
 
@@ -51,7 +43,7 @@ def link(state: State, uid: int, project: str, sources: Sequence[InputSource], s
     """Store the inputs of a new call, or of a step of a workflow. Return how many of them have not ended.
 
     Raises:
-        SourceNotFound: A source does not exist, or belongs to another project.
+        NotFound: A source does not exist, or belongs to another project.
         InvalidArgument: There are too many sources, or a source cannot be an input.
         ResourceExhausted: Too many calls wait for one of the sources, or the outcomes of the sources are too large.
     """
@@ -169,7 +161,7 @@ def awaited_positions(state: State, uid: int, start: int, stop: int, most: int =
 def _outcome_of(state: State, project: str, source: InputSource) -> Outcome | None:
     call = state.calls.get(source.uid)
     if call is None or call.request.project != project:
-        raise SourceNotFound(source.uid)
+        raise NotFound("a future or a job among the arguments no longer exists; pass its value instead")
     if source.position == WHOLE and (call.request.id or call.kind in (Kind.CALL, Kind.WORKFLOW)):
         return call.outcome
     if call.kind is Kind.MAP and 0 <= source.position < state.maps[call.uid].count:

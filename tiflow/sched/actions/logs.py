@@ -8,10 +8,10 @@ from operator import attrgetter
 from tiflow.sched.actions.lookup import find_project, options_of
 from tiflow.sched.actions.quotas import memory_quota
 from tiflow.sched.state.calls import Call, Kind
-from tiflow.sched.state.options import UNLIMITED_RETRIES
 from tiflow.sched.state.parts import KeptLog
 from tiflow.sched.state.state import State
 from tiflow.spec.data.logs import LogEnd
+from tiflow.spec.model import UNLIMITED_RETRIES
 
 TASK_LOGS_MAX = 10
 JOB_LOGS_MAX = 100

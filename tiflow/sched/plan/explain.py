@@ -22,7 +22,6 @@ class WaitAnalysis(Struct, frozen=True):
     executors: Counter[Obstacle]  #: how many live executors have each obstacle
     room: int  #: the seats that fit now
     seats: int  #: the seats that the call needs at once
-    is_first: bool  #: whether the call is at the head of its queue
     reservation: Reservation | None  #: the room that is held back for the head of the call's lane
 
 
@@ -32,7 +31,6 @@ def explain(state: State, conditions: Conditions, call: Call) -> WaitAnalysis | 
     if call.phase is not Phase.QUEUED or template is None:
         return None
     lane = lane_of(call)
-    is_first = state.index.lanes[lane][call.keys].head == call.uid
     keys = limits.keys_of(state, call, template, options)  # a deploy may have changed them
     demand = Demand(lane, replace(call, keys=keys or ()), template, options)
     obstacle = fit.lane_obstacle(state, conditions, demand) or fit.queue_obstacle(state, demand)
@@ -48,4 +46,4 @@ def explain(state: State, conditions: Conditions, call: Call) -> WaitAnalysis | 
     obstacle = obstacle or fit.reserved_limit_obstacle(state, conditions, demand)
     obstacle = obstacle or fit.project_obstacle(state, conditions, demand)
     reservation = conditions.reservations.by_lane.get(lane)
-    return WaitAnalysis(obstacle, executors, total_room, demand.seats, is_first, reservation)
+    return WaitAnalysis(obstacle, executors, total_room, demand.seats, reservation)

@@ -254,7 +254,6 @@ class Drain(Record, frozen=True):
     """Executors with this name receive no calls, including executors that register later."""
 
     name: str
-    since_ms: Millis  #: wall clock
     deadline_at_ms: Millis = 0  #: log time at which running calls are stopped; 0 means never
     is_overdue: bool = False
 

@@ -11,7 +11,6 @@ from tiflow.spec.record import Record
 #: Pairs of a resource and an amount, sorted by name: cpu and gpu in thousandths, memory in bytes, others in units.
 Resources: TypeAlias = tuple[tuple[str, int], ...]
 DEFAULT_PRIORITY = 50
-UNLIMITED_RETRIES = -1
 
 
 class FollowUp(Record, frozen=True):

@@ -84,7 +84,7 @@ class AppFunction(Record, frozen=True):
 
     @property
     def is_workflow(self) -> bool:
-        return self.job.durable
+        return self.job.is_workflow
 
     def option_texts(self) -> dict[str, Raw]:
         """Return the JSON text of each option. The leader has checked that they can be decoded."""
@@ -109,7 +109,6 @@ class AppVersion(Record, frozen=True):
     #: `selectors`. Its other fields have no meaning
     code: TaskSpec
     functions: Annotated[dict[str, AppFunction], Length(0, FUNCTIONS_MAX)] = {}  #: by name, without the app
-    modules: tuple[str, ...] = ()  #: the modules in which the functions were found
     #: By the `class_key` of each class in the app's modules, a checksum of its fields. The names would be too large.
     classes: Annotated[dict[int, int], Length(0, CLASSES_MAX)] = {}
 

@@ -25,6 +25,7 @@ from tiflow.spec.options import (
     CALL_KINDS,
     FOLLOW_UPS,
     NEED_RETRIES,
+    RETRY_OPTIONS,
     START,
     WORKFLOW,
     check_options,
@@ -55,7 +56,6 @@ TRAVELING = frozenset(
     | {"headers", "heartbeat", "ulimits", "keep_warm", *_MERGED}
 )
 TRAVELING_BYTES_MAX = 1 << 10  #: larger options go into a template
-_RETRY = frozenset({"retries", *NEED_RETRIES})
 _NEVER_LARGE = frozenset({int, float, str, bool, type(None)})
 _DEFAULT_JOB = JobSpec("")
 
@@ -65,8 +65,8 @@ def traveling(given: Mapping[str, Any], names: Iterable[str]) -> dict[str, Any]:
     own = set(TRAVELING.intersection(names))
     if not own:
         return {}
-    if not own.isdisjoint(_RETRY):  # they are only valid together
-        own |= _RETRY
+    if not own.isdisjoint(RETRY_OPTIONS):  # they are only valid together
+        own |= RETRY_OPTIONS
     options = {name: value for name, value in given.items() if name in own}
     with suppress(ValueError, OverflowError):  # the check of the template names a value that cannot be encoded
         if len(msgpack.encode(options)) <= TRAVELING_BYTES_MAX:
@@ -136,7 +136,7 @@ def _checked(spec: JobSpec, options: Mapping[str, Any]) -> dict[str, Any]:
         options = check_caller_options(options)
     except TypeError as error:
         raise InvalidArgument(f"options: {error}") from None
-    if spec.durable:
+    if spec.is_workflow:
         return check_options(options, WORKFLOW)
     has_retries = spec.task.retry.attempts not in (None, 1)
     return check_options(options, START._replace(is_retried=has_retries and "retries" not in options))

@@ -126,7 +126,7 @@ def parse_arguments(text: bytes) -> tuple[list[Any], dict[str, Any]]:
 
 
 def json_digest(text: bytes) -> int:
-    """Return `CallDetails.digest` for JSON arguments. Spaces and key order do not count. Raises InvalidArgument."""
+    """Return `EncodedArguments.digest` for JSON. Spaces and key order do not count. Raises InvalidArgument."""
     canonical = json.dumps(parse_json(text), sort_keys=True, default=repr)
     return int.from_bytes(sha256(canonical.encode()).digest()[:8]) >> 1
 

@@ -92,7 +92,7 @@ async def change_jobs(call: RouteRequest) -> BulkResult:
             elif bulk.action == "cancel":
                 request = api.CancelJob(id, bulk.reason, uid, bulk.force, bulk.running)
             elif bulk.action == "upgrade":
-                request = api.UpgradeJob(id, call.token(), uid=uid)
+                request = api.UpgradeJob(id, uid=uid)
             else:
                 request = _ORDERS[bulk.action](id, bulk.reason, uid)
             errors[id, uid] = JobError(OutcomeUnknown.code, f"no answer in time; {_remedy(bulk, uid)}")

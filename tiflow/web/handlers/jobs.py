@@ -36,7 +36,6 @@ from tiflow.web.route import PAGE_SIZE_MAX, Empty, Paging, Parameters, RouteRequ
 WAIT_MS_MAX = 30_000
 START_S_MAX = 10.0  #: with the longest wait for a result, a start is still answered within ANSWER_S_MAX
 ELECTION_POLL_S = 0.1
-NO_ROWS = 1 << 53  #: the first row to request when a watch needs no rows
 PAGE_BYTES_MAX = 4 << 20  #: a list with `include_config` ends its page after this many bytes
 
 IncludeConfig = Annotated[bool, Meta(description="add the spec, with secrets masked")]
@@ -106,7 +105,6 @@ class TaskList(Struct, frozen=True):
 class Events(Struct, frozen=True):
     events: tuple[JobEvent, ...]
     next_page_token: str
-    warning: str
 
 
 async def list_jobs(call: RouteRequest) -> Jobs:
@@ -291,7 +289,7 @@ async def wait_for_end(call: RouteRequest, id: str, uid: int, wait_ms: int) -> N
         async with asyncio.timeout(wait_ms / 1_000):
             while True:
                 try:
-                    async with aclosing(call.master.stream(api.WatchJob(id, uid, NO_ROWS), call.by)) as updates:
+                    async with aclosing(call.master.stream(api.WatchJob(id, uid, api.NO_ROWS), call.by)) as updates:
                         async for update in updates:
                             uid = update.job.uid
                     return
@@ -311,7 +309,7 @@ async def list_tasks(call: RouteRequest) -> TaskList:
     found = [one for one in read if query.executor in ("", one.executor)]
     if len(found) > query.size:
         return TaskList(found[: query.size], call.page_token((found[query.size].index,)))
-    if len(read) == limit and (job.durable or read[-1].index + 1 < job.total):
+    if len(read) == limit and (job.is_workflow or read[-1].index + 1 < job.total):
         return TaskList(found, call.page_token((read[-1].index + 1,)))
     return TaskList(found, "")
 
@@ -320,4 +318,4 @@ async def list_events(call: RouteRequest) -> Events:
     revision, seq = call.position(tuple[api.Count, api.Count], (0, 0))
     page = await call.ask(api.JobEvents(call.path["id"], revision, seq, call.query.size))
     last = page.events[-1] if len(page.events) == call.query.size else None
-    return Events(page.events, call.page_token((last.revision, last.seq)) if last else "", page.warning)
+    return Events(page.events, call.page_token((last.revision, last.seq)) if last else "")

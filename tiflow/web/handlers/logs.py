@@ -68,8 +68,8 @@ async def _chunks(call: RouteRequest, request: pb.LogsRequest) -> AsyncGenerator
         if listed and listed[0].index == request.index:
             task = listed[0]
         if 0 < request.attempt < task.attempt:
-            steps = (await call.ask(api.GetJobStory(id, request.index))).steps
-            task = at_attempt(task, steps, request.attempt)
+            events = (await call.ask(api.GetJobStory(id, request.index))).events
+            task = at_attempt(task, events, request.attempt)
         is_new = task.state == "waiting" and task.attempt <= 1
         executors = () if is_new else await call.ask(api.ListExecutors())
         alive, holder = alive_first(executors, task.executor), log_holder(task, request.attempt)

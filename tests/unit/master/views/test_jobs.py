@@ -104,7 +104,7 @@ def test_a_retry_replaces_only_the_failures_that_it_repeats(cluster: Viewed):
     assert [(event.revision, event.seq) for event in before] == [(event.revision, event.seq) for event in after[:3]]
     assert after[2].message == "failed: ValueError: 0"
     story = history.job_story(cluster.state, cluster[uid], 0)
-    assert [(step.kind, step.again) for step in story.steps if step.kind != "placed"] == [
+    assert [(step.kind, step.again) for step in story.events if step.kind != "placed"] == [
         ("failed", True),
         ("succeeded", False),
     ]
@@ -172,7 +172,7 @@ def test_the_history_says_why_an_attempt_was_lost_or_preempted(cluster: Viewed):
     cluster.start(id="urgent")
     cluster.report(uid, Code.STOPPED)
 
-    steps = history.job_story(cluster.state, cluster[uid]).steps
+    steps = history.job_story(cluster.state, cluster[uid]).events
     assert [(step.kind, step.executor, step.reason) for step in steps if step.again] == [
         ("lost", "sick", "its agent died and its tasks were killed"),
         ("preempted", "e0", "to make room for job urgent (priority 50)"),
@@ -210,7 +210,7 @@ async def test_the_steps_of_a_workflow_are_its_tasks(cluster: Viewed):
     ]
     assert [one.index for one in (await job_errors(cluster.state, cluster[uid])).errors] == [1]
     story = history.job_story(cluster.state, cluster[uid])
-    of_steps = [(step.start, step.stop, step.kind) for step in story.steps if step.start]
+    of_steps = [(step.start, step.stop, step.kind) for step in story.events if step.start]
     assert of_steps == [(1, 3, "placed"), (1, 2, "failed")], "equal events of adjacent tasks are merged"
 
 

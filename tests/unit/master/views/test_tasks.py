@@ -86,5 +86,5 @@ async def test_submitted_calls_and_maps_are_the_tasks_of_one_job():
     expected = ["succeeded", "failed", "succeeded", "placed", "waiting"]
     assert [task.state for task in cluster.tasks(uid)] == await grid_of(cluster, uid) == expected
     assert (cluster.info(uid).type, cluster.info(uid).running, cluster.tasks(uid)[1].reason) == ("calls", 1, "no")
-    assert [step.kind for step in history.job_story(cluster.state, cluster[uid], 3).steps] == ["placed"]
+    assert [step.kind for step in history.job_story(cluster.state, cluster[uid], 3).events] == ["placed"]
     assert [one.waits_for for one in cluster.reasons(uid)] == ["a free slot"]

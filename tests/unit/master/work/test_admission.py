@@ -172,7 +172,6 @@ def test_a_client_cannot_set_what_only_the_cluster_sets():
     [
         (JobSpec("job", TASK, open=True), "applies only to workflows"),
         (JobSpec("job", open=True), "applies only to workflows"),
-        (JobSpec("job", TASK, client_ttl_ms=1), "applies only to workflows"),
         (JobSpec("a b", TASK), "id = "),
         (JobSpec("job", replace(TASK, count=0, items_glob="/*")), "must be read by the client"),
         (JobSpec("job", replace(TASK, files=Files("/home"))), "have not been sent"),

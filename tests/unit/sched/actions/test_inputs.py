@@ -3,9 +3,9 @@
 import pytest
 
 from tests.unit.sched.support import Cluster, own
-from tiflow.errors import ResourceExhausted
+from tiflow.errors import NotFound, ResourceExhausted
 from tiflow.sched.actions import archive, inputs, jobs, maps, results, retries
-from tiflow.sched.actions.inputs import InputSource, SourceNotFound
+from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.cluster import Project
 
@@ -122,7 +122,7 @@ def test_a_source_must_be_in_the_project_and_within_the_bounds() -> None:
     cluster.run(lambda state: state.projects.put(Project("other")))
     cluster.function("other:f", project="other")
     source = cluster.start()
-    with pytest.raises(SourceNotFound):
+    with pytest.raises(NotFound, match="no longer exists"):
         cluster.start("other:f", InputSource(source), project="other")
     cluster.start("f", InputSource(source))
     with pytest.raises(ResourceExhausted, match="can wait for one job"):

@@ -60,14 +60,14 @@ class Registration:
             if hello.cluster_id != self._machine.state.cluster_row.restored_from:
                 raise FailedPrecondition(_wrong_cluster(self._raft.cluster_id, hello.cluster_id))
             if hello.incarnation:  # an incarnation of the lost cluster: its tasks must stop
-                session = Session(hello.uid, hello.incarnation, self._term.number)
+                session = Session(hello.uid, hello.incarnation)
                 session.close(pb.LeaderMessage(expired=pb.Expired()))
                 return session
         executor = self._machine.state.executors.get(hello.uid)
         if hello.incarnation:
             known = executor is not None and executor.is_alive and executor.incarnation == hello.incarnation
             if not known or not self._leases.renew(hello.uid, hello.incarnation):
-                session = Session(hello.uid, hello.incarnation, self._term.number)
+                session = Session(hello.uid, hello.incarnation)
                 session.close(pb.LeaderMessage(expired=pb.Expired()))
                 return session
             assert executor is not None
@@ -78,8 +78,8 @@ class Registration:
         if old is not None:
             self._term.remove_session(old)
             old.close()
-        session = Session(executor.uid, executor.incarnation, self._term.number, executor.name, self._turns)
-        session.draining, session.relay, session.merges = hello.draining, caller.forwarded, hello.reads_more
+        session = Session(executor.uid, executor.incarnation, executor.name, self._turns)
+        session.draining, session.relay = hello.draining, caller.forwarded
         session.caller, session.key, session.machine = caller, hello.key[:KEY_BYTES], hello.machine[:64]
         self._sessions[executor.uid] = session
         self._welcome(session, executor, set(hello.held))
@@ -102,7 +102,7 @@ class Registration:
         incarnations are ignored."""
         if hello.cluster_id != self._raft.cluster_id:
             raise FailedPrecondition(_wrong_cluster(self._raft.cluster_id, hello.cluster_id))
-        session = Session(hello.uid, hello.incarnation, self._term.number)
+        session = Session(hello.uid, hello.incarnation)
         executor = self._machine.state.executors.get(hello.uid)
         if executor is None or not executor.is_alive or executor.incarnation != hello.incarnation:
             session.close(pb.LeaderMessage(expired=pb.Expired()))

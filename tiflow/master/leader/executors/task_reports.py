@@ -70,7 +70,7 @@ class TaskReports:
             acknowledgement = pb.LeaderMessage(events_ack=pb.EventsAck(seq=batch.seq))
             # An executor can send one more batch without it, so a single one goes with the next assignment or lease.
             has_unsent = session.outbox is self._outbox_of_ack
-            if self.pending or has_unsent or session.draining or not session.merges:
+            if self.pending or has_unsent or session.draining:
                 session.send(acknowledgement)
             else:
                 session.queue(acknowledgement)

@@ -10,7 +10,6 @@ import {
   Empty,
   Heading,
   Loading,
-  Note,
   Project,
   Table,
   Took,
@@ -41,8 +40,7 @@ function Events({ job, query }) {
   ];
   return loaded(
     answer,
-    (page) => html`<${Note}>${capital(page.warning)}<//>
-      <${Table} label="Events" columns=${columns} rows=${page.events} />
+    (page) => html`<${Table} label="Events" columns=${columns} rows=${page.events} />
       <${Pager} next=${page.next_page_token} />`,
   );
 }

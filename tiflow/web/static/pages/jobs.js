@@ -31,7 +31,7 @@ const HOUR_MS = 3600000;
 function filterOf(query) {
   const list = (name) => query[name] && [query[name]];
   const filter = {
-    ...Object.fromEntries(["q", "function", "error", "like", "schedule"].map((name) => [name, query[name]])),
+    ...Object.fromEntries(["q", "function", "error", "signature", "schedule"].map((name) => [name, query[name]])),
     ...Object.fromEntries(["project", "type", "label"].map((name) => [name, list(name)])),
     state: STATES.get(query.state) ?? list("state"),
     notifications: query.notifications === "true",
@@ -108,7 +108,7 @@ function Filters({ query, filter, list }) {
       <${Select} name="type" label="Type" options=${[["", "Any type"], ...[...types].map((one) => [one])]} />
       <${Select} name="submitted_after_ms" label="Submitted" options=${timeOptions(query.submitted_after_ms)} />
       ${beforeMs > 0 && html`<${Removable} name="submitted_before_ms" text="Before ${absolute(beforeMs)}" />`}
-      ${query.like && html`<${Removable} name="like" text="Similar failures" />`}
+      ${query.signature && html`<${Removable} name="signature" text="Similar failures" />`}
       ${query.schedule && html`<${Removable} name="schedule" text="Runs of ${query.schedule.slice(0, 24)}" />`}
     </div>`;
 }

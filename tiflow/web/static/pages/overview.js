@@ -53,7 +53,7 @@ function Similar({ count, is_lower_bound, project, schedule, error, signature, s
     schedule,
     project,
     error,
-    like: signature,
+    signature,
     submitted_after_ms: since_ms - 1,
   };
   return html`<a href=${href("jobs", "", filter)}>

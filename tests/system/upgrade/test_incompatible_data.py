@@ -1,4 +1,4 @@
-"""Data directories of development versions before 0.1.0.dev0 are refused. Their logs may also claim format 1."""
+"""Data directories of incompatible versions are refused."""
 
 import json
 from collections.abc import Callable
@@ -7,6 +7,7 @@ from signal import SIGTERM
 
 from tests.support.calls import start_command
 from tests.support.cluster import Cluster
+from tiflow.raft.storage.identity import _checksum
 
 
 def contents(directory: Path) -> dict[Path, bytes]:
@@ -20,12 +21,14 @@ def test_masters_and_executors_refuse_such_a_directory_and_do_not_change_it(new_
     for name, file in (("e1", "executor.json"), ("m1", "raft/identity.json")):
         cluster.kill(name, SIGTERM)
         path = cluster.data_dir(name) / file
-        fields = json.loads(path.read_text())
-        path.write_text(json.dumps({key: value for key, value in fields.items() if key not in ("magic", "checksum")}))
+        fields = json.loads(path.read_text()) | {"magic": "another"}
+        if fields.pop("checksum", None):
+            fields["checksum"] = _checksum(fields)
+        path.write_text(json.dumps(fields))
         before = contents(cluster.data_dir(name))
 
         cluster.restart(name)
 
         assert cluster.wait_exit(name) == 5
-        assert "was written by a development version of tiflow" in cluster.log(name).splitlines()[-1]
+        assert "was written by an incompatible version of tiflow" in cluster.log(name).splitlines()[-1]
         assert contents(cluster.data_dir(name)) == before
