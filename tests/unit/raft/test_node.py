@@ -129,7 +129,7 @@ async def test_a_callback_that_raises_does_not_affect_others(cluster):
 
     await leader.transfer(next(name for name in cluster.roles if name != cluster.name_of(leader)))
 
-    await until(lambda: "follower" in called)
+    await until(lambda: "follower" in called, "the second callback is called")
     await propose(await cluster.leader(), "a")
 
 
