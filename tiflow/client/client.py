@@ -49,21 +49,33 @@ class Client(Connection):
     """
 
     projects: Projects  #: projects with their quotas; see `Projects`
-    limits: Limits  #: limits on concurrency and rate; see `Limits`
     tokens: Tokens  #: tokens of people and programs; see `Tokens`
     secrets: Secrets  #: secrets of jobs; see `Secrets`
     admin: Admin  #: masters and executors; see `Admin`
-    apps: Apps  #: deployed apps; see `Apps`
-    schedules: Schedules  #: schedules, which start jobs according to a cron expression; see `Schedules`
 
     def _attach(self) -> None:
         self.projects = Projects(self._masters)
-        self.limits = Limits(self)
         self.tokens = Tokens(self._masters)
         self.secrets = Secrets(self._masters)
         self.admin = Admin(self._masters)
-        self.apps = Apps(self)
-        self.schedules = Schedules(self)
+
+    # These three refer to the client. Storing them would create a reference cycle, and a dropped client would keep
+    # its sockets open until the next garbage collection.
+
+    @property
+    def limits(self) -> Limits:
+        """Limits on concurrency and rate; see `Limits`."""
+        return Limits(self)
+
+    @property
+    def apps(self) -> Apps:
+        """Deployed apps; see `Apps`."""
+        return Apps(self)
+
+    @property
+    def schedules(self) -> Schedules:
+        """Schedules, which start jobs according to a cron expression; see `Schedules`."""
+        return Schedules(self)
 
     def _new_calls(self) -> "ClusterRunner":
         from tiflow.client.calls.runner import ClusterRunner

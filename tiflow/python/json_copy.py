@@ -8,6 +8,7 @@ import dataclasses
 import datetime
 import math
 from collections import deque
+from collections.abc import Iterator
 from decimal import Decimal
 from enum import Enum
 from pathlib import PurePath
@@ -65,6 +66,7 @@ class _Converter:
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._bytes = 0  #: lower bound of the size so far
+        self._model_bytes = 0  #: the same for the contents of pydantic models, before they are serialized
 
     def check(self, size_bytes: int) -> None:
         if size_bytes > self._bytes_max:
@@ -111,6 +113,9 @@ class _Converter:
             return value.isoformat()  # msgspec refuses subclasses, such as the Timestamp of pandas
         if isinstance(value, _AS_TEXT):
             return to_builtins(value)
+        if _is_pydantic(value):
+            self._measure(value)
+            return value.__pydantic_serializer__.to_python(value, mode="json", by_alias=True, warnings=False)
         if (names := _field_names(value)) is not None:
             return {name: getattr(value, name) for name in names}
         if type(value).__module__.partition(".")[0] in _ARRAY_PACKAGES and hasattr(value, "tolist"):
@@ -120,6 +125,43 @@ class _Converter:
                 value = value.astype(str)
             return value.tolist()
         raise NoJson(f"JSON has no equivalent of the type {ascii(type(value).__name__)[1:-1]:.100}")
+
+    def _measure(self, value: Any) -> None:
+        """Raise NoJson if a part of a model is too large. Pydantic repeats shared parts without any limit."""
+        self._model_bytes += 1
+        if isinstance(value, str | bytes | bytearray):
+            self._model_bytes += len(value)
+        elif isinstance(value, int):
+            self._model_bytes += value.bit_length() // 4
+        elif isinstance(value, Iterator):
+            raise NoJson("it contains an iterator, which may never end")
+        self.check(self._model_bytes)
+        for part in _parts(value):
+            self._measure(part)
+
+
+def _is_pydantic(value: object) -> bool:
+    """Whether the value is a model or a dataclass of pydantic."""
+    return "__pydantic_serializer__" in vars(type(value))
+
+
+def _parts(value: Any) -> Iterator[object]:
+    """Yield the values that pydantic serializes as parts of a value."""
+    if isinstance(value, list | tuple | set | frozenset | deque):
+        yield from value
+    elif isinstance(value, dict):
+        yield from value.keys()
+        yield from value.values()
+    elif _is_pydantic(value):
+        kind = type(value)
+        fields = kind.__pydantic_fields__ if dataclasses.is_dataclass(kind) else kind.model_fields
+        for name, field in fields.items():
+            if not field.exclude:
+                yield getattr(value, name, None)
+        yield from _parts(getattr(value, "__pydantic_extra__", None))
+    else:
+        for name in _field_names(value) or ():
+            yield getattr(value, name)
 
 
 def _field_names(value: Any) -> list[str] | None:

@@ -210,7 +210,8 @@ class Options(TypedDict, total=False):
     #: earlier start sends nothing. This option requires `unique`.
     signal: tuple[str, Any] | None
     #: Postpones the start of the job, either by a duration or until a given time. A time is a datetime or an ISO 8601
-    #: string, and must include a time zone. By default, the job starts as soon as possible.
+    #: string, and must include a time zone. By default, or if the duration is negative or the time has passed, the
+    #: job starts as soon as possible.
     delay: Duration | datetime | None
     #: The project that the job belongs to, and whose quotas it uses. The default is the project of the connection.
     project: str | None
@@ -327,7 +328,9 @@ def _signal(value: Sequence[Any], key: str) -> StartSignal:
 
 def _delay(value: float | str, key: str) -> tuple[int, int]:
     """Return `JobSpec.delay_ms` and `JobSpec.start_at_ms`."""
-    if not isinstance(value, str) or not re.match(r"\d{4}-", value):
+    if not isinstance(value, str):
+        return duration_ms(max(value, 0), key, 0, DELAY_MS_MAX), 0  # `when - now` is negative once `when` has passed
+    if not re.match(r"\d{4}-", value):
         return duration_ms(value, key, 0, DELAY_MS_MAX), 0
     remedy = 'write a time such as "2030-05-01T09:00:00+02:00", or a duration such as "10m"'
     try:
@@ -615,6 +618,8 @@ def plain(value: Any, key: str = "an option", depth: int = 0) -> Any:
     """Convert a Python object to the types of TOML and JSON. Containers are copied. Raises InvalidArgument."""
     if depth > DEPTH_MAX:
         raise InvalidArgument(f"{key}: {TOO_DEEP}")
+    if type(value) in (str, int, float, bool):
+        return value
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, date):
@@ -629,6 +634,9 @@ def plain(value: Any, key: str = "an option", depth: int = 0) -> Any:
         return [plain(entry, key, depth + 1) for entry in value]
     if isinstance(value, Mapping):
         return {name: plain(entry, key, depth + 1) for name, entry in value.items()}
+    is_numpy_scalar = type(value).__module__ == "numpy" and getattr(value, "shape", None) == ()
+    if is_numpy_scalar and value.dtype.kind in "biuf":  # not times, which would lose their unit
+        return value.item()
     return value
 
 

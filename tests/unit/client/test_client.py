@@ -1,3 +1,4 @@
+import gc
 import math
 import multiprocessing
 import os.path
@@ -9,11 +10,13 @@ import sys
 import sysconfig
 import threading
 import time
+import weakref
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
 import grpc
+import numpy as np
 import pytest
 from msgspec import msgpack
 
@@ -74,6 +77,36 @@ def test_a_job_with_commands_is_submitted(client: Client, master: Any):
     assert task.work == Command(("echo", "{index}"), "/tmp")
     assert task.env == {"A": "b"}
     assert task.count == 4
+
+
+def test_a_dropped_client_closes_its_sockets_without_a_garbage_collection(client: Client, master: Any):
+    job = start_command(client, ["true"])
+    gc.disable()
+    try:
+        dropped = Client(client._masters.addresses)
+        dropped.job(job.id)
+        channel = weakref.ref(dropped._masters.channel(dropped._masters.preferred))
+
+        del dropped
+
+        assert channel() is None
+    finally:
+        gc.enable()
+
+
+def test_a_negative_delay_starts_the_job_at_once(client: Client, master: Any):
+    spec = master.specs[start_command(client, ["true"], delay=-1.5).id]
+
+    assert (spec.delay_ms, spec.start_at_ms) == (0, 0)
+
+
+def test_options_accept_numpy_numbers(client: Client, master: Any):
+    job = start_command(client, ["true"], retries=np.int64(2), timeout=np.float32(1.5))
+
+    task = master.specs[job.id].task
+    assert (task.retry.attempts, task.timeout_ms) == (3, 1_500)
+    with pytest.raises(InvalidArgument, match="timeout"):
+        start_command(client, ["true"], timeout=np.timedelta64(5, "ns"))
 
 
 def test_options_have_the_same_effect_in_all_kinds_of_jobs(client: Client, master: Any):

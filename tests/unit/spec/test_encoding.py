@@ -4,6 +4,7 @@ import datetime
 import decimal
 import enum
 import io
+import itertools
 import math
 import pickle
 from collections import Counter, OrderedDict, namedtuple
@@ -11,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import PurePosixPath
 from typing import Any
 
+import pydantic
 import pytest
 from msgspec import msgpack
 
@@ -133,6 +135,37 @@ def test_readers_without_pickles_get_a_json_representation(value: object, json: 
     assert decode_plain(calls.encode(value)) == json
 
 
+class Account(pydantic.BaseModel):
+    user_name: str = pydantic.Field(alias="userName")
+    password: pydantic.SecretStr
+    owner: Any = pydantic.Field(default=None, exclude=True)
+
+
+@pydantic.dataclasses.dataclass
+class Session:
+    account: Account
+    key: str = pydantic.Field(exclude=True)
+
+
+class Box(pydantic.BaseModel, extra="allow"):
+    content: Any = None
+
+
+class Unserializable(pydantic.BaseModel):
+    @pydantic.model_serializer
+    def refuse(self) -> None:
+        raise KeyError
+
+
+def test_the_json_copy_of_a_pydantic_model_follows_the_settings_of_its_fields():
+    account = Account(userName="a", password=pydantic.SecretStr("b"))
+    account.owner = account
+    expected = {"userName": "a", "password": "**********"}
+
+    assert decode_plain(calls.encode(account)) == expected
+    assert decode_plain(calls.encode([Session(account, "c")])) == [{"account": expected}]
+
+
 def doubled(pair: Any) -> Any:
     """Return a small value that has 2 ** 22 parts if shared parts are repeated."""
     value = None
@@ -151,8 +184,11 @@ def doubled(pair: Any) -> Any:
         (doubled(Pair), "would have more than"),
         (doubled(lambda a, b: Point([a, b])), "would have more than"),
         (("x" * 10_000,) * 1_000, "would have more than"),
+        (Unserializable(), "converting it raised"),
+        (Box(content=itertools.repeat(1)), "contains an iterator"),
+        (doubled(lambda a, b: Box.model_validate({"content": a, "extra": [b]})), "would have more than"),
     ],
-    ids=range(7),
+    ids=range(10),
 )
 def test_a_value_has_a_complete_and_small_json_copy_or_none(value: object, reason: str):
     data = calls.encode(value, has_text=False)

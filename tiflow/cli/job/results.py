@@ -53,9 +53,9 @@ def results(job_id: str, output: str | None, unordered: bool, rerun_lost: bool) 
     instead, and shows the first 1,000 with their items. The exit code is 0 if all tasks succeeded and their results
     could be printed, and 1 otherwise.
 
-    Python values are converted to JSON: tuples and sets become arrays, dataclasses become objects, and dates, NaN and
-    infinities become strings. Other objects, and values whose pickle exceeds 1 MiB, can only be read from Python.
-    Their lines contain an error instead of a value.
+    Python values are converted to JSON: tuples and sets become arrays, dataclasses and pydantic models become
+    objects, and dates, NaN and infinities become strings. Other objects, and values whose pickle exceeds 1 MiB, can
+    only be read from Python. Their lines contain an error instead of a value.
 
     \b
     Examples:
