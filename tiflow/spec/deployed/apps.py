@@ -29,7 +29,8 @@ APP_VARIABLE = "TIFLOW_APP"  #: if it is set, `start` calls the functions of thi
 #: These variables tell the tasks of an app what the decorators in its code do not say: `defaults` as JSON, and the
 #: names that include a module (see `qualified_name`), separated by spaces.
 DEFAULTS_VARIABLE, QUALIFIED_VARIABLE = "TIFLOW_APP_DEFAULTS", "TIFLOW_APP_QUALIFIED"
-MIDDLEWARE_VARIABLE = "TIFLOW_APP_MIDDLEWARE"  #: the modules that install middleware, which every worker imports
+#: the modules that install middleware or initialize Sentry, which every worker imports
+MIDDLEWARE_VARIABLE = "TIFLOW_APP_MIDDLEWARE"
 APP_NAME_CHARS_MAX = 39  #: the app name, a dot and a function name must fit into a schedule name
 FUNCTION_NAME_CHARS_MAX = 60
 FUNCTIONS_MAX = 1_000  #: per version
@@ -110,7 +111,7 @@ class AppVersion(Record, frozen=True):
     code: TaskSpec
     functions: Annotated[dict[str, AppFunction], Length(0, FUNCTIONS_MAX)] = {}  #: by name, without the app
     #: By the `class_key` of each class in the app's modules, a checksum of its fields. The names would be too large.
-    classes: Annotated[dict[int, int], Length(0, CLASSES_MAX)] = {}
+    classes: Annotated[dict[str, int], Length(0, CLASSES_MAX)] = {}
 
     @property
     def program(self) -> Program:
@@ -189,9 +190,10 @@ def qualified_name(module: str, name: str) -> str:
     return f"{module}.{name}"[-FUNCTION_NAME_CHARS_MAX:].lstrip(".")
 
 
-def class_key(name: str) -> int:
-    """Return the key in `AppVersion.classes` for module:QualName."""
-    return crc32(name.encode(errors="replace"))
+def class_key(name: str) -> str:
+    """Return the key in `AppVersion.classes` for module:QualName. Numbers are unsafe keys; see `base.counting`."""
+    checksum = crc32(name.encode(errors="replace"))
+    return f"{checksum:08x}"
 
 
 def schedule_name(app: str, function: str) -> str:
