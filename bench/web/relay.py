@@ -30,7 +30,7 @@ def growth_mb(pid: int, download: Callable[[], int], size_bytes: int) -> float:
 
 
 def measure() -> list[tuple[str, float, float]]:
-    with Cluster(masters=1, executors=1, executor_config={"log-bytes-max": 2 * LOG_BYTES}) as cluster:
+    with Cluster(masters=1, executors=1, executor_config={"log-size-max": f"{2 * LOG_BYTES}B"}) as cluster:
         client = cluster.client()
         job = start_command(client, ["sh", "-c", f"yes a line of a log | head -c {LOG_BYTES}"])
 

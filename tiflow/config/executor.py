@@ -140,9 +140,9 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     labels: dict[str, str] = {}
     resources: dict[str, Any] = {}  #: total resources for running tasks: cpu, memory, and any others
     #: maximum size of stdout and of stderr per attempt; only the newest output is kept
-    log_bytes_max: Annotated[int, rules.Between(64 << 10, 1 << 40)] = 64 << 20
+    log_size_max: Annotated[Size, SettingRange("64KiB", "1TiB")] = Size("64MiB")
     print_task_logs: bool = False  #: whether each line that a task prints is also written to stdout as JSON
-    result_bytes_max: Annotated[int, rules.Between(1 << 10, 1 << 40)] = 256 << 20  #: maximum size of one result
+    result_size_max: Annotated[Size, SettingRange("1KiB", "1TiB")] = Size("256MiB")  #: maximum size of one result
     pass_env: tuple[str, ...] = PASS_ENV  #: environment variables that tasks inherit from the executor; ["*"]: all
     env: dict[str, str] = {}  #: additional environment variables of tasks
     worker: WorkerConfig = WorkerConfig()

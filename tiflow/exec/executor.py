@@ -299,7 +299,7 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
         ended_attempts=AttemptStore(f"{data_dir}/attempts.db"),
         task_logs=TaskLogs(
             data_dir,
-            config.log_bytes_max,
+            config.log_size_max.bytes,
             min(KEPT_BYTES_MAX, config.retention.logs_size.bytes // 10),
             config.results.store,
             prints=config.print_task_logs,

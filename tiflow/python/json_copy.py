@@ -153,8 +153,8 @@ def _parts(value: Any) -> Iterator[object]:
         yield from value.keys()
         yield from value.values()
     elif _is_pydantic(value):
-        kind = type(value)
-        fields = kind.__pydantic_fields__ if dataclasses.is_dataclass(kind) else kind.model_fields
+        kind: Any = type(value)
+        fields = kind.__pydantic_fields__ if dataclasses.is_dataclass(value) else kind.model_fields
         for name, field in fields.items():
             if not field.exclude:
                 yield getattr(value, name, None)

@@ -188,7 +188,7 @@ def test_errors_on_the_command_line_of_a_master(overrides: dict[str, Any], parts
         ("[labels]\nzone = 1", {}, ['labels = {"zone": 1}', "must be a string"]),
         ("[labels]\n'a b' = 'c'", {}, ["labels: the label name"]),
         ("drain-timeout = '400d'", {}, ['drain-timeout = "400d"', "must be"]),
-        ("log-bytes-max = 1", {}, ["log-bytes-max = 1", "between 65536 and"]),
+        ("log-size-max = '1B'", {}, ['log-size-max = "1B"', "must be"]),
         ("[worker]\ngrowth-max = '1XB'", {}, ['worker.growth-max = "1XB"', "is not a size"]),
         ("[retention]\nlogs-size = '1KiB'", {}, ['retention.logs-size = "1KiB"', "must be between 1MiB and"]),
         ("[retention]\ndisk-reserve = ''", {}, ['retention.disk-reserve = ""', "is not a size"]),

@@ -127,7 +127,7 @@ async def test_an_invalid_assignment_fails_only_its_own_tasks(start, leader):
 
 
 async def test_the_stdout_of_a_command_can_be_its_result(start, leader):
-    executor = await start(leader, **{"result-bytes-max": 500_000})
+    executor = await start(leader, **{"result-size-max": "500000B"})
 
     commands = {
         1: ("printf 'é\\n\\n'", "é\n\n"),
@@ -147,7 +147,7 @@ async def test_the_stdout_of_a_command_can_be_its_result(start, leader):
         uid: expected for uid, (_, expected) in commands.items() if expected is not None
     }
     assert (ends[4].error, ends[4].final) == (
-        "stdout must be at most 500000 bytes (result-bytes-max), got 588895",
+        "stdout must be at most 500000 bytes (result-size-max), got 588895",
         True,
     )
     assert ends[5].error == "exit code 3"
@@ -197,7 +197,7 @@ async def test_expensive_patterns_of_a_job_can_be_stopped_and_delay_no_other_job
 
 
 async def test_only_the_newest_output_of_a_command_is_kept(start, leader):
-    executor = await start(leader, **{"log-bytes-max": 200_000}, security={"insecure": True})
+    executor = await start(leader, **{"log-size-max": "200000B"}, security={"insecure": True})
 
     leader.assign(
         command(1, "sh", "-c", "seq 100000; exit 0"),

@@ -63,7 +63,7 @@ def is_out_of_room(error: OSError) -> bool:
 
 
 class ResultTooLarge(Exception):
-    """The result exceeds `result-bytes-max`; a retry would not help."""
+    """The result exceeds `result-size-max`; a retry would not help."""
 
 
 class ResultWriter(Struct, frozen=True):
@@ -98,7 +98,7 @@ class ResultWriter(Struct, frozen=True):
         """
         if len(data) > self.result_bytes_max:
             raise ResultTooLarge(
-                f"the result must be at most {self.result_bytes_max} bytes (result-bytes-max), got {len(data)}"
+                f"the result must be at most {self.result_bytes_max} bytes (result-size-max), got {len(data)}"
             )
         if len(data) <= (DURABLE_INLINE_BYTES_MAX if is_durable else RESULT_INLINE_BYTES_MAX):
             return data

@@ -107,7 +107,7 @@ def _copy(url: str, paths: Sequence[str]) -> None:
             status = path.stat()
             room_bytes -= status.st_size
             if room_bytes < 0:
-                raise OSError(f"the log has more than {OBJECT_BYTES_MAX} bytes; lower log-bytes-max")
+                raise OSError(f"the log has more than {OBJECT_BYTES_MAX} bytes; lower log-size-max")
             files[path.name] = status.st_mtime_ns, path.read_bytes()
     if files:
         with task_user.file_access():

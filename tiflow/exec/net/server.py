@@ -196,8 +196,8 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         directory = shared_store.directory_of(store, request.url)
         place = directory, task.job_uid, task.index, task.attempt
         is_expected = request.url == shared_store.result_url(redact(store), *place)
-        if not (store and is_expected) or request.size_bytes > self._config.result_bytes_max:
-            raise FailedPrecondition("the result does not match results.store or result-bytes-max of this executor")
+        if not (store and is_expected) or request.size_bytes > self._config.result_size_max.bytes:
+            raise FailedPrecondition("the result does not match results.store or result-size-max of this executor")
         try:
             data = shared_store.get(shared_store.result_url(store, *place), request.size_bytes)
         except FileNotFoundError:

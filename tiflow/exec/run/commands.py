@@ -81,7 +81,7 @@ class StdoutResult:
         """Store the result. Raises ResultTooLarge, or OSError if the disk is full."""
         if self._size > self._bytes_max:
             raise ResultTooLarge(
-                f"stdout must be at most {self._bytes_max} bytes (result-bytes-max), got {self._size}"
+                f"stdout must be at most {self._bytes_max} bytes (result-size-max), got {self._size}"
             )
         if self._error is not None:  # drop the errno, because waiting for space would not bring the output back
             raise OSError(f"the executor cannot keep the stdout of this task: {self._error.strerror}")

@@ -300,7 +300,7 @@ def outcome_name(code: Code) -> str:
 def job_story(state: State, job: Call, index: int | None = None) -> JobStory:
     """Return the placements, starts and ends of all tasks of a job, or of one task. Raises NotFound."""
     log = attempt_log(state, job, index)
-    events = [event for attempt in log.attempts for event in _events_of(attempt, log)]
+    events = [event for attempt in log.attempts for event in _events_of_attempt(attempt, log)]
     merged: list[AttemptEvent] = []
     for event in sorted(events, key=lambda event: (_details_of(event), event.start)):
         last = merged[-1] if merged else None
@@ -315,7 +315,7 @@ def job_story(state: State, job: Call, index: int | None = None) -> JobStory:
     return JobStory(tuple(merged), log.omitted)
 
 
-def _events_of(attempt: Attempt, log: AttemptLog) -> Iterator[AttemptEvent]:
+def _events_of_attempt(attempt: Attempt, log: AttemptLog) -> Iterator[AttemptEvent]:
     tasks = (attempt.index, attempt.index + attempt.tasks, attempt.attempt, attempt.executor)
     for kind, at_ms in (("placed", attempt.placed_at_ms), ("started", attempt.started_at_ms)):
         if at_ms:
