@@ -1,18 +1,21 @@
 """The soak: `python -m tests.system.chaos [--seconds 120] [--seed 7]` (root, iproute2).
 
 Three masters and two executors run on separate hosts (network namespaces), and each master has a small disk of its
-own. While all kinds of work run (`workloads`), one fault after the other is injected (`nemesis`): kill -9, SIGSTOP,
-an isolated host, a one-way partition, a leader that reaches the executors but no other master, packet loss, a slow
-link, a disk that is almost or completely full, a power cut of all masters, and harmful tasks: one hangs in the
-kernel, one forks endlessly, one leaves a hidden process, one stops and kills the process that started it. Also: a
-leader that no executor reaches, a wrong clock, a copied executor, a crashed or frozen host, and a MariaDB that is
-killed or stopped. Every third time, two faults overlap. At the end all faults are healed. These are the checks:
+own. All kinds of work run (`workloads`), and loops of `start`, `submit` and `map` keep the leader busy (`busy`).
+Meanwhile, one fault after the other is injected (`nemesis`): kill -9, SIGSTOP, an isolated host, a one-way partition,
+a leader that reaches the executors but no other master, packet loss, a slow link, a disk that is almost or completely
+full, a power cut of all masters, and harmful tasks: one hangs in the kernel, one forks endlessly, one leaves a hidden
+process, one stops and kills the process that started it. Also: a leader that no executor reaches, a wrong clock, a
+copied executor, a crashed or frozen host, and a MariaDB that is killed or stopped. Every third time, two faults
+overlap. At the end all faults are healed. These are the checks:
 
-- every accepted job has succeeded, with the right results, and retries and upgrades have changed its version;
+- every accepted call has run and ended as expected, with the right results, and retries and upgrades have changed the
+  version of a job;
 - the log has exactly one finish per task;
 - the harmful tasks have ended, too;
-- no two attempts of a task overlapped, no recorded step ran again, no limit was exceeded, and no scheduled time had
-  two runs, according to a record that the tasks write themselves (`record`);
+- no two attempts of a task overlapped, no recorded step ran again, no limit was exceeded, ordered calls kept their
+  order, no start or scheduled time had two runs, and each cleanup, `on_failure` and backfilled day had exactly one,
+  according to a record that the tasks write themselves (`record`);
 - the chart's chaos test (`tiflow.chaos`) has passed;
 - no term had two leaders;
 - the answers to clients that submit, read, pause and cancel jobs are linearizable (`history`);
@@ -37,12 +40,12 @@ from tests.support.cluster import Cluster, eventually
 from tests.support.mysql import new_server
 from tests.support.network import OUTSIDE, Network, enter_own_network
 from tests.support.volumes import MIB, PowerCut
-from tests.system.chaos.deployed_app import DeployedApp
 from tests.system.chaos.history import Histories
 from tests.system.chaos.leaks import Leaks
+from tests.system.chaos.load import Load
 from tests.system.chaos.nemesis import COPY, EXECUTORS, HOSTS, MASTERS, Nemesis, console
+from tests.system.chaos.pace import Pace
 from tests.system.chaos.patience import PATIENCE_S, delete, patiently
-from tests.system.chaos.workloads import Load
 
 CONFIG = {
     "keepalive-ttl": "3s",
@@ -53,6 +56,8 @@ CONFIG = {
     "data": {"keep": "20s"},
 }
 EXECUTOR_CONFIG = {"limits": {"threads": 300}}
+#: If the database fell behind, no job could expire, and the archives would fill the disks.
+DATABASE_CACHE = "--innodb-buffer-pool-size=512M"
 DISK_BYTES = 160 * MIB
 SLOTS = 7  #: of each executor
 PROGRESS_S = 60.0
@@ -66,7 +71,7 @@ class Soak:
         self._cluster = cluster
         self._nemesis = nemesis
         self._seed = seed
-        self._load = Load(cluster.client(timeout=60.0), DeployedApp(cluster.directory), seed)
+        self._load = Load(cluster, seed)
         self._leaks = Leaks(cluster, MASTERS, EXECUTORS)
         self.problems = self._load.problems
 
@@ -127,17 +132,20 @@ class Soak:
     def _inject_faults(self, seconds: float, fakes: subprocess.Popen[bytes]) -> None:
         """Stop early after a problem, so that the logs end near its cause."""
         began_s = time.monotonic()
+        pace = Pace(self._cluster, self._load.busy_calls)
         progress_at_s = PROGRESS_S
         elapsed_s = 0.0
         while elapsed_s < seconds and not self.problems and not fakes.poll():
             if elapsed_s >= seconds * SHARE_WITH_RESTARTS:
                 self._nemesis.stop_restarts()
             self._nemesis.step()
+            pace.sample()
             elapsed_s = time.monotonic() - began_s
             if elapsed_s >= progress_at_s:
                 progress_at_s += PROGRESS_S
                 used_mib = max(shutil.disk_usage(self._cluster.data_dir(name)).used for name in MASTERS) // MIB
-                console.print(f"---- {elapsed_s:.0f} of {seconds:g} s: {self._load.progress()}; disk {used_mib} MiB")
+                console.print(f"---- {elapsed_s:.0f} of {seconds:g} s: {pace}; disk {used_mib} MiB")
+                console.print(f"---- {self._load.progress()}")
 
 
 def terms_with_two_leaders(cluster: Cluster) -> list[str]:
@@ -155,7 +163,7 @@ def run_soak(directory: Path, seconds: float, seed: int, metadata: str, problems
         power = PowerCut(directory, MASTERS, DISK_BYTES)
         stack.callback(power.close)
         clocks = WrongClocks(directory, *HOSTS)
-        database = new_server(f"--bind-address=127.0.0.1,{OUTSIDE}", "--skip-name-resolve")
+        database = new_server(f"--bind-address=127.0.0.1,{OUTSIDE}", "--skip-name-resolve", DATABASE_CACHE)
         stack.callback(database.remove)
         database.start()
         url = database.create_database("tiflow").replace("127.0.0.1", OUTSIDE)

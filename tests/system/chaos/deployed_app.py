@@ -11,12 +11,13 @@ from tests.system.chaos.patience import patiently
 from tiflow.errors import FailedPrecondition
 
 NAME = "soak"
+SOURCE = Path(__file__).with_name("app")
 
 
 class DeployedApp:
     def __init__(self, directory: Path) -> None:
         self._root = directory / "app"
-        shutil.copytree(Path(__file__).with_name("app"), self._root)
+        shutil.copytree(SOURCE, self._root)
         self._version = 0
         self._lock = threading.Lock()
 

@@ -4,7 +4,6 @@ The requests are about a few jobs that wait forever, because no executor matches
 requests can be retried: a job is submitted, paused and canceled, and never returns to an earlier state.
 """
 
-import math
 import random
 import threading
 import time
@@ -15,7 +14,7 @@ from typing import Any
 import tiflow
 from tests.support.cluster import Cluster
 from tests.support.linearizability import Operation, Step, find_anomaly, picture
-from tests.system.chaos.patience import KEEP_S, cancel_and_delete, patiently
+from tests.system.chaos.patience import KEEP_S, cancel_and_delete
 from tiflow.errors import AlreadyExists, NotFound, TiflowError
 from tiflow.spec.model import Command, JobSpec, Selector, TaskSpec
 
@@ -61,16 +60,19 @@ class Histories:
         found = find_anomaly(self.operations, a_job)
         return "" if found is None else f"answers about job {found[0].key} are not linearizable:\n{picture(found)}"
 
-    def remove_jobs(self, before: float = math.inf) -> None:
-        """Remove the jobs whose number is below `before`. They would otherwise wait forever."""
-        for job in patiently(lambda: self._client.jobs(search=PREFIX, limit=10_000)):
-            if int(job.id.removeprefix(PREFIX)) < before:
-                cancel_and_delete(self._client, job.id)
+    def remove_jobs(self) -> None:
+        """Remove all jobs, which would otherwise wait forever. A late request may have created an old job again."""
+        for number in range(max(self._positions.values()) + 1):
+            cancel_and_delete(self._client, f"{PREFIX}{number}")
 
     def _remove_old_jobs(self) -> None:
+        """This does not search for the jobs, because a search would read the rows of all busy calls each time."""
+        number = 0
         while not self._stopping.wait(REMOVE_EVERY_S):
             with suppress(TiflowError):  # the next round tries again
-                self.remove_jobs(before=min(self._positions.values()))
+                while number < min(self._positions.values()):
+                    cancel_and_delete(self._client, f"{PREFIX}{number}")
+                    number += 1
 
     def _run(self, name: str, client: tiflow.Client, rng: random.Random) -> None:
         submitted = ""

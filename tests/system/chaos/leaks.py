@@ -11,16 +11,18 @@ import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import tiflow
 from tests.support.cluster import Cluster, descendants, eventually
 from tests.support.volumes import MIB
 from tests.system.chaos.deployed_app import NAME
-from tests.system.chaos.patience import PATIENCE_S, cancel_and_delete, patiently
+from tests.system.chaos.patience import PATIENCE_S, cancel_and_delete, delete, patiently
 from tiflow.errors import FailedPrecondition
 from tiflow.exec.boxes.pool import FREE_MAX
 
+PAGE_JOBS = 5_000
 COOL_S = 7.0  #: longer than the `keep_warm` of the workloads
 
 Usage = dict[str, int]  #: an amount for each key of TOLERANCES
@@ -32,7 +34,8 @@ TOLERANCES = {
     "processes": 2,  # below an executor; a process that checked a deploy may stay warm for ten minutes
     "files": 10,  # the segments of the Raft log, snapshots and journals come and go
     "files of boxes": 2 * FREE_MAX,  # an executor keeps empty boxes for later tasks, each with a file beside it
-    "disk bytes": 16 * MIB,  # the Raft log is cut in whole segments, and the archive's SQLite file never shrinks
+    "disk bytes": 16 * MIB,  # the Raft log is cut in whole segments
+    "archive bytes": 48 * MIB,  # the SQLite file never shrinks, and jobs collect in it while the database is down
     "descriptors": 32,  # a channel keeps up to 16 connections for later requests
     "memory bytes": 48 * MIB,  # Python and malloc keep freed memory, and there are bounded caches
 }
@@ -42,6 +45,7 @@ def measure(cluster: Cluster, name: str) -> Usage:
     pid = cluster.pid(name)
     sizes = dict(_files(cluster.data_dir(name)))
     in_boxes = sum(path.parts[0] == "work" for path in sizes)
+    in_archive = sum(size for path, size in sizes.items() if path.parts[0].startswith("archive"))
     # Unlike the whole resident memory, this part does not change when the kernel drops the pages of libraries.
     (memory_kib,) = re.findall(r"RssAnon:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
     return {
@@ -49,7 +53,8 @@ def measure(cluster: Cluster, name: str) -> Usage:
         "processes": len(descendants(pid)),
         "files": len(sizes) - in_boxes,
         "files of boxes": in_boxes,
-        "disk bytes": sum(sizes.values()),
+        "disk bytes": sum(sizes.values()) - in_archive,
+        "archive bytes": in_archive,
         "descriptors": len(os.listdir(f"/proc/{pid}/fd")),
         "memory bytes": int(memory_kib) * 1_024,
     }
@@ -97,8 +102,10 @@ class Leaks:
         for job in _jobs(self._client):
             # The check of an interrupted deploy is kept for an hour. So is a job that ended while the leader's clock
             # was an hour ahead.
-            if "deploy" in job.labels or (job.ended_at_ms or 0) > time.time() * 1_000:
+            if "deploy" in job.labels:
                 cancel_and_delete(self._client, job.id)
+            elif (job.ended_at_ms or 0) > time.time() * 1_000:
+                delete(tiflow.Job(self._client, job.id, job.uid))
         with suppress(AssertionError):
             eventually(lambda: not self._leftovers(), PATIENCE_S, every_s=2.0)
         return self._leftovers()
@@ -130,8 +137,15 @@ class Leaks:
         return problems
 
 
-def _jobs(client: tiflow.Client) -> Sequence[tiflow.types.JobInfo]:
-    return patiently(lambda: client.jobs(limit=100_000))
+def _jobs(client: tiflow.Client) -> Iterator[tiflow.types.JobInfo]:
+    """Yield all jobs, page by page, because the metadata database still has every job that has expired."""
+    before_uid = 0
+    while True:
+        page = patiently(partial(client.jobs, limit=PAGE_JOBS, before_uid=before_uid))
+        yield from page
+        if not page.next:
+            return
+        before_uid = page.next
 
 
 def _files(directory: Path) -> Iterator[tuple[Path, int]]:

@@ -5,11 +5,12 @@ about its attempts' times. Each check returns its problems as sentences.
 """
 
 import json
-from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import combinations, pairwise, permutations
-from typing import NamedTuple
+from pathlib import Path
+from typing import Any, NamedTuple
 
 MOMENT_S = 2.0  #: how long the old attempts of an executor may still run after the executor was frozen
 
@@ -32,7 +33,8 @@ class Attempt:
     key: str  #: the idempotency key, which identifies the task
     number: int
     fence: int
-    detail: int  #: the position of a step, the scheduled time of a run, or the checkpoint that the attempt has read
+    #: the position of a step, the number of a call, the time of a run, or the checkpoint that the attempt has read
+    detail: int
     host: str  #: the network namespace of the executor
     begin_s: float  #: the first sign of life
     end_s: float  #: the last sign of life
@@ -49,11 +51,7 @@ def read_attempts(lines: Iterable[str], freezes: Sequence[Freeze] = ()) -> list[
     An attempt that is still alive after that moment counts as alive during the whole freeze.
     """
     attempts: dict[Hashable, Attempt] = {}
-    for line in lines:
-        try:
-            at_s, fields = json.loads(line)
-        except ValueError:
-            continue  # the task was killed while it wrote the line
+    for _, at_s, fields in _decoded(lines):
         if any(freeze.excuses(fields["host"], at_s) for freeze in freezes):
             continue
         saved = fields.pop("saved", 0)
@@ -65,6 +63,21 @@ def read_attempts(lines: Iterable[str], freezes: Sequence[Freeze] = ()) -> list[
     return sorted(attempts.values(), key=lambda attempt: attempt.begin_s)
 
 
+def sift(file: Path, calls: int) -> tuple[list[int], list[str]]:
+    """Reduce a large record, whose `detail` numbers the calls from 0, without holding it in memory.
+
+    Return the numbers that have no line, and the lines of the numbers that have several. A call with a single line has
+    had a single attempt, so no further check can fail for that call.
+    """
+    counts = [0] * calls
+    with file.open() as lines:
+        for _, _, fields in _decoded(lines):
+            counts[fields["detail"]] += 1
+    with file.open() as lines:
+        several = [line for line, _, fields in _decoded(lines) if counts[fields["detail"]] > 1]
+    return [number for number, count in enumerate(counts) if not count], several
+
+
 def of_kind(attempts: Iterable[Attempt], kind: str) -> list[Attempt]:
     return [attempt for attempt in attempts if attempt.kind == kind]
 
@@ -73,6 +86,15 @@ def never_run(attempts: Iterable[Attempt], accepted: Iterable[str]) -> list[str]
     """An accepted job is not lost."""
     missing = set(accepted) - {attempt.job for attempt in attempts}
     return [f"job {id} was accepted, but never ran" for id in sorted(missing)]
+
+
+def wrong_counts(attempts: Iterable[Attempt], jobs: Iterable[str], expected: int) -> list[str]:
+    """Each job has run this many tasks, each with any number of attempts. A job `a.b` counts as a part of job `a`."""
+    tasks = {(attempt.job.partition(".")[0], attempt.key) for attempt in attempts}
+    counts = Counter(job for job, _ in tasks)
+    return [
+        f"job {id} ran {counts[id]} tasks of a kind, but must run {expected}" for id in jobs if counts[id] != expected
+    ]
 
 
 def stale_results(attempts: Iterable[Attempt], fences: Mapping[str, int]) -> list[str]:
@@ -120,6 +142,15 @@ def old_checkpoints(attempts: Iterable[Attempt]) -> list[str]:
     return problems
 
 
+def out_of_order(attempts: Sequence[Attempt]) -> list[str]:
+    """The calls with one key of an ordered limit begin in the order of their numbers, and so do their retries."""
+    return [
+        f"{later} began after {earlier}, which was accepted later"
+        for earlier, later in pairwise(attempts)
+        if later.detail < earlier.detail
+    ]
+
+
 def above_concurrency(attempts: Sequence[Attempt], concurrency: int) -> list[str]:
     problems = []
     alive: list[Attempt] = []
@@ -140,7 +171,7 @@ def above_rate(attempts: Sequence[Attempt], starts: int, window_s: float) -> lis
 
 
 def double_runs(ticks: Iterable[Attempt]) -> list[str]:
-    """A schedule starts at most one run for each scheduled time. That run may have several attempts.
+    """Each scheduled time, and each numbered call, has at most one run. That run may have several attempts.
 
     A second run could have the same id and key as the first run, but it would number its attempts from 1 again.
     """
@@ -149,8 +180,17 @@ def double_runs(ticks: Iterable[Attempt]) -> list[str]:
         group.sort(key=lambda attempt: attempt.fence)
         for earlier, later in pairwise(group):
             if (earlier.job, earlier.key) != (later.job, later.key) or earlier.number >= later.number:
-                problems.append(f"the scheduled time {later.detail} had two runs: {earlier} and {later}")
+                problems.append(f"the time or call {later.detail} had two runs: {earlier} and {later}")
     return problems
+
+
+def _decoded(lines: Iterable[str]) -> Iterator[tuple[str, float, dict[str, Any]]]:
+    for line in lines:
+        try:
+            at_s, fields = json.loads(line)
+        except ValueError:
+            continue  # the task was killed while it wrote the line
+        yield line, at_s, fields
 
 
 def _grouped(attempts: Iterable[Attempt], by: Callable[[Attempt], Hashable]) -> Iterable[list[Attempt]]:

@@ -1,18 +1,18 @@
 """The kinds of work that run during the faults.
 
 A workload has a few lanes, which are threads. Each lane starts its next job only after its last job has ended, so a
-slow machine receives less work. `run` checks the result of one job, and `check` examines the final record.
+slow machine receives less work. `run` checks the result of one job, and `check` and `check_runs` examine the final
+record. `busy` has the workloads that make most of the calls, and `load` lists and runs all workloads.
 """
 
 import random
-import threading
-import traceback
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from hashlib import sha256
-from itertools import count
+from itertools import count, islice
 from pathlib import Path
 from typing import Any
 
@@ -53,8 +53,18 @@ class Workload:
         raise NotImplementedError
 
     def check(self, attempts: Sequence[Attempt]) -> list[str]:
-        """Return the problems in the record that are particular to this workload."""
+        """Return the problems that are particular to this workload. What a freeze excuses is not in `attempts`."""
         return []
+
+    def check_runs(self, every: Sequence[Attempt]) -> list[str]:
+        """Return the problems with which tasks have run, according to the whole record."""
+        return record.never_run(every, self.completed)
+
+    def finish(self) -> None:
+        """Remove what the lanes have kept, after they have ended."""
+
+    def progress(self) -> str:
+        return f"{len(self.completed)} {self.name}"
 
     def start(self, id: str, submit: Callable[[], Job]) -> Job:
         """Submit a job until the masters have accepted it."""
@@ -63,8 +73,8 @@ class Workload:
         except AlreadyExists:  # an unanswered submission has created the job
             return patiently(lambda: self.client.job(id))
 
-    def call(self, id: str, function: str, *args: Any) -> Job:
-        named = self.client.function(f"{NAME}/{function}").options(id=id, keep=KEEP_S)
+    def call(self, id: str, function: str, *args: Any, **options: Any) -> Job:
+        named = self.client.function(f"{NAME}/{function}").options(id=id, keep=KEEP_S, **options)
         return self.start(id, lambda: named.start(*args))
 
     def result(self, job: Job) -> Any:
@@ -94,6 +104,9 @@ class QuickMaps(Workload):
         ends = patiently(lambda: list(task_ends(job)))
         expect(Counter(index for ended in ends for index in range(ended.start, ended.stop)), Counter(items))
         delete(job)
+
+    def check_runs(self, every: Sequence[Attempt]) -> list[str]:
+        return []  # these tasks write no record
 
 
 class LongCalls(Workload):
@@ -286,6 +299,214 @@ class Gangs(Workload):
         delete(job)
 
 
+class AsyncWorkflows(Workload):
+    """Workflows that are started and joined with signals, run branches and a child, answer, and are canceled."""
+
+    name = "async"
+    pause_s = 3.0
+
+    def run(self, id: str, rng: random.Random) -> None:
+        first, second = rng.sample(range(1_000), 2)
+        job = self.call(id, "branches", unique=id, signal=("number", first))
+        joined = self.call(f"{id}-joined", "branches", unique=id, signal=("number", second))
+        expect(joined.id, id)
+
+        left, right, of_child = patiently(lambda: job.ask("results", key=id, timeout=30))
+        expect([self.value(result)[0] for result in left], [first + 1, first + 3])
+        expect([self.value(result)[0] for result in right], [second + 1, second + 3])
+        expect(self.value(of_child), first + second)
+
+        patiently(job.cancel)
+        expect(patiently(lambda: job.wait(timeout=30)).state, "canceled")
+        delete(job)
+
+    def check_runs(self, every: Sequence[Attempt]) -> list[str]:
+        problems = record.wrong_counts(record.of_kind(every, "step"), self.completed, 4)
+        return problems + record.wrong_counts(record.of_kind(every, "clean_up"), self.completed, 1)
+
+
+class OrderedCalls(Workload):
+    """Calls for two keys of an ordered limit. Some calls fail once, and their successors must wait for the retry."""
+
+    name = "ordered"
+    pause_s = 2.0
+    KEYS, CALLS = 2, 6
+
+    def __init__(self, client: tiflow.Client, app: DeployedApp) -> None:
+        super().__init__(client, app)
+        self._positions = count()
+
+    def run(self, id: str, rng: random.Random) -> None:
+        jobs = {}
+        for position in islice(self._positions, self.CALLS):
+            fails_once = rng.random() < 0.3
+            jobs[position] = self.call(f"{id}.{position}", "entry", position % self.KEYS, position, fails_once)
+        for position, job in jobs.items():
+            expect(self.value(self.result(job)), position)
+            delete(job)
+
+    def check(self, attempts: Sequence[Attempt]) -> list[str]:
+        entries = record.of_kind(attempts, "entry")
+        problems = []
+        for key in range(self.KEYS):
+            of_key = [entry for entry in entries if entry.detail % self.KEYS == key]
+            problems += record.out_of_order(of_key) + record.above_concurrency(of_key, 1)
+        return problems
+
+    def check_runs(self, every: Sequence[Attempt]) -> list[str]:
+        return record.wrong_counts(record.of_kind(every, "entry"), self.completed, self.CALLS)
+
+
+class UniqueJobs(Workload):
+    """Starts with each value of `if_exists`, while a job with the same `unique` key runs."""
+
+    name = "unique"
+    pause_s = 4.0
+
+    def run(self, id: str, rng: random.Random) -> None:
+        def start(suffix: str, seconds: float, if_exists: str) -> Job:
+            return self.call(id + suffix, "sole", seconds, unique=self.name, if_exists=if_exists)
+
+        running = start("-running", 3_600.0, "join")
+        eventually(lambda: running.info().started_at_ms, PATIENCE_S, every_s=0.5, retry=UNANSWERED)
+        expect(start("-joined", 0.0, "join").id, running.id)
+        queued = start("-queued", 0.0, "queue")
+        expect(queued.id, f"{id}-queued")
+        expect(start("-queued-again", 0.0, "queue").id, queued.id)
+
+        last = start("", 0.3, "replace")
+        expect(self.value(self.result(last)), 0.3)
+        for job in (running, queued):
+            expect(patiently(lambda job=job: job.wait(timeout=30)).state, "canceled")
+            delete(job)
+        delete(last)
+
+    def check(self, attempts: Sequence[Attempt]) -> list[str]:
+        return record.above_concurrency(record.of_kind(attempts, "sole"), 1)
+
+
+class ChainedJobs(Workload):
+    """Calls whose argument is a job, which may or may not have ended."""
+
+    name = "chains"
+    pause_s = 3.0
+
+    def run(self, id: str, rng: random.Random) -> None:
+        source = self.call(f"{id}-source", "hold", rng.choice((0.0, 1.0)))
+        job = self.call(id, "relay", source)
+        received = self.value(self.result(job))
+        expect(received, self.result(source))
+        self.value(received)
+        delete(job)
+        delete(source)
+
+
+class FailingJobs(Workload):
+    """Jobs that use up their retries, and do so again after `Job.retry`. `on_failure` must run once each time."""
+
+    name = "failures"
+    pause_s = 4.0
+
+    def run(self, id: str, rng: random.Random) -> None:
+        number = rng.randrange(1_000_000)
+        job = self.call(id, "doomed", number)
+        first = self._follow_up(job, other_than="")
+        failed = patiently(job.info)
+
+        def retry() -> None:
+            now = job.info()
+            # Otherwise an unanswered request has retried the job.
+            if (now.state, now.failed_revision) == ("failed", failed.failed_revision):
+                job.retry()
+
+        patiently(retry, FailedPrecondition)  # a retry is refused if a deploy comes first
+        second = self._follow_up(job, other_than=first.id)
+        for follow_up in (first, second):
+            expect(self.value(self.result(follow_up)), (id, "failed", (number,)))
+            delete(follow_up)
+        delete(job)
+
+    def check_runs(self, every: Sequence[Attempt]) -> list[str]:
+        return record.wrong_counts(record.of_kind(every, "report"), self.completed, 2)
+
+    def _follow_up(self, job: Job, other_than: str) -> Job:
+        def new_id() -> str:
+            job.wait(timeout=30)
+            follow_up = job.info().follow_up
+            if follow_up is None or follow_up.id == other_than:
+                return ""
+            return follow_up.id
+
+        id = eventually(new_id, PATIENCE_S, every_s=0.5, retry=UNANSWERED)
+        return patiently(lambda: self.client.job(id))
+
+
+class SharedWorkers(Workload):
+    """Async calls that share their worker processes."""
+
+    name = "shared"
+    pause_s = 2.0
+    CALLS = 8
+
+    def __init__(self, client: tiflow.Client, app: DeployedApp) -> None:
+        super().__init__(client, app)
+        self._most_at_once = 0  #: in one process
+
+    def run(self, id: str, rng: random.Random) -> None:
+        durations_s = [rng.uniform(0.1, 2.0) for _ in range(self.CALLS)]
+        jobs = [self.call(f"{id}.{index}", "shared", seconds) for index, seconds in enumerate(durations_s)]
+        for job, expected_s in zip(jobs, durations_s, strict=True):
+            seconds, at_once = self.value(self.result(job))
+            expect(seconds, expected_s)
+            self._most_at_once = max(self._most_at_once, at_once)
+            delete(job)
+
+    def check_runs(self, every: Sequence[Attempt]) -> list[str]:
+        problems = record.wrong_counts(record.of_kind(every, "shared"), self.completed, self.CALLS)
+        if self._most_at_once < 2:
+            problems.append("no calls have shared a worker process")
+        return problems
+
+
+class Backfills(Workload):
+    """Each backfill has its own paused schedule and its own days. Each day must have exactly one run."""
+
+    name = "backfills"
+    pause_s = 5.0
+    DAYS, CONCURRENCY = 4, 2
+    FIRST_DAY = datetime(1980, 1, 1, tzinfo=UTC)
+
+    def run(self, id: str, rng: random.Random) -> None:
+        schedules, days = self.client.schedules, self._days(id)
+        patiently(lambda: schedules.create(id, f"{NAME}/day", "0 0 * * *", paused=True, replace=True))
+
+        def begin() -> None:
+            if schedules.get(id).backfill is None:  # otherwise an unanswered request has begun the backfill
+                schedules.backfill(id, days[0].date(), days[-1].date(), concurrency=self.CONCURRENCY)
+
+        def has_ended() -> bool:
+            backfill = schedules.get(id).backfill
+            return backfill is not None and backfill.state == "ended" and not backfill.running
+
+        patiently(begin)
+        eventually(has_ended, PATIENCE_S, every_s=0.5, retry=UNANSWERED)
+        with suppress(NotFound):  # an unanswered request has deleted the schedule
+            patiently(lambda: schedules.delete(id))
+
+    def check(self, attempts: Sequence[Attempt]) -> list[str]:
+        return record.above_concurrency(record.of_kind(attempts, "day"), self.CONCURRENCY)
+
+    def check_runs(self, every: Sequence[Attempt]) -> list[str]:
+        runs = record.of_kind(every, "day")
+        times = {run.detail for run in runs}
+        missing = [day for id in self.completed for day in self._days(id) if day.timestamp() not in times]
+        return record.double_runs(runs) + [f"the backfill of {day:%F} never ran" for day in missing]
+
+    def _days(self, id: str) -> list[datetime]:
+        first = int(id.removeprefix(f"{self.name}-")) * self.DAYS
+        return [self.FIRST_DAY + timedelta(days=first + offset) for offset in range(self.DAYS)]
+
+
 class Schedule:
     """The cluster starts these jobs by itself. Runs may overlap, so that a second run for a time is not skipped."""
 
@@ -304,83 +525,3 @@ class Schedule:
         if not ticks:
             return ["the schedule never ran"]
         return record.double_runs(ticks)
-
-
-WORKLOADS = (
-    QuickMaps,
-    LongCalls,
-    CheckpointedCalls,
-    LimitedCalls,
-    Workflows,
-    UpgradedWorkflows,
-    RetriedWorkflows,
-    Deploys,
-    LargeValues,
-    ExpiringJobs,
-    Gangs,
-)
-
-
-class Load:
-    """Runs all workloads. A lane ends at its first problem, and leaves its job in the cluster."""
-
-    def __init__(self, client: tiflow.Client, app: DeployedApp, seed: int) -> None:
-        self._client = client
-        self._app = app
-        self._random = random.Random(seed)
-        self._stopping = threading.Event()
-        self._threads: list[threading.Thread] = []
-        self._schedule = Schedule(client)
-        self.workloads = [kind(client, app) for kind in WORKLOADS]
-        self.problems: list[str] = []
-
-    def start(self) -> None:
-        for workload in self.workloads:
-            workload.prepare()
-        self._app.deploy(self._client)
-        self._schedule.run()
-        self._stopping.clear()
-        for workload in self.workloads:
-            for _ in range(workload.lanes):
-                rng = random.Random(self._random.random())
-                thread = threading.Thread(target=self._run_lane, args=(workload, rng), daemon=True)
-                thread.start()
-                self._threads.append(thread)
-
-    def stop(self) -> None:
-        """Wait for the current jobs. Each lane runs at least one job."""
-        self._stopping.set()
-        while self._threads:
-            self._threads.pop().join()
-        self._schedule.stop()
-
-    def progress(self) -> str:
-        return ", ".join(f"{len(workload.completed)} {workload.name}" for workload in self.workloads)
-
-    def check(self, file: Path, freezes: Sequence[record.Freeze]) -> list[str]:
-        with file.open() as lines:
-            every = record.read_attempts(lines)
-        with file.open() as lines:
-            unexcused = record.read_attempts(lines, freezes)
-        repeats = len(every) - len({attempt.key for attempt in every})
-        print(f"the record has {len(every)} attempts, of which {repeats} repeat a task", flush=True)
-        problems = record.overlaps(unexcused) + self._schedule.check(every)
-        for workload in self.workloads:
-            problems += workload.check(unexcused)
-            problems += record.stale_results(every, workload.fences)
-            if not isinstance(workload, QuickMaps):  # their tasks write no record
-                problems += record.never_run(every, workload.completed)
-        return problems
-
-    def _run_lane(self, workload: Workload, rng: random.Random) -> None:
-        while True:
-            id = f"{workload.name}-{next(workload.numbers)}"
-            try:
-                workload.run(id, rng)
-            except (Exception, tiflow.Canceled) as error:  # noqa: BLE001  every error is a finding
-                traceback.print_exc()
-                self.problems.append(f"job {id}: {error!r}")
-                return
-            workload.completed.append(id)
-            if self._stopping.wait(workload.pause_s * rng.uniform(0.5, 1.5)):
-                return

@@ -1,6 +1,7 @@
 """The checks of `make chaos` accept what the guarantees allow, and find what they forbid."""
 
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -27,6 +28,30 @@ def test_partial_lines_are_ignored():
 def test_a_lost_job_is_found():
     assert not record.never_run(attempts(lines(1)), ["j"])
     assert record.never_run(attempts(lines(1)), ["j", "lost"])
+
+
+def test_a_large_record_is_reduced_to_the_lost_calls_and_the_calls_with_several_lines(tmp_path: Path):
+    twice = lines(1, detail=2) + lines(2, detail=2, job="second", key="other", fence=2)
+    (tmp_path / "record").write_text("\n".join(["", *lines(1), lines(1, detail=1)[0][:-5], *twice]))
+
+    missing, several = record.sift(tmp_path / "record", 4)
+
+    assert missing == [1, 3]
+    assert [attempt.job for attempt in attempts(several)] == ["j", "second"]
+    assert record.double_runs(attempts(several))
+
+
+def test_a_missing_or_a_second_task_is_found_but_a_retry_is_allowed():
+    retried = lines(1) + lines(2, number=2)
+    assert not record.wrong_counts(attempts(retried), ["j"], 1)
+    assert record.wrong_counts(attempts(retried), ["other"], 1)
+    assert record.wrong_counts(attempts(retried, lines(3, job="j.on-failure", key="second")), ["j"], 1)
+
+
+def test_a_call_that_overtakes_a_retry_is_found():
+    first, second = lines(1, detail=1), lines(3, key="next", detail=2)
+    assert not record.out_of_order(attempts(first, second, lines(2, number=2, detail=1)))
+    assert record.out_of_order(attempts(first, second, lines(4, number=2, detail=1)))
 
 
 def test_the_result_of_an_old_attempt_is_found():

@@ -9,7 +9,7 @@ import tiflow
 EVERY_S = 0.05
 
 
-def stay_alive(kind: str, seconds: float, detail: int = 0, saved: int = 0) -> list[object]:
+def stay_alive(kind: str, seconds: float, detail: int = 0, saved: int = 0, suffix: str = "") -> list[object]:
     """Run for `seconds`, and keep recording that this attempt is alive. Return its key and its fencing token.
 
     The time comes from the monotonic clock, which all processes of the machine share, and which nobody can set.
@@ -26,7 +26,7 @@ def stay_alive(kind: str, seconds: float, detail: int = 0, saved: int = 0) -> li
         "host": os.readlink("/proc/self/ns/net"),
     }
     end_s = time.monotonic() + seconds
-    with open(os.environ["SOAK_RECORD"], "ab", buffering=0) as file:
+    with open(os.environ["SOAK_RECORD"] + suffix, "ab", buffering=0) as file:
         while True:
             now_s = time.monotonic()
             # The line break comes first, so that the partial line of a killed task cannot damage this line.
@@ -34,3 +34,10 @@ def stay_alive(kind: str, seconds: float, detail: int = 0, saved: int = 0) -> li
             if now_s >= end_s:
                 return [attempt.key, attempt.fence]
             time.sleep(EVERY_S)
+
+
+def square(workload: str, number: int) -> list[object]:
+    """The call of the busy workloads. A few calls take a moment, so that faults meet calls that wait behind them."""
+    seconds = 0.1 if number % 200 == 0 else 0.0
+    _, fence = stay_alive("square", seconds, detail=number, suffix=f"-{workload}")
+    return [number * number, fence]

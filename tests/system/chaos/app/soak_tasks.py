@@ -1,9 +1,12 @@
 """The functions that the workloads call by name. Most of them return a value, and the attempt that computed it."""
 
+import asyncio
+import time
 from datetime import datetime
 from hashlib import sha256
 
-from soak_record import stay_alive
+import soak_record
+from soak_record import EVERY_S, stay_alive
 from soak_version import VERSION
 
 import tiflow
@@ -12,6 +15,13 @@ from tiflow import fake
 KEEP_WARM = "5s"
 #: With `retries=-1`, a task is never given up, however many executors it loses.
 task = tiflow.task(retries=-1, backoff_max="2s", keep_warm=KEEP_WARM)
+IN_ORDER = tiflow.Limit("soak-order", key="account", ordered=True)
+sharing = set()  #: the keys of the calls of `shared` that are running in this process
+
+
+@task
+def square(workload, number):
+    return soak_record.square(workload, number)
 
 
 @task
@@ -44,6 +54,60 @@ def member(seconds):
 @task
 def tick(due: datetime = tiflow.SCHEDULED):
     stay_alive("tick", 0.1, detail=int(due.timestamp()))
+
+
+@task
+def day(due: datetime = tiflow.SCHEDULED):
+    stay_alive("day", 0.3, detail=int(due.timestamp()))
+
+
+@tiflow.task(retries=-1, backoff="300ms", backoff_max="2s", keep_warm=KEEP_WARM, limit=IN_ORDER)
+def entry(account, position, fails_once):
+    attempt = stay_alive("entry", 0.1, detail=position)
+    if fails_once and tiflow.current().attempt == 1:
+        raise ValueError("the first attempt fails")
+    return position, attempt
+
+
+@task
+def sole(seconds):
+    return seconds, stay_alive("sole", seconds)
+
+
+@task
+def relay(value):
+    return value, stay_alive("relay", 0)
+
+
+@tiflow.task(retries=-1, backoff_max="2s", keep_warm=KEEP_WARM, keep="1d")
+def report(end):
+    return (end["job_id"], end["state"], end["args"]), stay_alive("report", 0.1)
+
+
+@tiflow.task(retries=1, backoff="300ms", keep_warm=KEEP_WARM, on_failure=report)
+def doomed(number):
+    stay_alive("doomed", 0.1)
+    raise ValueError(f"{number} always fails")
+
+
+@tiflow.task(retries=-1, backoff_max="2s", keep_warm=KEEP_WARM, calls_per_worker=10)
+async def shared(seconds):
+    """The value also tells how many calls were running in this process when this call began."""
+    key, end_s = tiflow.current().key, time.monotonic() + seconds
+    sharing.add(key)
+    at_once = len(sharing)
+    try:
+        while time.monotonic() < end_s:
+            stay_alive("shared", 0)
+            await asyncio.sleep(EVERY_S)
+    finally:
+        sharing.discard(key)
+    return (seconds, at_once), stay_alive("shared", 0)
+
+
+@task
+def clean_up():
+    stay_alive("clean_up", 0.3)
 
 
 @task
@@ -88,3 +152,30 @@ def fixed(total, fixed_in):
         results.append(result)
         (total, _), _ = result
     return results
+
+
+async def two_steps(total):
+    first = await step(1, total)
+    (total, _), _ = first
+    return first, await step(2, total)
+
+
+@tiflow.workflow(keep_warm=KEEP_WARM)
+async def child(total):
+    return await relay(total)
+
+
+@tiflow.workflow(keep_warm=KEEP_WARM)
+async def branches():
+    """Run two branches and a child for two signals, reply with their results, and run calls until it is canceled."""
+    try:
+        first = await tiflow.signal("number")
+        second = await tiflow.signal("number")
+        results = await asyncio.gather(two_steps(first), two_steps(second), child.submit(first + second))
+        request = await tiflow.request("results")
+        request.reply(results)
+        while True:
+            await hold(5.0)
+    except asyncio.CancelledError:
+        await clean_up()
+        raise

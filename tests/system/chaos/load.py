@@ -1,0 +1,112 @@
+"""Runs all workloads at once, and checks their records."""
+
+import random
+import threading
+import traceback
+from collections.abc import Sequence
+from pathlib import Path
+
+import tiflow
+from tests.support.cluster import Cluster
+from tests.system.chaos import busy, record, workloads
+from tests.system.chaos.deployed_app import DeployedApp
+from tests.system.chaos.workloads import Schedule, Workload
+
+WORKLOADS = (
+    workloads.QuickMaps,
+    workloads.LongCalls,
+    workloads.CheckpointedCalls,
+    workloads.LimitedCalls,
+    workloads.Workflows,
+    workloads.UpgradedWorkflows,
+    workloads.RetriedWorkflows,
+    workloads.Deploys,
+    workloads.LargeValues,
+    workloads.ExpiringJobs,
+    workloads.Gangs,
+    workloads.AsyncWorkflows,
+    workloads.OrderedCalls,
+    workloads.UniqueJobs,
+    workloads.ChainedJobs,
+    workloads.FailingJobs,
+    workloads.SharedWorkers,
+    workloads.Backfills,
+)
+
+
+class Load:
+    """Runs all workloads. A lane ends at its first problem, and leaves its job in the cluster."""
+
+    def __init__(self, cluster: Cluster, seed: int) -> None:
+        client = cluster.client(timeout=60.0)
+        app = DeployedApp(cluster.directory)
+        self._client = client
+        self._app = app
+        self._random = random.Random(seed)
+        self._stopping = threading.Event()
+        self._threads: list[threading.Thread] = []
+        self._schedule = Schedule(client)
+        self._busy = [
+            busy.Starts(client, app),
+            busy.RepeatedStarts(cluster.client(timeout=busy.IMPATIENT_S), app),
+            busy.SubmittedCalls(client, app),
+        ]
+        self.workloads = [*(kind(client, app) for kind in WORKLOADS), *self._busy]
+        self.problems: list[str] = []
+
+    def start(self) -> None:
+        for workload in self.workloads:
+            workload.prepare()
+        self._app.deploy(self._client)
+        self._schedule.run()
+        self._stopping.clear()
+        for workload in self.workloads:
+            for _ in range(workload.lanes):
+                rng = random.Random(self._random.random())
+                thread = threading.Thread(target=self._run_lane, args=(workload, rng), daemon=True)
+                thread.start()
+                self._threads.append(thread)
+
+    def stop(self) -> None:
+        """Wait for the current jobs. Each lane runs at least one job."""
+        self._stopping.set()
+        while self._threads:
+            self._threads.pop().join()
+        self._schedule.stop()
+        for workload in self.workloads:
+            workload.finish()
+
+    def busy_calls(self) -> int:
+        return sum(len(workload.call_fences) for workload in self._busy)
+
+    def progress(self) -> str:
+        return ", ".join(workload.progress() for workload in self.workloads)
+
+    def check(self, file: Path, freezes: Sequence[record.Freeze]) -> list[str]:
+        with file.open() as lines:
+            every = record.read_attempts(lines)
+        with file.open() as lines:
+            unexcused = record.read_attempts(lines, freezes)
+        repeats = len(every) - len({attempt.key for attempt in every})
+        print(f"the record has {len(every)} attempts, of which {repeats} repeat a task", flush=True)
+        problems = record.overlaps(unexcused) + self._schedule.check(every)
+        for workload in self.workloads:
+            problems += workload.check(unexcused)
+            problems += record.stale_results(every, workload.fences)
+            problems += workload.check_runs(every)
+        for workload in self._busy:
+            problems += workload.check_own_record(file, freezes)
+        return problems
+
+    def _run_lane(self, workload: Workload, rng: random.Random) -> None:
+        while True:
+            id = f"{workload.name}-{next(workload.numbers)}"
+            try:
+                workload.run(id, rng)
+            except (Exception, tiflow.Canceled) as error:  # noqa: BLE001  every error is a finding
+                traceback.print_exc()
+                self.problems.append(f"job {id}: {error!r}")
+                return
+            workload.completed.append(id)
+            if self._stopping.wait(workload.pause_s * rng.uniform(0.5, 1.5)):
+                return
