@@ -48,7 +48,7 @@ class Load:
         self._schedule = Schedule(client)
         self._busy = [
             busy.Starts(client, app),
-            busy.RepeatedStarts(cluster.client(timeout=busy.IMPATIENT_S), app),
+            busy.RepeatedStarts(client, app, cluster.client(timeout=busy.IMPATIENT_S)),
             busy.SubmittedCalls(client, app),
         ]
         self.workloads = [*(kind(client, app) for kind in WORKLOADS), *self._busy]

@@ -66,8 +66,8 @@ def read_attempts(lines: Iterable[str], freezes: Sequence[Freeze] = ()) -> list[
 def sift(file: Path, calls: int) -> tuple[list[int], list[str]]:
     """Reduce a large record, whose `detail` numbers the calls from 0, without holding it in memory.
 
-    Return the numbers that have no line, and the lines of the numbers that have several. A call with a single line has
-    had a single attempt, so no further check can fail for that call.
+    Return the numbers that have no line, and the lines of the numbers that have several. A call with a single line
+    has had a single attempt, so no further check can fail for that call.
     """
     counts = [0] * calls
     with file.open() as lines:
