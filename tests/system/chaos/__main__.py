@@ -89,6 +89,7 @@ class Soak:
             delete(job)
         if self.problems:
             return  # the leak check would remove the evidence
+        self._load.close()
         console.print("the record is fine; waiting for retention")
         self.problems += self._leaks.check()
         for name in HOSTS:

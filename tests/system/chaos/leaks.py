@@ -21,6 +21,7 @@ from tests.system.chaos.deployed_app import NAME
 from tests.system.chaos.patience import PATIENCE_S, cancel_and_delete, delete, patiently
 from tiflow.errors import FailedPrecondition
 from tiflow.exec.boxes.pool import FREE_MAX
+from tiflow.meta.archive_file import FILE_NAME
 
 PAGE_JOBS = 5_000
 COOL_S = 7.0  #: longer than the `keep_warm` of the workloads
@@ -45,7 +46,7 @@ def measure(cluster: Cluster, name: str) -> Usage:
     pid = cluster.pid(name)
     sizes = dict(_files(cluster.data_dir(name)))
     in_boxes = sum(path.parts[0] == "work" for path in sizes)
-    in_archive = sum(size for path, size in sizes.items() if path.parts[0].startswith("archive"))
+    in_archive = sum(size for path, size in sizes.items() if path.name.startswith(FILE_NAME))
     # Unlike the whole resident memory, this part does not change when the kernel drops the pages of libraries.
     (memory_kib,) = re.findall(r"RssAnon:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
     return {

@@ -41,6 +41,7 @@ class Load:
         client = cluster.client(timeout=60.0)
         app = DeployedApp(cluster.directory)
         self._client = client
+        self._impatient = cluster.client(timeout=busy.IMPATIENT_S)
         self._app = app
         self._random = random.Random(seed)
         self._stopping = threading.Event()
@@ -48,7 +49,7 @@ class Load:
         self._schedule = Schedule(client)
         self._busy = [
             busy.Starts(client, app),
-            busy.RepeatedStarts(client, app, cluster.client(timeout=busy.IMPATIENT_S)),
+            busy.RepeatedStarts(client, app, self._impatient),
             busy.SubmittedCalls(client, app),
         ]
         self.workloads = [*(kind(client, app) for kind in WORKLOADS), *self._busy]
@@ -75,6 +76,11 @@ class Load:
         self._schedule.stop()
         for workload in self.workloads:
             workload.finish()
+
+    def close(self) -> None:
+        """Close the idle connections, of which each lane may have left one on each master."""
+        self._client.close()
+        self._impatient.close()
 
     def busy_calls(self) -> int:
         return sum(len(workload.call_fences) for workload in self._busy)
