@@ -19,7 +19,7 @@ from tiflow.spec.deployed.call_options import argument_keys, recorded
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import job_spec
 from tiflow.spec.model import Blob, CallDetails, JobSpec, Python, RetryPolicy, TaskSpec, Work
-from tiflow.spec.options import STEP, check_options, retry_policy
+from tiflow.spec.options import STEP, WORKFLOW, check_options, retry_policy
 from tiflow.spec.steps import Data
 from tiflow.spec.validate import check_starts_at_once
 
@@ -35,7 +35,7 @@ class StepTraits:
     """
 
     def __init__(self, task: Function) -> None:
-        self.given = task.explicit_options.copy()
+        self.given = task._explicit_options.copy()
         self.function = task.function
         self.name = name_of(task)
         self.binds_nothing = binds_nothing(self.function)
@@ -52,7 +52,7 @@ class StepTraits:
 
 def traits_of(task: Function) -> StepTraits:
     traits: StepTraits | None = task._as_step
-    if traits is None or traits.given != task.explicit_options:
+    if traits is None or traits.given != task._explicit_options:
         traits = task._as_step = StepTraits(task)
     return traits
 
@@ -90,6 +90,11 @@ def task_spec_of_steps(master: TaskSpec, work: Work, options: Mapping[str, Any])
 def child(attempt: WorkflowAttempt, workflow: Function, item: WorkflowItem, id: str = "") -> JobSpec:
     """Return the job of a workflow; `id` is its default id. Raises InvalidArgument, and the errors of pickling."""
     function = callable_of(workflow)
+    if item.is_child:
+        # The parent receives the outcome, so the app's default follow-ups would report it twice.
+        from_defaults = options_for(workflow, WORKFLOW).keys() - workflow._explicit_options.keys()
+        if from_defaults:
+            workflow = workflow.options(**dict.fromkeys(sorted(from_defaults)))  # type: ignore[attr-defined]
     given = _job_options(attempt, workflow, id)
     work = _python_work(attempt, function)
     call = _call_by_name(work, workflow, given)
@@ -146,12 +151,12 @@ def _started_call(attempt: WorkflowAttempt, task: Function, arguments: WorkflowI
 
 def _call_by_name(work: Python, function: Function, given: Mapping[str, Any]) -> CallDetails | None:
     """Return the `CallDetails` that let a job move to another version of its app, by the name of its function."""
-    if not work.deployed and "cron" in function.explicit_options:
+    if not work.deployed and "cron" in function._explicit_options:
         return CallDetails(has_cron=True)
     if not work.deployed:
         return None
-    own = {name: given[name] for name in function.caller_options if name in given}
-    return recorded(CallDetails(), function.caller_options, own)
+    own = {name: given[name] for name in function._caller_options if name in given}
+    return recorded(CallDetails(), function._caller_options, own)
 
 
 def _job_options(attempt: WorkflowAttempt, function: Function, id: str) -> dict[str, Any]:

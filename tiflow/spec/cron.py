@@ -21,13 +21,12 @@ from typing import TYPE_CHECKING
 from zoneinfo import ZoneInfo
 
 from tiflow.errors import InvalidArgument
-from tiflow.spec.model import CRON_CHARS_MAX, Millis
+from tiflow.spec.model import CRON_CHARS_MAX, DAY_S, Millis
 
 if TYPE_CHECKING:
     from cronsim import CronSim
 
 YEARS_MAX = 50  #: how many years are searched; February 29 is a Monday at least every 40 years
-DAY_S = 86_400
 FORWARD, BACKWARD = 1, -1
 NICKNAMES = {
     "@hourly": "0 * * * *",
@@ -97,7 +96,7 @@ def last_fire_ms(cron: str, timezone: str, until_ms: Millis) -> Millis | None:
 
 def schedule_of(job_id: str) -> str:
     """Return the schedule name in an id that `run_id` generated, with or without a suffix like `_2`; else ""."""
-    found = re.fullmatch(r"(.+)-\d{8}T[\d.]+Z(_\d+)?", job_id)
+    found = re.fullmatch(r"(.+)-\d{8}T[\d.]+Z(_\d{1,18})?", job_id)
     return found[1] if found else ""
 
 

@@ -39,6 +39,7 @@ from tiflow.spec.model import (
     TASKS_PER_JOB_MAX,
     TIMEOUT_MS_MAX,
     UNIQUE_CHARS_MAX,
+    UNLIMITED_RETRIES,
     Files,
     IfExists,
     JobSpec,
@@ -60,8 +61,6 @@ Path: TypeAlias = str | os.PathLike[str]
 Failure: TypeAlias = type[BaseException] | str | Callable[[Any], object] | int
 #: a URL, ``"secret:PROJECT/NAME"``, a command, a job, a job file, a dict with the keys of a job file, or a workflow
 FollowUp: TypeAlias = Path | Sequence[str] | JobSpec | Mapping[str, Any] | Callable[..., Any]
-
-UNLIMITED_RETRIES = -1
 
 
 class Options(TypedDict, total=False):
@@ -210,7 +209,8 @@ class Options(TypedDict, total=False):
     #: earlier start sends nothing. This option requires `unique`.
     signal: tuple[str, Any] | None
     #: Postpones the start of the job, either by a duration or until a given time. A time is a datetime or an ISO 8601
-    #: string, and must include a time zone. By default, the job starts as soon as possible.
+    #: string, and must include a time zone. By default, or if the duration is negative or the time has passed, the
+    #: job starts as soon as possible.
     delay: Duration | datetime | None
     #: The project that the job belongs to, and whose quotas it uses. The default is the project of the connection.
     project: str | None
@@ -327,7 +327,9 @@ def _signal(value: Sequence[Any], key: str) -> StartSignal:
 
 def _delay(value: float | str, key: str) -> tuple[int, int]:
     """Return `JobSpec.delay_ms` and `JobSpec.start_at_ms`."""
-    if not isinstance(value, str) or not re.match(r"\d{4}-", value):
+    if not isinstance(value, str):
+        return duration_ms(max(value, 0), key, 0, DELAY_MS_MAX), 0  # `when - now` is negative once `when` has passed
+    if not re.match(r"\d{4}-", value):
         return duration_ms(value, key, 0, DELAY_MS_MAX), 0
     remedy = 'write a time such as "2030-05-01T09:00:00+02:00", or a duration such as "10m"'
     try:
@@ -486,7 +488,7 @@ class Place(NamedTuple):
 _CALL, _JOB = frozenset(CALL_KINDS), frozenset(JOB_KINDS) - {"signal"}
 _PROCESS = frozenset({"setup", "keep_warm", "recycle_after"})
 NEED_RETRIES = ("retry_on", "backoff", "backoff_max")  #: options that have no effect without `retries`
-_RETRY = frozenset({"retries", *NEED_RETRIES})
+RETRY_OPTIONS = frozenset({"retries", *NEED_RETRIES})
 _NEEDS = frozenset({"cpu", "memory", "gpu", "resources", "selectors", "placement", "grace"})
 _FILES = frozenset({"ulimits", "secrets", "working_dir", "inputs"})
 _OF_WORKFLOWS = frozenset({"packages", "image", "env", "limit", "concurrency", "show_values", "signal"})
@@ -615,6 +617,8 @@ def plain(value: Any, key: str = "an option", depth: int = 0) -> Any:
     """Convert a Python object to the types of TOML and JSON. Containers are copied. Raises InvalidArgument."""
     if depth > DEPTH_MAX:
         raise InvalidArgument(f"{key}: {TOO_DEEP}")
+    if type(value) in (str, int, float, bool):
+        return value
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, date):
@@ -629,6 +633,9 @@ def plain(value: Any, key: str = "an option", depth: int = 0) -> Any:
         return [plain(entry, key, depth + 1) for entry in value]
     if isinstance(value, Mapping):
         return {name: plain(entry, key, depth + 1) for name, entry in value.items()}
+    is_numpy_scalar = type(value).__module__ == "numpy" and getattr(value, "shape", None) == ()
+    if is_numpy_scalar and value.dtype.kind in "biuf":  # not times, which would lose their unit
+        return value.item()
     return value
 
 
@@ -688,7 +695,7 @@ def with_call_options(task: TaskSpec, given: Mapping[str, Any], directory: str |
     if "limit" in given or "concurrency" in given:
         task = with_limits(task, given)
     fields = {field: parsed(given, name) for name, field in TASK_FIELDS.items() if name in given}
-    if not _RETRY.isdisjoint(given):
+    if not RETRY_OPTIONS.isdisjoint(given):
         fields["retry"] = retry_policy(given).with_defaults(task.retry)
     if not given.keys().isdisjoint((*_AMOUNTS, "resources")):
         fields["resources"] = _resources(task, given)

@@ -8,6 +8,7 @@ Every function here also accepts the state of an archived job, and a call whose 
 """
 
 from collections.abc import Hashable
+from sys import getsizeof
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -169,7 +170,8 @@ def mismatch_of(template: Template, positional: int, keywords: tuple[str, ...]) 
         check_fit(bare(template.name), function_of(template).parameters, positional, keywords)
     except InvalidArgument as error:
         mismatch = str(error)
-    return _mismatches.add(key, mismatch, len(template.payload) + sum(map(len, keywords)))
+    size_bytes = sum(map(getsizeof, (template.payload, mismatch, keywords, *keywords)))
+    return _mismatches.add(key, mismatch, size_bytes)
 
 
 def refusal_of(state: State, call: Call, arguments: Arguments) -> str:
@@ -227,14 +229,12 @@ def spec_of(state: State, job: Call, depth: int = 0) -> JobSpec:
         task,
         project=request.project,
         open=job.kind in (Kind.WORKFLOW, Kind.SUBMISSIONS),
-        client_ttl_ms=request.client_ttl_ms,
         is_call=job.kind is Kind.CALL and (bool(task.items) or task.has_pages),
         delay_ms=request.delay_ms,
         start_at_ms=request.start_at_ms,
         unique=request.unique,
         arguments=request.preview,
         parameters=arguments.parameters,
-        scheduled_arguments=_scheduled_arguments(state, job),
         on_failure=_spec_of_follow_up(state, options.on_failure, request.project, depth + 1),
         on_success=_spec_of_follow_up(state, options.on_success, request.project, depth + 1),
     )

@@ -28,7 +28,7 @@ class Bulk(Parameters, frozen=True):
     `uids` in the same order, in one request or in several."""
 
     action: Literal["cancel", "pause", "resume", "retry", "upgrade", "delete"]
-    ids: Annotated[tuple[str, ...], Meta(max_length=JOBS_MAX)] = ()
+    ids: Annotated[tuple[api.Text, ...], Meta(max_length=JOBS_MAX)] = ()
     uids: Annotated[tuple[api.Count, ...], Meta(max_length=JOBS_MAX)] = ()
     filter: JobFilter | None = None
     expect: api.Count | None = None
@@ -92,7 +92,7 @@ async def change_jobs(call: RouteRequest) -> BulkResult:
             elif bulk.action == "cancel":
                 request = api.CancelJob(id, bulk.reason, uid, bulk.force, bulk.running)
             elif bulk.action == "upgrade":
-                request = api.UpgradeJob(id, call.token(), uid=uid)
+                request = api.UpgradeJob(id, uid=uid)
             else:
                 request = _ORDERS[bulk.action](id, bulk.reason, uid)
             errors[id, uid] = JobError(OutcomeUnknown.code, f"no answer in time; {_remedy(bulk, uid)}")
