@@ -149,7 +149,7 @@ class SubmittedCalls(BusyWorkload):
     def run(self, id: str, rng: random.Random) -> None:
         square = tiflow.task(retries=-1, backoff_max="2s", keep_warm="5s")("soak_record:square")
         timeout_s = PATIENCE_S * SLOWDOWN
-        executor = self.client.executor(path=SOURCE, client_ttl_s=PATIENCE_S)
+        executor = self.client.executor(env={"PYTHONPATH": str(SOURCE)})
         for _ in range(self.ROUNDS):
             submitted, mapped = self.new_numbers(self.CALLS), self.new_numbers(self.CALLS)
             futures = [executor.submit(square, self.name, number) for number in submitted]
