@@ -21,8 +21,8 @@ def current() -> CurrentAttempt:
     """Return a description of the attempt that is running this code.
 
     This also works in threads and asyncio tasks that the attempt has started. A plain call of a task inside another
-    task is part of the outer attempt. Outside the cluster, each call of a task counts as a first attempt with a new
-    key.
+    task is part of the outer attempt, and so has the same `key`. Outside the cluster, each outermost call of a task
+    counts as a first attempt with a new key.
     """
     if (attempt := running.current()) is not None:
         return attempt
