@@ -941,24 +941,40 @@ def test_each_branch_sends_the_arguments_as_they_were_at_its_await(tiflow_eager:
     assert start(flow).result() == [{"first": "a future", "to": to} for to in "abc"]
 
 
-def test_a_canceled_child_has_cleaned_up_before_its_parent_continues(tiflow_eager: EagerClient, log: Path):
+def test_a_changed_argument_is_restored_as_the_pickler_would_send_it(tiflow_eager: EagerClient):
+    class Failed(Exception):
+        def __init__(self, order):
+            super().__init__(f"order {order} failed")
+
+    async def flow():
+        errors = [Failed(7)]
+        sending = asyncio.create_task(tiflow.task(lambda errors: str(*errors))(errors))
+        await asyncio.sleep(0)
+        errors.clear()
+        return await sending
+
+    assert start(flow).result() == "order 7 failed"
+
+
+def test_canceled_children_stop_together_before_their_parent_continues(tiflow_eager: EagerClient, log: Path):
     @tiflow.workflow
     async def child():
         try:
-            await tiflow.signal("never")
+            await asyncio.sleep(20)
+            await note(log, "charge")
         finally:
-            await asyncio.sleep(5)
+            await asyncio.sleep(60)
             await note(log, "release")
 
     async def parent():
         with suppress(TimeoutError):
             async with asyncio.timeout(10):
-                await child.submit()
+                await asyncio.gather(child.submit(), child.submit())
         await note(log, "fallback")
 
     start(parent).result()
 
-    assert names(log) == ["release", "fallback"]
+    assert names(log) == ["release", "release", "fallback"]
 
 
 @pytest.mark.parametrize("error", [asyncio.CancelledError(), SystemExit(2)])

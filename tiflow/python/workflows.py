@@ -4,7 +4,7 @@ import pickle
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
-from typing import Any, TypeGuard
+from typing import Any, NamedTuple, TypeGuard
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -25,6 +25,7 @@ NAME_CHARS_MAX = 60
 _NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9_]")
 
 _found: ContextVar[dict[int, None] | None] = ContextVar("found", default=None)  #: inputs of what is being pickled
+_held: ContextVar[list[Any] | None] = ContextVar("held", default=None)  #: the same for a `Snapshot`
 _inputs: ContextVar[Callable[[int], Any]] = ContextVar("inputs")  #: returns an input of the loaded pickle
 
 
@@ -63,10 +64,10 @@ class StepInput:
         """Return the step whose value replaces this future."""
         return self.step_number()
 
-    def __deepcopy__(self, memo: object) -> "StepInput":
-        return self
-
     def __reduce__(self) -> tuple[Any, ...]:
+        if (held := _held.get()) is not None:
+            held.append(self)
+            return _input, (len(held) - 1,)
         if (found := _found.get()) is None:
             raise TypeError(
                 "the future of a step, or a job, can only be passed as an argument, and not in a closure or a result"
@@ -116,6 +117,30 @@ def load(data: bytes, value_of: Callable[[int], Any]) -> Any:
         return pickle.loads(data)
     finally:
         _inputs.reset(reset)
+
+
+class Snapshot(NamedTuple):
+    """The state of a value at one moment. Unlike `dump`, taking it begins no step for the futures in the value."""
+
+    data: bytes
+    futures: list[StepInput]
+
+    @classmethod
+    def take(cls, value: object) -> "Snapshot | None":
+        """Return None if the value cannot be pickled."""
+        reset = _held.set(futures := list[StepInput]())
+        try:
+            return cls(pickler.dumps(value), futures)
+        except Exception:  # noqa: BLE001  the step that receives the value reports this
+            return None
+        finally:
+            _held.reset(reset)
+
+    def restore(self, value: Any) -> Any:
+        """Return the value itself if it has not changed, and otherwise a copy of its earlier state."""
+        if Snapshot.take(value) == self:
+            return value
+        return load(self.data, self.futures.__getitem__)
 
 
 def job_arguments(

@@ -18,7 +18,6 @@ from collections import ChainMap, Counter
 from collections.abc import Callable, Container, Coroutine, Sequence
 from concurrent.futures import CancelledError
 from contextvars import copy_context
-from copy import deepcopy
 from dataclasses import dataclass
 from heapq import heappop, heappush
 from operator import attrgetter
@@ -29,6 +28,7 @@ from tiflow.errors import Canceled, FailedPrecondition
 from tiflow.python import handlers
 from tiflow.python.runner import Arguments, Function, awaited_call
 from tiflow.python.running import Continuing, Leaving
+from tiflow.python.workflows import Snapshot
 from tiflow.replay.closures import SCALARS
 from tiflow.replay.futures import SignalFuture, StepFuture, Waiter
 from tiflow.replay.loop import EventLoop, LoopTask, LoopTimer
@@ -57,6 +57,17 @@ class _NewCall:
     line: str
     #: receives (value, exception), because an asyncio future cannot hold every exception
     outcome: asyncio.Future[tuple[Any, BaseException | None]]
+    snapshots: dict[int, Snapshot]  #: by id, the arguments that other tasks may change before the step begins
+
+    def awaited_arguments(self) -> Arguments:
+        """Return the arguments as they were when the call was awaited."""
+        if not self.snapshots:
+            return self.arguments
+        args, kwargs = self.arguments
+        values = {id(value): value for value in (*args, *kwargs.values())}
+        for key, snapshot in self.snapshots.items():
+            values[key] = snapshot.restore(values[key])
+        return tuple(values[id(value)] for value in args), {name: values[id(one)] for name, one in kwargs.items()}
 
 
 @dataclass
@@ -258,14 +269,25 @@ class Awaits:
         return coroutine  # type: ignore[no-any-return]
 
     async def _await_call(self, task: Function, arguments: Arguments, line: str) -> Any:
-        if self._loop.has_ready_callbacks:  # other tasks run before the step begins, and may change its arguments
-            arguments = _copy_of(arguments)
+        snapshots = self._take_snapshots(arguments) if self._loop.has_ready_callbacks else {}
         outcome = self._loop.create_future()
-        self._new_calls.append(_NewCall(task, arguments, line, outcome))
+        self._new_calls.append(_NewCall(task, arguments, line, outcome, snapshots))
+        del snapshots  # they may be large, and the step may take long
         value, error = await outcome
         if error is not None:
             raise error
         return value
+
+    def _take_snapshots(self, arguments: Arguments) -> dict[int, Snapshot]:
+        args, kwargs = arguments
+        earlier = self._new_calls[-1].snapshots if self._new_calls else {}
+        snapshots = {}
+        for value in (*args, *kwargs.values()):
+            if type(value) in SCALARS or (snapshot := Snapshot.take(value)) is None:
+                continue
+            key = id(value)
+            snapshots[key] = earlier[key] if earlier.get(key) == snapshot else snapshot  # branches share large values
+        return snapshots
 
     async def wait(self, future: StepFuture) -> Any:
         """See `futures.AsyncWaits`."""
@@ -391,9 +413,13 @@ class Awaits:
         """
         numbers = sorted(self._waiter.abandoned.difference(self._steps), reverse=True)
         self._waiter.abandoned.clear()
+        stopping = []
         for number in numbers:
             self._ledger.callers.deferred_line = self._line_of(number)
-            self._waiter.cancel(StepFuture(self._waiter, number), force=True)
+            if self._waiter.begin_cancel(number, force=True):
+                stopping.append(StepFuture(self._waiter, number))
+        for future in stopping:  # only now, because the others must not go on while a child cleans up
+            next(self._waiter.completed([future], None))
 
     def _line_of(self, number: int) -> str:
         step = self._ledger.steps.get(number)
@@ -403,7 +429,7 @@ class Awaits:
         """Make a call as a plain workflow does. It may block this process, because nothing else can happen."""
         self._ledger.callers.deferred_line = call.line
         try:
-            call.outcome.set_result((self._replay.call(call.task, *call.arguments), None))
+            call.outcome.set_result((self._replay.call(call.task, *call.awaited_arguments()), None))
         except Leaving:
             raise
         except BaseException as error:  # noqa: BLE001  what the step has raised
@@ -415,7 +441,7 @@ class Awaits:
         for position, call in enumerate(self._new_calls):
             self._ledger.callers.deferred_line = call.line
             try:
-                future = self._replay.submit_call(call.task, *call.arguments, is_plain=True)
+                future = self._replay.submit_call(call.task, *call.awaited_arguments(), is_plain=True)
             except Exception as error:  # noqa: BLE001  for example, an invalid option
                 call.outcome.set_result((None, error))
                 del self._new_calls[: position + 1]
@@ -544,21 +570,6 @@ class Awaits:
         waited_ms = step.ended_at_ms - max(self._clock_ms, step.began_at_ms)
         self._loop.now_s += max(0, waited_ms) / 1_000
         self._clock_ms = max(self._clock_ms, step.ended_at_ms)
-
-
-def _copy_of(arguments: Arguments) -> Arguments:
-    args, kwargs = arguments
-    if SCALARS.issuperset(map(type, (*args, *kwargs.values()))):
-        return arguments
-    memo: dict[int, Any] = {}  # arguments that share an object also share its copy
-
-    def copied(value: object) -> object:
-        try:
-            return deepcopy(value, memo)
-        except Exception:  # noqa: BLE001  if the value cannot be pickled either, its step reports that
-            return value
-
-    return tuple(map(copied, args)), {name: copied(value) for name, value in kwargs.items()}
 
 
 def _first_in(error: BaseException | None) -> BaseException | None:

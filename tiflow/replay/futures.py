@@ -283,18 +283,23 @@ class Waiter:
             raise FailedPrecondition(outcome.error)
 
     def cancel(self, future: StepFuture, *, force: bool) -> None:
-        ledger, number = self._ledger, future.number
+        if self.begin_cancel(future.number, force=force):
+            next(self.completed([future], None))
+
+    def begin_cancel(self, number: int, *, force: bool) -> bool:
+        """Cancel a step. Return whether the caller must wait for the step, because it is still stopping."""
+        ledger = self._ledger
         self.was_read.add(number)  # the function does not need to see its failure either
         if number in self.seen:
-            return
+            return False
         count = ledger.count
         own = self.begin(CANCEL, FORCE if force else "", needs=(number,))
         if ledger.has_ended(number) and ledger.order_of(number) < ledger.order_of(own):
             self.seen[number] = count
             if self.is_canceled(number):
                 self._remove_receiver(number)
-        elif force and ledger.steps[number].spec.kind in (CALL, JOB):
-            next(self.completed([future], None))
+            return False
+        return force and ledger.steps[number].spec.kind in (CALL, JOB)
 
     def is_canceled(self, number: int) -> bool:
         """Whether the function has learned that a step was canceled."""
