@@ -285,7 +285,7 @@ def _debian(docker: Docker, image: str, suite: str, packages: str, *options: str
         # the lists of a mirror may have expired
         command += ['--aptopt=Acquire::Check-Valid-Until "false"', suite, archive]
         made = subprocess.run(
-            command, check=False, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=600
+            command, check=False, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=1_800
         )
         if made.returncode != 0:
             raise Failed(f"mmdebstrap of {suite} ended with {made.returncode}: {made.stderr[-1_000:]}")

@@ -76,7 +76,7 @@ def commit_copy(checkout: Path) -> None:
         if (REPOSITORY / name).exists():
             (checkout / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(REPOSITORY / name, checkout / name, follow_symlinks=False)
-    release.replace(checkout / "CHANGELOG.md", r"^## Unreleased\n(?:(?!## ).*\n)*", f"## {VERSION} - 2030-01-31\n")
+    (checkout / "CHANGELOG.md").write_text(f"## {VERSION} - 2030-01-31\n")
     release.replace(checkout / "tiflow/__init__.py", r"^__version__ = .*", f'__version__ = "{VERSION}"')
     run("git", "init", cwd=checkout)
     run("git", "add", "--all", cwd=checkout)
