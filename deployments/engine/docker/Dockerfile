@@ -16,10 +16,11 @@ COPY tiflow tiflow
 # dist exists only if a wheel was built on the host (run-engine.sh build-local); COPY needs at least one file: LICENSE
 COPY LICENSE dist* dist/
 COPY LICENSE ./
-# the file name of tiflow's wheel in dist
+# the file name of tiflow's wheel in dist; without it, the wheels in dist are ignored, as they may be of other versions
 ARG WHEEL=
 RUN set -eu; \
     if [ -z "$WHEEL" ]; then \
+        rm -f dist/*.whl && \
         python3 -m venv /build && \
         /build/bin/python -m pip install --no-cache-dir --disable-pip-version-check --require-hashes -r requirements-build.lock && \
         /build/bin/python -m pip wheel --no-cache-dir --disable-pip-version-check --no-deps --no-build-isolation -w dist . && \
@@ -56,6 +57,8 @@ ENV PATH=/opt/tiflow/bin:$PATH PYTHONUNBUFFERED=1
 USER 10001:10001
 WORKDIR /data
 EXPOSE 10240 10241 10250
-HEALTHCHECK --interval=5s --timeout=4s --start-period=15s --retries=6 CMD ["/health.sh"]
+# A master can take minutes to start on a busy machine, and `docker compose up --wait` gives up as soon as a
+# container is unhealthy. The first check that succeeds ends the start period.
+HEALTHCHECK --interval=5s --timeout=4s --start-period=5m --retries=6 CMD ["/health.sh"]
 ENTRYPOINT ["/tiflow"]
 CMD ["--help"]

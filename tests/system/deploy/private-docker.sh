@@ -18,6 +18,11 @@ inside() {
         mkdir "/sys/fs/cgroup/$one"
         mount -t cgroup -o "$one" cgroup "/sys/fs/cgroup/$one" 2>/dev/null || rmdir "/sys/fs/cgroup/$one"
     done
+    # by default, all containers together would get as much of a busy machine as one process
+    if [ -e /sys/fs/cgroup/cpu/cpu.shares ]; then
+        mkdir -p /sys/fs/cgroup/cpu/docker
+        echo $((8 * 1024)) >/sys/fs/cgroup/cpu/docker/cpu.shares
+    fi
     mkdir /sys/fs/cgroup/systemd
     mount -t cgroup -o none,name=systemd cgroup /sys/fs/cgroup/systemd
     mkdir -p /run/docker /run/netns

@@ -1,5 +1,6 @@
 """Tests of health.sh, the health check of the docker image, with other ports."""
 
+import re
 import ssl
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -73,3 +74,10 @@ def test_a_master_is_healthy_if_it_is_ready(serve: Callable[..., Master], tmp_pa
 def test_an_executor_is_healthy_if_it_listens(serve: Callable[..., Master]):
     assert healthy(CLOSED_PORT, executor=serve().server_port)
     assert not healthy(CLOSED_PORT)
+
+
+def test_a_slow_start_is_not_unhealthy_while_run_engine_still_waits():
+    (ready_s,) = re.findall(r"READY_S:-(\d+)", (ENGINE / "run-engine.sh").read_text())
+    (start_minutes,) = re.findall(r"--start-period=(\d+)m ", (ENGINE / "docker" / "Dockerfile").read_text())
+
+    assert int(start_minutes) * 60 >= int(ready_s)
