@@ -725,6 +725,11 @@ async def forgets_to_await():
     await same(2)
 
 
+async def gives_a_future_to_a_group():
+    async with asyncio.TaskGroup() as group:
+        group.create_task(same.submit(1))
+
+
 async def keeps_a_call():
     kept = same(1)
     await same(f"{type(kept)}")
@@ -780,6 +785,8 @@ async def awaits_a_canceled_task():
         (lambda: branches.submit(tiflow.signal("never")), FailedPrecondition, "pass `await future`"),
         (lambda: anyio.to_thread.run_sync(pytest.fail), FailedPrecondition, "write the tool as an `async def`"),
         (lambda: tiflow.publish("name", 1), TypeError, "but not publish"),
+        (lambda: asyncio.create_task(tiflow.signal("a")), TypeError, "`create_task` does not accept"),
+        (gives_a_future_to_a_group, ExceptionGroup, "`create_task` does not accept"),
         (lambda: same.map([1]), TypeError, r"asyncio.gather\(\*task.map"),
         (lambda: tiflow.publish("name", [same(1)]), InvalidArgument, "a call that was not awaited"),
         (ignores_an_exception, ValueError, "invalid literal"),
@@ -919,3 +926,71 @@ def test_a_long_async_workflow_is_parked(client: tiflow.Client, log: Path):
 
     assert job.result(timeout=LONG_S) == [0, 1, 2]
     assert len(names(log)) == starts[1]  # the first attempt of a workflow is never parked
+
+
+def test_each_branch_sends_the_arguments_as_they_were_at_its_await(tiflow_eager: EagerClient):
+    async def flow():
+        mail = {"first": same.submit("a future")}
+
+        async def send(to):
+            mail["to"] = to
+            return await same(mail)
+
+        return await asyncio.gather(send("a"), send("b"), send("c"))
+
+    assert start(flow).result() == [{"first": "a future", "to": to} for to in "abc"]
+
+
+def test_a_changed_argument_is_restored_as_the_pickler_would_send_it(tiflow_eager: EagerClient):
+    class Failed(Exception):
+        def __init__(self, order):
+            super().__init__(f"order {order} failed")
+
+    async def flow():
+        errors = [Failed(7)]
+        sending = asyncio.create_task(tiflow.task(lambda errors: str(*errors))(errors))
+        await asyncio.sleep(0)
+        errors.clear()
+        return await sending
+
+    assert start(flow).result() == "order 7 failed"
+
+
+def test_canceled_children_stop_together_before_their_parent_continues(tiflow_eager: EagerClient, log: Path):
+    @tiflow.workflow
+    async def child():
+        try:
+            await asyncio.sleep(20)
+            await note(log, "charge")
+        finally:
+            await asyncio.sleep(60)
+            await note(log, "release")
+
+    async def parent():
+        with suppress(TimeoutError):
+            async with asyncio.timeout(10):
+                await asyncio.gather(child.submit(), child.submit())
+        await note(log, "fallback")
+
+    start(parent).result()
+
+    assert names(log) == ["release", "release", "fallback"]
+
+
+@pytest.mark.parametrize("error", [asyncio.CancelledError(), SystemExit(2)])
+def test_a_step_cannot_cancel_or_end_its_caller_with_an_exception(client: tiflow.Client, error: BaseException):
+    @tiflow.task
+    def fail():
+        raise error
+
+    async def flow():
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
+        except Exception as failures:  # noqa: BLE001
+            return type(failures.exceptions[0].__cause__)
+
+    assert start(flow).result(LONG_S) is type(error)
+    for call in (fail.submit(), fail.start()):
+        with pytest.raises(tiflow.errors.RemoteError, match=type(error).__name__):
+            call.result(LONG_S)

@@ -28,6 +28,8 @@ from tiflow.errors import Canceled, FailedPrecondition
 from tiflow.python import handlers
 from tiflow.python.runner import Arguments, Function, awaited_call
 from tiflow.python.running import Continuing, Leaving
+from tiflow.python.workflows import Snapshot
+from tiflow.replay.closures import SCALARS
 from tiflow.replay.futures import SignalFuture, StepFuture, Waiter
 from tiflow.replay.loop import EventLoop, LoopTask, LoopTimer
 from tiflow.replay.replay import Replay
@@ -40,6 +42,10 @@ _NOT_AWAITABLE = (
     "tiflow: await calls of tasks, futures and jobs, but not publish, reply, now, uuid or sending a signal; for a "
     "map, write `await asyncio.gather(*task.map(...))`"
 )
+_NOT_A_COROUTINE = (
+    "tiflow: `submit`, `signal` and `timer` return futures, which `create_task` does not accept; await the future in "
+    "an `async def` function, and pass a call of that function"
+)
 
 
 @dataclass
@@ -51,6 +57,17 @@ class _NewCall:
     line: str
     #: receives (value, exception), because an asyncio future cannot hold every exception
     outcome: asyncio.Future[tuple[Any, BaseException | None]]
+    snapshots: dict[int, Snapshot]  #: by id, the arguments that other tasks may change before the step begins
+
+    def awaited_arguments(self) -> Arguments:
+        """Return the arguments as they were when the call was awaited."""
+        if not self.snapshots:
+            return self.arguments
+        args, kwargs = self.arguments
+        values = {id(value): value for value in (*args, *kwargs.values())}
+        for key, snapshot in self.snapshots.items():
+            values[key] = snapshot.restore(values[key])
+        return tuple(values[id(value)] for value in args), {name: values[id(one)] for name, one in kwargs.items()}
 
 
 @dataclass
@@ -140,6 +157,9 @@ class Awaits:
         text = describe(error)
         if text.startswith("TypeError") and "can't be" in text and "await" in text:  # Python's wording varies
             error.add_note(_NOT_AWAITABLE)
+        first = _first_in(error)  # a `TaskGroup` wraps the error
+        if isinstance(first, TypeError) and "a coroutine was expected" in describe(first):
+            error.add_note(_NOT_A_COROUTINE)
         try:
             self._check_all_awaited()
         except FailedPrecondition as forgotten:
@@ -249,12 +269,25 @@ class Awaits:
         return coroutine  # type: ignore[no-any-return]
 
     async def _await_call(self, task: Function, arguments: Arguments, line: str) -> Any:
+        snapshots = self._take_snapshots(arguments) if self._loop.has_ready_callbacks else {}
         outcome = self._loop.create_future()
-        self._new_calls.append(_NewCall(task, arguments, line, outcome))
+        self._new_calls.append(_NewCall(task, arguments, line, outcome, snapshots))
+        del snapshots  # they may be large, and the step may take long
         value, error = await outcome
         if error is not None:
             raise error
         return value
+
+    def _take_snapshots(self, arguments: Arguments) -> dict[int, Snapshot]:
+        args, kwargs = arguments
+        earlier = self._new_calls[-1].snapshots if self._new_calls else {}
+        snapshots = {}
+        for value in (*args, *kwargs.values()):
+            if type(value) in SCALARS or (snapshot := Snapshot.take(value)) is None:
+                continue
+            key = id(value)
+            snapshots[key] = earlier[key] if earlier.get(key) == snapshot else snapshot  # branches share large values
+        return snapshots
 
     async def wait(self, future: StepFuture) -> Any:
         """See `futures.AsyncWaits`."""
@@ -380,9 +413,13 @@ class Awaits:
         """
         numbers = sorted(self._waiter.abandoned.difference(self._steps), reverse=True)
         self._waiter.abandoned.clear()
+        stopping = []
         for number in numbers:
             self._ledger.callers.deferred_line = self._line_of(number)
-            self._waiter.cancel(StepFuture(self._waiter, number), force=True)
+            if self._waiter.begin_cancel(number, force=True):
+                stopping.append(StepFuture(self._waiter, number))
+        for future in stopping:  # only now, because the others must not go on while a child cleans up
+            next(self._waiter.completed([future], None))
 
     def _line_of(self, number: int) -> str:
         step = self._ledger.steps.get(number)
@@ -392,7 +429,7 @@ class Awaits:
         """Make a call as a plain workflow does. It may block this process, because nothing else can happen."""
         self._ledger.callers.deferred_line = call.line
         try:
-            call.outcome.set_result((self._replay.call(call.task, *call.arguments), None))
+            call.outcome.set_result((self._replay.call(call.task, *call.awaited_arguments()), None))
         except Leaving:
             raise
         except BaseException as error:  # noqa: BLE001  what the step has raised
@@ -404,7 +441,7 @@ class Awaits:
         for position, call in enumerate(self._new_calls):
             self._ledger.callers.deferred_line = call.line
             try:
-                future = self._replay.submit_call(call.task, *call.arguments, is_plain=True)
+                future = self._replay.submit_call(call.task, *call.awaited_arguments(), is_plain=True)
             except Exception as error:  # noqa: BLE001  for example, an invalid option
                 call.outcome.set_result((None, error))
                 del self._new_calls[: position + 1]

@@ -127,7 +127,7 @@ async def test_an_invalid_assignment_fails_only_its_own_tasks(start, leader):
 
 
 async def test_the_stdout_of_a_command_can_be_its_result(start, leader):
-    executor = await start(leader, **{"result-bytes-max": 500_000})
+    executor = await start(leader, **{"result-size-max": "500000B"})
 
     commands = {
         1: ("printf 'é\\n\\n'", "é\n\n"),
@@ -147,7 +147,7 @@ async def test_the_stdout_of_a_command_can_be_its_result(start, leader):
         uid: expected for uid, (_, expected) in commands.items() if expected is not None
     }
     assert (ends[4].error, ends[4].final) == (
-        "stdout must be at most 500000 bytes (result-bytes-max), got 588895",
+        "stdout must be at most 500000 bytes (result-size-max), got 588895",
         True,
     )
     assert ends[5].error == "exit code 3"
@@ -197,7 +197,7 @@ async def test_expensive_patterns_of_a_job_can_be_stopped_and_delay_no_other_job
 
 
 async def test_only_the_newest_output_of_a_command_is_kept(start, leader):
-    executor = await start(leader, **{"log-bytes-max": 200_000}, security={"insecure": True})
+    executor = await start(leader, **{"log-size-max": "200000B"}, security={"insecure": True})
 
     leader.assign(
         command(1, "sh", "-c", "seq 100000; exit 0"),
@@ -245,6 +245,20 @@ async def test_background_processes_get_the_grace_period_while_other_commands_en
     assert leader.results(1) == {0: "all\n"}
     assert [leader.ends()[placement, 0].kind for placement in (2, 3)] == ["succeeded", "canceled"]
     assert "background processes of this command were killed" in (executor.data_dir / "logs/2/0.1.err").read_text()
+
+
+async def test_the_program_in_a_stopped_script_gets_the_grace_period(start, leader, tmp_path):
+    await start(leader)
+    # The program saves only once the script has died, which would be too late if that ended the grace period.
+    save = f"while kill -0 $PPID; do sleep 0.01; done; sleep 0.1; touch {tmp_path}/saved; exit"
+    (tmp_path / "program").write_text(f"trap '{save}' TERM; touch {tmp_path}/up; while :; do sleep 0.01; done")
+    leader.assign(command(1, "sh", "-c", f"sh {tmp_path}/program; echo done", grace_ms=600_000))
+    await eventually((tmp_path / "up").exists)
+
+    leader.revoke(1)
+    await leader.until(lambda: leader.ends(1))
+
+    assert (tmp_path / "saved").exists()
 
 
 async def test_hidden_and_constantly_forking_processes_of_a_canceled_command_are_killed(start, leader, tmp_path):

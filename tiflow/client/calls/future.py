@@ -96,7 +96,7 @@ class CallFuture(InputFuture):
             if isinstance(outcome, Ref):
                 self.outcome = outcome
             elif isinstance(outcome, TaskOutcome) and outcome.error:
-                error = outcome.load_exception()
+                error = outcome.load_exception(is_exact=self.queue.is_of_executor)
                 if error is None:
                     error = TaskFailed(
                         outcome.error, self.job.id, outcome.index, self.function_name, outcome.exit_code
@@ -214,7 +214,7 @@ class CallFuture(InputFuture):
         """Fetch the result if it was left in the cluster. Raises TiflowError, and the errors of unpickling."""
         left = self.outcome
         if isinstance(left, Ref):
-            encoded = left.read_outcome()
+            encoded = left._read_outcome()
             with self._condition:
                 if self.outcome is left:  # otherwise another thread was faster
                     self._result = self._decode(encoded)
