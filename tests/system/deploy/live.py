@@ -188,7 +188,7 @@ def reboot(cluster: Cluster) -> None:
 
 
 def reboot_with_an_empty_tmp(cluster: Cluster) -> None:
-    """The masters have lost their data, and restore the jobs from MySQL."""
+    """The masters have lost their data, and restore the jobs from MySQL. The jobs wait for `cluster resume`."""
     script = "until test -e /marks/rebooted; do sleep 0.2; done"
     cluster.tiflow("job", "run", "-d", "/dev/stdin", input=f'id = "long"\nargv = ["sh", "-c", "{script}"]')
     query = (*MYSQL, "select id from tiflow.jobs")
@@ -197,6 +197,8 @@ def reboot_with_an_empty_tmp(cluster: Cluster) -> None:
     with cluster.engine.powered_off(_containers(cluster)):
         shutil.rmtree(DATA)
         (MARKS / "rebooted").touch()
+    until("the restored job is held", lambda: "tiflow cluster resume" in str(cluster.job("long")["waiting"]))
+    cluster.tiflow("cluster", "resume", "--yes")
     until("the end of the restored job", lambda: cluster.job("long")["state"] == "succeeded")
     cluster.finished("leader", 60)
     cluster.tiflow_on_host("job", "list")  # with the token and the CA from before
