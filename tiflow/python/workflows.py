@@ -25,7 +25,7 @@ NAME_CHARS_MAX = 60
 _NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9_]")
 
 _found: ContextVar[dict[int, None] | None] = ContextVar("found", default=None)  #: inputs of what is being pickled
-_held: ContextVar[list[Any] | None] = ContextVar("held", default=None)  #: the same for a `Snapshot`
+_held: ContextVar[list[Any] | None] = ContextVar("held", default=None)  #: the same for a `SavedValue`
 _inputs: ContextVar[Callable[[int], Any]] = ContextVar("inputs")  #: returns an input of the loaded pickle
 
 
@@ -119,14 +119,14 @@ def load(data: bytes, value_of: Callable[[int], Any]) -> Any:
         _inputs.reset(reset)
 
 
-class Snapshot(NamedTuple):
+class SavedValue(NamedTuple):
     """The state of a value at one moment. Unlike `dump`, taking it begins no step for the futures in the value."""
 
     data: bytes
     futures: list[StepInput]
 
     @classmethod
-    def take(cls, value: object) -> "Snapshot | None":
+    def take(cls, value: object) -> "SavedValue | None":
         """Return None if the value cannot be pickled."""
         reset = _held.set(futures := list[StepInput]())
         try:
@@ -138,7 +138,7 @@ class Snapshot(NamedTuple):
 
     def restore(self, value: Any) -> Any:
         """Return the value itself if it has not changed, and otherwise a copy of its earlier state."""
-        if Snapshot.take(value) == self:
+        if SavedValue.take(value) == self:
             return value
         return load(self.data, self.futures.__getitem__)
 

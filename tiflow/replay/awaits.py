@@ -28,7 +28,7 @@ from tiflow.errors import Canceled, FailedPrecondition
 from tiflow.python import handlers
 from tiflow.python.runner import Arguments, Function, awaited_call
 from tiflow.python.running import Continuing, Leaving
-from tiflow.python.workflows import Snapshot
+from tiflow.python.workflows import SavedValue
 from tiflow.replay.closures import SCALARS
 from tiflow.replay.futures import SignalFuture, StepFuture, Waiter
 from tiflow.replay.loop import EventLoop, LoopTask, LoopTimer
@@ -57,7 +57,7 @@ class _NewCall:
     line: str
     #: receives (value, exception), because an asyncio future cannot hold every exception
     outcome: asyncio.Future[tuple[Any, BaseException | None]]
-    snapshots: dict[int, Snapshot]  #: by id, the arguments that other tasks may change before the step begins
+    snapshots: dict[int, SavedValue]  #: by id, the arguments that other tasks may change before the step begins
 
     def awaited_arguments(self) -> Arguments:
         """Return the arguments as they were when the call was awaited."""
@@ -278,12 +278,12 @@ class Awaits:
             raise error
         return value
 
-    def _take_snapshots(self, arguments: Arguments) -> dict[int, Snapshot]:
+    def _take_snapshots(self, arguments: Arguments) -> dict[int, SavedValue]:
         args, kwargs = arguments
         earlier = self._new_calls[-1].snapshots if self._new_calls else {}
         snapshots = {}
         for value in (*args, *kwargs.values()):
-            if type(value) in SCALARS or (snapshot := Snapshot.take(value)) is None:
+            if type(value) in SCALARS or (snapshot := SavedValue.take(value)) is None:
                 continue
             key = id(value)
             snapshots[key] = earlier[key] if earlier.get(key) == snapshot else snapshot  # branches share large values

@@ -272,7 +272,7 @@ def test_an_executor_that_is_aborted_does_not_wait_for_its_running_calls(servers
     future: Any = executor.submit(abs, 1)
     eventually(future.running)
 
-    executor.abort()
+    executor._abort()
 
     assert future.cancelled()
     assert servers.masters[future.job.uid].phase is Phase.CLOSING

@@ -4,7 +4,7 @@ from functools import lru_cache
 
 from msgspec.structs import force_setattr
 
-from tiflow.sched.state.calls import Call, PastAttempt
+from tiflow.sched.state.calls import Call, Code, PastAttempt
 from tiflow.sched.state.index import shared_step_key
 from tiflow.sched.state.queues import lane_of
 from tiflow.sched.state.state import State
@@ -89,3 +89,5 @@ def share_values(state: State, changes: dict[str, list[Change]]) -> None:
         force_setattr(attempt, "memory_bytes", _shared_number(attempt.memory_bytes))
         force_setattr(attempt, "version", _shared_text(attempt.version))
         force_setattr(attempt, "message", _shared_text(attempt.message))
+        if attempt.code is Code.GIVEN_BACK:  # a suspended workflow's time is measured in milliseconds
+            force_setattr(attempt, "run_us", _shared_number(attempt.run_us))
