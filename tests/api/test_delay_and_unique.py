@@ -59,6 +59,7 @@ def test_a_time_without_a_zone_is_refused(client: tiflow.Client):
         start_command(client, ["true"], delay=datetime.fromisoformat("2030-05-01"))
 
 
+@pytest.mark.tier(3)
 def test_more_calls_than_the_planner_sees_all_run(client: tiflow.Client):
     negate = tiflow.task(operator.neg).options(delay=datetime.now(UTC) + timedelta(seconds=2))
 

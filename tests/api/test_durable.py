@@ -300,7 +300,7 @@ def test_large_values_copies_async_tasks_and_limits():
     assert (times := [at for both in spans for at in both]) == sorted(times)
 
 
-@pytest.mark.tier(2)
+@pytest.mark.tier(3)
 def test_thousands_of_steps_with_many_different_options():
     def job():
         total = tiflow.task(sum).submit(same.map(range(2_500)))

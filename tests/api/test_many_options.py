@@ -85,6 +85,7 @@ def test_the_jobs_of_lanes_that_were_pushed_out_end(client: tiflow.Client, monke
     eventually(lambda: [client.job(future.job.id).info().ended for future in futures] == [True] * 4 + [False])
 
 
+@pytest.mark.tier(3)
 def test_many_jobs_keep_their_lease_with_few_messages_and_say_why_they_wait(client, monkeypatch, capsys):
     encode, renewals = link.Link._encode, []
 

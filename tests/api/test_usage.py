@@ -67,6 +67,7 @@ def test_all_descendants_of_a_command_count_once_and_are_shown_everywhere(client
     assert job.tasks()[0].usage is None
 
 
+@pytest.mark.tier(3)
 def test_an_ended_attempt_leaves_no_numbers_to_its_retry(tmp_path: Path):
     @tiflow.task(retries=1, backoff=0.01)
     def load() -> None:

@@ -88,6 +88,8 @@ def _definition(function: Any) -> ast.FunctionDef | ast.AsyncFunctionDef | None:
         tree = ast.increment_lineno(ast.parse("".join(lines)), first_line - 1)
     except (OSError, TypeError, SyntaxError, IndexError):
         return None
+    except SystemError:  # two threads have parsed at once, which old releases of Python 3.11 and 3.12 cannot do
+        return None
     for node in ast.walk(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name == function.__code__.co_name:
             return node

@@ -14,6 +14,7 @@ from tests.system.dashboard.browser import DESKTOP, PHONE, Person
 from tiflow.client.workflows.submission import submit
 
 
+@pytest.mark.tier(3)
 def test_failures_are_found_by_their_error_and_all_retried(
     person: Person, http: Http, cluster: Cluster, tmp_path: Path
 ):

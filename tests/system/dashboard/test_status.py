@@ -3,6 +3,7 @@
 import re
 import signal
 
+import pytest
 from playwright.sync_api import expect
 
 from tests.support.cluster import Cluster, eventually
@@ -11,6 +12,7 @@ from tests.support.verdicts import assert_verdict
 from tests.system.dashboard.browser import Person
 
 
+@pytest.mark.tier(3)
 def test_the_sidebar_status_and_doctor_agree(visit, new_cluster):
     cluster = new_cluster(masters=3, executors=0)
     client, http = cluster.client(), Http.of(cluster)
@@ -47,6 +49,7 @@ def test_the_sidebar_status_and_doctor_agree(visit, new_cluster):
     all_say("critical", "cannot run tasks", "no quorum")
 
 
+@pytest.mark.tier(3)
 def test_failures_are_counted_and_lead_to_their_jobs(person: Person, http: Http, cluster: Cluster):
     calls = [("os:stat", f"/missing/{number}") for number in range(3)] + [("math:sqrt", -1), ("os:stat", None)]
     for number, (function, item) in enumerate(calls):

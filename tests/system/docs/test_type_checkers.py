@@ -88,12 +88,14 @@ def check(*argv: str | Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.tier(3)
 def test_mypy(files: list[Path]):
     # With the project's settings, mypy reuses the cache of `make check`. The docs have no annotations.
     allowed = ("--disable-error-code=no-untyped-def", "--disable-error-code=no-untyped-call")
     check(sys.executable, "-m", "mypy", *allowed, *files)
 
 
+@pytest.mark.tier(3)
 def test_pyright(files: list[Path], tmp_path: Path):
     require("npx", tier=2)
     settings = f'[tool.pyright]\nextraPaths = ["{REPOSITORY}"]\nreportUnnecessaryTypeIgnoreComment = "error"\n'

@@ -98,9 +98,7 @@ def test_tasks_get_exactly_their_packages_and_tiflow_still_works(cluster: Cluste
         return tiflow.current().checkpoint, found, child, spawned, nested, version("msgspec")
 
     look.__module__ = version.__module__ = "__main__"
-    with cluster.client().executor(
-        packages=["shop==1", "msgspec", "cloudpickle", "tiflow", "tiflow-client"], path=[]
-    ) as pool:
+    with cluster.client().executor(packages=["shop==1", "msgspec", "cloudpickle", "tiflow", "tiflow-client"]) as pool:
         answer, *rest = pool.submit(look).result(60)
 
     assert type(answer) is Answer

@@ -40,6 +40,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.tier(3)
 def test_an_executor_joins_once_renews_its_certificate_and_can_be_revoked(cluster: Cluster):
     admin, file, own = cluster.client(), cluster.directory / "e7.token", cluster.data_dir("e7") / "tls"
     file.write_text(cluster.cli("token", "create", "e7", "--role", "executor", check=True).stdout)

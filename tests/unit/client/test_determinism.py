@@ -5,6 +5,7 @@ import functools
 import linecache
 import uuid
 import warnings
+from unittest import mock
 
 import pytest
 
@@ -129,3 +130,10 @@ def test_the_futures_of_an_empty_map_cause_no_warning(tiflow_eager):
     job = tiflow.workflow(lambda: take(take.map([]))).start()
 
     assert (job.result(), job.info().warnings) == (None, ())
+
+
+def test_a_parser_that_fails_in_a_race_of_threads_does_not_fail_the_start():
+    workflow = tiflow.workflow(test_a_parser_that_fails_in_a_race_of_threads_does_not_fail_the_start)
+    with mock.patch("ast.parse", side_effect=SystemError("AST constructor recursion depth mismatch")) as parse:
+        determinism.check(workflow)
+    assert parse.called
