@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 import linecache
+import secrets  # noqa: F401  the check knows only the modules that are loaded
 import uuid
 import warnings
 from unittest import mock
