@@ -81,7 +81,7 @@ PLANTS = {
         (
             Edit(
                 archive_file,
-                "_drop_changes_of_removed_jobs",
+                "_sweep_changes",
                 "is_deleted AND number > ?",
                 "is_deleted AND number > ? AND number < 0",
             ),

@@ -147,9 +147,14 @@ class SubmittedCalls(BusyWorkload):
     ROUNDS, CALLS = 4, 25
 
     def run(self, id: str, rng: random.Random) -> None:
+        # A client keeps the code of its executors in the cluster until it is closed, which would look like a leak.
+        with tiflow.Client(self.client._masters.addresses, timeout=60.0) as client:
+            self._make_calls(client)
+
+    def _make_calls(self, client: tiflow.Client) -> None:
         square = tiflow.task(retries=-1, backoff_max="2s", keep_warm="5s")("soak_record:square")
         timeout_s = PATIENCE_S * SLOWDOWN
-        executor = self.client.executor(env={"PYTHONPATH": str(SOURCE)})
+        executor = client.executor(env={"PYTHONPATH": str(SOURCE)})
         for _ in range(self.ROUNDS):
             submitted, mapped = self.new_numbers(self.CALLS), self.new_numbers(self.CALLS)
             futures = [executor.submit(square, self.name, number) for number in submitted]
