@@ -87,7 +87,7 @@ class Shop:
 
         def is_idle() -> bool:
             overview = self.client.admin.overview()
-            return not overview.jobs.get("waiting") and not overview.slots["used"]
+            return not overview.tasks_waiting and not overview.slots["used"]
 
         eventually(is_idle, within_s=3_600, every_s=0.1)
 
