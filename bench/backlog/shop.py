@@ -87,7 +87,9 @@ class Shop:
 
         def is_idle() -> bool:
             overview = self.client.admin.overview()
-            return not overview.tasks_waiting and not overview.slots["used"]
+            # A suspended workflow is a waiting job, and a retry is a waiting task. Only a queued call is both.
+            has_queue = overview.jobs.get("waiting") and overview.tasks_waiting
+            return not has_queue and not overview.slots["used"]
 
         eventually(is_idle, within_s=3_600, every_s=0.1)
 
