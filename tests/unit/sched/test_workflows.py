@@ -384,3 +384,17 @@ def test_a_child_takes_the_priority_of_its_parent_unless_it_has_its_own() -> Non
     children = [run.child(1), run.child(2, "urgent"), run.child(3, "urgent", overrides=own(priority=50))]
 
     assert [child.job.priority for child in children] == [10, 90, 50]
+
+
+def test_a_child_that_its_parent_has_canceled_ends_its_step_like_a_canceled_future() -> None:
+    """A retry of the parent keeps only steps with this code canceled."""
+    run = Run.start(cluster_with_workflow())
+    child = run.child(1)
+    child.listen(1)
+    child.suspend(1)
+
+    run.cancel_step(2, 1)
+    assert run.codes()[1] is None
+    child.fail()
+
+    assert run.codes()[1] is Code.FUTURE_CANCELED

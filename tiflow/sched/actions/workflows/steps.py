@@ -158,6 +158,8 @@ def end_owned(state: State, workflow: Call, call: Call) -> None:
         step = replace(step, cause=_cause_of_skip(state, step))
     if step.cause:
         outcome = Outcome(Code.INPUT_FAILED, caused_by=outcome.caused_by)
+    elif call.kind is Kind.WORKFLOW and step.canceled_by:  # however its cleanup ends, a retry must not revive it
+        outcome = Outcome(Code.FUTURE_CANCELED)
     elif call.kind is Kind.WORKFLOW:
         outcome = _recorded_outcome(state, call.uid, outcome)
     end_step(state, replace(step, attempts=call.attempts), outcome)
