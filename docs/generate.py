@@ -170,7 +170,7 @@ def api_overview() -> Iterator[str]:
     rows = [(f"[{subject.title}]({name}.md)", subject.summary) for name, subject in SUBJECTS.items()]
     yield table(("Page", "Use it to"), rows)
     yield (
-        "In signatures, `P` stands for the parameters of your function, and `R` or `T` for its result. The result of "
+        "In signatures, `P` means the parameters of your function, and `R` or `T` means its result. The result of "
         "an `async def` function is the value that it returns when awaited. A function has several signatures if its "
         "return type depends on its arguments."
     )

@@ -1,4 +1,4 @@
-"""Stands in for `systemctl` on a machine without a running systemd.
+"""Replaces `systemctl` on a machine without a running systemd.
 
 It starts the command of an installed unit with that unit's user, capabilities, state directory and writable paths.
 Unlike systemd, it returns only once the service has logged its start, which is what a reader is told to wait for.

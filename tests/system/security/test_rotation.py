@@ -77,7 +77,7 @@ class Workload:
                 yield self
                 self.check_progress()
             except BaseException:
-                self._client.close()  # otherwise the threads may wait for ever
+                self._client.close()  # otherwise the threads may wait forever
                 raise
             finally:
                 stop.touch()

@@ -29,7 +29,7 @@ def resident_bytes():
 
 before = resident_bytes()
 for number in range(20_000):
-    set_for_task({"TIFLOW_JOB_KEY": f"{number:500}"})
+    set_for_task({"TIFLOW_JOB_KEY": f"{number:{number // 4}}"})
 print(resident_bytes() - before)
 """
     (grown_bytes,) = printed(script)

@@ -60,6 +60,17 @@ async def test_the_blobs_of_a_job_and_of_its_code_follow_its_life_cycle():
     assert await world.uses() == {}
 
 
+async def test_a_failed_job_without_blobs_keeps_the_code_of_its_script_beside_an_app():
+    world = World()
+    world.join()
+    world.run(templates.deploy, Release("app", "v1"), [Template("app/f", blobs=blobs(1))], 0)
+    world.run(templates.put_template, Template("g", blobs=blobs(2)))
+
+    world.report(world.start("g", id="j"), Code.RAISED)
+
+    assert await world.uses() == {1: Use.ACTIVE, 2: Use.RETRY}
+
+
 async def test_the_follow_up_that_a_caller_has_chosen_keeps_its_code():
     world = World()
     world.run(templates.put_template, Template("alert", blobs=blobs(1)))

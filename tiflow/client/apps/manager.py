@@ -156,7 +156,7 @@ class Apps:
         Raises:
             NotFound: There is no such app.
             TimeoutError: Calls are still running after `timeout`. The app stays paused.
-            FailedPrecondition: Somebody has resumed the app during the wait.
+            FailedPrecondition: The app was resumed during the wait.
         """
         check_type("name", name, str)
         timeout_s = float("inf")

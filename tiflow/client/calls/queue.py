@@ -38,7 +38,7 @@ class SubmitQueue:
     def __init__(self, client: Connection, lock: Any, unread: Unread, client_ttl_s: float = CLIENT_TTL_S) -> None:
         self.templates = Templates(client._blobs)
         self.unread = unread
-        self.is_of_executor = False  #: whether the futures must behave like those of the standard library
+        self.is_of_executor = False  #: whether the futures must behave like the standard library's futures
         self.max_workers: int | None = None  #: for an executor: calls beyond this number are held back, in order
         self.refusal: Exception | None = None  #: the error that new calls raise
         self.tally = Tally()  #: empty outside of notebooks, because counting takes time

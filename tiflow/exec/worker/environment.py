@@ -8,8 +8,6 @@ Instead, each of these variables has one buffer, which `putenv` makes a part of 
 import ctypes
 import os
 
-_BUFFER_BYTES = 1 << 10  #: a longer variable is set with `setenv`
-
 #: what `os.environ` shows. Setting a variable through `os.environ` takes as long as the rest of a short task.
 current: dict[bytes, bytes] = os.environb._data  # type: ignore[attr-defined]
 _buffers: dict[bytes, ctypes.Array[ctypes.c_char]] = {}  #: by the name of a variable
@@ -33,17 +31,15 @@ def set_for_task(variables: dict[str, str]) -> None:
         if current.get(encoded_name) == encoded_value:
             continue
         entry = encoded_name + b"=" + encoded_value
-        if len(entry) < _BUFFER_BYTES:
-            buffer = _buffers.get(encoded_name) or _new_buffer(encoded_name)
-            buffer.value = entry
-            _libc.putenv(buffer)  # again, because a task may have replaced or removed the variable
-        else:
-            os.putenv(encoded_name, encoded_value)
+        buffer = _buffers.get(encoded_name)
+        if buffer is None or len(entry) >= len(buffer):
+            buffer = _buffers[encoded_name] = _new_buffer(2 * len(entry))
+        buffer.value = entry
+        _libc.putenv(buffer)  # again, because a task may have replaced or removed the variable
         current[encoded_name] = encoded_value
 
 
-def _new_buffer(name: bytes) -> ctypes.Array[ctypes.c_char]:
+def _new_buffer(size_bytes: int) -> ctypes.Array[ctypes.c_char]:
     """The memory is never freed, because C code may read the environment even after Python has shut down."""
-    address = _libc.calloc(1, _BUFFER_BYTES)
-    _buffers[name] = (ctypes.c_char * _BUFFER_BYTES).from_address(address)
-    return _buffers[name]
+    address = _libc.calloc(1, size_bytes)
+    return (ctypes.c_char * size_bytes).from_address(address)
