@@ -11,12 +11,14 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from tests.unit.exec.fake_leader import eventually
 from tiflow.daemon import eventloop
+from tiflow.exec.boxes import guardian_client
 from tiflow.exec.boxes.guardian_client import GuardianClient
 from tiflow.exec.guardian import program, protocol
 from tiflow.exec.guardian import server as guardian
@@ -130,6 +132,32 @@ def test_a_process_that_cannot_be_started_is_reported_and_no_file_is_left_open(s
         why = "no process could be started: Resource temporarily unavailable"
         assert answers == [protocol.Alive(), protocol.StartFailed("c1", why, final=False)]
         assert len(os.listdir("/proc/self/fd")) == files
+
+
+@pytest.mark.parametrize(("forks", "is_killed"), [(10, False), (1, True)], ids=["busy", "hanging"])
+def test_the_agent_tells_a_busy_guardian_from_one_that_hangs(sandbox, monkeypatch, forks, is_killed):
+    """The forks take 5 seconds in all, and the renewals of the lease wait behind them."""
+    clock = SimpleNamespace(now_s=0.0)
+    clock.monotonic = lambda: clock.now_s
+    monkeypatch.setattr(guardian, "time", clock)
+    monkeypatch.setattr(guardian_client, "time", clock)
+    agent_end, guardian_end = socket.socketpair()
+    client = GuardianClient(None, agent_end)  # type: ignore[arg-type]
+    client._kill = Mock()
+    guard = guardian.Guardian(guardian_end, sandbox=sandbox)
+
+    def fork_while_the_agent_renews(request: protocol.Start, fds: list[int]) -> None:
+        for _ in range(10 // forks):
+            clock.now_s += 0.5
+            client._read()
+            client.renew(clock.now_s)
+
+    guard._start = fork_while_the_agent_renews
+    with agent_end, guardian_end:
+        agent_end.sendall(protocol.frame(command()) * forks)
+        guard._handle_requests()
+
+    assert client._kill.called == is_killed
 
 
 @pytest.mark.parametrize("op", ["worker", "command"])

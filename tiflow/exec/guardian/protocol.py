@@ -155,7 +155,7 @@ Request: TypeAlias = (
 
 
 class Alive(GuardianMessage, frozen=True):
-    """The reply to `RenewLease`."""
+    """The reply to `RenewLease`. It is also sent at intervals while many requests are handled in a row."""
 
 
 class AllKilled(GuardianMessage, frozen=True):

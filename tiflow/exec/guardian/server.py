@@ -40,6 +40,7 @@ from tiflow.exec.sandbox.policy import Policy
 from tiflow.exec.worker import image_entry
 from tiflow.exec.worker import main as worker
 
+BUSY_S = 0.25  #: how often to tell the agent that a long series of requests is making progress
 CHECK_S = 0.01  #: how often to check whether killed processes are gone
 KILL_TREE_S = 0.1  #: descendants of a killed process are killed, too, if it is not gone after this time
 CLEAN_S_MAX = 0.2  #: `KillChildren` is answered at the latest this long after the last process was found and killed
@@ -97,8 +98,7 @@ class Guardian:
         signal.set_wakeup_fd(self._wake_w, warn_on_full_buffer=False)
         while not self._reader.closed:
             ended = self._wait()
-            for message, fds in self._reader.read():  # before the lease is checked: it may have been renewed
-                self._handle(message, fds)
+            self._handle_requests()  # before the lease is checked: it may have been renewed
             if procs.boot_ns() >= self._until_ns:
                 self._expire()
             has_reaped = ended and self._reap()
@@ -137,6 +137,19 @@ class Guardian:
         return ended
 
     # ---- messages from the agent
+
+    def _handle_requests(self) -> None:
+        """Handle all requests that have arrived.
+
+        On a busy machine, starting a process for each slot takes seconds, and renewals of the lease wait behind these
+        requests. The agent would take that silence for a hang, so the guardian reports its progress."""
+        report_at_s = time.monotonic() + BUSY_S
+        for request, fds in self._reader.read():
+            self._handle(request, fds)
+            if time.monotonic() >= report_at_s:
+                self._send(protocol.Alive())
+                self._flush()
+                report_at_s = time.monotonic() + BUSY_S
 
     def _handle(self, request: protocol.Request, fds: list[int]) -> None:
         match request:
