@@ -956,7 +956,8 @@ def test_a_changed_argument_is_restored_as_the_pickler_would_send_it(tiflow_eage
     assert start(flow).result() == "order 7 failed"
 
 
-def test_canceled_children_stop_together_before_their_parent_continues(tiflow_eager: EagerClient, log: Path):
+@pytest.mark.parametrize("way", ["call", "submit", "child", "start", "publish"])
+def test_canceled_children_stop_together_before_their_parent_continues(tiflow_eager: EagerClient, log: Path, way):
     @tiflow.workflow
     async def child():
         try:
@@ -966,15 +967,36 @@ def test_canceled_children_stop_together_before_their_parent_continues(tiflow_ea
             await asyncio.sleep(60)
             await note(log, "release")
 
+    @tiflow.workflow
+    async def other_child():
+        await note(log, "fallback")
+
+    async def branch():
+        try:
+            await child.submit()
+        finally:
+            if way == "publish":  # the other branch has not run since it was canceled
+                tiflow.publish("notes", names(log))
+
     async def parent():
         with suppress(TimeoutError):
             async with asyncio.timeout(10):
-                await asyncio.gather(child.submit(), child.submit())
-        await note(log, "fallback")
+                await asyncio.gather(branch(), branch())
+        if way == "submit":
+            await note.submit(log, "fallback")
+        elif way == "child":
+            await other_child.submit()
+        elif way == "start":
+            await note.start(log, "fallback")
+        else:
+            await note(log, "fallback")
 
-    start(parent).result()
+    job = start(parent)
+    job.result()
 
     assert names(log) == ["release", "release", "fallback"]
+    if way == "publish":
+        assert job.get("notes") == ["release", "release"]
 
 
 @pytest.mark.parametrize("error", [asyncio.CancelledError(), SystemExit(2)])

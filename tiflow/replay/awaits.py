@@ -103,6 +103,8 @@ class Awaits:
         )
         self._main: LoopTask
         self._callbacks: dict[StepFuture, list[Callback]] = {}  #: the awaited futures
+        #: for each asyncio future that stands for a step: the step's future, and its callback
+        self._connected: dict[asyncio.Future[Any], tuple[StepFuture, Callback]] = {}
         self._steps: dict[int, StepFuture] = {}  #: by number, the awaited futures that are not signals
         self._signals: dict[SignalFuture, None] = {}  #: the other awaited futures
         self._offered: dict[int, SignalFuture] = {}  #: the same futures, by the steps that they would take
@@ -310,17 +312,27 @@ class Awaits:
                 self._errors[id(error)] = error, future.number
             outcome.set_result((value, error))
 
-        def pass_cancellation(_: object) -> None:
-            if outcome.cancelled():
-                self.remove_callback(future, pass_outcome)
-                self._abandon(future)
-
-        outcome.add_done_callback(pass_cancellation)
+        self._connected[outcome] = future, pass_outcome
+        outcome.add_done_callback(self._disconnect)
         self.add_callback(future, pass_outcome)
 
-    def _abandon(self, future: StepFuture) -> None:
+    def _disconnect(self, outcome: asyncio.Future[Any]) -> None:
+        connection = self._connected.pop(outcome, None)
+        if connection is None or not outcome.cancelled():
+            return
+        future, pass_outcome = connection
+        self.remove_callback(future, pass_outcome)
         if not isinstance(future, SignalFuture) and self._is_stoppable(future.number):
             self._waiter.abandoned.add(future.number)
+
+    def stop_abandoned(self) -> None:
+        """See `futures.AsyncWaits`."""
+        self._ledger.check_caller()
+        # Other branches may have been canceled together with this one, and not have run since.
+        for outcome in [one for one in self._connected if one.cancelled()]:
+            self._disconnect(outcome)
+        self._cancel_abandoned()
+        self._ledger.callers.deferred_line = ""
 
     def _is_stoppable(self, number: int) -> bool:
         """Whether a step is a call or a child that the cancellation of the job has not stopped."""
