@@ -956,8 +956,9 @@ def test_a_changed_argument_is_restored_as_the_pickler_would_send_it(tiflow_eage
     assert start(flow).result() == "order 7 failed"
 
 
-@pytest.mark.parametrize("way", ["call", "submit", "child", "start", "publish"])
-def test_canceled_children_stop_together_before_their_parent_continues(tiflow_eager: EagerClient, log: Path, way):
+@pytest.mark.parametrize("way", ["call", "submit", "child", "start"])
+@pytest.mark.parametrize("cause", ["timeout", "cancel"])
+def test_canceled_children_stop_together_before_their_parent_continues(tiflow_eager, log: Path, cause, way):
     @tiflow.workflow
     async def child():
         try:
@@ -972,16 +973,17 @@ def test_canceled_children_stop_together_before_their_parent_continues(tiflow_ea
         await note(log, "fallback")
 
     async def branch():
-        try:
-            await child.submit()
-        finally:
-            if way == "publish":  # the other branch has not run since it was canceled
-                tiflow.publish("notes", names(log))
+        await child.submit()
 
     async def parent():
-        with suppress(TimeoutError):
-            async with asyncio.timeout(10):
-                await asyncio.gather(branch(), branch())
+        branches = [asyncio.create_task(branch()), asyncio.create_task(branch())]
+        if cause == "timeout":
+            with suppress(TimeoutError):
+                await asyncio.wait_for(asyncio.gather(*branches), 10)
+        else:
+            await asyncio.wait(branches, timeout=10)
+            for one in branches:
+                one.cancel()
         if way == "submit":
             await note.submit(log, "fallback")
         elif way == "child":
@@ -991,12 +993,9 @@ def test_canceled_children_stop_together_before_their_parent_continues(tiflow_ea
         else:
             await note(log, "fallback")
 
-    job = start(parent)
-    job.result()
+    start(parent).result()
 
     assert names(log) == ["release", "release", "fallback"]
-    if way == "publish":
-        assert job.get("notes") == ["release", "release"]
 
 
 @pytest.mark.parametrize("error", [asyncio.CancelledError(), SystemExit(2)])

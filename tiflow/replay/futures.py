@@ -55,7 +55,7 @@ class AsyncWaits(Protocol):
         """End such a wait. The step continues, and a signal is not consumed."""
 
     def stop_abandoned(self) -> None:
-        """Stop the steps in `Waiter.abandoned` and wait for them, so that the next effect does not overlap them."""
+        """Stop the calls and children whose waits were canceled, and wait for them, before other work starts."""
 
     def is_pending(self, future: "StepFuture") -> bool:
         """Whether a wait has just ended without this future, so that `done` needs no step to return False."""
@@ -275,7 +275,6 @@ class Waiter:
     def send(self, kind: str, name: str, data: bytes, needed: int, to: str = "") -> None:
         """Take a step of the kind SEND or REPLY. Raises FailedPrecondition if the leader has refused the message."""
         ledger = self._ledger
-        self.stop_abandoned()
         spec = ledger.next(kind, name, needed or scalars_digest([to]))
         if not ledger.has_ended(spec.number):
             self._flush()
@@ -285,11 +284,6 @@ class Waiter:
         outcome = ledger.steps[spec.number].outcome
         if outcome is not None and outcome.error:
             raise FailedPrecondition(outcome.error)
-
-    def stop_abandoned(self) -> None:
-        """Call this before each step that starts work or is visible outside the workflow."""
-        if self.abandoned and self.awaits is not None:
-            self.awaits.stop_abandoned()
 
     def cancel(self, future: StepFuture, *, force: bool) -> None:
         if self.begin_cancel(future.number, force=force):
