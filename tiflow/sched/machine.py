@@ -90,4 +90,6 @@ def rows_of_job(state: State, uid: int) -> dict[str, list[Any]]:
     # This runs while an entry is applied, and a job may have 50,000 parts, so no loop in Python visits them.
     for name, parts in groupby(state.index.parts.with_prefix((uid,)), _table_of_part):
         rows[name] = list(map(state.tables[name].__getitem__, map(_key_of_part, parts)))
+    if uid in state.workflows and (keys := state.index.steps.with_prefix((uid,))):
+        rows["steps"] = list(map(state.steps.__getitem__, keys))
     return rows | code_of(state, job)

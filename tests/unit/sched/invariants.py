@@ -29,7 +29,7 @@ def check(state: State) -> None:
     _check_published(state)
     _check_inputs(state)
     _check_schedules(state)
-    for uid, _, _ in state.index.parts:
+    for uid, *_ in (*state.index.parts, *state.index.steps):
         is_moving = uid in state.unarchivings or _has_chore(state, uid, Work.PURGE)
         assert uid in state.calls or is_moving, f"the parts of {uid} are left behind"
     for uid in state.unarchivings:
@@ -151,7 +151,7 @@ def _check_workflows(state: State) -> None:
     for uid, workflow in state.workflows.items():
         if uid in state.unarchivings:
             continue
-        steps = [state.steps[key] for _, _, key in state.index.parts.with_prefix((uid, "steps"))]
+        steps = [state.steps[key] for key in state.index.steps.with_prefix((uid,))]
         signals = [state.signals[key] for _, _, key in state.index.parts.with_prefix((uid, "signals"))]
         assert (workflow.steps, workflow.signals) == (len(steps), len(signals))
         assert workflow.size_bytes == sum(map(sizes.step_bytes, steps)) + sum(map(sizes.signal_bytes, signals))

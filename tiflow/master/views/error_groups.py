@@ -89,7 +89,7 @@ def failed_rows(state: State, job: Call, pages_max: int) -> Iterator[list[EndedT
     own = outcome_at(state, job, 0)
     if own is not None and own.outcome.code is not Code.SUCCEEDED:
         yield ended_of(state, job, own, job.attempt)
-    for _, _, key in state.index.parts.with_prefix((job.uid, "steps")):
+    for key in state.index.steps.with_prefix((job.uid,)):
         step = state.steps.get(key)
         yield [] if step is None else _failure_of_step(state, job, step)
 

@@ -298,7 +298,7 @@ def is_task(step: Step) -> bool:
 
 
 def _steps_of_chunk(state: State, job: Call, first: int) -> Iterator[Step]:
-    for _, _, key in state.index.parts.with_prefix((job.uid, "steps"), CHUNK_ITEMS, ((job.uid, first),)):
+    for key in state.index.steps.with_prefix((job.uid,), CHUNK_ITEMS, (first,)):
         step = state.steps[key]
         if step.number < first + CHUNK_ITEMS and is_task(step):
             yield step

@@ -51,7 +51,7 @@ def inputs_of(state: State, call: Call, start: int = 0, stop: int | None = None)
 
 def rows_of(state: State, uid: int) -> list[parts.Step]:
     """Return all steps of a workflow, by number. The rows are frozen, so a thread can then examine them."""
-    return [state.steps[key] for _, _, key in state.index.parts.with_prefix((uid, "steps"))]
+    return [state.steps[key] for key in state.index.steps.with_prefix((uid,))]
 
 
 # ---- from rows to records

@@ -128,7 +128,10 @@ def _add_changes(state: State, uids: Sequence[int], action: Literal["store", "ex
 def purge_slice(state: State, uid: int) -> None:
     """Delete some parts of a call that has left the state."""
     parts = state.index.parts.with_prefix((uid,), state.bounds.slice_rows)
+    steps = state.index.steps.with_prefix((uid,), state.bounds.slice_rows - len(parts))
     for _, table, key in parts:
         state.tables[table].delete(key)
-    if len(parts) == state.bounds.slice_rows:
+    for key in steps:
+        state.steps.delete(key)
+    if len(parts) + len(steps) == state.bounds.slice_rows:
         state.chores.put(Chore(uid, Work.PURGE))

@@ -246,7 +246,8 @@ def discard(state: State, call: Call) -> None:
         state.maps.delete(call.uid)
     elif call.kind is Kind.WORKFLOW:
         state.workflows.delete(call.uid)
-    if state.index.parts.with_prefix((call.uid,), 1):
+    has_steps = call.kind is Kind.WORKFLOW and state.index.steps.with_prefix((call.uid,), 1)
+    if has_steps or state.index.parts.with_prefix((call.uid,), 1):
         state.chores.put(Chore(call.uid, Work.PURGE))
     if (call.request.function, "") not in state.index.template_uses:
         _free_template(state, call.request.function)

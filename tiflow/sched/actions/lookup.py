@@ -57,10 +57,10 @@ def leased_call(state: State, uid: int, fence: int) -> Call | None:
 
 def newest_step(state: State, uid: int, below: int = 1 << 62) -> Step | None:
     """Return the step of a workflow that has the highest number less than `below`; None if there is no such step."""
-    part = state.index.parts.last_below((uid, "steps", (uid, below)))
-    if part is None or part[:2] != (uid, "steps"):
+    key = state.index.steps.last_below((uid, below))
+    if key is None or key[0] != uid:
         return None
-    return state.steps[part[2]]
+    return state.steps[key]
 
 
 def call_with_fence(state: State, fence: int) -> Call | None:

@@ -144,7 +144,9 @@ class Index:
         self.owned_calls = Counter[int]()  #: by owner, the number of its calls that are not jobs
         self.open_children = Counter[int]()  #: by owner, the number of its jobs that have not ended
         self.owned_running = Counter[int]()  #: by owner, the number of its items that have a lease
-        self.parts: SortedSet[tuple[int, str, Any]] = SortedSet()  #: uid of the call, table, key
+        self.parts: SortedSet[tuple[int, str, Any]] = SortedSet()  #: uid of the call, table, key; without steps
+        #: The keys of all steps. They are shared with the table, so a step takes less memory here than in `parts`.
+        self.steps: SortedSet[tuple[int, int]] = SortedSet()
         #: source, position and key of the inputs that still wait
         self.dependents: SortedSet[tuple[int, int, tuple[int, int, int]]] = SortedSet()
         self.dependent_counts = Counter[int]()  #: by source, the number of inputs that still wait for it
@@ -451,7 +453,7 @@ class Index:
             if step is None:
                 continue
             key = shared_step_key((step.uid, step.number))
-            self.parts.update((step.uid, "steps", key), sign)
+            self.steps.update(key, sign)
             self.charge(step.project, sign * step.size_bytes)
             self.step_order.update((step.uid, step.order, step.number), sign)
             if step.outcome is None:

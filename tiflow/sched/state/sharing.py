@@ -4,7 +4,7 @@ from functools import lru_cache
 
 from msgspec.structs import force_setattr
 
-from tiflow.sched.state.calls import Call, Code, PastAttempt
+from tiflow.sched.state.calls import Call, Code, Kind, PastAttempt
 from tiflow.sched.state.index import shared_step_key
 from tiflow.sched.state.queues import lane_of
 from tiflow.sched.state.state import State
@@ -35,6 +35,7 @@ def _keys_of_queue(state: State, call: Call) -> tuple[str, ...]:
 def share_values(state: State, changes: dict[str, list[Change]]) -> None:
     """Replace values in newly decoded rows with equal objects that other rows already use."""
     attempts: list[PastAttempt] = []
+    new_workflows: dict[int, Call] = {}
     for _, old, call in changes.get("calls", ()):
         if call is None:
             continue
@@ -43,6 +44,8 @@ def share_values(state: State, changes: dict[str, list[Change]]) -> None:
             force_setattr(request, "function", _shared_text(request.function))
             force_setattr(request, "by", _shared_text(request.by))
             force_setattr(call, "submitted_at_ms", _shared_number(call.submitted_at_ms))
+            if call.kind is Kind.WORKFLOW:
+                new_workflows[call.uid] = call
             if request.project is not DEFAULT_PROJECT:
                 force_setattr(request, "project", _shared_text(request.project))
             if request.delay_ms:
@@ -76,8 +79,8 @@ def share_values(state: State, changes: dict[str, list[Change]]) -> None:
             force_setattr(step, "spec", _shared_spec(spec))
 
     for position, (_, old, workflow) in enumerate(changes.get("workflows", ())):
-        if workflow is not None and workflow.uid in state.calls:
-            force_setattr(workflow, "uid", state.calls[workflow.uid].uid)
+        if workflow is not None and (call := state.calls.get(workflow.uid) or new_workflows.get(workflow.uid)):
+            force_setattr(workflow, "uid", call.uid)
             force_setattr(workflow, "size_bytes", _shared_number(workflow.size_bytes))
             changes["workflows"][position] = workflow.uid, old, workflow
 

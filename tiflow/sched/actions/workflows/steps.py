@@ -99,8 +99,8 @@ def _delete_input(state: State, uid: int, number: int) -> None:
 
 def read_slice(state: State, uid: int, first: int) -> list[Step]:
     """Return as many steps as one slice of a chore handles, by number, beginning with the number `first`."""
-    parts = state.index.parts.with_prefix((uid, "steps"), state.bounds.slice_rows, ((uid, first),))
-    return [state.steps[key] for _, _, key in parts]
+    keys = state.index.steps.with_prefix((uid,), state.bounds.slice_rows, (first,))
+    return [state.steps[key] for key in keys]
 
 
 # ---- steps end
