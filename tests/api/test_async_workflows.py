@@ -956,9 +956,7 @@ def test_a_changed_argument_is_restored_as_the_pickler_would_send_it(tiflow_eage
     assert start(flow).result() == "order 7 failed"
 
 
-@pytest.mark.parametrize("way", ["call", "submit", "child", "start"])
-@pytest.mark.parametrize("cause", ["timeout", "cancel"])
-def test_canceled_children_stop_together_before_their_parent_continues(tiflow_eager, log: Path, cause, way):
+def test_canceled_children_stop_together_before_their_parent_continues(tiflow_eager: EagerClient, log: Path):
     @tiflow.workflow
     async def child():
         try:
@@ -968,30 +966,11 @@ def test_canceled_children_stop_together_before_their_parent_continues(tiflow_ea
             await asyncio.sleep(60)
             await note(log, "release")
 
-    @tiflow.workflow
-    async def other_child():
-        await note(log, "fallback")
-
-    async def branch():
-        await child.submit()
-
     async def parent():
-        branches = [asyncio.create_task(branch()), asyncio.create_task(branch())]
-        if cause == "timeout":
-            with suppress(TimeoutError):
-                await asyncio.wait_for(asyncio.gather(*branches), 10)
-        else:
-            await asyncio.wait(branches, timeout=10)
-            for one in branches:
-                one.cancel()
-        if way == "submit":
-            await note.submit(log, "fallback")
-        elif way == "child":
-            await other_child.submit()
-        elif way == "start":
-            await note.start(log, "fallback")
-        else:
-            await note(log, "fallback")
+        with suppress(TimeoutError):
+            async with asyncio.timeout(10):
+                await asyncio.gather(child.submit(), child.submit())
+        await note(log, "fallback")
 
     start(parent).result()
 

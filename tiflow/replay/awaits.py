@@ -31,7 +31,7 @@ from tiflow.python.running import Continuing, Leaving
 from tiflow.python.workflows import SavedValue
 from tiflow.replay.closures import SCALARS
 from tiflow.replay.futures import SignalFuture, StepFuture, Waiter
-from tiflow.replay.loop import EventLoop, LoopFuture, LoopTask, LoopTimer
+from tiflow.replay.loop import EventLoop, LoopTask, LoopTimer
 from tiflow.replay.replay import Replay
 from tiflow.spec.failures import describe
 from tiflow.spec.steps import CALL, JOB, JOB_CANCELED, SLEEP, TIMEOUT, WAIT_MS_MAX
@@ -56,7 +56,7 @@ class _NewCall:
     arguments: Arguments
     line: str
     #: receives (value, exception), because an asyncio future cannot hold every exception
-    outcome: LoopFuture
+    outcome: asyncio.Future[tuple[Any, BaseException | None]]
     snapshots: dict[int, SavedValue]  #: by id, the arguments that other tasks may change before the step begins
 
     def awaited_arguments(self) -> Arguments:
@@ -121,7 +121,6 @@ class Awaits:
         self._made: dict[Any, _MadeCall] = {}  #: by coroutine
         self._new_calls: list[_NewCall] = []
         self._withdrawn: set[StepFuture] = set()  #: the futures whose waits have ended without them
-        self._cancellations: list[Callable[[], None]] = []  #: each passes a canceled `await` on to its step
         self._has_timed_out = False
 
     # ---- the beginning and the end
@@ -297,7 +296,7 @@ class Awaits:
         await outcome
         return future.result()
 
-    def _connect(self, future: StepFuture, outcome: LoopFuture) -> None:
+    def _connect(self, future: StepFuture, outcome: asyncio.Future[Any]) -> None:
         """Pass the outcome of a step to an asyncio future, and the cancellation of that future to the step."""
 
         def pass_outcome(_: StepFuture) -> None:
@@ -311,23 +310,13 @@ class Awaits:
                 self._errors[id(error)] = error, future.number
             outcome.set_result((value, error))
 
-        def pass_cancellation(_: object = None) -> None:
-            outcome.on_cancel = None  # ends a reference cycle, which would keep the value
+        def pass_cancellation(_: object) -> None:
             if outcome.cancelled():
                 self.remove_callback(future, pass_outcome)
                 self._abandon(future)
 
-        outcome.on_cancel = lambda: self._cancellations.append(pass_cancellation)
         outcome.add_done_callback(pass_cancellation)
         self.add_callback(future, pass_outcome)
-
-    def stop_abandoned(self) -> None:
-        """See `futures.AsyncWaits`."""
-        self._ledger.check_caller()
-        for pass_cancellation in self._cancellations:  # after `task.cancel()`, the loop has not called it yet
-            pass_cancellation()
-        self._cancel_abandoned()
-        self._ledger.callers.deferred_line = ""
 
     def _abandon(self, future: StepFuture) -> None:
         if not isinstance(future, SignalFuture) and self._is_stoppable(future.number):
@@ -424,7 +413,6 @@ class Awaits:
         """
         numbers = sorted(self._waiter.abandoned.difference(self._steps), reverse=True)
         self._waiter.abandoned.clear()
-        self._cancellations.clear()
         stopping = []
         for number in numbers:
             self._ledger.callers.deferred_line = self._line_of(number)

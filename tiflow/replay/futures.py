@@ -54,9 +54,6 @@ class AsyncWaits(Protocol):
     def remove_callback(self, future: "StepFuture", callback: Callable[["StepFuture"], object]) -> None:
         """End such a wait. The step continues, and a signal is not consumed."""
 
-    def stop_abandoned(self) -> None:
-        """Stop the calls and children whose waits were canceled, and wait for them, before other work starts."""
-
     def is_pending(self, future: "StepFuture") -> bool:
         """Whether a wait has just ended without this future, so that `done` needs no step to return False."""
 

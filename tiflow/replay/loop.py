@@ -61,10 +61,8 @@ class LoopTimer(Handle):
             self.on_cancel()
 
 
-class LoopFuture(asyncio.Future[Any]):
+class _Future(asyncio.Future[Any]):
     """asyncio and its users iterate over sets of futures and tasks, so a hash must not depend on an address."""
-
-    on_cancel: Callable[[], object] | None = None  #: is called at once, whereas a done callback waits for its turn
 
     def __init__(self, loop: "EventLoop") -> None:
         self._serial = next(loop.serials)
@@ -73,14 +71,9 @@ class LoopFuture(asyncio.Future[Any]):
     def __hash__(self) -> int:
         return self._serial
 
-    def cancel(self, msg: Any = None) -> bool:
-        if self.on_cancel is not None:
-            self.on_cancel()
-        return super().cancel(msg)
-
 
 class LoopTask(asyncio.Task[Any]):
-    """Has a hash like `LoopFuture`, and notes whether its exception was retrieved, which asyncio only reports at an
+    """Has a hash like `_Future`, and notes whether its exception was retrieved, which asyncio only reports at an
     unrepeatable moment: when it collects the task."""
 
     is_retrieved = False
@@ -299,8 +292,8 @@ class EventLoop(asyncio.AbstractEventLoop):
     def time(self) -> float:
         return self.now_s
 
-    def create_future(self) -> LoopFuture:
-        return LoopFuture(self)
+    def create_future(self) -> asyncio.Future[Any]:
+        return _Future(self)
 
     def create_task(self, coro: Any, **options: Any) -> LoopTask:
         if not self._started_early:

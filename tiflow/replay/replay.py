@@ -236,8 +236,6 @@ class Replay:
 
     def submit(self, function: Function, calls: Iterable[tuple[Any, Any]]) -> list[Any]:
         """Start child workflows, or begin calls in separate tasks, which are sent when the function next waits."""
-        if self._waiter.awaits is not None:
-            self._waiter.awaits.stop_abandoned()
         if function.is_workflow:
             return [self._start_child(function, *call) for call in calls]
         return [self.submit_call(function, *call) for call in calls]
@@ -436,8 +434,6 @@ class Replay:
         """Start a job that does not end with the workflow."""
         if function.is_command:
             commands.check_call(function, args, kwargs)
-        if self._waiter.awaits is not None:
-            self._waiter.awaits.stop_abandoned()
         future = self._start_child(function, args, kwargs, START)
         future.blocking_result()
         step = self.ledger.steps[future.number]
