@@ -6,10 +6,10 @@ make test-all ONLY=release
 import argparse
 import json
 import re
+import secrets
 import shutil
 import subprocess
 import sys
-import tempfile
 import time
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -326,7 +326,10 @@ def main() -> int:
     began_s, passed = time.monotonic(), 0
     try:
         with ExitStack() as stack:
-            scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tiflow-release-", dir="/var/tmp")))
+            # The path becomes the name of an image, which cannot have all the characters that `tempfile` chooses.
+            scratch = Path(f"/var/tmp/tiflow-release-{secrets.token_hex(4)}")
+            scratch.mkdir()
+            stack.callback(shutil.rmtree, scratch)
             scratch.chmod(0o755)  # images are built and run by other users, too
             machine.prepare(scratch)
             emulated = stack.enter_context(machine.emulation())
