@@ -87,11 +87,12 @@ def draw(rng: Random, length: int, depth: int = 2) -> list[Any]:
 @tiflow.task
 def act(name: str, seen: int, size: int, *inputs: Any) -> tuple[Any, ...]:
     process, step = Process.current, tiflow.current()
-    process.values.use_in_step(name.partition("#")[0] or step.key, seen)
+    effect, _, version = name.partition("#")
+    process.values.use_in_step(effect or step.key, seen, version)
     process.pause("before the effect")
     for value in _values(inputs):
         process.model.check_value(process, value)
-    value, fails = process.model.effect(process, step, name.partition("#")[0] or step.key)
+    value, fails = process.model.effect(process, step, effect or step.key)
     process.pause("after the effect")
     if fails:
         raise Failure(value)

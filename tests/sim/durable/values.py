@@ -47,6 +47,7 @@ class Value(NamedTuple):
     seen: int  #: see `programs`; it stands for the arguments of the step
     fence: int = 0
     serial: int = 0
+    version: str = ""  #: what an upgrade has added to the arguments of the step; see `programs._effect`
 
 
 class _Delivery(Struct, eq=False):
@@ -96,23 +97,23 @@ class Values:
             is_readable = any(one[:3] == value[:3] for one in known.unrepeated)
             self._model.require(is_readable, "publish returns before its value can be read", process, value)
 
-    def use_in_step(self, effect: str, seen: int) -> None:
+    def use_in_step(self, effect: str, seen: int, version: str) -> None:
         """Continue from the checkpoint, and save and publish a few times. A step that is refused goes on."""
         if not self._is_on:
             return
         process, attempt = Process.current, tiflow.current()
 
         def new_value() -> Value:
-            return Value(effect, process.round, attempt.step, seen, attempt.fence, next(self._serials))
+            return Value(effect, process.round, attempt.step, seen, attempt.fence, next(self._serials), version)
 
         with suppress(Rejected):
-            self._check_checkpoint(process, effect, attempt.checkpoint)
+            self._check_checkpoint(process, effect, version, attempt.checkpoint)
             try:
                 for _ in range(self._rng.choice((0, 1, 1, 3))):
                     for name in self._rng.choices(NAMES, k=self._rng.randint(0, 2)):
                         tiflow.publish(name, new_value())
                     attempt.save(new_value())
-                    self._check_checkpoint(process, effect, attempt.checkpoint)
+                    self._check_checkpoint(process, effect, version, attempt.checkpoint)
             except TaskStopped:
                 with suppress(Rejected):
                     attempt.save(new_value())
@@ -140,8 +141,10 @@ class Values:
     def _load(self, author: Author) -> bytes:
         return checkpoint_of(self._world.state, author)
 
-    def _check_checkpoint(self, process: Process, effect: str, found: Value | None) -> None:
+    def _check_checkpoint(self, process: Process, effect: str, version: str, found: Value | None) -> None:
         saved = self._model.jobs[process.uid].checkpoints.get(effect)
+        if saved is not None and saved.version != version:  # a step with other arguments must begin anew
+            saved = None
         self._model.require(found == saved, "a step reads another checkpoint than its newest", process, found, saved)
         self._model.counts["checkpoints resumed"] += found is not None and found.fence != process.fence
 
