@@ -162,6 +162,25 @@ def test_a_retry_continues_a_canceled_workflow_that_has_undone_nothing(log: Path
     assert names(log) == ["first"]
 
 
+@only_on_a_cluster
+def test_a_retry_keeps_a_handled_timeout_and_repeats_the_call_that_it_has_waited_for(tmp_path: Path):
+    def flow():
+        approved = same.submit(tiflow.signal("approve"))
+        with suppress(TimeoutError):
+            approved.result(timeout=0)
+        tiflow.task(lambda path: path.read_text())(tmp_path / "fixed")
+        return approved.result()
+
+    job = run.start(flow)
+    assert job.wait(LONG_S).state == "failed"
+    (tmp_path / "fixed").touch()
+    job.retry()
+    eventually(lambda: len(steps_of(job).steps) == 4 and steps_of(job).steps[3].state != "running", within_s=LONG_S)
+    job.signal("approve", 7)
+
+    assert job.result(LONG_S) == 7
+
+
 def test_waiting_runs_no_finally_block_and_no_exit_method(log: Path):
     def waits():
         with ExitStack() as stack:

@@ -253,8 +253,8 @@ class Waiter:
     def begin(self, kind: str, name: str, duration_ms: Millis | None = None, needs: tuple[int, ...] = ()) -> int:
         """Begin a step that has no task, and return its number."""
         spec = self._ledger.next(kind, name, sum(needs), duration_ms)
+        self._flush()  # a retry may keep a timeout or a cancellation, and repeat the call to which it refers
         if spec.number not in self._ledger.steps:
-            self._flush()
             self._ledger.send(begin=replace(spec, needs=needs), linger_ms=self._ledger.linger_ms)
         return spec.number
 
