@@ -82,11 +82,11 @@ class Faults:
         self._world.replica.restore(b"".join(self._world.machine.snapshot()))
 
     def pause(self) -> None:
-        if not self._resume():
+        if not self.resume():
             for job in self._job():
                 self._world.apply(jobs.set_paused, job.request.id, is_paused=True)
 
-    def _resume(self) -> list[object]:
+    def resume(self) -> list[object]:
         """Children that a rebuild has paused are left to their parents."""
         paused = [job for job in self._world.jobs if job.is_paused and not is_paused_by_restore(job)]
         return [self._world.apply(jobs.set_paused, job.request.id, is_paused=False) for job in paused]
@@ -188,7 +188,7 @@ class Faults:
         self._world.clock.now += self._rng.choice((0.001, 0.02, 0.06, 2))
 
     def stop(self) -> None:
-        self._resume()
+        self.resume()
         self._undrain()
         self._set_bounds(BOUNDS)
         self._world.apply(set_project, Project(DEFAULT_PROJECT))

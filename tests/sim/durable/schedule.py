@@ -109,6 +109,7 @@ def run(seed, *, changes=None, steps=STEPS, trace=None, may_be_async=True) -> Co
         world.settle()
         for uid in world.roots:
             faults.retry(uid)
+        faults.resume()  # a retry pauses a workflow whose steps were lost in a rebuild
         world.settle()
         for uid in world.roots * changes.get("repeats", int(not changes and seed % 10 == 6)):
             faults.retry_from(uid)
