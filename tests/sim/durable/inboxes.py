@@ -22,9 +22,10 @@ from tiflow.python.running import WorkflowAttempt
 from tiflow.python.workflows import WorkflowItem
 from tiflow.replay import specs
 from tiflow.sched.actions import jobs, workflows
+from tiflow.sched.actions.attempts import LOSSES_MAX
 from tiflow.sched.actions.lookup import newest_step
 from tiflow.sched.state.calls import Call, Phase
-from tiflow.spec.model import JobSpec, Python, TaskSpec
+from tiflow.spec.model import DURABLE_RETRY, JobSpec, Python, TaskSpec
 
 NAME, KEY = "a", "inbox"
 STARTED_BY_CLIENT, STARTED_BY_FEEDER, SENT_BY_FEEDER = 100_000, 200_000, 300_000  #: the first number of each kind
@@ -158,6 +159,11 @@ def _result_of(job: Call):
     return calls.decode(outcomes.decode_result(job.outcome.values[0]))
 
 
+def _is_near_its_last_attempt(job: Call) -> bool:
+    """A run that crashes too often between two steps fails, and then cannot tell which messages it has received."""
+    return job.outcome is None and (job.failures >= DURABLE_RETRY.attempts - 3 or len(job.lost_on) >= LOSSES_MAX - 3)
+
+
 def run(world: World, rng: Random, steps: int) -> Counter[str]:
     """Run a schedule, and return counts of what has happened. Raises Violation."""
     world.state.bounds = world.replica.state.bounds = replace(BOUNDS, slice_rows=rng.choice((2, 100)))
@@ -166,7 +172,7 @@ def run(world: World, rng: Random, steps: int) -> Counter[str]:
     clients.start_feeder()
     for _ in range(steps):
         clients.watch()
-        if rng.random() < sum(_FAULTS.values()):
+        if rng.random() < sum(_FAULTS.values()) and not any(map(_is_near_its_last_attempt, world.jobs)):
             (name,) = rng.choices(list(_FAULTS), list(_FAULTS.values()))
             world.trace("fault", name)
             getattr(faults, name)()

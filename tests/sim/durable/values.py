@@ -143,7 +143,7 @@ class Values:
 
     def _check_checkpoint(self, process: Process, effect: str, version: str, found: Value | None) -> None:
         saved = self._model.jobs[process.uid].checkpoints.get(effect)
-        if saved is not None and saved.version != version:  # a step with other arguments must begin anew
+        if saved is not None and saved.version != version:  # a step with other arguments starts from the beginning
             saved = None
         self._model.require(found == saved, "a step reads another checkpoint than its newest", process, found, saved)
         self._model.counts["checkpoints resumed"] += found is not None and found.fence != process.fence

@@ -187,5 +187,5 @@ def _is_reusable(spec: TaskSpec) -> bool:
     """Whether the preparation of a template is the same for all its assignments."""
     if spec.gang or (isinstance(spec.work, Command) and spec.has_pages):
         return False
-    # each job finds out anew what the name of an image or of a prebuilt environment refers to
+    # each job looks up again what the name of an image or of a prebuilt environment refers to
     return not (spec.image or (spec.packages is not None and spec.packages.prebuilt))

@@ -71,7 +71,7 @@ class Selection:
         if step.number == self._rewind.child_step or spec.kind in (END, CANCELED):
             return True
         if outcome is None:
-            return spec.kind != SLEEP or spec.is_timeout  # a sleep continues, but a timeout begins anew
+            return spec.kind != SLEEP or spec.is_timeout  # a sleep continues, but a timeout starts again
         if outcome.code is Code.OWNER_CANCELED and spec.kind != AWAIT:
             return True
         if outcome.code is Code.FUTURE_CANCELED and spec.kind != AWAIT:
