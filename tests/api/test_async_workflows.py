@@ -466,7 +466,7 @@ def test_a_background_task_of_a_canceled_job_is_canceled_once(tiflow_eager: Eage
 
 
 @pytest.mark.tier(2)
-@pytest.mark.parametrize("shape", ["gather", "background", "lock"])
+@pytest.mark.parametrize("shape", ["gather", "background", "lock", "cancel task", "cancel future"])
 def test_a_retry_repeats_a_failure_that_other_branches_have_not_noticed(client: tiflow.Client, log: Path, shape):
     async def flow():
         lock, failing = asyncio.Lock(), fail_unless.submit(log, "gated", log.with_name("gate"))
@@ -485,16 +485,23 @@ def test_a_retry_repeats_a_failure_that_other_branches_have_not_noticed(client: 
         task = asyncio.create_task(fail())
         if shape == "gather":
             await asyncio.gather(task, pay(), return_exceptions=True)
+        elif shape.startswith("cancel"):
+            await tiflow.signal("failed")
+            (task if shape == "cancel task" else failing).cancel()  # too late, but a repeated call would be canceled
+            await pay()
         else:
             await pay()
         return await task
 
     job = start(flow)
+    if shape.startswith("cancel"):
+        eventually(lambda: "failed" in [step.state for step in steps_of(job).steps], within_s=LONG_S)
+        job.signal("failed")
     with pytest.raises(LookupError):
         job.result(timeout=LONG_S)
     log.with_name("gate").touch()
 
-    if shape == "lock":
+    if shape not in ("gather", "background"):
         with pytest.raises(FailedPrecondition, match="would run no step"):
             job.retry()
     else:

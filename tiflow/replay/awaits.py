@@ -369,9 +369,13 @@ class Awaits:
             del self._steps[future.number]
         return self._callbacks.pop(future)
 
-    def is_pending(self, future: StepFuture) -> bool:
+    def note_use(self, future: StepFuture) -> None:
         """See `futures.AsyncWaits`."""
         self._waits[future.number] += 1
+
+    def is_pending(self, future: StepFuture) -> bool:
+        """See `futures.AsyncWaits`."""
+        self.note_use(future)
         return future in self._withdrawn and future.number not in self._waiter.seen
 
     def check_done(self, futures: Sequence[StepFuture]) -> None:

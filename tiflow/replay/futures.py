@@ -54,6 +54,9 @@ class AsyncWaits(Protocol):
     def remove_callback(self, future: "StepFuture", callback: Callable[["StepFuture"], object]) -> None:
         """End such a wait. The step continues, and a signal is not consumed."""
 
+    def note_use(self, future: "StepFuture") -> None:
+        """Note that what the function does next depends on whether this future is done."""
+
     def is_pending(self, future: "StepFuture") -> bool:
         """Whether a wait has just ended without this future, so that `done` needs no step to return False."""
 
@@ -109,6 +112,8 @@ class StepFuture(StepInput, Summarized, Future[Any]):
 
         With `force`, this waits until a running call or child has stopped, so that the next step can undo its work.
         """
+        if self._waiter.awaits is not None:
+            self._waiter.awaits.note_use(self)
         self._waiter.cancel(self, force=force)
         return self.cancelled()
 

@@ -133,6 +133,7 @@ class LoopTask(asyncio.Task[Any]):
         super().add_done_callback(fn, **options)
 
     def cancel(self, msg: Any = None) -> bool:
+        self.notice()  # if a retry repeated the failed step, canceling this task would take a step of its own
         loop: Any = self.get_loop()
         if loop.spared is not None:
             if self in loop.spared:

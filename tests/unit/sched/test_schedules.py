@@ -209,6 +209,17 @@ def test_a_backfill_has_its_own_concurrency_and_can_stop_at_the_first_failure() 
     assert cluster.one_by_one() == ["07:01", "07:03"]
 
 
+def test_a_backfill_with_spare_concurrency_waits_for_the_last_run_of_the_previous_backfill() -> None:
+    cluster = Scheduled()
+    cluster.backfill("07:00", "07:00")
+    cluster.backfill("07:00", "07:01", concurrency=2)
+    assert times(cluster.running()) == ["07:00"]
+
+    cluster.report(cluster.running()[0])
+
+    assert times(cluster.running()) == ["07:00", "07:01"]
+
+
 def test_a_backfill_that_has_stopped_names_every_run_that_failed() -> None:
     cluster = Scheduled()
     cluster.backfill("07:00", "07:09", concurrency=3, stops_on_failure=True)

@@ -170,7 +170,8 @@ def _has_room(state: State, schedule: Schedule, backfill: Backfill) -> bool:
     if waiting is not None and runs.precedes(waiting, backfill):
         return False
     active = state.index.active_runs.with_prefix((schedule.name,), backfill.concurrency)
-    return all(state.calls[uid].role is Role.BACKFILL for _, uid in active)
+    # The runs of an earlier backfill have lower uids, and may be for the same times.
+    return all(state.calls[uid].role is Role.BACKFILL and uid > backfill.uid for _, uid in active)
 
 
 def _start_run(state: State, schedule: Schedule, backfill: Backfill, items: Items | None) -> Backfill:
