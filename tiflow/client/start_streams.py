@@ -7,14 +7,17 @@ The leader answers the first start of a script's function with the name of its t
 function send only that name, the arguments and the caller's options, like a call of a deployed function.
 """
 
+import threading
 import time
+from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from typing import Any
 
 from msgspec import Struct, msgpack
 
-from tiflow.errors import CLASSES, Internal, NotFound, PermissionDenied
+from tiflow.base.systems import after_fork
+from tiflow.errors import CLASSES, Internal, NotFound, PermissionDenied, Unavailable
 from tiflow.python.runner import refuse_in_workflow
 from tiflow.rpc import api
 from tiflow.rpc.channel import IDLE_S_MAX
@@ -23,6 +26,9 @@ from tiflow.rpc.status import CallError, no_answer
 from tiflow.rpc.to_masters import ATTEMPT_S_MAX, FIRST_ATTEMPT_S_MAX, MasterChannel
 
 IDLE_MAX = 64  #: streams that are kept for later starts
+#: Starts that a process sends at the same time. The leader keeps only as many streams of a caller open, and a busy
+#: leader accepts new streams so slowly that a larger crowd would time out.
+TURNS = 32
 TEMPLATES_MAX = 256
 ROUTE_S = 0.5  #: interval at which the files with the token and the certificates are checked for changes
 #: The result in a stream is used only if the program asks for it this soon after the start. Later, another process
@@ -38,6 +44,48 @@ class _Idle(Struct, gc=False):
     used_s: float
 
 
+class _Turns:
+    """A semaphore that serves its waiters in order, and survives a fork.
+
+    A thread takes its turn from `free`, and returns it there. It calls a method only if it or another thread waits.
+    """
+
+    def __init__(self) -> None:
+        self._reset()
+        after_fork(self._reset)  # the threads that had the turns do not exist in the child
+
+    def _reset(self) -> None:
+        self.free = [None] * TURNS
+        self.waiters: deque[threading.Lock] = deque()
+
+    def wait(self, timeout_s: float) -> None:
+        """Wait for a turn. Raises Unavailable."""
+        waiter = threading.Lock()
+        waiter.acquire()
+        self.waiters.append(waiter)
+        try:
+            with suppress(IndexError):  # a turn may have been returned in the meantime
+                self.free.pop()
+                self.pass_on()
+            if not waiter.acquire(timeout=timeout_s):
+                raise Unavailable(
+                    f"the job was not started, because other threads' starts have kept it waiting for "
+                    f"{timeout_s:g}s; check `tiflow status`, or start jobs from fewer threads"
+                )
+        except BaseException:
+            try:
+                self.waiters.remove(waiter)
+            except ValueError:  # its turn has just come
+                self.pass_on()
+            raise
+
+    def pass_on(self) -> None:
+        try:
+            self.waiters.popleft().release()
+        except IndexError:
+            self.free.append(None)
+
+
 class StartStreams:
     """Thread-safe without a lock, which another thread could be holding during a fork.
 
@@ -51,6 +99,7 @@ class StartStreams:
     def __init__(self, masters: MasterChannel, *, is_on_executor: bool) -> None:
         self.templates: dict[Hashable, tuple[str, Sequence[Any]]] = {}
         self._masters = masters
+        self._turns = _Turns()
         #: by the uid of the job whose end a stream will report, or else by a negative number; oldest first
         self._idle: dict[int, _Idle] = {}
         self._route_s = 0.0 if is_on_executor else ROUTE_S
@@ -78,24 +127,35 @@ class StartStreams:
     def start(self, request: api.StartCall | api.SubmitJob) -> api.StartNews:
         """Start a job, and return the reply. Raises the same errors as `MasterChannel.call`."""
         refuse_in_workflow()
-        masters, now_s = self._masters, time.monotonic()
         message = api.StartJobs(call=request) if isinstance(request, api.StartCall) else api.StartJobs(job=request)
-        address, route, until_s = self._known_route
-        if address != masters.preferred or now_s >= until_s:
-            address = masters.preferred
-            route = self._find_route(address)
+        masters, turns = self._masters, self._turns
+        try:
+            turns.free.pop()
+        except IndexError:
+            turns.wait(masters.timeout_s)
+        try:
+            now_s = time.monotonic()
+            address, route, until_s = self._known_route
+            if address != masters.preferred or now_s >= until_s:
+                address = masters.preferred
+                route = self._find_route(address)
 
-        stream, failed = self._take_idle(route, now_s), None
-        if stream is not None:
-            try:
-                reply = self._ask(stream, api.encode_request(message))
-            except CallError as error:
-                stream, failed = None, (address, error)
-        if stream is None:
-            stream, address, reply = masters.open_duplex(message, failed=failed)
-            route = self._find_route(address)
+            stream, failed = self._take_idle(route, now_s), None
+            if stream is not None:
+                try:
+                    reply = self._ask(stream, api.encode_request(message))
+                except CallError as error:
+                    stream, failed = None, (address, error)
+            if stream is None:
+                stream, address, reply = masters.open_duplex(message, failed=failed)
+                route = self._find_route(address)
 
-        self._keep(reply.uid if reply.reports_end else -id(stream), _Idle(stream, route, time.monotonic()))
+            self._keep(reply.uid if reply.reports_end else -id(stream), _Idle(stream, route, time.monotonic()))
+        finally:
+            if turns.waiters:
+                turns.pass_on()
+            else:
+                turns.free.append(None)
         if reply.refusal is not None:
             raise CLASSES.get(reply.refusal.kind, Internal)(reply.refusal.text)
         return reply

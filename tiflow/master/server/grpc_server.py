@@ -23,7 +23,7 @@ from tiflow.raft.network.streams import STREAM_ERRORS
 from tiflow.rpc import options, status
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
-from tiflow.rpc.api import METHODS, SERVICE, path
+from tiflow.rpc.api import METHODS, SERVICE, StartJobs, path
 from tiflow.rpc.server import read_request
 from tiflow.security.principal import MASTER, UNVERIFIED, Caller
 
@@ -55,6 +55,15 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         self._gate = gate
         self._duplex = DuplexServer(master, api, gate, counts.requests)
         self._handlers = {path(kind): self._handler(name) for name, kind in METHODS.items()}
+
+    def add_to(self, server: grpc.aio.Server) -> None:
+        """Serve the methods on a server.
+
+        gRPC accepts only one call from each of its queues per round of the event loop, and a registered method has
+        a queue of its own. Otherwise, a crowd that starts jobs would keep executors and `tiflow status` waiting.
+        """
+        server.add_generic_rpc_handlers((self,))
+        server.add_registered_method_handlers(SERVICE, {StartJobs.__name__: self._handlers[path(StartJobs)]})
 
     def service(self, call: Any) -> Any:
         handler = self._handlers.get(call.method)

@@ -54,7 +54,7 @@ class Servers:
         server = grpc.aio.server(
             options=[*SERVER_OPTIONS, ("grpc.max_allowed_incoming_connections", self._budget.grpc)]
         )
-        server.add_generic_rpc_handlers((ClientServer(context, self._requests, gate, counts),))
+        ClientServer(context, self._requests, gate, counts).add_to(server)
         server.add_generic_rpc_handlers((PublicServer(self._requests, gate, self._monitoring),))
         guarded = GuardedServer(server, gate.admit)
         context.raft.add_to_server(guarded)

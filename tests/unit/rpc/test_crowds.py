@@ -1,0 +1,128 @@
+"""Many threads that start jobs at the same time starve neither each other nor other callers."""
+
+import asyncio
+import os
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from threading import Semaphore
+from typing import Any
+from unittest import mock
+
+import grpc
+import pytest
+
+from tests.support.cluster import eventually
+from tiflow.client.start_streams import TURNS, StartStreams
+from tiflow.errors import PermissionDenied, Unavailable
+from tiflow.master.server.grpc_server import ClientServer, ServerCounts
+from tiflow.rpc import api
+from tiflow.rpc.channel import Channel
+from tiflow.rpc.duplex import Duplex
+
+
+class Crowd:
+    """Threads that start numbered jobs, and masters that answer only when `answers` is released."""
+
+    def __init__(self, threads: ThreadPoolExecutor) -> None:
+        self.sent: list[str] = []
+        self.answers = Semaphore(0)
+        self.masters = mock.Mock(timeout_s=60, open_duplex=self._answer)
+        self.streams = StartStreams(self.masters, is_on_executor=False)
+        self._threads = threads
+
+    def _answer(self, message: api.StartJobs, failed: object) -> tuple[Any, str, api.StartNews]:
+        self.sent.append(message.call.new_id)
+        assert self.answers.acquire(timeout=60)
+        return mock.Mock(is_reusable=lambda: False), "", api.StartNews(id=message.call.new_id)
+
+    def start(self, name: str) -> str:
+        return self.streams.start(api.StartCall("app/f", mock.Mock(), name, name, 0)).id
+
+    def join(self, name: str) -> Future[str]:
+        """Start a job in a new thread, and wait until that thread has sent its request or waits for its turn."""
+        waiters = self.streams._turns.waiters
+        before = len(self.sent) + len(waiters)
+        future = self._threads.submit(self.start, name)
+        eventually(lambda: len(self.sent) + len(waiters) > before)
+        return future
+
+
+@pytest.fixture
+def crowd() -> Iterator[Crowd]:
+    """A crowd whose threads have taken all turns."""
+    with ThreadPoolExecutor(2 * TURNS) as threads:
+        crowd = Crowd(threads)
+        for number in range(TURNS):
+            threads.submit(crowd.start, f"early-{number}")
+        eventually(lambda: len(crowd.sent) == TURNS)
+        yield crowd
+        crowd.answers.release(2 * TURNS)
+    assert len(crowd.streams._turns.free) == TURNS
+
+
+def test_further_threads_send_their_starts_in_the_order_of_their_arrival(crowd: Crowd):
+    names = ["first", "second", "third"]
+    for name in names:
+        crowd.join(name)
+    assert len(crowd.sent) == TURNS
+
+    for count in range(1, len(names) + 1):
+        crowd.answers.release()
+        eventually(lambda count=count: crowd.sent[TURNS:] == names[:count])
+
+
+def test_a_start_whose_turn_does_not_come_is_known_not_to_have_happened(crowd: Crowd):
+    crowd.masters.timeout_s = 0.01
+
+    with pytest.raises(Unavailable, match="was not started"):
+        crowd.start("late")
+
+    assert "late" not in crowd.sent
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_does_not_wait_for_the_threads_of_its_parent(crowd: Crowd):
+    crowd.masters.timeout_s = 0.01
+
+    pid = os.fork()
+    if not pid:
+        with suppress(BaseException):
+            crowd.answers = Semaphore(1)
+            crowd.start("child")
+            os._exit(0)
+        os._exit(1)
+
+    assert os.waitpid(pid, 0)[1] == 0
+
+
+def _deliver(channel: Channel, kind: type[api.Request[Any]]) -> Duplex:
+    """Open a call, and return when gRPC has received it. This needs no event loop on the server."""
+    stream = channel.duplex(api.path(kind), 60, ())
+    stream.ping()
+    while not stream.answered_pings:
+        stream.receive(0.001)
+    return stream
+
+
+async def test_a_master_accepts_other_calls_before_a_backlog_of_starts():
+    accepted: list[str] = []
+
+    async def refuse(method: str, context: Any) -> None:
+        accepted.append(method)
+        raise PermissionDenied("only the order matters")
+
+    server = grpc.aio.server()
+    ClientServer(mock.Mock(), mock.Mock(), mock.Mock(caller=refuse), ServerCounts()).add_to(server)
+    channel = Channel(f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}", None)
+    await server.start()
+
+    # The event loop is blocked meanwhile, like that of a busy leader.
+    streams = [_deliver(channel, kind) for kind in [*[api.StartJobs] * 40, api.GetStatus]]
+    async with asyncio.timeout(60):
+        while len(accepted) < len(streams):  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
+    channel.close()
+    await server.stop(None)
+
+    assert accepted.index("GetStatus") < 20
