@@ -7,6 +7,7 @@ The leader answers the first start of a script's function with the name of its t
 function send only that name, the arguments and the caller's options, like a call of a deployed function.
 """
 
+import sys
 import threading
 import time
 from collections import deque
@@ -58,8 +59,11 @@ class _Turns:
         self.free = [None] * TURNS
         self.waiters: deque[threading.Lock] = deque()
 
-    def wait(self, timeout_s: float) -> None:
-        """Wait for a turn. Raises Unavailable."""
+    def wait(self, timeout_s: float) -> float:
+        """Wait for a turn, and return the seconds that this took. Raises Unavailable."""
+        if _locks_block_all_greenlets():
+            return 0.0  # this adds a turn, so such a process has no limit
+        began_s = time.monotonic()
         waiter = threading.Lock()
         waiter.acquire()
         self.waiters.append(waiter)
@@ -69,8 +73,8 @@ class _Turns:
                 self.pass_on()
             if not waiter.acquire(timeout=timeout_s):
                 raise Unavailable(
-                    f"the job was not started, because other threads' starts have kept it waiting for "
-                    f"{timeout_s:g}s; check `tiflow status`, or start jobs from fewer threads"
+                    f"the job was not started: for {timeout_s:g}s, the masters have been too slow to answer the "
+                    "earlier starts of this process; check `tiflow status`"
                 )
         except BaseException:
             try:
@@ -78,12 +82,19 @@ class _Turns:
             except ValueError:  # its turn has just come
                 self.pass_on()
             raise
+        return time.monotonic() - began_s
 
     def pass_on(self) -> None:
         try:
             self.waiters.popleft().release()
         except IndexError:
             self.free.append(None)
+
+
+def _locks_block_all_greenlets() -> bool:
+    """Whether gevent has patched the sockets but not the threads, as `patch_all(thread=False)` does."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and monkey.is_module_patched("socket") and not monkey.is_module_patched("threading")
 
 
 class StartStreams:
@@ -128,11 +139,11 @@ class StartStreams:
         """Start a job, and return the reply. Raises the same errors as `MasterChannel.call`."""
         refuse_in_workflow()
         message = api.StartJobs(call=request) if isinstance(request, api.StartCall) else api.StartJobs(job=request)
-        masters, turns = self._masters, self._turns
+        masters, turns, waited_s = self._masters, self._turns, 0.0
         try:
             turns.free.pop()
         except IndexError:
-            turns.wait(masters.timeout_s)
+            waited_s = turns.wait(masters.timeout_s)
         try:
             now_s = time.monotonic()
             address, route, until_s = self._known_route
@@ -147,7 +158,7 @@ class StartStreams:
                 except CallError as error:
                     stream, failed = None, (address, error)
             if stream is None:
-                stream, address, reply = masters.open_duplex(message, failed=failed)
+                stream, address, reply = masters.open_duplex(message, failed=failed, waited_s=waited_s)
                 route = self._find_route(address)
 
             self._keep(reply.uid if reply.reports_end else -id(stream), _Idle(stream, route, time.monotonic()))

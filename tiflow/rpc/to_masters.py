@@ -221,13 +221,16 @@ class MasterChannel:
         *,
         stop: threading.Event | None = None,
         failed: tuple[str, CallError] | None = None,
+        waited_s: float = 0.0,
     ) -> tuple[Duplex, str, Reply]:
         """Like `call`, for the first message of a stream. Return the stream, its master's address and the reply.
 
         `failed` has the address and the error of the stream that this one replaces. It counts as the first attempt.
+        `waited_s` is the part of the timeout that has already passed. Enough time for one attempt always remains.
         """
         kind, data = type(request), api.encode_request(request)
-        attempts = _Attempts(self, self.timeout_s)
+        shortest_s = min(self.timeout_s, FIRST_ATTEMPT_S_MAX)
+        attempts = _Attempts(self, max(self.timeout_s - int(waited_s), shortest_s))
         if failed is not None and failed[1].code() is not StatusCode.UNAUTHENTICATED:  # the token may be new
             attempts.failed(*failed, write=True)
         while stop is None or not stop.is_set():

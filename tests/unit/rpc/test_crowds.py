@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import sys
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -31,7 +32,7 @@ class Crowd:
         self.streams = StartStreams(self.masters, is_on_executor=False)
         self._threads = threads
 
-    def _answer(self, message: api.StartJobs, failed: object) -> tuple[Any, str, api.StartNews]:
+    def _answer(self, message: api.StartJobs, **_: object) -> tuple[Any, str, api.StartNews]:
         self.sent.append(message.call.new_id)
         assert self.answers.acquire(timeout=60)
         return mock.Mock(is_reusable=lambda: False), "", api.StartNews(id=message.call.new_id)
@@ -58,7 +59,7 @@ def crowd() -> Iterator[Crowd]:
         eventually(lambda: len(crowd.sent) == TURNS)
         yield crowd
         crowd.answers.release(2 * TURNS)
-    assert len(crowd.streams._turns.free) == TURNS
+    assert len(crowd.streams._turns.free) == TURNS + crowd.sent.count("greenlet")
 
 
 def test_further_threads_send_their_starts_in_the_order_of_their_arrival(crowd: Crowd):
@@ -79,6 +80,15 @@ def test_a_start_whose_turn_does_not_come_is_known_not_to_have_happened(crowd: C
         crowd.start("late")
 
     assert "late" not in crowd.sent
+
+
+def test_a_greenlet_does_not_wait_for_a_lock_that_would_block_the_other_greenlets(crowd: Crowd):
+    monkey = mock.Mock(is_module_patched=lambda name: name == "socket")
+
+    with mock.patch.dict(sys.modules, {"gevent.monkey": monkey}):
+        crowd.join("greenlet")
+
+    assert "greenlet" in crowd.sent
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
