@@ -107,13 +107,13 @@ class Values:
             return Value(effect, process.round, attempt.step, seen, attempt.fence, next(self._serials), version)
 
         with suppress(Rejected):
-            self._check_checkpoint(process, effect, version, attempt.checkpoint)
+            self._check_checkpoint(process, effect, (seen, version), attempt.checkpoint)
             try:
                 for _ in range(self._rng.choice((0, 1, 1, 3))):
                     for name in self._rng.choices(NAMES, k=self._rng.randint(0, 2)):
                         tiflow.publish(name, new_value())
                     attempt.save(new_value())
-                    self._check_checkpoint(process, effect, version, attempt.checkpoint)
+                    self._check_checkpoint(process, effect, (seen, version), attempt.checkpoint)
             except TaskStopped:
                 with suppress(Rejected):
                     attempt.save(new_value())
@@ -141,10 +141,12 @@ class Values:
     def _load(self, author: Author) -> bytes:
         return checkpoint_of(self._world.state, author)
 
-    def _check_checkpoint(self, process: Process, effect: str, version: str, found: Value | None) -> None:
+    def _check_checkpoint(
+        self, process: Process, effect: str, arguments: tuple[int, str], found: Value | None
+    ) -> None:
         saved = self._model.jobs[process.uid].checkpoints.get(effect)
-        if saved is not None and saved.version != version:  # a step with other arguments starts from the beginning
-            saved = None
+        if saved is not None and (saved.seen, saved.version) != arguments:
+            saved = None  # a step with other arguments starts from the beginning
         self._model.require(found == saved, "a step reads another checkpoint than its newest", process, found, saved)
         self._model.counts["checkpoints resumed"] += found is not None and found.fence != process.fence
 
