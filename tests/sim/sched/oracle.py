@@ -197,7 +197,7 @@ class Oracle:
         active = [other for other in for_schedule if any(item.running for item in other.items)]
         for other in active:
             is_same_backfill = work.backfill and other.backfill == work.backfill
-            is_retried = work.was_retried or other.was_retried
+            is_retried = work.ends or other.ends  # a run keeps its turn if items are recomputed before its end
             require(is_same_backfill and not is_retried, attempt, f"runs together with {other}")
         require(len(active) < self.concurrencies.get(work.backfill, 1), attempt, "its backfill has too many runs")
 

@@ -180,6 +180,7 @@ class Planner:
         for selector in demand.options.selectors:
             if selector.op == "regex":
                 self._visits_max -= REGEX_VISITS
+        had_reservation = demand.lane in self._reservations.by_lane
         reply = transaction.run(reserve, self._conditions, blocked)
         if reply.error is not None:
             self._pause_after_bug(path)
@@ -187,11 +188,16 @@ class Planner:
         if reply.value:
             self._waker.wake_groups(Awaited.ROOM)
         self._followed_writes = len(state.journal)  # a preemption frees no room until the calls have stopped
-        if obstacle.reason is Reason.SLOTS and not state.index.free:
-            return  # the lane keeps its turn for the next free slot
+        keeps_turn = obstacle.reason is Reason.SLOTS and not state.index.free  # for the next free slot
+        # A new reservation moves the lane to a line of its own, or it could wait behind the lanes that it holds back.
+        if keeps_turn and (had_reservation or demand.lane not in self._reservations.by_lane):
+            return
         if blocked.is_whole_lane:
             path = path[:-1]
-        self._waker.set_aside(path, blocker_of(state, self._conditions, demand, obstacle), obstacle.until_ms)
+        blocker = blocker_of(state, self._conditions, demand, obstacle)
+        self._waker.set_aside(path, blocker, obstacle.until_ms)
+        if keeps_turn:
+            self._turns.wake(blocker)
 
     def _pause_after_bug(self, path: Path) -> None:
         lane = path[-2]
