@@ -166,6 +166,22 @@ def test_large_calls_do_not_starve_small_calls_either(site: Site) -> None:
     assert site.is_running(small)
 
 
+def test_a_lane_does_not_keep_its_turn_by_reserving_again_and_again(site: Site) -> None:
+    site.join(slots=2, capacity={"cpu": 8_000})
+    forever = site.start("small")
+    site.start_many(20, "large")
+    site.start_many(20, "f")
+
+    functions = []
+    for _ in range(10):
+        site.advance(100)
+        (call,) = (call for call in site.running() if call.uid != forever)
+        functions.append(call.request.function)
+        site.report(call)
+
+    assert functions.count("f") >= 4
+
+
 def test_reservations_do_not_override_the_weights_of_projects(site: Site) -> None:
     site.project("research", weight=4)
     site.function("r", project="research", resources=cpu(1))

@@ -188,12 +188,13 @@ class Planner:
         if reply.value:
             self._waker.wake_groups(Awaited.ROOM)
         self._followed_writes = len(state.journal)  # a preemption frees no room until the calls have stopped
-        keeps_turn = obstacle.reason is Reason.SLOTS and not state.index.free  # for the next free slot
-        # A new reservation moves the lane to a line of its own, or it could wait behind the lanes that it holds back.
-        if keeps_turn and (had_reservation or demand.lane not in self._reservations.by_lane):
-            return
         if blocked.is_whole_lane:
             path = path[:-1]
+        keeps_turn = obstacle.reason is Reason.SLOTS and not state.index.free  # for the next free slot
+        # A new reservation moves the lane out of a blocker's line, or it could wait behind lanes that it holds back.
+        has_new_reservation = not had_reservation and demand.lane in self._reservations.by_lane
+        if keeps_turn and not (has_new_reservation and self._turns.is_in_blocker_line(path)):
+            return
         blocker = blocker_of(state, self._conditions, demand, obstacle)
         self._waker.set_aside(path, blocker, obstacle.until_ms)
         if keeps_turn:

@@ -91,6 +91,11 @@ class Turns:
             node = self._nodes.get(path)
         return path
 
+    def is_in_blocker_line(self, path: Path) -> bool:
+        """Whether a node or queue of the tree, or a node above it, is in the open or closed line of a blocker."""
+        lines = (self._nodes[path[:depth]].line_of[name] for depth, name in enumerate(path))
+        return any(line not in (_READY, _WOKEN, _EXHAUSTED) for line in lines)
+
     def open_names(self, prefix: Path, depth: int) -> Iterator[Any]:
         """Yield the names `depth` levels below a node that are not set aside. The tree must not change meanwhile."""
         node = self._nodes[prefix]
