@@ -53,6 +53,7 @@ class Value(NamedTuple):
 class _Delivery(Struct, eq=False):
     process: Process
     batch: ValueBatch
+    fence: int  #: of the attempt that has sent the batch; a parked process gets a new fence when it continues
     is_awaited: bool = True
     error: Exception | None = None
 
@@ -128,7 +129,7 @@ class Values:
         process = Process.current
         process.check_alive()
         batch = ValueBatch(author, next(self._serials), tuple(self._unsent.pop(author, ())), checkpoint)
-        delivery = _Delivery(process, batch)
+        delivery = _Delivery(process, batch, process.fence)
         self._on_the_way.append(delivery)
         process.is_waiting = True
         try:
@@ -175,7 +176,7 @@ class Values:
     def _commit(self, delivery: _Delivery) -> Exception | None:
         model, state = self._model, self._world.state
         process, batch = delivery.process, delivery.batch
-        has_ended = call_with_fence(state, process.fence) is None
+        has_ended = call_with_fence(state, delivery.fence) is None
         if process.is_function and (process.uid, batch.author.step) in state.steps:
             has_ended = True
         error = self._world.apply(take, batch).error
