@@ -15,7 +15,7 @@ from tiflow.spec.model import DEFAULT_PROJECT, Blob, Millis
 from tiflow.spec.names import project_in
 from tiflow.spec.record import Record
 
-FORMAT = 1  #: the newest format of rows that this release can read; see `tiflow.spec.record`
+FORMAT = 2  #: the newest format of rows that this release can read; see `tiflow.spec.record`
 Subject: TypeAlias = tuple[str, str, str]  #: the kind, the name and the state of a problem
 
 
