@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from tiflow.errors import Internal, Rejected, ResourceExhausted, TiflowError, Unavailable
 from tiflow.sched import entries
@@ -56,7 +57,7 @@ class Transaction:
         try:
             value = action(state, *arguments)
             if self._format < cluster.FORMAT:  # an upgrade is not finalized, so some masters may be older
-                entries.check_rows(state.changes(since), self._format)
+                entries.check_rows(state.changes(since), max(self._format, cluster.FORMAT_MIN))
             if self._checks_each_action:
                 self._check(since)
         except (Rejected, Unavailable) as error:
@@ -84,10 +85,14 @@ class Transaction:
     def finish(self) -> bytes:
         """Return the log entry, and restore the committed state.
 
+        The entry also raises a format below `FORMAT_MIN`, so no row is ever logged under a format that is too old.
+
         Raises:
             UnfitForLog: The masters could not read a row, or the entry is too large. The state is restored too.
         """
         state = self.state
+        if self._format < cluster.FORMAT_MIN and state.cluster_row.format < cluster.FORMAT_MIN:
+            state.cluster.put(replace(state.cluster_row, format=cluster.FORMAT_MIN))
         changes = state.changes()
         try:
             return entries.encode_entry(state, changes)

@@ -256,7 +256,7 @@ def test_a_master_refuses_a_newer_format_in_the_log_and_in_a_snapshot(monkeypatc
 
 
 class Part(Record, frozen=True):
-    novelty: Annotated[str, Since(2)] = "its default"
+    novelty: Annotated[str, Since(99)] = "its default"
 
 
 class Row(Record, frozen=True):
@@ -265,7 +265,7 @@ class Row(Record, frozen=True):
 
 
 def test_the_leader_logs_no_newer_field_until_the_upgrade_is_finalized(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cluster_rows, "FORMAT", 2)
+    monkeypatch.setattr(cluster_rows, "FORMAT", 99)
     cluster = Cluster(checks=False)
     table = cluster.state._table("rows", Row, "name")
 
@@ -273,10 +273,10 @@ def test_the_leader_logs_no_newer_field_until_the_upgrade_is_finalized(monkeypat
         cluster.run(lambda _: table.put(Row("row", (Part(novelty),))))
 
     put(b"its default".decode())  # equal to the default, but another object
-    with pytest.raises(FailedPrecondition, match=r"Part\.novelty needs format 2"):
+    with pytest.raises(FailedPrecondition, match=r"Part\.novelty needs format 99"):
         put("new")
     assert b"novelty" not in b"".join(cluster.entries)
 
-    cluster.run(cluster_actions.raise_format, 2)
+    cluster.run(cluster_actions.raise_format, 99)
     put("new")
     assert table["row"].parts == (Part("new"),)
