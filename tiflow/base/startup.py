@@ -37,6 +37,14 @@ def import_without(module: str, optional: str) -> None:
         del sys.modules[optional]
 
 
+def if_imported(module: str, name: str) -> Any:
+    """Return an attribute of a module without importing the module; None if the attribute does not exist yet.
+
+    A module is in `sys.modules` from the moment when any thread begins to import it, so it may still be empty.
+    """
+    return getattr(sys.modules.get(module), name, None)
+
+
 class Deferred:
     """A module that is imported when one of its names is first used. Unlike `importlib.util.LazyLoader` of Python
     3.11, this is thread-safe. Type checkers need the real import under `if TYPE_CHECKING`."""

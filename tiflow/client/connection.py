@@ -352,10 +352,9 @@ def _reconnect(kind: type[T], settings: dict[str, Any], context: str, paths: dic
 
 
 def _is_in_coroutine() -> bool:
-    if "asyncio" not in sys.modules:
-        return False
+    current_task = getattr(sys.modules.get("asyncio"), "current_task", None)  # `if_imported`, inlined for each call
     try:
-        return sys.modules["asyncio"].current_task() is not None
+        return current_task is not None and current_task() is not None
     except RuntimeError:
         return False
 

@@ -7,7 +7,6 @@ The leader answers the first start of a script's function with the name of its t
 function send only that name, the arguments and the caller's options, like a call of a deployed function.
 """
 
-import sys
 import threading
 import time
 from collections import deque
@@ -17,6 +16,7 @@ from typing import Any
 
 from msgspec import Struct, msgpack
 
+from tiflow.base.startup import if_imported
 from tiflow.base.systems import after_fork
 from tiflow.errors import CLASSES, Internal, NotFound, PermissionDenied, Unavailable
 from tiflow.python.runner import refuse_in_workflow
@@ -93,8 +93,8 @@ class _Turns:
 
 def _locks_block_all_greenlets() -> bool:
     """Whether gevent has patched the sockets but not the threads, as `patch_all(thread=False)` does."""
-    monkey = sys.modules.get("gevent.monkey")
-    return monkey is not None and monkey.is_module_patched("socket") and not monkey.is_module_patched("threading")
+    is_patched = if_imported("gevent.monkey", "is_module_patched")
+    return is_patched is not None and is_patched("socket") and not is_patched("threading")
 
 
 class StartStreams:

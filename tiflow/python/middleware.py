@@ -28,6 +28,7 @@ from typing import Any, Self, TypeVar
 
 from msgspec import json
 
+from tiflow.base.startup import if_imported
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import InvalidArgument
 from tiflow.python import running
@@ -217,7 +218,7 @@ class _SentryScopes(Middleware):
 
     @contextmanager
     def around(self, attempt: IncomingCall) -> Iterator[None]:
-        with sys.modules["sentry_sdk"].isolation_scope() as scope:
+        with if_imported("sentry_sdk", "isolation_scope")() as scope:
             scope.clear_breadcrumbs()
             scope.set_new_propagation_context()
             yield
@@ -228,27 +229,29 @@ def install_for_libraries() -> None:
     kinds = {type(middleware).__name__ for middleware in installed}
     if "django.db" in sys.modules and running.has_django() and "DatabaseConnections" not in kinds:
         importlib.import_module("tiflow.django.workers").install()
-    if hasattr(sys.modules.get("sentry_sdk"), "isolation_scope") and _SentryScopes.__name__ not in kinds:
+    if if_imported("sentry_sdk", "isolation_scope") and _SentryScopes.__name__ not in kinds:
         installed.insert(0, _SentryScopes())
 
 
 def has_sentry() -> bool:
     """Whether this process has initialized Sentry."""
-    return hasattr(sys.modules.get("sentry_sdk"), "is_initialized") and sys.modules["sentry_sdk"].is_initialized()
+    is_initialized = if_imported("sentry_sdk", "is_initialized")
+    return is_initialized is not None and is_initialized()
 
 
 def reports_errors() -> bool:
     """Whether this process would tell somebody of a failure, through Sentry or by mail to Django's admins."""
     if has_sentry():
         return True
-    return running.has_django() and bool(sys.modules["django.conf"].settings.ADMINS)
+    return running.has_django() and bool(if_imported("django.conf", "settings").ADMINS)
 
 
 def flush_reports() -> None:
     """Wait briefly until Sentry has sent its events. Call this before an exit that skips the `atexit` functions."""
-    if "sentry_sdk" in sys.modules:
+    flush = if_imported("sentry_sdk", "flush")
+    if flush is not None:
         with suppress(Exception):
-            sys.modules["sentry_sdk"].flush(timeout=FLUSH_S_MAX)
+            flush(timeout=FLUSH_S_MAX)
 
 
 def own_headers() -> dict[str, str]:
@@ -359,9 +362,10 @@ def _log_failure(name: str, error: BaseException, will_retry: bool, verb: str, j
     level, message = logging.ERROR, f"%s {verb}"
     if will_retry:
         level, message = logging.WARNING, f"%s {verb}, and will be retried"
-    if not will_retry and "sentry_sdk" in sys.modules:
+    capture_exception = if_imported("sentry_sdk", "capture_exception")
+    if not will_retry and capture_exception is not None:
         # Since version 3, Sentry makes no events of log records. Older versions skip the record as a duplicate.
         with suppress(Exception):
-            sys.modules["sentry_sdk"].capture_exception(error, tags={"tiflow.function": name, "tiflow.job": job_id})
+            capture_exception(error, tags={"tiflow.function": name, "tiflow.job": job_id})
     with suppress(Exception):  # a broken handler must not change the outcome
         logger.log(level, message, name, exc_info=error, extra={"job_id": job_id, "headers": own_headers()})

@@ -5,7 +5,6 @@ are sent with them as text, for the task's log and for readers that cannot load 
 """
 
 import pickle
-import sys
 import traceback
 from collections.abc import Callable
 from concurrent.futures import BrokenExecutor
@@ -16,6 +15,7 @@ from typing import Any, TypeAlias
 
 from msgspec import Struct, msgpack
 
+from tiflow.base.startup import if_imported
 from tiflow.errors import RemoteError, redact
 from tiflow.python import hints
 from tiflow.python.encoding import RAISED
@@ -111,8 +111,8 @@ def as_failure(error: BaseException) -> BaseException:
 
     Some exceptions would pass the caller's `except Exception`, and make it exit or believe that it was canceled.
     """
-    asyncio = sys.modules.get("asyncio")  # loading an exception of asyncio has imported it
-    is_cancellation = asyncio is not None and isinstance(error, asyncio.CancelledError)
+    canceled = if_imported("asyncio.exceptions", "CancelledError")  # loading such an exception has imported it
+    is_cancellation = canceled is not None and isinstance(error, canceled)
     if not (is_cancellation or isinstance(error, SystemExit | KeyboardInterrupt | GeneratorExit)):
         return error
     failure = RemoteError(describe(error))

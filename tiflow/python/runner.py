@@ -493,9 +493,12 @@ def replay_runner() -> Runner | None:
 
 def running_loop() -> object:
     """Return the event loop that runs the caller, or None."""
+    get_loop = getattr(sys.modules.get("asyncio"), "get_running_loop", None)  # `if_imported`, inlined for each step
+    if get_loop is None:
+        return None
     try:
-        return sys.modules["asyncio"].get_running_loop()
-    except (KeyError, AttributeError, RuntimeError):  # asyncio is not imported yet, or runs no loop
+        return get_loop()
+    except RuntimeError:
         return None
 
 

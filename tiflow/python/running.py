@@ -2,7 +2,6 @@
 
 import operator
 import os
-import sys
 import threading
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import ExitStack
@@ -12,6 +11,7 @@ from importlib import import_module
 from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType
 from typing import Any, NamedTuple, Never, Protocol
 
+from tiflow.base.startup import if_imported
 from tiflow.python import progress
 from tiflow.python.exiting import exit_process
 from tiflow.python.scheduled import with_scheduled
@@ -348,7 +348,8 @@ async def run_async(function: Callable[..., Any], /, *args: Any, **kwargs: Any) 
 
 def has_django() -> bool:
     """Whether this process has loaded the settings of a Django project."""
-    return "django.conf" in sys.modules and bool(sys.modules["django.conf"].settings.configured)
+    settings = if_imported("django.conf", "settings")
+    return settings is not None and bool(settings.configured)
 
 
 class importing:

@@ -4,7 +4,6 @@ A table is plain HTML without colors or scripts, so it needs no extension and wo
 for the cluster: only the table of a job queries the masters, and it does so in its own thread.
 """
 
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -14,6 +13,7 @@ from importlib import import_module
 from typing import Any, NamedTuple
 
 from tiflow import errors
+from tiflow.base.startup import if_imported
 from tiflow.base.threads import OwnThread
 from tiflow.client.display.tally import ROWS_MAX, Row, Tally
 from tiflow.errors import OutcomeUnknown, Unavailable
@@ -37,7 +37,7 @@ class NotebookTable(NamedTuple):
 
 def is_active() -> bool:
     """Whether this process is the kernel of a notebook."""
-    get_ipython = getattr(sys.modules.get("IPython"), "get_ipython", None)
+    get_ipython = if_imported("IPython", "get_ipython")
     return get_ipython is not None and hasattr(get_ipython(), "kernel")
 
 

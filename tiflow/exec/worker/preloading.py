@@ -23,11 +23,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Never
 
+from tiflow.base.startup import if_imported
 from tiflow.exec.data import layout
 from tiflow.exec.linux import procs, recipes
 from tiflow.exec.worker import unfinished
 from tiflow.exec.worker.resources import remove
-from tiflow.python import exiting, loop_state
+from tiflow.python import exiting, loop_state, running
 
 _STATELESS = (os.devnull, "/dev/urandom")
 
@@ -136,14 +137,16 @@ def _separate_from_preloader() -> None:
         from tiflow.python import event_loop  # imported late: few processes need asyncio
 
         event_loop.adopt_after_fork(loop_state.loop)
-    if "numpy.random" in sys.modules:  # the module `random` does this by itself
-        sys.modules["numpy.random"].seed()
+    seed = if_imported("numpy.random", "seed")
+    if seed is not None:  # the module `random` does this by itself
+        seed()
 
 
 def _close_django_connections() -> None:
     """Many apps run a query while they are imported. Django connects again when it needs to."""
-    if "django.db" in sys.modules and sys.modules["django.conf"].settings.configured:
-        sys.modules["django.db"].connections.close_all()
+    connections = if_imported("django.db", "connections")
+    if connections is not None and running.has_django():
+        connections.close_all()
 
 
 def _has_native_threads() -> bool:

@@ -2,9 +2,9 @@
 
 import asyncio
 import os
-import sys
 from importlib import import_module
 
+from tiflow.base.startup import if_imported
 from tiflow.daemon.eventloop import next_round
 from tiflow.errors import FailedPrecondition
 from tiflow.master.auth.audit import AuditLog
@@ -95,7 +95,7 @@ class SecretStore:
 
 async def _load_cipher() -> None:
     """Import the cipher in a thread, before the event loop needs it. A master without secrets saves its memory."""
-    if CIPHER_MODULE not in sys.modules:
+    if if_imported(CIPHER_MODULE, "AESGCM") is None:
         await asyncio.to_thread(import_module, CIPHER_MODULE)
 
 

@@ -179,7 +179,7 @@ def writes_to_file(obj: Any) -> bool:
     if not issubclass(type(obj), getattr(numpy, "ndarray", ())) or not obj.flags.writeable:
         return False
     while obj is not None:
-        if isinstance(obj, numpy.memmap) and obj.mode in ("r+", "w+"):
+        if hasattr(numpy, "memmap") and isinstance(obj, numpy.memmap) and obj.mode in ("r+", "w+"):
             return True
         obj = getattr(obj, "base", None)
     return False
