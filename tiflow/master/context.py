@@ -132,8 +132,7 @@ class Context:
         """Return a job and the state that contains it, which is either the current state or a state loaded from the
         archive. If `uid` is 0, return the newest job with this id. Raises NotFound, or Unavailable if the job may be
         in a database that is not responding."""
-        if not 0 < len(names.bare(job_id)) <= ID_CHARS_MAX or len(names.project_in(job_id)) > ID_CHARS_MAX:
-            raise InvalidArgument(f"id: must have 1 to {ID_CHARS_MAX} characters, got {len(job_id)}")
+        check_job_id(job_id)
         found = state.index.jobs.get(job_id)
         if found is not None and uid in (0, found):
             return state, state.calls[found]
@@ -157,6 +156,12 @@ class Context:
         if archived is not None:
             archived.executors = self.state.executors  # the views show their names and addresses
         return archived
+
+
+def check_job_id(job_id: str) -> None:
+    """Raise InvalidArgument if no job can have this id. In the archive, an empty id would match any job."""
+    if not 0 < len(names.bare(job_id)) <= ID_CHARS_MAX or len(names.project_in(job_id)) > ID_CHARS_MAX:
+        raise InvalidArgument(f"id: must have 1 to {ID_CHARS_MAX} characters, got {len(job_id)}")
 
 
 def job_not_found(job_id: str) -> NotFound:

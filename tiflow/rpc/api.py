@@ -269,7 +269,7 @@ class CheckJob(Request[JobInfo], frozen=True):
 class GetJob(Request[JobInfo], frozen=True):
     """Return the state of a job, with the reasons why tasks wait."""
 
-    right = Right(VIEWER, job="id")
+    right = Right(VIEWER, job="id", uid="uid")
     reads = True
     id: Text
     with_spec: bool = False
@@ -278,7 +278,7 @@ class GetJob(Request[JobInfo], frozen=True):
 
 
 class ListJobs(Request[JobPage], frozen=True):
-    right = Right(VIEWER)
+    right = Right(VIEWER, is_filtered=True)
     reads = True
     limit: Count = 100
     before_uid: Count = 0  #: `next` of the previous page; 0: first page
@@ -286,7 +286,7 @@ class ListJobs(Request[JobPage], frozen=True):
 
 
 class CancelJob(Request[JobInfo], frozen=True):
-    right = Right(SUBMITTER, also=(TASK,), job="id")
+    right = Right(SUBMITTER, also=(TASK,), job="id", uid="uid")
     id: Text
     reason: Text = ""  #: for the history of the job
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
@@ -295,7 +295,7 @@ class CancelJob(Request[JobInfo], frozen=True):
 
 
 class DeleteJob(Request[None], frozen=True):
-    right = Right(SUBMITTER, job="id")
+    right = Right(SUBMITTER, job="id", uid="uid")
     id: Text
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
@@ -303,14 +303,14 @@ class DeleteJob(Request[None], frozen=True):
 class PauseJob(Request[JobInfo], frozen=True):
     """Stop placing tasks of a job. Tasks that are already placed run to completion."""
 
-    right = Right(SUBMITTER, job="id")
+    right = Right(SUBMITTER, job="id", uid="uid")
     id: Text
     reason: Text = ""  #: for the history of the job
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
 class ResumeJob(Request[JobInfo], frozen=True):
-    right = Right(SUBMITTER, job="id")
+    right = Right(SUBMITTER, job="id", uid="uid")
     id: Text
     reason: Text = ""  #: for the history of the job
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
@@ -319,7 +319,7 @@ class ResumeJob(Request[JobInfo], frozen=True):
 class RetryJob(Request[JobInfo], frozen=True):
     """Run the tasks of an ended job again, except those that succeeded."""
 
-    right = Right(SUBMITTER, job="id")
+    right = Right(SUBMITTER, job="id", uid="uid")
     id: Text
     token: Text
     tasks: tuple[tuple[Count, Count], ...] = ()  #: ranges [start, stop) of indexes; (): all tasks
@@ -335,7 +335,7 @@ class RetryJob(Request[JobInfo], frozen=True):
 class UpgradeJob(Request[JobInfo], frozen=True):
     """Move a waiting workflow to the current version of its app, if that version matches the recorded steps."""
 
-    right = Right(SUBMITTER, job="id")
+    right = Right(SUBMITTER, job="id", uid="uid")
     id: Text
     dry_run: bool = False  #: whether to only check the new version
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
@@ -366,7 +366,7 @@ class WaitJobs(Request[tuple[JobInfo, ...]], frozen=True):
     A job that is archived, deleted or in another project counts as ended, and only its `uid` is returned.
     """
 
-    right = Right(VIEWER)
+    right = Right(VIEWER, is_filtered=True)
     reads = True
     uids: Annotated[tuple[Count, ...], Meta(max_length=WAITED_JOBS_MAX)]
     wait_ms: Annotated[Millis, Meta(ge=0, le=WAIT_MS_MAX)] = 0
@@ -382,7 +382,7 @@ class GetGrid(Request[tuple[int, bytes]], frozen=True):
 
 
 class ListTasks(Request[tuple[TaskInfo, ...]], frozen=True):
-    right = Right(VIEWER, job="id")
+    right = Right(VIEWER, job="id", uid="uid")
     reads = True
     id: Text
     start: Count = 0
@@ -393,7 +393,7 @@ class ListTasks(Request[tuple[TaskInfo, ...]], frozen=True):
 
 
 class GetAttempts(Request[TaskAttempts], frozen=True):
-    right = Right(VIEWER, job="id")
+    right = Right(VIEWER, job="id", uid="uid")
     reads = True
     id: Text
     index: Count
@@ -403,7 +403,7 @@ class GetAttempts(Request[TaskAttempts], frozen=True):
 class GetStack(Request[TaskStack], frozen=True):
     """Ask the executor of a running Python task for the task's stack."""
 
-    right = Right(SUBMITTER, job="id")  # a viewer must not signal a task, or write to its log
+    right = Right(SUBMITTER, job="id", uid="uid")  # a viewer must not signal a task, or write to its log
     reads = True
     is_slow = True
     id: Text
@@ -412,14 +412,14 @@ class GetStack(Request[TaskStack], frozen=True):
 
 
 class GetErrors(Request[JobErrors], frozen=True):
-    right = Right(VIEWER, job="id")
+    right = Right(VIEWER, job="id", uid="uid")
     reads = True
     id: Text
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
 class GetTimeline(Request[Timeline], frozen=True):
-    right = Right(VIEWER, job="id")
+    right = Right(VIEWER, job="id", uid="uid")
     reads = True
     id: Text
     from_ms: Count = 0
@@ -429,7 +429,7 @@ class GetTimeline(Request[Timeline], frozen=True):
 
 
 class ListExecutorTasks(Request[tuple[PlacedTask, ...]], frozen=True):
-    right = Right(VIEWER)
+    right = Right(VIEWER, is_filtered=True)
     reads = True
     name: Text
     start: tuple[Count, Count] = (0, 0)  #: placement and index
@@ -455,7 +455,7 @@ class RerunLost(Request[bool], frozen=True):
 class JobEvents(Request[EventPage], frozen=True):
     """Return the events of a job that follow a given event."""
 
-    right = Right(VIEWER, job="id")
+    right = Right(VIEWER, job="id", uid="uid")
     reads = True
     id: Text
     after_revision: Count = 0
@@ -467,7 +467,7 @@ class JobEvents(Request[EventPage], frozen=True):
 class GetJobStory(Request[JobStory], frozen=True):
     """Return the history of all tasks of a job, or of a single task."""
 
-    right = Right(VIEWER, job="id")
+    right = Right(VIEWER, job="id", uid="uid")
     reads = True
     id: Text
     index: Count | None = None  #: None: all tasks
@@ -509,7 +509,7 @@ class StartNews(Struct, frozen=True, array_like=True):
 class StartJobs(Request[StartNews], frozen=True):
     """Start one job after another. Until the next message, the leader also reports the end of the newest job."""
 
-    right = Right(SUBMITTER, submits=True)
+    right = Right(SUBMITTER, submits=True, is_filtered=True)
     streams = is_duplex = True
 
     call: StartCall | None = None
@@ -593,7 +593,8 @@ class SubmitCalls(Request[CallsNews], frozen=True):
     A message can be repeated in a new stream without any further effect.
     """
 
-    right = Right(SUBMITTER, also=(TASK,))  # a canceled task can no longer add calls, but can still end them
+    # a canceled task can no longer add calls, but can still end them
+    right = Right(SUBMITTER, also=(TASK,), is_filtered=True)
     streams = is_duplex = True
 
     client: ClientName = "0" * 32  #: only in the first message of a stream, like `connection`
@@ -644,7 +645,7 @@ class GetScheduleGrid(Request[ScheduleGrid], frozen=True):
 
 
 class ListSchedules(Request[tuple[ScheduleInfo, ...]], frozen=True):
-    right = Right(VIEWER)
+    right = Right(VIEWER, is_filtered=True)
     reads = True
 
 
@@ -752,7 +753,7 @@ class GetFunction(Request[FunctionDetails], frozen=True):
 
 
 class ListApps(Request[tuple[AppInfo, ...]], frozen=True):
-    right = Right(VIEWER)
+    right = Right(VIEWER, is_filtered=True)
     reads = True
 
 
@@ -769,7 +770,7 @@ class DeleteApp(Request[None], frozen=True):
 class SetProject(Request[ProjectInfo], frozen=True):
     """Create or change a project. Fields that are None do not change."""
 
-    right = Right(OPERATOR)
+    right = Right(OPERATOR, project="name")
     name: Text = DEFAULT_PROJECT
     slots_max: Count | None = None  #: quota; 0 means unlimited here and in the next two fields
     tasks_max: Count | None = None
@@ -780,7 +781,7 @@ class SetProject(Request[ProjectInfo], frozen=True):
 
 
 class ListProjects(Request[tuple[ProjectInfo, ...]], frozen=True):
-    right = Right(VIEWER)
+    right = Right(VIEWER, is_filtered=True)
     reads = True
 
 
@@ -797,7 +798,7 @@ class DeleteProject(Request[None], frozen=True):
 class ListLimits(Request[tuple[LimitInfo, ...]], frozen=True):
     """List the limits of all projects that the caller may see."""
 
-    right = Right(VIEWER)
+    right = Right(VIEWER, is_filtered=True)
     reads = True
     name: Text = ""  #: only the limits with this name
 
@@ -818,7 +819,7 @@ class SetLimit(Request[LimitInfo], frozen=True):
 
 
 class ListExecutors(Request[tuple[ExecutorInfo, ...]], frozen=True):
-    right = Right(VIEWER)
+    right = Right(VIEWER, is_filtered=True)
     reads = True
 
 
@@ -841,7 +842,7 @@ class ReadKeptLog(Request[bytes], frozen=True):
     log exists, the last reply is empty. Otherwise there are no replies.
     """
 
-    right = Right(VIEWER, job="id", is_audited=True)
+    right = Right(VIEWER, job="id", uid="uid", is_audited=True)
     reads = True
     streams = True
     id: Text
@@ -852,7 +853,7 @@ class ReadKeptLog(Request[bytes], frozen=True):
 class GetResultStore(Request[str], frozen=True):
     """Return the redacted URL of the shared store from which clients may read results; "" if there is none."""
 
-    right = Right(VIEWER)
+    right = Right(VIEWER, is_common=True)
     reads = True
 
 
@@ -875,7 +876,7 @@ class UndrainExecutor(Request[ExecutorInfo], frozen=True):
 class RaftStatus(Request[tuple[MasterInfo, ...]], frozen=True):
     """Return the status of the master that answers or, with `all`, of all masters."""
 
-    right = Right(VIEWER)
+    right = Right(VIEWER, is_common=True)
     reads = True
     anywhere = True
     all: bool = False
@@ -918,7 +919,7 @@ class RaftSnapshot(Request[int], frozen=True):
 
 
 class GetOverview(Request[Overview], frozen=True):
-    right = Right(VIEWER)
+    right = Right(VIEWER, is_filtered=True)
     reads = True
 
 
@@ -941,14 +942,14 @@ class AcknowledgeExecutor(Request[tuple[Problem, ...]], frozen=True):
 class AcknowledgeAll(Request[None], frozen=True):
     """Acknowledge all failures in the projects of the caller. For an operator, that includes lost executors."""
 
-    right = Right(SUBMITTER)
+    right = Right(SUBMITTER, is_filtered=True)
     revision: Count = 0  #: see `Acknowledge`
 
 
 class GetStatus(Request[ClusterOverview], frozen=True):
     """Return the masters and the leader's overview. Without a leader, return the answering master's overview."""
 
-    right = Right(VIEWER)
+    right = Right(VIEWER, is_filtered=True)
     reads = True
     anywhere = True
 
@@ -956,7 +957,7 @@ class GetStatus(Request[ClusterOverview], frozen=True):
 class WatchEvents(Request[EventBatch], frozen=True):
     """Stream the events of the cluster. A batch is also sent at the start, and whenever the leader changes."""
 
-    right = Right(VIEWER)
+    right = Right(VIEWER, is_filtered=True)
     reads = True
     streams = True
     anywhere = True
@@ -978,7 +979,7 @@ class BackupCluster(Request[bytes], frozen=True):
 
 
 class InspectMaster(Request[HostInfo], frozen=True):
-    right = Right(VIEWER)
+    right = Right(VIEWER, is_common=True)
     reads = True
     anywhere = True
     address: Text = ""  #: "": the master that answers
@@ -987,7 +988,7 @@ class InspectMaster(Request[HostInfo], frozen=True):
 class InspectExecutors(Request[tuple[HostInfo, ...]], frozen=True):
     """Inspect the next HOSTS_PER_PAGE executors that the answering master considers alive."""
 
-    right = Right(VIEWER)
+    right = Right(VIEWER, is_common=True)
     reads = True
     anywhere = True
     after: Text = ""  #: the last name of the previous page
@@ -1015,7 +1016,7 @@ class ReportExecutor(Request[HostInfo], frozen=True):
 
 
 class GetCaller(Request[Principal], frozen=True):
-    right = Right(VIEWER, also=(EXECUTOR, METRICS, JOIN))
+    right = Right(VIEWER, also=(EXECUTOR, METRICS, JOIN), is_common=True)
     reads = True
     anywhere = True
 
@@ -1172,7 +1173,7 @@ class RenewLeases(Request[tuple[str, ...]], frozen=True):
     A request without leases raises FailedPrecondition unless all masters and executors have stores.
     """
 
-    right = Right(SUBMITTER, also=(TASK,))
+    right = Right(SUBMITTER, also=(TASK,), is_filtered=True)
     reads = True
     renew: Annotated[tuple[Name, ...], Meta(max_length=BLOBS_PER_REQUEST)] = ()
     end: Annotated[tuple[Name, ...], Meta(max_length=BLOBS_PER_REQUEST)] = ()

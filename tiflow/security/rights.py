@@ -27,7 +27,11 @@ from tiflow.security.principal import (
 
 
 class Right(Struct, frozen=True, cache_hash=True):
-    """Who may call a method, besides masters. `job` and the attributes after it hold names of request fields."""
+    """Who may call a method, besides masters. `job` and the attributes after it hold names of request fields.
+
+    A caller that is limited to some projects may send a request only if its right names such a field, or sets
+    `is_filtered` or `is_common`.
+    """
 
     role: str = ""  #: the lowest role that a user or a task needs; "" if no role is allowed
     #: other allowed callers: EXECUTOR, METRICS, JOIN, or TASK (so that a canceled task, now a viewer, can clean up)
@@ -40,6 +44,8 @@ class Right(Struct, frozen=True, cache_hash=True):
     #: whether the method is called so often that the audit log merges identical calls into a count
     repeats: bool = False
     submits: bool = False  #: whether it counts as a submission
+    is_filtered: bool = False  #: whether the handler itself leaves out the objects of other projects
+    is_common: bool = False  #: whether the method only reads facts that belong to no project
     job: str = ""  #: id of a job that must be in the caller's projects
     uid: str = ""  #: uid of such a job
     schedule: str = ""  #: name of such a schedule
@@ -62,7 +68,7 @@ RIGHTS: Final = {
     # ---- the session of an executor with the leader
     "Sessions/Session": Right(also=(EXECUTOR,)),
     # ---- the port of an executor. All callers except masters present a ticket for the job
-    "Executor/Identify": _VIEW,
+    "Executor/Identify": Right(VIEWER, is_common=True),
     "Executor/FetchResult": _READ_EXECUTOR,
     "Executor/FetchStored": Right(VIEWER, uid="task.job_uid"),
     "Executor/ListFiles": _READ_EXECUTOR,

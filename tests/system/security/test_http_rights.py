@@ -187,6 +187,14 @@ def test_no_route_reaches_or_shows_an_object_of_another_project(web: Web):
         assert web.send(blue, f"POST /api/v1/jobs{query}", WAITS | {"project": "red"})[0] == 403
     bulk = web.send(blue, "POST /api/v1/jobs/bulk", {"action": "cancel", "ids": ["red:hidden"]})[1]
     assert json.loads(bulk)["errors"]["red:hidden"]["code"] == "PERMISSION_DENIED"
+    uid = web.admin.job("red:hidden").uid
+    bulk = web.send(blue, "POST /api/v1/jobs/bulk", {"action": "delete", "ids": ["", "own"], "uids": [uid, uid]})[1]
+    codes = {id: error["code"] for id, error in json.loads(bulk)["errors"].items()}
+    assert codes == {"": "INVALID_ARGUMENT", "own": "PERMISSION_DENIED"}
+    for row in (f"DELETE /api/v1/jobs/own?uid={uid}", "PUT /api/v1/projects/red", "PUT /api/v1/projects/default"):
+        assert web.send(blue, row, {})[0] == 403, row
+    apps = web.matching(r"\w+ /api/v1/apps/(?!.*rollback).*")
+    assert set(web.walk(blue, sorted(apps), "red:hidden").values()) == {403}
     lists = [("POST /api/v1/jobs/bulk?dry_run=true", {"action": "cancel", "filter": {"q": "hid"}})]
     for path in ("jobs?page_size=9", "schedules?", "overview?", "search?q=hid"):
         lists += [(f"GET /api/v1/{path}&consistency={one}", None) for one in ("strong", "stale")]

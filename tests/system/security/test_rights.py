@@ -12,9 +12,9 @@ from typing import Any
 import grpc
 import pytest
 from grpc_reflection.v1alpha import reflection_pb2
-from msgspec.structs import fields
 
 import tiflow
+from tests.support import foreign_objects
 from tests.support.calls import start_command, steps_of
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.principals import issue_without_role, named
@@ -22,13 +22,13 @@ from tiflow.client.workflows.submission import submit
 from tiflow.raft.wire import raft_pb2
 from tiflow.rpc import api, tiflow_pb2
 from tiflow.rpc.metadata import FORWARDED, ON_BEHALF
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security import certificates
 from tiflow.security.principal import ROLES, Principal
 from tiflow.security.rights import RIGHTS
 from tiflow.security.tls import Tls, open_channel
 from tiflow.security.tokens import new_token
-from tiflow.spec.deployed.apps import AppVersion
-from tiflow.spec.model import Command, JobSpec, TaskSpec
+from tiflow.spec.model import Blob, Command, JobSpec, TaskSpec
 from tiflow.spec.steps import StepFilter
 from tiflow.v1 import tiflow_pb2 as public
 
@@ -175,35 +175,70 @@ def test_each_kind_and_role_can_call_only_its_methods(callers: Callers, who: str
         assert not {"UNAUTHENTICATED", "INTERNAL", "UNKNOWN"} & set(codes.values())
 
 
-@pytest.mark.parametrize("archived", [False, True])
-def test_no_method_reaches_an_object_of_another_project(callers: Callers, archived: bool):
+def test_each_field_of_each_request_is_attacked_or_names_no_object():
+    assert not foreign_objects.uncovered(), "add these to tests/support/foreign_objects.py"
+
+
+@pytest.mark.parametrize(("archived", "home"), [(False, "blue"), (True, "default")])
+def test_no_method_reaches_an_object_of_another_project(callers: Callers, archived: bool, home: str):
     admin = callers.admin
-    before = leader_overview(admin).archived
-    job = start_command(admin, ["true"] if archived else ["sleep", "600"], project="red")
-    own = start_command(admin, ["true"], project="blue", selectors=["never"])
+    job = start_command(admin, ["true"], id=f"theirs-{archived}-{home}", project="red", selectors=["never"])
+    own = start_command(admin, ["true"], project=home, selectors=["never"])
     admin._masters.call(schedule("theirs", "red"))
-    eventually(lambda: not archived or (job.info().ended_at_ms and leader_overview(admin).archived > before))
-    spec = JobSpec(job.id, TASK, project="red")
-    objects = {"id": job.id, "from_id": job.id, "uid": job.uid, "spec": spec}
-    bodies = {name: body for name, kind in api.METHODS.items() if (body := about(kind, objects))}
-    # see test_blob_rights
-    bodies = {name: body for name, body in bodies.items() if not name.endswith(("Blobs", "HolderDown"))}
-    mixed = (  # one field names an object of the caller, and the other one does not
-        api.WatchJob(own.id, job.uid),
-        api.RerunLost(own.id, job.uid, 0, 0),
-        api.CancelJob(own.id, uid=job.uid),
-        schedule("red:theirs", "default"),
+    admin._masters.call(api.KeepBlobs("lease", "red", (Blob("0" * 64, 1),), only_lease=True))
+    calls = admin._masters.call(foreign_objects.open_calls("red"))
+    if archived:
+        job.cancel()
+        eventually(lambda: not admin._masters.call(api.WaitJobs((job.uid,)))[0].id)
+    scene = foreign_objects.Scene(home, own.id, job.id, job.uid, calls.uid)
+    token = callers.token("operator", home)
+
+    def their_objects() -> object:
+        jobs = [admin._masters.call(api.GetJob(id)) for id in (job.id, calls.id)]
+        lost_leases = admin._masters.call(api.RenewLeases(("lease",)))
+        return [(one.state, one.total) for one in jobs], admin.schedules.get("red:theirs"), lost_leases
+
+    before, wrong = their_objects(), []
+    with MasterChannel([callers.follower], 60, tls=callers.guest, token=token) as channel:
+        for attack in foreign_objects.attacks(scene):
+            channel.project = attack.current_project
+            answer = foreign_objects.answer_to(channel, attack.request)
+            if not re.search(attack.expected, answer):
+                wrong.append(f"{attack.request!r:.200}: {answer:.300}")
+
+    assert not wrong, "\n".join(wrong)
+    assert their_objects() == before
+
+
+@pytest.mark.tier(2)
+def test_the_owner_of_an_object_is_not_refused(callers: Callers):
+    job = start_command(callers.admin, ["true"], project="red", selectors=["never"])
+    scene = foreign_objects.Scene("red", job.id, job.id, job.uid)
+    owner = callers.client(callers.token("operator", "red"))._masters
+
+    for attack in foreign_objects.generated_attacks(scene):
+        if not isinstance(attack.request, api.ReadExecutor | api.HolderRequest):  # these need a real executor
+            assert "PermissionDenied" not in foreign_objects.answer_to(owner, attack.request), attack
+
+
+def test_no_public_method_reaches_an_object_of_another_project(callers: Callers):
+    job = start_command(callers.admin, ["true"], project="red", selectors=["never"])
+    starts = (
+        {"call": {"function": "red:theirs/f"}},
+        {"call": {"function": "theirs/f", "options_json": '{"project": "red"}'}},
+        {"job_json": '{"argv": ["true"], "project": "red"}'},
+        {"job_json": '{"argv": ["true"], "id": "red:new"}'},
     )
+    requests = [("StartJob", public.StartJobRequest(**start)) for start in starts]
+    for method in public.DESCRIPTOR.services_by_name["Jobs"].methods:
+        if method.name not in ("StartJob", "ListJobs"):
+            kind = getattr(public, method.input_type.name)
+            requests.append((method.name, kind(id=job.id)))
     outsider = callers.token("operator", "blue")
 
-    assert len(bodies) > 30
-    assert callers.walk(outsider, callers.follower, bodies) == dict.fromkeys(bodies, "PERMISSION_DENIED")
-    codes = callers.walk(outsider, callers.leader, {type(one).__name__: api.encode(one) for one in mixed})
-    assert set(codes.values()) <= {"PERMISSION_DENIED", "NOT_FOUND"}, codes
-    (news, *_) = callers.client(outsider)._masters.stream(lambda: api.SubmitCalls(follow=(job.uid,)))
-    assert news.jobs == (api.CallsOfJob(job.uid, state="gone"),)
-    codes = callers.walk(callers.token("submitter", "red"), callers.follower, bodies)
-    assert "PERMISSION_DENIED" not in codes.values(), codes
+    for name, request in requests:
+        (code,) = callers.walk(outsider, callers.follower, {f"Jobs/{name}": request.SerializeToString()}).values()
+        assert code == "PERMISSION_DENIED", request
 
 
 @pytest.mark.tier(2)
@@ -373,17 +408,3 @@ def is_refused(client: tiflow.Client) -> bool:
 def schedule(name: str, project: str) -> api.CreateSchedule:
     spec = JobSpec(name, TASK, project=project)
     return api.CreateSchedule(name, spec, "0 0 1 1 *", "UTC", "skip", "skip", new_token()[:20], True, True)
-
-
-def about(kind: Any, objects: dict[str, Any]) -> bytes:
-    """Return a request for these objects; b"" if the method takes none of them."""
-    objects = objects | ({"name": "red:theirs"} if re.search("Schedule|Backfill|App$", kind.__name__) else {})
-    own = {name: value for name, value in objects.items() if name in kind.__struct_fields__}
-    if not own or re.search("Token|Secret", kind.__name__):
-        return b""
-    if kind is api.ReadExecutor:
-        return api.encode(kind("any", "Logs", tiflow_pb2.LogsRequest(job_uid=objects["uid"]).SerializeToString()))
-    if kind is api.OpenCalls:
-        own |= {"client": "0" * 32, "ttl_ms": 1_000}
-    examples = {api.Text: "main", bytes: b"", TaskSpec: TASK, AppVersion: AppVersion("0" * 12, TASK)}
-    return api.encode(kind(**{one.name: examples.get(one.type, 0) for one in fields(kind) if one.required} | own))

@@ -24,21 +24,33 @@ from tiflow.spec import names
 async def check_projects(context: Context, principal: Principal, right: Right, request: Any) -> None:
     """Check the request of a caller that is limited to some projects, after `naming.with_keys`. Raises TiflowError.
 
+    Every field that names an object must lead to one of the caller's projects, whichever field the handler uses.
     A key includes its project, so a refusal does not reveal whether the job or schedule exists in another project.
     """
-    id, uid = field(request, right.job, ""), field(request, right.uid, 0)
-    if id:
-        principal.check_sees(names.project_in(id), f"job {id[:ID_CHARS_MAX]}")
-    if uid or (right.uid and not id):
-        job = _job_with_uid(context.state, uid) or await _find_job(context, id, uid)
-        principal.check_sees(job.request.project, f"job {id[:ID_CHARS_MAX] or uid}")
-    if name := field(request, right.schedule, ""):
-        principal.check_sees(names.project_in(name), f"schedule {name[:ID_CHARS_MAX]}")
-    if name := field(request, right.app, ""):
-        principal.check_sees(names.project_in(name), f"app {name[:ID_CHARS_MAX]}")
+    is_allowed = right.is_filtered or right.is_common
+    for noun, path in (("job", right.job), ("schedule", right.schedule), ("app", right.app)):
+        if not path:
+            continue
+        key = field(request, path, "")
+        if not key:
+            raise InvalidArgument(f"{path}: must not be empty; name the {noun}")
+        principal.check_sees(names.project_in(key), f"{noun} {key[:ID_CHARS_MAX]}")
+        is_allowed = True
+    if right.uid:
+        id, uid = field(request, right.job, ""), field(request, right.uid, 0)
+        if uid or not id:
+            job = _job_with_uid(context.state, uid) or await _find_job(context, id, uid)
+            principal.check_sees(job.request.project, f"the job with uid {uid}")
+            is_allowed = True
     if right.spec or right.project:
         project = request.spec.project if right.spec else field(request, right.project, "")
         principal.check_sees(project, f"project = {project[:128]}")
+        is_allowed = True
+    if not is_allowed:
+        raise PermissionDenied(
+            f"{type(request).__name__}: not allowed for {principal}, because it affects all projects; use a token "
+            "that is not limited to projects"
+        )
 
 
 def with_allowed_waiter(state: State, principal: Principal, request: Any) -> Any:
@@ -55,12 +67,12 @@ def with_allowed_waiter(state: State, principal: Principal, request: Any) -> Any
 
 async def check_relayed(context: Context, principal: Principal, request: api.ReadExecutor) -> None:
     """Check a call that a master would make to an executor in its own name. Raises TiflowError."""
-    uid = _relayed_uid(request)
+    message = _relayed_message(request)
     method = f"Executor/{request.method}"
     right = rights.right_of(method)
     rights.check(principal, method, right)
-    if right.uid and principal.projects:
-        principal.check_sees((await _find_job(context, "", uid)).request.project, f"the job with uid {uid}")
+    if principal.projects:
+        await check_projects(context, principal, right, message)
 
 
 def subject_of(state: State, right: Right, request: Any) -> tuple[str, str]:
@@ -75,7 +87,7 @@ def subject_of(state: State, right: Right, request: Any) -> tuple[str, str]:
     if right.job or right.uid:
         return _job_subject(state, field(request, right.job, ""), field(request, right.uid, 0))
     if right.project:
-        return getattr(request, "name", "data"), request.project
+        return getattr(request, "name", "data"), field(request, right.project, "")
     name: str = getattr(request, right.app or "name", "")
     if right.schedule or right.app:
         return name, names.project_in(name)
@@ -94,14 +106,19 @@ def _job_subject(state: State, id: str, uid: int) -> tuple[str, str]:
 
 def _relayed_uid(request: api.ReadExecutor) -> int:
     """Return the uid of the job that a relayed call refers to, or 0 if there is no job. Raises InvalidArgument."""
+    message = _relayed_message(request)
+    return int(field(message, rights.right_of(f"Executor/{request.method}").uid, 0))
+
+
+def _relayed_message(request: api.ReadExecutor) -> Any:
+    """Decode the request of a relayed call. Raises InvalidArgument."""
     if request.method not in REPLIES:
         raise InvalidArgument(f"method = {request.method[:80]}: is not relayed; use one of {', '.join(REPLIES)}")
     kind = pb.DESCRIPTOR.services_by_name["Executor"].methods_by_name[request.method].input_type.name
     try:
-        message = getattr(pb, kind).FromString(request.request)
+        return getattr(pb, kind).FromString(request.request)
     except DecodeError as error:
         raise InvalidArgument(f"request: cannot be parsed ({error})") from None
-    return int(field(message, rights.right_of(f"Executor/{request.method}").uid, 0))
 
 
 def _job_with_uid(state: State, uid: int) -> Call | None:

@@ -170,12 +170,15 @@ class BlobService:
 
     async def renew_leases(self, request: api.RenewLeases, caller: Caller) -> Sequence[str]:
         catalog, now_s = self._replicator.catalog, monotonic()
-        for id in request.end:
+
+        def is_visible(id: str) -> bool:
+            return id in catalog.leases and caller.principal.sees(catalog.leases[id].project)
+
+        for id in filter(is_visible, request.end):
             catalog.end_lease(id, now_s)
-        for id in request.renew:
-            if id in catalog.leases:
-                catalog.leases[id].until_s = now_s + self._config.lease.seconds
-        return [id for id in request.renew if id not in catalog.leases]
+        for id in filter(is_visible, request.renew):
+            catalog.leases[id].until_s = now_s + self._config.lease.seconds
+        return [id for id in request.renew if not is_visible(id)]
 
     async def find_blobs(self, request: api.FindBlobs, caller: Caller) -> Sources:
         replicator = self._replicator

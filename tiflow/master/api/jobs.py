@@ -19,7 +19,7 @@ from tiflow.master.api.lost_results import is_replaced, is_rerunnable, rerun
 from tiflow.master.api.watch import KEEPALIVE_S, Watch
 from tiflow.master.archive.archive import has_expired
 from tiflow.master.auth.redaction import shown_job, shown_spec, shown_update
-from tiflow.master.context import Context, job_not_found
+from tiflow.master.context import Context, check_job_id, job_not_found
 from tiflow.master.monitoring.wait_reasons import WaitReason, WaitReasons, explanations
 from tiflow.master.sessions.session import preparations
 from tiflow.master.views import history, usage
@@ -412,6 +412,7 @@ class JobService:
     async def delete_job(self, request: api.DeleteJob, caller: Caller) -> None:
         """Delete one job, wherever it is stored. An older, expired job with the same id is not deleted."""
         _ = self._context.leader
+        check_job_id(request.id)
         archive, next_uid = self._context.archive, self._context.state.next_uid
         assert archive is not None, "a leader has an archive"
         with suppress(NotFound):

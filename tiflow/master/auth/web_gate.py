@@ -1,8 +1,5 @@
 """The gate of a master's HTTP ports, which determines the `Caller` of each request before its body is read."""
 
-from functools import partial
-
-from starlette.datastructures import Headers
 from starlette.requests import HTTPConnection
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
@@ -10,20 +7,17 @@ from tiflow.errors import PermissionDenied, Throttled, TiflowError, Unauthentica
 from tiflow.master.auth.audit import UNKNOWN
 from tiflow.master.auth.authentication import EndedToken
 from tiflow.master.auth.gate import GrpcGate
-from tiflow.master.auth.rate_limits import RateLimits
 from tiflow.security import rights
-from tiflow.security.principal import MASTER, STRANGER, UNVERIFIED, Caller
-from tiflow.spec import names
+from tiflow.security.principal import STRANGER, Caller
 from tiflow.web.errors import error_response
-from tiflow.web.route import BODY_BYTES_MAX, CALLER
+from tiflow.web.route import CALLER
 from tiflow.web.server import ABORT_AFTER, CERTIFICATE
 from tiflow.web.session import take_token
 
 
 class WebGate:
-    def __init__(self, gate: GrpcGate, limits: RateLimits) -> None:
+    def __init__(self, gate: GrpcGate) -> None:
         self._connections, self._authenticator, self._audit = gate.connections, gate.authenticator, gate.audit
-        self._limits = limits
 
     async def serve(self, pattern: str, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass a request to the route with this pattern, if the table of rights allows it."""
@@ -35,7 +29,6 @@ class WebGate:
             await app(scope, receive, send)
             return
         principal, peer, status, is_audited = STRANGER, _peer(scope), 0, False
-        about, leave = ("", ""), None  # job and project
 
         async def send_and_note(message: Message) -> None:
             nonlocal status
@@ -52,32 +45,19 @@ class WebGate:
             right = rights.right_of(row)
             rights.check(principal, row, right)
             scope[CALLER] = Caller(principal, peer)
-            if right.job and principal.kind not in (MASTER, UNVERIFIED):  # other routes are limited by their calls
-                allowance, size_bytes = self._limits.of(principal), _body_bytes(scope)
-                if turn := allowance.enter(size_bytes, submits=False):
-                    await turn
-                leave = partial(allowance.leave, size_bytes)
-                self._authenticator.check(principal)
-            if right.job:
-                key = names.resolve(scope["path_params"][right.job], principal.default_project)
-                scope["path_params"][right.job] = key
-                about = key, names.project_in(key)
-                principal.check_sees(names.project_in(key), f"job {key[:260]}")
             async with self._authenticator.while_valid(principal):
                 is_audited = right.is_audited
                 await app(scope, receive, send_and_note)
         except TiflowError as error:
             if isinstance(error, Unauthenticated | PermissionDenied | Throttled):
                 refused = error.principal if isinstance(error, EndedToken) else principal
-                self._audit.record(refused, peer, row, error.code, *about)
+                self._audit.record(refused, peer, row, error.code)
             respond = _break_off if status else error_response(error)
             await respond(scope, receive, send)
         finally:
-            if leave:
-                leave()
             if is_audited:
                 outcome = "OK" if 0 < status < 400 else UNKNOWN  # a request may change something, and then fail
-                self._audit.record(principal, peer, f"{scope['method']} {scope['path']}", outcome, *about)
+                self._audit.record(principal, peer, f"{scope['method']} {scope['path']}", outcome)
 
     def note_other_site(self, scope: Scope) -> None:
         """Record a refusal by `SiteGuard`. The path is left out, so that repeated refusals are equal."""
@@ -86,15 +66,6 @@ class WebGate:
     def _is_open(self, row: str) -> bool:
         right = rights.RIGHTS.get(row)
         return right is not None and right.is_open
-
-
-def _body_bytes(scope: Scope) -> int:
-    headers = Headers(scope=scope)
-    return (
-        BODY_BYTES_MAX
-        if "transfer-encoding" in headers
-        else min(int(headers.get("content-length", 0)), BODY_BYTES_MAX)
-    )
 
 
 def _peer(scope: Scope) -> str:

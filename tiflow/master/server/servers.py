@@ -90,7 +90,7 @@ class Servers:
     async def _serve_http(
         self, listener: socket.socket, routes: list[Route], connections_max: int
     ) -> AsyncIterator[None]:
-        gate = WebGate(self._gate, self._requests.limits)
+        gate = WebGate(self._gate)
         app = application([*self._monitoring.routes(), *routes], gate.serve)
         addresses = (self._config.http_addr, *self._context.replica.addresses)
         hosts = [*self._config.http.allowed_hosts, *(address_host(address) for address in addresses)]

@@ -68,6 +68,8 @@ def with_keys(request: Any, caller: Caller) -> Any:
     """Return the request with keys for its names, and with the project of its new job or its data. This checks no
     rights, and does not read the state. Raises InvalidArgument."""
     right, current = request.right, caller.current_project
+    if type(request) is api.SetProject:  # here, `default` never stands for the caller's own project
+        return request
     if right.project:
         return _with(request, right.project, _own_project(caller.principal, attrgetter(right.project)(request)))
     if type(request) is api.WatchEvents:

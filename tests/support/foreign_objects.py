@@ -1,0 +1,250 @@
+"""Requests that name an object of the project `red`, in each way that the API allows.
+
+The requests are generated from `api.METHODS` and their fields, and not from the fields that the rights declare, so
+that a forgotten declaration fails. Each field must be attacked here, or be listed in PLAIN.
+"""
+
+import re
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from random import Random
+from typing import Any, NamedTuple
+from uuid import uuid4
+
+from msgspec import inspect
+from msgspec.structs import astuple, fields, replace
+
+from tiflow.base.ids import new_id
+from tiflow.errors import Rejected
+from tiflow.rpc import api
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.executor_calls import REPLIES
+from tiflow.rpc.to_masters import MasterChannel
+from tiflow.spec.deployed.apps import AppVersion
+from tiflow.spec.model import Command, InputJob, JobSpec, Python, TaskSpec
+from tiflow.spec.published import Author, ValueBatch
+from tiflow.views.job_filter import JobFilter
+
+#: the methods that a caller with projects can have the role for
+KINDS = [kind for kind in api.METHODS.values() if kind.right.role not in ("", "admin")]
+#: Fields that name no object, or only a part of the object that another field names. Booleans need no entry.
+PLAIN = re.compile(
+    r"\w+\.(token|\w+_ms|\w+_max|reason|start|stop|limit|index|position|attempt|row|offset|states?|revision|after\w*"
+    r"|last|version|replaces|concurrency|arguments|options|filter|holder|blobs|client)"
+    r"|(SendSignal|WatchValues|SetLimit|ListLimits|\w+Executor(Tasks)?)\.name|SendSignal\.data|StartCall\.target"
+    r"|RetryJob\.(tasks|from_step|confirm)|WatchJob\.from_row|RerunLost\.others_from|ListJobs\.before_uid"
+    r"|CreateSchedule\.(cron|timezone|overlap|missed|paused)|GetSchedule\w*\.(times|columns)|StartBackfill\.(end|only)"
+    r"|DeployApp\.(commit|files)|GetApp\.(deploy|against)|GetFunction\.function|SetProject\.weight"
+    r"|SetLimit\.(rate|paused)|ReadExecutor\.(uid|method)|RaftTransfer\.to|HoldCluster\.new_masters|WatchEvents\.tail"
+    r"|InspectMaster\.address|GetTicket\.executor|KeepBlobs\.avoid|WriteBlobs\.parts|SubmitCalls\.connection"
+    r"|(Program|AppVersion|Commit)\.id|AppFunction\.job|ScheduledTime\.run_id|FollowUpEvent\.(job_id|schedule)"
+)
+#: Fields whose effect no reply shows, so that these attacks cannot judge them. Each comment names the check.
+UNSEEN = re.compile(
+    r"\w+\.waiter|CallingTask\.\w+"  # `authorization.with_allowed_waiter`
+    r"|KeepBlobs\.result|ResultFile\.job_uid"  # `BlobService._adopt`
+    r"|CheckedRun\.u?id"  # `_compared_steps` in `master/leader/steps.py`
+    r"|ReadKeptLog\.request"  # `ReadRelay.read_kept_log`
+)
+#: The records within requests have hundreds of options, so only fields with these names count there.
+NAMING = re.compile(r"(\w+_)?(u?id|project|schedule|app|secret)s?|job")
+
+DENIED, INVALID = "PermissionDenied", "InvalidArgument"
+HIDDEN = "^reply (?!.*(red:|'red'))"
+TASK = TaskSpec(Command(("true",)))
+OF_CALLS = TaskSpec(Python("builtins:abs", attached=True), count=0)
+CLIENT = "1" * 32
+#: methods that name no object, and either affect all projects or answer with what the caller may see
+FOR_ALL_PROJECTS = api.DrainExecutor, api.UndrainExecutor, api.AcknowledgeExecutor, api.RaftTransfer, api.HoldCluster
+FOR_ANY_PROJECT = (
+    api.ListJobs, api.ListSchedules, api.ListApps, api.ListProjects, api.ListLimits, api.ListExecutors, api.GetStatus,
+    api.ListExecutorTasks, api.GetOverview, api.AcknowledgeAll, api.GetResultStore, api.RaftStatus, api.GetCaller,
+    api.InspectMaster, api.InspectExecutors,
+)  # fmt: skip
+
+
+class Scene(NamedTuple):
+    """The attacker's project and job, a job of `red`, and a job of `red` for submitted calls."""
+
+    home: str = "blue"
+    own_id: str = "blue:own"
+    id: str = "red:theirs"
+    uid: int = 1
+    calls_uid: int = 2
+
+
+class Attack(NamedTuple):
+    fields: str  #: the fields of the request that name the object, and CLASS.FIELD for the records within it
+    request: Any
+    expected: str = DENIED  #: a pattern for the result of `answer_to`
+    current_project: str = ""
+
+
+def attacks(scene: Scene) -> Iterator[Attack]:
+    for attack in (*generated_attacks(scene), *_indirect_attacks(scene)):
+        yield attack
+        if type(attack.request) is api.StartCall:
+            yield attack._replace(fields="call", request=api.StartJobs(call=attack.request))
+        if type(attack.request) is api.SubmitJob:
+            yield attack._replace(fields="job", request=api.StartJobs(job=attack.request))
+
+
+def generated_attacks(scene: Scene) -> Iterator[Attack]:
+    """Replace each naming field of each request in turn, while its other fields name the attacker's own objects."""
+    for kind in KINDS:
+        own = own_request(kind, scene)
+        for name in kind.__struct_fields__:
+            if not PLAIN.fullmatch(f"{kind.__name__}.{name}"):
+                yield from _attacks_on_field(own, name, scene)
+
+
+def _attacks_on_field(own: Any, name: str, scene: Scene) -> Iterator[Attack]:
+    author = Author(scene.id, 1, "", 1)
+    match name, type(own):
+        case ("project", _) | ("name", api.SetProject):
+            yield Attack(name, replace(own, **{name: "red"}))
+        case "function", api.CreateSchedule:
+            yield Attack(name, replace(own, function="red:theirs/f"), "must be in the project of the schedule")
+        case "id" | "name" | "function", kind:
+            key = {"id": scene.id, "name": "red:theirs", "function": "red:theirs/f"}[name]
+            yield Attack(name, replace(own, **{name: key}))
+            if kind is not api.CreateSchedule:  # its spec decides the project
+                yield Attack(name, replace(own, **{name: key.removeprefix("red:")}), current_project="red")
+        case "uid", _ if hasattr(own, "id"):
+            yield Attack(name, replace(own, id=scene.id, uid=scene.uid))
+            yield Attack(name, replace(own, uid=scene.uid), f"{DENIED}|NotFound: .* was deleted")
+            yield Attack(name, replace(own, id="", uid=scene.uid), "id: must not be empty")
+            yield Attack(name, replace(own, id=f"{scene.home}:", uid=scene.uid), f"{DENIED}|{INVALID}")
+        case "uid", _:
+            yield Attack(name, replace(own, uid=scene.uid))
+        case "new_id", _:
+            yield Attack(name, replace(own, new_id="red:new"), "names a project other than")
+        case "spec", kind:
+            yield Attack("spec JobSpec.project", replace(own, spec=JobSpec("new", TASK, project="red")))
+            if kind is not api.CreateSchedule:  # it ignores the id
+                yield Attack("JobSpec.id", replace(own, spec=JobSpec("red:new", TASK)))
+        case "author", _:
+            yield Attack("author Author.job_id", replace(own, author=author))
+        case "batch", _:
+            yield Attack(name, replace(own, batch=ValueBatch(author, 1)))
+        case "request", api.ReadExecutor:
+            for method in sorted(REPLIES.keys() - {"Identify", "OwnLog"}):
+                described = pb.DESCRIPTOR.services_by_name["Executor"].methods_by_name[method]
+                message = getattr(pb, described.input_type.name)()
+                getattr(message, "task", message).job_uid = scene.uid
+                yield Attack(name, api.ReadExecutor(own.uid, method, message.SerializeToString()))
+
+
+def _indirect_attacks(scene: Scene) -> Iterator[Attack]:
+    """Yield the requests whose handlers find the objects themselves."""
+    for kind in FOR_ALL_PROJECTS:
+        yield Attack("", own_request(kind, scene))
+    for kind in FOR_ANY_PROJECT:
+        yield Attack("", own_request(kind, scene), HIDDEN)
+    yield Attack("uids", api.WaitJobs((scene.uid,)), HIDDEN)
+    yield Attack("job", api.WatchEvents(tail=100, job=scene.id), HIDDEN)
+    yield Attack("JobFilter.project", api.ListJobs(filter=JobFilter(project=("red",))), HIDDEN)
+    yield Attack("JobFilter.schedule", api.ListJobs(filter=JobFilter(schedule="red:theirs")), HIDDEN)
+    yield Attack("renew", api.RenewLeases(renew=("lease",)), "^reply .'lease'")
+    yield Attack("end", api.RenewLeases(end=("lease",)), HIDDEN)
+    yield Attack("lease", api.KeepBlobs("lease", scene.home, ()), "in use for other data")
+
+    submit = own_request(api.SubmitJob, scene)
+    with_input = TaskSpec(Command(("true",), input_jobs=(InputJob(scene.uid),)))
+    yield Attack("InputJob.uid", replace(submit, spec=JobSpec("new", with_input)), "NotFound")
+    with_secret = replace(TASK, secrets={"KEY": "red/key"})
+    yield Attack("TaskSpec.secrets", replace(submit, spec=JobSpec("new", with_secret)))
+
+    uid = scene.calls_uid  # the attacker even knows the secret name of this job's client
+    yield Attack("follow", api.SubmitCalls(CLIENT, time.time_ns() // 1_000, (uid,)), "state='gone'")
+    changes = {
+        "parts CallsPart.uid": api.CallsPart(uid, 0, OF_CALLS, api.EncodedArguments((b"\x91\xc0",), 0)),
+        "cancel Cancellation.uid": api.Cancellation(uid, 0, 0, 1, True),
+        "lost LostResult.uid": api.LostResult(uid, 0, 0, 1),
+        "read ReadParts.uid": api.ReadParts(uid, 1, (0,)),
+        "close": uid,
+        "abort": uid,
+    }
+    for names, value in changes.items():
+        yield Attack(names, api.SubmitCalls(CLIENT, time.time_ns() // 1_000, **{names.split()[0]: (value,)}), HIDDEN)
+
+
+def own_request(kind: Any, scene: Scene) -> Any:
+    values = {
+        "id": scene.own_id,
+        "project": scene.home,
+        "spec": JobSpec("new", TASK),
+        "token": uuid4().hex,
+        "token_at_ms": time.time_ns() // 1_000_000,
+        "client": CLIENT,
+        "ttl_ms": 1_000,
+        "duration_ms": 1_000,
+        "arguments": api.EncodedArguments((), 0),
+        "name": "e1",
+        "cron": "0 0 1 1 *",
+        "timezone": "UTC",
+        "overlap": "skip",
+        "missed": "skip",
+        "lease": "other",
+        "blobs": (),
+        "parts": (),
+    }
+    by_type = {api.Text: "main", bytes: b"", AppVersion: AppVersion("0" * 12, TASK)}
+    request = kind(
+        **{one.name: values.get(one.name, by_type.get(one.type, 0)) for one in fields(kind) if one.required}
+    )
+    if kind is api.StartCall:  # such a call takes the shortcut of the stream
+        return replace(request, is_id_generated=True, new_id=new_id("f", Random(), values["token_at_ms"]))
+    return request
+
+
+def open_calls(project: str) -> api.OpenCalls:
+    spec = JobSpec(uuid4().hex, OF_CALLS, project=project)
+    return replace(own_request(api.OpenCalls, Scene()), spec=spec, ttl_ms=300_000)
+
+
+def answer_to(channel: MasterChannel, request: Any) -> str:
+    """Return the first reply to a request, or its error, as text."""
+    try:
+        if request.is_duplex:
+            stream, _, reply = channel.open_duplex(request)
+            stream.close()
+        elif request.streams:
+            with closing(channel.stream(lambda: request)) as replies:
+                reply = next(replies, None)
+        else:
+            reply = channel.call(request)
+    except Rejected as error:
+        return f"{type(error).__name__}: {error}"
+    return f"reply {reply!r}"
+
+
+def uncovered() -> set[str]:
+    """Return the methods and the fields about which this module says nothing."""
+    left = {kind.__name__ for kind in KINDS}
+    records: dict[type, inspect.StructType] = {}
+    for info in inspect.multi_type_info(KINDS):
+        _find_records(info, records)
+    for kind, info in records.items():
+        for field in info.fields:
+            if not isinstance(field.type, inspect.BoolType) and (kind in KINDS or NAMING.fullmatch(field.name)):
+                left.add(f"{kind.__name__}.{field.name}")
+    for attack in attacks(Scene()):
+        method = type(attack.request).__name__
+        left.discard(method)
+        for name in attack.fields.split():
+            left -= {name, f"{method}.{name}"}
+    return {name for name in left if not (PLAIN.fullmatch(name) or UNSEEN.fullmatch(name))}
+
+
+def _find_records(info: Any, found: dict[type, inspect.StructType]) -> None:
+    if isinstance(info, inspect.StructType):
+        if info.cls in found:
+            return
+        found[info.cls] = info
+    if isinstance(info, inspect.Type | inspect.Field):
+        info = astuple(info)
+    if isinstance(info, tuple):
+        for part in info:
+            _find_records(part, found)
