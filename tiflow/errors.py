@@ -17,7 +17,7 @@ There are three families of errors, depending on whether the request took effect
     │   ├── NotLeader             UNAVAILABLE            exit 7    has the leader's address
     │   ├── Throttled             UNAVAILABLE            exit 7    the caller sends too much at once
     │   └── NoSpace               UNAVAILABLE            exit 7    names the leader's data directory
-    └── OutcomeUnknown        unknown; repeating it is safe
+    └── OutcomeUnknown        unknown; the message says how to repeat it, or how to find out
                                   DEADLINE_EXCEEDED      exit 8
 
 Any other exception is a bug and ends the process.
@@ -202,7 +202,9 @@ class NoSpace(Unavailable):
 class OutcomeUnknown(TiflowError):
     """No response arrived in time, so the request may or may not have taken effect.
 
-    It is safe to retry. To retry the start of a job, pass the option ``id=error.job_id``.
+    Simply calling again can do the work twice. The message says how to repeat the request safely, or how to find out
+    what has happened once the masters answer again. To repeat the start of a job, pass the option
+    ``id=error.job_id``, and treat `AlreadyExists` as a success. The id protects you for as long as the job is kept.
     """
 
     code, http_status, exit_code = "DEADLINE_EXCEEDED", 504, 8

@@ -56,11 +56,14 @@ INTERRUPTED, BUG = 130, 70
 EXIT_CODES = """\b
 Exit codes:
   0  success                      6   limit reached
-  1  job failed, or no quorum     7   no master available; retry
-  2  invalid input                8   timed out, or outcome unknown; safe to retry
+  1  job failed, or no quorum     7   no master available
+  2  invalid input                8   timed out, or outcome unknown
   3  not found                    9   permission denied
   4  already exists               10  not authenticated
   5  not possible in this state   70  bug in tiflow
+
+After exit code 8, the command may have taken effect, and repeating it can do the work twice. The error says how to
+repeat it safely, or how to find out what has happened.
 """
 
 

@@ -7,7 +7,7 @@ from contextlib import closing
 
 from tiflow.base import ids
 from tiflow.client.connection import Connection
-from tiflow.errors import Unavailable
+from tiflow.errors import OutcomeUnknown, Unavailable
 from tiflow.python.future import ANSWER_S
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
@@ -28,14 +28,20 @@ class Message:
         from tiflow.python.calls import encode_small  # most commands do not need it
 
         check_name(name)
-        token = ids.new_uid(client._rng) if key is None else signal_token(name, key)
+        if key is None:  # errors name the key, so that every message can be repeated
+            key = ids.new_uid(client._rng)
+        token = signal_token(name, key)
+        self._pass_key = f"pass the key {key!r} (the argument `key`, or `--key`)"
         self._masters = client._masters
         self._request = api.SendSignal(id, name, encode_small(value, "value"), token, uid)
         self._timeout_s, self._deadline_s = timeout_s, time.monotonic() + timeout_s
         self.is_abandoned = False  #: set by another thread to end the wait for the reply
 
     def send(self) -> None:
-        self._masters.call(self._request, timeout_s=self._patience_s())
+        try:
+            self._masters.call(self._request, timeout_s=self._patience_s())
+        except OutcomeUnknown as error:
+            raise OutcomeUnknown(f"{error}, so {self._pass_key}") from None
 
     def replies(self) -> Generator[bytes, None, None]:
         """Send the message, and yield its only, encoded reply. Raises the errors of `Job.ask`."""
@@ -46,16 +52,21 @@ class Message:
             wait_ms = math.ceil(min(1_000 * self._left_s(), WAIT_MS_MAX))
             return api.WatchReply(sent.id, sent.token, sent.uid, wait_ms, own_task())
 
+        advice = f"to ask again without sending a second request, {self._pass_key}"
+        is_sent = False
         try:
             self.send()
+            is_sent = True
             with closing(self._masters.stream(request, deadline_s=self._deadline_s + 2 * ANSWER_S)) as messages:
                 reply = next((message for message in messages if message or self.is_abandoned), b"")
         except Unavailable as error:
-            if self._left_s():
-                raise
-            raise TimeoutError(f"{problem}: {error}") from None
+            if not self._left_s():
+                raise TimeoutError(f"{problem}: {error}; {advice}") from None
+            if is_sent:
+                raise OutcomeUnknown(f"the request was sent, but its reply is unknown: {error}; {advice}") from None
+            raise
         if not reply:
-            raise TimeoutError(problem)
+            raise TimeoutError(f"{problem}; {advice}")
         yield reply
 
     def _left_s(self) -> float:

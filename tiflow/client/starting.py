@@ -427,9 +427,6 @@ def create_job(
                     raise
             except (Unavailable, OutcomeUnknown) as error:
                 error.job_id = job_id
-                error.add_note(
-                    f"tiflow: to repeat the request without starting a second job, give it the id {job_id}"
-                )
                 raise
 
 

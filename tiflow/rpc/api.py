@@ -14,10 +14,11 @@ from functools import cache
 from typing import Annotated, Any, ClassVar, Generic, TypeAlias, TypeVar, get_args
 
 from msgspec import Meta, Struct, msgpack
+from msgspec.structs import asdict
 
 from tiflow.base.counting import SAFE_BYTES_MAX, UNSAFE_KEYS, VALUES_MAX, has_more_values, has_unsafe_keys
 from tiflow.base.decoders import decoder
-from tiflow.errors import Internal, InvalidArgument
+from tiflow.errors import Internal, InvalidArgument, OutcomeUnknown
 from tiflow.security import tokens
 from tiflow.security.principal import ADMIN, EXECUTOR, JOIN, METRICS, OPERATOR, SUBMITTER, TASK, VIEWER, Principal
 from tiflow.security.rights import MASTERS_ONLY, Right
@@ -92,12 +93,26 @@ Text: TypeAlias = Annotated[str, Meta(max_length=4_096)]
 TokenId: TypeAlias = Annotated[str, Meta(pattern=f"^{tokens.ID}$", max_length=12)]
 Digest: TypeAlias = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
+SAFE = "repeating it is safe"
+_DELETES = f'{SAFE}, and "not found" then means that nothing is left to delete'
+_ACKNOWLEDGES = "a repeat can also acknowledge newer failures, so check `tiflow status` first"
+
+
+def _starts(job_id: str) -> str:
+    return (
+        f"to repeat it without starting a second job, give it the id {job_id} (the option `id`, or `--id`); "
+        '"already exists" then means that the job has been started'
+    )
+
 
 class Request(Struct, Generic[Reply], frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """Base class of all methods. The class name is the method name."""
 
     right: ClassVar[Right]  #: who may call the method. Every subclass must declare it
     reads: ClassVar[bool] = False  #: whether the method is read-only, so that its outcome is never unknown
+    #: How a user can repeat a write whose outcome is unknown, or find out what has happened; {FIELD} stands for a
+    #: field. Unlike the client's own repeats, a user's repeat has a new token. Every write must declare this text.
+    if_unanswered: ClassVar[str]
     #: whether a healthy master may need longer than the usual time limit of an attempt
     is_slow: ClassVar[bool] = False
     streams: ClassVar[bool] = False  #: whether the method returns a stream of replies
@@ -108,6 +123,14 @@ class Request(Struct, Generic[Reply], frozen=True, omit_defaults=True, forbid_un
         super().__init_subclass__()
         if not isinstance(vars(cls).get("right"), Right):
             raise TypeError(f"{cls.__name__}: must declare who may call it, for example `right = Right(ADMIN)`")
+        if not cls.reads and not vars(cls).get("if_unanswered"):
+            raise TypeError(f"{cls.__name__}: must declare `if_unanswered`, which tells users whether to repeat it")
+
+    def advice(self) -> str:
+        """Return what a user can do if this request has not been answered."""
+        if self.reads or getattr(self, "dry_run", False):
+            return SAFE
+        return self.if_unanswered.format_map(asdict(self))
 
 
 class CallingTask(Struct, frozen=True, forbid_unknown_fields=True):
@@ -124,6 +147,7 @@ class CallingTask(Struct, frozen=True, forbid_unknown_fields=True):
 
 class SubmitJob(Request[JobInfo], frozen=True):
     right = Right(SUBMITTER, submits=True, spec="spec")
+    if_unanswered = _starts("{spec.id}")
     spec: JobSpec
     token: Text  #: generated once per submission, so that the request can be repeated
     token_at_ms: AtMs
@@ -134,6 +158,7 @@ class CloneJob(Request[JobInfo], frozen=True):
     """Submit the description and the items of a job again, under another id."""
 
     right = Right(SUBMITTER, submits=True, job="id")
+    if_unanswered = _starts("{new_id}")
     id: Text
     new_id: Text
     token: Text
@@ -168,6 +193,7 @@ class StartCall(Request[JobInfo], frozen=True):
     """Start a job that calls a function of an app."""
 
     right = Right(SUBMITTER, submits=True, app="function")
+    if_unanswered = _starts("{new_id}")
     function: Text  #: APP/FUNCTION, or a `StartNews.template`
     arguments: JsonArguments | EncodedArguments
     new_id: Text
@@ -182,6 +208,7 @@ class StartCall(Request[JobInfo], frozen=True):
 
 class SendSignal(Request[None], frozen=True):
     right = Right(SUBMITTER, job="id", uid="uid")
+    if_unanswered = "a repeat can deliver the signal twice, unless it has the same idempotency key"
     id: Text
     name: Text
     data: bytes  #: as `calls.encode` returns it
@@ -227,6 +254,7 @@ class Publish(Request[None], frozen=True):
     """Store the checkpoint and the values of a running attempt. A task that is being stopped may still do that."""
 
     right = Right(SUBMITTER, also=(TASK,), repeats=True, job="batch.author.job_id")
+    if_unanswered = SAFE
     batch: ValueBatch
 
 
@@ -287,6 +315,7 @@ class ListJobs(Request[JobPage], frozen=True):
 
 class CancelJob(Request[JobInfo], frozen=True):
     right = Right(SUBMITTER, also=(TASK,), job="id", uid="uid")
+    if_unanswered = SAFE
     id: Text
     reason: Text = ""  #: for the history of the job
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
@@ -296,6 +325,7 @@ class CancelJob(Request[JobInfo], frozen=True):
 
 class DeleteJob(Request[None], frozen=True):
     right = Right(SUBMITTER, job="id", uid="uid")
+    if_unanswered = "a repeat can delete another job with the same id, so check `tiflow job get {id}` first"
     id: Text
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
@@ -304,6 +334,7 @@ class PauseJob(Request[JobInfo], frozen=True):
     """Stop placing tasks of a job. Tasks that are already placed run to completion."""
 
     right = Right(SUBMITTER, job="id", uid="uid")
+    if_unanswered = SAFE
     id: Text
     reason: Text = ""  #: for the history of the job
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
@@ -311,6 +342,7 @@ class PauseJob(Request[JobInfo], frozen=True):
 
 class ResumeJob(Request[JobInfo], frozen=True):
     right = Right(SUBMITTER, job="id", uid="uid")
+    if_unanswered = SAFE
     id: Text
     reason: Text = ""  #: for the history of the job
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
@@ -320,6 +352,9 @@ class RetryJob(Request[JobInfo], frozen=True):
     """Run the tasks of an ended job again, except those that succeeded."""
 
     right = Right(SUBMITTER, job="id", uid="uid")
+    if_unanswered = (
+        "a repeat can run the work yet again, so first check whether `tiflow job history {id}` shows the retry"
+    )
     id: Text
     token: Text
     tasks: tuple[tuple[Count, Count], ...] = ()  #: ranges [start, stop) of indexes; (): all tasks
@@ -336,6 +371,7 @@ class UpgradeJob(Request[JobInfo], frozen=True):
     """Move a waiting workflow to the current version of its app, if that version matches the recorded steps."""
 
     right = Right(SUBMITTER, job="id", uid="uid")
+    if_unanswered = SAFE
     id: Text
     dry_run: bool = False  #: whether to only check the new version
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
@@ -443,6 +479,7 @@ class RerunLost(Request[bool], frozen=True):
     """
 
     right = Right(SUBMITTER, job="id", uid="uid")
+    if_unanswered = SAFE
     id: Text
     uid: Count
     row: Count
@@ -510,16 +547,24 @@ class StartJobs(Request[StartNews], frozen=True):
     """Start one job after another. Until the next message, the leader also reports the end of the newest job."""
 
     right = Right(SUBMITTER, submits=True, is_filtered=True)
+    if_unanswered = "a repeat can start a second job, so check `tiflow job list` first"
     streams = is_duplex = True
 
     call: StartCall | None = None
     job: SubmitJob | None = None
+
+    def advice(self) -> str:
+        start = self.call or self.job
+        if start is None:
+            return self.if_unanswered
+        return start.advice()
 
 
 class OpenCalls(Request[JobInfo], frozen=True):
     """Start a job for the calls that a client submits. The job fails if the client is silent for `ttl_ms`."""
 
     right = Right(SUBMITTER, submits=True, spec="spec")
+    if_unanswered = "the calls of this job have not been sent, so it is safe to submit them again"
 
     spec: JobSpec  #: its task spec has a count of 0, and describes the first calls
     client: ClientName
@@ -595,6 +640,10 @@ class SubmitCalls(Request[CallsNews], frozen=True):
 
     # a canceled task can no longer add calls, but can still end them
     right = Right(SUBMITTER, also=(TASK,), is_filtered=True)
+    if_unanswered = (
+        "the submitted calls may have run, and would run again if you resubmit them; `tiflow job list` shows their "
+        "job"
+    )
     streams = is_duplex = True
 
     client: ClientName = "0" * 32  #: only in the first message of a stream, like `connection`
@@ -615,6 +664,9 @@ class SubmitCalls(Request[CallsNews], frozen=True):
 
 class CreateSchedule(Request[ScheduleInfo], frozen=True):
     right = Right(SUBMITTER, schedule="name", spec="spec")
+    if_unanswered = (
+        "repeating it is safe; if the schedule then already exists, check it with `tiflow schedule get {name}`"
+    )
     name: Text
     spec: JobSpec  #: description of the runs; its id is ignored
     cron: Text
@@ -651,11 +703,13 @@ class ListSchedules(Request[tuple[ScheduleInfo, ...]], frozen=True):
 
 class PauseSchedule(Request[ScheduleInfo], frozen=True):
     right = Right(SUBMITTER, schedule="name")
+    if_unanswered = SAFE
     name: Text
 
 
 class ResumeSchedule(Request[ScheduleInfo], frozen=True):
     right = Right(SUBMITTER, schedule="name")
+    if_unanswered = SAFE
     name: Text
 
 
@@ -663,6 +717,7 @@ class DeleteSchedule(Request[None], frozen=True):
     """Delete a schedule. Its runs continue, including those that wait for their turn."""
 
     right = Right(SUBMITTER, schedule="name")
+    if_unanswered = _DELETES
     name: Text
 
 
@@ -670,6 +725,7 @@ class StartBackfill(Request[ScheduleInfo], frozen=True):
     """Start runs for past times of a schedule. The reply lists the chosen times in `times_ms`."""
 
     right = Right(SUBMITTER, schedule="name")
+    if_unanswered = "a repeat can run the same times twice, so check the runs in `tiflow schedule get {name}` first"
     name: Text
     start: Text  #: the first date or time in ISO 8601, by default in the time zone of the schedule
     end: Text  #: the last date or time
@@ -682,6 +738,7 @@ class StartBackfill(Request[ScheduleInfo], frozen=True):
 
 class StopBackfill(Request[ScheduleInfo], frozen=True):
     right = Right(SUBMITTER, schedule="name")
+    if_unanswered = SAFE
     name: Text
 
 
@@ -689,6 +746,7 @@ class TriggerSchedule(Request[JobInfo], frozen=True):
     """Start a run, which waits for the earlier runs unless the schedule's `overlap` is "allow"."""
 
     right = Right(SUBMITTER, submits=True, schedule="name")
+    if_unanswered = "a repeat can start a second run, so check the runs in `tiflow schedule get {name}` first"
     name: Text
     token: Text
     token_at_ms: AtMs
@@ -701,6 +759,7 @@ class DeployApp(Request[Deployment], frozen=True):
     """Deploy a new version of an app and make it current. Its blobs must already be in the cluster."""
 
     right = Right(SUBMITTER, app="name")
+    if_unanswered = SAFE
     name: Text
     version: AppVersion
     token: Text
@@ -714,6 +773,9 @@ class RollbackApp(Request[Deployment], frozen=True):
     """Make a stored version of an app current again. See `DeployApp` for the other fields."""
 
     right = Right(SUBMITTER, app="name")
+    if_unanswered = (
+        "a repeat is safe only if it names the version {version}; `tiflow app get {name}` shows the current version"
+    )
     name: Text
     version: Text
     token: Text
@@ -725,11 +787,13 @@ class PauseApp(Request[AppInfo], frozen=True):
     """Start no more calls of an app. The calls that are running continue, and `AppInfo.running` counts them."""
 
     right = Right(SUBMITTER, app="name")
+    if_unanswered = SAFE
     name: Text
 
 
 class ResumeApp(Request[AppInfo], frozen=True):
     right = Right(SUBMITTER, app="name")
+    if_unanswered = SAFE
     name: Text
 
 
@@ -759,6 +823,7 @@ class ListApps(Request[tuple[AppInfo, ...]], frozen=True):
 
 class DeleteApp(Request[None], frozen=True):
     right = Right(SUBMITTER, app="name")
+    if_unanswered = _DELETES
     name: Text
     revision: Count  #: the `AppInfo.revision` that the caller last saw
     force: bool = False  #: whether to delete the app even if it has jobs that have not ended
@@ -771,6 +836,7 @@ class SetProject(Request[ProjectInfo], frozen=True):
     """Create or change a project. Fields that are None do not change."""
 
     right = Right(OPERATOR, project="name")
+    if_unanswered = SAFE
     name: Text = DEFAULT_PROJECT
     slots_max: Count | None = None  #: quota; 0 means unlimited here and in the next two fields
     tasks_max: Count | None = None
@@ -789,6 +855,7 @@ class DeleteProject(Request[None], frozen=True):
     """Delete a project with its tokens, secrets, schedules and ended jobs."""
 
     right = Right(ADMIN)
+    if_unanswered = _DELETES
     name: Text
 
 
@@ -807,6 +874,7 @@ class SetLimit(Request[LimitInfo], frozen=True):
     """Override, pause or resume a limit. Fields that are None do not change."""
 
     right = Right(SUBMITTER, project="project")
+    if_unanswered = SAFE
     name: Text
     project: Name = DEFAULT_PROJECT
     concurrency: Count | None = None  #: 0 means unlimited
@@ -861,12 +929,14 @@ class DrainExecutor(Request[ExecutorInfo], frozen=True):
     """Place no more tasks on the executor with this name, until UndrainExecutor."""
 
     right = Right(OPERATOR)
+    if_unanswered = SAFE
     name: Text
     deadline_ms: Millis | None = None  #: time after which running tasks are moved; None: never
 
 
 class UndrainExecutor(Request[ExecutorInfo], frozen=True):
     right = Right(OPERATOR)
+    if_unanswered = SAFE
     name: Text
 
 
@@ -886,6 +956,7 @@ class RaftTransfer(Request[MasterInfo], frozen=True):
     """Transfer the leadership to a master, and return that master once it is the leader."""
 
     right = Right(OPERATOR)
+    if_unanswered = "a repeat can move the leadership again, so check `tiflow raft status` first"
     to: Text = ""  #: name or address; "": the follower with the most complete log
 
 
@@ -893,12 +964,14 @@ class FinalizeUpgrade(Request[int], frozen=True):
     """Raise the log format to the format of the masters' release, if it is lower. Return the log format."""
 
     right = Right(ADMIN)
+    if_unanswered = SAFE
 
 
 class ResumeCluster(Request[RebuildReport], frozen=True):
     """End the pause that follows a rebuild from the metadata database. Return what the rebuild has lost."""
 
     right = Right(ADMIN)
+    if_unanswered = SAFE
     limits: bool = False  #: whether to resume the limits that the rebuild has paused too
     dry_run: bool = False
 
@@ -907,6 +980,7 @@ class HoldCluster(Request[None], frozen=True):
     """Begin or extend a hold. GetOverview shows which executors have not confirmed it yet."""
 
     right = Right(OPERATOR)
+    if_unanswered = "a repeat extends the hold; `tiflow status` shows whether the hold has begun"
     duration_ms: Annotated[Millis, Meta(ge=HOLD_MS_MIN, le=HOLD_MS_MAX)]
     new_masters: Annotated[tuple[Annotated[str, Meta(max_length=260)], ...], Meta(max_length=16)] = ()
 
@@ -915,6 +989,7 @@ class RaftSnapshot(Request[int], frozen=True):
     """Make the master that answers write a snapshot and compact its log. Return the snapshot's last index."""
 
     right = Right(ADMIN)
+    if_unanswered = SAFE
     anywhere = True
 
 
@@ -927,6 +1002,7 @@ class Acknowledge(Request[tuple[Problem, ...]], frozen=True):
     """Remove the failures of a job or a schedule from the overview, and return them."""
 
     right = Right(SUBMITTER, job="name")  # schedule names are resolved like job names
+    if_unanswered = _ACKNOWLEDGES
     name: Annotated[str, Meta(min_length=1, max_length=4_096)]
     state: Text = ""  #: only the problem with this state; "": all
     #: revision of the overview that the caller saw; later failures remain. 0: the current revision
@@ -935,6 +1011,7 @@ class Acknowledge(Request[tuple[Problem, ...]], frozen=True):
 
 class AcknowledgeExecutor(Request[tuple[Problem, ...]], frozen=True):
     right = Right(OPERATOR)
+    if_unanswered = _ACKNOWLEDGES
     name: Text
     revision: Count = 0  #: see `Acknowledge`
 
@@ -943,6 +1020,7 @@ class AcknowledgeAll(Request[None], frozen=True):
     """Acknowledge all failures in the projects of the caller. For an operator, that includes lost executors."""
 
     right = Right(SUBMITTER, is_filtered=True)
+    if_unanswered = _ACKNOWLEDGES
     revision: Count = 0  #: see `Acknowledge`
 
 
@@ -1025,6 +1103,7 @@ class CreateToken(Request[TokenInfo], frozen=True):
     """Register a token. The client generates the token, so that the request can be repeated."""
 
     right = Right(ADMIN)
+    if_unanswered = "a repeat creates a second token; if `tiflow token list` shows the token {id}, revoke it"
     id: TokenId
     digest: Digest
     name: Text
@@ -1040,6 +1119,7 @@ class ListTokens(Request[tuple[TokenInfo, ...]], frozen=True):
 
 class RevokeToken(Request[TokenInfo], frozen=True):
     right = Right(ADMIN)
+    if_unanswered = SAFE
     id: TokenId
 
 
@@ -1047,6 +1127,9 @@ class RevokeCertificates(Request[int], frozen=True):
     """Revoke the certificates of a name. Return the revocation number, which later certificates must contain."""
 
     right = Right(ADMIN)
+    if_unanswered = (
+        "you can repeat it, which also revokes the certificates of {name} that were issued in the meantime"
+    )
     name: Text
 
 
@@ -1057,6 +1140,9 @@ class IssueCertificate(Request[tuple[bytes, bytes]], frozen=True):
     """
 
     right = Right(also=(EXECUTOR, JOIN), joins=True)
+    if_unanswered = (
+        "you can repeat it; if the join token is then refused as used, create another with `tiflow token create`"
+    )
     name: Text  #: "": the caller's name
     host: Text
     public_key: Annotated[bytes, Meta(max_length=256)]  #: DER
@@ -1080,6 +1166,7 @@ class AdmitMaster(Request[Admission], frozen=True):
     """Send the CA of a new cluster to one of the configured peers, while joining is open."""
 
     right = Right(joins=True, is_audited=True)
+    if_unanswered = SAFE
     anywhere = True
     address: Text  #: advertise address of the peer
     secret: Digest  #: random, and the same when the request is repeated
@@ -1089,6 +1176,7 @@ class CloseJoining(Request[None], frozen=True):
     """Require a token from all executors that join from now on."""
 
     right = Right(ADMIN)
+    if_unanswered = SAFE
 
 
 class GetTicket(Request[bytes], frozen=True):
@@ -1105,6 +1193,7 @@ class GetTicket(Request[bytes], frozen=True):
 
 class PutSecret(Request[SecretInfo], frozen=True):
     right = Right(ADMIN)
+    if_unanswered = SAFE
     name: Text  #: PROJECT/NAME
     value: str
 
@@ -1116,6 +1205,7 @@ class ListSecrets(Request[tuple[SecretInfo, ...]], frozen=True):
 
 class DeleteSecret(Request[None], frozen=True):
     right = Right(ADMIN)
+    if_unanswered = _DELETES
     name: Text
 
 
@@ -1127,6 +1217,7 @@ class RotateSecretKey(Request[tuple[str, bool]], frozen=True):
     """
 
     right = Right(ADMIN)
+    if_unanswered = SAFE
     key_id: Text = ""  #: "": generate a new key
 
 
@@ -1137,6 +1228,7 @@ class KeepBlobs(Request[BlobLeaseStatus], frozen=True):
     """Keep blobs under a lease, and replicate them to two machines. Repeat the request until they are safe."""
 
     right = Right(SUBMITTER, repeats=True, project="project")
+    if_unanswered = SAFE
     lease: Name  #: generated by the client
     project: Name
     blobs: Blobs
@@ -1152,6 +1244,7 @@ class KeepResult(Request[BlobLeaseStatus], frozen=True):
     """
 
     right = Right(also=(EXECUTOR,), repeats=True)
+    if_unanswered = SAFE
     placement: Count
     blob: Blob
 
@@ -1210,6 +1303,7 @@ class JoinGang(Request[tuple[str, int] | None], frozen=True):
     other executors. Return the host and the port of rank 0; None if the members must not start yet."""
 
     right = Right(also=(EXECUTOR,))
+    if_unanswered = SAFE
     placement: Count
     port: Annotated[int, Meta(ge=0, le=65_535)] = 0  #: a free port, if the placement has rank 0
 
@@ -1237,6 +1331,7 @@ class HolderRequest(Request[Reply], frozen=True):
     #: who may call the method on an executor. There, a ticket makes its owner a viewer of one project
     ticket_right: ClassVar[Right] = MASTERS_ONLY
     right = MASTERS_ONLY
+    if_unanswered = SAFE
     anywhere = True
     holder: Text
     project: Name
@@ -1246,6 +1341,7 @@ class WriteBlobs(HolderRequest[int], frozen=True):
     """Append data to blobs that the holder expects. Return how many bytes of the last blob the holder has."""
 
     right = Right(SUBMITTER, repeats=True, project="project")
+    if_unanswered = SAFE
     ticket_right = Right(VIEWER, project="project")
     parts: Annotated[tuple[BlobPart, ...], Meta(max_length=BLOBS_PER_REQUEST)]
 
@@ -1265,6 +1361,7 @@ class ExpectBlobs(HolderRequest[None], frozen=True):
     """Accept blobs that a client is going to write, if there is room for them."""
 
     right = MASTERS_ONLY
+    if_unanswered = SAFE
     blobs: Blobs
 
 
@@ -1272,6 +1369,7 @@ class CopyBlobs(HolderRequest[None], frozen=True):
     """Fetch blobs from other holders, or copy a blob from a result. Return once the leader has been told."""
 
     right = MASTERS_ONLY
+    if_unanswered = SAFE
     blobs: Blobs
     source: Route | None = None
     result: ResultFile | None = None
@@ -1284,6 +1382,7 @@ class WriteSecretKey(Request[tuple[str, ...]], frozen=True):
     """Store an encryption key for secrets, and return the ids of all keys on this master."""
 
     right = MASTERS_ONLY
+    if_unanswered = SAFE
     anywhere = True
     key: Digest
 
@@ -1307,6 +1406,7 @@ class ShareToken(Request[None], frozen=True):
     """Make all masters accept the token that is stored in one master's data directory."""
 
     right = MASTERS_ONLY
+    if_unanswered = SAFE
     id: TokenId
     digest: Digest
     address: Text  #: address of that master
@@ -1352,6 +1452,11 @@ def encode_request(request: Request[Any]) -> bytes:
         return encode(request)
     except OverflowError:
         raise InvalidArgument(f"{request!r:.200}: a number is too large; use one below 2**63") from None
+
+
+def outcome_unknown(cause: object, advice: str) -> OutcomeUnknown:
+    """Return the error for a user whose request has not been answered. See `Request.advice`."""
+    return OutcomeUnknown(f"{cause}; the request may or may not have taken effect; {advice}")
 
 
 def path(kind: type[Request[Any]], service: str = SERVICE) -> str:

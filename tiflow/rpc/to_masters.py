@@ -1,6 +1,6 @@
 """Calls from a client to the masters, with retries until one of them answers.
 
-Commands are idempotent, so a call with an unknown outcome is repeated. A master that
+The masters recognize a repeated request, so a call with an unknown outcome is repeated. A master that
 is not the leader returns the leader's address (NotLeader), which is tried next. A follower can also forward calls to
 the leader. Forwarding takes time, so a client that makes many calls looks for the leader in the background.
 """
@@ -191,10 +191,10 @@ class MasterChannel:
         """
         refuse_in_workflow()
         kind, data, write = type(request), api.encode_request(request), not request.reads
-        attempts = _Attempts(self, timeout_s or self.timeout_s)
+        attempts = _Attempts(self, timeout_s or self.timeout_s, request)
         while True:
             if stop is not None and stop.is_set():
-                raise OutcomeUnknown("the request was abandoned")
+                raise api.outcome_unknown("the client has stopped waiting", request.advice())
             address = attempts.address
             metadata = self.metadata(address)
             try:
@@ -230,7 +230,7 @@ class MasterChannel:
         """
         kind, data = type(request), api.encode_request(request)
         shortest_s = min(self.timeout_s, FIRST_ATTEMPT_S_MAX)
-        attempts = _Attempts(self, max(self.timeout_s - int(waited_s), shortest_s))
+        attempts = _Attempts(self, max(self.timeout_s - int(waited_s), shortest_s), request)
         if failed is not None and failed[1].code() is not StatusCode.UNAUTHENTICATED:  # the token may be new
             attempts.failed(*failed, write=True)
         while stop is None or not stop.is_set():
@@ -250,7 +250,7 @@ class MasterChannel:
                 attempts.succeeded(address)
                 self.count_call()
                 return stream, address, api.decode_reply(kind, reply)
-        raise OutcomeUnknown("the request was abandoned")
+        raise api.outcome_unknown("the client has stopped waiting", request.advice())
 
     def _has_new_token(self, error: CallError, address: str, sent: object) -> bool:
         """Whether a call was refused, and the token has changed since, for example because its file was written."""
@@ -385,8 +385,9 @@ class MasterChannel:
 class _Attempts:
     """The attempts of a call: how long each may take, when to give up, and which error to raise in the end."""
 
-    def __init__(self, master: MasterChannel, timeout_s: float) -> None:
+    def __init__(self, master: MasterChannel, timeout_s: float, request: api.Request[Any] | None = None) -> None:
         self._master = master
+        self._request = request  #: None for a stream, which only reads
         self._timeout_s = timeout_s
         self._began = time.monotonic()
         self._answer: TiflowError | None = None  #: the last error from a master, for example that there is no leader
@@ -506,10 +507,10 @@ class _Attempts:
         context = self._master.context
         listed = ", ".join(self._master.addresses) + (f" (context {context})" if context else "")
         if self.may_have_succeeded:
-            return OutcomeUnknown(
-                f"no answer from {listed} in {self._timeout_s:g} s ({error}); the request may or may not have taken "
-                "effect, and repeating it is safe"
-            )
+            cause = f"no answer from {listed} in {self._timeout_s:g} s ({error})"
+            if self._request is None:
+                return Unavailable(cause)
+            return api.outcome_unknown(cause, self._request.advice())
         if isinstance(self._answer, NoSpace | Throttled):
             return self._answer
         if self._answer:

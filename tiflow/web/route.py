@@ -39,6 +39,8 @@ PAGE_SIZE, PAGE_SIZE_MAX = 100, 1_000
 ANSWER_S_MAX = 45.0
 CONSISTENCIES = ("strong", "available", "stale")
 LEADER_S_MAX = 1.0  #: how long `consistency=available` waits for the leader
+#: the requests whose repeat with the same idempotency key has no further effect
+_RECOGNIZED_BY_KEY = api.SubmitJob, api.StartCall, api.CloneJob, api.TriggerSchedule, api.SendSignal
 
 log = structlog.get_logger()
 
@@ -117,12 +119,15 @@ class RouteRequest(Struct):
     without_leader: bool = False  #: whether a follower is answering; it knows no sessions
     may_be_stale: bool = False  #: whether the follower answers if the leader does not
     raw_body: bytes = b""
+    write: api.Request[Any] | None = None  #: the newest request that may have changed something
 
     @property
     def key(self) -> str:
         return self.headers.get("idempotency-key", "")
 
     async def ask(self, request: api.Request[T]) -> T:
+        if not request.reads:
+            self.write = request
         try:
             if self.may_be_stale and not (self.without_leader or request.anywhere):
                 with suppress(TimeoutError, Unavailable, NotLeader):
@@ -131,8 +136,17 @@ class RouteRequest(Struct):
                 self.without_leader = True
                 self.master.allow_stale(True)
             return await self.master.ask(request, self.by)
+        except OutcomeUnknown as error:
+            raise self.outcome_unknown(error, request) from None
         except OverflowError:  # JSON has larger numbers than msgpack
             raise InvalidArgument("body: has a number that is too large; use one below 2^53") from None
+
+    def outcome_unknown(self, cause: object, request: api.Request[Any]) -> OutcomeUnknown:
+        """Return the error for a request that has not been answered."""
+        advice = request.advice()
+        if self.key and isinstance(request, _RECOGNIZED_BY_KEY):
+            advice = f"it is safe to repeat the request with the idempotency key {self.key[:200]}"
+        return api.outcome_unknown(cause, advice)
 
     def token(self) -> str:
         """Return an idempotency token that is the same for requests with the same key, path and caller.
@@ -193,18 +207,21 @@ class RestRoute(Struct, frozen=True):
         return response
 
     async def _respond(self, master: MasterApi, request: Request, is_leader: bool) -> Response:
+        call = None
         try:
             async with asyncio.timeout(ANSWER_S_MAX):
-                answer = await self.handler(await self._call(master, request, is_leader))
+                call = await self._call(master, request, is_leader)
+                answer = await self.handler(call)
                 if isinstance(answer, StreamedResponse):
                     return _StreamResponse(answer, await anext(answer.parts, b""))
             return Response(json.encode(answer), media_type="application/json")
         except TiflowError as error:
             return error_response(error)
         except TimeoutError:
-            kind = Unavailable if self.method == "GET" else OutcomeUnknown
             problem = f"timed out after {ANSWER_S_MAX:.0f} s waiting for the leader or an executor"
-            return error_response(kind(f"{problem}; repeat the request"))
+            if call is not None and call.write is not None:
+                return error_response(call.outcome_unknown(problem, call.write))
+            return error_response(Unavailable(f"{problem}; repeat the request"))
         except Exception as bug:
             log.exception(
                 "request_failed",

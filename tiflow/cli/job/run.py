@@ -20,7 +20,7 @@ from tiflow.cli.job.results import explaining, open_results, output_option, show
 from tiflow.cli.job.task_list import PAGE
 from tiflow.cli.job.text import verdict
 from tiflow.client.job import Job
-from tiflow.errors import InvalidArgument, NotFound, OutcomeUnknown, TiflowError, Unavailable
+from tiflow.errors import InvalidArgument, NotFound, TiflowError
 from tiflow.spec.model import JobSpec
 from tiflow.spec.names import in_project, qualified
 from tiflow.views.attempts import JobDetails
@@ -215,12 +215,7 @@ def _start_function(name: str, words: Sequence[str], job_id: str, sets: Sequence
         function = connect().function(name).options(**options)
     except TypeError as error:
         raise InvalidArgument(f"--set: {error}") from None
-    try:
-        return function._start_words(args, kwargs)
-    except (Unavailable, OutcomeUnknown) as error:
-        if error.job_id:
-            echo(f"to repeat the command without starting a second job, add --id {error.job_id}", err=True)
-        raise
+    return function._start_words(args, kwargs)
 
 
 def _show_check(info: JobInfo) -> None:

@@ -94,7 +94,11 @@ class JobSelection(NamedTuple):
                         if not future.cancelled():
                             values.append(future.result())
                     except (Unavailable, OutcomeUnknown, Unauthenticated) as error:  # this would fail for every job
-                        outage = outage or error
+                        if not isinstance(outage, OutcomeUnknown):
+                            outage = error
+                        elif isinstance(error, OutcomeUnknown) and str(error) != str(outage):  # it names another job
+                            with hidden():
+                                print_error(error)
                         threads.shutdown(wait=False, cancel_futures=True)
                         one_thread.shutdown(wait=False, cancel_futures=True)
                     except TiflowError as error:

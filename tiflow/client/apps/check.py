@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from tiflow.client import starting
 from tiflow.client.connection import Connection
 from tiflow.client.job import Job
-from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
+from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.python.discovery import Description
 from tiflow.python.encoding import ARGUMENTS
 from tiflow.rpc import api
@@ -90,7 +90,12 @@ def _start(
     def request(id: str, token: str, at_ms: int) -> api.SubmitJob:
         return api.SubmitJob(replace(spec, id=id), token, at_ms, own_task())
 
-    return starting.submit(client, "", request, "deploy")
+    try:
+        return starting.submit(client, "", request, "deploy")
+    except OutcomeUnknown:  # its advice concerns the job, which only imports the app
+        raise Unavailable(
+            f"app {app} was not deployed, because the masters did not answer; check `tiflow status`, and deploy again"
+        ) from None
 
 
 def _read_description(job: Job[bytes]) -> Description:

@@ -262,6 +262,8 @@ class Link:
                 if not is_ours(failure):  # otherwise the master works, and should be tried again first
                     self._failed = self._address, failure
                 error = from_rpc_error(failure, write=True)
+                if isinstance(error, OutcomeUnknown):
+                    error = api.outcome_unknown(error, api.SubmitCalls.if_unanswered)
                 self._recover(error, may_pass=isinstance(error, Unavailable | OutcomeUnknown | Unauthenticated))
             except TiflowError as error:
                 self._recover(error, may_pass=isinstance(error, Unavailable | OutcomeUnknown))
@@ -280,6 +282,8 @@ class Link:
         has_worked = self._has_reply
         self._disconnect()
         if not may_pass or time.monotonic() - self._answered_s > self._ttl_s + self._masters.timeout_s:
+            if isinstance(error, Unavailable):  # it would promise that none of the calls has run
+                error = api.outcome_unknown(error, api.SubmitCalls.if_unanswered)
             with self._lock:
                 self.conversation.drop_unanswered()
                 self._give_up(list(self.conversation.jobs.values()), error)

@@ -95,7 +95,7 @@ async def change_jobs(call: RouteRequest) -> BulkResult:
                 request = api.UpgradeJob(id, uid=uid)
             else:
                 request = _ORDERS[bulk.action](id, bulk.reason, uid)
-            errors[id, uid] = JobError(OutcomeUnknown.code, f"no answer in time; {_remedy(bulk, uid)}")
+            errors[id, uid] = JobError(OutcomeUnknown.code, f"no answer in time; {request.advice()}")
             try:
                 reply = await call.ask(request)
                 if bulk.action == "cancel" and reply.state in ("succeeded", "failed"):

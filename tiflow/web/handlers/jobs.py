@@ -219,14 +219,13 @@ async def _submit(call: RouteRequest, id: str, request: api.Request[JobInfo], el
                 except Unavailable:
                     await asyncio.sleep(ELECTION_POLL_S)
             return _existing(await call.ask(request))
-    except (TimeoutError, OutcomeUnknown) as cause:
-        remedy = "the same idempotency key" if call.key else f"the id {id}"
-        reason = str(cause) or "timed out waiting for the leader"
-        error = OutcomeUnknown(
-            f"job {id} may have started ({reason}); it is safe to repeat the request with {remedy}"
-        )
+    except OutcomeUnknown as error:
         error.job_id = id
-        raise error from None
+        raise
+    except TimeoutError:
+        unknown = call.outcome_unknown("timed out waiting for the leader", request)
+        unknown.job_id = id
+        raise unknown from None
 
 
 def submitted(job: JobInfo) -> JobResponse:

@@ -5,7 +5,7 @@ from typing import Annotated, Any
 from msgspec import Meta, Struct
 
 from tiflow.base.values import parse_duration_ms
-from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
 from tiflow.python.encoding import encode_plain
 from tiflow.rpc import api
 from tiflow.spec.model import INLINE_BYTES_MAX
@@ -65,17 +65,23 @@ async def send_signal(call: RouteRequest) -> Empty:
     return Empty()
 
 
-async def _send(call: RouteRequest) -> str:
-    """Send the signal in the body, and return its token."""
-    token = signal_token(call.body.name, call.key) if call.key else call.token()
-    await call.ask(api.SendSignal(call.path["id"], call.body.name, encode_value("value", call.body.value), token))
-    return token
+async def _send(call: RouteRequest) -> api.SendSignal:
+    """Send the signal in the body, and return the request."""
+    if not call.key:  # errors name the key, so that every signal can be repeated
+        call.headers = {**call.headers, "idempotency-key": call.token()}
+    token = signal_token(call.body.name, call.key)
+    request = api.SendSignal(call.path["id"], call.body.name, encode_value("value", call.body.value), token)
+    await call.ask(request)
+    return request
 
 
 async def ask(call: RouteRequest) -> Answer:
     wait_ms = parse_duration_ms(call.query.wait, "wait", 0, WAIT_MS_MAX)
-    token = await _send(call)
-    reply = await first_of(call, api.WatchReply(call.path["id"], token, wait_ms=wait_ms), bool, wait_ms)
+    sent = await _send(call)
+    try:
+        reply = await first_of(call, api.WatchReply(sent.id, sent.token, wait_ms=wait_ms), bool, wait_ms)
+    except Unavailable as error:  # its status would promise that nothing has changed
+        raise call.outcome_unknown(error, sent) from None
     if not reply:
         return Answer(False)
     kind, value = as_json(reply)
