@@ -12,7 +12,9 @@ from tiflow.master.archive.archive import Archive
 from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
 from tiflow.master.replica.clocks import check_clock_for_restore
+from tiflow.master.replica.timekeeper import Timekeeper
 from tiflow.sched.actions.admin.cluster import name_history
+from tiflow.sched.actions.recovery.outages import Gap
 from tiflow.sched.state.state import State
 from tiflow.spec.keys import FENCES_PER_MS
 
@@ -27,6 +29,7 @@ class Leadership:
         self._context = context
         self._services = services
         self._raft = context.raft
+        self._timekeeper = Timekeeper(context.machine, context.proposer, context.clocks)
         self._roles: asyncio.Queue[tuple[str, int]] = asyncio.Queue()  #: changes of the role, with their terms
 
     async def run(self) -> None:
@@ -52,16 +55,17 @@ class Leadership:
 
     async def _lead(self, term: int) -> None:
         while self._raft.is_leader and self._raft.term == term:
-            async with self._context.proposer.leading(), contextlib.AsyncExitStack() as stack:
+            gap = await self._timekeeper.measure_gap()
+            async with self._context.proposer.leading(gap.confirmed_ms), contextlib.AsyncExitStack() as stack:
                 try:
-                    archive = await self._prepare(term, stack)
+                    archive = await self._prepare(term, gap, stack)
                 except (Unavailable, OutcomeUnknown) as error:
                     log.info("leadership_ended", term=term, reason=str(error))
                 else:
                     await self._run_leader(term, archive)
             await asyncio.sleep(LEAD_RETRY_S)
 
-    async def _prepare(self, term: int, stack: contextlib.AsyncExitStack) -> Archive:
+    async def _prepare(self, term: int, gap: Gap, stack: contextlib.AsyncExitStack) -> Archive:
         """Do what must be done before the first request of a term. Return the archive, whose loops run until `stack`
         is left. Raises Unavailable, OutcomeUnknown."""
         context = self._context
@@ -69,6 +73,7 @@ class Leadership:
             restored_ms = max(context.state.clock.wall_ms, context.state.next_uid // FENCES_PER_MS)
             check_clock_for_restore(context.config, context.proposer.wall_ms(), restored_ms)
         await self._services.masters.upgrade.set_first_format()
+        self._timekeeper.begin_term(gap)
         context.restoring = True
         try:
             archive = await stack.enter_async_context(self._services.storage.leading(term))
@@ -89,6 +94,7 @@ class Leadership:
             async with Scope("leader") as scope:
                 scope.spawn(self._services.storage.backups.run())  # only now: the leader knows where the blobs are
                 scope.spawn(self._services.masters.upgrade.run())
+                scope.spawn(self._timekeeper.run())
                 await leader.run()
         finally:
             context.set_leader(None)

@@ -122,7 +122,7 @@ class _Master:
         peers = Peers(others, channels, lambda: raft.cluster_id)
         copy = ArchiveCopy(ArchiveFile(directory), machine, peers)
         raft: RaftNode = RaftNode(raft_config, machine, security=identity.credentials, external=copy)
-        clocks = Clocks(SystemClock(), raft, others, channels)
+        clocks = Clocks(SystemClock(), raft, config.advertise_addr, others, channels)
         proposer = Proposer(raft, machine, clocks)
         replica = Replica(config, raft_config.name, members, raft, machine, proposer, clocks, channels)
         other_masters = OtherMasters(replica)

@@ -140,8 +140,8 @@ class Clients:
         options = {
             "priority": self.rng.choice((10, 90)),
             "retries": self.rng.choice((0, 3, UNLIMITED_RETRIES)),
-            "deadline_ms": self.rng.randint(1, 2_000),
-            "expires_ms": self.rng.randint(1, 1_000),
+            "deadline_ms": self.rng.randint(1, 2_000) * self.rng.choice((1, 100)),
+            "expires_ms": self.rng.randint(1, 1_000) * self.rng.choice((1, 100)),
             "max_failures": 1,
             "keep_ms": 0,
             "preemptible": True,

@@ -24,8 +24,20 @@ class Faults:
         self.masters.take_snapshot(self.rng.choice(self.masters.members))
 
     def jump_clock(self):
-        self.rng.choice(self.masters.members).skew_ms = self.rng.choice((0, -700, 700, -20_000, 3_600_000))
-        self.masters.wake()
+        (master,) = self.rng.choices(self.masters.members, (8, 1, 1))  # with one wrong clock, timers must stay exact
+        self.masters.set_clock(master, self.rng.choice((0, -700, 700, -20_000, 3_600_000)))
+
+    def outage(self):
+        """Stop all masters for longer than a minute. A clock may stop or jump, and a master may return late."""
+        masters, duration_ms = self.masters, self.rng.choice((70_000, 130_000))
+        wrong, right, late = masters.members
+        masters.elect(self.rng.choice((wrong, right)), duration_ms)
+        if self.world.chance(0.5):
+            masters.set_clock(wrong, self.rng.choice((wrong.skew_ms - duration_ms, 3_600_000)))
+        silence_ms = duration_ms + self.rng.choice((0, 1_000))
+        late.silent_until_ms = self.world.now_ms + silence_ms
+        self.world.after(silence_ms, masters.compare_clocks)
+        self.world.advance(duration_ms)
 
     def delay_chores(self):
         self.masters.backlog = {"CHORE_WRITES_MIN": 0, "CHORE_WRITES_PER_WRITE": 0}

@@ -2,24 +2,29 @@
 
 from collections import deque
 from collections.abc import Callable
+from fractions import Fraction
+from functools import partial
 from unittest import mock
 
 from msgspec import Struct
 
 from tests.sim.sched import liveness
 from tests.sim.sched.oracle import Violation, require
+from tests.sim.sched.timing import Timing
 from tests.sim.sched.world import Stream
 from tests.unit.sched import invariants
 from tests.unit.sched.support import WALL_MS
+from tiflow.master.replica.proposer import LogTime
 from tiflow.sched import leader
 from tiflow.sched.actions import executors, inputs
 from tiflow.sched.actions.lookup import key_of
+from tiflow.sched.actions.recovery import outages
 from tiflow.sched.leader import SchedulerLeader
 from tiflow.sched.machine import Machine
 from tiflow.sched.plan.fit import Conditions
 from tiflow.sched.state.calls import Call, CallRequest, Kind, Outcome
-from tiflow.sched.state.state import Clock
 
+NAMES = ("m1", "m2", "m3")
 LEASE_MS = 1_000  #: an executor without a session kills its processes after this time
 EXPIRY_MS = LEASE_MS + 200
 EMPTY_TURNS_MAX = 200
@@ -49,6 +54,7 @@ class Master:
         self.machine = Machine(bounds)
         self.applied = 0  #: entries
         self.skew_ms = 0  #: of its wall clock
+        self.silent_until_ms = 0  #: until then, a leader cannot read its clock
         self.snapshot = (0, b"")  #: the number of entries that it includes, and its data
         self.saving = None  #: the same for an unfinished snapshot, and the iterator of its other slices
 
@@ -68,7 +74,8 @@ class Masters:
     def __init__(self, world, oracle):
         self.world = world
         self.oracle = oracle
-        self.members = [Master(world.weather.bounds) for _ in range(3)]
+        self.members = [Master(world.weather.bounds) for _ in NAMES]
+        self.timing = Timing(world)
         self.leading = self.members[0]  #: during an election, the next leader
         self.leader = None
         self.sessions = {}  #: by the uid of the executor
@@ -93,12 +100,32 @@ class Masters:
 
     @property
     def clock(self):
-        elapsed_ms = self.world.now_ms - self._elected_at_ms
-        first = self._first_clock
-        return Clock(first.now_ms + elapsed_ms, self._wall_ms(), first.measured_ms + elapsed_ms)
+        return self._time.read(self._monotonic_s(), self._wall_ms())
+
+    def _monotonic_s(self):
+        return Fraction(self.world.now_ms, 1_000)
 
     def _wall_ms(self):
         return WALL_MS + self.world.now_ms + self.leading.skew_ms
+
+    def _readings(self, log_ms):
+        offsets = {}
+        for name, master in zip(NAMES, self.members, strict=True):
+            if master is self.leading or self.world.now_ms >= master.silent_until_ms:
+                offset_ms = WALL_MS + self.world.now_ms + master.skew_ms - log_ms
+                offsets[name] = outages.Offset(offset_ms - 2, offset_ms + 2)
+        return outages.Readings(NAMES, offsets)
+
+    def compare_clocks(self):
+        readings = self._readings(self.clock.now_ms)
+        if outages.needs_record(self.state, readings):
+            self.receive(Message(partial(outages.record_clocks, readings=readings)))
+
+    def set_clock(self, master, skew_ms):
+        master.skew_ms = skew_ms
+        self.timing.wrong_clocks.add(master)
+        self.world.after(500, self.compare_clocks)
+        self.wake()
 
     # ---- the leader's loop
 
@@ -128,6 +155,7 @@ class Masters:
             self._rest()
             return
         self._empty_turns = 0
+        self.timing.entry_at_ms = self.world.now_ms
         self._in_flight = (proposal, [self._senders.popleft() for _ in proposal.replies])
         self.world.after(self.world.rng.randint(0, self.world.weather.commit_ms_max), self._acknowledge, self._term)
 
@@ -176,6 +204,7 @@ class Masters:
             if reply.error is None:
                 message.on_commit(reply.value)
         self.oracle.observe(self.state, applied)
+        self.timing.observe(self.state, applied)
         if self.world.chance(0.2):
             invariants.check(self.state)
         if self.world.chance(0.02):
@@ -232,11 +261,13 @@ class Masters:
     def _lead(self, term):
         if term != self._term:
             return
-        last = self.state.clock
-        estimated_gap_ms = min(max(0, self._wall_ms() - last.wall_ms), 5_000)
-        self._first_clock = Clock(last.now_ms + estimated_gap_ms, 0, last.measured_ms)
-        self._elected_at_ms = self.world.now_ms
+        last, gap = self.state.clock, outages.Gap()
+        if self.state.revision:
+            gap = outages.measure_gap(self.state, self._readings(last.now_ms))
+        self._time = LogTime(last, gap.confirmed_ms, self._wall_ms(), self._monotonic_s())
+        self.timing.begin_term(is_second_dispute=bool(gap.dispute and self.state.cluster_row.disputed_outage))
         self.leader = SchedulerLeader(self.state, self.conditions)
+        self.receive(Message(partial(outages.begin_term, gap=gap, readings=self._readings(self.clock.now_ms))))
         for uid in sorted(self.state.executors):
             self.expect(uid)
         self.wake()

@@ -3,6 +3,7 @@
 from tests.sim.raft.planted import Edit, Plant
 from tiflow.sched import entries
 from tiflow.sched.actions import attempts, calls, executors, gangs, jobs, results, retries, settling
+from tiflow.sched.actions.recovery import outages
 from tiflow.sched.actions.schedules import backfills, firing, runs
 from tiflow.sched.actions.workflows import history, rounds
 from tiflow.sched.plan import fit, gpus
@@ -11,6 +12,7 @@ from tiflow.sched.plan.planner import Planner
 _CALLS = {"activities": ("start_call", "start_map")}
 _WORKFLOWS = {"activities": ("start_workflow", "signal"), "functions": ("plain", "short")}
 _SCHEDULES = {"activities": ("schedule", "retry"), "failure_rate": 0.3}
+_OUTAGES = _CALLS | {"faults": ("outage", "elect"), "fault_rate": 0.015, "activity_rate": 0.05}
 PLANTS = {
     # requests and reports
     "receipt-ignored": Plant(
@@ -100,6 +102,19 @@ PLANTS = {
     "freed-limit-wakes-nothing": Plant(
         (Edit(Planner, "_follow_call", "in old.holds:", "in ():"),),
         changes=_CALLS | {"functions": ("keyed", "capped")},
+    ),
+    # time
+    "outage-counted-in-part": Plant(
+        (Edit(outages, "measure_gap", "Gap(confirmed_ms)", "Gap(min(confirmed_ms, 60_000))"),),
+        changes=_OUTAGES,
+    ),
+    "one-clock-believed": Plant(
+        (Edit(outages, "_confirmed_growth", "growths_ms[-readings.majority]", "growths_ms[-1]"),),
+        changes=_OUTAGES,
+    ),
+    "disputed-outage-forgotten": Plant(
+        (Edit(outages, "begin_term", "disputed_outage=gap.dispute", "disputed_outage=None"),),
+        changes=_OUTAGES,
     ),
     # the masters
     "snapshot-not-captured": Plant(

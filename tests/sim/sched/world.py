@@ -46,6 +46,7 @@ FAULTS = (
     "crash",
     "partition",
     "disconnect",
+    "outage",
 )
 
 

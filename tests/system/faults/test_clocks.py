@@ -70,6 +70,60 @@ def test_a_leader_whose_clock_jumps_fires_nothing_and_resigns(new_cluster: NewCl
     assert [round(float(line.split()[-1]), -1) for line in lines if '"master"' in line] == [-3_600, -3_600]
 
 
+def start_waiting(cluster: Cluster, job_id: str, **options: str) -> None:
+    """Start a job that waits, because the cluster has no executor."""
+    start_command(cluster.client(), ["true"], id=job_id, **options)
+
+
+def failed_jobs(cluster: Cluster) -> set[str]:
+    """Return the ids of the waiting jobs that have failed, once the leader has run the timers that are due."""
+    last = start_command(cluster.client(), ["true"], expires=0.001)
+    last.wait(timeout=60)
+    last.delete()
+    return {info.id for info in cluster.client().jobs() if info.state == "failed"}
+
+
+def test_a_single_master_counts_an_outage_wholly_and_once(new_cluster: NewCluster, tmp_path: Path):
+    clocks = WrongClocks(tmp_path, "m1")
+    cluster = new_cluster(masters=1, executors=0, patches=clocks.patches)
+    start_waiting(cluster, "expires", expires="59m")
+    start_waiting(cluster, "deadline", deadline="59m")
+    start_waiting(cluster, "longer", deadline="70m")
+    cluster.kill("m1")
+
+    clocks.set(3_600, "m1")
+    cluster.restart("m1")
+
+    assert failed_jobs(cluster) == {"expires", "deadline"}
+    start_waiting(cluster, "newer", deadline="2m")
+    for _ in range(2):
+        cluster.restart("m1")
+        assert failed_jobs(cluster) == {"expires", "deadline"}
+
+
+@pytest.mark.parametrize(("real_s", "failed"), [(0, set()), (3_600, {"older"})])
+def test_an_outage_counts_once_a_second_master_confirms_it(
+    new_cluster: NewCluster, tmp_path: Path, real_s: int, failed: set[str]
+):
+    clocks = WrongClocks(tmp_path, "m1", "m2", "m3")
+    cluster = new_cluster(executors=0, patches=clocks.patches)
+    start_waiting(cluster, "older", expires="30m")
+    for name in cluster.masters:
+        cluster.kill(name)
+
+    clocks.set(3_600, "m1")
+    cluster.restart("m1")
+    cluster.restart("m2")
+    cluster.wait_leader(within_s=60)
+    start_waiting(cluster, "newer", expires="30m")
+    assert failed_jobs(cluster) == set()
+
+    clocks.set(real_s, "m3")
+    cluster.restart("m3")
+    eventually(lambda: any("outage_length_confirmed" in cluster.log(name) for name in cluster.masters), within_s=60)
+    assert failed_jobs(cluster) == failed
+
+
 def test_only_a_majority_on_one_side_corrects_a_clock():
     cases = [[900], [0, 900], [-900, 900], [900, 5_000], [-5_000, -900], [400, 400]]
     assert [correction_ms(offsets, 3) for offsets in cases] == [0, 0, 0, 900, -900, 0]
@@ -78,7 +132,7 @@ def test_only_a_majority_on_one_side_corrects_a_clock():
 async def test_a_leader_with_a_wrong_clock_uses_the_time_of_the_others_if_none_can_take_over():
     raft, channels = Mock(term=1, is_leader=True), Mock()
     channels.ask = AsyncMock(side_effect=lambda *_, **__: [MasterInfo(clock_at_ms=9_000_000, disk="low")])
-    clocks = Clocks(Mock(now_ms=lambda: 1_000), raft, ["m2", "m3"], channels)
+    clocks = Clocks(Mock(now_ms=lambda: 1_000), raft, "m1", ["m2", "m3"], channels)
 
     await clocks.compare()
 
@@ -104,7 +158,7 @@ async def test_timers_wait_until_a_majority_of_the_clocks_has_reached_the_time(
             raise Unavailable("it is down")
         return [MasterInfo(clock_at_ms=10**12 + 1_000 * offset_s)]
 
-    clocks = Clocks(Mock(now_ms=lambda: 10**12), Mock(term=1, is_leader=False), ["0", "1"], Mock(ask=ask))
+    clocks = Clocks(Mock(now_ms=lambda: 10**12), Mock(term=1, is_leader=False), "2", ["0", "1"], Mock(ask=ask))
     with patch("tiflow.master.replica.clocks.time", Mock(monotonic=lambda: 0.0)):
         await clocks.compare()
 
@@ -123,7 +177,7 @@ async def test_clocks_are_read_rarely_until_one_jumps(monkeypatch):
     channels.ask = ask
     monkeypatch.setattr("tiflow.master.replica.clocks.until_round_s", rounds)
     monkeypatch.setattr("tiflow.master.replica.clocks.time", Mock(monotonic=lambda: 0.0))
-    running = asyncio.create_task(Clocks(own, Mock(term=1, is_leader=True), ["m2"], channels).run())
+    running = asyncio.create_task(Clocks(own, Mock(term=1, is_leader=True), "m1", ["m2"], channels).run())
 
     found = [await read_in_rounds.get() for _ in range(5)]
 

@@ -10,7 +10,7 @@ from tests.support.leader import FixedClocks, LoneRaft
 from tiflow.errors import NoSpace, NotFound, NotLeader, OutcomeUnknown, ResourceExhausted, Unavailable
 from tiflow.master.replica import proposer as module
 from tiflow.master.replica.machine import ReplicaMachine
-from tiflow.master.replica.proposer import WALL_STEP_MAX_MS, LogTime, Proposer
+from tiflow.master.replica.proposer import LogTime, Proposer
 from tiflow.raft.api import Member
 from tiflow.raft.storage.disk import DiskSpace
 from tiflow.sched.actions import executors, jobs, templates
@@ -152,13 +152,13 @@ async def test_a_nearly_full_disk_admits_only_actions_that_end_work_and_grants_n
 
 async def test_nothing_is_granted_before_the_given_time():
     async with leading() as world:
-        from_ms = world.proposer.now_ms() + 100
+        from_ms = world.proposer.clock().measured_ms + 100
         world.proposer.start_scheduling(Conditions({"u1"}), from_ms)
         await world.register(1)
         await world.start("j")
         await world.until("j", Phase.RUNNING)
 
-    assert world.machine.state.clock.now_ms >= from_ms
+    assert world.machine.state.clock.measured_ms >= from_ms
 
 
 async def test_a_step_of_the_wall_clock_ends_a_delay_only_if_the_clock_is_trusted():
@@ -177,13 +177,12 @@ async def test_a_step_of_the_wall_clock_ends_a_delay_only_if_the_clock_is_truste
     ("state_ms", "wall_ms", "at_start_ms"),
     [
         (0, 5_000, 5_000),  # a new cluster starts at the wall clock
-        (5_000, 7_000, 7_000),  # a new term catches up with the wall clock
-        (5_000, 3_600_000, 5_000 + WALL_STEP_MAX_MS),  # but only partly with a clock that is an hour ahead
-        (5_000, 1_000, 5_000),  # log time never goes back
+        (5_000, 3_600_000, 7_000),  # later terms do not catch up with the wall clock
+        (5_000, 1_000, 7_000),
     ],
 )
-def test_log_time_starts_between_the_state_and_the_wall_clock(state_ms: int, wall_ms: int, at_start_ms: int):
-    time = LogTime(Clock(state_ms, measured_ms=300), wall_ms, monotonic_s=10.0)
+def test_log_time_continues_after_the_gap(state_ms: int, wall_ms: int, at_start_ms: int):
+    time = LogTime(Clock(state_ms, measured_ms=300), 2_000, wall_ms, monotonic_s=10.0)
 
     assert time.read(10.0, 1) == Clock(at_start_ms, 1, 300)
     assert time.read(11.5, 2) == Clock(at_start_ms + 1_500, 2, 1_800)

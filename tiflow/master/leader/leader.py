@@ -174,9 +174,9 @@ class Leader:
         return is_usable(self._machine.state, self._secrets.key_ids, name)
 
     def _grants_from_ms(self) -> int:
-        """Return the log time of the first grant after the jobs of a lost cluster were taken over. An unknown number
-        of its executors may still run these jobs, until their leases have ended."""
+        """Return the measured time of the first grant after the jobs of a lost cluster were taken over. An unknown
+        number of its executors may still run these jobs, until their leases have ended."""
         cluster = self._machine.state.cluster_row
         if not cluster.restored_from or not cluster.histories:
             return 0
-        return cluster.histories[-1].named_at_ms + int(self.leases.table.duration_s_max * 1_000)
+        return cluster.histories[-1].named_at_measured_ms + int(self.leases.table.duration_s_max * 1_000)

@@ -10,6 +10,7 @@ import asyncio
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from math import ceil, floor
 
 import grpc
 import structlog
@@ -23,6 +24,7 @@ from tiflow.errors import FailedPrecondition, TiflowError
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import api
 from tiflow.rpc.to_peers import Channels
+from tiflow.sched.actions.recovery.outages import Offset, Readings
 
 INTERVAL_S = 2.0
 SETTLED_INTERVAL_S = 10.0  #: the interval while all clocks agree; a new leader compares them at once
@@ -43,10 +45,15 @@ class _Reading(Struct, frozen=True):
     asked_s: float
     answered_s: float
 
-    def offset_ms(self, own_wall_ms: int, now_s: float) -> int:
+    def offset_from(self, time_ms: int, now_s: float) -> Offset:
+        """Return how far the clock is ahead of another clock, which shows `time_ms` at the monotonic time `now_s`."""
         least_ms = self.wall_ms + (now_s - self.answered_s) * 1_000 * (1 - DRIFT)
         most_ms = self.wall_ms + (now_s - self.asked_s) * 1_000 * (1 + DRIFT)
-        return proven_offset_ms(least_ms - own_wall_ms, most_ms - own_wall_ms)
+        return Offset(floor(least_ms) - time_ms, ceil(most_ms) - time_ms)
+
+    def offset_ms(self, own_wall_ms: int, now_s: float) -> int:
+        offset = self.offset_from(own_wall_ms, now_s)
+        return proven_offset_ms(offset.least_ms, offset.most_ms)
 
 
 def correction_ms(offsets_ms: Sequence[int], masters: int) -> int:
@@ -75,11 +82,14 @@ def check_clock_for_restore(config: MasterConfig, now_ms: int, restored_ms: int)
 
 class Clocks:
     """The clocks of all masters. As a `TimeSource`, it returns this master's time, or the majority's time if the two
-    differ. `others` lists the addresses of the other masters."""
+    differ. `address` and `others` are the addresses of this master and of the other masters."""
 
-    def __init__(self, own: TimeSource, raft: RaftNode, others: Sequence[str], channels: Channels) -> None:
+    def __init__(
+        self, own: TimeSource, raft: RaftNode, address: str, others: Sequence[str], channels: Channels
+    ) -> None:
         self.own = own
         self._raft = raft
+        self._address = address
         self._others = others
         self._channels = channels
         self._readings: dict[str, _Reading] = {}
@@ -115,6 +125,18 @@ class Clocks:
         own_ms, now_s = own_ms or self.own.now_ms(), time.monotonic()
         return {address: reading.offset_ms(own_ms, now_s) for address, reading in self._readings.items()}
 
+    def is_confirmed(self) -> bool:
+        """Whether a majority of the clocks agrees with this one, according to the newest readings."""
+        agreeing = sum(abs(offset_ms) <= OFFSET_MS_MAX for offset_ms in (0, *self.offsets_ms().values()))
+        return agreeing > (len(self._others) + 1) // 2
+
+    def readings(self, log_ms: int) -> Readings:
+        """Return by how much the uncorrected clocks of the masters are now ahead of a log time."""
+        own_ms, now_s = self.own.now_ms() - log_ms, time.monotonic()
+        offsets = {address: reading.offset_from(log_ms, now_s) for address, reading in self._readings.items()}
+        offsets[self._address] = Offset(own_ms, own_ms)
+        return Readings((self._address, *self._others), offsets)
+
     def _correction_ms(self, own_ms: int) -> int:
         return correction_ms(list(self.offsets_ms(own_ms).values()), len(self._others) + 1)
 
@@ -138,11 +160,17 @@ class Clocks:
     async def compare(self) -> None:
         """Read all clocks, and give up the leadership if this master's clock is wrong."""
         term = self._raft.term
-        answered = [address for address in await asyncio.gather(*map(self._read, self._others)) if address]
-        self._compared_term, self._corrected = term, None
+        answered = await self.read_others()
+        self._compared_term = term
         self._log_changes()
         if self._raft.is_leader:
             await self._resign_if_wrong(answered)
+
+    async def read_others(self) -> list[str]:
+        """Read the other clocks. Return the addresses of the masters that have answered and could lead."""
+        answers = await asyncio.gather(*map(self._read, self._others))
+        self._corrected = None
+        return [address for address in answers if address]
 
     async def _read(self, address: str) -> str | None:
         """Read the clock of a master. Return its address if it has answered and could lead."""

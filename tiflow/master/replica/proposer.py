@@ -50,7 +50,6 @@ RETRY_PAUSE_S = 0.05  #: pause after Raft has refused an entry
 IDLE_S_MAX = 1.0  #: an idle leader notices within this time that the wall clock was set, or that the disk has room
 ENTRY_S_MAX = 0.05  #: an entry that takes longer is late, which means that the leader is short of CPU
 SLOW_S = 5.0  #: how long a leader counts as short of CPU after a late entry
-WALL_STEP_MAX_MS = 60_000  #: maximum step by which a new term moves log time toward the wall clock
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -66,13 +65,12 @@ log = structlog.get_logger()
 
 class LogTime:
     """The log's time. It advances with the leader's monotonic clock, so that steps of the wall clock have no effect.
-    A new term advances it to the wall clock, by at most WALL_STEP_MAX_MS: a master whose clock is an hour ahead does
-    no harm. Measured time leaves that step out."""
+    A term begins `gap_ms` after the newest entry (see `timekeeper`). Measured time leaves that gap out."""
 
-    def __init__(self, last: Clock, wall_ms: Millis, monotonic_s: float) -> None:
+    def __init__(self, last: Clock, gap_ms: Millis, wall_ms: Millis, monotonic_s: float) -> None:
         self._base_ms = wall_ms
         if last.now_ms:
-            self._base_ms = last.now_ms + min(max(wall_ms - last.now_ms, 0), WALL_STEP_MAX_MS)
+            self._base_ms = last.now_ms + max(1, gap_ms)  # no time belongs to two terms
         self._measured_ms = last.measured_ms
         self._since_s = monotonic_s
 
@@ -229,9 +227,10 @@ class Proposer:
     # ---- the term
 
     @asynccontextmanager
-    async def leading(self) -> AsyncIterator[None]:
-        """Make entries until the block ends. This master must have applied its whole log."""
-        self._time = LogTime(self._machine.state.clock, self._clocks.now_ms(), self._loop.time())
+    async def leading(self, gap_ms: Millis = 0) -> AsyncIterator[None]:
+        """Make entries until the block ends. This master must have applied its whole log, whose newest entry is at
+        least `gap_ms` old."""
+        self._time = LogTime(self._machine.state.clock, gap_ms, self._clocks.now_ms(), self._loop.time())
         self._conditions = self._expected = self._company = None
         self._is_leading = True
         try:
@@ -244,7 +243,7 @@ class Proposer:
             self._set_queue([])
 
     def start_scheduling(self, conditions: Conditions, grants_from_ms: Millis = 0) -> None:
-        """Let the timers of the wall clock fire, and let the planner grant calls from this log time on."""
+        """Let the timers of the wall clock fire, and let the planner grant calls from this measured time on."""
         self._conditions, self._grants_from_ms = conditions, grants_from_ms
         self._renew_scheduler()
         self._wakeup.set()
@@ -380,7 +379,7 @@ class Proposer:
         state = self._machine.state
         if self._expected != (state, state.revision):
             self._renew_scheduler()
-        is_granting = self._conditions is not None and not is_disk_short and clock.now_ms >= self._grants_from_ms
+        is_granting = self._conditions is not None and not is_disk_short and clock.measured_ms >= self._grants_from_ms
         if is_granting != self._scheduler.is_granting:
             self._scheduler.set_granting(is_granting)
             if is_disk_short:

@@ -135,15 +135,20 @@ def stop_if_overdue(state: State, uid: int) -> bool:
 
 
 def _end_of_grace_after_pause(state: State, job: Call) -> Millis:
-    """A canceled workflow cannot clean up while its app is paused, so it gets its whole grace period afterwards.
+    """A canceled workflow cannot clean up during an outage or while its app is paused, so it gets its whole grace
+    period afterwards.
 
     Return the log time at which that period ends. For any other job, return a time in the past.
     """
     template = template_of(state, job)
-    if not job.cleanup_from or template is None or template.app not in state.apps:
+    if not job.cleanup_from or template is None:
         return 0
-    app = state.apps[template.app]
-    since_ms = state.clock.now_ms if app.is_paused else app.resumed_at_ms
+    since_ms = state.cluster_row.resumed_at_ms
+    app = state.apps.get(template.app)
+    if app is not None and app.is_paused:
+        since_ms = state.clock.now_ms
+    elif app is not None:
+        since_ms = max(since_ms, app.resumed_at_ms)
     return since_ms + options_of(state, job).grace_ms
 
 

@@ -19,6 +19,7 @@ from tiflow.sched.actions import (
     workflows,
 )
 from tiflow.sched.actions.lookup import options_of
+from tiflow.sched.actions.recovery import outages
 from tiflow.sched.actions.schedules import backfills, firing, runs
 from tiflow.sched.state.index import ChoreKey, Timer
 from tiflow.sched.state.parts import Work
@@ -57,6 +58,8 @@ def do_chore(state: State, key: ChoreKey) -> None:
             calls.proceed(state, chore.uid)
         case Work.REWIND_SCHEDULES:
             firing.rewind_slice(state)
+        case Work.COUNT_OUTAGE:
+            outages.count_outage_slice(state, chore)
 
 
 def _end_delay(state: State, uid: int) -> None:

@@ -4,7 +4,7 @@ A row with the field `check_at_ms` is deleted when it is no longer used. The lea
 """
 
 from enum import IntEnum
-from typing import Literal, TypeAlias
+from typing import Annotated, ClassVar, Literal, TypeAlias
 
 from msgspec import Struct
 
@@ -13,7 +13,7 @@ from tiflow.spec.deployed.apps import Commit, Timing
 from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.model import DEFAULT_PROJECT, Blob, Millis
 from tiflow.spec.names import project_in
-from tiflow.spec.record import Record
+from tiflow.spec.record import Record, Since
 
 FORMAT = 2  #: the newest format of rows that this release can read; see `tiflow.spec.record`
 #: The oldest format that this release writes. It reads older data too, and its first entry raises their format.
@@ -43,6 +43,18 @@ class History(Record, frozen=True):
     lacks_jobs: bool = False  #: whether the restore has left out archived jobs, whose data must stay
     first_fence: int = 0  #: leases with lower fencing tokens were granted before the restore
     named_at_ms: Millis = 0  #: log time
+    named_at_measured_ms: Annotated[Millis, Since(2)] = 0  #: see `Clock.measured_ms`
+
+
+class DisputedOutage(Record, frozen=True):
+    """An outage on whose length the masters' clocks have disagreed. See `actions.recovery.outages`."""
+
+    since: ClassVar[int] = 2
+
+    began_at_ms: Millis  #: the log time of the last entry before the outage
+    next_uid: int  #: the calls with lower uids are older than the outage
+    offsets_ms: dict[str, int]  #: `Cluster.clock_offsets_ms` before the outage
+    uncounted_ms: Millis = 0  #: once the clocks agree, the time that a chore takes off the older deadlines
 
 
 class Cluster(Record, frozen=True):
@@ -64,6 +76,10 @@ class Cluster(Record, frozen=True):
     histories: tuple[History, ...] = ()  #: oldest first; empty if the cluster was never restored
     restored_at_ms: Millis = 0  #: wall clock at which the takeover began
     is_paused: bool = False  #: whether calls wait until an operator has seen what the takeover could not restore
+    #: By the address of a master, how far its wall clock is ahead of log time at most.
+    clock_offsets_ms: Annotated[dict[str, int], Since(2)] = {}
+    resumed_at_ms: Annotated[Millis, Since(2)] = 0  #: the log time at which the newest outage ended
+    disputed_outage: Annotated[DisputedOutage | None, Since(2)] = None
 
 
 class KeyParameter(Record, frozen=True):

@@ -5,11 +5,12 @@ its project, so that its size can be charged without looking at the call.
 """
 
 from enum import IntEnum
+from typing import Annotated
 
 from tiflow.sched.state.calls import Outcome, PastAttempt
 from tiflow.spec.data.logs import StreamEnd
 from tiflow.spec.model import DEFAULT_PROJECT, Blob, Millis
-from tiflow.spec.record import Record
+from tiflow.spec.record import Record, Since
 from tiflow.spec.steps import Renewal, StepSpec
 
 CHUNK_ITEMS = 4_096
@@ -253,6 +254,7 @@ class Work(IntEnum):
     REWIND = 10  #: delete the steps that a retry or an upgrade repeats
     PROCEED = 11  #: let a call proceed, because an earlier call that it was waiting for has ended
     PASS_ON_SIGNALS = 12  #: move the signals of `start` from a run that is closing to the next run
+    COUNT_OUTAGE = 13  #: shorten deadlines, because an outage was longer than log time has counted
 
 
 class Chore(Record, frozen=True):
@@ -262,8 +264,8 @@ class Chore(Record, frozen=True):
     that concerns many rows is done in slices, and its row lets the next leader continue.
     """
 
-    uid: int  #: the call; 0 for an executor, or for all schedules
-    work: Work
+    uid: int  #: the call; 0 for an executor, or for the whole cluster
+    work: Annotated[Work, Since(2, (Work.COUNT_OUTAGE,))]
     position: int = WHOLE  #: for RELEASE, the item or the step
     executor: str = ""
     cursor: tuple[int, ...] = ()  #: where the next slice begins

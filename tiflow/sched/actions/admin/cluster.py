@@ -21,7 +21,13 @@ def name_history(state: State) -> None:
     if not histories or histories[-1].id:
         return
     clock = state.clock
-    named = replace(histories[-1], id=f"{clock.wall_ms:x}", first_fence=state.next_uid, named_at_ms=clock.now_ms)
+    named = replace(
+        histories[-1],
+        id=f"{clock.wall_ms:x}",
+        first_fence=state.next_uid,
+        named_at_ms=clock.now_ms,
+        named_at_measured_ms=clock.measured_ms,
+    )
     state.cluster.put(replace(state.cluster_row, histories=(*histories[:-1], named)))
 
 

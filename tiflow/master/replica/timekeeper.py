@@ -1,0 +1,75 @@
+"""Reads the masters' clocks for `tiflow.sched.actions.recovery.outages`, which explains how outages are counted."""
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from typing import NoReturn
+
+import structlog
+
+from tiflow.daemon.eventloop import next_round
+from tiflow.errors import TiflowError
+from tiflow.master.replica.clocks import Clocks
+from tiflow.master.replica.machine import ReplicaMachine
+from tiflow.master.replica.proposer import Proposer
+from tiflow.sched.actions.recovery import outages
+from tiflow.sched.actions.recovery.outages import Gap
+
+#: How long a new leader waits for the clocks of a majority. These masters have just elected it, so they will answer.
+MAJORITY_S_MAX = 10.0
+#: How long a new leader waits for further clocks if the majority disagrees. Executors' leases outlast this wait.
+AGREEMENT_S_MAX = 1.0
+RETRY_PAUSE_S = 0.05
+CHECK_S = 1.0
+
+log = structlog.get_logger()
+
+
+class Timekeeper:
+    """For each term, call `measure_gap`, `begin_term` and `run`, in this order."""
+
+    def __init__(self, machine: ReplicaMachine, proposer: Proposer, clocks: Clocks) -> None:
+        self._machine = machine
+        self._proposer = proposer
+        self._clocks = clocks
+        self._is_disputed = False
+
+    async def measure_gap(self) -> Gap:
+        """Return the time since the newest log entry. After an ordinary election, this asks no other master."""
+        loop = asyncio.get_running_loop()
+        began_s = loop.time()
+        if not self._clocks.is_confirmed():
+            await self._clocks.read_others()
+        if not self._machine.state.revision:
+            return Gap()
+        while True:
+            state = self._machine.state
+            readings = self._clocks.readings(state.clock.now_ms)
+            gap = outages.measure_gap(state, readings)
+            if gap.dispute is None:
+                return gap
+            has_majority = len(readings.offsets) >= readings.majority
+            if loop.time() - began_s >= (AGREEMENT_S_MAX if has_majority else MAJORITY_S_MAX):
+                remedy = "synchronize the masters' clocks with NTP, or start the missing master"
+                log.warning("outage_length_disputed", counted_ms=gap.confirmed_ms, remedy=remedy)
+                return gap
+            await asyncio.sleep(RETRY_PAUSE_S)
+            await self._clocks.read_others()
+
+    def begin_term(self, gap: Gap) -> None:
+        """Queue the record of a gap. Later actions cannot overtake the record, so nothing has to wait for it."""
+        self._is_disputed = bool(gap.dispute or self._machine.state.cluster_row.disputed_outage)
+        readings = self._clocks.readings(self._proposer.now_ms())
+        self._proposer.enqueue(partial(outages.begin_term, gap=gap, readings=readings))
+
+    async def run(self) -> NoReturn:
+        """Record each clock that is set during the term, so that the next leader does not take that for an outage."""
+        while True:
+            await next_round(CHECK_S)
+            readings = self._clocks.readings(self._proposer.now_ms())
+            if outages.needs_record(self._machine.state, readings):
+                with suppress(TiflowError):  # the next round tries again
+                    await self._proposer.propose_internal(outages.record_clocks, readings)
+            if self._is_disputed and self._machine.state.cluster_row.disputed_outage is None:
+                self._is_disputed = False
+                log.info("outage_length_confirmed")
