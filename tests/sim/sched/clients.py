@@ -408,8 +408,8 @@ class Clients:
         yield Message(partial(with_templates, request=request, action=put))
         for _ in range(3):
             yield self.rng.randint(0, 300)
-            self.masters.leading.skew_ms += self.rng.choice((60_000, 60_000, -60_000))
-            self.masters.wake()
+            leading = self.masters.leading
+            self.masters.set_clock(leading, leading.skew_ms + self.rng.choice((60_000, 60_000, -60_000)))
             if self.world.chance(0.5):
                 self.spawn(self.rng.choice((self._trigger, self._backfill))(overlap))
 

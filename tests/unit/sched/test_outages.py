@@ -65,7 +65,7 @@ def test_a_late_confirmation_shortens_only_the_periods_that_include_the_outage()
     cluster.run(outages.begin_term, gap, readings(60, 0, None))
     newer = cluster.start()
     cluster.run(jobs.cancel, cluster.id_of(retried))
-    cluster.run(retries.retry, cluster.id_of(retried), token="again")
+    cluster.run(retries.retry, cluster.id_of(retried), retried, "again")
     assert cluster[short].outcome is None
 
     for _ in range(2):
