@@ -9,8 +9,8 @@ import signal
 import socket
 import stat
 import struct
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Never
 
@@ -60,25 +60,45 @@ def hide(
     in_tmp: Collection[str] = (),
 ) -> None:
     """Cover the `hidden` paths, but show the directories `shown`, and `public` read-only. The directory `tmp`
-    replaces /tmp, of which only the directories `in_tmp` remain."""
+    replaces /tmp, of which only the directories `in_tmp` remain.
+
+    The owner of a hidden path may remove it at any moment. The other paths are then still hidden or shown. A caller
+    could not simply try again, because the directories to show are out of reach once their parent is covered."""
     sources = _open_directories([*shown, public])
     for fd in _open_directories([tmp]).values():  # first: /tmp may contain the others
         remaining = _open_directories(in_tmp)
         _bind(fd, "/tmp")
         _show(remaining, umask=0o022)  # Python lists the parent of a package
     covers = [path for path in hidden if os.path.isdir(path)]
-    if covers:
-        _pin({str(parent) for path in hidden for parent in Path(path).parents[:-1]}, covers[0])
+    unpinned = {str(parent) for path in hidden for parent in Path(path).parents[:-1]}
     for path in covers:
-        mount("tmpfs", path, "tmpfs", NO_SUID | NO_DEV, f"mode={stat.S_IMODE(COVER_MODE):o},size=64k")
+        with _unless_removed(path):
+            _pin(unpinned, path)
+            mount("tmpfs", path, "tmpfs", NO_SUID | NO_DEV, f"mode={stat.S_IMODE(COVER_MODE):o},size=64k")
+            unpinned.clear()
     for path in filter(os.path.isfile, hidden):
-        mount(os.devnull, path, "", BIND)
-        restrict(path, NO_DEV | READ_ONLY)  # even root cannot open it
+        with _unless_removed(path):
+            mount(os.devnull, path, "", BIND)
+            restrict(path, NO_DEV | READ_ONLY)  # even root cannot open it
     _show(sources, umask=0o066)
     for path in covers:
-        restrict(path, READ_ONLY)
+        with _unless_removed(path):
+            restrict(path, READ_ONLY)
     if public in sources:
         restrict(public, READ_ONLY)
+
+
+@contextmanager
+def _unless_removed(path: str) -> Iterator[None]:
+    """Ignore an error if `path` has been removed, which also detaches the mounts on it in all namespaces."""
+    try:
+        yield
+    except FileNotFoundError:
+        pass
+    except OSError:
+        with suppress(FileNotFoundError):
+            if os.stat(path).st_nlink:  # the kernel detaches the mounts before the name disappears
+                raise
 
 
 def is_cover(path: str) -> bool:
@@ -216,14 +236,26 @@ def _pin(directories: Collection[str], stage: str) -> None:
     """Keep tasks from renaming the directories: the next box would not find what it must cover.
 
     A mount point cannot be renamed, but files cannot be moved across it either. So the directories become mount
-    points only in a second view of their parents, at `stage`, which is covered afterwards."""
-    for parent, name in map(os.path.split, directories):
-        if os.access(parent, os.W_OK) and os.path.isdir(f"{parent}/{name}"):
+    points only in second views of their parents, below `stage`, which is covered afterwards. The views lie side by
+    side, because nothing can be mounted on top of a view whose directory has been removed."""
+    movable = [path for path in directories if os.access(os.path.dirname(path), os.W_OK) and os.path.isdir(path)]
+    if movable:
+        mount("tmpfs", stage, "tmpfs", NO_SUID | NO_DEV, "mode=0700,size=64k")
+    for number, directory in enumerate(movable):
+        parent, name = os.path.split(directory)
+        view = f"{stage}/{number}"
+        try:
+            Path(view).mkdir(exist_ok=True)
+        except OSError:
+            if is_cover(stage):  # its owner has just covered it; see `private_paths`
+                return
+            raise
+        with _unless_removed(directory):
             try:
-                mount(parent, stage, "", BIND)
+                mount(parent, view, "", BIND)
             except OSError:  # a user namespace must not see what the mounts below it cover
-                mount(parent, stage, "", BIND | RECURSIVE)
-            mount("tmpfs", f"{stage}/{name}", "tmpfs", READ_ONLY)
+                mount(parent, view, "", BIND | RECURSIVE)
+            mount("tmpfs", f"{view}/{name}", "tmpfs", READ_ONLY)
 
 
 def _open_directories(paths: Collection[str]) -> dict[str, int]:

@@ -27,8 +27,6 @@ import tiflow
 from tiflow.exec.sandbox import namespaces
 from tiflow.security.files import config_dir
 
-COVER_ATTEMPTS = 3
-
 
 def directory() -> str:
     return f"{os.path.realpath(config_dir())}/private-paths"
@@ -106,19 +104,14 @@ def read(fd: int) -> list[str]:
 
 def cover(paths: Collection[str], shown: Collection[str] = (), public: str = "") -> None:
     """Cover each of the paths that this process can still see. See `namespaces.hide`. Raises OSError."""
-    for attempts_left in reversed(range(COVER_ATTEMPTS)):
-        visible = {path for path in paths if namespaces.is_visible(path)}
-        outermost = [path for path in visible if visible.isdisjoint(map(str, PurePath(path).parents))]
-        try:
-            if outermost:
-                if any(contains_any(path, shown) for path in outermost):
-                    namespaces.hide(outermost, shown, public)
-                else:
-                    namespaces.hide(outermost, (), "")
-            return
-        except FileNotFoundError:  # its owner has just removed a path
-            if not attempts_left:
-                raise
+    visible = {path for path in paths if namespaces.is_visible(path)}
+    outermost = [path for path in visible if visible.isdisjoint(map(str, PurePath(path).parents))]
+    if any(contains_any(path, shown) for path in outermost):
+        # The first path holds the pins of all others, so it should be the one that lasts as long as the task.
+        outermost.sort(key=lambda path: not contains_any(path, shown))
+        namespaces.hide(outermost, shown, public)
+    elif outermost:
+        namespaces.hide(outermost)
 
 
 def _write(paths: Iterable[str]) -> None:
