@@ -3,6 +3,8 @@
 import json
 import os
 import re
+import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -67,6 +69,27 @@ def test_missing_files_are_named_and_both_remedies_work(tmp_path: Path, deploy, 
     assert f".tiflowignore, as in /{advised(warnings)[0]}" in warnings
     write(tmp_path, {".tiflowignore": "".join(f"/{pattern}\n" for pattern in advised(warnings))})
     assert deploy() == ({*code, ".tiflowignore"}, "")
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+def test_committed_files_are_deployed_although_gitignore_matches_them(tmp_path: Path, deploy, monkeypatch):
+    needed = ["feed.xml", "static/deep/ü.css", "vendor/lib/a.xml"]
+    write(tmp_path, dict.fromkeys([*needed, ".env", "big.xml", "static/raw/a.psd", "deleted.xml"], ""))
+    write(
+        tmp_path, {".gitignore": "*.xml\n.env\nstatic/\nvendor/", ".tiflowignore": "big.xml\nraw/", "static/id": KEY}
+    )
+    commit = "git init -q && git add -f . && git -c user.name=a -c user.email=a@example.com commit -qm first"
+    for repository in (tmp_path / "vendor/lib", tmp_path):
+        subprocess.run(["sh", "-c", commit], cwd=repository, check=True)
+    (tmp_path / "deleted.xml").unlink()
+    write(tmp_path, {"local.xml": "", "static/deep/built.css": ""})
+
+    deployed, warnings = deploy()
+
+    assert deployed == {*CODE, ".tiflowignore", *needed}
+    assert set(advised(warnings)) == {".env", "static/id", "local.xml", "static/deep/built.css"}
+    monkeypatch.setenv("PATH", "/nonexistent")
+    assert "`git ls-files` fails" in deploy()[1]
 
 
 def test_the_leftovers_of_tools_are_neither_named_nor_searched(tmp_path: Path, deploy, monkeypatch):

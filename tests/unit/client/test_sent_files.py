@@ -72,7 +72,9 @@ def test_the_files_are_those_that_git_does_not_ignore(tmp_path: Path):
     write(tmp_path, {".gitignore": "*\n!*/\n!*.*\n!/*[0-7]/*"})
     git = ["git", "-C", str(tmp_path), "-c", f"core.excludesFile={os.devnull}"]
     subprocess.run([*git, "init", "-q"], check=True)
-    listed = os.fsdecode(subprocess.check_output([*git, "ls-files", "-zo", "--exclude-standard"])).split("\0")
+    tracked = [f"{app.name}/{name}" for app in apps for name in rng.sample(NAMES, rng.randint(0, 2))]
+    subprocess.run([*git, "--literal-pathspecs", "add", "-f", *tracked], check=True)
+    listed = os.fsdecode(subprocess.check_output([*git, "ls-files", "-zco", "--exclude-standard"])).split("\0")
 
     for app in apps:
         sent = {f"{app.name}/{one.name}" for one in working_dir.list_files(str(app)) if one.kind == packs.FILE}

@@ -2,12 +2,11 @@
 
 import hashlib
 import os
-import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
 from tiflow.client.apps.files import explaining_errors
-from tiflow.client.shipping import working_dir
+from tiflow.client.shipping import git, working_dir
 from tiflow.client.shipping.packing import SentFile
 from tiflow.errors import escape
 from tiflow.spec.data import packs
@@ -63,12 +62,4 @@ def _is_dirty(root: Path, prefix: str, sources: Sequence[SentFile]) -> bool | No
 
 
 def _git(root: Path, *arguments: str) -> str | None:
-    """Return the output of a git command; None if the command fails. A deploy must also work without git."""
-    command = ["git", "--no-optional-locks", *arguments]
-    try:
-        done = subprocess.run(
-            command, cwd=root, stdin=subprocess.DEVNULL, capture_output=True, timeout=GIT_TIMEOUT_S, check=True
-        )
-    except (OSError, subprocess.SubprocessError):
-        return None
-    return done.stdout.decode(errors="surrogateescape")
+    return git.output(root, *arguments, timeout_s=GIT_TIMEOUT_S)

@@ -16,6 +16,7 @@ from pathspec.patterns.gitignore.spec import GitIgnoreSpecPattern
 
 from tiflow.base import terminal
 from tiflow.base.paths import for_executors, with_slashes
+from tiflow.client.shipping import git
 from tiflow.client.shipping.packing import SentFile, file_source
 from tiflow.errors import InvalidArgument
 from tiflow.security.files import config_dir
@@ -31,7 +32,7 @@ _BYTES = "latin-1"  #: git compares bytes
 _NEVER = (".git", "local-key", packs.BYTECODE_DIR)
 _ENVIRONMENTS = (("pyvenv.cfg",), ("conda-meta",))  #: names that together identify a directory
 _DATA_DIRS = (("executor.json", "lock"), ("raft/identity.json",), ("plan.json", "lock"))
-_REMEDY = "list what tasks do not need in .gitignore or .tiflowignore, and send data as inputs"
+_REMEDY = "list what tasks do not need in .gitignore, or in .tiflowignore if it is committed, and send data as inputs"
 #: matches the target of a link that replaces a large file in a task's copy; see `exec.data.layout`
 _is_stored = re.compile(r"/.*/public/(blobs/.+/[0-9a-f]{64}|outputs/[0-9a-f]{32}/\d+)").fullmatch
 _KEY_BYTES_MAX = 16 << 10
@@ -65,7 +66,7 @@ def list_files(root: str, named: Container[str] = ()) -> list[SentFile]:
     if keys:
         logging.getLogger(__name__).warning(
             "working_dir: credentials are not sent: %s; pass them as secrets, add them to inputs to send them, or "
-            "list them in .gitignore",
+            "list them in .tiflowignore",
             ", ".join(keys[:_NAMED_MAX]),
         )
     return [one for one in found if one.name not in keys]
@@ -125,17 +126,29 @@ def walk(root: str, ignored: list[str] | None = None) -> Iterator[SentFile]:
     """Yield the entries of a directory tree that are not ignored. Raises InvalidArgument and OSError.
 
     The names of the ignored files and directories are appended to `ignored`. Those directories are not entered.
+    As in git, .gitignore does not apply to tracked files. A .tiflowignore applies to all files.
     """
-    pending = [(root, _outer_rules(root))]
+    tracked_names, is_unwanted = cache(git.tracked_names), tiflowignore_of(root)
+
+    def is_sent_anyway(path: str, checkout: str, *, is_directory: bool) -> bool:
+        if _name_below(checkout, path) not in tracked_names(checkout):
+            return False
+        name = _name_below(root, path)
+        return not is_unwanted(f"{name}/" if is_directory else name)
+
+    pending = [(root, _outer_rules(root), root, False)]
     while pending:
-        directory, rules = pending.pop()
+        directory, rules, checkout, only_tracked = pending.pop()
+        if os.path.exists(f"{directory}/.git"):  # a submodule tracks its own files
+            checkout = directory
         rules += _rules_in(directory)
         for found in sorted(os.scandir(directory), key=lambda one: one.name):
             is_directory = found.is_dir(follow_symlinks=False)
-            name = with_slashes(found.path[len(root) :]).lstrip("/")
+            name = _name_below(root, found.path)
             if found.name in _NEVER:
                 continue
-            if is_ignored(found.path, rules, is_directory=is_directory):
+            is_listed = only_tracked or is_ignored(found.path, rules, is_directory=is_directory)
+            if is_listed and not is_sent_anyway(found.path, checkout, is_directory=is_directory):
                 if ignored is not None:
                     ignored.append(name)
                 continue
@@ -145,12 +158,16 @@ def walk(root: str, ignored: list[str] | None = None) -> Iterator[SentFile]:
             if stat.S_ISLNK(status.st_mode) and _is_stored(os.readlink(found.path)):
                 status = found.stat()
             if is_directory:
-                pending.append((found.path, rules))
+                pending.append((found.path, rules, checkout, is_listed))
                 yield SentFile(packs.DIRECTORY, name)
             elif stat.S_ISLNK(status.st_mode):
                 yield SentFile(packs.LINK, name, _link_target(found.path, root))
             elif stat.S_ISREG(status.st_mode):
                 yield file_source(name, found.path, status)
+
+
+def _name_below(directory: str, path: str) -> str:
+    return with_slashes(path[len(directory) :]).lstrip("/")
 
 
 def is_never_sent(directory: str) -> bool:
