@@ -86,6 +86,7 @@ CASES: list[tuple[str, Series, Series]] = [
     ("MetadataBehind ticket", {"metadata_lag_seconds": 61}, {"metadata_lag_seconds": 59}),
     ("MetadataBehind ticket", {"metadata_refused_jobs": 1}, {"metadata_refused_jobs": 0}),
     ("MetadataBehind ticket", {"archive_available": 0}, {"archive_available": 1}),
+    ("BackupFailing ticket", {"backup_failing": 1}, {"backup_failing": "0x6 1x10"}),
     ("CertificateExpires ticket", {"certificate_expires_soon": 1}, {"certificate_expires_soon": 0}),
 ]
 

@@ -222,6 +222,7 @@ def write_metadata(page: MetricsPage, status: Mapping[str, Any]) -> None:
     if "archive_bytes" in status:
         page.gauge("tiflow_archive_bytes", "Approximate size of the archived jobs", status["archive_bytes"])
         page.gauge("tiflow_archive_available", "1 if the leader's archive has no error", not status["archive_error"])
+        page.gauge("tiflow_backup_failing", "1 if the last scheduled backup failed", bool(status["backup_error"]))
     if "behind" in status:
         page.gauge("tiflow_metadata_available", "1 if the metadata database answers", status["state"] == "available")
         page.gauge("tiflow_metadata_lag_revisions", "Changes that the database lacks", status["behind"])

@@ -145,6 +145,13 @@ groups:
         annotations:
           summary: "The metadata database is down or has a backlog, or the archive reported an error."
           runbook_url: docs/operate/runbooks.md#tiflowmetadatabehind
+      - alert: TiflowBackupFailing
+        expr: max(tiflow_backup_failing{job="tiflow"}) == 1
+        for: 15m
+        labels: {severity: ticket, job: tiflow}
+        annotations:
+          summary: "Scheduled backups fail, hang or lack data."
+          runbook_url: docs/operate/runbooks.md#tiflowbackupfailing
       - alert: TiflowCertificateExpires
         expr: |
           tiflow_certificate_expires_soon{job="tiflow"} == 1
