@@ -15,7 +15,6 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from itertools import chain
-from pathlib import Path
 from typing import Any, Final
 
 from tests.system.deploy.closed import (
@@ -38,11 +37,10 @@ from tests.system.deploy.engine import (
     log,
 )
 from tests.system.deploy.manifests import Manifests
-from tests.system.deploy.pods import CONFIG_HOME, MARKS, RUN_ENGINE, Cluster, until
+from tests.system.deploy.pods import CONFIG_HOME, DATA, MARKS, RUN_ENGINE, SCRATCH, Cluster, until
 from tests.system.deploy.tools import ENGINE, REPOSITORY, TOOLS, run
 
-PODS: Final = Path("/tmp/df/pods")  #: volumes of the pods of the helm chart
-DATA: Final = Path("/tmp/df/master")  #: data of the masters of docker-compose
+PODS: Final = SCRATCH / "pods"  #: volumes of the pods of the helm chart
 SAVED_TOKEN: Final = CONFIG_HOME / "tiflow/tokens/127.0.0.1:10240"
 #: runs the query in the next argument
 MYSQL: Final = ("exec", "-T", "mysql", "sh", "-c", 'mysql -utiflow -p"$(cat /keys/password)" -Ne "$0"')
@@ -85,7 +83,7 @@ def deploy_cluster(cluster: Cluster) -> None:
     if "removing" in cluster.deploy("3m1e.yaml"):
         raise Failed("a second deployment of the same file removes something")
     refusals = {
-        "has its data in /tmp/df/master": cluster.rejection("deploy", "3m1e.yaml", TIFLOW_DATA="/tmp/df/other"),
+        f"has its data in {DATA}": cluster.rejection("deploy", "3m1e.yaml", TIFLOW_DATA=str(SCRATCH / "other")),
         "the number of masters cannot change": cluster.rejection("deploy", "1m1e.yaml"),
         "there is no image dataflow:none: build it": cluster.rejection(
             "deploy", "3m1e.yaml", TIFLOW_IMAGE="dataflow:none"
@@ -398,8 +396,17 @@ def steps_of(only: str | None) -> list[Callable[[Cluster], None]]:
 
 
 def _remove_files() -> None:
-    for directory in (MARKS, CONFIG_HOME, PODS, DATA):
-        shutil.rmtree(directory, ignore_errors=True)
+    shutil.rmtree(SCRATCH, ignore_errors=True)
+
+
+def check_no_cluster_is_deployed(docker: Docker) -> None:
+    """The test would remove the containers and volumes of such a cluster, which have the same names as its own."""
+    for listing in (("ps", "--all"), ("volume", "ls")):
+        if docker.run("docker", *listing, "--quiet", "--filter", "label=com.docker.compose.project=tiflow").strip():
+            raise Impossible(
+                "this docker engine has a tiflow cluster, which the test would delete; use another engine, or "
+                "remove the cluster with `run-engine.sh stop`"
+            )
 
 
 def main(argv: Sequence[str]) -> int:
@@ -415,6 +422,7 @@ def main(argv: Sequence[str]) -> int:
     try:
         with ExitStack() as stack:
             docker = stack.enter_context(engine())
+            check_no_cluster_is_deployed(docker)
             mysql = base_images(docker)
             build(docker)
             if options.only in (None, "compose"):

@@ -11,8 +11,11 @@ from tests.system.deploy.engine import COMPOSE, IMAGE, Docker, Failed, log
 from tests.system.deploy.tools import ENGINE, REPOSITORY
 
 RUN_ENGINE: Final = str(ENGINE / "run-engine.sh")
-MARKS: Final = Path("/tmp/df/marks")  #: directory for the marks that tasks write when they start and end
-CONFIG_HOME: Final = Path("/tmp/df/config")  #: replaces ~/.config for run-engine.sh and for clients on this machine
+#: holds all files of the test, which deletes it. /tmp/df is not used, because a trial cluster has its data there
+SCRATCH: Final = Path("/tmp/tiflow-docker-test")
+DATA: Final = SCRATCH / "master"  #: data of the masters of docker-compose
+MARKS: Final = SCRATCH / "marks"  #: directory for the marks that tasks write when they start and end
+CONFIG_HOME: Final = SCRATCH / "config"  #: replaces ~/.config for run-engine.sh and for clients on this machine
 TASK_S: Final = 0.4
 
 
@@ -21,7 +24,12 @@ class Cluster:
 
     def __init__(self, docker: Docker, mysql: str) -> None:
         self._docker = docker
-        self._environment = {"TIFLOW_MYSQL_IMAGE": mysql, "READY_S": "300", "XDG_CONFIG_HOME": str(CONFIG_HOME)}
+        self._environment = {
+            "TIFLOW_MYSQL_IMAGE": mysql,
+            "READY_S": "300",
+            "XDG_CONFIG_HOME": str(CONFIG_HOME),
+            "TIFLOW_DATA": str(DATA),
+        }
         self._files: list[str] = []
         self.masters: list[str] = []
 

@@ -1,8 +1,22 @@
-"""Tests of `check_marks`, on which `make test-all ONLY=docker` relies to find overlapping attempts."""
+"""Tests of the helpers of `make test-all ONLY=docker`."""
+
+from unittest.mock import Mock
 
 import pytest
 
-from tests.system.deploy.pods import check_marks
+from tests.system.deploy import live
+from tests.system.deploy.engine import Impossible
+from tests.system.deploy.pods import SCRATCH, Cluster, check_marks
+
+
+def test_a_trial_cluster_is_left_alone():
+    docker = Mock(**{"run.return_value": "3f2a\n"})
+    Cluster(docker, "mysql").compose("up")
+
+    assert docker.run.call_args.kwargs["env"]["TIFLOW_DATA"] == str(SCRATCH / "master")
+    assert not SCRATCH.is_relative_to("/tmp/df")
+    with pytest.raises(Impossible, match="has a tiflow cluster"):
+        live.check_no_cluster_is_deployed(docker)
 
 
 @pytest.mark.parametrize(
