@@ -31,7 +31,7 @@ from tiflow.spec.deployed.apps import APP_VARIABLE, DEFAULTS_VARIABLE
 from tiflow.spec.deployed.signatures import VAR_KEYWORD, VAR_POSITIONAL, Parameter, check_fit
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Millis
-from tiflow.spec.options import CALL_KINDS, FOLLOW_UPS, NEED_RETRIES, Place, retry_functions
+from tiflow.spec.options import CALL_KINDS, FOLLOW_UPS, NEED_RETRIES, STEP, Place, retry_functions
 from tiflow.spec.steps import WAIT_MS_MAX
 
 Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]  #: the positional and keyword arguments of one call
@@ -338,7 +338,8 @@ def options_for(function: Function, place: Place) -> dict[str, Any]:
     """Return the options for one way of calling a function. They must still be passed to `check_options`.
 
     The options of a decorator are defaults, so those that cannot apply here are left out. The options of the caller
-    all stay, and are refused if they cannot apply. So is `gang`, because a member of a gang cannot run alone.
+    all stay, and are refused if they cannot apply. So is `gang`, because a member of a gang cannot run alone, and
+    `outputs`, because the files would be lost. For a function that is a step, `replay.specs.check_files` does that.
 
     In the processes of an app, the app's `defaults` lie beneath the options of each Python task. A workflow gets
     only their follow-ups. Other callers need not know the defaults, because the deployed function has them.
@@ -358,6 +359,8 @@ def options_for(function: Function, place: Place) -> dict[str, Any]:
     if not options:
         return {}
     kept = {*place.options, *function._caller_options, "gang"}
+    if options.get("outputs") and (place is not STEP or function.is_command):
+        kept.add("outputs")
     if options.get("unique") is None and "if_exists" not in function._caller_options:
         kept.discard("if_exists")
     return {name: value for name, value in options.items() if name in kept}

@@ -12,7 +12,7 @@ from typing import Any, Never
 from msgspec import Raw
 from msgspec.structs import replace
 
-from tiflow.errors import AlreadyExists, Canceled, FailedPrecondition, TaskStopped
+from tiflow.errors import AlreadyExists, Canceled, FailedPrecondition, InvalidArgument, TaskStopped
 from tiflow.python import commands, progress, running, texts, workflows
 from tiflow.python.calls import encode
 from tiflow.python.limits import KeyReader, with_own_limit
@@ -142,6 +142,8 @@ class Replay:
         if traits.options is None or master.recycle_after == 1 or master.ulimits != _UNLIMITED:
             return self.submit_call(function, args, kwargs, is_plain=True).blocking_result()
         spec = self._next(CALL, traits, args, kwargs)
+        if traits.has_files:
+            self._check_files(spec, traits)
         if spec.number not in self.ledger.steps:
             outcome = self._call_here(spec, function, traits, (args, kwargs))
             if outcome is not None:
@@ -243,12 +245,13 @@ class Replay:
     def submit_call(self, task: Function, args: Any, kwargs: Any, *, is_plain: bool = False) -> StepFuture:
         if task.is_command:
             commands.check_call(task, args, kwargs)
-            # Unlike other defaults that cannot apply, this one must not be left out: the files would be lost.
-            check_options({"outputs": task._explicit_options.get("outputs") or None}, STEP)
         options = with_own_limit(check_options(options_for(task, STEP), STEP), task)
         reader = KeyReader(task, options)
         keys = dict(zip(reader.names, reader.keys(args, kwargs), strict=True))
-        spec = self._next(CALL, specs.traits_of(task), args, kwargs)
+        traits = specs.traits_of(task)
+        spec = self._next(CALL, traits, args, kwargs)
+        if traits.has_files:
+            self._check_files(spec, traits)
         given = args, kwargs, self.ledger.callers.shared_variables() if is_plain else None
         known = self.ledger.steps.get(spec.number)
         if known is not None:
@@ -258,6 +261,15 @@ class Replay:
         else:
             self._add(spec, callable_of(task), options, given, keys)
         return StepFuture(self._waiter, spec.number)
+
+    def _check_files(self, spec: StepSpec, traits: StepTraits) -> None:
+        """Fail a new step whose files would be dropped. A step that is already recorded keeps its outcome."""
+        if spec.number in self.ledger.steps:
+            return
+        try:
+            specs.check_files(self._attempt, traits)
+        except InvalidArgument as error:
+            self._fail(spec, error)
 
     def _next(self, kind: str, traits: StepTraits, args: Any, kwargs: Any) -> StepSpec:
         ledger = self.ledger

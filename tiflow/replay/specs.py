@@ -1,5 +1,6 @@
 """The specs of the tasks and jobs that a workflow starts. They inherit its code, files, packages and secrets."""
 
+import glob
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -14,12 +15,13 @@ from tiflow.python.running import WorkflowAttempt
 from tiflow.python.specs import dependent_task_spec
 from tiflow.python.workflows import WorkflowItem, dump, job_arguments, name_of, with_items, with_jobs
 from tiflow.replay.closures import binds_nothing
+from tiflow.spec import placeholders
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.call_options import argument_keys, recorded
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import job_spec
 from tiflow.spec.model import Blob, CallDetails, JobSpec, Python, RetryPolicy, TaskSpec, Work
-from tiflow.spec.options import STEP, WORKFLOW, check_options, retry_policy
+from tiflow.spec.options import STEP, WORKFLOW, check_options, plain, retry_policy
 from tiflow.spec.steps import Data
 from tiflow.spec.validate import check_starts_at_once
 
@@ -36,6 +38,7 @@ class StepTraits:
 
     def __init__(self, task: Function) -> None:
         self.given = task._explicit_options.copy()
+        self.has_files = bool(self.given.get("inputs") or self.given.get("outputs"))
         self.function = task.function
         self.name = name_of(task)
         self.binds_nothing = binds_nothing(self.function)
@@ -55,6 +58,18 @@ def traits_of(task: Function) -> StepTraits:
     if traits is None or traits.given != task._explicit_options:
         traits = task._as_step = StepTraits(task)
     return traits
+
+
+def check_files(attempt: WorkflowAttempt, traits: StepTraits) -> None:
+    """Raise InvalidArgument if a step would lose the `outputs` of its decorator, or run without its `inputs`."""
+    assert isinstance(attempt.spec.work, Python)
+    if not attempt.spec.work.checks_step_files:
+        return
+    check_options({"outputs": traits.given.get("outputs") or None}, STEP)
+    for pattern in plain(traits.given.get("inputs") or ()):
+        if not placeholders.has_any(pattern) and not any(glob.iglob(pattern, recursive=True)):
+            reason = f"the step {traits.name} only gets the files of its workflow; set this option on the workflow"
+            raise InvalidField("inputs", reason, pattern)
 
 
 def work_of(attempt: WorkflowAttempt, function: Callable[..., Any]) -> Work:

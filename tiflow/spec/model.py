@@ -9,7 +9,7 @@ from msgspec import Meta, Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.spec.limits import LimitUse
-from tiflow.spec.record import Record
+from tiflow.spec.record import Record, Since
 from tiflow.spec.rules import Between, Id, InProject, Length, OneOf, OptionalId
 
 Millis: TypeAlias = int  #: milliseconds; since the Unix epoch if the name ends in `at_ms` or `now_ms`
@@ -200,6 +200,9 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     deployed: str = ""
     checks: CheckedRun | None = None  #: if set, this workflow runs no steps and only records a `steps.Verdict`
     input_jobs: tuple[InputJob, ...] = ()  #: see `tiflow.python.pickling.input_jobs`
+    #: Whether a workflow refuses steps whose `inputs` or `outputs` would be ignored. The runs and the deployed
+    #: versions of 0.1.0 do not, so that they can finish.
+    checks_step_files: Annotated[bool, Since(2)] = False
 
 
 Work: TypeAlias = Command | Python

@@ -71,7 +71,7 @@ class Options(TypedDict, total=False):
 
     The options of a decorator are defaults, and each applies where it can, so a task with `keep` or `cron` can still
     be a step of a workflow. An option that you pass to ``.options(...)`` raises InvalidArgument if it does not apply
-    to the call. `gang` is never ignored.
+    to the call. `gang` and `outputs` are never ignored, even in a decorator.
     """
 
     #: The number of times a call is retried after an exception, a non-zero exit code, a crash or a timeout. The
@@ -141,14 +141,15 @@ class Options(TypedDict, total=False):
     #: in ``{"DB": "payroll/db"}``, or to ``"file:/PATH"`` for a file on the executor. By default, no secrets are
     #: passed.
     secrets: Mapping[str, str] | None
-    #: A local directory to upload, excluding the files that .gitignore lists. Calls run in a copy of this directory
+    #: A local directory to upload, excluding the files that git ignores. Calls run in a copy of this directory
     #: and import modules from it. By default, no directory is uploaded.
     working_dir: Path | None
     #: Glob patterns of additional local files to upload for the calls, such as ``["data/*.csv", "{item}"]``. By
     #: default, no additional files are uploaded.
     inputs: Sequence[Path] | None
     #: Glob patterns of the files to keep with the job after each call ends. With this option, each call starts in its
-    #: own empty directory. By default, no files are kept.
+    #: own empty directory. By default, no files are kept. Only `start` and `start_map` keep files, so `submit`, `map`
+    #: and the steps of workflows refuse a task with this option.
     outputs: Sequence[str] | None
     #: Where the output of `submit` and `map` calls goes. With ``"show"`` (the default), the output is logged and also
     #: printed by the calling process. With ``"log"``, it is only logged.
@@ -608,7 +609,10 @@ _REMEDIES = {
     "name": "it names a deployed function, so set it in the decorator; `id` names a job",
     "signal": "only a workflow receives signals, so pass it to the `start` of a workflow",
     "output": "the output is in the logs of the job",
-    "outputs": "only a task that runs as its own job keeps files, so set it on a task, and use start or start_map",
+    "outputs": (
+        "only a task that runs as its own job keeps files, so set it on a task, and use start or start_map; to "
+        "discard the files, call the task with .options(outputs=None)"
+    ),
     **dict.fromkeys(SCHEDULE_KINDS, "deploy the app or the job file to run it on a schedule"),
 }
 

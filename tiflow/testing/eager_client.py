@@ -360,7 +360,7 @@ def _spec_of(function: Function, given: dict[str, Any], *, is_call: bool) -> Job
     limits = parse_limits(with_own_limit(given, function).get("limit", []), "limit")
     task = replace(spec.task, work=work, limits=tuple(map(LimitUse, limits)))
     if function.is_workflow:
-        task = replace(task, work=replace(work, runs_as="workflow"))
+        task = replace(task, work=replace(work, runs_as="workflow", checks_step_files=True))
     return replace(spec, task=task, open=function.is_workflow)
 
 

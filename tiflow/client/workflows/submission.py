@@ -72,7 +72,8 @@ class _Description:
             work, pickled = submission.function_work(callable_of(job), None, packer, attachments)
             if pickled is not None:
                 work = replace(work, main=pickler.dump_main())
-        self.work, self.attachments = replace(work, runs_as="workflow"), attachments.result()
+        self.work = replace(work, runs_as="workflow", checks_step_files=True)
+        self.attachments = attachments.result()
 
         labels = {"function": workflows.name_of(job)}
         if not self.given.get("working_dir", running.working_dir):

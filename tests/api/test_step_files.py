@@ -1,0 +1,72 @@
+"""The `inputs` and `outputs` of a decorator are never dropped silently."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+import tiflow
+from tests.support.cluster import SLOWDOWN, Cluster
+from tiflow.client.workflows import submission
+from tiflow.errors import InvalidArgument
+from tiflow.testing import eager
+
+LONG_S = 60 * SLOWDOWN
+
+
+@tiflow.task(outputs=["report.csv"], keep="1d")
+def report(*_):
+    return "ran"
+
+
+@tiflow.task(inputs=["*.csv"])
+def count():
+    return len(list(Path().glob("*.csv")))
+
+
+@tiflow.workflow
+def nightly():
+    outcomes = []
+    for step in (report, lambda: report.submit().result(), report.options(outputs=None), count):
+        try:
+            outcomes.append(step())
+        except InvalidArgument as error:
+            outcomes.append(str(error).split()[0].rstrip(":"))
+    return outcomes
+
+
+@pytest.fixture(params=["eager", pytest.param("cluster", marks=pytest.mark.tier(2))])
+def client(request: pytest.FixtureRequest) -> Iterator[tiflow.Client]:
+    if request.param == "eager":
+        connection = eager()
+    else:
+        connection = tiflow.connect(request.getfixturevalue("cluster").master_addrs)
+    with connection as connected:
+        yield connected
+
+
+def test_a_step_fails_instead_of_losing_files(client: tiflow.Client, tmp_path: Path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert nightly.start().result(LONG_S) == ["outputs", "outputs", "ran", "inputs"]
+
+    (tmp_path / "a.csv").touch()
+    assert nightly.options(inputs=["a.csv"]).start().result(LONG_S)[-1] == 1
+
+
+def test_submit_and_map_refuse_outputs(client: tiflow.Client):
+    command = tiflow.command(["touch", "file"], outputs=["file"])
+    for call in (report.submit, command.submit, lambda: list(report.map([1]))):
+        with pytest.raises(InvalidArgument, match=r"outputs: does not apply .*outputs=None"):
+            call()
+    assert report.options(outputs=None).submit().result(LONG_S) == "ran"
+
+
+@pytest.mark.tier(2)
+def test_a_run_of_the_first_release_still_takes_such_steps(cluster: Cluster, monkeypatch):
+    def without_the_field(record, checks_step_files=False, **fields):
+        return replace(record, **fields)
+
+    monkeypatch.setattr(submission, "replace", without_the_field)
+    with tiflow.connect(cluster.master_addrs):
+        assert nightly.start().result(LONG_S) == ["ran", "ran", "ran", 0]
