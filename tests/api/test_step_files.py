@@ -1,4 +1,4 @@
-"""The `inputs` and `outputs` of a decorator are never dropped silently."""
+"""The `inputs` and `outputs` in the decorator of a step are never dropped silently."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -52,14 +52,6 @@ def test_a_step_fails_instead_of_losing_files(client: tiflow.Client, tmp_path: P
 
     (tmp_path / "a.csv").touch()
     assert nightly.options(inputs=["a.csv"]).start().result(LONG_S)[-1] == 1
-
-
-def test_submit_and_map_refuse_outputs(client: tiflow.Client):
-    command = tiflow.command(["touch", "file"], outputs=["file"])
-    for call in (report.submit, command.submit, lambda: list(report.map([1]))):
-        with pytest.raises(InvalidArgument, match=r"outputs: does not apply .*outputs=None"):
-            call()
-    assert report.options(outputs=None).submit().result(LONG_S) == "ran"
 
 
 @pytest.mark.tier(2)

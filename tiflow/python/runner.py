@@ -339,7 +339,7 @@ def options_for(function: Function, place: Place) -> dict[str, Any]:
 
     The options of a decorator are defaults, so those that cannot apply here are left out. The options of the caller
     all stay, and are refused if they cannot apply. So is `gang`, because a member of a gang cannot run alone, and
-    `outputs`, because the files would be lost. For a function that is a step, `replay.specs.check_files` does that.
+    the `outputs` of a step, because the files would be lost. For functions, `replay.specs.check_files` does that.
 
     In the processes of an app, the app's `defaults` lie beneath the options of each Python task. A workflow gets
     only their follow-ups. Other callers need not know the defaults, because the deployed function has them.
@@ -359,7 +359,7 @@ def options_for(function: Function, place: Place) -> dict[str, Any]:
     if not options:
         return {}
     kept = {*place.options, *function._caller_options, "gang"}
-    if options.get("outputs") and (place is not STEP or function.is_command):
+    if options.get("outputs") and place is STEP and function.is_command:
         kept.add("outputs")
     if options.get("unique") is None and "if_exists" not in function._caller_options:
         kept.discard("if_exists")

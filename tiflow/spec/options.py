@@ -71,7 +71,7 @@ class Options(TypedDict, total=False):
 
     The options of a decorator are defaults, and each applies where it can, so a task with `keep` or `cron` can still
     be a step of a workflow. An option that you pass to ``.options(...)`` raises InvalidArgument if it does not apply
-    to the call. `gang` and `outputs` are never ignored, even in a decorator.
+    to the call. `gang` is never ignored, and neither are the `outputs` of a step.
     """
 
     #: The number of times a call is retried after an exception, a non-zero exit code, a crash or a timeout. The
@@ -148,8 +148,8 @@ class Options(TypedDict, total=False):
     #: default, no additional files are uploaded.
     inputs: Sequence[Path] | None
     #: Glob patterns of the files to keep with the job after each call ends. With this option, each call starts in its
-    #: own empty directory. By default, no files are kept. Only `start` and `start_map` keep files, so `submit`, `map`
-    #: and the steps of workflows refuse a task with this option.
+    #: own empty directory. By default, no files are kept. Only `start` and `start_map` keep files. A workflow refuses a
+    #: step with this option.
     outputs: Sequence[str] | None
     #: Where the output of `submit` and `map` calls goes. With ``"show"`` (the default), the output is logged and also
     #: printed by the calling process. With ``"log"``, it is only logged.
