@@ -1,6 +1,8 @@
 """The options `delay` and `unique`, and queues of calls, on a cluster."""
 
 import operator
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -9,8 +11,10 @@ from pathlib import Path
 import pytest
 
 import tiflow
+from tests.support.apps import write_app
 from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
+from tests.support.rest import Http
 from tiflow.errors import InvalidArgument
 
 pytestmark = pytest.mark.tier(2)
@@ -43,7 +47,8 @@ def test_a_delayed_job_says_when_it_starts_is_joined_and_can_be_canceled(
     job = client.start(file)
 
     assert job.info().start_at_ms == at.timestamp() * 1_000
-    assert start_command(client, ["false"], unique="report").id == job.id
+    assert start_command(client, ["true"], unique="report").id == job.id
+    assert start_command(client, ["echo"], unique="report").is_new
     assert "starts in 39d23h" in cluster.cli("job", "get", job.id).stdout
     assert "starts in 39d23h" in cluster.cli("job", "list").stdout
 
@@ -95,6 +100,54 @@ def test_a_job_waits_behind_a_running_job_which_cannot_be_withdrawn(
     (tmp_path / "go").touch()
     assert tiflow.gather([first, third], timeout=60) == ["first", "third"]
     assert not (tmp_path / "second").exists()
+
+
+SYNC = """
+@tiflow.task(unique="sync-{user}-{full}", delay="1h")
+def sync(user, full=False): ...
+
+@tiflow.workflow
+def indirectly(user):
+    return sync.start(user=user).id
+"""
+SCRIPT = f"""
+import sys, tiflow
+{SYNC}
+with tiflow.connect(sys.argv[1]):
+    print(sync.start("cy").id, indirectly.start("cy").result(), sync.start("dan").id)
+"""
+
+
+def test_each_way_to_start_a_deployed_function_fills_in_its_key(
+    client: tiflow.Client, cluster: Cluster, tmp_path: Path
+):
+    client.apps.deploy(write_app(tmp_path, SYNC, app="keys"))
+    sync = client.function("keys/sync")
+    jobs = [sync.start("ada"), sync.start("bob", True), sync.options(unique="{user}").start("ada")]
+
+    assert [job.info().unique for job in jobs] == ["sync-ada-0", "sync-bob-1", "{user}"]
+    assert sync.start(full=False, user="ada").id == jobs[0].id
+    assert client.function("keys/indirectly").start("ada").result(timeout=60) == jobs[0].id
+    assert Http.of(cluster)("POST", "apps/keys/functions/sync/start", {"args": ["bob", True]})["id"] == jobs[1].id
+    assert jobs[1].id in cluster.cli("job", "run", "--detach", "keys/sync", "bob", "true").stdout
+    for job in jobs:
+        job.cancel()
+
+
+def test_a_script_joins_the_jobs_of_its_earlier_run_but_not_those_of_another_script(
+    client: tiflow.Client, cluster: Cluster, tmp_path: Path
+):
+    def run(name: str) -> list[str]:
+        (tmp_path / name).write_text(SCRIPT)
+        return subprocess.check_output([sys.executable, tmp_path / name, cluster.master_addrs], text=True).split()
+
+    first, again, other = run("one.py"), run("one.py"), run("two.py")
+
+    assert first[0] == first[1] != first[2]
+    assert again == first
+    assert set(other).isdisjoint(first)
+    for id in {*first, *other}:
+        client.job(id).cancel()
 
 
 def test_an_ordered_limit_keeps_its_order_across_retries(client: tiflow.Client, tmp_path: Path):

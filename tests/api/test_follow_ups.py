@@ -151,3 +151,58 @@ def test_a_workflow_sees_the_same_event_in_each_replay(cluster: Cluster, tmp_pat
         gate.mkdir()
         follow_up.retry()
         assert follow_up.result(timeout=60) == (None, None)
+
+
+ALERTS = """
+@tiflow.task
+def mail(route):
+    raise ConnectionError("the mail server is down")
+
+@tiflow.task
+def relay():
+    mail.start("grandchild")
+
+@tiflow.task
+def after(event):
+    mail.start("on_success")
+
+@tiflow.task(on_success=after)
+def succeed(): ...
+
+@tiflow.workflow
+def child():
+    mail.start("child")
+
+@tiflow.workflow
+def flow():
+    child()
+    relay()
+    relay.submit().result()
+
+@tiflow.task
+def alert(event):
+    mail.start("start")
+    mail.start_map(["map"])
+    relay.start()
+    relay.submit().result()
+    flow.start()
+    succeed.start()
+    tiflow.connect().start(from_job="first-mail")
+"""
+
+
+@pytest.mark.tier(2)
+def test_a_default_handler_does_not_follow_the_work_that_it_has_started(cluster, tmp_path):
+    client, settings = cluster.client(), 'defaults = { on_failure = "tasks:alert" }'
+    client.apps.deploy(write_app(tmp_path, ALERTS, app="alerts", settings=settings))
+    first = client.function("alerts/mail").options(id="first-mail").start("customer")
+
+    def failed():
+        return [job.id for job in client.jobs(function="alerts/mail", state="failed") if job.id != first.id]
+
+    eventually(lambda: len(failed()) >= 9)
+    for id in failed():
+        follow_up = client.job(id).info().follow_up
+        assert follow_up.state == "not-started"
+        assert "the handler itself" in follow_up.reason
+    assert len(list(client.jobs(function="alerts/alert"))) == 1

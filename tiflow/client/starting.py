@@ -21,6 +21,7 @@ from tiflow.client.shipping import refs, ship
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import AlreadyExists, InvalidArgument, OutcomeUnknown, Unavailable
 from tiflow.python import commands, running, texts
+from tiflow.python.identity import NEED_IDENTITY, with_identity
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.runner import Function, options_for
 from tiflow.python.specs import build_task_spec, current_directory
@@ -116,6 +117,8 @@ def _start_python(
 
     with upload_for(client, given) as upload:
         work, blocks, attachments = submission.python_work(function, items, path, upload, takes_jobs=True)
+        if not NEED_IDENTITY.isdisjoint(given):
+            work = with_identity(work, function, given)
         job = PythonJob(work, blocks, attachments, given, traveling(given, of_caller))
         if call is None:
             spec = replace(job.spec(keys, is_call=False), parameters=texts.parameter_names(function))
@@ -348,7 +351,7 @@ def _clone(client: Connection, from_job: str, options: Mapping[str, Any], *, dry
         original = client._masters.call(api.GetJob(from_job, with_spec=True)).spec
         assert original is not None
         name = name_of_job(original)
-    request = partial(api.CloneJob, from_job)
+    request = partial(api.CloneJob, from_job, waiter=own_task())
     return submit(client, options.get("id") or "", request, name)
 
 

@@ -15,6 +15,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from tiflow.errors import InvalidArgument
+from tiflow.python.identity import with_filled_key
 from tiflow.python.pickling import culprits, pickler
 from tiflow.python.runner import Function
 from tiflow.python.signatures import check_arguments
@@ -90,6 +91,8 @@ def _prepare(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple
     if not task._explicit_options.get("setup"):
         require_app(task.__name__)
     check_arguments(task, args, kwargs)
+    if "{" in task._explicit_options.get("unique", ""):
+        with_filled_key(task, args, kwargs)  # an argument that cannot be part of the key must fail before the commit
     try:
         args, kwargs = pickle.loads(pickler.dumps((args, kwargs)))
     except Exception as error:  # a user's __reduce__ may raise anything

@@ -5,6 +5,7 @@ specs, code                         the task specs that Python code submits, and
 calls, encoding, pickling/          how functions, arguments and results become bytes
 json_copy, raised, hints            results for other languages, exceptions, and remedies for common errors
 commands                            what the task of a command has instead of a function
+identity                            which calls have the same `unique` key, or the same function
 texts                               short texts for arguments and results, which masters can also derive
 discovery, signatures               the functions of an app, and their parameters
 determinism                         the warnings about a workflow that reads the clock or draws random numbers

@@ -267,6 +267,8 @@ def _describe(function: Function, names: Mapping[str, str]) -> Found:
         _check_takes_event(other, f"{target}: {key}")
     if "retry_on" in options:
         options["retry_on"] = without_retry_functions(options["retry_on"])
+    if function._caller_options.get("unique"):  # a key from `.options()` is literal
+        options["unique"] = options["unique"].replace("{", "{{").replace("}", "}}")
     signed = imported if isinstance(function.function, str) else function
     written = _written_defaults(signed)
     parameters = tuple(
@@ -339,11 +341,11 @@ def _line(text: str, chars_max: int) -> str:
 
 
 def _without_unused_defaults(parameters: Iterable[Parameter], options: dict[str, Any]) -> Iterator[Parameter]:
-    """Keep only the defaults that are keys of limits. Other defaults must not leave this process, because they may
+    """Keep only the defaults that are part of a key. Other defaults must not leave this process, because they may
     be secrets, as in ``password=settings.PASSWORD``."""
     keys = {limit.key for limit in parse_limits(options.get("limit") or [], "limit")}
     for parameter in parameters:
-        if parameter.name in keys:
+        if parameter.name in keys or f"{{{parameter.name}}}" in options.get("unique", ""):
             yield parameter
         else:
             yield replace(parameter, default_key=None)

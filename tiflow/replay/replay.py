@@ -434,6 +434,7 @@ class Replay:
                 item = replace(workflows.job_arguments(args, kwargs, self._store.keep), is_child=True)
                 child = specs.child(self._attempt, function, item, id)
             else:
+                function = specs.with_key(self._attempt, function, args, kwargs)
                 child = specs.started(self._attempt, function, args, kwargs, id, self._store.keep)
             child = workflows.with_arguments(specs.with_call(child, args, kwargs), function, args, kwargs)
         except Exception as error:  # noqa: BLE001  as above

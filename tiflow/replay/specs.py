@@ -9,8 +9,9 @@ from msgspec.structs import replace
 
 from tiflow.python import calls, commands, texts
 from tiflow.python.encoding import call_item
+from tiflow.python.identity import identity_of, with_filled_key, with_identity
 from tiflow.python.pickling import packing, pickler
-from tiflow.python.runner import Function, callable_of, options_for
+from tiflow.python.runner import Function, callable_of, is_async, options_for
 from tiflow.python.running import WorkflowAttempt
 from tiflow.python.specs import dependent_task_spec
 from tiflow.python.workflows import WorkflowItem, dump, job_arguments, name_of, with_items, with_jobs
@@ -92,7 +93,12 @@ def _python_work(attempt: WorkflowAttempt, function: Callable[..., Any]) -> Pyth
     if attempt.functions is not None:
         attempt.functions[f"{module}:{name}", functions] = function
     assert isinstance(attempt.spec.work, Python)
-    return replace(attempt.spec.work, function=f"{module}:{name}", functions=functions)
+    identity = ""
+    if functions and is_async(
+        function
+    ):  # each closure has a template of its own, but their calls can share a process
+        identity = identity_of(function)
+    return replace(attempt.spec.work, function=f"{module}:{name}", functions=functions, identity=identity)
 
 
 def task_spec_of_steps(master: TaskSpec, work: Work, options: Mapping[str, Any]) -> TaskSpec:
@@ -111,7 +117,7 @@ def child(attempt: WorkflowAttempt, workflow: Function, item: WorkflowItem, id: 
         if from_defaults:
             workflow = workflow.options(**dict.fromkeys(sorted(from_defaults)))  # type: ignore[attr-defined]
     given = _job_options(attempt, workflow, id)
-    work = _python_work(attempt, function)
+    work = with_identity(_python_work(attempt, function), workflow, given)
     call = _call_by_name(work, workflow, given)
     task = dependent_task_spec(attempt.spec, replace(work, runs_as="workflow", deployed=""), given)
     spec = job_spec(with_items(task, [item]), given, open=True, call=call)
@@ -137,6 +143,15 @@ def started(
     return _started_call(attempt, function, WorkflowItem(pickled=keep(dump((args, kwargs))[0])), id)
 
 
+def with_key(attempt: WorkflowAttempt, function: Function, args: Any, kwargs: Any) -> Function:
+    """Fill in the `unique` key of a job that a workflow starts. Raises InvalidArgument."""
+    work = attempt.spec.work
+    assert isinstance(work, Python)
+    if work.program.is_deployed and not work.fills_keys:
+        return function
+    return with_filled_key(function, args, kwargs)
+
+
 def with_call(spec: JobSpec, args: Any, kwargs: Any) -> JobSpec:
     """In an app, describe the arguments of a job as in any other call by name."""
     if spec.call is None:
@@ -148,6 +163,7 @@ def with_call(spec: JobSpec, args: Any, kwargs: Any) -> JobSpec:
 def _started_call(attempt: WorkflowAttempt, task: Function, arguments: WorkflowItem, id: str) -> JobSpec:
     given = _job_options(attempt, task, id)
     work = _python_work(attempt._replace(definitions={}), callable_of(task))  # only steps get the script's globals
+    work = with_identity(work, task, given)
     call = _call_by_name(work, task, given)
     pickled = arguments.pickled
     if isinstance(pickled, Blob):

@@ -164,6 +164,7 @@ class CloneJob(Request[JobInfo], frozen=True):
     new_id: Text
     token: Text
     token_at_ms: AtMs
+    waiter: CallingTask | None = None
 
 
 class JsonArguments(Struct, frozen=True, forbid_unknown_fields=True, tag="json"):

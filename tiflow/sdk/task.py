@@ -243,5 +243,9 @@ def task(function: Callable[..., Any] | str | None = None, /, **options: Unpack[
         name = name_of(function)
         raise TypeError(f"{name} is a workflow, so it cannot be a task; write {name}.start()")
     if isinstance(function, Task) and function.is_command:
-        return function.options(**options)
-    return Task(function, options)
+        decorated = function.options(**options)
+    else:
+        decorated = Task(function, options)
+    if options.get("unique"):  # the key can have placeholders, even if this decorator wraps another task
+        decorated._caller_options.pop("unique", None)
+    return decorated

@@ -5,7 +5,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, asdict, dataclass
 from datetime import UTC, date, datetime
-from decimal import Decimal
+from decimal import MAX_PREC, Context, Decimal
 from enum import Enum
 from pathlib import PurePath
 from typing import Any
@@ -174,8 +174,10 @@ def _text_of(value: Any, source: str) -> str:
 
 def _number_text(number: float | Decimal) -> str:
     approximate = float(number)
-    if approximate.is_integer():
+    if approximate.is_integer() and number == int(number):
         return str(int(number))
+    if isinstance(number, Decimal) and number.is_finite() and number != Decimal(repr(approximate)):
+        return str(number.normalize(Context(MAX_PREC)))  # it has more digits than a float
     return repr(approximate)
 
 

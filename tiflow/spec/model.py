@@ -203,6 +203,11 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     #: Whether a workflow refuses steps whose `inputs` or `outputs` would be ignored. The runs and the deployed
     #: versions of 0.1.0 do not, so that they can finish.
     checks_step_files: Annotated[bool, Since(2)] = False
+    #: Tells functions with the same name apart, such as those of two scripts; see `tiflow.python.identity`. It is
+    #: set only if an option needs it.
+    identity: Annotated[str, Length(0, TOKEN_CHARS_MAX), Since(2)] = ""
+    #: In the code of an app, whether the `unique` keys of decorators have placeholders. In 0.1.0 they were literal.
+    fills_keys: Annotated[bool, Since(2)] = False
 
 
 Work: TypeAlias = Command | Python

@@ -166,7 +166,7 @@ class Options(TypedDict, total=False):
     concurrency: int | None
     #: The number of calls of an ``async def`` function that run concurrently in one worker process. These calls share
     #: one event loop, one slot, and one reservation of `cpu`, `memory` and `gpu`. The default is 1, and the maximum
-    #: is 4,000.
+    #: is 4,000. Calls of different functions never run in one process at the same time.
     calls_per_worker: int | None
     #: How long an idle worker process waits for the next call before it exits, as a duration. The default is 10
     #: minutes.
@@ -191,16 +191,17 @@ class Options(TypedDict, total=False):
     #: The id of the job, which must be unique in its project. By default, an id is generated.
     id: str | None
     #: A key that prevents duplicate jobs in a project. Jobs with the same key never run at the same time, even if
-    #: their functions differ. While such a job is unfinished, `if_exists` decides what `start` does. By default, a
-    #: job has no key.
+    #: their functions differ. While a job of the same function is unfinished, `if_exists` decides what `start` does.
+    #: A call always waits behind the jobs of other functions. In a decorator, placeholders such as ``"sync-{user}"``
+    #: are filled in from the arguments of each call. Anywhere else, the key is literal. By default, a job has no key.
     unique: str | None
-    #: What `start` does if an unfinished job has the same `unique` key. ``"join"`` (the default) returns that job,
-    #: and discards the new arguments and options. ``"queue"`` joins only a job that is not on an executor yet, and
-    #: otherwise starts a job that waits behind it, so at most one job runs and one waits. ``"replace"`` cancels that
-    #: job, and starts a job that runs once it has stopped; with `delay`, this debounces calls or moves a reminder.
-    #: `Job.is_new` is False if the call has joined a job. A job that is being canceled is never joined. A job that
-    #: starts a job with its own key neither joins nor cancels itself, so the new job waits behind it. This option
-    #: requires `unique`.
+    #: What `start` does if an unfinished job of the same function has the same `unique` key. ``"join"`` (the default)
+    #: returns that job, and discards the new arguments and options. ``"queue"`` joins only a job that is not on an
+    #: executor yet, and otherwise starts a job that waits behind it, so at most one job runs and one waits.
+    #: ``"replace"`` cancels that job, and starts a job that runs once it has stopped; with `delay`, this debounces
+    #: calls or moves a reminder. `Job.is_new` is False if the call has joined a job. A job that is being canceled is
+    #: never joined. A job that starts a job with its own key neither joins nor cancels itself, so the new job waits
+    #: behind it. This option requires `unique`.
     if_exists: Literal["join", "queue", "replace"] | None
     #: A name and a value, such as ``("message", text)``, which `start` sends as a signal to the workflow that it
     #: starts or joins, in one atomic action. If that run succeeds or fails without receiving the signal, the signal
@@ -238,7 +239,7 @@ class Options(TypedDict, total=False):
     keep: Duration | None
     #: A URL to notify, or a task, workflow, command or job to run, when the job has failed after its last retry. By
     #: default, nothing happens. A task or a workflow receives a `tiflow.types.JobEnd`, which has the arguments of the
-    #: call and its error.
+    #: call and its error. A handler does not run for the failure of work that it has itself started.
     on_failure: FollowUp | None
     #: A URL to notify, or a task, workflow, command or job to run, when the job succeeds. By default, nothing
     #: happens.

@@ -23,6 +23,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, TaskFailed
 from tiflow.python import calls, commands, determinism, middleware, runner, running, workflows
 from tiflow.python.encoding import result_for_command
 from tiflow.python.future import Future, JobFuture
+from tiflow.python.identity import with_filled_key, with_identity
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.pickling import culprits, pickler
 from tiflow.python.pickling.input_jobs import Placeholder, load_result
@@ -240,6 +241,7 @@ class _Runner:
             self._failed.append((f"a call of {function.__name__}", future))
 
     def start(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Job[Any]:
+        function = with_filled_key(function, args, kwargs)
         function = middleware.prepared(function, "start", (args, kwargs))
         return self._start(function, [(args, kwargs)], is_call=not function.is_workflow)
 
@@ -247,6 +249,7 @@ class _Runner:
         for items in iterables:
             if isinstance(items, str | bytes):
                 raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
+        function = with_filled_key(function, iterables, kwargs, is_map=True)
         function = middleware.prepared(function, "start_map")
         return self._start(function, ((args, kwargs) for args in zip(*iterables, strict=True)), is_call=False)
 
@@ -350,7 +353,7 @@ def _spec_of(function: Function, given: dict[str, Any], *, is_call: bool) -> Job
         determinism.check_once(function)
         given = {"grace": GRACE, **given}
     applied = {name: value for name, value in given.items() if name not in _NOT_APPLIED}
-    work: Command | Python = Python(f"{function.__module__}:{function.__qualname__}")
+    work: Command | Python = with_identity(Python(f"{function.__module__}:{function.__qualname__}"), function, given)
     checked: Command | Python = Python("any:function")
     if function.is_command:
         work = checked = commands.line_of(function).work()

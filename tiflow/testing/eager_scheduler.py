@@ -107,7 +107,7 @@ def plain_task_spec(task: TaskSpec, function: Callable[..., Any] | None = None) 
     """
     work = task.work
     if isinstance(work, Python):
-        work = Python(work.function, functions=(b"%d" % id(function),), runs_as=work.runs_as)
+        work = Python(work.function, functions=(b"%d" % id(function),), runs_as=work.runs_as, identity=work.identity)
     attempts = UNLIMITED_ATTEMPTS_MAX if task.retry.attempts == 0 else task.retry.attempts
     return TaskSpec(
         work,

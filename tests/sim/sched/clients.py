@@ -191,6 +191,7 @@ class Clients:
         if job is not work:
             self.world.note("joins", work, job)
             require(job.request.unique == work.request.unique != "", work, f"has joined {job}")
+            require(job.request.function == work.request.function, work, f"has joined {job} of another function")
         return receipt.is_new
 
     def submit(self):

@@ -425,7 +425,8 @@ class Oracle:
 
     def _may_be_replaced(self, work):
         newer = [other for other in self._with_same_key(work) if other.uid > work.uid]
-        return any(other.request.overrides.values.if_exists == "replace" for other in newer)
+        duplicates = [other for other in newer if other.request.function == work.request.function]
+        return any(other.request.overrides.values.if_exists == "replace" for other in duplicates)
 
     def _may_lose_owner(self, work):
         owner = work.owner

@@ -8,6 +8,7 @@ from tiflow.sched.actions.schedules import backfills, firing, runs
 from tiflow.sched.actions.workflows import history, rounds
 from tiflow.sched.plan import fit, gpus
 from tiflow.sched.plan.planner import Planner
+from tiflow.sched.state.callees import Callee
 
 _CALLS = {"activities": ("start_call", "start_map")}
 _WORKFLOWS = {"activities": ("start_workflow", "signal"), "functions": ("plain", "short")}
@@ -40,6 +41,10 @@ PLANTS = {
     ),
     "queue-joins-a-running-job": Plant(
         (Edit(jobs, "join_or_make_way", "or not job.started_at_ms", "or True"),),
+        changes={"activities": ("start_duplicates",)},
+    ),
+    "joins-another-function": Plant(
+        (Edit(Callee, "is_same", "self.function == other.function", "True"),),
         changes={"activities": ("start_duplicates",)},
     ),
     "retry-is-overtaken": Plant(

@@ -117,6 +117,21 @@ def test_calls_wait_side_by_side(way, tmp_path):
     assert len(set(pids)) == (2 if len(results) == 80 else 1)
 
 
+@pytest.mark.parametrize("way", ["submit", "start"])
+def test_different_functions_share_no_process_even_if_they_have_the_same_name(way, tmp_path):
+    def wrapped(function, number):
+        async def wrapper():
+            await meet(tmp_path, function(number), 4)
+            return os.getpid()
+
+        return tiflow.task(wrapper, calls_per_worker=10)
+
+    tasks = [wrapped(function, number) for number, function in enumerate([str, str, hex, hex])]
+    pids = tiflow.gather([getattr(task, way)() for task in tasks], timeout=100)
+
+    assert pids[0] == pids[1] != pids[2] == pids[3]
+
+
 def test_each_call_has_its_own_log(tmp_path):
     jobs = [together.start(number, str(tmp_path), 2) for number in range(2)]
     tiflow.gather(jobs, timeout=100)

@@ -9,15 +9,16 @@ from msgspec.structs import replace
 
 from tests.unit.sched import invariants
 from tests.unit.sched.planning import Site, cpu, keys, limit
-from tests.unit.sched.support import own
+from tests.unit.sched.support import Cluster, own
 from tiflow.sched.actions import executors, grants, jobs, limits
 from tiflow.sched.actions.limits import encode_keys
+from tiflow.sched.actions.templates import put_template
 from tiflow.sched.leader import SchedulerLeader
 from tiflow.sched.plan import blockers, placing, planner, warmth
 from tiflow.sched.plan.fit import Reason
 from tiflow.sched.state.calls import Code, Phase
-from tiflow.sched.state.cluster import Faults
-from tiflow.sched.state.options import FollowUp, Overrides
+from tiflow.sched.state.cluster import Faults, Template
+from tiflow.sched.state.options import CallOptions, FollowUp, Overrides
 from tiflow.spec.model import Blob, Selector
 
 EU = Selector("zone", "eq", ("eu",))
@@ -583,3 +584,21 @@ def test_no_call_waits_beside_room_and_the_planner_forgets_calls_that_have_ended
     entries = site.planner_entries()
     site.elect()
     assert entries <= site.planner_entries() + len(site.state.projects) + 1  # each project may have a debt
+
+
+@pytest.mark.parametrize("is_deployed", [False, True])
+def test_different_functions_share_no_process_although_their_stored_keys_are_equal(is_deployed: bool) -> None:
+    cluster = Cluster()
+    cluster.join(slots=2)
+    functions = [
+        Template(name, options=CallOptions(calls_per_worker=5), process_key="same") for name in ("app/f", "app/g")
+    ]
+    if is_deployed:
+        cluster.deploy("v1", *functions)
+    else:
+        for function in functions:
+            cluster.run(put_template, function)
+    uids = [cluster.start(name) for name in ("app/f", "app/g", "app/f")]
+
+    first, other, second = (cluster[uid].lease.seat.id for uid in uids)
+    assert first == second != other

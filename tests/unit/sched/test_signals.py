@@ -116,3 +116,15 @@ def test_a_reply_is_final_and_a_new_round_forgets_large_replies(monkeypatch: pyt
     assert workflows.find_reply(cluster.state, run.job, "new") == bytes(1_000)
     with pytest.raises(FailedPrecondition, match="no longer remembers"):
         workflows.find_reply(cluster.state, run.job, "old")
+
+
+def test_signals_do_not_pass_on_to_another_workflow_with_the_same_key() -> None:
+    cluster = cluster_with_workflow()
+    run = Run.start(cluster, unique="key")
+    cluster.deploy("v1", Template("app/w", is_workflow=True))
+    other = cluster.start("app/w", unique="key", overrides=own(if_exists="queue"))
+    send_with_start(run, b"a")
+    run.fail()
+
+    (receiver,) = {uid for uid, _ in cluster.state.signals} - {run.uid}
+    assert receiver != other

@@ -11,6 +11,7 @@ from tiflow.client.calls.queue import SubmitQueue
 from tiflow.client.shipping import program
 from tiflow.client.shipping.refs import CallPacker
 from tiflow.python import calls, running, texts
+from tiflow.python.identity import identity_of
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.runner import Function, find_by_name, name_of
 from tiflow.python.specs import current_directory
@@ -58,7 +59,10 @@ class Prepared:
         if "concurrency" in of_template:
             of_template = with_own_limit(of_template, named)
 
-        self.template = queue.templates.get(self.name, options.project, of_template)
+        identity = ""
+        if "calls_per_worker" in of_template:
+            identity = identity_of(named)
+        self.template = queue.templates.get(self.name, options.project, of_template, identity)
         self.lane = queue.lane_for(self.name, options.of_job)
         self.options = msgpack.encode(options.traveling) if options.traveling else b""
         self.parameters: tuple[str, ...] | None = None

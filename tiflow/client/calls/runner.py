@@ -24,6 +24,7 @@ from tiflow.client.workflows import submission as workflow_submission
 from tiflow.errors import FailedPrecondition
 from tiflow.python import middleware, texts
 from tiflow.python.commands import line_of
+from tiflow.python.identity import with_filled_key
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.pickling import culprits, pickler
 from tiflow.python.runner import Arguments, Function, callable_of, options_for, refuse_submit_in_app
@@ -239,6 +240,8 @@ class ClusterRunner:
         if not function._explicit_options.keys().isdisjoint(FOLLOW_UPS) and self._must_send_follow_ups(function):
             with workflow_submission.sending_follow_ups(self.client, function) as complete:
                 return self.start(complete, args, kwargs)
+        if "unique" in function._explicit_options and self._must_fill_key(function):
+            function = with_filled_key(function, args, kwargs)
         if function.is_command:
             return starting.start_command(self.client, function, args, kwargs)
         named = self._deployed.find(function)
@@ -255,6 +258,8 @@ class ClusterRunner:
         if self._must_send_follow_ups(function):
             with workflow_submission.sending_follow_ups(self.client, function) as complete:
                 return self.start_map(complete, iterables, kwargs)
+        if "unique" in function._explicit_options and self._must_fill_key(function):
+            function = with_filled_key(function, iterables, kwargs, is_map=True)
         if function.is_command:
             return starting.start_command_map(self.client, function, iterables, kwargs)
         named = self._deployed.find(function)
@@ -264,6 +269,16 @@ class ClusterRunner:
             function = middleware.prepared(function, "start_map")
         options, of_caller = options_for(function, START), function._caller_options
         return starting.start_map(self.client, function._target, iterables, kwargs, options, of_caller=of_caller)
+
+    def _must_fill_key(self, function: Function) -> bool:
+        """Whether this process fills in a `unique` key. The leader fills in the key of a deployed decorator."""
+        if "unique" in function._caller_options:
+            return False
+        is_redecorated = function._explicit_options["unique"] != function._origin._explicit_options.get("unique")
+        if function.is_command or is_redecorated:
+            return True
+        named = self._deployed.find(function)
+        return named is None or "unique" in named._options
 
     def _must_send_follow_ups(self, function: Function) -> bool:
         """Whether functions of this program follow a job. Those of a deployed function are deployed with it."""

@@ -58,11 +58,14 @@ class Templates:
     _shipped: dict[object, ClientTemplate] = field(default_factory=dict)  #: these have only the options in `_SHIPPED`
     _complete: dict[object, ClientTemplate] = field(default_factory=dict)
 
-    def get(self, name: str, project: str, options: Mapping[str, Any]) -> ClientTemplate:
-        """Return the template for checked options. Raises InvalidArgument, and the errors of pickling."""
+    def get(self, name: str, project: str, options: Mapping[str, Any], identity: str = "") -> ClientTemplate:
+        """Return the template for checked options and a `Python.identity`.
+
+        Raises InvalidArgument, and the errors of pickling.
+        """
         owner = running.app_task_spec()
         if owner is not None and project == os.environ.get("TIFLOW_PROJECT"):
-            return self._of_app(owner, name, project, options)
+            return self._of_app(owner, name, project, options, identity)
         files = {key: options[key] for key in _SHIPPED if key in options}
         path = program.import_path()
         current = program.current(path)
@@ -70,7 +73,7 @@ class Templates:
         versions_of_files = repr((files, _versions_of(files.get("inputs", ())))) if files else ""
         files_key = project, current_directory(), path, current.id, modules, versions_of_files
         main = pickler.dump_main()
-        key = name, files_key, main, repr(options)
+        key = name, identity, files_key, main, repr(options)
         template = self._complete.get(key)
         if template is not None and template.is_usable():
             return template
@@ -79,7 +82,8 @@ class Templates:
             shipped = _remember(self._shipped, files_key, self._ship(path, current, project, files, modules))
         base = shipped.task_spec
         others = {key: value for key, value in options.items() if key not in _SHIPPED}
-        work = replace(base.work, function=name, main=main)  # executors tell functions apart by name
+        # executors tell functions apart by name
+        work = replace(base.work, function=name, main=main, identity=identity)
         task = with_call_options(replace(base, work=work), others, current_directory())
         if "selectors" in others:  # the user's selectors have replaced the selector for the Python version
             task = replace(task, selectors=task.selectors + base.selectors)
@@ -107,17 +111,20 @@ class Templates:
         self._shipped.clear()
         self._complete.clear()
 
-    def _of_app(self, owner: TaskSpec, name: str, project: str, options: Mapping[str, Any]) -> ClientTemplate:
+    def _of_app(
+        self, owner: TaskSpec, name: str, project: str, options: Mapping[str, Any], identity: str
+    ) -> ClientTemplate:
         """The calls that a task of an app submits run in the task's version, like the steps of a workflow."""
         main = pickler.dump_main()
-        key = name, main, repr(options)
+        key = name, identity, main, repr(options)
         template = self._complete.get(key)
         if template is not None and template.is_usable():
             return template
         assert isinstance(owner.work, Python)
         upload = Upload(self.blobs, project, is_deferred=True)
         work, attachments = self._work(owner.work.path, owner.work.program, upload)
-        work = replace(work, function=name, main=main)  # the leader counts the calls for the app's function by name
+        # the leader counts the calls for the app's function by name
+        work = replace(work, function=name, main=main, identity=identity)
         task = dependent_task_spec(owner, work, options)
         task = replace(task, work=work, attachments=(*attachments, *task.attachments))
         return _remember(self._complete, key, _checked(name, task, upload if attachments else None, options))

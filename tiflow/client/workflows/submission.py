@@ -18,6 +18,7 @@ from tiflow.client.shipping.refs import Attachments, CallPacker, placeholder_for
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.python import calls, code, determinism, running, texts, workflows
+from tiflow.python.identity import with_identity
 from tiflow.python.limits import KeyReader
 from tiflow.python.pickling import classes, culprits, manifest, pickler, versions
 from tiflow.python.pickling.reducers import without_script_directory
@@ -72,6 +73,7 @@ class _Description:
             work, pickled = submission.function_work(callable_of(job), None, packer, attachments)
             if pickled is not None:
                 work = replace(work, main=pickler.dump_main())
+        work = with_identity(work, job, self.given)
         self.work = replace(work, runs_as="workflow", checks_step_files=True)
         self.attachments = attachments.result()
 

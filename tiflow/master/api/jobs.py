@@ -77,7 +77,8 @@ class JobService:
         self._context.leader.blobs.check_stored(state, job)
         spec = payloads.spec_of(state, job)
         admitted = await offload(lambda: admission.admit_copy(job, spec, request.new_id, caller.name))
-        return await self.started_info(await self.start(admitted, self.token_of(request, request.new_id)))
+        token = self.token_of(request, request.new_id)
+        return await self.started_info(await self.start(admitted, token, request.waiter))
 
     async def check_job(self, request: api.CheckJob, caller: Caller) -> JobInfo:
         admitted = await _admit(request.spec, caller)
@@ -195,7 +196,7 @@ class JobService:
             return None
         job_id, is_outdated = found
         if not job_id:
-            return FollowUpInfo("", "not-started", "its project was out of memory, or its function no longer exists")
+            return FollowUpInfo("", "not-started", views.follow_up_refusal(followed))
         try:
             state, job = await self._context.find(self._context.state, job_id)
         except (NotFound, Unavailable) as error:

@@ -142,7 +142,7 @@ def note_text(note: Note) -> tuple[str, str]:
         case Event.FOLLOWED_UP:
             message = f"started job {note.text}"
         case Event.FOLLOW_UP_REFUSED:
-            message = FOLLOW_UP_REFUSED
+            message = note.text or FOLLOW_UP_REFUSED
         case Event.SIGNALS_PASSED_ON:
             message = f"passed its remaining signals on to job {note.text}"
         case Event.NEXT_RUN_REFUSED:

@@ -321,6 +321,12 @@ def follow_up_of(job: Call) -> tuple[str, bool] | None:
     return None
 
 
+def follow_up_refusal(job: Call) -> str:
+    """Return why the newest follow-up that was refused could not start."""
+    note = next(note for note in reversed(job.notes) if note.event is Event.FOLLOW_UP_REFUSED)
+    return note.text or "its project was out of memory, or its function no longer exists"
+
+
 def is_paused_by_rebuild(job: Call) -> bool:
     """Whether a job is a workflow that a rebuild from the metadata database has paused."""
     return job.is_paused and has_lost_steps(job)

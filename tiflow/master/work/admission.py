@@ -4,7 +4,7 @@ The functions that admit a description read no state, so a handler can run them 
 an action: `start` for a job, or `store` followed by an action of the scheduler for anything else.
 
 A request is always built here, field by field. A client therefore cannot set the fields that only the cluster may
-set: `by`, `key`, `cause`, `schedule`, `scheduled` and `client`.
+set: `by`, `key`, `cause`, `handlers`, `schedule`, `scheduled` and `client`.
 """
 
 import re
@@ -25,9 +25,10 @@ from tiflow.sched.actions import calls, jobs, limits, workflows
 from tiflow.sched.actions.admin.secrets import find_secret
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.jobs import Token
-from tiflow.sched.actions.lookup import find_template
+from tiflow.sched.actions.lookup import find_callee, find_template
 from tiflow.sched.actions.quotas import Level, check_quota
 from tiflow.sched.actions.templates import put_template
+from tiflow.sched.state.callees import Callee, callee_of
 from tiflow.sched.state.calls import Call, CallRequest
 from tiflow.sched.state.cluster import Receipt, Template
 from tiflow.sched.state.options import CallOptions, FollowUp
@@ -135,7 +136,9 @@ def _admit_copy_by_name(request: CallRequest, spec: JobSpec, by: str) -> Admitte
     explicit = () if request.overrides is None else request.overrides.names
     templates: list[Template] = []
     overrides = options.with_values(request.overrides, own_follow_up_options(spec, explicit, spec.id, templates))
-    copy = replace(request, id=spec.id, by=by, overrides=overrides, digest=0, key="", cause=None, schedule="")
+    copy = replace(
+        request, id=spec.id, by=by, overrides=overrides, digest=0, key="", cause=None, handlers=(), schedule=""
+    )
     sources = sources_of(_arguments_of(spec.task).input_jobs)
     return Admitted(tuple(templates), copy, secrets_of(templates), sources=sources)
 
@@ -304,15 +307,15 @@ def _template_of(task: TaskSpec, project: str, job_id: str = "") -> Template:
         is_workflow=shared.is_workflow,
         is_notification=isinstance(shared.work, model.Python) and shared.work.function == WEBHOOK,
         project=project,
-        process_key=process_key(shared, project),
+        process_key=_process_key(shared, project),
     )
     if not shared.is_attached:
         template = replace(template, app=app_of(shared, project))
     return _templates.add(key, _named(template), 2 * len(template.payload))
 
 
-def process_key(task: TaskSpec, project: str) -> str:
-    """Return a digest of what async calls must have in common to share a process.
+def _process_key(task: TaskSpec, project: str) -> str:
+    """Return a digest of what the async calls of one function must have in common to share a process.
 
     It covers what the executor applies once per process, and what the scheduler holds once per seat.
     """
@@ -330,7 +333,6 @@ def process_key(task: TaskSpec, project: str) -> str:
         task.ulimits,
         task.recycle_after,
         serial,
-        task.gpu_function,
     )
     seat = task.resources, task.selectors, task.calls_per_worker, task.preemptible
     return blake2b(_encode((code, settings, seat)), digest_size=16).hexdigest()
@@ -528,9 +530,9 @@ def start(
         return receipt
     uid = state.index.jobs.get(request.id)
     if uid is not None:
-        earlier = _earlier_job(state, request, token, state.calls[uid])
+        earlier = _earlier_job(state, admitted, token, state.calls[uid])
     elif archived is not None or request.id in state.taken_ids:
-        earlier = _earlier_job(state, request, token, archived)
+        earlier = _earlier_job(state, admitted, token, archived)
     else:
         earlier = None
     if earlier is not None:
@@ -577,7 +579,15 @@ def _has_started(state: State, token: Token, job: Call) -> bool:
     return token.is_idempotency_key and job.request.key == key
 
 
-def _earlier_job(state: State, request: CallRequest, token: Token, holder: Call | None) -> Call | None:
+def _callee_of(state: State, admitted: Admitted) -> Callee:
+    function = admitted.request.function
+    for template in admitted.templates:  # they may not be stored yet
+        if template.name == function:
+            return callee_of(function, template)
+    return find_callee(state, function)
+
+
+def _earlier_job(state: State, admitted: Admitted, token: Token, holder: Call | None) -> Call | None:
     """Return the job that answers a request whose id is taken, or None if the scheduler must decide.
 
     Args:
@@ -586,10 +596,13 @@ def _earlier_job(state: State, request: CallRequest, token: Token, holder: Call 
     Raises:
         AlreadyExists: The holder does other work.
     """
+    request = admitted.request
     if holder is None:
         joined = state.calls.get(state.taken_ids[request.id].uid)
         if joined is None or joined.request.unique != request.unique:
             raise id_is_taken(request.id)
+        if not _callee_of(state, admitted).is_same(find_callee(state, joined.request.function)):
+            raise id_is_taken(request.id, " with a different function")
         if calls.is_given_up(joined):
             raise id_was_canceled(request.id)
         return joined

@@ -154,7 +154,6 @@ def _template_of(app: str, version: AppVersion, name: str, follow_ups: list[Temp
         is_workflow=function.is_workflow,
         timing=function.timing,
         project=job.project,
-        process_key=admission.process_key(task, job.project),
     )
 
 
@@ -222,6 +221,10 @@ def _check_declaration(app: str, name: str, function: AppFunction) -> None:
 
 
 def _check_job(app: str, function: AppFunction, version: AppVersion, sample: AppVersion) -> None:
+    try:
+        function.key_pattern(version.code)
+    except InvalidField as error:
+        raise InvalidArgument(f"{function.target[:300]}: {error}") from None
     spec = replace(apps.job_of(sample, function), id=app)
     validate.check_job(changed(spec, _with_any_keys))
     for task in all_task_specs(spec):

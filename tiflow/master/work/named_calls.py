@@ -28,6 +28,7 @@ from tiflow.spec.arguments import Arguments
 from tiflow.spec.data.items import check_items, items_encode
 from tiflow.spec.deployed.call_options import with_caller_options
 from tiflow.spec.deployed.signatures import POSITIONAL_OR_KEYWORD, match_arguments
+from tiflow.spec.deployed.unique_keys import KeyPattern
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import JOB_FIELDS
 from tiflow.spec.limits import LimitSpec, check_keys
@@ -50,6 +51,7 @@ class _Checked(Struct, frozen=True):
     task_spec: TaskSpec  #: without limits and attachments, for checking the tasks of a call
     keyed_limits: tuple[LimitSpec, ...]
     parameters: tuple[str, ...]  #: the names of the positional parameters of a deployed function
+    key_pattern: KeyPattern | None
 
 
 _checked = Cache[Hashable, _Checked]()
@@ -151,6 +153,10 @@ def admit_call(
         checked = _checked.add(key, _check_options(state, template, given), template.size_bytes + len(key[-1]))
 
     request = _with_arguments(checked, template, arguments)
+    if checked.key_pattern is not None and "unique" not in (varying or ()):
+        is_map = arguments.map_count is not None
+        unique = checked.key_pattern.fill(arguments.positional, arguments.keywords, arguments.keys, is_map=is_map)
+        request = replace(request, unique=unique)
     if varying is not None:
         signal = varying.pop("signal", None)
         request = _with_varying(request, varying)
@@ -190,9 +196,10 @@ def _check_options(state: State, template: Template, given: Mapping[str, Any]) -
     project, task = template.project, payloads.task_spec_of_template(state, template)
     declared = JobSpec("", task, project=project, open=template.is_workflow)
     parameters: tuple[str, ...] = ()
+    key_pattern = None
     if template.version:
         function = payloads.function_of(template)
-        declared = function.job
+        declared, key_pattern = function.job, function.key_pattern(task)
         parameters = tuple(one.name for one in function.parameters if one.kind <= POSITIONAL_OR_KEYWORD)
     spec = with_caller_options(declared, given)
     call = spec.call or model.CallDetails()
@@ -223,7 +230,7 @@ def _check_options(state: State, template: Template, given: Mapping[str, Any]) -
         secrets += overrides.values.secrets
     keyed_limits = tuple(use.limit for use in task.limits if use.limit.key)
     admitted = Admitted(tuple(templates), request, secrets)
-    return _Checked(admitted, replace(task, limits=(), attachments=()), keyed_limits, parameters)
+    return _Checked(admitted, replace(task, limits=(), attachments=()), keyed_limits, parameters, key_pattern)
 
 
 def _check_combination(spec: JobSpec, call: model.CallDetails, task: TaskSpec) -> None:

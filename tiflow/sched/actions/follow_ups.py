@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import Rejected
 from tiflow.sched.actions import calls, jobs
-from tiflow.sched.actions.lookup import key_of, on_failure_of, options_of
+from tiflow.sched.actions.lookup import handler_key, handlers_above, key_of, on_failure_of, options_of
 from tiflow.sched.actions.quotas import Level
 from tiflow.sched.state.calls import Call, CallRequest, Cause, Code, Event, FollowedCall, Kind, Outcome, Phase
 from tiflow.sched.state.options import CallOptions, FollowUp, Overrides
@@ -13,6 +13,8 @@ from tiflow.spec.follow_ups import DEPTH_MAX
 from tiflow.spec.keys import derive_key
 
 _NAME_CHARS_MAX = 100  #: of the ended job's id in the id of its follow-up, which leaves room for the suffix
+_OWN_WORK = "the handler itself has caused this job, so it could start itself without end"
+_TOO_MANY_HANDLERS = f"a chain of {DEPTH_MAX} failure handlers has already led to this job"
 _REASONS = {
     Code.SUCCEEDED: "",
     Code.TIMED_OUT: "timeout",
@@ -43,7 +45,16 @@ def follow(state: State, job: Call) -> None:
 
 def _start_after(state: State, job: Call, follow_up: FollowUp, trigger: str, count: int) -> Call:
     """Start one follow-up. Store the job with a note, and return it."""
+    handlers = job.request.handlers
+    if trigger == "success":
+        handlers = handlers_above(state, job.request)
+    elif handlers and handler_key(state, follow_up.function) in handlers:
+        return state.calls.put(calls.with_note(state, job, Event.FOLLOW_UP_REFUSED, text=_OWN_WORK))
+    elif len(handlers) >= DEPTH_MAX:
+        return state.calls.put(calls.with_note(state, job, Event.FOLLOW_UP_REFUSED, text=_TOO_MANY_HANDLERS))
+
     request = request_of(follow_up, job.request, derive_key(key_of(state, job), trigger, count), _cause_of(job))
+    request = replace(request, handlers=handlers)
     id_prefix = f"{job.request.id[:_NAME_CHARS_MAX]}.on-{trigger}"
     started = None
     headers = options_of(state, job).headers

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
 from tiflow.sched.actions import calls, inputs, limits, ordering
 from tiflow.sched.actions.inputs import InputSource
-from tiflow.sched.actions.lookup import find_job, find_template, jobs_with_key, options_of
+from tiflow.sched.actions.lookup import duplicates_of, find_job, find_template, handlers_above, options_of
 from tiflow.sched.actions.quotas import Level, check_quota
 from tiflow.sched.state import sizes
 from tiflow.sched.state.calls import ENDED, Call, CallRequest, Code, Event, Kind, Outcome
@@ -68,6 +68,8 @@ def start(
     if job is None:
         if token.is_idempotency_key:  # its sender may repeat it to a restored cluster, where it gets another uid
             request = replace(request, key=derive_key(state.cluster_row.origin, token.client, token.number))
+        if starter and starter in state.calls:
+            request = replace(request, handlers=handlers_above(state, state.calls[starter].request))
         job = create(state, request, sources, level)
     elif job.request.id != request.id and not is_generated_id(request.id):
         _take_id(state, request, job)
@@ -116,8 +118,9 @@ def _drop_oldest_receipt(state: State) -> None:
 def join_or_make_way(state: State, request: CallRequest, starter: int) -> Call | None:
     """Return the existing job that does the work of a request, or None if the request needs a new job.
 
-    That job has the id and the arguments of the request, or it has the `unique` key and `if_exists` lets the request
-    join it. With "replace", the jobs that have the key are canceled instead. A new job waits until they have ended.
+    That job has the id and the arguments of the request, or it has the function and the `unique` key, and
+    `if_exists` lets the request join it. With "replace", such jobs are canceled instead. A new job waits until all
+    jobs with its key have ended, whatever their functions are.
 
     Args:
         starter: The uid of the job that makes the request, or 0. It neither joins nor replaces itself or its parents.
@@ -129,7 +132,7 @@ def join_or_make_way(state: State, request: CallRequest, starter: int) -> Call |
             return job
     if not request.unique:
         return None
-    others = [job for job in jobs_with_key(state, request) if not _is_within(state, starter, job)]
+    others = [job for job in duplicates_of(state, request) if not _is_within(state, starter, job)]
     if_exists = if_exists_of(state, request)
     for job in reversed(others):
         if if_exists == "replace":

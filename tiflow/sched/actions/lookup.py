@@ -3,7 +3,8 @@
 from msgspec.structs import replace
 
 from tiflow.errors import NotFound
-from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, CallRequest, Kind
+from tiflow.sched.state.callees import Callee, callee_of
+from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, CallRequest, Code, Kind
 from tiflow.sched.state.cluster import Project, Template
 from tiflow.sched.state.options import CallOptions, FollowUp, overridden
 from tiflow.sched.state.parts import LinePlace, Step
@@ -91,6 +92,30 @@ def rows_of_items(state: State, uid: int, start: int, stop: int, most: int) -> l
 def jobs_with_key(state: State, request: CallRequest) -> list[Call]:
     """Return the unfinished jobs that have the `unique` key of a request, oldest first. There are only a few."""
     return [state.calls[uid] for _, _, uid in state.index.unique.with_prefix((request.project, request.unique))]
+
+
+def find_callee(state: State, function: str) -> Callee:
+    """Return what the template with this name runs."""
+    return callee_of(function, state.index.current.get(function))
+
+
+def duplicates_of(state: State, request: CallRequest) -> list[Call]:
+    """Return the unfinished jobs that have both the `unique` key and the function of a request, oldest first."""
+    callee = find_callee(state, request.function)
+    return [job for job in jobs_with_key(state, request) if callee.is_same(find_callee(state, job.request.function))]
+
+
+def handler_key(state: State, function: str) -> str:
+    """Return the entry in `CallRequest.handlers` for the template with this name."""
+    callee = find_callee(state, function)
+    return derive_key(callee.function, *callee.argv)
+
+
+def handlers_above(state: State, starter: CallRequest) -> tuple[str, ...]:
+    """Return `CallRequest.handlers` for the work that a job starts."""
+    if starter.cause is None or starter.cause.outcome.code is Code.SUCCEEDED:
+        return starter.handlers
+    return (*starter.handlers, handler_key(state, starter.function))
 
 
 def first_in_lines(state: State, request: CallRequest, place: LinePlace | None) -> list[int]:

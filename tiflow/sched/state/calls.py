@@ -5,10 +5,11 @@ the API differ only in `Call.owner`, and a job is a call that has an id.
 """
 
 from enum import IntEnum
+from typing import Annotated
 
 from tiflow.sched.state.options import DEFAULT_PRIORITY, FollowUp, Overrides, Resources
 from tiflow.spec.model import DEFAULT_PROJECT, Blob, Millis, ScheduledTime
-from tiflow.spec.record import Record
+from tiflow.spec.record import Record, Since
 
 LEASE_ITEMS_MAX = 64  #: items of a map under one lease, so that a set of them is one 64-bit integer
 
@@ -165,6 +166,9 @@ class CallRequest(Record, frozen=True):
     schedule: str = ""  #: for a run of a schedule, the name of the schedule
     scheduled: ScheduledTime | None = None  #: also set in the steps, children and follow-ups of a run
     is_replayed: bool = False  #: whether a workflow has started this job; see `TaskSpec.is_replayed`
+    #: The failure handlers that have started this work, directly or through other jobs. They do not follow its
+    #: failure, because each round could multiply the jobs. See `actions.lookup.handlers_above`.
+    handlers: Annotated[tuple[str, ...], Since(2)] = ()
 
     @classmethod
     def of_follow_up(cls, follow_up: FollowUp, project: str) -> "CallRequest":
@@ -253,7 +257,7 @@ class Event(IntEnum):
     FOLLOWED_UP = 6  #: the text is the id of the follow-up
     STARTED = 10  #: an earlier start, which a restore has removed from the other fields
     ENDED = 11  #: an earlier end, which a retry has removed from the other fields; the text is the name of its phase
-    FOLLOW_UP_REFUSED = 7  #: the project had no memory left, or the follow-up's function no longer exists
+    FOLLOW_UP_REFUSED = 7  #: the text is the reason; without a text, memory or the function was missing
     REPLACED = 8  #: the text is the id of the job with the same `unique` key that has canceled this job
     SIGNALS_PASSED_ON = 12  #: the text is the id of the run that has got the signals which this run left
     NEXT_RUN_REFUSED = 13  #: the text says why no run could be started for these signals

@@ -108,7 +108,8 @@ class Template(Record, frozen=True):
     project: str = DEFAULT_PROJECT
     size_bytes: int = 0
     check_at_ms: Millis = 0
-    #: A digest that is equal for templates whose async calls may share a process; "" if it shares with no other.
+    #: A digest that is equal for templates whose async calls may share a process if they run the same function;
+    #: "" if it shares with no other. See `queues.sharing_key`.
     process_key: str = ""
     #: The app whose pause holds its calls back; "" if there is none. It is also set for the steps and the jobs of the
     #: app's workflows, but not for the calls that a task submits, because that task could never end without them.

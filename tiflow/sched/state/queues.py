@@ -6,6 +6,7 @@ from typing import Any
 
 from msgspec import Struct, msgpack
 
+from tiflow.sched.state.callees import callee_of
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.options import placement_of
@@ -103,5 +104,12 @@ def lane_of(call: Call) -> Lane:
 
 def sharing_key(lane: Lane, template: Template) -> bytes:
     """Return a digest that is equal for calls which may share a seat. They run with the version `template`."""
-    alike = (lane.priority, template.process_key or lane.function, template.version, lane.placement, lane.map)
+    code = lane.function
+    if template.process_key and not template.version:  # the function of a script can have many templates
+        callee = callee_of(template.name, template)
+        if callee.identity:
+            code = template.process_key + callee.identity
+        elif not callee.functions:  # different pickled functions can have the same name
+            code = template.process_key + callee.function
+    alike = (lane.priority, code, template.version, lane.placement, lane.map)
     return blake2b(_encode(alike), digest_size=16).digest()

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from tiflow.spec import model, names
 from tiflow.spec.deployed.signatures import Parameter
+from tiflow.spec.deployed.unique_keys import KeyPattern
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_task_specs, changed
 from tiflow.spec.images import with_inherited_image, with_selector
@@ -87,6 +88,16 @@ class AppFunction(Record, frozen=True):
     def is_workflow(self) -> bool:
         return self.job.is_workflow
 
+    def key_pattern(self, code: TaskSpec) -> KeyPattern | None:
+        """Return the `unique` key of the decorator, given a task spec with the code of the function's version.
+
+        Return None if the function has no key, or a literal key. Raises InvalidField.
+        """
+        work = code.work
+        if self.job.unique and isinstance(work, Python) and work.fills_keys:
+            return KeyPattern(self.job.unique, self.parameters)
+        return None
+
     def option_texts(self) -> dict[str, Raw]:
         """Return the JSON text of each option. The leader has checked that they can be decoded."""
         return _decode_options(self.options)
@@ -154,7 +165,7 @@ def with_code(task: TaskSpec, version: AppVersion) -> TaskSpec:
         shared = tuple(attachment for attachment in shared if attachment.role != "packages")
     task = replace(
         task,
-        work=replace(work, path=code.work.path, program=version.program),
+        work=replace(work, path=code.work.path, program=version.program, fills_keys=code.work.fills_keys),
         files=code.files,
         attachments=(*task.attachments, *shared),
         packages=None if task.image else task.packages or code.packages,

@@ -407,3 +407,13 @@ def test_refused_calls_do_not_outgrow_the_cache_of_mismatches(monkeypatch: pytes
         assert payloads.mismatch_of(template, positional, keywords)
 
     assert len(cache) <= 2
+
+
+@pytest.mark.parametrize("key", ["customer", "send-{user}"])
+def test_a_new_deploy_refuses_a_key_that_stays_literal_in_an_old_version(key):
+    cluster = Cluster()
+    deploy(cluster, send=function(job={"unique": key}))
+    assert call(cluster).request.unique == key
+
+    with pytest.raises(InvalidArgument, match="m:send: unique"):
+        admit(TaskSpec(Python("", (".",), fills_keys=True)), send=function(job={"unique": key}))

@@ -219,3 +219,19 @@ def test_a_call_whose_result_is_lost_runs_again_only_if_a_user_asks():
     assert cluster[uid].phase is Phase.SUCCEEDED
     cluster.run(retries.recompute, uid, [(0, 1)], "token")
     assert (cluster[uid].phase, cluster[uid].attempt) == (Phase.RUNNING, 2)
+
+
+def test_the_work_of_a_handler_can_have_another_handler_but_the_chain_ends() -> None:
+    cluster, starter, followed = Cluster(), 0, []
+    cluster.join(slots=8)
+    cluster.function()
+    for name in "abacd":
+        cluster.function(name)
+        id = f"job-{len(followed)}"
+        request = CallRequest("f", id=id, overrides=own(on_failure=FollowUp(name)))
+        uid = cluster.run(partial(jobs.start, starter=starter), request, jobs.Token(id, 1, cluster.now_ms)).uid
+        cluster.report(uid, Code.RAISED)
+        starter = max(call.uid for call in cluster.running())
+        followed.append(starter > uid)
+
+    assert followed == [True, True, False, True, False]

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from tiflow.errors import InvalidArgument, NotFound, Rejected
 from tiflow.sched.actions import attempts, calls, inputs, jobs, published
 from tiflow.sched.actions.inputs import InputSource
-from tiflow.sched.actions.lookup import key_of, leased_call
+from tiflow.sched.actions.lookup import handlers_above, key_of, leased_call
 from tiflow.sched.actions.quotas import Level, QuotaExceeded
 from tiflow.sched.actions.schedules import runs
 from tiflow.sched.actions.workflows import children, history, signals
@@ -314,6 +314,8 @@ def _is_full(state: State, uid: int) -> bool:
 def _request_of_step(state: State, workflow: Call, spec: StepSpec, request: CallRequest) -> CallRequest:
     parent = workflow.request
     key = derive_key(key_of(state, workflow), spec.path)
+    if request.id and (parent.cause or parent.handlers):
+        request = replace(request, handlers=handlers_above(state, parent))
     return replace(request, key=key, project=parent.project, by=parent.by, scheduled=parent.scheduled)
 
 

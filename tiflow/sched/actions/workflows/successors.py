@@ -11,7 +11,7 @@ from tiflow.base.parts import in_parts
 from tiflow.errors import Rejected
 from tiflow.sched.actions import calls, inputs, jobs
 from tiflow.sched.actions.inputs import InputSource
-from tiflow.sched.actions.lookup import jobs_with_key, key_of, template_of
+from tiflow.sched.actions.lookup import duplicates_of, key_of, template_of
 from tiflow.sched.actions.quotas import Level
 from tiflow.sched.actions.workflows import signals, steps
 from tiflow.sched.state import sizes
@@ -49,7 +49,7 @@ def pass_on_slice(state: State, uid: int) -> None:
 
 
 def _waiting_run(state: State, run: Call) -> Call | None:
-    for job in jobs_with_key(state, run.request):
+    for job in duplicates_of(state, run.request):
         if job.uid > run.uid and job.kind is Kind.WORKFLOW and not calls.is_given_up(job):
             return job
     return None

@@ -1,0 +1,83 @@
+"""The placeholders of `unique`, and which jobs a call may join."""
+
+from decimal import Decimal
+from functools import partial
+from itertools import product
+
+import pytest
+
+import tiflow
+from tiflow.errors import AlreadyExists, InvalidArgument
+from tiflow.python.signatures import parameters_of
+from tiflow.spec.deployed.call_options import call_keys
+from tiflow.spec.deployed.unique_keys import KeyPattern
+from tiflow.spec.model import UNIQUE_CHARS_MAX
+from tiflow.testing import eager
+
+
+def pair(a, b="default"):
+    return a, b
+
+
+def returning(value):
+    return lambda: value
+
+
+@pytest.fixture(autouse=True)
+def client():
+    with eager() as client:
+        yield client
+
+
+@pytest.mark.parametrize("text", ["{a}-{b}", "{a}{b}", '{a}"{b}', "{a}--{b}-", "x" * 250 + "{a}{b}"], ids=range(5))
+def test_different_arguments_have_different_keys(text):
+    values = ["".join(chars) for size in range(3) for chars in product('x-"\\\n', repeat=size)]
+    values += ["x" * 300, "x" * 301, ("x", "x"), 1, Decimal("1.00000000000000000001")]
+    pattern = KeyPattern(text, parameters_of(pair))
+
+    keys = {pattern.fill(2, (), call_keys(args), is_map=False) for args in product(values, repeat=2)}
+
+    assert len(keys) == len(values) ** 2
+    assert all(0 < len(key) <= UNIQUE_CHARS_MAX for key in keys)
+
+
+@pytest.mark.parametrize("decorator", [tiflow.task, tiflow.workflow])
+def test_only_the_key_of_a_decorator_is_filled_in(decorator):
+    function = decorator(pair, unique="{{{a}}}:{b}")
+
+    assert function.start(1).info().unique == "{1}:default"
+    assert function.options(priority=1).start(b="{a}", a=2).info().unique == "{2}:{a}"
+    assert function.options(unique="{a}").start(1).info().unique == "{a}"
+
+
+def test_a_decorator_can_give_another_task_a_key():
+    assert tiflow.task(tiflow.task(pair), unique="{a}").start(1).info().unique == "1"
+
+
+@pytest.mark.parametrize("key", ["a", "{c}", "{}", "{a.id}", "{a:.1}", "{a", "{b}"])
+def test_a_key_that_cannot_be_filled_in_fails_only_at_start(key):
+    task = tiflow.task(pair, unique=key)
+    assert task.submit(1, {}).result() == (1, {})
+    with pytest.raises(InvalidArgument, match="unique = "):
+        task.start(1, {})
+
+
+def test_the_key_of_a_map_cannot_depend_on_its_items():
+    assert tiflow.task(pair, unique="{b}").start_map([1, 2], b=3).info().unique == "3"
+    with pytest.raises(InvalidArgument, match="each item has its own a"):
+        tiflow.task(pair, unique="{a}").start_map([1, 2])
+
+
+@pytest.mark.parametrize("if_exists", ["join", "queue", "replace"])
+def test_a_call_waits_behind_the_jobs_of_other_functions(if_exists):
+    functions = [lambda: 1, lambda: 2, returning(3), returning(4), partial(abs, 5), partial(abs, 6)]
+    jobs = [tiflow.task(one, unique="key", if_exists=if_exists, delay=1).start() for one in functions]
+
+    assert tiflow.gather(jobs) == [1, 2, 3, 4, 5, 6]
+
+
+def test_an_id_that_has_joined_a_job_does_not_lead_another_function_to_it():
+    for id in ("first", "second"):
+        assert tiflow.task(returning(1), unique="key", delay=1, id=id).start().id == "first"
+    with pytest.raises(AlreadyExists, match="different function"):
+        tiflow.task(returning(2), unique="key", id="second").start()

@@ -1,0 +1,43 @@
+"""Tells whether two templates run the same function.
+
+The name of a template answers this only for a deployed function. The function of a script gets another template
+with each run of the script, and with each change of its options or its globals. So this is the one place where the
+scheduler reads a few fields of a payload.
+"""
+
+from msgspec import Raw, Struct, msgpack
+
+from tiflow.sched.state.cluster import Template
+
+
+class Callee(Struct, frozen=True):
+    """The fields of `spec.model.Python` and `spec.model.Command` that say what runs."""
+
+    function: str = ""
+    identity: str = ""
+    functions: tuple[Raw, ...] = ()
+    argv: tuple[str, ...] = ()
+    cwd: str = ""
+    stdin: str = ""
+    result: str = ""
+
+    def is_same(self, other: "Callee") -> bool:
+        if self.identity and other.identity:
+            return self.identity == other.identity
+        if self.function:  # job files and the jobs of 0.1.0 have only a name
+            return self.function == other.function
+        return self == other
+
+
+class _Payload(Struct):
+    work: Callee
+
+
+_decode = msgpack.Decoder(_Payload).decode
+
+
+def callee_of(name: str, template: Template | None) -> Callee:
+    """Return what the template with this name runs. `template` is None if a deploy has removed the function."""
+    if template is None or template.version or not template.payload:
+        return Callee(name)
+    return _decode(template.payload).work
