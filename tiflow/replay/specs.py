@@ -94,9 +94,8 @@ def _python_work(attempt: WorkflowAttempt, function: Callable[..., Any]) -> Pyth
         attempt.functions[f"{module}:{name}", functions] = function
     assert isinstance(attempt.spec.work, Python)
     identity = ""
-    if functions and is_async(
-        function
-    ):  # each closure has a template of its own, but their calls can share a process
+    # Each closure has a template of its own, but their calls can share a process.
+    if functions and is_async(function):
         identity = identity_of(function)
     return replace(attempt.spec.work, function=f"{module}:{name}", functions=functions, identity=identity)
 

@@ -148,8 +148,8 @@ class Options(TypedDict, total=False):
     #: default, no additional files are uploaded.
     inputs: Sequence[Path] | None
     #: Glob patterns of the files to keep with the job after each call ends. With this option, each call starts in its
-    #: own empty directory. By default, no files are kept. Only `start` and `start_map` keep files. A workflow refuses a
-    #: step with this option.
+    #: own empty directory. By default, no files are kept. Only `start` and `start_map` keep files. A workflow refuses
+    #: a step with this option.
     outputs: Sequence[str] | None
     #: Where the output of `submit` and `map` calls goes. With ``"show"`` (the default), the output is logged and also
     #: printed by the calling process. With ``"log"``, it is only logged.
