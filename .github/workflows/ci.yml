@@ -37,7 +37,7 @@ jobs:
       # cp            The copy belongs to root, and git refuses a repository that belongs to another user.
       - name: Run .ci/run
         run: |
-          docker run --rm --privileged --init --shm-size 2g --env LANG=C.UTF-8 \
+          docker run --rm --privileged --init --shm-size 2g --env LANG=C.UTF-8 --env GITHUB_ACTIONS \
             --volume /tmp --volume /var/tmp --volume "$PWD:/checkout:ro" \
             buildpack-deps:bookworm bash -euc '
               apt-get update -qq

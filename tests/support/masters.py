@@ -5,7 +5,7 @@ from typing import Any
 
 import grpc
 
-from tiflow.rpc.api import METHODS, SERVICE, StartJobs, StartNews, decode_request, encode
+from tiflow.rpc.api import METHOD_SUFFIX, METHODS, SERVICE, StartJobs, StartNews, decode_request, encode
 
 
 class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]
@@ -15,7 +15,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]
         self._master = master
 
     def service(self, call: Any) -> Any:
-        service, _, name = call.method.removeprefix("/").partition("/")
+        service, _, name = call.method.removeprefix("/").removesuffix(METHOD_SUFFIX).partition("/")
         if service != SERVICE:
             return None
         kind = METHODS[name]

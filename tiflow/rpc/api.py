@@ -76,6 +76,9 @@ from tiflow.views.records import (
 from tiflow.views.schedule_grid import ScheduleGrid
 
 SERVICE = "tiflow.internal.Tiflow"  #: name of the gRPC service
+#: Ends the name of each method of `SERVICE`; 0.1.0 has no suffix. A master answers an unknown name with its release.
+#: So a new suffix makes clients and masters refuse each other in both directions, and rules out a rolling upgrade.
+METHOD_SUFFIX = "_v2"
 #: the gRPC service under which executors serve the subclasses of `HolderRequest`
 STORE_SERVICE = "tiflow.internal.Store"
 REQUEST_BYTES_MAX = 6 << 20  #: a job's description takes up to 4 MiB of it
@@ -1463,6 +1466,8 @@ def outcome_unknown(cause: object, advice: str) -> OutcomeUnknown:
 
 def path(kind: type[Request[Any]], service: str = SERVICE) -> str:
     """Return the path of a method for gRPC."""
+    if service == SERVICE:
+        return f"/{service}/{kind.__name__}{METHOD_SUFFIX}"
     return f"/{service}/{kind.__name__}"
 
 

@@ -37,7 +37,7 @@ class Target:
     def send(self, path: str, *messages: bytes, to: str = "") -> str:
         """Call a method of any kind, by default on the leader. Return the error, or "accepted". Methods that
         are not for users are called with the certificate of a master."""
-        kind = api.METHODS.get(path.rpartition("/")[2])
+        kind = api.METHODS.get(path.rpartition("/")[2].removesuffix(api.METHOD_SUFFIX))
         is_user = kind is not None and bool(kind.right.role)
         try:
             list(self._channels[to or self.leader, is_user].stream_stream(path)(iter(messages), timeout=TIMEOUT_S))

@@ -55,12 +55,16 @@ def changed(directory: Path, *edits: tuple[str, str, str]) -> Path:
 
 
 def previous(directory: Path) -> Path:
-    """Extract the previous release to a directory. The file `previous` contains its commit."""
+    """Extract the previous release to a directory. The file `previous` contains its commit.
+
+    A missing commit is a failure on GitHub, whose workflow fetches the history. Elsewhere, `.ci/run` must also work
+    in a copy without history."""
     commit = Path(__file__).with_name("previous").read_text().strip()
-    argv = ["git", "-C", str(REPOSITORY), "archive", commit, "tiflow", "tests/unit/golden"]
+    argv = ["git", "-C", str(REPOSITORY), "archive", commit, "tiflow", "tests"]
     archive = subprocess.run(argv, capture_output=True, check=False)
     if archive.returncode:
-        pytest.skip(f"this checkout lacks the commit {commit} of the previous release; run `git fetch --unshallow`")
+        report = pytest.fail if os.environ.get("GITHUB_ACTIONS") == "true" else pytest.skip
+        report(f"this checkout lacks the commit {commit} of the previous release; run `git fetch --unshallow`")
     subprocess.run(["tar", "x", "-C", str(directory)], input=archive.stdout, check=True)
     return directory
 

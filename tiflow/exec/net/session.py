@@ -35,7 +35,7 @@ from tiflow.exec.run.runner import AgentRunner
 from tiflow.exec.run.step_calls import GATHER_S
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.leader_search import LeaderSearch
-from tiflow.rpc.status import CallError, is_ours
+from tiflow.rpc.status import CallError, StatusCode, is_ours
 from tiflow.spec.deployed.calls import OUTDATED
 
 FAILURES_USUAL = 20  #: failed connections in a row before a warning is logged; about 3 s
@@ -212,6 +212,11 @@ class LeaderSession:
         except CallError as error:
             if is_ours(error):  # for example the certificate has expired, and the next stream has a new one
                 raise _Disconnect(error.details()) from None
+            if error.code() is StatusCode.INVALID_ARGUMENT:  # see `outdated_hello` in tiflow.proto
+                raise errors.FailedPrecondition(
+                    f"the master {address} is too old for this executor, which runs release "
+                    f"{self._identity.version}; upgrade the masters"
+                ) from None
             raise _Unreachable(await self._explain(address, error.code().name, error.details())) from None
 
     async def _explain(self, address: str, code: str, details: str) -> str:

@@ -23,7 +23,7 @@ from tiflow.raft.network.streams import STREAM_ERRORS
 from tiflow.rpc import options, status
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
-from tiflow.rpc.api import METHODS, SERVICE, StartJobs, path
+from tiflow.rpc.api import METHOD_SUFFIX, METHODS, SERVICE, Request, StartJobs, path
 from tiflow.rpc.server import read_request
 from tiflow.security.principal import MASTER, UNVERIFIED, Caller
 
@@ -54,7 +54,7 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         self._api = api
         self._gate = gate
         self._duplex = DuplexServer(master, api, gate, counts.requests)
-        self._handlers = {path(kind): self._handler(name) for name, kind in METHODS.items()}
+        self._handlers = {path(kind): self._handler(name, kind) for name, kind in METHODS.items()}
 
     def add_to(self, server: grpc.aio.Server) -> None:
         """Serve the methods on a server.
@@ -63,22 +63,23 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         a queue of its own. Otherwise, a crowd that starts jobs would keep executors and `tiflow status` waiting.
         """
         server.add_generic_rpc_handlers((self,))
-        server.add_registered_method_handlers(SERVICE, {StartJobs.__name__: self._handlers[path(StartJobs)]})
+        name = StartJobs.__name__ + METHOD_SUFFIX
+        server.add_registered_method_handlers(SERVICE, {name: self._handlers[path(StartJobs)]})
 
     def service(self, call: Any) -> Any:
         handler = self._handlers.get(call.method)
         if handler is not None:
             return handler
         service, _, name = call.method.removeprefix("/").partition("/")
-        return self._handler(name) if service == SERVICE else None
+        return self._handler(name, None) if service == SERVICE else None
 
-    def _handler(self, name: str) -> Any:
-        kind = METHODS.get(name)
+    def _handler(self, name: str, kind: type[Request[Any]] | None) -> Any:
+        """Return the handler of a method. `kind` is None if the method belongs to another release."""
 
         async def answer(_: Any, context: Any) -> bytes:
             code = "CANCELLED"
             try:
-                caller = await self._gate.caller(name if kind else "other", context)
+                caller = await self._gate.caller(name if name in METHODS else "other", context)
                 if kind is None:
                     raise FailedPrecondition(
                         f"method {name[:80]} not found: this master runs release {__version__}; use a client of the "
@@ -139,6 +140,10 @@ class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
 
     async def Session(self, messages: AsyncIterator[pb.ExecutorMessage], context: Any) -> None:
         first = await anext(messages, None)
+        if first is not None and first.WhichOneof("body") == "outdated_hello":
+            reason = f"this executor runs release 0.1, and the masters run release {__version__}; upgrade the executor"
+            await context.write(pb.LeaderMessage(refused=pb.Refused(code=FailedPrecondition.code, reason=reason)))
+            return
         if first is None or first.WhichOneof("body") != "hello":
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the first message of a session must be Hello")
             return
