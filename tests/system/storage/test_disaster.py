@@ -1,6 +1,7 @@
 """Restore a cluster after all masters have lost their disks: from the metadata database, and from a backup."""
 
 import json
+import re
 import shutil
 import signal
 import sys
@@ -58,6 +59,41 @@ def signup(book):
     job = greet.options(id="greeting").start(book)
     tiflow.signal("confirm").result()
     return job.id
+"""
+
+FAMILY = """
+@tiflow.task
+def write(book, line):
+    with open(book, "a") as file:
+        print(line, file=file)
+
+@tiflow.workflow
+def notify(book):
+    write(book, "notified")
+
+@tiflow.workflow
+def price(book):
+    write(book, "priced")
+    return 7
+
+@tiflow.workflow
+def charge(book):
+    notify.submit(book).result()
+    return price.submit(book).result()
+
+@tiflow.workflow
+def order(book, child):
+    try:
+        write.start(book, "started").result()
+        if child == "start":
+            value = price.start(book).result()
+        else:
+            value = {"notify": notify, "price": price, "charge": charge}[child].submit(book).result()
+    except Exception:
+        write(book, "refunded")
+        raise
+    tiflow.signal("ship").result()
+    return value
 """
 
 
@@ -193,6 +229,48 @@ def test_after_a_rebuild_ids_stay_taken_and_nothing_runs_until_the_cluster_is_re
     signup.signal("confirm")
     assert signup.result(timeout=60) == "greeting"
     assert book.read_text().split() == ["charge", "greeting", "new", "newsletter"]
+
+
+def test_after_a_rebuild_a_workflow_passes_an_ended_child_or_is_reported_with_a_remedy(
+    new_cluster: Callable[..., Cluster], tmp_path: Path
+):
+    config = {"keepalive-ttl": "3s", "keepalive-stretch-max": "0s"}
+    cluster = new_cluster(masters=1, executors=1, metadata_url=f"sqlite:///{tmp_path}/db", master_config=config)
+    client = cluster.client()
+    client.apps.deploy(write_app(tmp_path / "app", FAMILY))
+    order = client.function("shop/order")
+    names = "notify", "price", "charge", "start"
+    runs = {name: order.options(id=name).start(str(tmp_path / name), name) for name in names}
+    eventually(lambda: all("signal ship" in "".join(run.info().waiting) for run in runs.values()), within_s=60)
+    eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0)
+    lose_all_disks(cluster)
+    restore(cluster)
+    cluster.wait_executors(1, within_s=30)
+    client.apps.deploy(tmp_path / "app")
+    printed = cluster.cli("cluster", "resume", "--yes", check=True).stdout
+
+    def finish(name: str) -> tuple[object, list[str]]:
+        runs[name].signal("ship")
+        return runs[name].result(timeout=60), (tmp_path / name).read_text().split()
+
+    runs["notify"].resume()
+    assert finish("notify") == (None, ["started", "notified"])
+
+    lost = client.admin.resume(dry_run=True).lost_children
+    assert {name: len(children) for name, children in lost.items()} == {"price": 1, "charge": 2}
+    assert lost["price"][0] in printed
+    cluster.cli("job", "delete", *lost["charge"], check=True)
+    assert list(client.admin.resume(dry_run=True).lost_children) == ["price"]
+    runs["charge"].resume()
+    assert finish("charge") == (7, ["started", "notified", "priced", "priced"])
+
+    for name in ("price", "start"):
+        runs[name].resume()  # without the remedy
+        with pytest.raises(tiflow.TaskFailed, match="its result is lost") as failure:
+            runs[name].result(timeout=60)
+        for command in re.findall("`tiflow (job (?:delete|retry) .*?)`", str(failure.value)):
+            cluster.cli(*command.split(), "--yes", check=True)
+        assert finish(name) == (7, ["started", "priced", "priced"]), "a job that had succeeded causes no refund"
 
 
 @pytest.mark.parametrize("choice", ["refuse", "restore"])

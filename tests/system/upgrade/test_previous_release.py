@@ -151,7 +151,6 @@ def finish_jobs(client: tiflow.Client) -> None:
     client.job("order").signal("shipped")
     assert client.job("order").result(timeout=120) == 1_000_000
     assert client.job("retrying").result(timeout=120) == "recovered"
-    assert list(client.job("script").results()) == [-1, -2, -3]
     assert [client.job(id).wait(timeout=120).state for id in ("queued", "soon")] == ["succeeded"] * 2
     assert client.job("tomorrow").info().state == "waiting"
     with pytest.raises(AlreadyExists):
@@ -168,6 +167,7 @@ def assert_nothing_is_lost(site: OldCluster) -> None:
 
     assert site.cluster.client(token=site.token).job("archived").info().state == "succeeded"
     assert client.job("archived").result() == b"north" * 100_000
+    assert list(client.job("script").results()) == [-1, -2, -3]
     (schedule,) = client.schedules.list()
     assert client.schedules.trigger(schedule.name).result(timeout=120) == "reported"
     lines = sorted(site.book.read_text().splitlines())
@@ -196,7 +196,9 @@ def test_a_backup_of_the_previous_release_is_restored(old_cluster: Callable[[int
     (tmp_path / "db").unlink()
 
     place = "--data-dir", str(cluster.data_dir("m1")), "--advertise-addr", cluster.master_addrs
-    cluster.cli("cluster", "restore", backup, "--keys", str(keys), *place, "--peers", cluster.master_addrs, check=True)
+    cluster.cli(
+        "cluster", "restore", backup, "--keys", str(keys), *place, "--peers", cluster.master_addrs, check=True
+    )
     cluster.restart("m1")
     cluster.wait_leader()
 
@@ -215,6 +217,7 @@ def test_a_cluster_is_rebuilt_from_the_database_of_the_previous_release(old_clus
     client = site.cluster.client()
     client.secrets.put("default/bank", "north")
     client.apps.deploy(site.app)
+    client.job("script").cancel()  # only the lost master had its code
     assert client.admin.resume().paused_workflows == ("order",)
     client.job("order").resume()
 

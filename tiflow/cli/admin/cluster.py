@@ -96,6 +96,11 @@ def resume(*, limits: bool, dry_run: bool, yes: bool) -> None:
 
 
 def _print_losses(report: RebuildReport) -> None:
+    remedies = [
+        f"{workflow} would fail at a child that has ended; if these children may run again, first use "
+        f"`tiflow job delete {' '.join(children)}`"
+        for workflow, children in report.lost_children.items()
+    ]
     print_fields(
         [
             ("cluster", "paused" if report.paused else "not paused"),
@@ -103,6 +108,7 @@ def _print_losses(report: RebuildReport) -> None:
             ("missing apps", ", ".join(report.missing_apps)),
             ("missing secrets", ", ".join(report.missing_secrets)),
             ("paused workflows", ", ".join(report.paused_workflows)),
+            ("lost children", "\n".join(remedies)),
             ("paused limits", ", ".join(report.paused_limits)),
             ("active apps", ", ".join(report.active_apps)),
             ("active schedules", ", ".join(report.active_schedules)),

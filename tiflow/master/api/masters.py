@@ -97,7 +97,7 @@ class MasterService:
         return await self.upgrade.finalize(caller.name)
 
     async def resume_cluster(self, request: api.ResumeCluster, caller: Caller) -> RebuildReport:
-        report = await rebuild_report(await self._context.read())
+        report = await rebuild_report(await self._context.read(), self._context.archive)
         if request.dry_run:
             return report
         if report.paused and report.missing_apps:
@@ -106,7 +106,7 @@ class MasterService:
                 "pause or cancel their jobs"
             )
         await self._proposer.propose(takeover.resume, with_limits=request.limits)
-        return await rebuild_report(self._context.state)
+        return await rebuild_report(self._context.state, self._context.archive)
 
     async def hold_cluster(self, request: api.HoldCluster, caller: Caller) -> None:
         masters = tuple(normal_address(address, "new-masters") for address in request.new_masters)

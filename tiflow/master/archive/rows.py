@@ -15,7 +15,7 @@ from tiflow.errors import Unavailable
 from tiflow.master.views.jobs import job_info, job_state, pack_info
 from tiflow.master.work import blobs
 from tiflow.master.work.blobs import CODE_TABLES
-from tiflow.master.work.outcomes import encode_result
+from tiflow.master.work.outcomes import encode_result, has_returned_none
 from tiflow.meta.records import JobRecord, JobRow, SharedCode
 from tiflow.sched.actions.archive import counted_as
 from tiflow.sched.actions.lookup import options_of
@@ -229,7 +229,9 @@ def _without_values(rows: Rows) -> Rows:
     (job,) = rows["calls"]
     assert job.outcome is not None
     outcome = _without_value(job.outcome)
-    if job.phase is Phase.SUCCEEDED and job.outcome.values:  # otherwise it would seem to have returned nothing
+    if has_returned_none(job):  # after a rebuild, a workflow can then continue past this job
+        outcome = job.outcome
+    elif job.phase is Phase.SUCCEEDED and job.outcome.values:  # otherwise it would seem to have returned nothing
         outcome = replace(outcome, values=(encode_result(b""),))
     kept: Rows = {"calls": [replace(job, outcome=outcome)]}
     kept |= {name: rows[name] for name in ("maps", "workflows", "chunks") if name in rows}

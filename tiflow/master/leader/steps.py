@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from tiflow.daemon.offload import INLINE_BYTES_MAX, offload
 from tiflow.errors import (
-    AlreadyExists,
     FailedPrecondition,
     NoSpace,
     NotLeader,
@@ -28,15 +27,17 @@ from tiflow.master.leader.watchers import Watchers
 from tiflow.master.sessions.session import Session
 from tiflow.master.sessions.task_events import keep_log_ends
 from tiflow.master.work import payloads, repairs, step_requests
+from tiflow.master.work.outcomes import has_returned_none
 from tiflow.master.work.step_requests import CheckedSteps
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions.calls import is_given_up
 from tiflow.sched.actions.lookup import call_with_fence, key_of
 from tiflow.sched.actions.quotas import QuotaExceeded
-from tiflow.sched.state.calls import Call, Kind
+from tiflow.sched.actions.workflows.children import has_same_arguments
+from tiflow.sched.state.calls import Call, Kind, Phase
 from tiflow.sched.state.loads import add_to
 from tiflow.sched.state.state import State
-from tiflow.spec.keys import id_is_taken
+from tiflow.spec.keys import id_is_taken, id_was_canceled
 from tiflow.spec.model import CheckedRun
 from tiflow.spec.names import bare, shown
 from tiflow.spec.steps import AWAIT, EXIT, START, StepReply, StepRequest
@@ -234,23 +235,31 @@ class StepRequests:
         """Return the job that the same step has started in a lost cluster, if that job has ended there.
 
         Raises:
-            AlreadyExists: The id belongs to another job of the lost cluster, or the step needs the lost result.
+            AlreadyExists: The id belongs to another job of the lost cluster.
+            FailedPrecondition: The step needs the lost result.
         """
         state, spec = self._term.state, admitted.request.begin
         workflow = state.calls.get(admitted.holder.uid)
         if workflow is None or spec is None or (workflow.uid, spec.number) in state.steps:
             return None
-        is_new = workflow.uid > state.cluster_row.histories[1].after
-        if is_new and bare(job_id) == spec.child_id(key_of(state, workflow)):
+        if _is_newer_than_rebuild(state, workflow) and bare(job_id) == spec.child_id(key_of(state, workflow)):
             return None  # the lost cluster cannot have had this id, so the workflow does not depend on the database
         key = step_requests.key_of_child(state, admitted)
         job = await self._archive.lost_with_id(job_id)
-        if job is None or (spec.kind == START and job.request.key == key and not is_given_up(job)):
+        if job is None:
+            return None
+        if job.outcome is None:  # the database has lost its rows
+            raise _result_is_lost(state, job_id, workflow)
+        if job.request.key != key:
+            raise id_is_taken(job_id)
+        if spec.kind == START:
+            if is_given_up(job):
+                raise id_was_canceled(job_id)
             return job
-        raise AlreadyExists(
-            f"job {job_id} has ended before the cluster was rebuilt, and its result is lost; to let it run again, "
-            f"use `tiflow job delete {shown(job_id)}`, and retry the workflow"
-        )
+        assert admitted.child is not None
+        if has_returned_none(job) and has_same_arguments(job.request, admitted.child.request):
+            return job
+        raise _result_is_lost(state, job_id, workflow)
 
     async def _begin_await(self, admitted: CheckedSteps) -> None:
         """Commit a step that waits for a job, which may be in the archive."""
@@ -259,6 +268,9 @@ class StepRequests:
         job = state.calls.get(start.call)
         if job is None or job.request.id != start.job_id:
             archived = await self._archive.job(start.job_id, start.call)
+            workflow = state.calls.get(admitted.holder.uid)
+            if workflow is not None and archived is not None and _has_lost_result(state, archived, start.call):
+                raise _result_is_lost(state, start.job_id, workflow, start.number)
             admitted = replace(admitted, archived=step_requests.source_in_archive(archived, start))
         await self._proposer.propose_internal(step_requests.take_steps, admitted)
 
@@ -271,6 +283,39 @@ class StepRequests:
         if job is None or job.kind is not Kind.WORKFLOW or job.request.project != check.request.project:
             raise FailedPrecondition("the job being checked was deleted")
         return step_requests.page_of(repairs.compared_steps(state, job, checked.from_step, after))
+
+
+def _is_newer_than_rebuild(state: State, workflow: Call) -> bool:
+    """Whether the lost cluster has known neither a workflow nor its ancestors, from which its key derives."""
+    while workflow.uid > state.cluster_row.histories[1].after:
+        if workflow.owner not in state.calls:
+            return True
+        workflow = state.calls[workflow.owner]
+    return False
+
+
+def _has_lost_result(state: State, archived: State, uid: int) -> bool:
+    """Whether the job in `archived` has succeeded in a lost cluster, and its result was lost with that cluster."""
+    cluster, job = state.cluster_row, archived.calls[uid]
+    if not cluster.restored_from or not archived.is_expired or uid > cluster.histories[1].after:
+        return False
+    return job.phase is Phase.SUCCEEDED and not has_returned_none(job)
+
+
+def _result_is_lost(state: State, job_id: str, workflow: Call, from_step: int = 0) -> FailedPrecondition:
+    """Return an error that ends a workflow. Its function cannot catch the error, because a handler would take the
+    error for a failure of the job, and might undo work that has succeeded. `from_step` is the recorded step that
+    has started the job, if there is one."""
+    root = workflow
+    while root.owner in state.calls:
+        root = state.calls[root.owner]
+    retry = f"tiflow job retry {shown(root.request.id)}"
+    if from_step:
+        retry += f" --from {repairs.path_text(state, workflow, from_step)}"
+    return FailedPrecondition(
+        f"job {job_id} has ended before the cluster was rebuilt, and its result is lost; if it may run again, use "
+        f"`tiflow job delete {shown(job_id)}`, and then `{retry}`"
+    )
 
 
 def _send(session: Session, message: pb.StepCall, reply: StepReply) -> None:

@@ -1,4 +1,4 @@
-"""Raises the format of the log: at once in a new cluster and up to `FORMAT_MIN`, otherwise when an upgrade is finalized.
+"""Raises the format of the log: at once in a new cluster and up to `FORMAT_MIN`, otherwise by finalizing an upgrade.
 
 The previous release must be able to read the log until then, so the time of the upgrade cannot be replicated. Each
 master stores when it was upgraded, and reports how much of its `finalize-after` is left. The leader waits for all of

@@ -141,7 +141,7 @@ class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
     async def Session(self, messages: AsyncIterator[pb.ExecutorMessage], context: Any) -> None:
         first = await anext(messages, None)
         if first is not None and first.WhichOneof("body") == "outdated_hello":
-            reason = f"this executor runs release 0.1, and the masters run release {__version__}; upgrade the executor"
+            reason = f"this executor runs release 0.1, and the masters run {__version__}; upgrade the executor"
             await context.write(pb.LeaderMessage(refused=pb.Refused(code=FailedPrecondition.code, reason=reason)))
             return
         if first is None or first.WhichOneof("body") != "hello":

@@ -82,9 +82,15 @@ ENDINGS = {
 
 encode_result = msgpack.Encoder().encode
 decode_result = decode_exception  #: decodes one of `Outcome.values` to a `model.Result`; raises ValueError
+_NONE = (encode_result(msgpack.encode(None)),)
 
 
 # ---- results
+
+
+def has_returned_none(job: Call) -> bool:
+    """Whether a job has succeeded with the result None, which is the only result that the metadata database keeps."""
+    return job.outcome is not None and job.outcome.code is Code.SUCCEEDED and job.outcome.values == _NONE
 
 
 def values_of_results(data: bytes) -> Values:

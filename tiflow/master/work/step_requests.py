@@ -90,7 +90,7 @@ class CheckedSteps(Struct, frozen=True):
     calls: tuple[Admitted, ...] = ()  #: one for each of `request.calls`
     child: Admitted | None = None
     archived: InputSource | None = None  #: for an AWAIT whose job has left the state; see `source_in_archive`
-    lost_job: Call | None = None  #: for a START whose job has already ended in a cluster that was lost
+    lost_job: Call | None = None  #: for a step whose job has already ended in a cluster that was lost
 
     @property
     def has_changes(self) -> bool:
@@ -243,8 +243,10 @@ def start_of_awaited(state: State, admitted: CheckedSteps) -> parts.Step:
 def source_in_archive(archived: State | None, start: parts.Step) -> InputSource:
     """Return an awaited job with its outcome, given what the archive has for its uid."""
     job = None
-    if archived is not None and not archived.is_expired:
+    if archived is not None:
         job = archived.calls.get(start.call)
+        if job is not None and archived.is_expired and not outcomes.has_returned_none(job):
+            job = None
     if job is None or job.outcome is None or job.request.id != start.job_id:
         return InputSource(start.call, outcome=_IS_GONE)
     return InputSource(job.uid, outcome=_IS_MAP if job.kind is Kind.MAP else job.outcome)
@@ -312,7 +314,7 @@ def _try_to_begin(
         if work is None:
             _begin_without_work(state, admitted, spec)
         elif remote is None and admitted.lost_job is not None:
-            workflows.record_start(state, holder, spec, admitted.lost_job)
+            workflows.record_lost_job(state, holder, spec, admitted.lost_job)
         else:
             _begin_work(state, holder, spec, remote, work)
     except QuotaExceeded as error:

@@ -32,7 +32,7 @@ def adopt(state: State, parent: Call, number: int, child: Call, request: CallReq
         AlreadyExists: The job has run with other arguments, so its result would be wrong.
         Unavailable: The job or its children are still stopping.
     """
-    if child.started_at_ms and not _has_same_arguments(child.request, request):
+    if child.started_at_ms and not has_same_arguments(child.request, request):
         raise id_is_taken(request.id, " with other arguments")
     child = replace(child, owner=parent.uid, position=number)
     has_ended = child.outcome is not None
@@ -49,7 +49,7 @@ def adopt(state: State, parent: Call, number: int, child: Call, request: CallReq
     return calls.wait(state, child)
 
 
-def _has_same_arguments(old: CallRequest, new: CallRequest) -> bool:
+def has_same_arguments(old: CallRequest, new: CallRequest) -> bool:
     if old.digest and new.digest:
         return old.digest == new.digest
     return old.arguments == new.arguments

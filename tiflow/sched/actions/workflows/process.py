@@ -23,7 +23,7 @@ from tiflow.sched.state.state import State
 from tiflow.spec import names
 from tiflow.spec.keys import derive_key, id_was_canceled
 from tiflow.spec.model import Millis
-from tiflow.spec.steps import END, SIGNAL, StepSpec
+from tiflow.spec.steps import END, SIGNAL, START, StepSpec
 
 
 class LeaseHolder(Struct, frozen=True):
@@ -137,12 +137,20 @@ def start_job(state: State, holder: LeaseHolder, spec: StepSpec, request: CallRe
     add_step(state, step, Level.ADDED)
 
 
-def record_start(state: State, holder: LeaseHolder, spec: StepSpec, job: Call) -> None:
-    """Record a step whose job has already run in a lost cluster, so that the job does not run again."""
+def record_lost_job(state: State, holder: LeaseHolder, spec: StepSpec, job: Call) -> None:
+    """Record a step whose job has already run in a lost cluster, so that the job does not run again.
+
+    The step of a child takes the outcome of that child, which must be complete.
+    """
     workflow = _admit_step(state, holder, spec)
-    if workflow is not None:
-        step = replace(new_step(state, workflow, spec), outcome=Outcome(), call=job.uid, job_id=job.request.id)
-        add_step(state, step, Level.ADDED)
+    if workflow is None:
+        return
+    step = replace(new_step(state, workflow, spec), call=job.uid, job_id=job.request.id)
+    if spec.kind == START:
+        add_step(state, replace(step, outcome=Outcome()), Level.ADDED)
+    else:
+        assert job.outcome is not None
+        end_step(state, add_step(state, step, Level.ADDED), job.outcome)
 
 
 def await_job(state: State, holder: LeaseHolder, spec: StepSpec, source: InputSource, job_id: str = "") -> None:
