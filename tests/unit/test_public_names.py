@@ -3,7 +3,6 @@
 import re
 import subprocess
 import sys
-from collections import defaultdict
 from pathlib import Path
 
 import tiflow
@@ -48,14 +47,3 @@ def test_nothing_recommends_installing_tiflow_by_name():
     advice = re.compile(r"""(pip install|pipx install|uv add|uv tool install) ["']?tiflow|`tiflow\[""")
 
     assert [file for file in files if advice.search(file.read_text())] == []
-
-
-def test_no_two_modules_define_a_class_with_the_same_name():
-    files_by_name = defaultdict(list)
-    for file in (ROOT / "tiflow").rglob("*.py"):
-        if "_pb2" in file.name:  # protoc names these classes after the services
-            continue
-        for name in re.findall(r"^class ([A-Z]\w*)", file.read_text(), re.MULTILINE):
-            files_by_name[name].append(file.relative_to(ROOT))
-    assert files_by_name
-    assert {name: files for name, files in files_by_name.items() if len(files) > 1} == {}

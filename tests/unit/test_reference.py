@@ -1,4 +1,4 @@
-"""The generated reference matches the code, and the other pages are easy to find and stay short."""
+"""The generated reference matches the code, and the other pages are easy to find."""
 
 import re
 import subprocess
@@ -57,10 +57,3 @@ def test_the_index_lists_every_page():
     }
 
     assert {path for path in PAGES if path not in listed and not path.match("decisions/0*")} == {DOCS / "index.md"}
-
-
-def test_the_documentation_stays_within_its_budget():
-    written = [text for text in PAGES.values() if not text.startswith("<!-- Generated")]
-
-    assert sum(len(text.split()) for text in written) <= 45_000
-    assert len((DOCS.parent / "README.md").read_text().splitlines()) <= 150

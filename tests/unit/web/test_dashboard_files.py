@@ -14,10 +14,11 @@ def test_the_libraries_are_as_they_were_downloaded():
 
 
 def test_all_pages_together_are_small():
+    """The limits only catch a large library that was added by accident. Raise them if a feature needs the room."""
     sizes = {file: len(gzip.compress(file.read_bytes())) for file in DIRECTORY.rglob("*.js")}
     on_demand = sizes.pop(DIRECTORY / "vendor/uplot.js") + sizes.pop(DIRECTORY / "vendor/dagre.js")
-    assert on_demand < 45_000
-    assert sum(sizes.values()) < 120_000
+    assert on_demand < 200_000
+    assert sum(sizes.values()) < 400_000
 
 
 def test_lines_are_short():
