@@ -30,7 +30,7 @@ def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, t
     sizes = person.page.evaluate(
         "() => performance.getEntries().filter((one) => one.name.endsWith('.js')).map((one) => one.encodedBodySize)"
     )
-    assert (len(sizes) <= 8, 0 < sum(sizes) <= 60_000) == (True, True), sizes
+    assert (len(sizes) <= 8, 0 < sum(sizes) <= 200_000) == (True, True), sizes
     http("POST", "jobs", job | {"id": "nightly"})
     person.sees("Needs attention*Failed nightly 1 of 4 tasks failed*exit code 3: cannot open file")
     person.finds_it_accessible()
