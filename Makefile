@@ -130,16 +130,18 @@ proto: dev-setup
 web-vendor:
 	$(PYTHON) scripts/web-vendor.py
 
-# Pin all dependencies, with hashes.
+# Pin all dependencies, with hashes. The lock for development is universal, because no release of numpy has wheels for
+# both the oldest and the newest Python.
 .PHONY: lock
 lock: dev-setup
 	.venv/bin/uv pip compile $(LOCK_ARGS) pyproject.toml -o requirements.lock
-	.venv/bin/uv pip compile $(LOCK_ARGS) --extra dev pyproject.toml -o requirements-dev.lock
+	.venv/bin/uv pip compile $(LOCK_FORMAT) --universal --extra dev pyproject.toml -o requirements-dev.lock
 	.venv/bin/uv pip compile $(LOCK_ARGS) -c requirements.lock pyproject.toml tests/system/integrations/requirements.in \
 	    -o tests/system/integrations/requirements.lock
 	grep -o 'hatchling==[0-9.]*' pyproject.toml | head -n 1 | \
 	    .venv/bin/uv pip compile $(LOCK_ARGS) - -o deployments/engine/docker/requirements-build.lock
-LOCK_ARGS := --quiet --generate-hashes --no-header --no-annotate --no-emit-index-url --python-version 3.11 --python-platform linux
+LOCK_FORMAT := --quiet --generate-hashes --no-header --no-annotate --no-emit-index-url --python-version 3.11
+LOCK_ARGS := $(LOCK_FORMAT) --python-platform linux
 
 .PHONY: help
 help:

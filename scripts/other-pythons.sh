@@ -1,33 +1,77 @@
 #!/usr/bin/env bash
-# Runs the unit tests with each installed Python from 3.12 on. Arguments are passed to pytest.
+# Tests what users install, in a new copy of this checkout:
+#
+#   other-pythons.sh demo              `make engine` and `make demo` with each Python from 3.11 to the newest
+#   other-pythons.sh unlocked [ARG...] the first tier with the newest Python and the newest release of each dependency
+#
+# The Pythons come from conda-forge. If TIFLOW_TEST_PYTHON names an interpreter, only that interpreter is tested.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+checkout=$PWD
+oldest_minor=11
 
-newest_first() {
-    { compgen -c python3. || true
-      ls -d "${PYENV_ROOT:-$HOME/.pyenv}"/versions/3.*/bin/python3 2>/dev/null || true
-    } | while read -r python; do
-        version=$("$python" -c 'import sys, venv, ensurepip; print("%d.%d" % sys.version_info[:2])' 2>/dev/null) || continue
-        echo "$version $(command -v "$python")"
-    done | sort -t. -k2,2nr -u
+scratch=$(mktemp -d /var/tmp/tiflow-pythons-XXXXXX)
+trap 'rm -rf "$scratch"' EXIT
+chmod 755 "$scratch" # some tests run tasks as another user
+
+# Sets `python` to the newest interpreter whose version begins with VERSION.
+install_python() { # VERSION
+    if ! command -v micromamba >/dev/null; then
+        echo "micromamba is not installed; install it, or name an interpreter in TIFLOW_TEST_PYTHON" >&2
+        exit 1
+    fi
+    micromamba create --quiet --yes --prefix "$scratch/python-$1" --override-channels --channel conda-forge "python=$1"
+    python=$scratch/python-$1/bin/python
 }
 
-found=$(newest_first | awk '{split($1, part, "."); if (part[2] >= 12) print}')
-if [ -z "$found" ]; then
-    echo "no Python 3.12 or newer is installed; install one, for example with pyenv" >&2
-    exit 1
+# The copy includes the changes that are not committed yet.
+enter_new_copy() {
+    echo "---- $("$python" --version)"
+    cd "$checkout"
+    rm -rf "$scratch/tiflow"
+    git clone --quiet --no-checkout . "$scratch/tiflow"
+    git ls-files -z --cached --others --exclude-standard |
+        tar --create --null --files-from - --ignore-failed-read | tar --extract --directory "$scratch/tiflow"
+    cd "$scratch/tiflow"
+    git reset --quiet
+}
+
+run_demo() {
+    enter_new_copy
+    make --no-print-directory engine PYTHON="$python"
+    make --no-print-directory demo PYTHON="$python"
+}
+
+test_demo() {
+    local minor newest_minor
+    run_demo
+    [ -z "${TIFLOW_TEST_PYTHON:-}" ] || return 0
+    newest_minor=$("$python" -c 'import sys; print(sys.version_info.minor)')
+    for ((minor = newest_minor - 1; minor >= oldest_minor; minor--)); do
+        install_python "3.$minor"
+        run_demo
+    done
+}
+
+# `make check` does not run, because the new rules of a linter do not affect users.
+test_unlocked() { # PYTEST_ARG...
+    enter_new_copy
+    PYTHON=$python scripts/test-setup.sh 1
+    PYTHON=$python scripts/venv.sh
+    .venv/bin/python -m pip --disable-pip-version-check --quiet install uv
+    # uv prints the versions that it has chosen, which help to explain a failure.
+    .venv/bin/uv pip install --compile-bytecode --python .venv/bin/python --extra dev -r pyproject.toml
+    scripts/install.sh
+    CI=true TEST_PROCESSES=${TEST_PROCESSES:-3} scripts/pytest-parallel.sh --tiers=1 "$@"
+}
+
+if ! declare -F "test_${1:-}" >/dev/null; then
+    echo "usage: $0 demo | unlocked [PYTEST_ARG...]" >&2
+    exit 2
 fi
-while read -r version python; do
-    directory=.tools/python-$version
-    if [ ! -e "$directory/.done" ]; then
-        rm -rf "$directory"
-        "$python" -m venv "$directory"
-        .venv/bin/uv pip install --quiet --require-hashes --python "$directory/bin/python" -r requirements-dev.lock ||
-            "$directory/bin/python" -m pip --disable-pip-version-check --quiet install --require-hashes -r requirements-dev.lock
-        touch "$directory/.done"
-    fi
-    "$directory/bin/python" scripts/register-checkout.py
-    echo "---- Python $version"
-    "$directory/bin/python" -m pytest -q --tiers=1,2,3 -n 4 --dist loadfile --no-loadscope-reorder \
-        tests/unit "$@" </dev/null
-done <<<"$found"
+if [ -n "${TIFLOW_TEST_PYTHON:-}" ]; then
+    python=$("$TIFLOW_TEST_PYTHON" -c 'import sys; print(sys.executable)')
+else
+    install_python 3
+fi
+"test_$1" "${@:2}"

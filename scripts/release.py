@@ -27,7 +27,8 @@ import yaml
 
 #: the name of each architecture in images, and in wheels
 MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64"}
-PYTHONS: Final = ("3.11", "3.12", "3.13")  #: the bundles have wheels for these; the image uses the first
+#: the lock files and the bundles have wheels for these versions; the image uses the first
+PYTHONS: Final = ("3.11", "3.12", "3.13", "3.14", "3.15")
 GLIBC_MINOR: Final = 28  #: the wheels need at most glibc 2.28
 SOURCE_ONLY: Final = ("pysyncobj",)  #: pure Python dependencies that publish no wheel
 SIGNATURE_NAMESPACE: Final = "tiflow-release"

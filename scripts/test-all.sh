@@ -8,7 +8,7 @@ cd "$(dirname "$0")/.."
 export CI=true
 python=.venv/bin/python
 pytest=(-m pytest "--tiers=1,2,3")
-release_parts=(long chaos mysql k8s docker)
+release_parts=(long chaos mysql k8s docker pythons newest)
 # These parts mostly compute, so they run beside the others, in the time that those spend waiting.
 background_parts=(seeds release)
 
@@ -47,8 +47,12 @@ part_mysql() { # the metadata database with MySQL 9 instead of MariaDB
         tests/system/faults/test_database_outage.py tests/system/storage/test_{disaster,retention}.py "$@"
 }
 
-part_pythons() { # the unit tests with each installed Python from 3.12 on
-    scripts/other-pythons.sh "$@"
+part_pythons() { # `make engine` and `make demo` with each Python from 3.11 to the newest
+    scripts/other-pythons.sh demo
+}
+
+part_newest() { # the first tier with the newest Python, and the newest release of each dependency
+    scripts/other-pythons.sh unlocked "$@"
 }
 
 part_lowest() { # a small cluster with the lowest versions that pyproject.toml allows

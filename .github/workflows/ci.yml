@@ -1,10 +1,12 @@
-# Runs the first two tiers of tests. See docs/contributing/tests.md.
+# Runs the first two tiers of tests, and tests newer Pythons and dependencies. See docs/contributing/tests.md.
 name: CI
 
 on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 5 * * 1" # a new release of Python or of a dependency can break tiflow without any commit
   workflow_dispatch:
 
 permissions:
@@ -21,6 +23,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
+          fetch-depth: 0 # the tests of compatibility take the previous release from the history
           persist-credentials: false
 
       # Ubuntu restricts user namespaces by default, and the sandbox of an executor without root needs them.
@@ -45,3 +48,44 @@ jobs:
               cp -r /checkout /srv/tiflow
               exec /srv/tiflow/.ci/run
             '
+
+  # The first tier with the newest Python, and the newest release of each dependency.
+  newest:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+
+      - name: Allow unprivileged user namespaces
+        run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
+
+      - name: Run the first tier without the lock files
+        run: |
+          docker run --rm --privileged --init --shm-size 2g --env LANG=C.UTF-8 --env TIFLOW_TEST_PYTHON=python3 \
+            --volume /tmp --volume /var/tmp --volume "$PWD:/checkout:ro" \
+            python:3 bash -euc '
+              cp -r /checkout /srv/tiflow
+              exec /srv/tiflow/scripts/test-all.sh newest
+            '
+
+  demo:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.12", "3.13", "3.14", "3.15", "3.x"]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+          check-latest: true
+
+      - run: make engine demo

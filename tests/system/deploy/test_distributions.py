@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from scripts.release import GLIBC_MINOR, MACHINES, PYTHONS, SOURCE_ONLY
 from tests.support.cluster import REPOSITORY
 from tests.system.clients.test_small_client import CLIENT
 
@@ -31,6 +32,20 @@ def test_other_systems_need_no_compiler(system: str):
         REPOSITORY / "pyproject.toml",
     )
     assert "grpcio==" in pins
+
+
+@pytest.mark.tier(2)
+@pytest.mark.parametrize("python", PYTHONS)
+@pytest.mark.parametrize("lock", ["requirements.lock", "requirements-dev.lock"])
+def test_the_locks_are_complete_and_need_no_compiler_with_each_python(lock: str, python: str, tmp_path: Path):
+    uv = Path(sys.executable).with_name("uv")
+    for machine in MACHINES.values():
+        call(
+            *(uv, "pip", "install", "--quiet", "--dry-run", "--python", sys.executable, "--target", tmp_path),
+            *(f"--python-version={python}", f"--python-platform={machine}-manylinux_2_{GLIBC_MINOR}"),
+            *("--only-binary=:all:", *(f"--no-binary={name}" for name in SOURCE_ONLY)),
+            *("--require-hashes", "--requirement", REPOSITORY / lock),
+        )
 
 
 def test_either_distribution_can_be_removed_without_harm_to_the_other(tmp_path: Path):
