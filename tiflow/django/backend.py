@@ -18,6 +18,7 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 from msgspec import msgpack
 
+from tiflow.base.annotations import signature_of
 from tiflow.django import tasks_api
 from tiflow.django.commit import require_app
 from tiflow.django.tasks_api import TaskResultStatus, normalize_json, signals
@@ -300,7 +301,7 @@ def _tiflow_task(function: Callable[..., Any], takes_context: bool) -> Task[...,
     functools.update_wrapper(wrapper, function, updated=())
     wrapper.__qualname__ = f"{function.__qualname__}.tiflow_task"
     wrapper.tiflow_on_abort = django_task_aborted
-    signature = inspect.signature(function)
+    signature = signature_of(function)
     wrapper.__signature__ = signature.replace(parameters=list(signature.parameters.values())[takes_context:])
     return Task(wrapper, getattr(function, _OPTIONS, {}))  # type: ignore[arg-type]
 

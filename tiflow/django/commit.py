@@ -1,6 +1,5 @@
 """`start_on_commit`, which starts a call once a database transaction has committed."""
 
-import inspect
 import itertools
 import logging
 import os
@@ -14,6 +13,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections
 
+from tiflow.base.annotations import signature_of
 from tiflow.errors import InvalidArgument
 from tiflow.python.identity import with_filled_key
 from tiflow.python.pickling import culprits, pickler
@@ -104,7 +104,7 @@ def _prepare(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple
 
 def _check_using(function: Function, args: Sequence[Any]) -> None:
     """Raise InvalidArgument if the caller may have meant `using` as an argument of the task."""
-    signature = inspect.signature(function)
+    signature = signature_of(function)
     if "using" in signature.parameters and "using" not in signature.bind_partial(*args).arguments:
         raise InvalidArgument(
             f"using: names the database to wait for, and is not passed to {function.__name__}; pass the task's own "

@@ -4,11 +4,10 @@ All values come from the replicated state: the database supplies no defaults, au
 writing a job twice writes the same rows.
 """
 
-import inspect
-
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 
+from tiflow.base.annotations import signature_of
 from tiflow.errors import InvalidArgument, redact
 
 #: Longer waits count as an outage. When the process stops, it waits for a thread that is connecting or reading.
@@ -150,7 +149,7 @@ def open_engine(url: str | sa.URL, *, answer_timeout_s: float = ANSWER_TIMEOUT_S
 def _check_options(engine: sa.Engine) -> None:
     """Refuse options for which PyMySQL would raise a TypeError or AttributeError at each connection."""
     driver, options = engine.dialect.loaded_dbapi, engine.dialect.create_connect_args(engine.url)[1]
-    unknown = options.keys() - inspect.signature(driver.Connection).parameters.keys()
+    unknown = options.keys() - signature_of(driver.Connection).parameters.keys()
     if unknown:
         raise InvalidArgument(f"[metadata] url: PyMySQL has no option {min(unknown)!r}; correct or remove it")
     charset = options.get("charset")

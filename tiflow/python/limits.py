@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from tiflow.base.annotations import signature_of
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
 from tiflow.python.runner import Function, layers, name_of, options_of
@@ -76,7 +77,7 @@ class KeyReader:
         if not self.names or isinstance(function, str):
             return
         try:
-            self._signature = inspect.signature(function)
+            self._signature = signature_of(function)
         except ValueError:  # some built-in functions have no signature
             return
         parameters = self._signature.parameters.values()

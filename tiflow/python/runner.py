@@ -23,6 +23,7 @@ from weakref import WeakSet
 
 from msgspec import json
 
+from tiflow.base.annotations import signature_of
 from tiflow.base.values import duration_ms
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
@@ -144,7 +145,7 @@ class Function:
         function = self.function
         if not self.is_command and not isinstance(function, str):
             try:  # a decorator may pass other arguments than it receives, so the outermost signature counts
-                declared = inspect.signature(function, follow_wrapped=False).parameters.values()
+                declared = signature_of(function, follow_wrapped=False).parameters.values()
             except (TypeError, ValueError):  # some built-in functions have no signature
                 pass
             else:

@@ -7,6 +7,7 @@ from datetime import date, datetime
 from types import FunctionType
 from typing import Any, NoReturn
 
+from tiflow.base.annotations import signature_of
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import FailedPrecondition
 
@@ -69,7 +70,7 @@ def with_scheduled(function: Callable[..., Any], args: tuple[Any, ...], kwargs: 
     )
     if is_bare or not _has_scheduled_default(function):
         return kwargs
-    signature = inspect.signature(function)
+    signature = signature_of(function)
     given = signature.bind_partial(*args, **kwargs).arguments
     lacking = [one for one in signature.parameters.values() if one.default is SCHEDULED and one.name not in given]
     return kwargs | {parameter.name: _value_for(parameter) for parameter in lacking}

@@ -16,6 +16,7 @@ from typing import Any, get_args, get_origin
 import msgspec
 from msgspec.structs import replace
 
+from tiflow.base.annotations import annotations_of, signature_of
 from tiflow.python.runner import Function, layers, plain_parameter
 from tiflow.spec.deployed.call_options import argument_keys
 from tiflow.spec.deployed.json_arguments import SCALARS, Constructors, convert_arguments, json_text, parse_arguments
@@ -67,7 +68,7 @@ def from_json(function: Callable[..., Any], text: bytes) -> tuple[list[Any], dic
 def _describe(function: Callable[..., Any]) -> tuple[tuple[Parameter, ...], Constructors, list[str]]:
     """Return the parameters of a function, the constructors for their hints, and `unchecked_constraints`."""
     try:
-        signature = inspect.signature(function)
+        signature = signature_of(function)
     except ValueError:  # some built-in functions have no signature
         return _ANYTHING, {}, []
     namespace = getattr(list(layers(function))[-1], "__globals__", {})
@@ -229,30 +230,30 @@ def _check_with_pydantic(adapter: Any, value: Any) -> Any:
 def _fields_of(kind: Any) -> list[tuple[str, Any, bool]] | None:
     """Return (name, annotation, is required) for each field of a class, or None if the class is not a record."""
     if hasattr(kind, "__required_keys__"):  # a TypedDict
-        return [(name, hint, _is_required_key(kind, name)) for name, hint in kind.__annotations__.items()]
+        return [(name, hint, _is_required_key(kind, name)) for name, hint in annotations_of(kind).items()]
     is_record = dataclasses.is_dataclass(kind) or issubclass(kind, msgspec.Struct)
     if not (is_record or hasattr(kind, "__attrs_attrs__") or hasattr(kind, "_fields")):
         return None
-    parameters = inspect.signature(kind).parameters.values()
+    parameters = signature_of(kind).parameters.values()
     return [(one.name, one.annotation, one.default is one.empty) for one in parameters]
 
 
 def _is_required_key(kind: Any, name: str) -> bool:
     """`__required_keys__` overlooks a `NotRequired` in quotes."""
-    text = getattr(kind.__annotations__[name], "__forward_arg__", "")
+    text = getattr(annotations_of(kind)[name], "__forward_arg__", "")
     return name in kind.__required_keys__ and "NotRequired[" not in text
 
 
 def _namespace_of(kind: type, field: str) -> dict[str, Any]:
     """Return the globals of the module that has defined a field, which may be inherited."""
-    owner = next((base for base in kind.__mro__ if field in inspect.get_annotations(base)), kind)
+    owner = next((base for base in kind.__mro__ if field in annotations_of(base)), kind)
     return getattr(sys.modules.get(owner.__module__), "__dict__", {})
 
 
 def _pydantic_model(kind: Any, value: Any) -> Any:
     """Pydantic ignores unknown fields by default, which would silently drop them. They are refused, unless the model
     that gets them sets `extra` itself."""
-    if "extra" not in inspect.signature(kind.model_validate_json).parameters:
+    if "extra" not in signature_of(kind.model_validate_json).parameters:
         raise TypeError("JSON arguments need pydantic 2.12 or newer, which can report unknown fields")
     text = json_text(value)
     model = kind.model_validate_json(text)

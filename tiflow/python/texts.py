@@ -19,6 +19,7 @@ from urllib.parse import ParseResult, SplitResult
 
 from msgspec import Raw, Struct, msgpack
 
+from tiflow.base.annotations import signature_of
 from tiflow.base.counting import SAFE_BYTES_MAX, UNSAFE_KEYS, has_unsafe_keys
 from tiflow.base.masking import is_secret_name, masked, masked_text
 from tiflow.base.terminal import size
@@ -114,7 +115,7 @@ def parameter_names(function: object) -> tuple[str, ...]:
         names = code.co_varnames[: code.co_argcount]
     else:
         try:
-            parameters = inspect.signature(function).parameters.values()  # type: ignore[arg-type]
+            parameters = signature_of(function).parameters.values()  # type: ignore[arg-type]
         except Exception:  # noqa: BLE001  a name, a built-in function, or whatever `__signature__` raises
             return ()
         names = tuple(one.name for one in parameters if one.kind <= one.POSITIONAL_OR_KEYWORD)

@@ -12,6 +12,7 @@ from typing import Any, Never
 
 from msgspec import convert, msgpack
 
+from tiflow.base.annotations import signature_of
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import Canceled, TaskStopped
 from tiflow.python import calls, handlers, hints, middleware, progress, running
@@ -191,7 +192,7 @@ def _run_round(process: WorkflowHost, replay: Replay, function: Callable[..., An
         arguments, end = continuing.args, "continue_as_new" + _where(continuing)
     else:
         return replay.finish(value, lambda: "the end of the function" + _where_defined(function))
-    inspect.signature(function).bind(*arguments[0], **arguments[1])  # the next round could never start
+    signature_of(function).bind(*arguments[0], **arguments[1])  # the next round could never start
     return replay.end_round(arguments, lambda: end)
 
 

@@ -4,7 +4,6 @@ The masters send the arguments and the exception of the ended job as they have s
 fail, often for the reason for which the job has failed. The function then runs without them.
 """
 
-import inspect
 import logging
 import pkgutil
 from collections.abc import Callable
@@ -13,6 +12,7 @@ from typing import Any, TypedDict, cast
 
 from msgspec import convert, msgpack
 
+from tiflow.base.annotations import signature_of
 from tiflow.errors import RemoteError, TaskFailed, TaskStopped
 from tiflow.python import encoding
 from tiflow.python.pickling import input_jobs
@@ -68,7 +68,7 @@ class JobEnd(TypedDict):
 
 
 def takes_event(function: Callable[..., Any]) -> bool:
-    return any(one.kind < one.KEYWORD_ONLY for one in inspect.signature(function).parameters.values())
+    return any(one.kind < one.KEYWORD_ONLY for one in signature_of(function).parameters.values())
 
 
 def arguments_for_task(

@@ -1,5 +1,6 @@
 """The sub-client `client.apps`."""
 
+import builtins
 import os
 import time
 from datetime import timedelta
@@ -196,7 +197,7 @@ class Apps:
         check_type("force", force, bool)
         self._client._masters.call(api.DeleteApp(name, self.get(name).revision, force))
 
-    def list(self) -> list[AppInfo]:
+    def list(self) -> builtins.list[AppInfo]:
         """Return the apps of all projects that the caller can see, ordered by name."""
         apps = self._client._masters.call(api.ListApps())
         return list(apps)

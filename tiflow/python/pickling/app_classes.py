@@ -13,6 +13,7 @@ from functools import lru_cache
 from itertools import islice
 from zlib import crc32
 
+from tiflow.base.annotations import signature_of
 from tiflow.spec.arguments import ARGUMENT_CLASSES_MAX
 from tiflow.spec.deployed.apps import CLASSES_MAX, class_key
 
@@ -48,6 +49,6 @@ def _checksum_of_fields(kind: type) -> int:
     if issubclass(kind, Enum):
         return crc32(" ".join(kind.__members__).encode())
     try:
-        return crc32(" ".join(inspect.signature(kind).parameters).encode())
+        return crc32(" ".join(signature_of(kind).parameters).encode())
     except Exception:  # noqa: BLE001  a built-in base class, or whatever the user's metaclass raises
         return 0

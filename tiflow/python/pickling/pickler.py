@@ -263,9 +263,12 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         is_of_script = owner is self._main or owner.get("__name__") == "__mp_main__"
         if is_of_script:
             self.globals_ref[id(owner)] = self._globals
-        reduced = super().reducer_override(function)
+        try:
+            reduced = super().reducer_override(function)
+        except (NameError, AttributeError):  # since Python 3.14, cloudpickle evaluates the annotations
+            reduced = super().reducer_override(reducers.with_forward_references(function))
         if reduced is not NotImplemented:
-            self._signatures += [function.__annotations__, function.__kwdefaults__]
+            self._signatures += [reduced[2][1]["__annotations__"], function.__kwdefaults__]
         if is_of_script and reduced is not NotImplemented:
             named = reduced[2][1]["__globals__"]
             self._restore_globals(function, named)

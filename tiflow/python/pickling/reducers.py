@@ -23,6 +23,8 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import cloudpickle
 
+from tiflow.base.annotations import annotations_of
+
 Reduced: TypeAlias = tuple[Any, ...]
 
 #: a script's module names; multiprocessing uses the second in spawned processes
@@ -196,12 +198,18 @@ def _read_only(array: Any) -> Any:
     return array
 
 
+def _forward_reference(obj: typing.ForwardRef) -> Reduced:
+    """Reduce a forward reference to its text. Since Python 3.14, the object also holds all globals of its module."""
+    return functools.partial(typing.ForwardRef, module=obj.__forward_module__), (obj.__forward_arg__,)
+
+
 TABLE: dict[type, Callable[[Any], Any]] = {
     type(functools.cache(len)): _cached,
     functools.cached_property: _cached_property,
     NewType: _new_type,
     ParamSpec: _parameter,
     typing.TypeVarTuple: _parameter,
+    typing.ForwardRef: _forward_reference,
     io.TextIOWrapper: _file,
     CodeType: _code,
 }
@@ -232,6 +240,15 @@ def _exception(kind: Any, args: tuple[Any, ...]) -> Any:
     base = next(base for base in kind.__mro__ if not isinstance(base.__init__, FunctionType))
     base.__init__(error, *args)
     return error
+
+
+def with_forward_references(function: FunctionType) -> FunctionType:
+    """Return a copy of a function whose annotations can be read even if they contain undefined names."""
+    copy = FunctionType(function.__code__, function.__globals__, closure=function.__closure__)
+    for name in ("__name__", "__qualname__", "__module__", "__doc__", "__defaults__", "__kwdefaults__", "__dict__"):
+        setattr(copy, name, getattr(function, name))
+    copy.__annotations__ = annotations_of(function)
+    return copy
 
 
 def is_generic(obj: object) -> bool:
