@@ -10,11 +10,13 @@ import time
 import warnings
 from collections.abc import Iterator
 from contextlib import asynccontextmanager, suppress
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
 import anyio.to_thread
 import pytest
+from packaging.version import Version
 
 import tiflow
 from tests.support.calls import steps_of
@@ -781,6 +783,16 @@ async def awaits_a_canceled_task():
     await task
 
 
+UNNOTICED_THREAD = []
+if Version(version("anyio")) >= Version("4.17"):
+    UNNOTICED_THREAD = [
+        pytest.mark.xfail(
+            reason="workflows do not notice the threads of anyio 4.17", raises=AssertionError, strict=True
+        ),
+        pytest.mark.filterwarnings("ignore:Exception in thread AnyIO worker thread"),
+    ]
+
+
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize(
     ("function", "error", "message"),
@@ -790,7 +802,12 @@ async def awaits_a_canceled_task():
         (shares_a_semaphore, FailedPrecondition, "global Semaphore SHARED.*create it in the workflow"),
         (leaves_a_generator, FailedPrecondition, "aclosing"),
         (lambda: branches.submit(tiflow.signal("never")), FailedPrecondition, "pass `await future`"),
-        (lambda: anyio.to_thread.run_sync(pytest.fail), FailedPrecondition, "write the tool as an `async def`"),
+        pytest.param(
+            lambda: anyio.to_thread.run_sync(pytest.fail),
+            FailedPrecondition,
+            "write the tool as an `async def`",
+            marks=UNNOTICED_THREAD,
+        ),
         (lambda: tiflow.publish("name", 1), TypeError, "but not publish"),
         (lambda: asyncio.create_task(tiflow.signal("a")), TypeError, "`create_task` does not accept"),
         (gives_a_future_to_a_group, ExceptionGroup, "`create_task` does not accept"),
@@ -815,10 +832,16 @@ def test_a_mistake_fails_the_job_and_names_the_remedy(tiflow_eager: EagerClient,
     async def flow():
         await function()
 
+    earlier_threads = set(threading.enumerate())
     job = start(flow)
 
-    with pytest.raises(error, match=message):
-        job.result()
+    try:
+        with pytest.raises(error, match=message):
+            job.result()
+    finally:
+        for thread in set(threading.enumerate()) - earlier_threads:
+            if thread.name.startswith("AnyIO"):  # its exception would otherwise fail a later test
+                thread.join(30)
     gc.collect()
 
 

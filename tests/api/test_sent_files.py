@@ -233,7 +233,12 @@ def test_a_task_cannot_change_a_large_file_for_others(cluster: Cluster, project:
 
 
 def test_a_pool_keeps_the_code_of_its_start(cluster: Cluster, project: Path, monkeypatch):
-    text = "import os\ndef version(): return {}, os.stat(__cached__).st_mtime_ns < os.stat(__cached__).st_ctime_ns\n"
+    text = (
+        "import os\n"
+        "def version():\n"
+        "    bytecode = os.stat(__spec__.cached)\n"
+        "    return {}, bytecode.st_mtime_ns < bytecode.st_ctime_ns\n"
+    )
     write({"edited.py": text.format(1) + "#" * 40_000})
     monkeypatch.syspath_prepend(project)
     monkeypatch.setitem(sys.modules, "edited", importlib.import_module("edited"))

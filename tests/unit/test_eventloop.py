@@ -1,11 +1,14 @@
 """The event loop and gRPC options of masters and executors. gRPC reads them once, so each test has a process."""
 
+import re
 import subprocess
 import sys
+from importlib.metadata import version
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from packaging.version import Version
 
 from tiflow.daemon import eventloop
 
@@ -29,10 +32,21 @@ def test_a_long_running_process_does_not_load_rich_but_others_can():
 
 
 def test_grpc_supports_the_chosen_experiments():
-    """gRPC prints an error for an experiment that no longer exists. Its name must then be removed."""
-    use = "import grpc; grpc.insecure_channel('[::1]:1').close()"
-    assert not run(f"from tiflow.daemon.eventloop import prepare_grpc; prepare_grpc(); {use}")
-    assert "Unknown experiment" in run(f"import os; os.environ['GRPC_EXPERIMENTS'] = 'no_such'; {use}")
+    """gRPC logs an experiment that no longer exists. Remove its name once no supported release of gRPC has it."""
+    program = """
+import os
+from tiflow.daemon.eventloop import prepare_grpc
+prepare_grpc()
+os.environ["GRPC_EXPERIMENTS"] += ",no_such"
+os.environ["GRPC_VERBOSITY"] = "ERROR"
+import grpc
+grpc.insecure_channel("[::1]:1").close()
+"""
+    unknown = {"no_such"}
+    if Version(version("grpcio")) >= Version("1.86"):
+        unknown.add("event_engine_listener")
+
+    assert set(re.findall(r"Unknown experiment: (\w+)", run(program))) == unknown
 
 
 def test_periodic_checks_share_their_wakeups_whenever_they_began(monkeypatch):

@@ -16,7 +16,8 @@ from tiflow.daemon.tasks import supervise
 T = TypeVar("T")
 
 #: selects gRPC's older polling, in which the thread that waits for a socket also reads from it. The newer one passes
-#: the data to another thread first. Up to grpcio 1.79, Python had only the older one.
+#: the data to another thread first. Up to grpcio 1.79, Python had only the older one. Since grpcio 1.86, servers
+#: have only the newer one, and gRPC ignores the second name.
 GRPC_EXPERIMENTS: Final = "-event_engine_client,-event_engine_listener"
 TIMER_STEP_S: Final = 0.001  #: resolution of the timers of uvloop, which may fire this much too early
 

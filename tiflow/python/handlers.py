@@ -22,7 +22,8 @@ from tiflow.python import running
 #: as the user's code, so an unknown version of Python is slower, but still correct
 _PASSING = (
     *("PUSH_EXC_INFO", "CHECK_EXC_MATCH", "POP_EXCEPT", "CALL_INTRINSIC_1", "BUILD_TUPLE"),
-    *("LOAD_CONST", "STORE_FAST", "DELETE_FAST", "COPY", "SWAP", "POP_TOP", "NOP", "WITH_EXCEPT_START"),
+    *("LOAD_CONST", "LOAD_COMMON_CONSTANT", "STORE_FAST", "DELETE_FAST"),
+    *("COPY", "SWAP", "POP_TOP", "NOP", "WITH_EXCEPT_START"),
 )
 _RAISING = ("RERAISE", "CLEANUP_THROW", "END_ASYNC_FOR")  #: the instructions that raise such an exception again
 _ASYNC_EXIT = "async with"  #: represents the call of an `__aexit__` method among the names of `except` clauses

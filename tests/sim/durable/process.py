@@ -28,15 +28,23 @@ class Gone(BaseException):
     """Unwinds the stack of a process that has exited. Whatever it tries meanwhile raises this again."""
 
 
-def _loop_of_thread() -> tuple[Any, Any]:
-    return asyncio._get_running_loop(), sys.get_asyncgen_hooks()
+def _loop_of_thread() -> tuple[Any, Any, Any]:
+    loop = asyncio._get_running_loop()
+    return loop, sys.get_asyncgen_hooks(), loop and asyncio.current_task(loop)
 
 
-def _swap_loop(new: tuple[Any, Any]) -> tuple[Any, Any]:
-    """Greenlets share the running event loop of their thread, which real processes do not."""
+def _swap_loop(new: tuple[Any, Any, Any]) -> tuple[Any, Any, Any]:
+    """Greenlets share the running event loop of their thread, which real processes do not. Since Python 3.14, they
+    share the current task too."""
     old = _loop_of_thread()
-    asyncio._set_running_loop(new[0])
-    sys.set_asyncgen_hooks(*new[1])
+    old_loop, _, old_task = old
+    loop, hooks, task = new
+    if old_task is not None:
+        asyncio._leave_task(old_loop, old_task)
+    asyncio._set_running_loop(loop)
+    sys.set_asyncgen_hooks(*hooks)
+    if task is not None:
+        asyncio._enter_task(loop, task)
     return old
 
 
@@ -71,7 +79,7 @@ class Process:
         self.canceled: BaseException | None = None
         self._calls, self._spec, self._call_id, self._reply = calls, spec, 0, b""
         self._current: running.CurrentAttempt | None = None
-        self._loop: tuple[Any, Any] | None = None  #: set if it is paused in a task of an async workflow
+        self._loop: tuple[Any, Any, Any] | None = None  #: set if it is paused in a task of an async workflow
         self._step = 0
         self._greenlet = greenlet(self._run)
 

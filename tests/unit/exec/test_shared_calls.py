@@ -24,10 +24,11 @@ async def pid(i):
     return os.getpid()
 
 async def nests(i):
-    body = b"\\x93\\xa7Refused\\x00" + b"\\x91" * 20_000 + b"\\x00"
+    body = b"\\x93\\xa7Refused\\x00" + b"\\x91" * 1_000_000 + b"\\x00"
     for fd in range(3, 64):
         with contextlib.suppress(OSError):
             if stat.S_ISSOCK(os.fstat(fd).st_mode):
+                os.set_blocking(fd, True)
                 os.write(fd, len(body).to_bytes(4, "little") + body)
     await asyncio.Event().wait()
 

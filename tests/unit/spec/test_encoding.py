@@ -4,7 +4,6 @@ import datetime
 import decimal
 import enum
 import io
-import itertools
 import math
 import pickle
 from collections import Counter, OrderedDict, namedtuple
@@ -185,7 +184,7 @@ def doubled(pair: Any) -> Any:
         (doubled(lambda a, b: Point([a, b])), "would have more than"),
         (("x" * 10_000,) * 1_000, "would have more than"),
         (Unserializable(), "converting it raised"),
-        (Box(content=itertools.repeat(1)), "contains an iterator"),
+        (Box(content=iter(int, 1)), "contains an iterator"),
         (doubled(lambda a, b: Box.model_validate({"content": a, "extra": [b]})), "would have more than"),
     ],
     ids=range(10),

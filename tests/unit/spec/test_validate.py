@@ -158,7 +158,7 @@ def of(**changes: object) -> JobSpec:
         (of(count=10_000_001), "count = 10000001: must be between 0 and 10000000"),
         (of(count=2, items=ITEMS), "count = 2: differs from the number of items, 1"),
         (of(items=(b"\xff",)), "items: a block is not a msgpack array"),
-        (of(items=(b"\x91" * 100_000 + b"\xc0",)), "items[0]: is not a msgpack array (maximum rec"),
+        (of(items=(b"\x91" * 1_000_000 + b"\xc0",)), "items[0]: is not a msgpack array ("),
         (of(items=(b"\xdd\0\0\0\x01\xc0",)), "items: a block is not a msgpack array of at most"),
         (of(count=2, items=ITEMS * 2), "items[0]: must have 256 items, or fewer in the last block, got 1"),
         (of(count=257, items=items_encode([*range(256), {(1, 2): 3}])), "items[256]: cannot be written as JSON"),

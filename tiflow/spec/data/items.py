@@ -4,6 +4,7 @@ Only clients and workers decode items. Masters extract ranges from the blocks by
 in blobs instead of the log. These blobs are called pages, and are msgpack arrays of any length.
 """
 
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -30,6 +31,8 @@ _decode_raw = msgpack.Decoder(list[msgspec.Raw]).decode
 _decode_whole = msgpack.Decoder(msgspec.Raw).decode
 _decode_job = msgpack.Decoder(tuple[str, int]).decode
 _NESTING = b"\x91" * 100  #: arrays wrapped around a checked value, as headroom for decoding it deeper in the stack
+if sys.version_info >= (3, 14):  # the limit is now the size of the C stack, of which one level takes very little
+    _NESTING *= 10
 
 
 def items_encode(items: Iterable[Any]) -> tuple[bytes, ...]:

@@ -14,6 +14,7 @@ from zlib import crc32
 from msgspec import Raw, json
 from msgspec.structs import replace
 
+from tiflow.base.counting import TOO_DEEP, is_too_deep
 from tiflow.spec import model, names
 from tiflow.spec.deployed.signatures import Parameter
 from tiflow.spec.deployed.unique_keys import KeyPattern
@@ -105,6 +106,8 @@ class AppFunction(Record, frozen=True):
     def check_json(self, key: str) -> None:
         """Raise InvalidField unless `options` is a JSON object."""
         try:
+            if is_too_deep(self.options):  # the decoder's own limit differs between versions of Python
+                raise ValueError(f"it {TOO_DEEP}")
             self.option_texts()
             _decode_options(b'{"":' * 100 + self.options + b"}" * 100)  # headroom for decoding it deeper in the stack
         except (ValueError, RecursionError) as error:
