@@ -1,4 +1,4 @@
-"""The quotas of a project, and the one check that all new work must pass.
+"""The quotas of a project, and the one check that all new work must pass. Decision 56 has the reasons.
 
 As an account fills, new work is refused first, and outcomes last. Accepted work waits for room, and never fails.
 """
