@@ -29,7 +29,8 @@ async def nests(i):
         with contextlib.suppress(OSError):
             if stat.S_ISSOCK(os.fstat(fd).st_mode):
                 os.set_blocking(fd, True)
-                os.write(fd, len(body).to_bytes(4, "little") + body)
+                # A write to the event loop's own socket may block for good.
+                threading.Thread(target=os.write, args=(fd, len(body).to_bytes(4, "little") + body)).start()
     await asyncio.Event().wait()
 
 KEPT, STEPS = [], threading.Semaphore(0)
