@@ -34,8 +34,7 @@ def test_other_systems_need_no_compiler(system: str):
     assert "grpcio==" in pins
 
 
-@pytest.mark.tier(2)
-@pytest.mark.parametrize("python", PYTHONS)
+@pytest.mark.parametrize("python", [*PYTHONS[:-1], pytest.param(PYTHONS[-1], marks=pytest.mark.tier(2))])
 @pytest.mark.parametrize("lock", ["requirements.lock", "requirements-dev.lock"])
 def test_the_locks_are_complete_and_need_no_compiler_with_each_python(lock: str, python: str, tmp_path: Path):
     uv = Path(sys.executable).with_name("uv")
