@@ -1,7 +1,6 @@
 """Tells the cluster which calls are alike: the `unique` key of a call, and the identity of a script's function."""
 
 import functools
-import inspect
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -10,6 +9,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
+from tiflow.base.annotations import signature_of
 from tiflow.python.runner import WRAPPERS_MAX, Function, layers, plain_parameter
 from tiflow.spec.deployed.call_options import call_keys
 from tiflow.spec.deployed.signatures import KEYWORD_ONLY, POSITIONAL_ONLY, VAR_POSITIONAL, Parameter
@@ -38,7 +38,7 @@ def _parameters_of(function: Function, kwargs: Mapping[str, Any]) -> list[Parame
     if function.is_command:
         return [Parameter("item", POSITIONAL_ONLY)]
     try:
-        signature = inspect.signature(function.function)  # type: ignore[arg-type]
+        signature = signature_of(function.function)  # type: ignore[arg-type]
     except (TypeError, ValueError):  # it is built in, or only its name is known, so only keywords have names
         return [Parameter("", VAR_POSITIONAL), *(Parameter(name, KEYWORD_ONLY) for name in kwargs)]
     parameters = []
