@@ -104,8 +104,8 @@ _ACKNOWLEDGES = "a repeat can also acknowledge newer failures, so check `tiflow 
 def _starts(job_id: str) -> str:
     return (
         f"to repeat it without starting a second job, give it the id {job_id} (the option `id`, or `--id`); "
-        '"already exists" then means that the job has been started. A call with a `unique` key may instead have '
-        "joined another job, so check `tiflow job list` before you repeat such a call"
+        '"already exists" then means that the job has been started. The id does not cover a job whose `keep` has '
+        "passed, or a job that the call has joined through `unique`, so check the effects of such calls first"
     )
 
 

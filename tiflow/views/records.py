@@ -557,6 +557,7 @@ class MasterInfo(Struct, frozen=True):
     #: whether this leader is still searching the metadata database for the jobs of a lost cluster
     restoring: bool = False
     clock_at_ms: Millis = 0  #: the master's wall-clock time when it answered
+    log_time_ms: Millis = 0  #: on the leader, the time by which the cluster counts deadlines
     #: by address, how far each other master's clock is ahead of this master's clock
     master_clocks_ms: dict[str, int] = {}
     #: on the leader, the clock offsets of the ten executors that differ most, by name

@@ -124,6 +124,18 @@ def test_an_outage_counts_once_a_second_master_confirms_it(
     assert failed_jobs(cluster) == failed
 
 
+def test_correcting_the_clocks_of_running_masters_is_no_outage(new_cluster: NewCluster, tmp_path: Path):
+    clocks = WrongClocks(tmp_path, "m1", "m2", "m3")
+    cluster = new_cluster(executors=0, patches=clocks.patches)
+    start_waiting(cluster, "waiting", deadline="30m")
+    leader = cluster.wait_leader()
+
+    clocks.set(3_600, *(name for name in cluster.masters if name != leader))
+
+    cluster.wait_leader(within_s=60, other_than=leader)
+    assert failed_jobs(cluster) == set()
+
+
 def test_only_a_majority_on_one_side_corrects_a_clock():
     cases = [[900], [0, 900], [-900, 900], [900, 5_000], [-5_000, -900], [400, 400]]
     assert [correction_ms(offsets, 3) for offsets in cases] == [0, 0, 0, 900, -900, 0]

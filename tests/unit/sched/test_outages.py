@@ -3,6 +3,7 @@
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
 from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import WALL_MS, Cluster, own
@@ -46,6 +47,21 @@ def test_the_gap_is_what_a_majority_of_the_clocks_has_measured(before, after, mi
 
     assert 0 <= minutes * MINUTE_MS - gap.confirmed_ms <= DRIFT_MS
     assert (gap.dispute is not None) is is_disputed
+
+
+def test_a_master_that_was_down_does_not_inherit_the_error_of_another_clock():
+    cluster = Cluster()
+    cluster.run(outages.record_clocks, readings(0, 120, 0))
+    cluster.run(outages.begin_term, Gap(), readings(0, 120, None))
+
+    assert outages.measure_gap(cluster.state, readings(60, 60, 60)) == Gap(60 * MINUTE_MS - DRIFT_MS)
+
+
+def test_a_master_that_has_kept_running_knows_that_the_clocks_were_set():
+    cluster = Cluster()
+    cluster.run(outages.record_clocks, readings(0, 0, 0))
+
+    assert outages.measure_gap(cluster.state, replace(readings(0, 60, 60), elapsed_ms_max=900)) == Gap(900)
 
 
 def test_only_a_clock_that_was_set_needs_a_log_entry():

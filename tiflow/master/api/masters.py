@@ -69,6 +69,7 @@ class MasterService:
             leaders=tuple(self._raft.leaders),
             finalize_in_ms=self.upgrade.timer.left_ms(),
             clock_at_ms=self._context.clocks.own.now_ms(),
+            log_time_ms=self._proposer.now_ms() if self._proposer.is_leading else 0,
             master_clocks_ms=self._context.clocks.offsets_ms(),
             executor_clocks_ms=dict(executors[:CLOCKS_SHOWN_MAX]),
         )

@@ -8,8 +8,9 @@ Source: Cristian, "Probabilistic clock synchronization" (1989): the round trip b
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from math import ceil, floor
 
 import grpc
@@ -39,16 +40,16 @@ log = structlog.get_logger()
 
 
 class _Reading(Struct, frozen=True):
-    """Another master's wall clock, read at some point between two monotonic times of this master."""
+    """Another master's clock, read at some point between two monotonic times of this master."""
 
-    wall_ms: int
+    at_ms: int
     asked_s: float
     answered_s: float
 
     def offset_from(self, time_ms: int, now_s: float) -> Offset:
         """Return how far the clock is ahead of another clock, which shows `time_ms` at the monotonic time `now_s`."""
-        least_ms = self.wall_ms + (now_s - self.answered_s) * 1_000 * (1 - DRIFT)
-        most_ms = self.wall_ms + (now_s - self.asked_s) * 1_000 * (1 + DRIFT)
+        least_ms = self.at_ms + (now_s - self.answered_s) * 1_000 * (1 - DRIFT)
+        most_ms = self.at_ms + (now_s - self.asked_s) * 1_000 * (1 + DRIFT)
         return Offset(floor(least_ms) - time_ms, ceil(most_ms) - time_ms)
 
     def offset_ms(self, own_wall_ms: int, now_s: float) -> int:
@@ -88,11 +89,13 @@ class Clocks:
         self, own: TimeSource, raft: RaftNode, address: str, others: Sequence[str], channels: Channels
     ) -> None:
         self.own = own
+        self.before_resigning: Callable[[], Awaitable[None]] = partial(asyncio.sleep, 0)
         self._raft = raft
         self._address = address
         self._others = others
         self._channels = channels
         self._readings: dict[str, _Reading] = {}
+        self._log_time: _Reading | None = None  #: the newest reading of the log time of another master
         self._corrected: tuple[int, int] | None = None  #: cache of `now_ms`, until the next reading
         self._compared_term = -1  #: the term in which the last comparison began
         self._differing: set[str] = set()
@@ -135,7 +138,10 @@ class Clocks:
         own_ms, now_s = self.own.now_ms() - log_ms, time.monotonic()
         offsets = {address: reading.offset_from(log_ms, now_s) for address, reading in self._readings.items()}
         offsets[self._address] = Offset(own_ms, own_ms)
-        return Readings((self._address, *self._others), offsets)
+        elapsed_ms_max = None
+        if self._log_time is not None:
+            elapsed_ms_max = self._log_time.offset_from(log_ms, now_s).most_ms
+        return Readings((self._address, *self._others), offsets, elapsed_ms_max)
 
     def _correction_ms(self, own_ms: int) -> int:
         return correction_ms(list(self.offsets_ms(own_ms).values()), len(self._others) + 1)
@@ -154,6 +160,8 @@ class Clocks:
 
     def _is_settled(self) -> bool:
         """Whether all clocks agreed at the last comparison, and this master's clock has not jumped since."""
+        if self._log_time is None and not self._raft.is_leader:  # this master needs it in case it becomes the leader
+            return False
         agreeing = sum(abs(offset_ms) <= OFFSET_MS_MAX for offset_ms in self.offsets_ms().values())
         return agreeing == len(self._others) and not self._differing
 
@@ -178,6 +186,8 @@ class Clocks:
         with suppress(grpc.RpcError, TiflowError):
             (status,) = await self._channels.ask(address, api.RaftStatus(), timeout_s=ANSWER_S)
             self._readings[address] = _Reading(status.clock_at_ms, asked_s, time.monotonic())
+            if status.log_time_ms:
+                self._log_time = _Reading(status.log_time_ms, asked_s, time.monotonic())
             if status.disk == "ok" and not status.learner:
                 return address
         return None
@@ -196,6 +206,7 @@ class Clocks:
         if not wrong_by_ms or time.monotonic() < self._resign_at_s:
             return
         right = [address for address in answered if abs(offsets[address] - wrong_by_ms) <= OFFSET_MS_MAX]
+        await self.before_resigning()
         for address in right:
             with suppress(TiflowError):
                 await self._raft.transfer(address)

@@ -92,6 +92,7 @@ class Proposer:
 
     Attributes:
         entry_seconds: The time to make an entry, including its plan.
+        is_leading: Whether this master is within `leading`.
         may_archive: Returns whether ended jobs may move to the archive now.
         leases_renewed: Is cleared while the leader is renewing leases.
     """
@@ -111,7 +112,7 @@ class Proposer:
         self._looping = 0  #: the queued actions whose callers are in a loop
         self._awaited_looping = 0  #: how many of them the next entry is waiting for; 0 if it is not waiting
         self._wakeup = Wakeup()
-        self._is_leading = False
+        self.is_leading = False
         self._is_idle = False
         self._company: asyncio.TimerHandle | None = None  #: ends the wait of actions that are not urgent
         self._time: LogTime | None = None
@@ -137,7 +138,7 @@ class Proposer:
 
     def clock(self) -> Clock:
         """Return the times that an entry would have now; on a follower, those of the newest entry."""
-        if self._time is None or not self._is_leading:
+        if self._time is None or not self.is_leading:
             return self._machine.state.clock
         return self._time.read(self._loop.time(), self._clocks.now_ms())
 
@@ -205,7 +206,7 @@ class Proposer:
         urgent waits a moment for others with which it can share an entry.
         """
         future: asyncio.Future[T] = self._loop.create_future()
-        if not self._is_leading:
+        if not self.is_leading:
             _fail(future, self._not_leader())
             return future
         self._actions.append(action)
@@ -232,13 +233,13 @@ class Proposer:
         least `gap_ms` old."""
         self._time = LogTime(self._machine.state.clock, gap_ms, self._clocks.now_ms(), self._loop.time())
         self._conditions = self._expected = self._company = None
-        self._is_leading = True
+        self.is_leading = True
         try:
             async with Scope("proposer") as tasks:
                 tasks.spawn(self._run(self._time))
                 yield
         finally:
-            self._is_leading = False
+            self.is_leading = False
             _fail_all(self._waiters, self._not_leader())
             self._set_queue([])
 

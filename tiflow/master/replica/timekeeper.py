@@ -32,7 +32,7 @@ class Timekeeper:
         self._machine = machine
         self._proposer = proposer
         self._clocks = clocks
-        self._is_disputed = False
+        clocks.before_resigning = self._record_clocks
 
     async def measure_gap(self) -> Gap:
         """Return the time since the newest log entry. After an ordinary election, this asks no other master."""
@@ -58,18 +58,26 @@ class Timekeeper:
 
     def begin_term(self, gap: Gap) -> None:
         """Queue the record of a gap. Later actions cannot overtake the record, so nothing has to wait for it."""
-        self._is_disputed = bool(gap.dispute or self._machine.state.cluster_row.disputed_outage)
+        log.info("time_gap_counted", since_last_entry_ms=gap.confirmed_ms)
         readings = self._clocks.readings(self._proposer.now_ms())
         self._proposer.enqueue(partial(outages.begin_term, gap=gap, readings=readings))
+        _log_decision(outages.uncounted_ms_of(self._machine.state, readings))
 
     async def run(self) -> NoReturn:
         """Record each clock that is set during the term, so that the next leader does not take that for an outage."""
         while True:
             await next_round(CHECK_S)
-            readings = self._clocks.readings(self._proposer.now_ms())
-            if outages.needs_record(self._machine.state, readings):
-                with suppress(TiflowError):  # the next round tries again
-                    await self._proposer.propose_internal(outages.record_clocks, readings)
-            if self._is_disputed and self._machine.state.cluster_row.disputed_outage is None:
-                self._is_disputed = False
-                log.info("outage_length_confirmed")
+            await self._record_clocks()
+
+    async def _record_clocks(self) -> None:
+        state, readings = self._machine.state, self._clocks.readings(self._proposer.now_ms())
+        if not state.revision or not outages.needs_record(state, readings):  # the first entry must set the format
+            return
+        _log_decision(outages.uncounted_ms_of(state, readings))
+        with suppress(TiflowError):  # the next round tries again
+            await self._proposer.propose_internal(outages.record_clocks, readings)
+
+
+def _log_decision(uncounted_ms: int | None) -> None:
+    if uncounted_ms is not None:
+        log.info("outage_length_confirmed", added_ms=uncounted_ms)

@@ -46,6 +46,9 @@ class Readings(Struct, frozen=True):
 
     masters: tuple[str, ...]  #: the addresses of all masters
     offsets: dict[str, Offset]  #: by address, for the masters that have answered
+    #: How much time has passed at most, if this master has read the log time of an earlier leader since it started.
+    #: It exposes clocks that were set so recently that the log lacks their new offsets.
+    elapsed_ms_max: int | None = None
 
     @property
     def majority(self) -> int:
@@ -62,10 +65,13 @@ class Gap(Struct, frozen=True):
 def measure_gap(state: State, readings: Readings) -> Gap:
     """Return the gap that a new leader adds to log time. The offsets must be relative to the newest entry."""
     clock, recorded_ms = state.clock, state.cluster_row.clock_offsets_ms
-    # A master has no offset if it was down, if it is new, or if the data was written by 0.1.0.
+    # A master has no offset if it is new, if it was down during a dispute, or if 0.1.0 has written the data.
     usual_ms = median_high(recorded_ms.values() or [clock.wall_ms - clock.now_ms])
     earlier_ms = {master: recorded_ms.get(master, usual_ms) for master in readings.masters}
     confirmed_ms, is_final = _confirmed_growth(earlier_ms, readings)
+    most_ms = readings.elapsed_ms_max
+    if most_ms is not None and 0 <= most_ms <= confirmed_ms + AGREEMENT_MS:
+        return Gap(min(confirmed_ms, most_ms))
     if is_final:
         return Gap(confirmed_ms)
     return Gap(confirmed_ms, DisputedOutage(clock.now_ms, state.next_uid, earlier_ms))
@@ -90,6 +96,8 @@ def begin_term(state: State, gap: Gap, readings: Readings) -> None:
     older = cluster.disputed_outage
     if older is None or older.offsets_ms.keys() != set(readings.masters):
         cluster = replace(cluster, disputed_outage=gap.dispute)
+    if gap.dispute is not None:  # the old offset of a missing master would count the rest of the outage at any time
+        cluster = replace(cluster, clock_offsets_ms={})
     state.cluster.put(cluster)
     record_clocks(state, readings)
 
@@ -100,13 +108,13 @@ def needs_record(state: State, readings: Readings) -> bool:
     for master, offset in readings.offsets.items():
         if master not in recorded_ms or not offset.least_ms <= recorded_ms[master] <= offset.most_ms + SETBACK_MS:
             return True
-    return _uncounted_ms(state, readings) is not None
+    return uncounted_ms_of(state, readings) is not None
 
 
 def record_clocks(state: State, readings: Readings) -> None:
     """Record the offsets of the clocks, and count the rest of a disputed outage if the readings confirm it."""
-    offsets_ms = {master: offset.most_ms + DRIFT_MS for master, offset in readings.offsets.items()}
-    outage, uncounted_ms = state.cluster_row.disputed_outage, _uncounted_ms(state, readings)
+    offsets_ms = _new_offsets_ms(state.cluster_row.clock_offsets_ms, readings)
+    outage, uncounted_ms = state.cluster_row.disputed_outage, uncounted_ms_of(state, readings)
     if outage is not None and uncounted_ms:
         outage = replace(outage, uncounted_ms=uncounted_ms)
         state.chores.put(Chore(0, Work.COUNT_OUTAGE))
@@ -115,7 +123,18 @@ def record_clocks(state: State, readings: Readings) -> None:
     state.cluster.put(replace(state.cluster_row, clock_offsets_ms=offsets_ms, disputed_outage=outage))
 
 
-def _uncounted_ms(state: State, readings: Readings) -> Millis | None:
+def _new_offsets_ms(recorded_ms: Mapping[str, int], readings: Readings) -> dict[str, int]:
+    """A master that is down keeps its offset, plus the moment that log time has lost against the other clocks."""
+    offsets_ms = {master: offset.most_ms + DRIFT_MS for master, offset in readings.offsets.items()}
+    growths_ms = [offsets_ms[master] - recorded_ms[master] for master in offsets_ms.keys() & recorded_ms.keys()]
+    lost_ms = min(max([0, *growths_ms]), AGREEMENT_MS)
+    for master in readings.masters:
+        if master in recorded_ms:
+            offsets_ms.setdefault(master, recorded_ms[master] + lost_ms)
+    return offsets_ms
+
+
+def uncounted_ms_of(state: State, readings: Readings) -> Millis | None:
     """Return how much of a disputed outage log time has missed, or None unless the readings decide a dispute."""
     outage = state.cluster_row.disputed_outage
     if outage is None or outage.uncounted_ms:
