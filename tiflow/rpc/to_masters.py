@@ -435,7 +435,7 @@ class _Attempts:
                 "--token-stdin` stores another token"
             ) from None
         if not isinstance(error, Unavailable | OutcomeUnknown):
-            if not is_ours(failure):
+            if not is_ours(failure) or "this master runs release" in str(error):  # 0.1 does not name itself
                 error = type(error)(f"{address}: {error}")
             try:
                 raise error from None

@@ -233,7 +233,7 @@ def test_processes_of_the_two_releases_refuse_each_other_without_harm(old_cluste
         assert cluster.wait_exit(name) == 5
         return cluster.log(name).splitlines()[-1]
 
-    with pytest.raises(FailedPrecondition, match=f"this master runs release {OLD}"):
+    with pytest.raises(FailedPrecondition, match=rf":\d+: .*this master runs release {OLD}"):
         cluster.client().job("order").cancel()
     with pytest.raises(FailedPrecondition, match=f"this master runs release {OLD}"):
         cluster.client().function("shop/report").start()

@@ -55,7 +55,7 @@ def refusal(own: Greeting, peer: pb.Hello) -> str | None:
         behind = peer.name if peer.protocol < PROTOCOL_OLDEST else own.name
         return (
             f"{peer.name} supports protocol {_version_range(oldest, peer.protocol)}, {own.name} supports "
-            f"{_version_range(PROTOCOL_OLDEST, PROTOCOL)}; upgrade {behind} through the releases in between"
+            f"{_version_range(PROTOCOL_OLDEST, PROTOCOL)}; upgrade {behind}"
         )
     if peer.cluster_id and own.cluster_id and peer.cluster_id != own.cluster_id:
         return f"{peer.name} belongs to cluster {peer.cluster_id}, {own.name} to cluster {own.cluster_id}"
