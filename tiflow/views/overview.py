@@ -116,7 +116,7 @@ class RebuildReport(Struct, frozen=True):
     active_apps: tuple[str, ...]  #: apps that run once the cluster is resumed
     active_schedules: tuple[str, ...]  #: schedules that start runs once the cluster is resumed
     #: By the id of a paused workflow, the ids of its children and their descendants whose outcomes are lost. The
-    #: workflow fails at such a child, unless you first delete the child, which then runs again.
+    #: workflow pauses at such a child, unless you first delete the child, which then runs again.
     lost_children: dict[str, tuple[str, ...]] = {}
 
 

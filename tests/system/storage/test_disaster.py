@@ -82,11 +82,41 @@ def charge(book):
     return price.submit(book).result()
 
 @tiflow.workflow
+def listen(book):
+    tiflow.signal("one").result()
+    tiflow.signal("two").result()
+    write(book, "heard")
+
+@tiflow.workflow
+def decline(book):
+    tiflow.signal("card").result()
+    write(book, tiflow.current().key)
+    raise ValueError("declined")
+
+@tiflow.workflow
+def saga(book):
+    job = decline.start(book)
+    job.signal("card")
+    write(book + ".between", "step")
+    try:
+        job.result()
+    except ValueError:
+        return tiflow.signal("ship").result()
+
+@tiflow.workflow
 def order(book, child):
     try:
         write.start(book, "started").result()
         if child == "start":
             value = price.start(book).result()
+        elif child == "saga":
+            return saga.options(id="inner").submit(book).result()
+        elif child == "listen":
+            listener = listen.options(id="listener").submit(book)
+            tiflow.signal("one", 1, to=listener)
+            tiflow.signal("two", 2, to="listener")
+            value = listener.result()
+            listener.cancel()
         else:
             value = {"notify": notify, "price": price, "charge": charge}[child].submit(book).result()
     except Exception:
@@ -239,8 +269,10 @@ def test_after_a_rebuild_a_workflow_passes_an_ended_child_or_is_reported_with_a_
     client = cluster.client()
     client.apps.deploy(write_app(tmp_path / "app", FAMILY))
     order = client.function("shop/order")
-    names = "notify", "price", "charge", "start"
+    names = "notify", "price", "charge", "start", "listen"
+    saga = order.start(str(tmp_path / "saga"), "saga")
     runs = {name: order.options(id=name).start(str(tmp_path / name), name) for name in names}
+    runs["inner"] = eventually(lambda: client.job("inner").info() and client.job("inner"), retry=(NotFound,))
     eventually(lambda: all("signal ship" in "".join(run.info().waiting) for run in runs.values()), within_s=60)
     eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0)
     lose_all_disks(cluster)
@@ -255,6 +287,8 @@ def test_after_a_rebuild_a_workflow_passes_an_ended_child_or_is_reported_with_a_
 
     runs["notify"].resume()
     assert finish("notify") == (None, ["started", "notified"])
+    runs["listen"].resume()
+    assert finish("listen") == (None, ["started", "heard"])
 
     lost = client.admin.resume(dry_run=True).lost_children
     assert {name: len(children) for name, children in lost.items()} == {"price": 1, "charge": 2}
@@ -264,13 +298,27 @@ def test_after_a_rebuild_a_workflow_passes_an_ended_child_or_is_reported_with_a_
     runs["charge"].resume()
     assert finish("charge") == (7, ["started", "notified", "priced", "priced"])
 
+    def follow_remedy(run: Job) -> None:
+        eventually(lambda: "has lost the outcome" in "".join(run.info().waiting), within_s=60)
+        run.resume()  # this alone repeats nothing
+        eventually(lambda: run.info().state == "paused", within_s=60)
+        (reason,) = run.info().waiting
+        assert f"job {run.id} is paused: a rebuild has lost" in cluster.cli("status").stdout
+        for command in re.findall("`tiflow (.*?)`", reason):
+            cluster.cli(*command.split(), check=True)
+
     for name in ("price", "start"):
-        runs[name].resume()  # without the remedy
-        with pytest.raises(tiflow.TaskFailed, match="its result is lost") as failure:
-            runs[name].result(timeout=60)
-        for command in re.findall("`tiflow (job (?:delete|retry) .*?)`", str(failure.value)):
-            cluster.cli(*command.split(), "--yes", check=True)
+        runs[name].resume()
+        follow_remedy(runs[name])
         assert finish(name) == (7, ["started", "priced", "priced"]), "a job that had succeeded causes no refund"
+
+    saga.resume()
+    follow_remedy(runs["inner"])
+    runs["inner"].signal("ship", "shipped")
+    assert saga.result(timeout=60) == "shipped"
+    _, first_key, second_key = (tmp_path / "saga").read_text().split()
+    assert first_key == second_key
+    assert (tmp_path / "saga.between").read_text().split() == ["step", "step"], "once in each cluster"
 
 
 @pytest.mark.parametrize("choice", ["refuse", "restore"])

@@ -97,7 +97,7 @@ def resume(*, limits: bool, dry_run: bool, yes: bool) -> None:
 
 def _print_losses(report: RebuildReport) -> None:
     remedies = [
-        f"{workflow} would fail at a child that has ended; if these children may run again, first use "
+        f"{workflow} would pause at a child that has ended; if these children may run again, first use "
         f"`tiflow job delete {' '.join(children)}`"
         for workflow, children in report.lost_children.items()
     ]

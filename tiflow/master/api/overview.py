@@ -23,7 +23,7 @@ from tiflow.master.monitoring.gauges import count_executors
 from tiflow.master.views.executors import count_unhealthy, trouble_of
 from tiflow.master.views.failed_jobs import full_failure
 from tiflow.master.views.job_index import JobIndex
-from tiflow.master.views.jobs import is_paused_by_rebuild, job_info
+from tiflow.master.views.jobs import job_info, rebuild_pause_reason
 from tiflow.master.views.problems import (
     ALL_EXECUTORS,
     ALL_PROJECTS,
@@ -48,7 +48,6 @@ from tiflow.security.principal import ADMIN, JOIN, OPERATOR, Caller, Principal
 from tiflow.security.tokens import EXPIRY_WARNING_MS
 from tiflow.spec import names
 from tiflow.spec.model import DAY_MS, NOTIFICATION
-from tiflow.views.alerts import STEPS_ARE_LOST
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.overview import ExpiringToken, Overview, Problem
 from tiflow.views.records import JobInfo, MetadataInfo
@@ -269,7 +268,8 @@ def _stopped_jobs(state: State, index: JobIndex, principal: Principal) -> list[P
     if not state.cluster_row.restored_from:
         return []
     jobs = [state.calls[uid] for uid in index.oldest(principal.projects, "paused", PAUSED_MAX)]
-    return [Problem("job", job.request.id, "stopped", STEPS_ARE_LOST) for job in jobs if is_paused_by_rebuild(job)]
+    reasons = {job.request.id: rebuild_pause_reason(job) for job in jobs}
+    return [Problem("job", job_id, "stopped", reason) for job_id, reason in reasons.items() if reason]
 
 
 def _queued_jobs(state: State, principal: Principal) -> Iterator[int]:

@@ -8,7 +8,7 @@ from tiflow.daemon.pacing import in_slices
 from tiflow.errors import Unavailable
 from tiflow.master.archive import rows
 from tiflow.master.archive.archive import Archive
-from tiflow.master.views.jobs import is_paused_by_rebuild
+from tiflow.master.views.jobs import rebuild_pause_reason
 from tiflow.master.work.outcomes import has_returned_none
 from tiflow.master.work.payloads import is_deployed
 from tiflow.meta.job_records import PAGE_JOBS
@@ -31,7 +31,9 @@ LOST = (
     "the values and pauses of limits from `tiflow limit set`: set them again",
     "secrets, tokens, revocations, drains and the quotas of projects: create them again",
     "the steps and signals of workflows: a resumed workflow repeats all its steps, and needs its signals again",
-    "the results of jobs that a workflow has started: a resumed workflow that reads one fails, and names the remedy",
+    "the outcomes of jobs that a workflow has started: a resumed workflow that reads one pauses again",
+    "the outcome of a child that returned None, if its arguments differ this time: its workflow pauses again",
+    "which job a `unique` start in a workflow had joined: if that job has ended, the start runs a new job",
     "checkpoints, published values and the progress of maps: unfinished jobs run all their tasks again",
     "the results of ended jobs, and the calls of `submit` and `map`: run their programs again",
     "the steps of ended jobs: failed jobs cannot be retried, so start them again unless a later run did their work",
@@ -49,7 +51,7 @@ async def rebuild_report(state: State, archive: Archive | None) -> RebuildReport
             continue
         options = options_of(state, job)
         secrets.update(options.secrets)
-        if is_paused_by_rebuild(job):
+        if rebuild_pause_reason(job):
             workflows[job.uid] = shown(job.request.id)
         if not job.is_paused:
             follow_ups = [one.function for one in (options.on_failure, options.on_success) if one is not None]
@@ -57,7 +59,7 @@ async def rebuild_report(state: State, archive: Archive | None) -> RebuildReport
     lost: tuple[str, ...] = LOST if state.cluster_row.restored_from else ()
     children, obstacle = await _find_lost_children(state, archive, min(workflows, default=0))
     if obstacle:
-        lost += (f"perhaps more children than are listed, because {obstacle}: a workflow fails at such a child",)
+        lost += (f"perhaps more children than are listed, because {obstacle}: a workflow pauses at such a child",)
     return RebuildReport(
         paused=state.cluster_row.is_paused,
         lost=lost,

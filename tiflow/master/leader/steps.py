@@ -27,20 +27,17 @@ from tiflow.master.leader.watchers import Watchers
 from tiflow.master.sessions.session import Session
 from tiflow.master.sessions.task_events import keep_log_ends
 from tiflow.master.work import payloads, repairs, step_requests
-from tiflow.master.work.outcomes import has_returned_none
 from tiflow.master.work.step_requests import CheckedSteps
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.actions.calls import is_given_up
 from tiflow.sched.actions.lookup import call_with_fence, key_of
 from tiflow.sched.actions.quotas import QuotaExceeded
-from tiflow.sched.actions.workflows.children import has_same_arguments
-from tiflow.sched.state.calls import Call, Kind, Phase
+from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.loads import add_to
 from tiflow.sched.state.state import State
-from tiflow.spec.keys import id_is_taken, id_was_canceled
+from tiflow.spec.keys import id_is_taken
 from tiflow.spec.model import CheckedRun
-from tiflow.spec.names import bare, shown
-from tiflow.spec.steps import AWAIT, EXIT, START, StepReply, StepRequest
+from tiflow.spec.names import bare, new_key
+from tiflow.spec.steps import AWAIT, EXIT, StepReply, StepRequest
 
 TOLD_MAX = 4  #: queued steps of one lease for which no process waits; a correct executor sends at most two
 RETRY_PAUSE_S = 0.2  #: before a request is repeated that may succeed in a moment
@@ -179,6 +176,9 @@ class StepRequests:
             await self._begin_child(admitted, admitted.child.request.id)
         elif request.begin is not None and request.begin.kind == AWAIT:
             await self._begin_await(admitted)
+        elif request.message is not None and request.message.to and term.state.cluster_row.restored_from:
+            admitted = replace(admitted, lost_job=await self._lost_receiver(call, request.message.to))
+            await self._proposer.propose_internal(step_requests.take_steps, admitted)
         elif admitted.has_changes:
             await self._proposer.propose_internal(step_requests.take_steps, admitted)
         elif call.kind is Kind.WORKFLOW:
@@ -236,7 +236,6 @@ class StepRequests:
 
         Raises:
             AlreadyExists: The id belongs to another job of the lost cluster.
-            FailedPrecondition: The step needs the lost result.
         """
         state, spec = self._term.state, admitted.request.begin
         workflow = state.calls.get(admitted.holder.uid)
@@ -246,31 +245,36 @@ class StepRequests:
             return None  # the lost cluster cannot have had this id, so the workflow does not depend on the database
         key = step_requests.key_of_child(state, admitted)
         job = await self._archive.lost_with_id(job_id)
-        if job is None:
-            return None
-        if job.outcome is None:  # the database has lost its rows
-            raise _result_is_lost(state, job_id, workflow)
-        if job.request.key != key:
+        if job is not None and job.outcome is not None and job.request.key != key:
             raise id_is_taken(job_id)
-        if spec.kind == START:
-            if is_given_up(job):
-                raise id_was_canceled(job_id)
-            return job
-        assert admitted.child is not None
-        if has_returned_none(job) and has_same_arguments(job.request, admitted.child.request):
-            return job
-        raise _result_is_lost(state, job_id, workflow)
+        return job
+
+    async def _lost_receiver(self, workflow: Call, to: str) -> Call | None:
+        """Return the receiver of a signal if it has ended in a lost cluster, where it may have had that signal."""
+        state = self._term.state
+        try:
+            job_id = new_key("to", to, workflow.request.project)
+        except Rejected:
+            return None  # the step records this error
+        if job_id in state.index.jobs or _is_newer_than_rebuild(state, workflow):
+            return None
+        job = await self._archive.lost_with_id(job_id)
+        if job is None or job.kind is not Kind.WORKFLOW:
+            return None
+        if await self._archive.with_id(job_id) is not None:
+            return None  # it has ended since the rebuild
+        return job
 
     async def _begin_await(self, admitted: CheckedSteps) -> None:
         """Commit a step that waits for a job, which may be in the archive."""
         state = self._term.state
         start = step_requests.start_of_awaited(state, admitted)
         job = state.calls.get(start.call)
-        if job is None or job.request.id != start.job_id:
+        if start.has_lost_job:
+            lost_job = await self._archive.lost_with_id(start.job_id)
+            admitted = replace(admitted, lost_job=lost_job, is_lost_job_deleted=lost_job is None)
+        elif job is None or job.request.id != start.job_id:
             archived = await self._archive.job(start.job_id, start.call)
-            workflow = state.calls.get(admitted.holder.uid)
-            if workflow is not None and archived is not None and _has_lost_result(state, archived, start.call):
-                raise _result_is_lost(state, start.job_id, workflow, start.number)
             admitted = replace(admitted, archived=step_requests.source_in_archive(archived, start))
         await self._proposer.propose_internal(step_requests.take_steps, admitted)
 
@@ -292,30 +296,6 @@ def _is_newer_than_rebuild(state: State, workflow: Call) -> bool:
             return True
         workflow = state.calls[workflow.owner]
     return False
-
-
-def _has_lost_result(state: State, archived: State, uid: int) -> bool:
-    """Whether the job in `archived` has succeeded in a lost cluster, and its result was lost with that cluster."""
-    cluster, job = state.cluster_row, archived.calls[uid]
-    if not cluster.restored_from or not archived.is_expired or uid > cluster.histories[1].after:
-        return False
-    return job.phase is Phase.SUCCEEDED and not has_returned_none(job)
-
-
-def _result_is_lost(state: State, job_id: str, workflow: Call, from_step: int = 0) -> FailedPrecondition:
-    """Return an error that ends a workflow. Its function cannot catch the error, because a handler would take the
-    error for a failure of the job, and might undo work that has succeeded. `from_step` is the recorded step that
-    has started the job, if there is one."""
-    root = workflow
-    while root.owner in state.calls:
-        root = state.calls[root.owner]
-    retry = f"tiflow job retry {shown(root.request.id)}"
-    if from_step:
-        retry += f" --from {repairs.path_text(state, workflow, from_step)}"
-    return FailedPrecondition(
-        f"job {job_id} has ended before the cluster was rebuilt, and its result is lost; if it may run again, use "
-        f"`tiflow job delete {shown(job_id)}`, and then `{retry}`"
-    )
 
 
 def _send(session: Session, message: pb.StepCall, reply: StepReply) -> None:

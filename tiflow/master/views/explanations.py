@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from tiflow.base.terminal import size, span
 from tiflow.base.values import show_duration
-from tiflow.master.views.jobs import is_paused_by_rebuild, task_counts
+from tiflow.master.views.jobs import rebuild_pause_reason, task_counts
 from tiflow.master.work.input_jobs import responsible_input
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.outcomes import limit_text
@@ -32,7 +32,7 @@ from tiflow.sched.state.state import Clock, State
 from tiflow.spec.names import bare
 from tiflow.spec.selectors import selects, show
 from tiflow.spec.steps import ANY, SIGNAL
-from tiflow.views.alerts import CLUSTER_IS_PAUSED, STEPS_ARE_LOST
+from tiflow.views.alerts import CLUSTER_IS_PAUSED
 from tiflow.views.records import Explanation, Filter
 
 NAMES_MAX = 5  #: reserved executors that an explanation lists by name
@@ -75,8 +75,8 @@ def explain_job(state: State, conditions: Conditions, job: Call, clock: Clock) -
         yield _held_explanation(
             subject._replace(text=""), _Held("paused", CLUSTER_IS_PAUSED, "tiflow cluster resume")
         )
-    if is_paused_by_rebuild(job):
-        yield _held_explanation(subject._replace(text=""), _Held("paused", STEPS_ARE_LOST, "tiflow job resume"))
+    if reason := rebuild_pause_reason(job):
+        yield _held_explanation(subject._replace(text=""), _Held("paused", reason, "tiflow job resume"))
     elif is_held:
         return
     elif job.is_paused:

@@ -13,13 +13,15 @@ from tiflow.master.work.steps import warnings_of
 from tiflow.meta.records import JobRow
 from tiflow.python import texts
 from tiflow.sched.actions import results
-from tiflow.sched.actions.calls import has_lost_steps
+from tiflow.sched.actions.calls import OUTCOME_IS_LOST, has_lost_steps, missed_job
 from tiflow.sched.actions.jobs import end_of_delay
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Event, Kind, Phase
 from tiflow.sched.state.parts import Map
 from tiflow.sched.state.state import State
 from tiflow.spec.model import NOTIFICATION, WEBHOOK, Command, TaskSpec
+from tiflow.spec.names import shown
+from tiflow.views.alerts import STEPS_ARE_LOST
 from tiflow.views.records import JobInfo, TaskCounts
 
 ENDED_STATES = {
@@ -327,9 +329,16 @@ def follow_up_refusal(job: Call) -> str:
     return note.text or "its project was out of memory, or its function no longer exists"
 
 
-def is_paused_by_rebuild(job: Call) -> bool:
-    """Whether a job is a workflow that a rebuild from the metadata database has paused."""
-    return job.is_paused and has_lost_steps(job)
+def rebuild_pause_reason(job: Call) -> str:
+    """Return why a rebuild from the metadata database has paused a workflow, with the remedy; "" for other jobs."""
+    if not job.is_paused:
+        return ""
+    if missed := missed_job(job):
+        return (
+            f"{OUTCOME_IS_LOST}{missed}; if that job may run again with the same idempotency key, use "
+            f"`tiflow job delete {missed}`, and then `tiflow job resume {shown(job.request.id)}`"
+        )
+    return STEPS_ARE_LOST if has_lost_steps(job) else ""
 
 
 def data_bytes(state: State, job: Call) -> int:

@@ -26,6 +26,7 @@ from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import key_of, leased_call, options_of
 from tiflow.sched.actions.quotas import Level, QuotaExceeded, check_quota
 from tiflow.sched.actions.workflows import LeaseHolder, history
+from tiflow.sched.actions.workflows.children import has_same_arguments
 from tiflow.sched.state import calls, parts, sizes
 from tiflow.sched.state.calls import Call, Code, Kind
 from tiflow.sched.state.state import State
@@ -70,10 +71,7 @@ _PARK = StepReply(must_exit=True, may_park=True)
 #: A workflow that has met a quota tries again after this multiple of `linger_ms`, so its replays cost little.
 QUOTA_PAUSE_FACTOR = 20
 
-_IS_GONE = calls.Outcome(
-    Code.CANNOT_RUN,
-    message="it was deleted or has expired before the workflow waited for it, or a rebuild has lost its result",
-)
+_IS_GONE = calls.Outcome(Code.CANNOT_RUN, message="it was deleted or has expired before the workflow waited for it")
 #: only a `unique` key can make a workflow join a map
 _IS_MAP = calls.Outcome(Code.CANNOT_RUN, message="it is a map, whose results only a task can read")
 
@@ -91,6 +89,7 @@ class CheckedSteps(Struct, frozen=True):
     child: Admitted | None = None
     archived: InputSource | None = None  #: for an AWAIT whose job has left the state; see `source_in_archive`
     lost_job: Call | None = None  #: for a step whose job has already ended in a cluster that was lost
+    is_lost_job_deleted: bool = False  #: for an AWAIT, whether a user has deleted such a job, so that it runs again
 
     @property
     def has_changes(self) -> bool:
@@ -311,10 +310,10 @@ def _try_to_begin(
         return True
     since = len(state.journal)
     try:
-        if work is None:
+        if remote is None and admitted.lost_job is not None:
+            _meet_lost_job(state, admitted, spec, admitted.lost_job)
+        elif work is None:
             _begin_without_work(state, admitted, spec)
-        elif remote is None and admitted.lost_job is not None:
-            workflows.record_lost_job(state, holder, spec, admitted.lost_job)
         else:
             _begin_work(state, holder, spec, remote, work)
     except QuotaExceeded as error:
@@ -329,9 +328,30 @@ def _try_to_begin(
     return True
 
 
+def _meet_lost_job(state: State, admitted: CheckedSteps, spec: StepSpec, job: Call) -> None:
+    """Take a step whose job has ended in a lost cluster, or pause the workflow if the step needs what was lost."""
+    holder = admitted.holder
+    if spec.kind == JOB:
+        assert admitted.child is not None
+        may_pass = outcomes.has_returned_none(job) and has_same_arguments(job.request, admitted.child.request)
+    elif spec.kind == AWAIT:
+        may_pass = outcomes.has_returned_none(job)
+    else:
+        may_pass = job.outcome is not None  # otherwise the database has lost the rows of the job
+
+    if not may_pass:
+        workflows.pause_at_lost_outcome(state, holder, spec, job.request.id)
+    elif spec.kind == AWAIT:
+        workflows.await_job(state, holder, spec, InputSource(job.uid, outcome=job.outcome), job.request.id)
+    else:
+        workflows.record_lost_job(state, holder, spec, job)
+
+
 def _begin_without_work(state: State, admitted: CheckedSteps, spec: StepSpec) -> None:
     holder = admitted.holder
-    if spec.kind == AWAIT:
+    if admitted.is_lost_job_deleted:
+        workflows.forget_lost_job(state, holder, spec, start_of_awaited(state, admitted))
+    elif spec.kind == AWAIT:
         start = start_of_awaited(state, admitted)
         workflows.await_job(state, holder, spec, _source_of(state, start, admitted.archived), start.job_id)
     elif spec.kind == CANCEL:

@@ -24,6 +24,7 @@ from tiflow.spec.model import Millis
 
 NOTES_KEPT = 20
 NOTE_CHARS_MAX = 1_000
+OUTCOME_IS_LOST = "a rebuild has lost the outcome of job "  #: with an id, the reason for a pause
 _NO_LONGER_WAITING: dict[str, Any] = {
     "keys": (),
     "is_paused": False,
@@ -294,6 +295,14 @@ def has_lost_steps(job: Call) -> bool:
         return False
     events = [note.event for note in job.notes if note.event in (Event.RESTORED, Event.PAUSED, Event.RESUMED)]
     return events[-1:] == [Event.RESTORED]
+
+
+def missed_job(job: Call) -> str:
+    """Return the id of the job at whose lost outcome a workflow has paused, or "" if there is none."""
+    pauses = [note for note in job.notes if note.event in (Event.RESTORED, Event.PAUSED)]
+    if not job.is_paused or not pauses or not pauses[-1].text.startswith(OUTCOME_IS_LOST):
+        return ""
+    return pauses[-1].text.removeprefix(OUTCOME_IS_LOST)
 
 
 def with_note(state: State, call: Call, event: Event, by: str = "", text: str = "") -> Call:

@@ -187,6 +187,8 @@ class Step(Record, frozen=True):
     attempts: tuple[PastAttempt, ...] = ()
     project: str = DEFAULT_PROJECT
     size_bytes: int = 0  #: see `sizes.step_bytes`
+    #: whether the step was only recorded, because the job `call` had already ended in a cluster that was lost
+    has_lost_job: Annotated[bool, Since(2)] = False
 
 
 class Signal(Record, frozen=True):

@@ -16,14 +16,16 @@ from tiflow.sched.actions.lookup import handlers_above, key_of, leased_call
 from tiflow.sched.actions.quotas import Level, QuotaExceeded
 from tiflow.sched.actions.schedules import runs
 from tiflow.sched.actions.workflows import children, history, signals
-from tiflow.sched.actions.workflows.steps import add_step, end_owned, end_step, new_step
+from tiflow.sched.actions.workflows.steps import add_step, delete_step, end_owned, end_step, new_step
 from tiflow.sched.state.calls import CANCELLATIONS, Call, CallRequest, Code, Kind, Outcome, PastAttempt, Phase
 from tiflow.sched.state.parts import JOINED, Chore, Published, Step, Work
 from tiflow.sched.state.state import State
 from tiflow.spec import names
 from tiflow.spec.keys import derive_key, id_was_canceled
 from tiflow.spec.model import Millis
-from tiflow.spec.steps import END, SIGNAL, START, StepSpec
+from tiflow.spec.steps import END, JOB, SIGNAL, StepSpec
+
+LOST_RETRY_MS = 10_000  #: how often a cleanup checks whether a job with a lost outcome was deleted
 
 
 class LeaseHolder(Struct, frozen=True):
@@ -49,8 +51,7 @@ def record_step(
         return
     may_continue = spec.unclaimed and workflow.stop is None and not workflow.cleanup_from
     if may_continue and signals.overtake_timers(state, holder.uid, spec.unclaimed):
-        suspend(state, holder, 0)
-        state.workflows.put(replace(state.workflows[holder.uid], suspended_fence=0))  # its process must not resume
+        _replay(state, holder)
         return
     step = replace(new_step(state, workflow, spec), outcome=outcome, cause=cause)
     if run_us:  # its output is in the log of the workflow's attempt
@@ -140,17 +141,50 @@ def start_job(state: State, holder: LeaseHolder, spec: StepSpec, request: CallRe
 def record_lost_job(state: State, holder: LeaseHolder, spec: StepSpec, job: Call) -> None:
     """Record a step whose job has already run in a lost cluster, so that the job does not run again.
 
-    The step of a child takes the outcome of that child, which must be complete.
+    The step of a child takes the outcome of that child, which must be complete. A signal counts as delivered.
     """
     workflow = _admit_step(state, holder, spec)
     if workflow is None:
         return
-    step = replace(new_step(state, workflow, spec), call=job.uid, job_id=job.request.id)
-    if spec.kind == START:
+    step = replace(new_step(state, workflow, spec), call=job.uid, job_id=job.request.id, has_lost_job=True)
+    if spec.kind != JOB:
         add_step(state, replace(step, outcome=Outcome()), Level.ADDED)
     else:
         assert job.outcome is not None
         end_step(state, add_step(state, step, Level.ADDED), job.outcome)
+
+
+def pause_at_lost_outcome(state: State, holder: LeaseHolder, spec: StepSpec, job_id: str) -> None:
+    """Pause a workflow before a step that needs an outcome which a rebuild has lost.
+
+    The workflow or its parent would take any error for a failure of the job, and might undo work that has succeeded.
+    """
+    workflow = _admit_step(state, holder, spec)
+    if workflow is None:
+        return
+    reason = calls.OUTCOME_IS_LOST + names.shown(job_id)
+    if workflow.cleanup_from:  # a cleanup cannot be paused
+        suspend(state, holder, 0, retry_after_ms=LOST_RETRY_MS, reason=f"{reason}; delete that job to run it again")
+        return
+    _replay(state, holder)
+    jobs.set_paused(state, workflow.request.id, workflow.uid, is_paused=True, reason=reason)
+
+
+def forget_lost_job(state: State, holder: LeaseHolder, spec: StepSpec, start: Step) -> None:
+    """Let a replay repeat the start of a lost job and the signals to it, with the same keys, before step `spec`."""
+    if _admit_step(state, holder, spec) is None:
+        return
+    for key in state.index.steps.with_prefix((holder.uid,)):
+        step = state.steps[key]
+        if step.has_lost_job and step.call == start.call:
+            delete_step(state, step)
+    _replay(state, holder)
+
+
+def _replay(state: State, holder: LeaseHolder) -> None:
+    """Queue a workflow function to run from its beginning. Its present process must not resume."""
+    suspend(state, holder, 0)
+    state.workflows.put(replace(state.workflows[holder.uid], suspended_fence=0))
 
 
 def await_job(state: State, holder: LeaseHolder, spec: StepSpec, source: InputSource, job_id: str = "") -> None:
@@ -201,7 +235,12 @@ def signal_job(state: State, holder: LeaseHolder, spec: StepSpec, job_id: str, v
         return
     uid, outcome = 0, Outcome()
     if spec.needs and (workflow.uid, spec.needs[0]) in state.steps:
-        uid = state.steps[workflow.uid, spec.needs[0]].call
+        start = state.steps[workflow.uid, spec.needs[0]]
+        uid = start.call
+        if start.has_lost_job:  # a user may have deleted the job since; see `forget_lost_job`
+            step = replace(new_step(state, workflow, spec), call=uid, job_id=start.job_id, has_lost_job=True)
+            add_step(state, replace(step, outcome=outcome), Level.ADDED)
+            return
     token = derive_key(key_of(state, workflow), spec.path)
     try:
         receiver = names.new_key("to", job_id, workflow.request.project)
