@@ -4,12 +4,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 import tiflow
 from tests.support.cluster import SLOWDOWN, Cluster
 from tiflow.client.workflows import submission
 from tiflow.errors import InvalidArgument
+from tiflow.spec.model import RULES_0_1
 from tiflow.testing import eager
 
 LONG_S = 60 * SLOWDOWN
@@ -55,10 +55,12 @@ def test_a_step_fails_instead_of_losing_files(client: tiflow.Client, tmp_path: P
 
 
 @pytest.mark.tier(2)
-def test_a_run_of_the_first_release_still_takes_such_steps(cluster: Cluster, monkeypatch):
-    def without_the_field(record, checks_step_files=False, **fields):
-        return replace(record, **fields)
+def test_a_run_of_the_first_release_keeps_its_rules(cluster: Cluster, monkeypatch):
+    @tiflow.workflow
+    def with_literal_key():
+        return tiflow.task(lambda report: report, unique="report").start("x").id
 
-    monkeypatch.setattr(submission, "replace", without_the_field)
+    monkeypatch.setattr(submission, "CURRENT_RULES", RULES_0_1)
     with tiflow.connect(cluster.master_addrs):
         assert nightly.start().result(LONG_S) == ["ran", "ran", "ran", 0]
+        assert with_literal_key.start().result(LONG_S)

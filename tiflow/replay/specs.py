@@ -21,7 +21,7 @@ from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.call_options import argument_keys, recorded
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import job_spec
-from tiflow.spec.model import Blob, CallDetails, JobSpec, Python, RetryPolicy, TaskSpec, Work
+from tiflow.spec.model import RULES_0_2, Blob, CallDetails, JobSpec, Python, RetryPolicy, TaskSpec, Work
 from tiflow.spec.options import STEP, WORKFLOW, check_options, plain, retry_policy
 from tiflow.spec.steps import Data
 from tiflow.spec.validate import check_starts_at_once
@@ -64,7 +64,7 @@ def traits_of(task: Function) -> StepTraits:
 def check_files(attempt: WorkflowAttempt, traits: StepTraits) -> None:
     """Raise InvalidArgument if a step would lose the `outputs` of its decorator, or run without its `inputs`."""
     assert isinstance(attempt.spec.work, Python)
-    if not attempt.spec.work.checks_step_files:
+    if attempt.spec.work.rules < RULES_0_2:
         return
     check_options({"outputs": traits.given.get("outputs") or None}, STEP)
     for pattern in plain(traits.given.get("inputs") or ()):
@@ -146,7 +146,7 @@ def with_key(attempt: WorkflowAttempt, function: Function, args: Any, kwargs: An
     """Fill in the `unique` key of a job that a workflow starts. Raises InvalidArgument."""
     work = attempt.spec.work
     assert isinstance(work, Python)
-    if work.program.is_deployed and not work.fills_keys:
+    if work.rules < RULES_0_2:
         return function
     return with_filled_key(function, args, kwargs)
 

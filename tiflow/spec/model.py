@@ -168,6 +168,11 @@ class CheckedRun(Record, frozen=True):
     input_jobs: tuple[InputJob, ...] = ()  #: with the results that the masters have kept for the workflow
 
 
+RULES_0_1 = 1  #: see `Python.rules`
+RULES_0_2 = 2  #: the `unique` keys of decorators have placeholders, and steps must not lose `inputs` or `outputs`
+CURRENT_RULES = RULES_0_2
+
+
 class Python(Record, frozen=True, tag="python", tag_field="work"):
     """Calls of Python functions, which run in reused worker processes.
 
@@ -200,14 +205,12 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     deployed: str = ""
     checks: CheckedRun | None = None  #: if set, this workflow runs no steps and only records a `steps.Verdict`
     input_jobs: tuple[InputJob, ...] = ()  #: see `tiflow.python.pickling.input_jobs`
-    #: Whether a workflow refuses steps whose `inputs` or `outputs` would be ignored. The runs and the deployed
-    #: versions of 0.1.0 do not, so that they can finish.
-    checks_step_files: Annotated[bool, Since(2)] = False
+    #: The release whose rules the code follows, so that older code keeps working after an upgrade. It is set for
+    #: deployed code and for workflows, and the work that a workflow starts inherits it.
+    rules: Annotated[int, Since(2)] = RULES_0_1
     #: Tells functions with the same name apart, such as those of two scripts; see `tiflow.python.identity`. It is
     #: set only if an option needs it.
     identity: Annotated[str, Length(0, TOKEN_CHARS_MAX), Since(2)] = ""
-    #: In the code of an app, whether the `unique` keys of decorators have placeholders. In 0.1.0 they were literal.
-    fills_keys: Annotated[bool, Since(2)] = False
 
 
 Work: TypeAlias = Command | Python

@@ -37,7 +37,7 @@ from tiflow.spec.failures import CannotRun, describe
 from tiflow.spec.job_file import job_spec
 from tiflow.spec.limit_option import parse_limits
 from tiflow.spec.limits import LimitUse, cannot_be_submitted
-from tiflow.spec.model import Command, JobSpec, Python
+from tiflow.spec.model import CURRENT_RULES, Command, JobSpec, Python
 from tiflow.spec.options import FOLLOW_UPS, START, SUBMIT, WORKFLOW, check_options
 from tiflow.spec.steps import GRACE
 from tiflow.testing.eager_calls import MemoryStore, to_test_thread
@@ -363,7 +363,7 @@ def _spec_of(function: Function, given: dict[str, Any], *, is_call: bool) -> Job
     limits = parse_limits(with_own_limit(given, function).get("limit", []), "limit")
     task = replace(spec.task, work=work, limits=tuple(map(LimitUse, limits)))
     if function.is_workflow:
-        task = replace(task, work=replace(work, runs_as="workflow", checks_step_files=True))
+        task = replace(task, work=replace(work, runs_as="workflow", rules=CURRENT_RULES))
     return replace(spec, task=task, open=function.is_workflow)
 
 

@@ -23,7 +23,7 @@ from tiflow.spec.deployed.apps import (
     VERSION_ID_CHARS,
     AppVersion,
 )
-from tiflow.spec.model import Files, Python, TaskSpec
+from tiflow.spec.model import CURRENT_RULES, Files, Python, TaskSpec
 from tiflow.spec.options import with_call_options
 
 #: replaces the app's directory, so that the version does not depend on where the app is deployed from
@@ -67,7 +67,7 @@ def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload
     with explaining_errors():
         packer.add_shared(sources, f"app {settings.name}")
     has_src = _has_src(sources)
-    work = Python("", (".", "src") if has_src else (".",), fills_keys=True)
+    work = Python("", (".", "src") if has_src else (".",), rules=CURRENT_RULES)
     task = with_call_options(TaskSpec(work), options, str(settings.root))
     task = replace(
         with_packages(task, settings, upload),

@@ -88,7 +88,7 @@ def _job(settings: AppSettings, found: Mapping[str, Found], name: str, upload: U
     work = Python(deployed, deployed=deployed)  # `concurrency` is named after it
     if function.is_workflow:
         given.setdefault("grace", GRACE)
-        work = replace(work, runs_as="workflow", checks_step_files=True)
+        work = replace(work, runs_as="workflow")
         task = TaskSpec(work, items=items_encode([WorkflowItem()]))
     else:
         task = TaskSpec(work, items=items_encode([msgpack.Ext(ARGUMENTS, msgpack.encode([[], {}]))]))

@@ -29,7 +29,7 @@ from tiflow.spec.data.items import items_encode
 from tiflow.spec.failures import describe
 from tiflow.spec.job_file import in_project, job_spec
 from tiflow.spec.limit_option import with_keys
-from tiflow.spec.model import INLINE_BYTES_MAX, Attachment, InputJob, JobSpec, Python
+from tiflow.spec.model import CURRENT_RULES, INLINE_BYTES_MAX, Attachment, InputJob, JobSpec, Python
 from tiflow.spec.options import FOLLOW_UPS
 from tiflow.spec.steps import Data
 
@@ -74,7 +74,7 @@ class _Description:
             if pickled is not None:
                 work = replace(work, main=pickler.dump_main())
         work = with_identity(work, job, self.given)
-        self.work = replace(work, runs_as="workflow", checks_step_files=True)
+        self.work = replace(work, runs_as="workflow", rules=CURRENT_RULES)
         self.attachments = attachments.result()
 
         labels = {"function": workflows.name_of(job)}

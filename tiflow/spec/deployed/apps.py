@@ -22,7 +22,7 @@ from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_task_specs, changed
 from tiflow.spec.images import with_inherited_image, with_selector
 from tiflow.spec.limits import LimitSpec
-from tiflow.spec.model import JobSpec, Program, Python, TaskSpec
+from tiflow.spec.model import RULES_0_2, JobSpec, Program, Python, TaskSpec
 from tiflow.spec.record import Record
 from tiflow.spec.rules import Length, OneOf
 
@@ -95,7 +95,7 @@ class AppFunction(Record, frozen=True):
         Return None if the function has no key, or a literal key. Raises InvalidField.
         """
         work = code.work
-        if self.job.unique and isinstance(work, Python) and work.fills_keys:
+        if self.job.unique and isinstance(work, Python) and work.rules >= RULES_0_2:
             return KeyPattern(self.job.unique, self.parameters)
         return None
 
@@ -120,8 +120,8 @@ class AppVersion(Record, frozen=True):
 
     #: a digest of the app's name, files and settings. It is also the id of the `Program` of its worker processes
     id: Annotated[str, Length(VERSION_ID_CHARS, VERSION_ID_CHARS)]
-    #: what all functions share: `work.path`, `files`, `attachments`, `packages`, `env`, `secrets`, `setup` and
-    #: `selectors`. Its other fields have no meaning
+    #: what all functions share: `work.path`, `work.rules`, `files`, `attachments`, `packages`, `env`, `secrets`,
+    #: `setup` and `selectors`. Its other fields have no meaning
     code: TaskSpec
     functions: Annotated[dict[str, AppFunction], Length(0, FUNCTIONS_MAX)] = {}  #: by name, without the app
     #: By the `class_key` of each class in the app's modules, a checksum of its fields. The names would be too large.
@@ -168,7 +168,7 @@ def with_code(task: TaskSpec, version: AppVersion) -> TaskSpec:
         shared = tuple(attachment for attachment in shared if attachment.role != "packages")
     task = replace(
         task,
-        work=replace(work, path=code.work.path, program=version.program, fills_keys=code.work.fills_keys),
+        work=replace(work, path=code.work.path, program=version.program, rules=code.work.rules),
         files=code.files,
         attachments=(*task.attachments, *shared),
         packages=None if task.image else task.packages or code.packages,

@@ -26,6 +26,7 @@ from tiflow.spec.deployed.signatures import Hint, Parameter, RecordField
 from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import (
     ATTACHMENTS_MAX,
+    CURRENT_RULES,
     Attachment,
     Blob,
     Command,
@@ -416,4 +417,4 @@ def test_a_new_deploy_refuses_a_key_that_stays_literal_in_an_old_version(key):
     assert call(cluster).request.unique == key
 
     with pytest.raises(InvalidArgument, match="m:send: unique"):
-        admit(TaskSpec(Python("", (".",), fills_keys=True)), send=function(job={"unique": key}))
+        admit(TaskSpec(Python("", (".",), rules=CURRENT_RULES)), send=function(job={"unique": key}))
