@@ -113,8 +113,12 @@ def indirectly(user):
 SCRIPT = f"""
 import sys, tiflow
 {SYNC}
-with tiflow.connect(sys.argv[1]):
-    print(sync.start("cy").id, indirectly.start("cy").result(), sync.start("dan").id)
+def main(**options):
+    with tiflow.connect(sys.argv[1]):
+        print(sync.start("cy").id, indirectly.options(**options).start("cy").result(), sync.start("dan").id)
+
+if __name__ == "__main__":
+    main()
 """
 
 
@@ -137,11 +141,15 @@ def test_each_way_to_start_a_deployed_function_fills_in_its_key(
 def test_a_script_joins_the_jobs_of_its_earlier_run_but_not_those_of_another_script(
     client: tiflow.Client, cluster: Cluster, tmp_path: Path
 ):
-    def run(name: str) -> list[str]:
-        (tmp_path / name).write_text(SCRIPT)
-        return subprocess.check_output([sys.executable, tmp_path / name, cluster.master_addrs], text=True).split()
+    def run(name: str, text: str = SCRIPT) -> list[str]:
+        path = tmp_path / name
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(text)
+        command = [sys.executable, path, cluster.master_addrs]
+        return subprocess.check_output(command, text=True, cwd=path.parent).split()
 
-    first, again, other = run("one.py"), run("one.py"), run("two.py")
+    first, other = run("billing/main.py"), run("reports/main.py")
+    again = run("billing/web.py", "import main; main.main(working_dir='.')")
 
     assert first[0] == first[1] != first[2]
     assert again == first

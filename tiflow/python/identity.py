@@ -2,20 +2,23 @@
 
 import functools
 import os
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from pathlib import Path
 from types import FunctionType, MethodType
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
 from tiflow.base.annotations import signature_of
+from tiflow.python import running
 from tiflow.python.runner import WRAPPERS_MAX, Function, layers, plain_parameter
 from tiflow.spec.deployed.call_options import call_keys
 from tiflow.spec.deployed.signatures import KEYWORD_ONLY, POSITIONAL_ONLY, VAR_POSITIONAL, Parameter
 from tiflow.spec.deployed.unique_keys import KeyPattern
 from tiflow.spec.keys import derive_key
-from tiflow.spec.model import Python
+from tiflow.spec.model import Files, Python
 
 F = TypeVar("F", bound=Function)
 
@@ -52,32 +55,26 @@ def with_identity(work: Python, function: object, options: Mapping[str, Any]) ->
     """Return the work of a function with `Python.identity`, if its options need one."""
     if NEED_IDENTITY.isdisjoint(options):
         return work
-    return replace(work, identity=identity_of(function, with_values="unique" in options))
+    return replace(work, identity=identity_of(function))
 
 
-def identity_of(function: object, *, with_values: bool = False) -> str:
+def identity_of(function: object) -> str:
     """Return a digest of the names of a function and of the functions that it wraps.
 
-    Unlike a pickle, the digest stays the same when a script is edited or runs again.
-
-    Args:
-        with_values: Whether the constants that a closure or a partial binds count too.
+    Unlike a pickle, the digest stays the same when a script is edited or runs again. Other values that a closure, a
+    partial or an object binds are like arguments, so they do not count.
     """
     if isinstance(function, Function):
         function = function.function
     if isinstance(function, str):
         return derive_key(ascii([function]))
-    texts: list[object] = []
     found: list[Any] = [function]
     for part in found:  # the list grows
-        texts.append(_name_of(part))
         for bound in _bound_by(part):
             value = bound.function if isinstance(bound, Function) else bound
             if callable(value) and len(found) < WRAPPERS_MAX and not any(value is known for known in found):
                 found.append(value)
-            elif with_values and not isinstance(value, list):  # a list may change between two calls
-                texts += call_keys([value])
-    return derive_key(ascii(texts))
+    return derive_key(ascii([_name_of(part) for part in found]))
 
 
 def _name_of(function: Any) -> str:
@@ -87,24 +84,46 @@ def _name_of(function: Any) -> str:
     inner = list(layers(function))[-1]  # a decorator may come from another file
     if not isinstance(inner, FunctionType):
         return f"{module}:{name}"
-    code = inner.__code__
-    file = os.path.basename(code.co_filename)
-    is_cell = file.startswith("<") or file.removesuffix(".py").isdigit()  # a notebook renames each edited cell
-    if module == "__main__" and not is_cell:
-        module = file
     if name.endswith("<lambda>"):
-        name += str(list(code.co_positions()))
-    return f"{module}:{name}"
+        name += str(list(inner.__code__.co_positions()))
+    return f"{_place_of(module or '', inner.__code__.co_filename)}:{name}"
+
+
+def _place_of(module: str, file: str) -> str:
+    """Return the name of a module in a package, and otherwise its path, because many programs have a main.py."""
+    stem = Path(file).stem
+    is_cell = stem.startswith("<") or stem.isdigit()  # a notebook renames each edited cell
+    if is_cell or "." in module or stem == "__init__":
+        return module
+    package = getattr(sys.modules["__main__"], "__package__", None)
+    if module == "__main__" and package:
+        return f"{package}.{stem}"
+    return str(_path_at_client(file))
+
+
+def _path_at_client(file: str) -> Path:
+    """Return the path of a source file. A worker returns the path that the file has for the client that sent it."""
+    spec = running.task_spec
+    if spec is None or not isinstance(spec.work, Python):
+        return Path(file).resolve()
+    files, copy = spec.files or Files(""), Path(running.working_dir).resolve()
+    # The script of a workflow has a name that is relative to the import path.
+    candidates = [Path(copy, files.start, directory, file) for directory in spec.work.path or (".",)]
+    path = next(filter(os.path.exists, candidates), candidates[0]).resolve()
+    if files.working_dir and path.is_relative_to(copy):
+        return Path(files.working_dir, path.relative_to(copy)).resolve()
+    return path
 
 
 def _bound_by(function: Any) -> Iterator[Any]:
-    """Yield the values that distinguish a callable from others with the same name."""
+    """Yield the values among which a callable may keep the callables that it wraps."""
     if isinstance(function, functools.partial):
-        yield from (function.func, *function.args, *function.keywords, *function.keywords.values())
+        yield from (function.func, *function.args, *function.keywords.values())
     elif isinstance(function, MethodType):
         yield type(function.__self__)
         yield from getattr(function.__self__, "__dict__", {}).values()
     elif not hasattr(function, "__qualname__"):
+        yield type(function).__call__
         yield from getattr(function, "__dict__", {}).values()
     elif isinstance(function, FunctionType) and "<" in function.__qualname__:
         yield from function.__defaults__ or ()

@@ -19,8 +19,16 @@ def pair(a, b="default"):
     return a, b
 
 
-def returning(value):
-    return lambda: value
+def calling(function, value):
+    return lambda: function(value)
+
+
+class Counter:
+    def __init__(self, count):
+        self.count = count
+
+    def read(self):
+        return self.count
 
 
 @pytest.fixture(autouse=True)
@@ -70,7 +78,7 @@ def test_the_key_of_a_map_cannot_depend_on_its_items():
 
 @pytest.mark.parametrize("if_exists", ["join", "queue", "replace"])
 def test_a_call_waits_behind_the_jobs_of_other_functions(if_exists):
-    functions = [lambda: 1, lambda: 2, returning(3), returning(4), partial(abs, 5), partial(abs, 6)]
+    functions = [lambda: 1, lambda: 2, calling(abs, 3), calling(int, 4), partial(abs, 5), partial(int, 6)]
     jobs = [tiflow.task(one, unique="key", if_exists=if_exists, delay=1).start() for one in functions]
 
     assert tiflow.gather(jobs) == [1, 2, 3, 4, 5, 6]
@@ -78,6 +86,13 @@ def test_a_call_waits_behind_the_jobs_of_other_functions(if_exists):
 
 def test_an_id_that_has_joined_a_job_does_not_lead_another_function_to_it():
     for id in ("first", "second"):
-        assert tiflow.task(returning(1), unique="key", delay=1, id=id).start().id == "first"
+        assert tiflow.task(calling(abs, 1), unique="key", delay=1, id=id).start().id == "first"
     with pytest.raises(AlreadyExists, match="different function"):
-        tiflow.task(returning(2), unique="key", id="second").start()
+        tiflow.task(calling(int, 2), unique="key", id="second").start()
+
+
+@pytest.mark.parametrize("bind", [partial(calling, abs), partial(partial, abs), lambda count: Counter(count).read])
+def test_bound_values_are_like_arguments(bind):
+    jobs = [tiflow.task(bind(value), unique="key", delay=1).start() for value in (1, 2)]
+
+    assert jobs[0].id == jobs[1].id
