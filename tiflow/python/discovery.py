@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.python import determinism, middleware, running
+from tiflow.python.identity import passing_of
 from tiflow.python.pickling.app_classes import classes_below
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Function, options_for
@@ -31,6 +32,7 @@ from tiflow.python.signatures import parameters_of, unchecked_constraints
 from tiflow.python.workflows import follow_ups_of
 from tiflow.spec.deployed.apps import SUMMARY_CHARS_MAX, qualified_name
 from tiflow.spec.deployed.signatures import DEFAULT_CHARS_MAX, Parameter
+from tiflow.spec.deployed.unique_keys import DIRECT
 from tiflow.spec.limit_option import parse_limits
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import FOLLOW_UPS, TASK, plain, without_retry_functions
@@ -52,6 +54,7 @@ class Found(Struct, frozen=True):
     summary: str  #: the first paragraph of its docstring
     on_abort: str = ""  #: see `AppFunction`
     checksum: int = 0  #: see `AppFunction`
+    passing: int = DIRECT  #: see `AppFunction.passing`
 
 
 class Description(Struct, frozen=True):
@@ -277,7 +280,7 @@ def _describe(function: Function, names: Mapping[str, str]) -> Found:
     )
     summary = (inspect.getdoc(inspect.unwrap(signed)) or "").partition("\n\n")[0]
     found = Found(target, function.is_workflow, parameters, options, follow_ups, _line(summary, SUMMARY_CHARS_MAX))
-    found = replace(found, checksum=source_checksum(signed))
+    found = replace(found, checksum=source_checksum(signed), passing=passing_of(signed))
     on_abort = _on_abort_of(function)
     if on_abort is not None:
         return replace(found, on_abort=names[_target(on_abort)])

@@ -16,7 +16,7 @@ from tiflow.python import running
 from tiflow.python.runner import WRAPPERS_MAX, Function, layers, plain_parameter
 from tiflow.spec.deployed.call_options import call_keys
 from tiflow.spec.deployed.signatures import KEYWORD_ONLY, POSITIONAL_ONLY, VAR_POSITIONAL, Parameter
-from tiflow.spec.deployed.unique_keys import KeyPattern
+from tiflow.spec.deployed.unique_keys import DIRECT, FORWARDED, REARRANGED, KeyPattern
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import Files, Python
 
@@ -30,7 +30,7 @@ def with_filled_key(function: F, args: Sequence[Any], kwargs: Mapping[str, Any],
     text = function._explicit_options.get("unique")
     if text is None or "unique" in function._caller_options:
         return function
-    pattern = KeyPattern(text, _parameters_of(function, kwargs))
+    pattern = KeyPattern(text, _parameters_of(function, kwargs), passing_of(function))
     key = pattern.fill(len(args), tuple(kwargs), call_keys((*args, *kwargs.values())), is_map=is_map)
     if key == text and function._origin is function:
         return function
@@ -49,6 +49,21 @@ def _parameters_of(function: Function, kwargs: Mapping[str, Any]) -> list[Parame
         (keys,) = call_keys([declared.default])
         parameters.append(replace(plain_parameter(declared), default_key=next(iter(keys), None)))
     return parameters
+
+
+def passing_of(function: object) -> int:
+    """Return how positional arguments reach a function through its decorators; see `unique_keys.DIRECT`."""
+    passing = DIRECT
+    for layer in layers(function):
+        if isinstance(layer, Function) or not hasattr(layer, "__wrapped__"):
+            continue
+        passing = FORWARDED
+        with suppress(TypeError, ValueError):  # a built-in wrapper, such as a cache, has no signature of its own
+            own = signature_of(layer, follow_wrapped=False).parameters.values()
+            names = [one.name for one in own if one.kind < VAR_POSITIONAL]
+            if names != list(signature_of(layer).parameters)[: len(names)]:
+                return REARRANGED
+    return passing
 
 
 def with_identity(work: Python, function: object, options: Mapping[str, Any]) -> Python:

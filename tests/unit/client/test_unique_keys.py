@@ -1,7 +1,7 @@
 """The placeholders of `unique`, and which jobs a call may join."""
 
 from decimal import Decimal
-from functools import partial
+from functools import partial, wraps
 from itertools import product
 
 import pytest
@@ -96,3 +96,30 @@ def test_bound_values_are_like_arguments(bind):
     jobs = [tiflow.task(bind(value), unique="key", delay=1).start() for value in (1, 2)]
 
     assert jobs[0].id == jobs[1].id
+
+
+def adding(function, *added):
+    return wraps(function)(lambda *args, **kwargs: function(*added, *args, **kwargs))
+
+
+def test_a_decorator_keeps_the_positions_that_are_certain():
+    assert tiflow.task(adding(pair), unique="{a}-{b}").start(1).info().unique == "1-default"
+    assert tiflow.task(adding(pair), unique="{b}").start(1, 2).info().unique == "2"
+    assert tiflow.task(adding(lambda a, b, c: 0), unique="{b}").start(1, 2, c=3).info().unique == "2"
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        adding(lambda db, user, full=False: user, "db"),
+        adding(lambda db, log, user="", full=False: user, "db", "log"),
+        adding(lambda db, user, *more: user, "db"),
+        wraps(lambda user, full=False: user)(lambda tenant="", user="": user),
+    ],
+)
+def test_an_argument_that_a_decorator_may_move_needs_a_keyword(function):
+    task = tiflow.task(function, unique="{user}")
+
+    assert task.start(user="ada").info().unique == "ada"
+    with pytest.raises(InvalidArgument, match="pass user by keyword"):
+        task.start("ada", "other")

@@ -66,6 +66,7 @@ def _function(settings: AppSettings, found: Mapping[str, Found], name: str, uplo
         function.summary,
         function.on_abort,
         function.checksum,
+        function.passing,
     )
 
 

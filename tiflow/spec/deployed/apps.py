@@ -17,13 +17,13 @@ from msgspec.structs import replace
 from tiflow.base.counting import TOO_DEEP, is_too_deep
 from tiflow.spec import model, names
 from tiflow.spec.deployed.signatures import Parameter
-from tiflow.spec.deployed.unique_keys import KeyPattern
+from tiflow.spec.deployed.unique_keys import DIRECT, KeyPattern
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_task_specs, changed
 from tiflow.spec.images import with_inherited_image, with_selector
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.model import RULES_0_2, JobSpec, Program, Python, TaskSpec
-from tiflow.spec.record import Record
+from tiflow.spec.record import Record, Since
 from tiflow.spec.rules import Length, OneOf
 
 DESCRIBE_APP = "tiflow.python.discovery:describe_app"  #: the function of the job that checks a new version
@@ -84,6 +84,7 @@ class AppFunction(Record, frozen=True):
     #: `on_failure`. An integration sets this to do what its code in the call's own process could not do anymore.
     on_abort: Annotated[str, Length(0, FUNCTION_NAME_CHARS_MAX)] = ""
     checksum: int = 0  #: of its own source, so that a deploy can name the functions that it changes; 0 if unknown
+    passing: Annotated[int, Since(2)] = DIRECT  #: how positional arguments reach `parameters`
 
     @property
     def is_workflow(self) -> bool:
@@ -96,7 +97,7 @@ class AppFunction(Record, frozen=True):
         """
         work = code.work
         if self.job.unique and isinstance(work, Python) and work.rules >= RULES_0_2:
-            return KeyPattern(self.job.unique, self.parameters)
+            return KeyPattern(self.job.unique, self.parameters, self.passing)
         return None
 
     def option_texts(self) -> dict[str, Raw]:

@@ -5,14 +5,25 @@ of limits have (`limit_option.key_of`), so a call has the same key however it is
 """
 
 from collections.abc import Sequence
+from itertools import takewhile
 from string import Formatter
 
 from msgspec import json
 
-from tiflow.spec.deployed.signatures import VAR_KEYWORD, VAR_POSITIONAL, Parameter, match_arguments
+from tiflow.spec.deployed.signatures import (
+    POSITIONAL_ONLY,
+    POSITIONAL_OR_KEYWORD,
+    VAR_KEYWORD,
+    VAR_POSITIONAL,
+    Parameter,
+)
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import UNIQUE_CHARS_MAX
+
+#: How positional arguments reach a function: as they are, through a decorator that may add arguments, or through a
+#: decorator that has positional parameters of its own.
+DIRECT, FORWARDED, REARRANGED = range(3)
 
 
 class KeyPattern:
@@ -22,8 +33,8 @@ class KeyPattern:
         InvalidField: A placeholder is not a parameter, or the whole key is the name of a parameter.
     """
 
-    def __init__(self, text: str, parameters: Sequence[Parameter]) -> None:
-        self._text, self._parameters = text, parameters
+    def __init__(self, text: str, parameters: Sequence[Parameter], passing: int = DIRECT) -> None:
+        self._text, self._parameters, self._passing = text, parameters, passing
         self._names: list[str] = []
         self._literals = [""]  #: the text before the first placeholder, and after each placeholder
         known = [one.name for one in parameters if one.kind not in (VAR_POSITIONAL, VAR_KEYWORD)]
@@ -53,20 +64,24 @@ class KeyPattern:
         key = self._literals[0]
         if not self._names:
             return key
-        values = {parameter.name: parameter.default_key for parameter in self._parameters}
-        for number, parameter in enumerate(match_arguments(self._parameters, positional, keywords)):
-            if is_map and number < positional and parameter.name in self._names:
+        values = {}
+        for index, parameter in enumerate(self._parameters):
+            if parameter.name not in self._names:
+                continue
+            number = self._find_argument(index, positional, keywords)
+            if number is None:
+                values[parameter.name] = parameter.default_key
+            elif is_map and number < positional:
                 reason = (
                     f"a map is one job with one key, but each item has its own {parameter.name}; start a job for "
                     "each item, or pass a key or None to .options(unique=...)"
                 )
                 raise InvalidField("unique", reason, self._text)
-            values[parameter.name] = None
-            if number < len(keys) and keys[number]:
+            elif number < len(keys) and keys[number]:
                 values[parameter.name] = keys[number][0]
 
         for number, name in enumerate(self._names, 1):
-            value, following = values[name], self._literals[number]
+            value, following = values.get(name), self._literals[number]
             if value is None:
                 reason = (
                     f"the argument {name} must be a string, a number, a UUID, a date or a short tuple of these; pass "
@@ -79,6 +94,33 @@ class KeyPattern:
                 value = json.encode(value).decode()
             key += value + following
         return _shortened(key)
+
+    def _find_argument(self, index: int, positional: int, keywords: Sequence[str]) -> int | None:
+        """Return the number of the argument for a parameter; None if the call omits it. Raises InvalidField."""
+        parameter = self._parameters[index]
+        if parameter.name in keywords and parameter.kind != POSITIONAL_ONLY:
+            return positional + keywords.index(parameter.name)
+        if positional and not self._is_position_certain(index, positional, keywords):
+            reason = (
+                f"another decorator of the function may move its positional arguments; pass {parameter.name} by "
+                "keyword, or pass the finished key to .options(unique=...)"
+            )
+            raise InvalidField("unique", reason, self._text)
+        if index < positional and parameter.kind <= POSITIONAL_OR_KEYWORD:
+            return index
+        return None
+
+    def _is_position_certain(self, index: int, positional: int, keywords: Sequence[str]) -> bool:
+        if self._passing != FORWARDED:
+            return self._passing == DIRECT
+        if self._parameters[index].kind > VAR_POSITIONAL:
+            return True
+        # The parameters of the key come from the caller, so a decorator can only supply one of the others.
+        if all(one.name in self._names for one in self._parameters[:index]):
+            return True
+        # An added argument would need a free position after the caller's arguments.
+        free = list(takewhile(lambda one: one.kind <= VAR_POSITIONAL and one.name not in keywords, self._parameters))
+        return len(free) == positional and free[-1].kind != VAR_POSITIONAL
 
 
 def _shortened(key: str) -> str:
