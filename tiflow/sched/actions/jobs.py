@@ -63,13 +63,13 @@ def start(
     if receipt is not None and receipt.number == token.number:
         return receipt
     check_not_forgotten(state, request, token, receipt)
+    if starter and starter in state.calls:
+        request = replace(request, handlers=handlers_above(state, state.calls[starter].request))
     job = join_or_make_way(state, request, starter)
     is_new = job is None
     if job is None:
         if token.is_idempotency_key:  # its sender may repeat it to a restored cluster, where it gets another uid
             request = replace(request, key=derive_key(state.cluster_row.origin, token.client, token.number))
-        if starter and starter in state.calls:
-            request = replace(request, handlers=handlers_above(state, state.calls[starter].request))
         job = create(state, request, sources, level)
     elif job.request.id != request.id and not is_generated_id(request.id):
         _take_id(state, request, job)
@@ -129,7 +129,7 @@ def join_or_make_way(state: State, request: CallRequest, starter: int) -> Call |
         job = state.calls[state.index.jobs[request.id]]
         is_same_call = (job.request.function, job.request.digest) == (request.function, request.digest)
         if is_same_call and not calls.is_given_up(job):
-            return job
+            return _join(state, job, request)
     if not request.unique:
         return None
     others = [job for job in duplicates_of(state, request) if not _is_within(state, starter, job)]
@@ -138,8 +138,17 @@ def join_or_make_way(state: State, request: CallRequest, starter: int) -> Call |
         if if_exists == "replace":
             _replace(state, job, request)
         elif not calls.is_given_up(job) and (if_exists == "join" or not job.started_at_ms):
-            return job
+            return _join(state, job, request)
     return None
+
+
+def _join(state: State, job: Call, request: CallRequest) -> Call:
+    """Return the joined job. Its failure skips a handler only if all of the job's callers work for that handler."""
+    if not job.request.handlers or job.phase in ENDED:
+        return job
+    handlers = tuple(handler for handler in job.request.handlers if handler in request.handlers)
+    shared = replace(job.request, handlers=handlers)
+    return state.calls.put(replace(job, request=shared, request_bytes=len(_encode(shared))))
 
 
 def if_exists_of(state: State, request: CallRequest) -> IfExists:

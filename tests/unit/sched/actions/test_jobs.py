@@ -235,3 +235,13 @@ def test_the_work_of_a_handler_can_have_another_handler_but_the_chain_ends() -> 
         followed.append(starter > uid)
 
     assert followed == [True, True, False, True, False]
+
+
+@pytest.mark.parametrize(("handlers", "remaining"), [((), ()), (("b", "c"), ("b",))])
+def test_a_call_that_joins_the_work_of_a_handler_keeps_its_own_handlers(handlers, remaining) -> None:
+    cluster = Cluster()
+    cluster.function()
+    uid = cluster.start(unique="key", handlers=("a", "b"))
+
+    assert cluster.start(unique="key", handlers=handlers) == uid
+    assert cluster[uid].request.handlers == remaining
