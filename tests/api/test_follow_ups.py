@@ -182,6 +182,7 @@ def flow():
 @tiflow.task
 def alert(event):
     mail.start("start")
+    tiflow.task("tasks:mail").start("name")
     mail.start_map(["map"])
     relay.start()
     relay.submit().result()
@@ -200,7 +201,7 @@ def test_a_default_handler_does_not_follow_the_work_that_it_has_started(cluster,
     def failed():
         return [job.id for job in client.jobs(function="alerts/mail", state="failed") if job.id != first.id]
 
-    eventually(lambda: len(failed()) >= 9)
+    eventually(lambda: len(failed()) >= 10)
     for id in failed():
         follow_up = client.job(id).info().follow_up
         assert follow_up.state == "not-started"

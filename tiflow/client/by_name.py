@@ -254,16 +254,22 @@ def _named_function(client: Connection, app: str, function: Function) -> NamedFu
 def _own_options(function: Function) -> dict[str, Any]:
     """Return the options that the deployed decorator does not have. Raises InvalidArgument for a wrapper."""
     if isinstance(function.function, str):  # the app may contain this exact task, or only its function
-        given = {name: value for name, value in options_for(function, START).items() if name not in ONLY_DEPLOYED}
+        given = {name: value for name, value in _without_defaults(function).items() if name not in ONLY_DEPLOYED}
         return given | function._caller_options
     deployed = find_by_name(function)
     if not isinstance(deployed, Function) or deployed is function._target:
         return function._caller_options
     if deployed.function is function.function:
-        return options_for(function, START) | function._caller_options
+        return _without_defaults(function) | function._caller_options
     if any(layer is deployed.function for layer in layers(function.function)):
         raise InvalidArgument(
             f"{function.__name__} is wrapped in another function, which a call by name would skip; put the wrapper "
             "below the tiflow decorator, and deploy again"
         )
     return function._caller_options
+
+
+def _without_defaults(function: Function) -> dict[str, Any]:
+    """Return the options for `start`, except for the app's defaults, which the deployed function already has."""
+    options = options_for(function, START)
+    return {name: value for name, value in options.items() if name in function._explicit_options}
