@@ -8,6 +8,7 @@ import pytest
 
 import tiflow
 from tiflow.errors import AlreadyExists, InvalidArgument
+from tiflow.python.identity import with_filled_key
 from tiflow.python.signatures import parameters_of
 from tiflow.spec.deployed.call_options import call_keys
 from tiflow.spec.deployed.unique_keys import KeyPattern
@@ -120,6 +121,6 @@ def test_a_decorator_keeps_the_positions_that_are_certain():
 def test_an_argument_that_a_decorator_may_move_needs_a_keyword(function):
     task = tiflow.task(function, unique="{user}")
 
-    assert task.start(user="ada").info().unique == "ada"
+    assert with_filled_key(task, (), {"user": "ada"})._caller_options == {"unique": "ada"}
     with pytest.raises(InvalidArgument, match="pass user by keyword"):
         task.start("ada", "other")
