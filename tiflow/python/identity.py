@@ -70,26 +70,33 @@ def with_identity(work: Python, function: object, options: Mapping[str, Any]) ->
     """Return the work of a function with `Python.identity`, if its options need one."""
     if NEED_IDENTITY.isdisjoint(options):
         return work
-    return replace(work, identity=identity_of(function))
+    return replace(work, identity=identity_of(function, with_constants="unique" in options))
 
 
-def identity_of(function: object) -> str:
+def identity_of(function: object, *, with_constants: bool = False) -> str:
     """Return a digest of the names of a function and of the functions that it wraps.
 
-    Unlike a pickle, the digest stays the same when a script is edited or runs again. Other values that a closure, a
-    partial or an object binds are like arguments, so they do not count.
+    Unlike a pickle, the digest stays the same when a script is edited or runs again.
+
+    Args:
+        with_constants: Whether the constants that a closure or a partial binds count too, so that the functions of
+            a factory never receive each other's results. Mutable values and the attributes of objects never count.
     """
     if isinstance(function, Function):
         function = function.function
     if isinstance(function, str):
         return derive_key(ascii([function]))
     found: list[Any] = [function]
+    constants: list[object] = []
     for part in found:  # the list grows
+        counts_constants = with_constants and isinstance(part, FunctionType | functools.partial)
         for bound in _bound_by(part):
             value = bound.function if isinstance(bound, Function) else bound
             if callable(value) and len(found) < WRAPPERS_MAX and not any(value is known for known in found):
                 found.append(value)
-    return derive_key(ascii([_name_of(part) for part in found]))
+            elif counts_constants and not isinstance(value, list):
+                constants += call_keys([value])
+    return derive_key(ascii([*map(_name_of, found), *constants]))
 
 
 def _name_of(function: Any) -> str:
@@ -133,7 +140,7 @@ def _path_at_client(file: str) -> Path:
 def _bound_by(function: Any) -> Iterator[Any]:
     """Yield the values among which a callable may keep the callables that it wraps."""
     if isinstance(function, functools.partial):
-        yield from (function.func, *function.args, *function.keywords.values())
+        yield from (function.func, *function.args, *function.keywords, *function.keywords.values())
     elif isinstance(function, MethodType):
         yield type(function.__self__)
         yield from getattr(function.__self__, "__dict__", {}).values()

@@ -79,7 +79,7 @@ def test_the_key_of_a_map_cannot_depend_on_its_items():
 
 @pytest.mark.parametrize("if_exists", ["join", "queue", "replace"])
 def test_a_call_waits_behind_the_jobs_of_other_functions(if_exists):
-    functions = [lambda: 1, lambda: 2, calling(abs, 3), calling(int, 4), partial(abs, 5), partial(int, 6)]
+    functions = [lambda: 1, lambda: 2, calling(abs, 3), calling(abs, 4), partial(abs, 5), partial(abs, 6)]
     jobs = [tiflow.task(one, unique="key", if_exists=if_exists, delay=1).start() for one in functions]
 
     assert tiflow.gather(jobs) == [1, 2, 3, 4, 5, 6]
@@ -92,9 +92,8 @@ def test_an_id_that_has_joined_a_job_does_not_lead_another_function_to_it():
         tiflow.task(calling(int, 2), unique="key", id="second").start()
 
 
-@pytest.mark.parametrize("bind", [partial(calling, abs), partial(partial, abs), lambda count: Counter(count).read])
-def test_bound_values_are_like_arguments(bind):
-    jobs = [tiflow.task(bind(value), unique="key", delay=1).start() for value in (1, 2)]
+def test_a_method_stays_the_same_function_when_its_object_changes():
+    jobs = [tiflow.task(Counter(value).read, unique="key", delay=1).start() for value in (1, 2)]
 
     assert jobs[0].id == jobs[1].id
 
