@@ -6,6 +6,7 @@ The asyncio tasks that `setup` starts belong to the process, and run whenever an
 import asyncio
 import os
 import select
+import socket
 import sys
 import time
 from collections.abc import Coroutine
@@ -31,7 +32,12 @@ def current() -> asyncio.AbstractEventLoop:
 
 
 def adopt_after_fork(loop: asyncio.AbstractEventLoop) -> None:
-    """Give an inherited event loop, which has no connections, its own epoll instance instead of its parent's."""
+    """Give an inherited event loop, which has no connections, its own epoll instance and wake-up sockets."""
+    inherited = loop._ssock, loop._csock  # type: ignore[attr-defined]
+    for old, new in zip(inherited, socket.socketpair(), strict=True):
+        with new:
+            new.setblocking(False)
+            os.dup2(new.fileno(), old.fileno(), inheritable=False)
     selector = loop._selector  # type: ignore[attr-defined]
     with select.epoll() as own:
         for fd in selector.get_map():

@@ -211,6 +211,8 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     #: Tells functions with the same name apart, such as those of two scripts; see `tiflow.python.identity`. It is
     #: set only if an option needs it.
     identity: Annotated[str, Length(0, TOKEN_CHARS_MAX), Since(2)] = ""
+    #: Whether workers may be forks of a process that has imported the app. It always accompanies `program`.
+    fork: Annotated[bool, Since(2)] = False
 
 
 Work: TypeAlias = Command | Python

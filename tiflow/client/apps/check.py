@@ -72,7 +72,7 @@ def _start(
 ) -> Job[bytes]:
     assert isinstance(version.code.work, Python)
     # With the program of the version, the process stays warm for the first call.
-    work = Python(DESCRIBE_APP, version.code.work.path, program=version.program)
+    work = Python(DESCRIBE_APP, version.code.work.path, program=version.program, fork=version.code.work.fork)
     items = items_encode([msgpack.Ext(ARGUMENTS, msgpack.encode([args, {}]))])
     # With a preview, a worker would pickle a result that contains a secret, in order to attach a masked text.
     task = replace(version.code, work=work, items=items, show_values=False)

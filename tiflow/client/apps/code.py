@@ -67,7 +67,7 @@ def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload
     with explaining_errors():
         packer.add_shared(sources, f"app {settings.name}")
     has_src = _has_src(sources)
-    work = Python("", (".", "src") if has_src else (".",), rules=CURRENT_RULES)
+    work = Python("", (".", "src") if has_src else (".",), rules=CURRENT_RULES, fork=settings.fork)
     task = with_call_options(TaskSpec(work), options, str(settings.root))
     task = replace(
         with_packages(task, settings, upload),

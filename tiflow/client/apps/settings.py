@@ -15,7 +15,7 @@ from tiflow.spec.options import DEPLOY_KINDS, SCHEDULE_KINDS, START, TASK, check
 FILE_NAME = "pyproject.toml"
 MODULES_MAX = 1_000
 _OPTIONS = ("project", "setup", "env", "secrets", "packages", "image", "selectors", "inputs")
-_KEYS = ("app", "modules", "defaults", *_OPTIONS)
+_KEYS = ("app", "modules", "defaults", "fork", *_OPTIONS)
 #: the options that describe a single function or a single call, and so cannot be in `defaults`
 _NO_DEFAULTS = {
     *("id", "unique", "delay", "limit", "concurrency", "calls_per_worker", "gang", "outputs", "working_dir"),
@@ -34,6 +34,7 @@ class AppSettings:
     modules: tuple[str, ...]
     options: dict[str, Any]  #: as `check_options` returns them
     defaults: dict[str, Any]  #: the options for all tasks, likewise
+    fork: bool = True  #: whether workers may be forked after the imports
 
 
 def find_root(directory: str | os.PathLike[str]) -> Path | None:
@@ -92,7 +93,9 @@ def _parse(root: Path, table: Any) -> AppSettings:
             )
     check_type("inputs", table.get("inputs", []), list[str])
     options = check_options({key: table.get(key) for key in _OPTIONS}, START)
-    return AppSettings(root, table["app"], tuple(sorted(set(table["modules"]))), options, _defaults(table))
+    fork = table.get("fork", True)
+    check_type("fork", fork, bool)
+    return AppSettings(root, table["app"], tuple(sorted(set(table["modules"]))), options, _defaults(table), fork)
 
 
 def _defaults(table: dict[str, Any]) -> dict[str, Any]:

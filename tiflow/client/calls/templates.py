@@ -126,7 +126,7 @@ class Templates:
         # the leader counts the calls for the app's function by name
         work = replace(work, function=name, main=main, identity=identity)
         task = dependent_task_spec(owner, work, options)
-        task = replace(task, work=work, attachments=(*attachments, *task.attachments))
+        task = replace(task, attachments=(*attachments, *task.attachments))
         return _remember(self._complete, key, _checked(name, task, upload if attachments else None, options))
 
     def _ship(

@@ -8,6 +8,7 @@ a socket, and writes their outcomes to memory that it shares with the agent (see
     functions, calls, pages    find or unpickle the function of a task, and its arguments
     modules                    the import path, and whether the imported modules are still current
     lifetime, preloading       decide when a process is replaced, and fork its replacement after the imports
+    fork_safety                whether the imports allow a fork, and what a fork must not share with its siblings
     streams                    keeps the output of consecutive tasks apart
     environment                sets the environment variables of each task
     resources, task_paths      limits, usage, the working directory, and search paths

@@ -12,25 +12,19 @@ Threads do not survive a fork, and a connection must not be used by one copy aft
 these, the process runs the calls itself, and a new process must import the program again.
 """
 
-import fcntl
 import os
 import signal
-import stat
 import sys
-import threading
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Never
 
-from tiflow.base.startup import if_imported
 from tiflow.exec.data import layout
 from tiflow.exec.linux import procs, recipes
-from tiflow.exec.worker import unfinished
+from tiflow.exec.worker.fork_safety import ForkCheck
 from tiflow.exec.worker.resources import remove
-from tiflow.python import exiting, loop_state, running
-
-_STATELESS = (os.devnull, "/dev/urandom")
+from tiflow.python import exiting
 
 
 class CopyEnded(BaseException):
@@ -42,34 +36,15 @@ class Preloader:
 
     def __init__(self, box: str) -> None:
         self._tmp_dir = layout.tmp_dir(box)
-        self._own = set(_descriptors())
+        self._check = ForkCheck()
         self._module_count = 0  #: at the last fork, like the following fields
-        self._files: dict[int, str] = {}  #: the paths of the user's descriptors
-        self._offsets: dict[int, int] = {}  #: of the files that are open for reading; a copy shares and moves them
         self._tmp_names: set[str] = set()
         self._finalizers: list[weakref.finalize[..., object]] = []
         self._mask: set[int | signal.Signals] = set()  #: the blocked signals
 
     def obstacle(self) -> str:
         """Return what loading has left that a copy cannot inherit, or "" if this process can be forked."""
-        _close_django_connections()
-        for thread in threading.enumerate():
-            if thread is not threading.current_thread():
-                return f"the thread {thread.name}"
-        if _has_native_threads():
-            return "a thread of a native library"
-        if unfinished.has_children() or signal.getsignal(signal.SIGCHLD) == signal.SIG_IGN:
-            return "a child process"
-        self._offsets.clear()
-        self._files = {fd: path for fd, path in _descriptors().items() if fd not in self._own}
-        for fd, path in self._files.items():
-            flags = fcntl.fcntl(fd, fcntl.F_GETFL)
-            if path in _STATELESS or flags & os.O_APPEND:
-                continue
-            if flags & os.O_ACCMODE or not stat.S_ISREG(os.fstat(fd).st_mode):
-                return f"an open connection or file, {path}"
-            self._offsets[fd] = os.lseek(fd, 0, os.SEEK_CUR)
-        return ""
+        return self._check.obstacle()
 
     def fork(self, is_renewed: Callable[[], object]) -> bool:
         """Return True in a new copy, which must call `unblock_signals`, or False if no process can be started.
@@ -92,7 +67,7 @@ class Preloader:
             _wait_for(copy, is_renewed)
         recipes.die_with_parent(preloader)
         procs.become_subreaper()
-        _separate_from_preloader()
+        self._check.after_fork()
         return True
 
     def unblock_signals(self) -> None:
@@ -108,12 +83,9 @@ class Preloader:
         while signal.sigtimedwait(signal.valid_signals(), 0):
             pass
         self.unblock_signals()
-        for fd, offset in self._offsets.items():
-            os.lseek(fd, offset, os.SEEK_SET)
         for name in self._list_tmp() - self._tmp_names:
             remove(f"{self._tmp_dir}/{name}")
-        is_in_place = self._files.items() <= _descriptors().items()  # a log file may have been rotated
-        return is_in_place and self._list_tmp() == self._tmp_names
+        return not self._check.has_moved_files() and self._list_tmp() == self._tmp_names
 
     def _list_tmp(self) -> set[str]:
         with suppress(OSError):  # not every sandbox has this directory
@@ -130,41 +102,3 @@ def _wait_for(copy: int, is_renewed: Callable[[], object]) -> Never:
     except BaseException:  # noqa: BLE001
         os._exit(70)
     raise CopyEnded
-
-
-def _separate_from_preloader() -> None:
-    if loop_state.loop is not None and not loop_state.loop.is_closed():
-        from tiflow.python import event_loop  # imported late: few processes need asyncio
-
-        event_loop.adopt_after_fork(loop_state.loop)
-    seed = if_imported("numpy.random", "seed")
-    if seed is not None:  # the module `random` does this by itself
-        seed()
-
-
-def _close_django_connections() -> None:
-    """Many apps run a query while they are imported. Django connects again when it needs to."""
-    connections = if_imported("django.db", "connections")
-    if connections is not None and running.has_django():
-        connections.close_all()
-
-
-def _has_native_threads() -> bool:
-    """Libraries such as NumPy's OpenBLAS end their threads before each fork, so only a trial fork can tell."""
-    if len(os.listdir("/proc/self/task")) == 1:
-        return False
-    child = procs.fork_for_exec()
-    if not child:
-        os._exit(0)
-    with suppress(ChildProcessError):  # SIGCHLD is ignored
-        os.waitpid(child, 0)
-    return len(os.listdir("/proc/self/task")) > 1
-
-
-def _descriptors() -> dict[int, str]:
-    """Return what each open descriptor refers to."""
-    found = {}
-    for name in os.listdir("/proc/self/fd"):
-        with suppress(OSError):  # the descriptor of the directory itself
-            found[int(name)] = os.readlink(f"/proc/self/fd/{name}")
-    return found

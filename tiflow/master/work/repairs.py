@@ -149,7 +149,7 @@ def _change_of_child(state: State, move: Move, parent: WorkflowRepair) -> Workfl
         )
     task = replace(
         change.task_spec,
-        work=replace(own, path=inherited.path, program=inherited.program),
+        work=replace(own, path=inherited.path, program=inherited.program, fork=inherited.fork),
         files=parent.task_spec.files,
         attachments=parent.task_spec.attachments,
         packages=parent.task_spec.packages,

@@ -121,8 +121,8 @@ class AppVersion(Record, frozen=True):
 
     #: a digest of the app's name, files and settings. It is also the id of the `Program` of its worker processes
     id: Annotated[str, Length(VERSION_ID_CHARS, VERSION_ID_CHARS)]
-    #: what all functions share: `work.path`, `work.rules`, `files`, `attachments`, `packages`, `env`, `secrets`,
-    #: `setup` and `selectors`. Its other fields have no meaning
+    #: what all functions share: `work.path`, `work.rules`, `work.fork`, `files`, `attachments`, `packages`, `env`,
+    #: `secrets`, `setup` and `selectors`. Its other fields have no meaning
     code: TaskSpec
     functions: Annotated[dict[str, AppFunction], Length(0, FUNCTIONS_MAX)] = {}  #: by name, without the app
     #: By the `class_key` of each class in the app's modules, a checksum of its fields. The names would be too large.
@@ -169,7 +169,7 @@ def with_code(task: TaskSpec, version: AppVersion) -> TaskSpec:
         shared = tuple(attachment for attachment in shared if attachment.role != "packages")
     task = replace(
         task,
-        work=replace(work, path=code.work.path, program=version.program, rules=code.work.rules),
+        work=replace(work, path=code.work.path, program=version.program, rules=code.work.rules, fork=code.work.fork),
         files=code.files,
         attachments=(*task.attachments, *shared),
         packages=None if task.image else task.packages or code.packages,
