@@ -67,7 +67,7 @@ _OVERRIDES = SHARED_OVERRIDES | {
 class WorkerConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """The worker processes that run `python` tasks, one per slot."""
 
-    #: leaked memory after which a worker process is replaced; see `tiflow.exec.worker.lifetime`
+    #: has no effect; it is accepted so that the settings files of 0.1 still load
     growth_max: Annotated[Size, SettingRange("1MiB", "1024TiB")] = Size("512MiB")
 
 

@@ -249,6 +249,5 @@ def _task_settings(config: ExecutorConfig, data_dir: str, user: task_user.TaskUs
         log_bytes_max=config.log_size_max.bytes,
         result_bytes_max=config.result_size_max.bytes,
         env=passed | config.env,
-        growth_bytes_max=config.worker.growth_max.bytes,
         results_url=config.results.store,
     )

@@ -105,7 +105,8 @@ class Options(TypedDict, total=False):
     #: By default, a call takes one slot of an executor and reserves no cores.
     cpu: float | str | None
     #: The memory to reserve for each call, as a size such as ``"4GiB"``. By default, no memory is reserved. The
-    #: reservation only decides where the call fits; use `ulimits` to stop calls that use too much memory.
+    #: reservation decides where the call fits, and a worker process that outgrows it is replaced between calls.
+    #: Use `ulimits` to stop calls that use too much memory.
     memory: int | str | None
     #: The number of GPUs to assign to each call: a whole number of devices, or a fraction of one device such as
     #: ``0.25``. Different functions that reserve a GPU never share a worker process. The default is 0.

@@ -313,16 +313,19 @@ async def test_worker_processes_are_recycled_after_some_tasks_and_no_task_is_los
     assert max(Counter(leader.results(1).values()).values()) == 50
 
 
-async def test_a_worker_process_is_recycled_when_its_growth_repeats(start, leader, tasks):
-    await start(leader, worker={"growth-max": "20MiB"})
+@pytest.mark.parametrize(("reserved", "reason"), [({"memory": 70 << 20}, "reserve only 70 MiB"), ({}, "is short")])
+async def test_a_worker_process_is_replaced_when_it_has_grown_too_large(start, leader, tasks, reserved, reason):
+    executor = await start(leader, resources={"memory": "1GiB" if reserved else "70MiB"})
 
     for number, mib in enumerate([0, 40, 0, 40, 0], start=1):
-        leader.assign(python(number, "tasks:leak", path=[tasks], items=msgpack.encode([mib]), job_uid=1))
+        items = msgpack.encode([mib])
+        leader.assign(python(number, "tasks:leak", path=[tasks], items=items, job_uid=1, resources=reserved))
         await leader.until(partial(leader.ends, number))
 
     *pids, last = (leader.results(number)[0] for number in range(1, 6))
     assert len(set(pids)) == 1
     assert last not in pids
+    assert reason in (executor.data_dir / "logs/1/0.1.err").read_text()
 
 
 @pytest.mark.tier(2)

@@ -110,13 +110,13 @@ async def test_the_asyncio_tasks_of_a_plain_setup_run_during_async_calls(start, 
     assert leader.results(1) == {0: "fresh"}
 
 
-async def test_a_process_that_is_never_idle_is_replaced_for_a_leak_but_not_for_a_model(start, leader, call):
+async def test_a_process_that_is_never_idle_is_replaced_when_memory_is_short(start, leader, call):
     async def pid_of(placement: int, name: str) -> int:
         leader.assign(call(placement, name, **SHARED))
         await leader.until(partial(leader.ends, placement))
         return leader.results(placement)[0]
 
-    await start(leader, slots=2, worker={"growth-max": "15MiB"})
+    executor = await start(leader, slots=2, resources={"memory": "100MiB"})
     await pid_of(1, "waits")
     first = await pid_of(2, "step")
     leader.assign(call(3, "waits", **SHARED), call(4, "model", **SHARED))
@@ -126,4 +126,5 @@ async def test_a_process_that_is_never_idle_is_replaced_for_a_leak_but_not_for_a
     pids = [await pid_of(placement, "leak") for placement in range(20, 26)]
 
     assert pids[0] == first != pids[-1]
+    assert any("short of memory" in log.read_text() for log in executor.data_dir.glob("logs/*/*.err"))
     assert not leader.ends(3)  # the old process lets its calls end

@@ -2,6 +2,8 @@
 
 from unittest.mock import MagicMock
 
+import pytest
+
 from tiflow.exec.run.worker_process import WorkerProcess
 from tiflow.exec.worker.lifetime import Lifetime
 from tiflow.exec.worker.resources import Meter
@@ -18,29 +20,42 @@ def test_the_resident_memory_is_read_again_once_it_has_grown():
     meter = Meter()
     before_bytes = meter.resident_bytes()
 
+    assert before_bytes < 16 << 20  # what the process had before is shared with its parent
+
     data = b"x" * (64 << 20)
 
     assert meter.resident_bytes() - before_bytes > len(data) // 2
 
 
-def test_each_function_may_import_modules_and_load_a_model_later_but_must_not_go_on_growing():
-    lifetime = Lifetime(100, growth_bytes_max=50)
+@pytest.mark.parametrize(
+    ("calls", "reason"),  # the function, and the resident, reserved and spare MiB
+    [
+        ([("a", 600, 0, 9_000), ("a", 1_200, 0, 9_000), ("a", 1_800, 0, 9_000), ("a", 1_800, 0, 0)], "is short"),
+        ([("a", 50, 100, 9_000), ("a", 99, 100, 0), ("a", 101, 100, 9_000)], "reserve only 100 MiB"),
+        ([("app", 300, 100, 0), ("app", 310, 100, 0), ("model", 900, 100, 0), ("app", 905, 100, 0)], ""),
+        ([("a", 600, 0, 9_000), ("a", 1_200, 0, 9_000), ("b", 1_210, 50, 9_000), ("b", 1_220, 50, 9_000)], ""),
+        ([("a", 100, 900, 9_000), ("a", 800, 900, 9_000), ("b", 810, 50, 9_000), ("b", 820, 50, 9_000)], ""),
+    ],
+)
+def test_a_process_is_replaced_only_if_it_is_too_large_and_a_new_one_would_be_smaller(calls, reason):
+    lifetime = Lifetime(100)
 
-    for function, resident_bytes in [("a", 300), ("b", 600), ("a", 610), ("a", 2_000), ("b", 4_000), ("b", 4_040)]:
-        lifetime.measure(function, resident_bytes, is_idle=True)
-        assert not lifetime.is_leaking
+    *earlier, last = (
+        lifetime.measure(function, *(mib << 20 for mib in sizes), is_idle=True) for function, *sizes in calls
+    )
 
-    lifetime.measure("a", 4_041, is_idle=True)
-    assert lifetime.is_leaking
+    assert not any(earlier)
+    assert reason in last
+    assert lifetime.is_too_large == bool(reason)
 
 
 def test_the_memory_of_running_calls_is_suspected_only_once():
-    lifetime = Lifetime(100, growth_bytes_max=50)
-    lifetime.measure("a", 100, is_idle=True)
+    lifetime = Lifetime(100)
+    lifetime.measure("a", 100 << 20, 150 << 20, 0, is_idle=True)
 
     for is_suspected in (True, False):
-        for resident_bytes in (130, 160, 190, 150):
-            lifetime.measure("a", resident_bytes, is_idle=False)
-        assert lifetime.is_leaking == is_suspected
-        lifetime.measure("a", 100, is_idle=True)
-        assert not lifetime.is_leaking
+        for resident_mib in (130, 160, 170, 150):
+            lifetime.measure("a", resident_mib << 20, 150 << 20, 0, is_idle=False)
+        assert lifetime.is_too_large == is_suspected
+        lifetime.measure("a", 100 << 20, 150 << 20, 0, is_idle=True)
+        assert not lifetime.is_too_large

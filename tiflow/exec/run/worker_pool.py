@@ -224,9 +224,15 @@ class WorkerPool:
     def trim(self) -> None:
         """End the idle processes whose `keep_warm` has passed or whose memory is needed. Call this periodically."""
         self._end_idle(lambda process: process.idle_until_s <= now())
-        if self._idle and capacity.is_memory_short():
+        used = [process for process in self.processes.values() if process.resident_bytes]
+        is_short = bool(used or self._idle) and capacity.is_memory_short()
+        if self._idle and is_short:
             self._end(self._idle.pop(0))  # only one, because its exit takes time and may free enough
         self.make_room()
+        sizes = {process: process.resident_bytes for process in used if process.token not in self._ending}
+        free_bytes = self._context.memory_bytes - sum(sizes.values())
+        for process, size_bytes in sizes.items():
+            process.allow_memory(0 if is_short else size_bytes + free_bytes)
 
     def _end_idle(self, condition: Callable[[WorkerProcess], bool]) -> None:
         ending = [process for process in self._idle if condition(process)]

@@ -138,6 +138,7 @@ class WorkerProcess:
         fcntl.fcntl(memory_fd, procs.F_ADD_SEALS, FIXED_SIZE)  # reading truncated memory would crash the agent
         self._memory = mmap.mmap(memory_fd, worker.SHARED_BYTES)
         self._words = memoryview(self._memory)[: worker.ENDS_AT].cast("Q")
+        self.allow_memory(context.memory_bytes)
         self._pipes = OutputPipes(self._copy)
         self._taken = [0] * len(streams.NAMES)  #: bytes read; a task may overwrite the copies in the shared memory
         self.child_fds = [process_end.detach(), memory_fd, *self._pipes.write_ends]  #: for the guardian
@@ -302,6 +303,10 @@ class WorkerProcess:
     def resident_bytes(self) -> int:
         """The memory of the process after its last batch."""
         return int(self._words[worker.RESIDENT])
+
+    def allow_memory(self, room_bytes: int) -> None:
+        """Tell the process how large it may grow; see `tiflow.exec.worker.lifetime`."""
+        self._words[worker.ROOM] = max(0, room_bytes)
 
     @property
     def has_left_threads(self) -> bool:

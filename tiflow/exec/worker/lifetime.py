@@ -1,46 +1,67 @@
-"""The rule that decides when a worker process is replaced: after a number of calls, or when it leaks memory.
+"""The rule that decides when a worker process is replaced: after a number of calls, or when it has grown too large.
 
-A leak differs from a cache in that it repeats. So two increases of memory are excused for each function: the first,
-which includes its imports, and the largest of the later ones, which may be a model that was loaded on demand. All
-other growth counts as leaked. The rule is the same for plain calls and for async calls that share their process.
+Nothing tells a leak from a cache, so growth alone is never a reason. A process is too large when it exceeds the
+`memory` that its calls reserve, or the room that its executor has left. Even then, a replacement must gain something.
+A new process would allocate again what the first call of each function has allocated, so only later growth counts.
 """
 
 CALLS_MAX = 100_000  #: for tasks without `recycle_after`
+#: A replacement must free this many bytes, and this fraction of the process. Any heap varies by smaller amounts.
+GAIN_BYTES_MIN, GAIN_MIN = 16 << 20, 0.1
 
 
 class Lifetime:
-    """What is left of the life of a process. It begins no further call once `calls_left` is 0 or it `is_leaking`."""
+    """What is left of the life of a process. It begins no further call if `calls_left` is 0 or it `is_too_large`."""
 
-    def __init__(self, recycle_after: int, growth_bytes_max: int) -> None:
+    def __init__(self, recycle_after: int) -> None:
         self.calls_left = recycle_after or CALLS_MAX
-        #: While calls are running, this is only a suspicion, because the memory may belong to these calls. The
-        #: process lets them end, and the measurement after the last one decides.
-        self.is_leaking = False
-        self.largest_growth: dict[str, int] = {}  #: in bytes, by measured function; the first growth is left out
-        self._growth_bytes_max = growth_bytes_max  #: 0: unlimited
+        #: While calls are running, the memory may belong to these calls. The process then lets them end, and the
+        #: measurement after the last one decides.
+        self.is_too_large = False
+        self._in_use_bytes = 0  #: the most memory that running calls have turned out to free in that way
+        self._functions: set[str] = set()  #: the functions whose first call was measured
         self._resident_bytes = 0  #: at the last measurement
-        self._leaked_bytes = 0  #: negative if excused memory was freed
-        self._in_use_bytes = 0  #: the most memory that running calls have turned out to need, after a suspicion
+        self._reserved_bytes = 0  #: the largest reservation of a call so far
+        self._grown_bytes = 0  #: the growth after the first calls
+        self._unreserved_bytes = 0  #: the growth in calls without a reservation, which other calls do not answer for
 
-    def measure(self, function: str, resident_bytes: int, *, is_idle: bool) -> None:
-        """Update `is_leaking` after a call of `function`. `is_idle` means that no other call is running."""
-        if self.is_leaking and not is_idle:
-            return
+    def measure(
+        self, function: str, resident_bytes: int, reserved_bytes: int, room_bytes: int, *, is_idle: bool
+    ) -> str:
+        """Update `is_too_large` after a call. If it is set now, return a line for the call's log, otherwise "".
+
+        Args:
+            resident_bytes: The memory that the process does not share with others.
+            reserved_bytes: The option `memory` of the call, or 0.
+            room_bytes: The memory that the executor can spare for this process.
+            is_idle: Whether no other call is running.
+        """
+        if self.is_too_large and not is_idle:
+            return ""
         growth_bytes = resident_bytes - self._resident_bytes
         self._resident_bytes = resident_bytes
-        if self.is_leaking:
+        self._reserved_bytes = max(self._reserved_bytes, reserved_bytes)
+        if not reserved_bytes:
+            self._unreserved_bytes = max(0, self._unreserved_bytes + growth_bytes)
+        if function in self._functions or growth_bytes < 0:
+            self._grown_bytes += growth_bytes
+        self._functions.add(function)
+        if self.is_too_large:
             self._in_use_bytes = max(self._in_use_bytes, -growth_bytes)
 
-        if function not in self.largest_growth:
-            self.largest_growth[function] = 0
-            self._leaked_bytes += min(growth_bytes, 0)
-        elif growth_bytes > self.largest_growth[function]:
-            self._leaked_bytes += self.largest_growth[function]
-            self.largest_growth[function] = growth_bytes
-        else:
-            self._leaked_bytes += growth_bytes
-
-        leaked_bytes = self._leaked_bytes
+        self.is_too_large = False
+        gain_bytes = self._grown_bytes
         if not is_idle:
-            leaked_bytes -= self._in_use_bytes
-        self.is_leaking = 0 < self._growth_bytes_max < leaked_bytes
+            gain_bytes -= self._in_use_bytes
+        if gain_bytes < max(GAIN_BYTES_MIN, GAIN_MIN * resident_bytes):
+            return ""
+
+        if reserved_bytes and resident_bytes - self._unreserved_bytes > self._reserved_bytes:
+            reason = f"its calls reserve only {self._reserved_bytes >> 20} MiB; raise `memory`, or look for a leak"
+        elif resident_bytes > max(room_bytes, self._reserved_bytes):
+            reason = "the executor is short of memory; reserve enough with `memory`, or look for a leak"
+        else:
+            return ""
+        self.is_too_large = True
+        verdict = "will be replaced" if is_idle else "takes no new calls"
+        return f"tiflow: this worker process {verdict}: it has grown to {resident_bytes >> 20} MiB, and {reason}\n"

@@ -90,7 +90,7 @@ PLACEMENT = 7  #: placement of the batch; set by the agent after FILLED; `salvag
 START = 8  #: first task of the batch; set like PLACEMENT
 #: 9 to 11 are in streams.py
 NO_ROOM = 12  #: number of the last batch whose durable result has had to wait for room
-RESIDENT = 13  #: set by the worker before DONE: its resident memory in bytes
+RESIDENT = 13  #: set by the worker before DONE: the bytes of memory that it shares with no other process
 LEFTOVERS = 14  #: set like RESIDENT: whether a task has left child processes or threads running
 STEP = 15  #: set by the worker: the step that a workflow runs in this process, or 0
 THREADS = 16  #: set by the worker before each task and before DONE: whether threads of earlier tasks run
@@ -107,7 +107,8 @@ MAY_PARK, IS_PARKED = 1, 2
 #: Set by a copy before DONE, instead of RECYCLE: it exits, and the next batch needs its template again, because the
 #: preloader receives it. The preloader resets the word before each fork. See `preloading`.
 RENEWS = 24
-WORDS = 25
+ROOM = 25  #: set by the agent: the bytes of memory that it can spare for this process; see `lifetime`
+WORDS = 26
 ENDS_AT = WORDS * 8
 TOLD_AT = (
     SHARED_BYTES // 2
@@ -125,7 +126,6 @@ class Settings(Struct, frozen=True):
     log_bytes_max: int
     result_bytes_max: int
     env: dict[str, str] = {}
-    growth_bytes_max: int = 0  #: leaked memory after which the process is replaced, see `lifetime`; 0: unlimited
     results_url: str = ""  #: URL of the shared store for large results; "": they are stored below data_dir
     # set by the guardian
     box: str = ""
@@ -257,7 +257,7 @@ class Worker:
         self._has_files = False  #: whether `_sent` is ready for the calls of a shared worker
         self._module_count = 0  #: when the modules were last searched for libraries that need middleware
         self._meter = Meter()
-        self.lifetime = Lifetime(0, settings.growth_bytes_max)
+        self.lifetime = Lifetime(0)
         self._preloader: Preloader | None = None  #: only with `recycle_after`, in the preloader and in its copies
         self._may_fork = False  #: whether this is a preloader, in which no call has run or failed
         self._is_forking = False  #: whether a new child is a copy, and not the child of a task
@@ -649,9 +649,11 @@ class Worker:
         if self._is_copy:
             self._offer_renewal()
 
-    def measure_shared(self, function: str) -> None:
-        """Look for a leak after a call of a function, while other calls are running."""
-        self.lifetime.measure(function, self._meter.resident_bytes(), is_idle=False)
+    def measure(self, function: str, spec: TaskSpec, *, is_idle: bool) -> str:
+        """Measure the memory after a call, and return as `Lifetime.measure` does."""
+        resident_bytes = self.words[RESIDENT] = self._meter.resident_bytes()
+        reserved_bytes = spec.resources.get("memory", 0)
+        return self.lifetime.measure(function, resident_bytes, reserved_bytes, self.words[ROOM], is_idle=is_idle)
 
     def with_usage(self, end: End) -> End:
         """Add the CPU time since the last call of this method, and the peak memory."""
@@ -662,11 +664,13 @@ class Worker:
         words = self.words
         if self.functions.modules is not None:
             self.functions.modules.note_imports()
-        words[RESIDENT] = self._meter.resident_bytes()
         if self._left_threads:
             self._check_left_threads()
         words[LEFTOVERS] = self._is_bound_to_job()
-        self.lifetime.measure(function, words[RESIDENT], is_idle=True)
+        if not running.is_shared:  # a shared call has a log of its own
+            notice = self.measure(function, self._batch.spec, is_idle=True)
+            if notice:
+                self._streams.write_error(notice)
         words[RECYCLE] = not self.takes_calls()
 
     def _is_bound_to_job(self) -> bool:
@@ -681,7 +685,7 @@ class Worker:
 
     def takes_calls(self) -> bool:
         """Whether this process may begin another call. Otherwise it is replaced once it is idle."""
-        if self.lifetime.calls_left <= 0 or self.lifetime.is_leaking:
+        if self.lifetime.calls_left <= 0 or self.lifetime.is_too_large:
             return False
         if loop_state.loop is not None and loop_state.loop.is_closed():  # with the connections and tasks of `setup`
             return False
@@ -729,7 +733,7 @@ class Worker:
         assert self._work_dir is not None
         self._stoppable = self._has_files = False
         self._may_fork = True
-        self.lifetime = Lifetime(self._batch.spec.recycle_after, self._settings.growth_bytes_max)
+        self.lifetime = Lifetime(self._batch.spec.recycle_after)
         self.words[THREADS], self.words[RESIDENT] = False, self._meter.resident_bytes()
         if not self._preloader.clean_up():
             self.retire()
@@ -765,7 +769,7 @@ class Worker:
                 # A plain `setup` may create asyncio tasks, too. The loop's descriptors must not look like open files.
                 event_loop.current()
             self._files.watch()
-            self.lifetime = Lifetime(batch.spec.recycle_after, self._settings.growth_bytes_max)
+            self.lifetime = Lifetime(batch.spec.recycle_after)
             if batch.spec.recycle_after and not batch.spec.gang:  # a member of a gang always gets a new worker
                 self._preloader, self._may_fork = Preloader(self._settings.box), True
         if is_new_template:

@@ -101,6 +101,7 @@ class Meter:
         self._faults = 0  #: at the last reading
         self._faults_at_reset = self._faults_at_resident = -1
         self._resident_bytes = 0
+        self._inherited_bytes = _anonymous_bytes()  #: shared with the process from which this one was forked
         self.read()
 
     def begin(self, *, has_just_read: bool = False) -> None:
@@ -130,10 +131,16 @@ class Meter:
         return used_us, peak
 
     def resident_bytes(self) -> int:
-        """Return the resident memory of this process."""
+        """Return the resident memory that this process has allocated since the meter was created."""
         own = resource.getrusage(resource.RUSAGE_SELF)
         faults = own.ru_minflt + own.ru_majflt
         if not faults or faults != self._faults_at_resident:
             self._faults_at_resident = faults
-            self._resident_bytes = int(procs.read("/proc/self/statm").split()[1]) * _PAGE_BYTES
+            self._resident_bytes = max(0, _anonymous_bytes() - self._inherited_bytes)
         return self._resident_bytes
+
+
+def _anonymous_bytes() -> int:
+    """Return the resident memory without mapped files, such as libraries, which all processes share."""
+    resident, of_files = procs.read("/proc/self/statm").split()[1:3]
+    return (int(resident) - int(of_files)) * _PAGE_BYTES

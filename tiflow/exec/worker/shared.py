@@ -41,7 +41,6 @@ from tiflow.spec.model import CALLS_PER_WORKER_MAX, DURABLE_INLINE_BYTES_MAX, Py
 T = TypeVar("T")
 
 MEASURE_NS = 50_000_000  #: the usage of calls that end within this interval is measured once
-LOAD_NS_MAX = 30_000_000_000  #: how long the search for a leak waits for a call that may be loading a model
 RECEIVE_BYTES = 1 << 18
 WAITS = "tiflow: this call waits for the work that it has left running in asyncio.to_thread"
 
@@ -68,8 +67,6 @@ class SharedWorker:
         self.sending = threading.RLock()  # a finalizer may print
         self._is_closed = False
         self._measure_ns = 0  #: when the usage is measured next
-        self._loading: _WorkerCall | None = None  #: see `_look_for_leak`
-        self._loading_until_ns = 0
 
     def serve(self) -> Never:
         """Run calls until the agent closes the socket, and exit."""
@@ -147,11 +144,12 @@ class SharedWorker:
 
     def end(self, call: "_WorkerCall", end: End) -> None:
         is_last, is_due = len(self.calls) == 1, boot_ns() >= self._measure_ns
+        if is_last or is_due:
+            notice = self.worker.measure(call.function, call.task_spec, is_idle=is_last)
+            if notice:
+                self.send(protocol.Output(call.id, True, notice.encode()))
         if is_last:
-            self._loading = None
             self.worker.end_shared(call.function)
-        elif is_due or call is self._loading:
-            self._look_for_leak(call)
         del self.calls[call.id]
         if is_last or is_due:
             self._measure_ns = boot_ns() + MEASURE_NS
@@ -159,20 +157,6 @@ class SharedWorker:
         self.send(protocol.Ended(call.id, end))  # type: ignore[arg-type]
         if self.worker.is_renewing:
             self.loop.stop()
-
-    def _look_for_leak(self, ended: "_WorkerCall") -> None:
-        """Measure the memory at the end of a call.
-
-        A model that is loaded while other calls end would look like a leak, which grows with each of them. So the
-        measurement waits for the oldest call that works in a thread, or whose function is new in this process."""
-        if self._loading is None:
-            known = self.worker.lifetime.largest_growth
-            suspects = (call for call in self.calls.values() if call.thread_work or call.function not in known)
-            self._loading = next(suspects, ended)
-            self._loading_until_ns = boot_ns() + LOAD_NS_MAX
-        if self._loading is ended or boot_ns() >= self._loading_until_ns:
-            self.worker.measure_shared(self._loading.function)
-            self._loading = None
 
 
 class _WorkerCall:
