@@ -10,7 +10,6 @@ BENCHMARKS = {
     "sustained": "ten minutes at the full rate of `start`, with TLS and archiving",
     "warm": "the first call of an app after five idle minutes, compared with Celery",
     "failover": "how long a killed leader or executor delays tasks",
-    "executors": "recovery from faults of executors, and memory over 100,000 tasks (needs root)",
     "scale": "masters with up to a million jobs and 1,000 executors",
     "backlog": "200,000 waiting calls: memory, idle CPU, deploys, draining, restarts, and a starved leader",
     "raft": "consensus compared with etcd: commits, failover, large snapshots",

@@ -20,6 +20,7 @@ from statistics import median
 import tiflow
 from bench.processes import cpu_s
 from bench.scale import history, lag
+from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually, leader_overview
 
 SIZES = ("1000x1", "10000x10", "100000x100", "1000000x10", "1000000x1000")
@@ -141,7 +142,7 @@ def load(client: tiflow.Client, pages: list[Callable[[], object]], options: argp
         return count
 
     with ThreadPoolExecutor(SUBMITTERS + LISTERS) as pool:
-        submit, read = partial(client.command, ["true"]), lambda: random.choice(pages)()
+        submit, read = partial(start_command, client, ["true"]), lambda: random.choice(pages)()
         jobs = pool.map(repeat, [submit] * SUBMITTERS, [options.jobs_per_s / SUBMITTERS] * SUBMITTERS)
         listed = pool.map(repeat, [read] * LISTERS, [options.pages_per_s / LISTERS] * LISTERS)
         return [sum(jobs), sum(listed)]

@@ -168,7 +168,6 @@ def test_a_draining_executor_gets_no_new_tasks(new_cluster: NewCluster, tmp_path
 
 @pytest.mark.tier(1)
 def test_the_tasks_of_a_host_that_crashed_run_elsewhere_after_the_lease(new_cluster: NewCluster, tmp_path: Path):
-    """`bench/executors.py` measures how soon after the lease they start."""
     cluster = new_cluster(executors=3, master_config=CONFIG)
     client = cluster.client()
     job = HeldJob(client, tmp_path, count=2)
