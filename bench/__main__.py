@@ -7,6 +7,7 @@ BENCHMARKS = {
     "speed": "latency and throughput of a cluster; --against COMMIT compares two versions",
     "calls": "the Python function calls that one submit, start or workflow costs in each process",
     "peers": "latency, throughput, CPU time and recovery, compared with Celery, Ray, Restate and others",
+    "production": "realistic tasks, disks and networks, compared with the previous release, Celery and Restate",
     "sustained": "ten minutes at the full rate of `start`, with TLS and archiving",
     "warm": "the first call of an app after five idle minutes, compared with Celery",
     "failover": "how long a killed leader or executor delays tasks",

@@ -88,7 +88,7 @@ def main(
         page = DOCS / "reference/benchmarks.md"
         picture = "![Bar charts of the table below](../images/peers.svg)"
         text = f"{picture}\n\n{run['caption']}\n\n{report.markdown(summary)}"
-        page.write_text(report.between_markers(page.read_text(), text))
+        page.write_text(report.between_markers(page.read_text(), "peers", text))
 
 
 if __name__ == "__main__":

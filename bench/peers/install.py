@@ -25,8 +25,8 @@ def python_environment(name: str) -> Path:
     wanted = f"{sys.version}\n{requirements.read_text()}"
     if not stamp.exists() or stamp.read_text() != wanted:
         print(f"installing {name}", file=sys.stderr)
-        _run(sys.executable, "-m", "venv", "--clear", "--without-pip", directory)
-        _run(sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "-r", requirements)
+        run(sys.executable, "-m", "venv", "--clear", "--without-pip", directory)
+        run(sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "-r", requirements)
         stamp.write_text(wanted)
     return python
 
@@ -39,7 +39,7 @@ def debian_package(name: str) -> dict[str, str]:
         print(f"installing {name}", file=sys.stderr)
         shutil.rmtree(directory, ignore_errors=True)
         for archive in _download(name, directory / "apt"):
-            _run("dpkg", "-x", archive, root)
+            run("dpkg", "-x", archive, root)
         shutil.rmtree(directory / "apt")
         stamp.touch()
     libraries = [*root.glob("usr/lib/*-linux-*"), *root.glob("lib/*-linux-*")]
@@ -60,9 +60,9 @@ def npm_package(template: str) -> dict[str, str]:
     if not stamp.exists():
         print(f"installing {name}", file=sys.stderr)
         directory.mkdir(parents=True, exist_ok=True)
-        _run("npm", "pack", "--pack-destination", directory, name)
+        run("npm", "pack", "--pack-destination", directory, name)
         (archive,) = directory.glob("*.tgz")
-        _run("tar", "-xf", archive, "-C", directory)
+        run("tar", "-xf", archive, "-C", directory)
         archive.unlink()
         stamp.touch()
     return {"PATH": f"{directory}/package/bin:{os.environ['PATH']}"}
@@ -73,15 +73,15 @@ def _download(name: str, cache: Path) -> list[Path]:
     for directory in lists, cache / "archives":
         (directory / "partial").mkdir(parents=True, exist_ok=True)
     apt = ["apt-get", "-qq", f"-oDir::State::lists={lists}", f"-oDir::Cache={cache}", "-oDebug::NoLocking=1"]
-    _run(*apt, "update")
-    _run(*apt, "install", "--download-only", "--reinstall", "--no-install-recommends", name)
+    run(*apt, "update")
+    run(*apt, "install", "--download-only", "--reinstall", "--no-install-recommends", name)
     # the programs of redis-server are links into redis-tools, which apt skips if it is installed
     if name == "redis-server":
-        _run(*apt, "install", "--download-only", "--reinstall", "--no-install-recommends", "redis-tools")
+        run(*apt, "install", "--download-only", "--reinstall", "--no-install-recommends", "redis-tools")
     return list(cache.glob("archives/*.deb"))
 
 
-def _run(*command: str | Path) -> None:
+def run(*command: str | Path) -> None:
     try:
         done = subprocess.run(
             command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=COMMAND_S_MAX, check=False

@@ -8,7 +8,6 @@ from typing import NamedTuple
 from bench.peers.catalog import CATALOG
 from bench.peers.measurements import CALLERS, CLIENTS, MANY_STEPS, MAP_TASKS, STEPS, Figures
 
-BEGIN, END = "<!-- begin bench-peers -->", "<!-- end bench-peers -->"
 FAILED = "failed"
 SKIPPED = "—"
 
@@ -151,15 +150,17 @@ def notes(summary: Summary) -> str:
     return "\n".join(lines)
 
 
+def markdown_table(table: Table) -> str:
+    header, *rows = table
+    alignment = ["---"] + ["--:"] * (len(header) - 1)
+    return "\n".join(f"| {' | '.join(row)} |" for row in (header, alignment, *rows))
+
+
 def markdown(summary: Summary) -> str:
-    lines = []
-    for header, *rows in tables(summary):
-        alignment = ["---"] + ["--:"] * (len(header) - 1)
-        lines += [f"| {' | '.join(row)} |" for row in (header, alignment, *rows)]
-        lines.append("")
-    return "\n".join([*lines, notes(summary)])
+    return "\n\n".join([*map(markdown_table, tables(summary)), notes(summary)])
 
 
-def between_markers(page: str, text: str) -> str:
-    """Return the page with `text` between its markers. Raises ValueError if one is missing."""
-    return f"{page[: page.index(BEGIN)]}{BEGIN}\n\n{text}\n\n{page[page.index(END) :]}"
+def between_markers(page: str, benchmark: str, text: str) -> str:
+    """Return the page with `text` between the markers of a benchmark. Raises ValueError if one is missing."""
+    begin, end = f"<!-- begin bench-{benchmark} -->", f"<!-- end bench-{benchmark} -->"
+    return f"{page[: page.index(begin)]}{begin}\n\n{text}\n\n{page[page.index(end) :]}"

@@ -45,7 +45,7 @@ def measure(names: Sequence[str], selected: Sequence[str], rounds: int) -> dict[
             figures: Figures = {}
             prefix = OWN_NETWORK if CATALOG[name].is_isolated else ()
             for arguments in _trials(name, _worth_repeating(selected, results[name])):
-                figures |= _trial([*prefix, python, *arguments], variables, log)
+                figures |= run_trial([*prefix, python, *arguments], variables, log)
             results[name].append(figures)
             outcome = f"failed, see {log}" if "error" in figures else f"{time.monotonic() - began_s:.0f} s"
             print(f"round {number} of {rounds}, {name}: {outcome}", file=sys.stderr)
@@ -103,7 +103,8 @@ def _worth_repeating(selected: Sequence[str], earlier: list[Figures]) -> list[st
     return [name for name in selected if not skipped.get(name)]
 
 
-def _trial(command: list[str], variables: dict[str, str], log: Path) -> Figures:
+def run_trial(command: list[str], variables: dict[str, str], log: Path) -> Figures:
+    """Run a command in a scratch directory, and return the figures that it has recorded."""
     log.parent.mkdir(parents=True, exist_ok=True)
     with scratch_directory() as directory:
         (directory / trial.OUTPUT).touch()
@@ -121,7 +122,7 @@ def _run(command: list[str], variables: dict[str, str], directory: Path, log: Pa
             code = subprocess.call(
                 command,
                 cwd=directory,
-                env=os.environ | variables | own,
+                env=os.environ | own | variables,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,

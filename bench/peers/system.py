@@ -62,14 +62,14 @@ class Client:
         raise NotImplementedError
 
 
-class System(ABC):
+class System:
     """A running scheduler with its workers, and its files in the current directory. The caller kills them all."""
 
     version = ""
     address: str  #: the argument of `starter`
 
-    @abstractmethod
-    def connect(self) -> Client: ...
+    def connect(self) -> Client:
+        raise NotImplementedError
 
     def wait_for_workers(self, client: Client) -> None:
         """Submit blocking tasks until each worker runs one. A worker that starts early may prefetch several."""
@@ -85,7 +85,7 @@ class System(ABC):
         for handle in handles:
             client.fetch(handle)
 
-    def deploy(self) -> None:  # noqa: B027  most workers import their tasks when they start
+    def deploy(self) -> None:  # most workers import their tasks when they start
         """Make the task of `starter` available."""
 
     @staticmethod
@@ -110,8 +110,10 @@ class System(ABC):
         raise NotImplementedError
 
 
-class WorkerProcesses(System):
+class WorkerProcesses(System, ABC):
     """A system in which one command runs a worker node."""
+
+    nodes = WORKERS
 
     def __init__(self) -> None:
         self.workers: list[subprocess.Popen[bytes]] = []
@@ -127,7 +129,7 @@ class WorkerProcesses(System):
 
     def replace_workers(self) -> None:
         self.workers = [one for one in self.workers if one.poll() is None]
-        while len(self.workers) < WORKERS:
+        while len(self.workers) < self.nodes:
             self.workers.append(subprocess.Popen(self.worker_command()))
 
 

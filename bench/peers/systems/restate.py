@@ -89,12 +89,14 @@ class RestateClient(Client):
     def run_workflow(self, steps: int) -> int:
         return self.post("/peers/count_to", steps)
 
-    def post(self, path: str, value: object) -> Any:
-        self._send(path, value)
+    def post(self, path: str, value: object, key: str | None = None) -> Any:
+        self._send(path, value, key)
         return self._receive()
 
-    def _send(self, path: str, value: object) -> None:
+    def _send(self, path: str, value: object, key: str | None = None) -> None:
         headers = {"Content-Type": "application/json", "Accept": "application/json"}
+        if key:
+            headers["Idempotency-Key"] = key
         self._connection.request("POST", path, json.dumps(value).encode(), headers)
 
     def _receive(self) -> Any:
@@ -119,7 +121,7 @@ def fastest(ingresses: list[str]) -> str:
     """Return the ingress with the lowest latency. Clients save a hop on the node that leads the partition."""
     clients = {address: RestateClient(address) for address in ingresses}
     times: dict[str, list[float]] = {address: [] for address in ingresses}
-    for address in ingresses * 50:
+    for address in ingresses * 20:
         began_s = time.perf_counter()
         clients[address].post("/peers/work", 1)
         times[address].append(time.perf_counter() - began_s)
@@ -127,6 +129,8 @@ def fastest(ingresses: list[str]) -> str:
 
 
 class Restate(WorkerProcesses):
+    app_factory = f"{__name__}:create_app"
+
     def __init__(self) -> None:
         banner = subprocess.check_output(["restate-server", "--version"], text=True)
         self.version = f"{banner.split()[1]}, SDK {version('restate-sdk')}"
@@ -160,7 +164,7 @@ class Restate(WorkerProcesses):
 
     def worker_command(self) -> list[str]:
         options = ["--interface=asginl", "--http=2", "--no-ws", f"--host={HOST}", f"--port={self._service_port}"]
-        return [sys.executable, "-m", "granian", *options, "--factory", f"{__name__}:create_app"]
+        return [sys.executable, "-m", "granian", *options, "--factory", self.app_factory]
 
     def connect(self) -> Client:
         return RestateClient(self.address)

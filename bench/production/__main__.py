@@ -1,0 +1,126 @@
+"""`make bench NAME=production`. docs/reference/benchmarks.md describes the method."""
+
+import json
+import os
+import platform
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import click
+
+from bench.peers import install
+from bench.peers.measurements import Figures
+from bench.peers.report import between_markers
+from bench.peers.rounds import own_descendants, run_trial
+from bench.production import catalog, delays, report, trial
+from bench.production.catalog import CATALOG
+from bench.production.measurements import MEASUREMENTS
+
+PAGE = install.REPOSITORY / "docs/reference/benchmarks.md"
+
+
+def plan(names: Sequence[str], selected: Sequence[str], rounds: int) -> Iterator[tuple[int, str, list[str]]]:
+    """Yield the round, the system and the measurements of each trial."""
+    for number in range(1, rounds + 1):
+        for name in names:
+            wanted = [one for one in MEASUREMENTS if one in selected and one in CATALOG[name].measurements]
+            timed = [one for one in wanted if one != "large"]
+            if timed:
+                yield number, name, timed
+            # The large app has its own cluster, so that no workers of the small app count as its memory. The previous
+            # release imports it in every worker, which is slow, and no verdict depends on that figure.
+            if "large" in wanted and (name != "previous" or number == 1):
+                yield number, name, ["large"]
+        names = names[::-1]  # A machine that becomes slower must not favor the first system.
+
+
+def measure(
+    names: Sequence[str], selected: Sequence[str], rounds: int, scale: float
+) -> Iterator[tuple[str, Figures]]:
+    """Install the systems. Yield the system and the figures of each trial."""
+    own_descendants()
+    try:
+        prefix = delays.command_prefix()
+        installed = {name: catalog.install_system(name) for name in names}
+        large_app = catalog.install_large_app() if "large" in selected else {}
+    except install.InstallError as error:
+        raise click.ClickException(f"installation failed: {error}") from None
+    for number, name, measurements in plan(names, selected, rounds):
+        python, variables = installed[name]
+        label = name
+        if "large" in measurements:
+            variables = variables | large_app
+            label += "-large"
+        log = install.TOOLS / "logs" / f"production-{label}-{number}.log"
+        log.unlink(missing_ok=True)
+        began_s = time.monotonic()
+        command = [*prefix, *python, "-m", trial.__name__, CATALOG[name].adapter, str(scale), *measurements]
+        figures = run_trial(command, variables, log)
+        outcome = f"failed, see {log}" if "error" in figures else f"{time.monotonic() - began_s:.0f} s"
+        print(f"round {number} of {rounds}, {label}: {outcome}", file=sys.stderr)
+        yield name, {"round": number, **figures}
+
+
+@click.command(context_settings={"show_default": True})
+@click.option(
+    "--only",
+    "names",
+    type=click.Choice(list(CATALOG)),
+    multiple=True,
+    default=list(CATALOG),
+    help="Only this system; may be repeated.",
+)
+@click.option(
+    "--measure",
+    "selected",
+    type=click.Choice(list(MEASUREMENTS)),
+    multiple=True,
+    default=list(MEASUREMENTS),
+    help="Only this measurement; may be repeated.",
+)
+@click.option("--rounds", type=click.IntRange(1), default=3, help="Number of rounds.")
+@click.option("--scale", type=click.FloatRange(0.1, 5), default=1.0, help="Multiplies the duration of measurements.")
+@click.option(
+    "--json",
+    "target",
+    type=click.Path(dir_okay=False, path_type=Path),
+    default=install.TOOLS / "production.json",
+    help="Write the figures here after each trial, and the tables to a .md file beside it.",
+)
+@click.option("--load", type=click.Path(exists=True, path_type=Path), help="Report a --json file; do not measure.")
+@click.option("--docs", is_flag=True, help="Update docs/reference/benchmarks.md.")
+def main(
+    names: tuple[str, ...],
+    selected: tuple[str, ...],
+    rounds: int,
+    scale: float,
+    target: Path,
+    load: Path | None,
+    docs: bool,
+) -> None:
+    """Compare tiflow with its previous release, Celery and Restate. Exit with 1 after a failure or a missed "must"."""
+    if load:
+        run = json.loads(load.read_text())
+    else:
+        if not list(plan(names, selected, 1)):
+            raise click.UsageError("none of these measurements applies to these systems")
+        machine = f"{len(os.sched_getaffinity(0))} cores, Python {platform.python_version()}"
+        caption = f"{time.strftime('%Y-%m-%d')}, {machine}, scale: {scale:g}. {delays.describe()}"
+        print(f"{caption}\nThe figures are saved in {target}.", file=sys.stderr)
+        run = {"caption": caption, "results": {name: [] for name in names}}
+        target.parent.mkdir(parents=True, exist_ok=True)
+        for name, figures in measure(names, selected, rounds, scale):
+            run["results"][name].append(figures)
+            target.write_text(json.dumps(run, indent=2) + "\n")
+            target.with_suffix(".md").write_text(report.markdown(**run) + "\n")
+    text = report.markdown(**run)
+    print(text)
+    if docs:
+        PAGE.write_text(between_markers(PAGE.read_text(), "production", text))
+    sys.exit(report.has_failed(run["results"]))
+
+
+if __name__ == "__main__":
+    main()

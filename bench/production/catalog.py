@@ -1,0 +1,56 @@
+"""The systems that are compared, and their installation."""
+
+import sys
+from typing import NamedTuple
+
+from bench.peers import install, rounds
+from bench.peers.catalog import CATALOG as PEERS
+from bench.production import delays, work
+
+
+class Entry(NamedTuple):
+    title: str
+    adapter: str  #: MODULE:CLASS in `systems`
+    measurements: tuple[str, ...]
+
+
+COMMON = ("burst", "ids", "loop", "steady")
+TIFLOW = (*COMMON, "web", "slots", "results", "workflows", "large")
+CATALOG = {
+    "tiflow": Entry("tiflow", "tiflow:Tiflow", (*TIFLOW, "many")),
+    "previous": Entry("previous release", "tiflow:Tiflow", TIFLOW),
+    "celery": Entry("Celery", "celery:Celery", (*COMMON, "slots", "large")),
+    "celery-fsync": Entry("Celery, fsync", "celery:Durable", (*COMMON, "slots", "results")),
+    "restate": Entry("Restate", "restate:Restate", (*COMMON, "results", "workflows")),
+}
+
+
+def install_system(name: str) -> tuple[list[str], dict[str, str]]:
+    """Install a system. Return the command that runs its Python, and the variables for that command."""
+    if name == "previous":
+        return [sys.executable], _install_previous_release()
+    python, variables = rounds.install_system(name)
+    if PEERS[name].is_isolated and not delays.can_delay_network():  # A delayed network is already isolated.
+        return [*rounds.OWN_NETWORK, python], variables
+    return [python], variables
+
+
+def install_large_app() -> dict[str, str]:
+    """Install the libraries of the large app, once for all systems. Return the variables that select that app."""
+    environment = install.python_environment("large-app").parents[1]
+    (libraries,) = environment.glob("lib/*/site-packages")
+    return {work.LARGE_APP: str(libraries)}
+
+
+def _install_previous_release() -> dict[str, str]:
+    commit = (install.REPOSITORY / "tests/system/upgrade/previous").read_text().strip()
+    directory = install.TOOLS / f"tiflow-{commit}"
+    archive, stamp = directory / "source.tar", directory / "installed"
+    if not stamp.exists():
+        directory.mkdir(parents=True, exist_ok=True)
+        install.run("git", "-C", install.REPOSITORY, "archive", "-o", archive, commit, "tiflow", "tests")
+        install.run("tar", "-xf", archive, "-C", directory)
+        install.run(sys.executable, "-m", "compileall", "-q", directory / "tiflow")
+        archive.unlink()
+        stamp.touch()
+    return {"PYTHONPATH": f"{directory}:{install.REPOSITORY}"}

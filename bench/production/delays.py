@@ -1,0 +1,62 @@
+"""Makes the disk and the loopback interface as slow as the disks and networks of a cloud."""
+
+import os
+import shlex
+import socket
+import statistics
+import timeit
+from pathlib import Path
+
+from bench.peers import install
+
+FSYNC_US = 2_000
+ROUND_TRIP_US = 1_000
+
+
+def can_delay_network() -> bool:
+    return os.geteuid() == 0
+
+
+def describe() -> str:
+    disk = f"Each fsync is delayed by {FSYNC_US / 1_000:g} ms"
+    if can_delay_network():
+        return f"{disk}, and each round trip by {ROUND_TRIP_US / 1_000:g} ms."
+    return f"{disk}. **The network is not delayed, because that needs root.**"
+
+
+def command_prefix() -> list[str]:
+    """Build delays.c. Return the words that run a command with the delays."""
+    program = install.TOOLS / "delays"
+    program.parent.mkdir(parents=True, exist_ok=True)
+    install.run("cc", "-O1", "-o", program, Path(__file__).with_suffix(".c"))
+    if not can_delay_network():
+        return [str(program), str(FSYNC_US), "0"]
+    variables = install.debian_package("iptables")
+    variables["XTABLES_LIBDIR"] = str(next(install.TOOLS.glob("iptables/root/usr/lib/*/xtables")))
+    env = shlex.join(["env", *(f"{name}={value}" for name, value in variables.items())])
+    script = f'{env} ip link set lo up && {env} iptables-nft -A OUTPUT -o lo -j NFQUEUE && exec "$@"'
+    return ["unshare", "--net", "sh", "-c", script, "sh", str(program), str(FSYNC_US), str(ROUND_TRIP_US // 2)]
+
+
+def probe() -> dict[str, float]:
+    """Measure an fsync and a round trip, so that the report shows which delays were in effect."""
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as near,
+        server.accept()[0] as far,
+        open("probe", "wb", buffering=0) as file,
+    ):
+
+        def round_trip() -> None:
+            near.send(b".")
+            far.send(far.recv(1))
+            near.recv(1)
+
+        def fsync() -> None:
+            os.pwrite(file.fileno(), b".", 0)
+            os.fdatasync(file.fileno())
+
+        return {
+            "round_trip_ms": 1_000 * statistics.median(timeit.repeat(round_trip, number=1, repeat=15)),
+            "fsync_ms": 1_000 * statistics.median(timeit.repeat(fsync, number=1, repeat=15)),
+        }

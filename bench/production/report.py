@@ -1,0 +1,142 @@
+"""Turns the figures of all rounds into Markdown tables of medians and verdicts. No I/O."""
+
+import operator
+import statistics
+from typing import NamedTuple
+
+from bench.peers.measurements import Figures
+from bench.peers.report import SKIPPED, Table, markdown_table, show
+from bench.peers.targets import verdict
+from bench.production.catalog import CATALOG
+from bench.production.measurements import ARRIVALS_PER_S, WEB_CLIENTS
+from bench.production.work import STEPS
+
+Results = dict[str, list[Figures]]  #: the figures of each trial, by the names of `CATALOG`
+
+ROWS = {
+    "imports": "Large app: imports on one node",
+    "slot_mib": "Large app: memory per slot (MiB)",
+    "burst_per_s": "Burst (jobs/s)",
+    "ids_per_s": "Burst with own ids (jobs/s)",
+    "results_per_s": "Results of 10 KB (jobs/s)",
+    "loop_per_s": "One thread, loop: accepted (jobs/s)",
+    "many_per_s": "One thread, `start_many`: accepted (jobs/s)",
+    "many_run_per_s": "One thread, `start_many`: finished (jobs/s)",
+    "steady_p50_ms": f"{ARRIVALS_PER_S} per second: `start()`, p50 (ms)",
+    "steady_p99_ms": f"{ARRIVALS_PER_S} per second: `start()`, p99 (ms)",
+    "steady_begin_p50_ms": f"{ARRIVALS_PER_S} per second: until the task begins, p50 (ms)",
+    "steady_begin_p99_ms": f"{ARRIVALS_PER_S} per second: until the task begins, p99 (ms)",
+    "steady_per_s": f"{ARRIVALS_PER_S} per second: actual arrivals (jobs/s)",
+    "web_p50_ms": f"{WEB_CLIENTS} processes: `start()`, p50 (ms)",
+    "web_p99_ms": f"{WEB_CLIENTS} processes: `start()`, p99 (ms)",
+    "busy_percent": "Use of the slots (%)",
+    "workflows_per_s": f"Workflows of {STEPS} timed steps (runs/s)",
+    "workflow_ms": f"One workflow of {STEPS} timed steps, p50 (ms)",
+    "fsync_ms": "Measured fsync (ms)",
+    "round_trip_ms": "Measured round trip (ms)",
+}
+RELATIONS = {"at most": operator.le, "below": operator.lt, "at least": operator.ge, "above": operator.gt}
+
+
+class Target(NamedTuple):
+    kind: str
+    row: str
+    relation: str
+    factor: float
+    system: str = ""  #: whose figure the factor multiplies; "": the factor is the bound
+    other_row: str = ""  #: the row of that figure; "": the same row
+
+
+TARGETS = (
+    Target("must", "imports", "at most", 2),
+    Target("must", "slot_mib", "below", 1, "celery"),
+    Target("must", "results_per_s", "at least", 3, "previous"),
+    Target("must", "many_per_s", "at least", 2, "celery", "loop_per_s"),
+    Target("must", "steady_p50_ms", "at most", 0.75, "previous"),
+    Target("must", "web_p99_ms", "at most", 0.5, "previous"),
+    Target("must", "ids_per_s", "at least", 0.8, "tiflow", "burst_per_s"),
+    Target("goal", "imports", "at most", 1),
+    Target("goal", "slot_mib", "at most", 0.5, "celery"),
+    Target("goal", "results_per_s", "above", 1, "celery-fsync"),
+    Target("goal", "many_per_s", "at least", 5, "celery", "loop_per_s"),
+    Target("goal", "steady_p50_ms", "below", 1, "celery-fsync"),
+    Target("goal", "ids_per_s", "above", 1, "celery"),
+)
+
+
+def median(results: Results, system: str, row: str) -> float | None:
+    values = [trial[row] for trial in results.get(system, []) if row in trial]
+    if not values:
+        return None
+    return statistics.median(values)
+
+
+def bound_of(results: Results, target: Target) -> float | None:
+    if not target.system:
+        return target.factor
+    other = median(results, target.system, target.other_row or target.row)
+    if other is None:
+        return None
+    return target.factor * other
+
+
+def is_met(results: Results, target: Target) -> bool | None:
+    """Return None if a figure is missing."""
+    own, bound = median(results, "tiflow", target.row), bound_of(results, target)
+    if own is None or bound is None:
+        return None
+    return RELATIONS[target.relation](own, bound)
+
+
+def has_failed(results: Results) -> bool:
+    """Return whether a trial has failed, or tiflow has missed a requirement that was measured."""
+    if any("error" in trial for trials in results.values() for trial in trials):
+        return True
+    return any(is_met(results, target) is False for target in TARGETS if target.kind == "must")
+
+
+def markdown(caption: str, results: Results) -> str:
+    return "\n\n".join(
+        [caption, markdown_table(_medians(results)), markdown_table(_verdicts(results)), _notes(results)]
+    )
+
+
+def _cell(value: float | None) -> str:
+    return SKIPPED if value is None else show(value)
+
+
+def _medians(results: Results) -> Table:
+    table = [["what", *(CATALOG[name].title for name in results)]]
+    for row, title in ROWS.items():
+        cells = [_cell(median(results, name, row)) for name in results]
+        if set(cells) != {SKIPPED}:
+            table.append([title, *cells])
+    return table
+
+
+def _verdicts(results: Results) -> Table:
+    table = [["what", "importance", "target", "bound", "tiflow", "verdict"]]
+    for target in TARGETS:
+        text = f"{target.relation} {target.factor}"
+        if target.system:
+            text += f" times {CATALOG[target.system].title}"
+        if target.other_row:
+            text += f' in "{ROWS[target.other_row]}"'
+        met = is_met(results, target)
+        outcome = "not measured" if met is None else verdict(met)
+        own = median(results, "tiflow", target.row)
+        table.append([ROWS[target.row], target.kind, text, _cell(bound_of(results, target)), _cell(own), outcome])
+    return table
+
+
+def _notes(results: Results) -> str:
+    lines = []
+    for name, trials in results.items():
+        version = next((trial["version"] for trial in trials if "version" in trial), "not started")
+        rounds = len({trial["round"] for trial in trials})
+        lines.append(f"- {CATALOG[name].title} ({version}), rounds: {rounds}")
+        for trial in trials:
+            if "error" in trial:
+                error = " ".join(trial["error"].split())
+                lines.append(f"  - **Round {trial['round']} failed**: {error[:200]}")
+    return "\n".join(lines)

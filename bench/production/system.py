@@ -1,0 +1,42 @@
+"""The interface between the measurements and the systems."""
+
+from pathlib import Path
+from typing import Protocol
+
+from bench.production import work
+
+SLOTS = 32
+NODES = 2
+WAIT_S_MAX = 120
+
+
+class Caller(Protocol):
+    """The client of a system in one process. The functions are `handle`, `render`, `block` and `fulfill`."""
+
+    def __init__(self, address: str) -> None: ...
+
+    def start(self, function: str, order: work.Order, id: str | None) -> None:
+        """Return when the system has accepted the job."""
+
+    def call(self, function: str, order: work.Order) -> object:
+        """Start a job, and return its result."""
+
+    def start_many(self, function: str, orders: list[work.Order]) -> None:
+        """Start one job for each order. Only tiflow implements this."""
+
+
+class System(Protocol):
+    """A running system, with its files in the current directory."""
+
+    version: str
+    address: str
+    caller: type[Caller]
+    prefetch: int  #: the number of tasks that a node may reserve for each slot; 0: the system has no slots
+
+    def node_pids(self) -> list[int]:
+        """Return the first process of each worker node."""
+
+
+def on_node(name: str) -> list[str]:
+    """Return the words that make a command count its imports of the app in NAME.imports."""
+    return ["env", f"{work.IMPORTS}={Path.cwd() / name}.imports"]

@@ -1,0 +1,56 @@
+"""Celery's prefork pool with Redis."""
+
+import os
+import sys
+
+import celery
+
+from bench.peers.systems.redis import URL, OnRedis
+from bench.production import work
+from bench.production.system import NODES, SLOTS, WAIT_S_MAX, on_node
+
+BACKEND = "CELERY_RESULT_BACKEND"  #: Celery reads this variable, which workers and clients inherit.
+
+work.load_app()
+app = celery.Celery(broker=URL)
+app.conf.update(task_acks_late=True, worker_enable_remote_control=False)
+for body in work.handle, work.render, work.block:
+    app.task(
+        body, name=body.__name__, time_limit=work.TIMEOUT_S, autoretry_for=(Exception,), max_retries=work.RETRIES
+    )
+
+
+class CeleryCaller:
+    def __init__(self, address: str) -> None:
+        """The app already has the address."""
+
+    def start(self, function: str, order: work.Order, id: str | None) -> None:
+        app.tasks[function].apply_async([order], task_id=id)
+
+    def call(self, function: str, order: work.Order) -> object:
+        return app.tasks[function].delay(order).get(timeout=WAIT_S_MAX)
+
+
+class Celery(OnRedis):
+    library_version = celery.__version__
+    caller = CeleryCaller
+    prefetch = app.conf.worker_prefetch_multiplier
+    #: A node waits for Redis once for each task, so more nodes are faster. Fewer nodes share more memory.
+    nodes = NODES if work.LARGE_APP in os.environ else 2 * NODES
+
+    def worker_command(self) -> list[str]:
+        name = f"w{len(self.workers)}"
+        command = [sys.executable, "-m", "celery", f"--app={__name__}:app", "worker", f"--hostname={name}"]
+        options = [f"--concurrency={SLOTS // self.nodes}", "--without-gossip", "--without-mingle"]
+        return [*on_node(name), *command, *options]
+
+    def node_pids(self) -> list[int]:
+        return [worker.pid for worker in self.workers]
+
+
+class Durable(Celery):
+    appendfsync = "always"
+
+    def __init__(self) -> None:
+        os.environ[BACKEND] = URL
+        super().__init__()
