@@ -1,7 +1,7 @@
 """Measures tiflow and its peers under the conditions of production. docs/reference/benchmarks.md has the method.
 
 `catalog` lists and installs the systems. Each `trial` is a new process, whose disk and network are slowed down by
-`delays`. A trial starts one system through its adapter in `systems/`, and runs the `measurements` on that one cluster.
+`delays`. A trial starts one system through its adapter in `systems/`, and runs the `measurements` on that cluster.
 The load comes from the processes in `clients`. All systems run the functions in `work`, which record when each task
 began and ended. `report` turns the figures of all rounds into medians and verdicts.
 

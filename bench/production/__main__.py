@@ -100,7 +100,10 @@ def main(
     load: Path | None,
     docs: bool,
 ) -> None:
-    """Compare tiflow with its previous release, Celery and Restate. Exit with 1 after a failure or a missed "must"."""
+    """Compare tiflow with its previous release, Celery and Restate.
+
+    The exit code is 1 if a trial fails, or if tiflow misses a "must".
+    """
     if load:
         run = json.loads(load.read_text())
     else:

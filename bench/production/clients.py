@@ -45,7 +45,7 @@ class Load:
 
 
 class Clients:
-    """`count` processes, each of which has already started a job."""
+    """`count` processes, each of which has already started two jobs."""
 
     def __init__(self, system: System, count: int) -> None:
         self._pipes, far_ends = zip(*(multiprocessing.Pipe() for _ in range(count)), strict=True)
@@ -56,8 +56,8 @@ class Clients:
         for pipe in far_ends:
             pipe.close()
         load = Load()
-        self.send(load, [0] * count)
-        load.marks(count)
+        self.send(load, [0] * 2 * count)
+        load.marks(2 * count)
 
     def send(self, load: Load, due_s: Sequence[float]) -> list[float]:
         """Make a request at each monotonic time, from the processes in turn. Return the seconds of each request."""
@@ -97,7 +97,10 @@ def _fork_clients(adapter: type[Caller], address: str, pipes: Sequence[Connectio
 def _serve(adapter: type[Caller], address: str, pipe: Connection) -> None:
     caller = adapter(address)
     while True:
-        load, schedule, until_s = pipe.recv()
+        try:
+            load, schedule, until_s = pipe.recv()
+        except EOFError:  # The trial has ended.
+            return
         try:
             pipe.send(_follow(caller, load, schedule, until_s))
         except Exception as error:  # noqa: BLE001  reported in the table

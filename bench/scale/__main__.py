@@ -16,6 +16,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from statistics import median
+from threading import Thread
 
 import tiflow
 from bench.processes import cpu_s
@@ -41,6 +42,7 @@ COLUMNS = (
     ("elections", 0, "new terms"),
     ("MB", 300, "highest resident memory of a master"),
     ("restart s", 5, "from the start of the killed leader's process until it has applied the whole log"),
+    ("lost leases", 0, "during the whole run; a busy machine can starve the simulated executors"),
 )
 
 
@@ -50,6 +52,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=30, help="duration of the load (default: 30)")
     parser.add_argument("--jobs-per-s", type=float, default=200, help="default: 200")
     parser.add_argument("--pages-per-s", type=float, default=40, help="default: 40")
+    parser.add_argument("--niceness", type=int, default=10, help="of the simulated executors (default: 10)")
     options, missed = parser.parse_args(), False
     print("".join(f"{heading:>{width(heading)}} " for heading, _, _ in COLUMNS), flush=True)
     for jobs, executors in options.sizes:
@@ -84,7 +87,7 @@ def measure(jobs: int, executors: int, options: argparse.Namespace) -> list[floa
     cluster = Cluster(masters=3, executors=0, patches=patches, env={"BENCH": "scale"})
     history.write({address: cluster.data_dir(name) / "raft" for name, address in cluster.addresses.items()}, jobs)
     os.sync()
-    with cluster, simulated(cluster, executors):
+    with cluster, simulated(cluster, executors, options.niceness) as lost_leases:
         leader = cluster.wait_leader()
         client, pid, term = (
             tiflow.connect(cluster.addresses[leader]),
@@ -108,11 +111,13 @@ def measure(jobs: int, executors: int, options: argparse.Namespace) -> list[floa
         memory = max(peak_mb(cluster.pid(name)) for name in cluster.masters)
         rates = [round(count / options.seconds) for count in counts]
         row = [jobs, executors, idle, page_ms, *rates, round(busy), p99(lags_ms), round(max(lags_ms)), place_ms]
-        return [*row, elections, memory, restart_s(cluster, leader)]
+        row += [elections, memory, restart_s(cluster, leader)]
+    return [*row, len(lost_leases)]
 
 
 @contextmanager
-def simulated(cluster: Cluster, count: int, niceness: int = 10) -> Iterator[None]:
+def simulated(cluster: Cluster, count: int, niceness: int) -> Iterator[list[str]]:
+    """Run simulated executors. After the block, the yielded list holds a line for each lease that was lost."""
     argv = [
         "nice",
         f"-n{niceness}",
@@ -124,9 +129,18 @@ def simulated(cluster: Cluster, count: int, niceness: int = 10) -> Iterator[None
     ]
     argv += ["--count", str(count), "--slots", "16"]
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
-        assert process.stdout.readline() == "ready\n"
-        yield
-        assert process.communicate()[0] == "", "an executor has lost its lease"
+        lost_leases = []
+        for line in iter(process.stdout.readline, "ready\n"):
+            assert line, "the simulated executors have crashed"
+            lost_leases.append(line)
+        # A full pipe would block the executors.
+        reader = Thread(target=lost_leases.extend, args=[process.stdout])
+        reader.start()
+        try:
+            yield lost_leases
+        finally:
+            process.stdin.close()
+            reader.join()
 
 
 def load(client: tiflow.Client, pages: list[Callable[[], object]], options: argparse.Namespace) -> list[int]:

@@ -39,7 +39,7 @@ Row = tuple[str, float, float]
 def measure() -> Iterator[Row]:
     cluster = Cluster(masters=3, executors=0)
     history.write({address: cluster.data_dir(name) / "raft" for name, address in cluster.addresses.items()}, 100_000)
-    with cluster, simulated(cluster, 1_000, niceness=0), chromium() as browser:
+    with cluster, simulated(cluster, 1_000, niceness=0) as lost_leases, chromium() as browser:
         leader = cluster.wait_leader()
         http, url = Http.of(cluster, leader), f"http://{cluster.http_addresses[leader]}/#/"
         http("POST", "jobs", {"id": "million", "argv": ["true"], "count": 1_000_000})
@@ -58,6 +58,7 @@ def measure() -> Iterator[Row]:
             yield f"dashboard: ms from commit to paint, p95, {JOBS_PER_S} jobs/s", change_ms(page, http), 1_500
             page.close()
             yield from soak(browser.new_page(**session), url)
+    assert not lost_leases, "an executor has lost its lease"
 
 
 def logged_in(browser: Browser, url: str, token: str) -> StorageState:

@@ -11,24 +11,30 @@ from bench.production.system import NODES, SLOTS, WAIT_S_MAX, on_node
 
 BACKEND = "CELERY_RESULT_BACKEND"  #: Celery reads this variable, which workers and clients inherit.
 
+
+def create_app() -> celery.Celery:
+    app = celery.Celery(broker=URL)
+    app.conf.update(task_acks_late=True, worker_enable_remote_control=False)
+    options = {"time_limit": work.TIMEOUT_S, "autoretry_for": (Exception,), "max_retries": work.RETRIES}
+    for body in work.handle, work.render, work.block:
+        app.task(body, name=body.__name__, shared=False, **options)
+    return app
+
+
 work.load_app()
-app = celery.Celery(broker=URL)
-app.conf.update(task_acks_late=True, worker_enable_remote_control=False)
-for body in work.handle, work.render, work.block:
-    app.task(
-        body, name=body.__name__, time_limit=work.TIMEOUT_S, autoretry_for=(Exception,), max_retries=work.RETRIES
-    )
+app = create_app()
 
 
 class CeleryCaller:
     def __init__(self, address: str) -> None:
-        """The app already has the address."""
+        # With one app, forked clients would share the connection on which results arrive.
+        self._app = create_app()
 
     def start(self, function: str, order: work.Order, id: str | None) -> None:
-        app.tasks[function].apply_async([order], task_id=id)
+        self._app.tasks[function].apply_async([order], task_id=id)
 
     def call(self, function: str, order: work.Order) -> object:
-        return app.tasks[function].delay(order).get(timeout=WAIT_S_MAX)
+        return self._app.tasks[function].delay(order).get(timeout=WAIT_S_MAX)
 
 
 class Celery(OnRedis):

@@ -143,7 +143,7 @@ def test_many_running_tasks_are_canceled_only_with_their_number(visit, new_clust
     http = Http.of(cluster)
     person = visit(http)
     person.opens("executors", "No executor can run tasks")
-    with simulated(cluster, 8, niceness=0):
+    with simulated(cluster, 8, niceness=0) as lost_leases:
         http("POST", "jobs", {"id": "endless", "argv": ["true"], "count": 128})
         expect(person.main.get_by_title("alive, 16 of 16 slots")).to_have_count(8)
         person.finds_it_accessible()
@@ -153,6 +153,7 @@ def test_many_running_tasks_are_canceled_only_with_their_number(visit, new_clust
         expect(person.main.get_by_label("Type 128")).to_be_focused()
         person.presses(*"128", "Enter")
         person.sees("128 canceled")
+    assert lost_leases == []
     assert person.faults == []
 
 

@@ -1,0 +1,27 @@
+"""The arithmetic behind the verdicts of `make bench NAME=production`."""
+
+from bench.production import report
+from bench.production.measurements import busy_percent
+from bench.production.system import SLOTS
+from bench.production.work import Mark
+
+
+def test_a_verdict_compares_medians_and_a_missing_figure_is_never_met():
+    results = {
+        "tiflow": [{"many_per_s": rate, "slot_mib": 1} for rate in (1, 200, 9_000)],
+        "celery": [{"loop_per_s": 100}],
+    }
+    verdicts = {(target.kind, target.row): report.is_met(results, target) for target in report.TARGETS}
+
+    assert verdicts["must", "many_per_s"] is True
+    assert verdicts["goal", "many_per_s"] is False
+    assert verdicts["must", "slot_mib"] is None
+    assert not report.has_failed(results)
+    assert report.has_failed(results | {"celery": [{"loop_per_s": 101}]})
+    assert report.has_failed(results | {"restate": [{"error": "timed out"}]})
+
+
+def test_the_gaps_between_tasks_count_as_unused_slots():
+    marks = [Mark(0, second, second + 0.75) for second in range(10)] * SLOTS
+
+    assert busy_percent(marks) == 75
