@@ -29,11 +29,13 @@ def plan(names: Sequence[str], selected: Sequence[str], rounds: int) -> Iterator
             timed = [one for one in wanted if one != "large"]
             if timed:
                 yield number, name, timed
-            # The large app has its own cluster, so that no workers of the small app count as its memory. The previous
-            # release imports it in every worker, which is slow, and no verdict depends on that figure.
-            if "large" in wanted and (name != "previous" or number == 1):
+            # The large app has its own cluster, so that no workers of the small app count as its memory.
+            if "large" in wanted and name != "previous":
                 yield number, name, ["large"]
         names = names[::-1]  # A machine that becomes slower must not favor the first system.
+    # The previous release imports the app in every worker, which is slow, and no verdict depends on these figures.
+    if "previous" in names and "large" in selected:
+        yield rounds, "previous", ["large"]
 
 
 def measure(

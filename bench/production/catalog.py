@@ -20,7 +20,7 @@ CATALOG = {
     "tiflow": Entry("tiflow", "tiflow:Tiflow", (*TIFLOW, "many")),
     "previous": Entry("previous release", "tiflow:Tiflow", TIFLOW),
     "celery": Entry("Celery", "celery:Celery", (*COMMON, "slots", "large")),
-    "celery-fsync": Entry("Celery, fsync", "celery:Durable", (*COMMON, "slots", "results")),
+    "celery-fsync": Entry("Celery, fsync", "celery:Durable", ("burst", "loop", "steady", "results")),
     "restate": Entry("Restate", "restate:Restate", (*COMMON, "results", "workflows")),
 }
 

@@ -30,9 +30,6 @@ class Bench:
         if system.prefetch:
             with self._blocked_slots():
                 pass
-        load = Load()
-        self._clients.send(load, [0] * 4 * SLOTS)
-        load.marks(4 * SLOTS)
 
     def burst(self) -> Figures:
         return {"burst_per_s": self._loop_rate(Load(), 1.5)}

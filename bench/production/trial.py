@@ -25,7 +25,8 @@ def main(adapter: str, scale: str, *names: str) -> None:
         record({"version": system.version})
         bench = Bench(system, float(scale))
         for step in names:
-            print(f"{time.strftime('%X')} measuring: {step}", flush=True)
+            cpu_s = processes.cpu_s(processes.tree(os.getpid()))
+            print(f"{time.strftime('%X')} measuring: {step}; CPU so far: {cpu_s:.1f} s", flush=True)
             record(MEASUREMENTS[step](bench))
     except Exception as error:  # noqa: BLE001  reported in the table
         traceback.print_exc()
