@@ -79,8 +79,11 @@ class Bench:
         return {"slot_mib": slot_mib, "imports": max(file.stat().st_size for file in Path.cwd().glob("*.imports"))}
 
     def _loop_rate(self, load: Load, seconds: float, tasks_per_job: int = 1) -> float:
+        began_s = time.monotonic()
         jobs = len(self._clients.loop(load, LOOPING_CLIENTS, seconds * self._scale))
-        return rate(load.marks(jobs * tasks_per_job)) / tasks_per_job
+        answered_s = time.monotonic()  # A result arrives after its task has ended, whereas a start returns before.
+        ended_s = max(mark.ended_s for mark in load.marks(jobs * tasks_per_job))
+        return jobs / (max(answered_s, ended_s) - began_s)
 
     def _arrivals(self, name: str, clients: Clients, load: Load) -> Figures:
         rng = random.Random(1)  # All systems get the same arrivals.
