@@ -35,8 +35,9 @@ from bench.processes import tree
 from tests.support.cluster import REPOSITORY, Cluster
 from tiflow.client.calls import conversation
 
-#: "options" is a `start` with retries, a timeout and a limit, which may cost half as much again as a bare one.
-BUDGETS = {"submit": 600, "start": 600, "options": 800, "workflow": 1_200}
+#: Each budget is 20 % above a measured count. "limit" is a `start` of a task that also has a limit. "untimed" is a
+#: workflow whose steps have no timeout, and therefore run in its own process.
+BUDGETS = {"submit": 1_125, "start": 910, "limit": 1_000, "workflow": 13_940, "untimed": 5_530}
 ROLES = ("client", "leader", "agents", "guardians", "workers")
 WARM_UPS, REPETITIONS = 20, 25
 SETTLE_S = 0.02  #: time for the acknowledgements that follow an operation
@@ -74,28 +75,36 @@ IN_CHILDREN = "os.register_at_fork(after_in_child=_begin)"
 #: every repetition would last long enough to include a batch.
 BATCH_PERIOD_S = 2.0
 RARE_AUDIT_BATCHES = f"from tiflow.master.auth import audit; audit.GATHER_S = {BATCH_PERIOD_S}"
+#: Tasks as applications write them, with a timeout, retries and a log line. They run as an app and as a script.
 APP = """
+import logging
 import tiflow
 
-@tiflow.task
-def same(value):
-    return value
+@tiflow.task(retries=3, timeout="1m")
+def handle(order):
+    logging.getLogger("shop").warning("handling order %s", order["id"])
+    return order["id"]
 
 @tiflow.task(retries=3, timeout="1m", limit=tiflow.Limit("api", concurrency=10, rate="1000/s"))
-def limited(value):
-    return value
-"""
-SCRIPT = """
-import tiflow
+def limited(order):
+    logging.getLogger("shop").warning("handling order %s", order["id"])
+    return order["id"]
 
 @tiflow.task(retries=3, backoff=0)
-def same(value):
-    return value
+def untimed(order):
+    logging.getLogger("shop").warning("handling order %s", order["id"])
+    return order["id"]
 
 @tiflow.workflow
-def three_steps(value):
-    return same(same(same(value)))
+def three_untimed_steps(order):
+    return [untimed(order), untimed(order), untimed(order)]
+
+@tiflow.workflow
+def three_steps(order):
+    return [handle(order), handle(order), handle(order)]
 """
+#: The argument of every call, which has 2 KB as JSON.
+ORDER = {"id": 7, "lines": [{"sku": f"sku-{n:04}", "count": n, "note": "x" * 56} for n in range(20)]}
 
 Calls = dict[str, Counter[str]]  #: by role, how often each function is called
 
@@ -173,9 +182,9 @@ class CountedCluster:
 
 @contextmanager
 def counted_cluster() -> Iterator[CountedCluster]:
-    """Start one master and one executor. This defines the functions of SCRIPT in the module `__main__`."""
+    """Start one master and one executor. This defines the functions of APP in the module `__main__`."""
     script = sys.modules["__main__"]
-    exec(SCRIPT, vars(script))
+    exec(APP, vars(script))
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         (directory / "sitecustomize.py").write_text(RECORDER + IN_CHILDREN)
@@ -190,12 +199,13 @@ def counted_cluster() -> Iterator[CountedCluster]:
             try:
                 with patch.object(conversation, "LATER_S", BATCH_PERIOD_S), cluster.client() as client:
                     client.apps.deploy(app)
-                    deployed, limited = client.function("shop/same"), client.function("shop/limited")
+                    deployed, limited = client.function("shop/handle"), client.function("shop/limited")
                     operations: dict[str, Callable[[], object]] = {
-                        "submit": lambda: script.same.submit(3).result(),
-                        "start": lambda: deployed.start(3).result(),
-                        "options": lambda: limited.start(3).result(),
-                        "workflow": lambda: script.three_steps.start(3).result(),
+                        "submit": lambda: script.handle.submit(ORDER).result(),
+                        "start": lambda: deployed.start(ORDER).result(),
+                        "limit": lambda: limited.start(ORDER).result(),
+                        "workflow": lambda: script.three_steps.start(ORDER).result(),
+                        "untimed": lambda: script.three_untimed_steps.start(ORDER).result(),
                     }
                     yield CountedCluster(cluster, directory, operations)
             finally:

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar
 
 from tiflow.base.arguments import check_type
 from tiflow.base.clock import SystemClock
+from tiflow.base.startup import if_imported
 from tiflow.base.systems import after_fork
 from tiflow.base.task_variables import MASTERS_FILE
 from tiflow.base.values import parse_addresses, parse_duration_ms
@@ -352,7 +353,7 @@ def _reconnect(kind: type[T], settings: dict[str, Any], context: str, paths: dic
 
 
 def _is_in_coroutine() -> bool:
-    current_task = getattr(sys.modules.get("asyncio"), "current_task", None)  # `if_imported`, inlined for each call
+    current_task = if_imported("asyncio", "current_task")
     try:
         return current_task is not None and current_task() is not None
     except RuntimeError:

@@ -24,6 +24,7 @@ from weakref import WeakSet
 from msgspec import json
 
 from tiflow.base.annotations import signature_of
+from tiflow.base.startup import if_imported
 from tiflow.base.values import duration_ms
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
@@ -497,7 +498,7 @@ def replay_runner() -> Runner | None:
 
 def running_loop() -> object:
     """Return the event loop that runs the caller, or None."""
-    get_loop = getattr(sys.modules.get("asyncio"), "get_running_loop", None)  # `if_imported`, inlined for each step
+    get_loop = if_imported("asyncio", "get_running_loop")
     if get_loop is None:
         return None
     try:

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from functools import partial
-from operator import attrgetter
 from typing import Any, cast
 
 from msgspec import msgpack
@@ -25,11 +24,8 @@ from tiflow.python.running import check_may_block
 from tiflow.spec.failures import describe
 
 UNREAD_KINDS_MAX = 10  #: maximum number of exception types that are reported
-#: Two states of the standard class. Reading its state directly saves three Python calls each time.
-_PENDING, _FINISHED = "PENDING", "FINISHED"
 _IMMUTABLE = frozenset({bytes, str, int, float, bool, type(None)})
 _decode_plain = msgpack.Decoder().decode
-_lock_of = attrgetter("_condition._lock")  #: entering the condition itself would take two Python calls
 
 
 class Unread:
@@ -119,7 +115,7 @@ class CallFuture(InputFuture):
             value = _decode_plain(encoded)
         except (ValueError, RecursionError):
             return False
-        with _lock_of(self):  # no callback can be added in the meantime
+        with self._condition:  # no callback can be added in the meantime
             if self._done_callbacks or type(value) is msgpack.Ext:  # type: ignore[attr-defined]
                 return False
             self.outcome = None if type(value) in _IMMUTABLE else encoded
@@ -136,11 +132,6 @@ class CallFuture(InputFuture):
         return self.is_started and not self.done()
 
     def result(self, timeout: Any = None) -> Any:
-        if self._state == _PENDING:
-            self._wait(None if timeout is None else seconds_of(timeout))
-            timeout = 0
-        if self._state == _FINISHED and self._exception is None and type(self.outcome) is not Ref:
-            return self._result
         try:
             error = self.exception(timeout)
             if error is not None:  # the standard class ignores an exception whose truth value is false
@@ -152,7 +143,7 @@ class CallFuture(InputFuture):
 
     def exception(self, timeout: Any = None) -> BaseException | None:
         timeout_s = seconds_of(timeout)
-        if self._state == _PENDING:
+        if not self.done():
             self._wait(timeout_s)
         try:
             error = super().exception(0)
@@ -168,17 +159,17 @@ class CallFuture(InputFuture):
         if timeout_s is None:
             self._check_may_wait()
         until_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
-        with _lock_of(self):
-            while self._state == _PENDING and (left_s := until_s - time.monotonic()) > 0:
+        with self._condition:
+            while not self.done() and (left_s := until_s - time.monotonic()) > 0:
                 self._condition.wait(min(left_s, WAIT_S_MAX))  # in steps, so that Ctrl-C is noticed
-        if self._state == _PENDING:
+        if not self.done():
             raise timed_out(timeout_s or 0, [self._label()])
 
     def _label(self) -> str:
         return f"a call of {self.function_name}"
 
     def _check_may_wait(self) -> None:
-        if self._state == _PENDING:
+        if not self.done():
             check_may_block()
             self.queue.check_may_wait()
 
