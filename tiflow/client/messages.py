@@ -36,6 +36,7 @@ class Message:
         self._request = api.SendSignal(id, name, encode_small(value, "value"), token, uid)
         self._timeout_s, self._deadline_s = timeout_s, time.monotonic() + timeout_s
         self.is_abandoned = False  #: set by another thread to end the wait for the reply
+        self.has_next = False  #: a request has only one reply
 
     def send(self) -> None:
         try:

@@ -39,6 +39,7 @@ class ValueReader:
     def __init__(self, client: Connection, id: str, uid: int, name: str) -> None:
         refuse_in_workflow()
         self.is_abandoned = False  #: set by another thread to end the reading at the next page
+        self.has_next = False  #: whether `values` has more values in its current page
         self._masters, self._id, self._uid, self._name = client._masters, id, uid, name
 
     def pages(self, start: int | None, timeout_s: float = math.inf) -> Iterator[ValuePage]:
@@ -68,6 +69,7 @@ class ValueReader:
                     value = PublishedValue(
                         value, stored.position, stored.task, stored.attempt, stored.at_ms, stored.restarts
                     )
+                self.has_next = stored is not page.values[-1]
                 yield value
 
     def newest(self, timeout_s: float) -> Generator[Any, None, None]:

@@ -3,13 +3,14 @@
 import logging
 import time
 import weakref
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Generator, Iterable, Iterator
 from concurrent.futures import wait
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
+from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar
 
 from tiflow.base.startup import Deferred
@@ -29,17 +30,15 @@ from tiflow.spec.failures import describe_with_notes
 from tiflow.views.records import JobInfo, JobUpdate
 
 if TYPE_CHECKING:
-    import asyncio
-
     from tiflow.python import calls
-else:  # most commands do not need them
-    asyncio = Deferred("asyncio")
+else:  # most commands do not need it
     calls = Deferred("tiflow.python.calls")
 
 T = TypeVar("T")
 
 FETCH_AHEAD = 32  #: maximum number of results that are fetched in advance
 FETCH_AHEAD_BYTES = 16 << 20  #: maximum size of these results together
+BATCH_ITEMS_MAX = 256  #: items that `async for` takes from its thread at once
 RERUN_PAUSE_S = 0.3
 
 
@@ -103,6 +102,17 @@ class JobReader:
         self._fetching: dict[int, tuple[StoredResult, Future[TaskOutcome | None]]] = {}
         #: results whose tasks are rerunning, each with the number of the watch during which it was lost
         self._lost: dict[int, tuple[TaskOutcome, int]] = {}
+        self._next_index: int | None = None  #: None while results are yielded in the order of their arrival
+
+    @property
+    def has_next(self) -> bool:
+        """See `_Reader`."""
+        if not self._arrived:
+            return self._has_all_rows and not self._lost
+        index = self._next_index
+        if index is None:
+            index = next(iter(self._arrived))
+        return index in self._arrived and not isinstance(self._arrived[index].data, StoredResult)
 
     def records(self, *, ordered: bool) -> Generator[Result, None, None]:
         """Yield the result of each task as soon as it is available."""
@@ -168,6 +178,7 @@ class JobReader:
             indexes = range(start, len(self._done))  # a job of submitted calls may still grow
             for index in indexes:
                 if not self._done[index]:
+                    self._next_index = index + 1
                     yield self._wait_for(index)
             start = indexes.stop
 
@@ -306,46 +317,100 @@ class JobReader:
 class _Reader(Protocol):
     is_abandoned: bool
 
+    @property
+    def has_next(self) -> bool:
+        """Whether the next item is small and has arrived, so that taking it does not wait for the job."""
+
+
+@dataclass(frozen=True)
+class _End:
+    """Follows the last item in a batch."""
+
+    error: BaseException  #: StopIteration, unless the reading has failed
+
 
 class Results(Generic[T]):
     """What `Job.results` and `Job.follow` return. Iterate over it with `for` or `async for`."""
 
     def __init__(self, reader: _Reader, items: Generator[T, None, None]) -> None:
-        self._items = items
-        self._pending: Future[list[T]] | None = None  #: the next item, if a wait for it was canceled
-        self._abandon = weakref.finalize(self, setattr, reader, "is_abandoned", True)
+        self._reader, self._items = reader, items
+        #: For `async for`, one thread resolves each of these futures with a batch of items. None ends the thread.
+        self._requests: SimpleQueue[Future[list[T | _End]] | None] = SimpleQueue()
+        self._has_thread = False
+        self._pending: Future[list[T | _End]] | None = None  #: the next batch, which outlasts a canceled wait
+        self._ready: deque[T | _End] = deque()
+        self._abandon = weakref.finalize(self, _abandon, reader, self._requests)
         self._abandon.atexit = False
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> T:
-        pending, self._pending = self._pending, None
-        if pending is not None:
-            return next(iter(pending.result()))
-        return next(self._items)
+        if not self._abandon.alive:
+            raise StopIteration
+        if self._pending is not None:
+            self._ready.extend(self._pending.result())
+            self._pending = None
+        if not self._ready:
+            return next(self._items)
+        item = self._ready.popleft()
+        if isinstance(item, _End):
+            self.close()
+            raise item.error
+        return item
 
     def close(self) -> None:
         """Stop reading. The job keeps running."""
         self._abandon()
-        if self._pending is None:  # otherwise a thread is reading
+        self._ready.clear()
+        if self._pending is None:  # otherwise the thread is reading
             self._items.close()
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> T:
-        future, self._pending = self._pending, None
-        if future is None:
-            future, first = Future(), islice(self._items, 1)
-            # avoid the loop's executor: it is meant for short calls, and a blocked thread keeps the loop from closing
-            arguments = [future], lambda: list(first)
-            OwnThread(target=resolve, args=arguments, name="tiflow-results", daemon=True).start()
+        while self._abandon.alive and not self._ready:
+            if self._pending is None:
+                self._pending = self._request_batch()
+            elif self._pending.done():
+                break
+            await self._pending
         try:
-            found = await future
-        except asyncio.CancelledError:
-            self._pending = future
-            raise
-        if not found:
-            raise StopAsyncIteration
-        return found[0]
+            return next(self)
+        except StopIteration:
+            raise StopAsyncIteration from None
+
+    def _request_batch(self) -> Future[list[T | _End]]:
+        if not self._has_thread:
+            # avoid the loop's executor: it is meant for short calls, and a blocked thread keeps the loop from closing
+            arguments = self._reader, self._items, self._requests
+            OwnThread(target=_serve_batches, args=arguments, name="tiflow-results", daemon=True).start()
+            self._has_thread = True
+        future: Future[list[T | _End]] = Future()
+        self._requests.put(future)
+        return future
+
+
+def _abandon(reader: _Reader, requests: SimpleQueue[Any]) -> None:
+    reader.is_abandoned = True
+    requests.put(None)
+
+
+def _serve_batches(reader: _Reader, items: Iterator[Any], requests: SimpleQueue[Any]) -> None:
+    """This thread has no reference to its `Results`, so it ends when the program drops that iterator."""
+    for future in iter(requests.get, None):
+        future.set_result(_read_batch(reader, items))
+        del future  # free the batch while waiting for the next request
+
+
+def _read_batch(reader: _Reader, items: Iterator[T]) -> list[T | _End]:
+    """Wait for one item, and add the items that have arrived with it."""
+    batch: list[T | _End] = []
+    try:
+        batch.append(next(items))
+        while reader.has_next and len(batch) < BATCH_ITEMS_MAX:
+            batch.append(next(items))
+    except BaseException as error:  # noqa: BLE001  a task may raise anything
+        batch.append(_End(error))
+    return batch
