@@ -29,7 +29,7 @@ from tiflow.replay.perform import attempt_of_job, perform, run
 from tiflow.replay.replay import Replay
 from tiflow.spec import names
 from tiflow.spec.failures import CannotRun
-from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, CheckedRun, Python
+from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, CheckedRun, Python
 from tiflow.spec.steps import JOB_CANCELED, RecordedStep, StepOutcome, StepRequest, Verdict
 
 
@@ -81,7 +81,7 @@ def run_job(
                 if not (replay.ledger.is_check or is_remote(error)):  # a step has logged its own exception
                     middleware.log_failure(name_of(function), error)
             raise CallFailed(raised, final=True) from None
-        is_large = len(result) > DURABLE_INLINE_BYTES_MAX
+        is_large = len(result) > COLLECTED_INLINE_BYTES_MAX
         if (item.is_child and is_large) or replay.unclaimed_signals():  # a parent takes the value from this step
             replay.record_end(lambda: store.success(result))
         return result
@@ -251,7 +251,7 @@ def run_step(
         raise TaskStopped
 
     data = outcome.data
-    if not isinstance(data, bytes) or len(data) > DURABLE_INLINE_BYTES_MAX:
+    if not isinstance(data, bytes) or len(data) > COLLECTED_INLINE_BYTES_MAX:
         ask(process, StepRequest(report=outcome))
         data = b""  # the leader ignores the report that follows
     if not outcome.error:

@@ -23,7 +23,10 @@ UNLIMITED_RETRIES = -1
 QUOTA_MAX = 1_000_000_000  #: upper bound of a project's quotas for slots, tasks and jobs
 ITEMS_PER_BLOCK = 256  #: items per encoded block of `TaskSpec.items`
 RESULT_INLINE_BYTES_MAX = 256  #: size of a result of a batch in the log; larger ones stay in the executor's store
-DURABLE_INLINE_BYTES_MAX = 4 << 10  #: the same with `TaskSpec.has_durable_result`; larger ones become blobs
+DURABLE_INLINE_BYTES_MAX = 16 << 10  #: the same with `TaskSpec.has_durable_result`; larger ones become blobs
+#: The same for exceptions, and with `TaskSpec.is_replayed`. One map or workflow may collect thousands of such values,
+#: which stay in the masters' memory until it ends.
+COLLECTED_INLINE_BYTES_MAX = 4 << 10
 URL_CHARS_MAX = 2_000  #: length of the URL of a result in a shared store
 ERROR_CHARS_MAX = 1_000
 TRACEBACK_CHARS_MAX = 32 << 10

@@ -44,7 +44,7 @@ from tiflow.spec.arguments import Arguments, encode_arguments
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.failures import is_retried
 from tiflow.spec.follow_ups import EncodedEvent
-from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, Python, RetryPolicy, TaskSpec
+from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, Python, RetryPolicy, TaskSpec
 from tiflow.spec.steps import StepReply, StepRequest
 from tiflow.testing.eager_calls import MemoryStore, as_attempt, attempt_variables, call_function
 from tiflow.testing.eager_scheduler import EXECUTOR, Scheduler, plain_job, plain_task_spec
@@ -167,7 +167,7 @@ class EagerExecutor:
         return EagerWork(work.function, work.task_spec, [pickler.dumps(arguments)])
 
     def outcome_of(self, data: bytes, error: str = "") -> Outcome:
-        return steps.stored(records.StepOutcome(self.store.keep(data, DURABLE_INLINE_BYTES_MAX), error))
+        return steps.stored(records.StepOutcome(self.store.keep(data, COLLECTED_INLINE_BYTES_MAX), error))
 
     def failure_of(self, raised: Raised, *, is_final: bool) -> Outcome:
         return replace(self.outcome_of(raised.encode(), raised.description), is_final=is_final)

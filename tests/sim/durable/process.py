@@ -18,7 +18,7 @@ from tiflow.replay import entry
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.calls import Seat
 from tiflow.spec.failures import CannotRun
-from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, TaskSpec
+from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, TaskSpec
 
 if TYPE_CHECKING:
     from tests.sim.durable.model import Model
@@ -227,5 +227,5 @@ class Process:
             return "failed", {"error": str(error), "final": error.final, "exception": exception}
         self.check_alive()
         self.model.check_end(self, "")
-        assert len(result) <= DURABLE_INLINE_BYTES_MAX
+        assert len(result) <= COLLECTED_INLINE_BYTES_MAX
         return "succeeded", {"results": msgpack.encode([result])}

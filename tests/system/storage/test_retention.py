@@ -72,7 +72,7 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
     good.wait()
     script = f"test {{index}} = 0 -o -e {mended} && echo {{index}} >> {cluster.directory}/ran"
     bad = start_command(client, ["sh", "-c", script], count=2, id="bad", retries=0)
-    large = start_map(client, "builtins:bytes", [9_000], id="large")
+    large = start_map(client, "builtins:bytes", [20_000], id="large")
     submission = api.SubmitJob(JobSpec("repeated", TRUE), "token", int(time.time() * 1_000))
     repeated = client._masters.call(submission)
     client.schedules.create("s", JobSpec("", TRUE), cron="0 0 29 2 *")
@@ -103,7 +103,7 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
     assert (bad.wait(timeout=20).state, (cluster.directory / "ran").read_text()) == ("succeeded", "0\n1\n")
     cluster.kill("e1", SIGTERM)
     cluster.add_executor("e2")
-    assert list(large.results()) == [bytes(9_000)], "it has survived its executor"
+    assert list(large.results()) == [bytes(20_000)], "it has survived its executor"
     cluster.wait_executors(1)
     eventually(lambda: client.job("waiting").info().waiting == before["pages"][0][0].waiting)
     before = everything(cluster, client)

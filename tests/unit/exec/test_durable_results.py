@@ -32,8 +32,8 @@ async def test_a_durable_result_waits_for_room_beyond_the_time_limit(
     await start(leader, slots=4, data_dir=data_dir, **settings)
     single = {"count": 1, "timeout_ms": 4 * TASK_TIMEOUT_MS}
 
-    leader.assign(python(1, "tasks:big", path=[tasks], items=msgpack.encode([9_000]), **single))
-    leader.assign(assignment(2, Command(("head", "-c", "9000", "/dev/zero"), result="stdout"), 0, 1, **single))
+    leader.assign(python(1, "tasks:big", path=[tasks], items=msgpack.encode([20_000]), **single))
+    leader.assign(assignment(2, Command(("head", "-c", "20000", "/dev/zero"), result="stdout"), 0, 1, **single))
     await eventually(lambda: leader.ends() or sum(map(waits, data_dir.glob("logs/*/*.err"))) == 2)
     leader.assign(command(4, "sleep", "60", **single))
     await leader.until(lambda: leader.ends())

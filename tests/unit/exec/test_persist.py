@@ -80,7 +80,15 @@ def test_salvage_continues_where_the_agent_has_died(tmp_path: Path, box: str, me
     assert is_kept(tmp_path, 4)
 
 
-@pytest.mark.parametrize(("size", "kinds"), [(4_096, ["succeeded"]), (4_097, [])])
+@pytest.mark.parametrize(("is_replayed", "size"), [(False, 16 << 10), (True, 4 << 10)])
+def test_a_medium_result_stays_in_the_log_unless_a_workflow_collects_it(box: str, is_replayed: bool, size: int):
+    writer = ResultWriter(box, 1 << 20).for_task(TaskSpec(Python("a:b"), is_replayed=is_replayed))
+
+    assert writer.write(7, 0, 1, bytes(size), is_durable=True) == bytes(size)
+    assert writer.write(7, 0, 1, bytes(size + 1), is_durable=True).size_bytes == size + 1
+
+
+@pytest.mark.parametrize(("size", "kinds"), [(16_384, ["succeeded"]), (16_385, [])])
 def test_salvage_reports_a_single_task_only_if_its_result_is_durable(box: str, memory: int, size: int, kinds: list):
     run = Run(0, 1, Assignment(5, "j", 7, TaskSpec(Python("a:b")), 0, 1, 1), 0, 1, ())
     Path(layout.batch_path(box)).write_bytes(salvage.record(run))

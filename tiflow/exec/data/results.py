@@ -14,6 +14,7 @@ from tiflow.errors import redact
 from tiflow.exec.data import layout
 from tiflow.exec.linux.trees import create_file
 from tiflow.spec.model import (
+    COLLECTED_INLINE_BYTES_MAX,
     DURABLE_INLINE_BYTES_MAX,
     EXECUTOR_FAULT,
     RESULT_INLINE_BYTES_MAX,
@@ -71,12 +72,13 @@ class ResultWriter(Struct, frozen=True):
     result_bytes_max: int
     #: The URL of the shared store. Without it, large results are written to the box, from which the agent moves them.
     results_url: str = ""
+    durable_inline_bytes_max: int = DURABLE_INLINE_BYTES_MAX
 
     def for_task(self, task: TaskSpec, *, is_exception: bool = False) -> "ResultWriter":
         """Return the writer for the result or the exception of a task. It bypasses the shared store if the data must
         become a blob: a workflow may record it (`TaskSpec.is_replayed`), or a job that waits for it may raise it."""
         if task.is_replayed or (is_exception and task.has_durable_result):
-            return ResultWriter(self.box, self.result_bytes_max)
+            return ResultWriter(self.box, self.result_bytes_max, durable_inline_bytes_max=COLLECTED_INLINE_BYTES_MAX)
         return self
 
     def write(
@@ -100,7 +102,7 @@ class ResultWriter(Struct, frozen=True):
             raise ResultTooLarge(
                 f"the result must be at most {self.result_bytes_max} bytes (result-size-max), got {len(data)}"
             )
-        if len(data) <= (DURABLE_INLINE_BYTES_MAX if is_durable else RESULT_INLINE_BYTES_MAX):
+        if len(data) <= (self.durable_inline_bytes_max if is_durable else RESULT_INLINE_BYTES_MAX):
             return data
         digest = hashlib.sha256(data).hexdigest()
         path = layout.new_result(self.box, index, attempt, placement)

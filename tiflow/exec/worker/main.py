@@ -43,6 +43,7 @@ from tiflow.python.raised import CallFailed, Raised, user_traceback
 from tiflow.spec.failures import STOP_REASONS, CannotRun, cut
 from tiflow.spec.keys import item_key
 from tiflow.spec.model import (
+    COLLECTED_INLINE_BYTES_MAX,
     DURABLE_INLINE_BYTES_MAX,
     ERROR_CHARS_MAX,
     KEPT_TEXT_CHARS_MAX,
@@ -949,7 +950,7 @@ class Worker:
         data = raised.encode()
         logged_bytes = self._logged[1] if self._logged[0] == batch.job_uid else 0
         may_log = logged_bytes < LOGGED_EXCEPTIONS_BYTES or batch.spec.has_durable_result  # a replay needs it
-        if len(data) <= DURABLE_INLINE_BYTES_MAX and may_log:
+        if len(data) <= COLLECTED_INLINE_BYTES_MAX and may_log:
             self._logged = batch.job_uid, logged_bytes + len(data)
             return data
         writer = self._result_writer.for_task(batch.spec, is_exception=True)

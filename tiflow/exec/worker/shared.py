@@ -36,7 +36,7 @@ from tiflow.python.pickling import script
 from tiflow.python.runner import check_async, name_of
 from tiflow.spec.failures import cut
 from tiflow.spec.keys import item_key
-from tiflow.spec.model import CALLS_PER_WORKER_MAX, DURABLE_INLINE_BYTES_MAX, Python
+from tiflow.spec.model import CALLS_PER_WORKER_MAX, COLLECTED_INLINE_BYTES_MAX, Python
 
 T = TypeVar("T")
 
@@ -240,7 +240,7 @@ class _WorkerCall:
             is_calling = False
             if self.stopped:  # the function has ignored the cancellation; its return value does not count
                 raise TaskStopped
-            if len(data) > DURABLE_INLINE_BYTES_MAX:  # it may have to wait for room
+            if len(data) > COLLECTED_INLINE_BYTES_MAX:  # it may have to wait for room
                 result = await self._in_thread(self._worker.result_of, self._batch, self._index, data)
             else:
                 result = self._worker.result_of(self._batch, self._index, data)

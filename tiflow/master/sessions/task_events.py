@@ -18,7 +18,7 @@ from tiflow.spec.data.logs import LogEnd
 from tiflow.spec.failures import cut, describe
 from tiflow.spec.model import (
     AMOUNT_MAX,
-    DURABLE_INLINE_BYTES_MAX,
+    COLLECTED_INLINE_BYTES_MAX,
     ERROR_CHARS_MAX,
     EXECUTOR_FAULT,
     KEPT_TEXT_CHARS_MAX,
@@ -32,7 +32,7 @@ from tiflow.spec.model import (
     TaskSpec,
 )
 
-EXCEPTION_BYTES_MAX = 2 * DURABLE_INLINE_BYTES_MAX + 4 * KEPT_TEXT_CHARS_MAX
+EXCEPTION_BYTES_MAX = 2 * COLLECTED_INLINE_BYTES_MAX + 4 * KEPT_TEXT_CHARS_MAX
 
 _CODES = {NOT_STARTED: Code.NOT_STARTED, EXECUTOR_FAULT: Code.EXECUTOR_FAULT, TIMED_OUT: Code.TIMED_OUT}
 _decode_log_ends = msgpack.Decoder(Annotated[list[LogEnd], Meta(max_length=LEASE_ITEMS_MAX)]).decode

@@ -37,7 +37,7 @@ from tiflow.spec.data.items import check_items, check_texts
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.keys import derive_key
 from tiflow.spec.limits import check_keys
-from tiflow.spec.model import DURABLE_INLINE_BYTES_MAX, TEXT_CHARS_MAX, Attachment, Python, TaskSpec, Work
+from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, TEXT_CHARS_MAX, Attachment, Python, TaskSpec, Work
 from tiflow.spec.steps import (
     AWAIT,
     CALL,
@@ -134,7 +134,7 @@ def admit_steps(state: State, call: Call, request: StepRequest) -> CheckedSteps:
     if (request.report is not None if is_function else takes_steps) or not _has_matching_kinds(request):
         raise InvalidField("request", "has fields that do not match; use the same release of tiflow everywhere")
     if call.kind is Kind.WORKFLOW and request.report is not None and not _fits_into_job(request.report):
-        raise InvalidField("report", f"must have at most {DURABLE_INLINE_BYTES_MAX} bytes")
+        raise InvalidField("report", f"must have at most {COLLECTED_INLINE_BYTES_MAX} bytes")
 
     admitted_calls, child = [], None
     by_spec: dict[int, Admitted] = {}
@@ -155,7 +155,7 @@ def admit_steps(state: State, call: Call, request: StepRequest) -> CheckedSteps:
 
 
 def _fits_into_job(outcome: StepOutcome) -> bool:
-    return isinstance(outcome.data, bytes) and len(outcome.data) <= DURABLE_INLINE_BYTES_MAX
+    return isinstance(outcome.data, bytes) and len(outcome.data) <= COLLECTED_INLINE_BYTES_MAX
 
 
 def _is_inline(outcome: StepOutcome) -> bool:

@@ -13,7 +13,9 @@ from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome
 from tiflow.sched.state.parts import WHOLE, Chore, Input, Work
 from tiflow.sched.state.state import State
 
-COPIED_BYTES_MAX = 4 << 20  #: of the outcomes that a new call copies at once, which must fit into a log entry
+#: Of the outcomes that a new call copies at once, which must fit into a log entry. The results of jobs are counted
+#: separately, because the call's worker can read further results from the jobs themselves.
+COPIED_BYTES_MAX = 4 << 20
 
 
 class InputSource(Struct, frozen=True):
@@ -53,7 +55,7 @@ def link(state: State, uid: int, project: str, sources: Sequence[InputSource], s
             f"a call can have at most {bounds.inputs_max} futures among its arguments, and this call has "
             f"{len(sources)}; combine their results in several stages"
         )
-    missing = copied_bytes = 0
+    missing = copied_bytes = readable_bytes = 0
     for number, source in enumerate(sources):
         outcome = source.outcome or _outcome_of(state, project, source)
         if outcome is None and state.index.dependent_counts[source.uid] >= bounds.dependents_max:
@@ -62,11 +64,16 @@ def link(state: State, uid: int, project: str, sources: Sequence[InputSource], s
             )
         has_items = source.has_items or (source.position == WHOLE and source.uid in state.maps)
         row = Input(uid, step, number, source.uid, source.position, None, source.is_only_awaited, project, has_items)
-        row = state.inputs.put(with_outcome(replace(row, job_id=source.job_id), outcome))
+        row = with_outcome(replace(row, job_id=source.job_id), outcome)
         if row.outcome is None:
             missing += 1
-            continue
-        copied_bytes += sum(map(len, row.outcome.values)) + len(row.outcome.message)
+        elif row.job_id and row.outcome.code is Code.SUCCEEDED and not row.outcome.blobs:
+            readable_bytes += sum(map(len, row.outcome.values))
+            if readable_bytes > COPIED_BYTES_MAX:
+                row = replace(row, outcome=Outcome(), has_items=True)
+        else:
+            copied_bytes += sum(map(len, row.outcome.values)) + len(row.outcome.message)
+        state.inputs.put(row)
         if copied_bytes > COPIED_BYTES_MAX:
             raise ResourceExhausted(
                 f"the futures among the arguments have results of more than {COPIED_BYTES_MAX} bytes; pass their "

@@ -106,7 +106,9 @@ class Input(Record, frozen=True):
     outcome: Outcome | None = None
     is_only_awaited: bool = False  #: whether the call merely runs after the source, whatever its outcome is
     project: str = DEFAULT_PROJECT
-    has_items: bool = False  #: whether the source is a whole map, whose results are not a part of its outcome
+    #: Whether the worker must read the result from the source, because `outcome` lacks it. The source is then a whole
+    #: map, or a job whose result exceeded `inputs.COPIED_BYTES_MAX` together with the earlier inputs.
+    has_items: bool = False
     job_id: str = ""  #: of a job among the arguments, without its project; only for messages
 
 

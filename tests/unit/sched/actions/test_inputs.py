@@ -6,7 +6,7 @@ from tests.unit.sched.support import Cluster, own
 from tiflow.errors import NotFound, ResourceExhausted
 from tiflow.sched.actions import archive, inputs, jobs, maps, results, retries
 from tiflow.sched.actions.inputs import InputSource
-from tiflow.sched.state.calls import Code, Phase
+from tiflow.sched.state.calls import Code, Outcome, Phase
 from tiflow.sched.state.cluster import Project
 
 
@@ -131,3 +131,15 @@ def test_a_source_must_be_in_the_project_and_within_the_bounds() -> None:
     cluster.report(source, values=(bytes(64 << 10),))
     with pytest.raises(ResourceExhausted, match="pass their values"):
         cluster.start("f", *[InputSource(source)] * 100)
+
+
+def test_a_call_takes_more_results_of_ended_jobs_than_fit_into_a_log_entry() -> None:
+    cluster = cluster_with(checks=False)
+    result = bytes(16 << 10)
+    sources = [InputSource(1_000 + n, outcome=Outcome(values=(result,)), job_id=f"j{n}") for n in range(1_000)]
+
+    uid = cluster.start("f", *sources)
+
+    assert cluster[uid].phase is Phase.RUNNING
+    assert values_of(cluster, uid) == [(result,)] * 256 + [()] * 744
+    assert [row.has_items for row in inputs.inputs_of(cluster.state, uid)] == [False] * 256 + [True] * 744
