@@ -71,9 +71,9 @@ def test_results_survive_a_power_cut_and_then_their_executor(
     with tiflow.connect(cluster.master_addrs):
         waiting = client.job(single.workflow.start(str(runs)).id)
     eventually(lambda: sum(step.kind == "signal" for step in steps_of(waiting).steps), within_s=LONG_S)
-    script = f"echo 9000 >> {runs}; head -c 9000 /dev/zero | tr '\\0' x"
+    script = f"echo 19000 >> {runs}; head -c 19000 /dev/zero | tr '\\0' x"
     jobs = {size: run_function(client, runs, size) for size in (300, 4_000, 700_000)}
-    jobs[9_000] = start_command(client, ["sh", "-c", script], result="stdout")
+    jobs[19_000] = start_command(client, ["sh", "-c", script], result="stdout")
     ended = [job.wait(timeout=LONG_S).ended_at_ms for job in jobs.values()]
     sizes = sorted([*jobs, *STEP_SIZES])
 
@@ -163,16 +163,16 @@ def test_a_result_waits_for_a_full_disk(full_store: Path, new_cluster: NewCluste
         new_cluster(masters=1, executors=1, slots=3, master_config=store, executor_config=store).client(),
         tmp_path / "runs",
     )
-    script = f"echo 9000 >> {runs}; head -c 9000 /dev/zero"
-    jobs = [run_function(client, runs, 8_000), start_command(client, ["sh", "-c", script], result="stdout")]
+    script = f"echo 19000 >> {runs}; head -c 19000 /dev/zero"
+    jobs = [run_function(client, runs, 18_000), start_command(client, ["sh", "-c", script], result="stdout")]
 
     for job in jobs:
         eventually(lambda job=job: b"waiting for room" in log_of(job), within_s=LONG_S)
         assert job.info().running
     full_store.unlink()
 
-    assert [len(next(job.results())) for job in jobs] == [8_000, 9_000]
-    assert sizes_in(runs) == [8_000, 9_000]
+    assert [len(next(job.results())) for job in jobs] == [18_000, 19_000]
+    assert sizes_in(runs) == [18_000, 19_000]
 
 
 def log_of(job: tiflow.Job[Any]) -> bytes:
