@@ -9,7 +9,7 @@ import select
 import socket
 import sys
 import time
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextvars import ContextVar, copy_context
 from typing import Any
 
@@ -22,10 +22,10 @@ _is_call: ContextVar[bool] = ContextVar("is_call", default=False)
 _background: set[asyncio.Task[Any]] = set()  #: the other unfinished asyncio tasks, which outlive calls
 
 
-def current() -> asyncio.AbstractEventLoop:
+def current(create: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop) -> asyncio.AbstractEventLoop:
     """Return the event loop, and make it the current one."""
     if loop_state.loop is None or loop_state.loop.is_closed():
-        loop_state.loop = asyncio.new_event_loop()
+        loop_state.loop = create()
         loop_state.loop.set_task_factory(_new_task)
     asyncio.set_event_loop(loop_state.loop)  # an earlier call may have used `asyncio.run`, which unsets it
     return loop_state.loop

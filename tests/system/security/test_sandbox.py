@@ -32,7 +32,7 @@ from tests.unit.exec.conftest import Executor, alive, descendants, start_in_laun
 from tests.unit.exec.fake_leader import FakeLeader, assignment, command, eventually, python
 from tiflow.client.contexts import config_path
 from tiflow.exec.linux import capacity, syscalls
-from tiflow.exec.sandbox import private_paths
+from tiflow.exec.sandbox import landlock, private_paths
 from tiflow.exec.sandbox.policy import PROMISES
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
@@ -227,6 +227,7 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
     for attack in (
         assignment(6, Command(argv), 0, 1, env=env),
         python(7, "in_a_box:run", path=[site.submit], items=msgpack.encode([facts])),
+        python(2_000, "in_a_box:run", path=[site.submit], items=msgpack.encode([facts]), recycle_after=1),  # a fork
     ):
         (end,) = await site.run(attack)
         assert end.kind == "succeeded", end.error
@@ -253,6 +254,104 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
     assert cleaned.read_text() == "cleaned\n"
     assert not alive(victim)
     assert len(leader.hellos) == 1
+
+
+FORKED = """
+import os, pathlib, tempfile, threading, time
+
+BORN, SERVER_TOKEN = os.getpid(), os.environ["TIFLOW_TOKEN_FILE"]
+tempfile.gettempdir()
+os.register_at_fork(after_in_child=lambda: threading.Thread(target=time.sleep, args=[600], daemon=True).start())
+
+def victim(_):
+    pathlib.Path("secret").touch()
+    os.system("exec sleep 603")
+
+def works(attempt, *args):
+    try:
+        attempt(*args)
+    except OSError:
+        return False
+    return True
+
+def attack(facts):
+    sibling, files = facts
+    tempfile.mkstemp()
+    assert not os.path.exists("secret")
+    assert not works(open, SERVER_TOKEN) or os.path.samefile(SERVER_TOKEN, os.environ["TIFLOW_TOKEN_FILE"])
+    assert not any(works(open, path) for path in files)
+    assert not any(works(os.kill, pid, 0) or works(open, f"/proc/{pid}/mem") for pid in (BORN, sibling))
+    for status in pathlib.Path("/proc/self/task").glob("*/status"):
+        assert not int(status.read_text().partition("CapPrm:")[2].split()[0], 16) >> 21 & 1
+    return BORN != os.getpid()
+"""
+
+
+@pytest.mark.skipif(landlock.abi() < landlock.ABI_SIGNALS, reason="needs Linux 6.12")
+@pytest.mark.parametrize(("user", "sandbox"), [("root", {}), ("ordinary", {}), ("container", {"user": "nobody"})])
+async def test_a_fork_can_reach_neither_its_siblings_nor_its_server(
+    start: Callable[..., Site], user: str, sandbox: dict[str, str]
+):
+    site = start(user, sandbox, {})
+    (site.submit / "forked.py").write_text(FORKED)
+    options: dict[str, Any] = {"path": [site.submit], "recycle_after": 1, "job_uid": 1}
+    await eventually(lambda: site.leader.connected, WAIT_S)
+    site.leader.assign(python(1, "forked:victim", **options))
+    await eventually(lambda: site.sleeper(603), WAIT_S)
+    (secret,) = site.data.glob("work/*.forks/*/app/secret")
+    facts = site.sleeper(603), [str(secret), str(secret.parents[1] / "token")]
+
+    (end,) = await site.run(python(2, "forked:attack", items=msgpack.encode([facts]), **options))
+
+    assert list(site.leader.results(2).values()) == [True], end.error
+
+
+APP = """
+import logging, os, pathlib, tiflow
+
+BORN, HERE = os.getpid(), pathlib.Path(__file__).resolve().parent
+if os.environ.get("LOGS"):
+    logging.basicConfig(filename=HERE / "log", format="%(message)s")
+    logging.warning("imported")
+
+@tiflow.task(retries=0, recycle_after=1)
+def append(beside_module):
+    path = HERE / "data.txt" if beside_module else pathlib.Path("data.txt")
+    path.write_text(path.read_text() + "+")
+    return BORN, path.read_text()
+
+@tiflow.task(retries=0, recycle_after=1, env={"LOGS": "1"})
+def log():
+    logging.warning("called")
+    return BORN != os.getpid(), (HERE / "log").read_text().split()
+"""
+
+
+@pytest.mark.skipif(landlock.abi() < landlock.ABI_SIGNALS, reason="needs Linux 6.12")
+@pytest.mark.parametrize(("user", "sandbox"), [("root", {}), ("container", {"user": "nobody"})])
+def test_forks_never_see_each_other_s_changes_to_the_files_of_an_app(top: Path, user: str, sandbox: dict[str, str]):
+    has_mounts, project = user == "root", top / "project"
+    project.mkdir()
+    (project / "pyproject.toml").write_text('[tool.tiflow]\napp = "a"\nmodules = ["jobs"]\ninputs = ["data.txt"]')
+    (project / "jobs.py").write_text(APP)
+    (project / "data.txt").write_text("sent")
+    patches = {"e1": f"{EARLY}from tests.system.security import machine; machine.enter({user!r})"}
+    with Cluster(1, 1, 2, top, executor_config={"sandbox": sandbox}, tls=True, patches=patches) as cluster:
+        client = cluster.client()
+        client.apps.deploy(project)
+        append, log = client.function("a/append"), client.function("a/log")
+
+        first, second = (append.start(has_mounts).result(WAIT_S) for _ in range(2))
+
+        assert first == second
+        assert first[1] == "sent+"
+        for _ in range(2):
+            assert list(log.start().result(WAIT_S)) == [has_mounts, ["imported", "called"]]
+        if not has_mounts:
+            job = append.start(True)
+            with pytest.raises(PermissionError):
+                job.result(WAIT_S)
+            assert "fork = false" in job.info().error
 
 
 def has_launchers(task: int) -> bool:
@@ -402,12 +501,12 @@ def test_a_task_at_level_strict_can_use_its_cluster(top: Path):
         def litter():
             found = [name for name in os.listdir(tempfile.gettempdir()) if name.startswith("litter")]
             tempfile.mkstemp(prefix="litter")
-            return os.getpid(), (os.getppid(), os.getuid(), found)
+            return os.getpid(), os.getuid(), found
 
         with cluster.client():
             forked = tiflow.task(litter, recycle_after=1)
-            (first_pid, first), (second_pid, second) = (forked.submit().result(WAIT_S) for _ in range(2))
+            first, second = (forked.submit().result(WAIT_S) for _ in range(2))
 
-        assert first_pid != second_pid
-        assert first == second  # the replacement is in the same box, whose /tmp was emptied
-        assert first[1] != 0
+        assert first[0] != second[0]
+        assert 0 not in (first[1], second[1])
+        assert first[2] == second[2] == []

@@ -2,8 +2,10 @@
 
 import hashlib
 import os
+import textwrap
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
+from itertools import chain
 
 from msgspec import json
 from msgspec.structs import replace
@@ -19,6 +21,7 @@ from tiflow.spec.deployed.apps import (
     APP_VARIABLE,
     DEFAULTS_VARIABLE,
     MIDDLEWARE_VARIABLE,
+    MODULES_VARIABLE,
     QUALIFIED_VARIABLE,
     VERSION_ID_CHARS,
     AppVersion,
@@ -28,6 +31,7 @@ from tiflow.spec.options import with_call_options
 
 #: replaces the app's directory, so that the version does not depend on where the app is deployed from
 _ROOT = "/app"
+_MODULES_CHARS_MAX = 8_000  #: every task spec has this list; workers import the modules beyond it themselves
 
 
 def find_modules(settings: AppSettings, sources: Sequence[SentFile]) -> dict[str, list[str]]:
@@ -62,6 +66,9 @@ def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload
     env = {**options.get("env", {}), APP_VARIABLE: settings.name}
     if settings.defaults:  # executors would expand a dollar sign
         env[DEFAULTS_VARIABLE] = json.encode(settings.defaults).decode().replace("$", r"\u0024")
+    if settings.fork:
+        modules = " ".join(chain(*find_modules(settings, sources).values()))
+        env[MODULES_VARIABLE] = textwrap.shorten(modules, _MODULES_CHARS_MAX, placeholder="")
     options["env"] = dict(sorted(env.items()))
     packer = AttachmentPacker(upload)
     with explaining_errors():

@@ -109,8 +109,10 @@ class GuardianClient:
         """Send the settings of worker processes. Must be called before the first one starts."""
         self._send(protocol.SetUpWorkers(settings))
 
-    def start_worker(self, worker: protocol.StartWorker, fds: Sequence[int]) -> None:
-        """Start a worker process; see `Guardian._start_worker` in `tiflow.exec.guardian.server`."""
+    def start_worker(
+        self, worker: protocol.StartWorker | protocol.StartFork | protocol.StartForkServer, fds: Sequence[int]
+    ) -> None:
+        """Start a worker process or a fork server; see `Guardian._start` in `tiflow.exec.guardian.server`."""
         self._send(worker, fds)
 
     def start_command(self, command: protocol.StartCommand, fds: Sequence[int], secrets: Mapping[str, str]) -> None:

@@ -47,6 +47,9 @@ class Box:
         self.work_dir = ""  #: working directory of the current process
         self.gid = 0  #: supplementary group of the current process; 0: none
         self.is_reused = False
+        self.has_forks = False  #: whether its process is a fork server
+        self.server_box = ""  #: the box of the fork server of its process, if there is one
+        self.read_only_dir = ""  #: the files of that server, unless the process sees its own copy there
         self._key = key
         self._token_fd = -1
         self._directories = [path, layout.tmp_dir(path)] if has_tmp else [path]
@@ -67,11 +70,16 @@ class Box:
     @property
     def spec(self) -> BoxSpec:
         """What the guardian must know."""
-        return BoxSpec(self.path, self.uid, self.gid, self.is_reused)
+        return BoxSpec(self.path, self.uid, self.gid, self.is_reused, self.has_forks)
 
     def explain(self, error: str, directory: str) -> str:
         """Extend a task's error with how its box may have caused it. `directory` is the intended start directory."""
-        if self.has_own_tmp and f"{directory}/".startswith("/tmp/"):
+        if self.read_only_dir and self.read_only_dir in error:
+            reason = (
+                "workers share the directory from which the app was imported, and cannot write there; use a path "
+                "relative to the current directory, or set fork = false in [tool.tiflow]"
+            )
+        elif self.has_own_tmp and f"{directory}/".startswith("/tmp/"):
             reason = "the directory of the job is in /tmp, but each task has its own /tmp"
         elif self.has_own_tmp and re.search(r"(?<![\w./-])/tmp/", error):
             reason = "each task has its own /tmp"
@@ -147,7 +155,7 @@ class Boxes:
         self, data_dir: str, key: bytes, tls: "Tls | None", policy: Policy, uids: range, fixed: Collection[str] = ()
     ) -> None:
         self._data_dir, self._key, self._tls = data_dir, key, tls
-        self._policy, self.uids, self._fixed = policy, uids, fixed
+        self.policy, self.uids, self._fixed = policy, uids, fixed
         self._free: list[Box] = []
         self._numbers = itertools.count(1)
         self._used_uids: set[int] = set()
@@ -155,7 +163,8 @@ class Boxes:
         self._turn = SystemRandom().randrange(len(uids))
         self._masters: list[str] = []  #: the lines of the file that MASTERS_FILE names
         self._published: dict[str, bytes] = {}  #: the content of the public files, by path
-        for old in (*Path(layout.boxes_dir(data_dir)).glob("*"), layout.boxes_dir(data_dir)):
+        top = Path(layout.boxes_dir(data_dir))
+        for old in (*top.glob(f"*{layout.FORKS_SUFFIX}/*"), *top.glob("*"), top):
             clear(str(old))
         for directory in (layout.boxes_dir(data_dir), layout.public_dir(data_dir)):
             with suppress(OSError):  # with a full disk, the executor must start so that jobs can be deleted
@@ -164,30 +173,65 @@ class Boxes:
 
     def take(self, name: str, gid: int = 0) -> Box:
         """Return a box for a new process. `name` is its working directory, which the caller or process creates."""
-        box = self._free.pop() if self._free else self._new_box()
+        box = self._free.pop() if self._free else self._new_box(layout.boxes_dir(self._data_dir))
         box.open(name)
         box.gid = gid
         return box
 
+    def fork_obstacle(self) -> str:
+        """Return why a fork could not leave the box of its fork server for a box of its own, or ""."""
+        policy = self.policy
+        if not policy.landlock:
+            return "the sandbox does not use Landlock"
+        if len(self.uids) > 1:
+            return "each worker has its own uid"
+        if policy.pids:
+            return "each worker has its own pid namespace"
+        if policy.mounts and (task_user.is_set_up() or not policy.seccomp):
+            return "entering a worker's mount namespace needs privileges that tasks must not have"
+        if not (policy.mounts or any(map(Path(self._data_dir).resolve().is_relative_to, policy.hidden))):
+            return "the sandbox cannot hide the data directory"
+        return ""
+
+    def take_for_server(self) -> Box:
+        """Return a box for a fork server. Release it after the boxes of its workers."""
+        box = self._new_box(layout.boxes_dir(self._data_dir))
+        box.open(layout.FORKED_NAME)
+        box.has_forks = True
+        with suppress(OSError):
+            os.mkdir(layout.forks_dir(box.path))
+            os.chmod(layout.forks_dir(box.path), 0o711)
+        return box
+
+    def take_for_fork(self, server: Box) -> Box:
+        """Return a box for a worker of a fork server."""
+        box = self._new_box(layout.forks_dir(server.path))
+        box.open(layout.FORKED_NAME)
+        box.server_box = server.path
+        if not self.policy.mounts:
+            box.read_only_dir = server.work_dir
+        return box
+
     def release(self, box: Box, *, may_run: bool = False) -> None:
         """Take a box back. `may_run` means that a killed process may still be hanging in it."""
+        is_reusable = not (may_run or box.has_forks or box.server_box)
         # with the same uid, the next task would own the files that this task left outside the box
-        if box.close() and not may_run and len(self.uids) == 1 and len(self._free) < FREE_MAX:
+        if box.close() and is_reusable and len(self.uids) == 1 and len(self._free) < FREE_MAX:
             box.is_reused = True
             self._free.append(box)
             return
         removal = asyncio.get_running_loop().run_in_executor(REMOVER, _remove_box, box.path)
         removal.add_done_callback(lambda _: self._used_uids.discard(box.uid))
 
-    def _new_box(self) -> Box:
-        while os.path.isdir(path := f"{layout.boxes_dir(self._data_dir)}/{next(self._numbers)}"):
+    def _new_box(self, parent: str) -> Box:
+        while os.path.isdir(path := f"{parent}/{next(self._numbers)}"):
             pass  # it could not be removed at the start, and may have the files of another task
         variables = self._temporary(path) | self._publish_ca() | {"TIFLOW_TOKEN_FILE": layout.token_path(path)}
         variables[MASTERS_FILE] = layout.masters_path(self._data_dir)
         variables[progress.FILE_VARIABLE] = layout.progress_path(path)
         with suppress(OSError):
             os.makedirs(os.path.dirname(path), 0o711, exist_ok=True)
-        return Box(path, self._next_uid(), variables, self._key, has_tmp=self._policy.has_tmp)
+        return Box(path, self._next_uid(), variables, self._key, has_tmp=self.policy.has_tmp)
 
     def _next_uid(self) -> int:
         for _ in self.uids:
@@ -199,14 +243,14 @@ class Boxes:
         return uid
 
     def _temporary(self, path: str) -> dict[str, str]:
-        directory = "/tmp" if self._policy.mounts else layout.tmp_dir(path)
+        directory = "/tmp" if self.policy.mounts else layout.tmp_dir(path)
         names = []
-        if self._policy.has_tmp:
+        if self.policy.has_tmp:
             names.append("TMPDIR")
         if len(self.uids) > 1:
             names.append("HOME")
         variables = {name: directory for name in names if name not in self._fixed}
-        if self._policy.has_own_tmp:
+        if self.policy.has_own_tmp:
             variables["TIFLOW_OWN_TMP"] = "1"
         return variables
 
@@ -263,6 +307,10 @@ def clear(path: str) -> None:
 
 def _remove_box(path: str) -> None:
     clear(path)
+    forks = Path(layout.forks_dir(path))
+    if forks.exists():
+        for one in (*forks.glob("*"), forks):
+            clear(str(one))
     with suppress(OSError):
         os.unlink(layout.batch_path(path))
 

@@ -17,6 +17,7 @@
     `persist`
     work/<box>/container/                                its changes to its image; see `sandbox.container`
     work/<box>.batch                                     see `salvage`
+    work/<box>.forks/<box>/                              the boxes of the workers of a fork server
     public/ca.pem                                        the certificate by which tasks recognize the masters
     public/masters                                       the addresses of the masters; see `base.task_variables`
     public/blobs/…                                       see `store.files`
@@ -41,6 +42,8 @@ from tiflow.exec.data import logs
 from tiflow.exec.linux.trees import remove_tree
 
 KINDS = ("results", "files", "logs")
+FORKS_SUFFIX = ".forks"
+FORKED_NAME = "app"  #: of the working directories of a fork server and of its workers
 
 
 def boxes_dir(data_dir: str) -> str:
@@ -64,7 +67,18 @@ def images_dir(data_dir: str) -> str:
 
 
 def data_dir_of(box: str) -> str:
+    parent = box.rpartition("/")[0]
+    if parent.endswith(FORKS_SUFFIX):
+        box = parent
     return box.rsplit("/", 2)[0]
+
+
+def forks_dir(box: str) -> str:
+    return box + FORKS_SUFFIX
+
+
+def server_work_dir(box: str) -> str:
+    return f"{box}/{FORKED_NAME}"
 
 
 def tmp_dir(box: str) -> str:
@@ -92,6 +106,10 @@ def stop_path(box: str) -> str:
 
 
 def batch_path(box: str) -> str:
+    """The file is never in `forks_dir`, where a fork server may be able to write."""
+    parent, _, name = box.rpartition("/")
+    if parent.endswith(FORKS_SUFFIX):
+        return f"{parent}.{name}.batch"
     return f"{box}.batch"
 
 

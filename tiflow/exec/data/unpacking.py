@@ -11,7 +11,7 @@ import os
 import time
 import zlib
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from itertools import groupby
 from typing import TypeAlias
 
@@ -56,6 +56,13 @@ def unpack(files: Sequence[Packed], directory: str, reserve_bytes: int) -> None:
         room = _Room(directory, sum(map(_disk_bytes, files)), reserve_bytes)
         with room.claimed(files[0][0]):
             _unpack(files, directory, room)
+
+
+def room_for(files: Sequence[Packed], directory: str, reserve_bytes: int) -> AbstractContextManager[None]:
+    """Claim the disk space for a copy of unpacked files, which the block makes. Raises OSError."""
+    if not files:
+        return nullcontext()
+    return _Room(directory, sum(map(_disk_bytes, files)), reserve_bytes).claimed(files[0][0])
 
 
 def lack_of_room(needed_bytes: int, free_bytes: int) -> str:

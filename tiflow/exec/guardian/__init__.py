@@ -12,6 +12,7 @@ When the agent has died and all children are gone, the guardian becomes the repo
     server      the loop: starts children, signals and reaps them, and watches the lease
     program     in a new child: enters the box and executes a command; and the recipe for that
     launchers   small children that start commands at a fraction of the cost of a fork
+    forks       adopts the forks of a fork server as worker processes
     helpers     in a new child: file operations whose cost depends on the job, such as matching its patterns
 
 The agent's side is `tiflow.exec.boxes.guardian_client`. Worker processes are forks of the guardian and can read its

@@ -52,6 +52,25 @@ class StartWorker(GuardianMessage, frozen=True):
     ulimits: Ulimits = Ulimits()
 
 
+class StartForkServer(GuardianMessage, frozen=True):
+    """Start a fork server. Descriptors: its socket to the agent, its socket for orders, a file with the batch to
+    load, stdout and stderr. The guardian never reads that file, which has secrets."""
+
+    token: str
+    box: BoxSpec
+
+
+class StartFork(GuardianMessage, frozen=True):
+    """Start a worker process as a fork of a fork server, or else like `StartWorker`; see `forks`.
+
+    Descriptors: those of `StartWorker`, and the server's socket for orders."""
+
+    token: str
+    box: BoxSpec
+    server: str  #: its token
+    server_box: str
+
+
 class Unpack(Struct, frozen=True):
     """The files to unpack before a command starts. See `unpacking.unpack_for_command`."""
 
@@ -146,7 +165,7 @@ class SetFinalReport(GuardianMessage, frozen=True):
     report: str
 
 
-Start: TypeAlias = StartWorker | StartCommand | StartHelper
+Start: TypeAlias = StartWorker | StartForkServer | StartFork | StartCommand | StartHelper
 Request: TypeAlias = (
     RenewLease | SetUpWorkers | Start | SignalChild | ReleaseChild | KillChildren | ListPids | SetFinalReport
 )
@@ -244,7 +263,7 @@ M = TypeVar("M", bound=GuardianMessage)
 _CLASSES = {kind.__name__: kind for kind in GuardianMessage.__subclasses__()}  #: by tag
 _HEADER = struct.Struct("!IB")  #: the size of the message, and the number of its descriptors
 _FD = struct.Struct("i")
-_ANCILLARY_BYTES = socket.CMSG_SPACE(64 * _FD.size)  #: for at most 64 descriptors per read; a message has up to four
+_ANCILLARY_BYTES = socket.CMSG_SPACE(64 * _FD.size)  #: for at most 64 descriptors per read; a message has up to five
 _READ_BYTES = 1 << 16
 _FLAGS = socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC
 

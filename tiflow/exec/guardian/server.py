@@ -31,14 +31,17 @@ from msgspec.structs import replace
 
 from tiflow.base import stderr
 from tiflow.base.files import memory_file
-from tiflow.exec.guardian import helpers, program, protocol
+from tiflow.exec.agent.actions import Container
+from tiflow.exec.data import layout
+from tiflow.exec.guardian import forks, helpers, program, protocol
 from tiflow.exec.guardian.launchers import Launchers
 from tiflow.exec.linux import procs, recipes
 from tiflow.exec.linux.cgroups import Cgroups
-from tiflow.exec.sandbox.entry import Sandbox
+from tiflow.exec.sandbox.entry import BoxSpec, Sandbox
 from tiflow.exec.sandbox.policy import Policy
 from tiflow.exec.worker import image_entry
 from tiflow.exec.worker import main as worker
+from tiflow.exec.worker.fork_protocol import ADOPTED
 
 BUSY_S = 0.25  #: how often to tell the agent that a long series of requests is making progress
 CHECK_S = 0.01  #: how often to check whether killed processes are gone
@@ -66,6 +69,7 @@ class Guardian:
         self._pids: dict[str, int] = {}  #: the same, by token
         self._worker_pids: set[int] = set()  #: the running children that are worker processes
         self._launchers = Launchers(cgroups, partial(self._fork, procs.fork_for_exec))
+        self._forks = forks.Forks()
         self._cgroup_names: dict[int, str] = {}  #: by pid, of the commands that run in launchers
         #: descriptor of the shared memory, and box, of each worker process
         self._memories: dict[str, tuple[int, str]] = {}
@@ -164,6 +168,8 @@ class Guardian:
                 os.environ |= settings.env
             case protocol.StartWorker() | protocol.StartCommand() | protocol.StartHelper():
                 self._start(request, fds)
+            case protocol.StartForkServer() | protocol.StartFork():
+                self._start(request, fds)
             case protocol.SignalChild(token, signum):
                 if token in self._pids:
                     self._started.pop(token, None)  # only the agent knows why it was signaled
@@ -207,7 +213,13 @@ class Guardian:
         try:
             match request:
                 case protocol.StartWorker():
-                    pid = self._start_worker(request, fds)
+                    pid = self._start_worker(request, fds, partial(self._run_worker, request, fds))
+                case protocol.StartFork():
+                    pid = self._start_stand_in(request, fds)
+                case protocol.StartForkServer():
+                    self._keep_output_open(token, fds[-2:])
+                    pid = self._fork(os.fork, partial(self._run_fork_server, request, fds))
+                    self._forks.servers.add(pid)
                 case protocol.StartCommand():
                     pid = self._start_command(request, fds, is_repeat=is_repeat)
                 case protocol.StartHelper():
@@ -224,12 +236,40 @@ class Guardian:
         self._close_output(token)
         self._send(protocol.StartFailed(token, reason))
 
-    def _start_worker(self, request: protocol.StartWorker, fds: list[int]) -> int:
-        self._keep_output_open(request.token, fds[-2:])
+    def _start_worker(self, request: protocol.Start, fds: list[int], run: Callable[[], None]) -> int:
+        self._keep_output_open(request.token, fds[2:4])
         self._memories[request.token] = os.dup(fds[1]), request.box.path
-        pid = self._fork(os.fork, partial(self._run_worker, request, fds))
+        pid = self._fork(os.fork, run)
         self._worker_pids.add(pid)
         return pid
+
+    def _start_stand_in(self, request: protocol.StartFork, fds: list[int]) -> int:
+        server = self._pids.get(request.server, 0)
+        pipe = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        try:
+            pid = self._start_worker(request, fds, partial(self._run_stand_in, request, fds, server, pipe))
+        except OSError:
+            os.close(pipe[0])
+            raise
+        finally:
+            os.close(pipe[1])
+        self._forks.expect(pid, pipe[0], server)
+        return pid
+
+    def _adopt_fork(self, pid: int, *, has_succeeded: bool) -> bool:
+        """If an exited child was the stand-in of a fork, let the fork take its place. Return whether it has."""
+        fork = self._forks.successor_of(pid)
+        if fork is None or fork in self._tokens:
+            return False
+        if not has_succeeded or fork in self._killed:
+            self._kill(fork)
+            return False
+        token = self._tokens[fork] = self._tokens.pop(pid)
+        self._pids[token] = fork
+        self._worker_pids.remove(pid)
+        self._worker_pids.add(fork)
+        procs.kill(fork, ADOPTED)
+        return True
 
     def _start_command(self, command: protocol.StartCommand, fds: list[int], *, is_repeat: bool) -> int:
         pid = None
@@ -308,6 +348,7 @@ class Guardian:
             procs.set_handler(signal.SIGCHLD, procs.DEFAULT_HANDLER)
             procs.set_mask(signal.SIG_UNBLOCK, procs.EXIT_SIGNALS)
             self._launchers.close()
+            self._forks.close()
             run()
             os._exit(0)
         except BaseException:  # noqa: BLE001
@@ -347,25 +388,60 @@ class Guardian:
         self._sandbox.close()
         helpers.run(request.call, fds[0])
 
-    def _run_worker(self, request: protocol.StartWorker, fds: list[int]) -> None:
+    def _prepare_python(self, request: protocol.Start, name: str, outputs: list[int]) -> worker.Settings:
+        """Prepare a child for the Python code of users. `name` is its working directory."""
         assert self._settings is not None
-        token = request.token
         procs.set_handler(signal.SIGINT, signal.default_int_handler)  # the default of Python
-        self._replace_files(fds[2:])
+        self._replace_files(outputs)
         gc.enable()
-        box, cgroup, lent = request.box.path, "", tuple[int, ...]()
-        bounded = False
-        if self._cgroups is not None and self._cgroups.memory:
-            if request.container is not None:
-                bounded = self._cgroups.enter(token, request.ulimits.memory_bytes)
-            elif self._sandbox.changes_user:
-                lent = self._cgroups.lend(token)
-            else:  # entering a cgroup takes time, and most jobs have no limit
-                cgroup = f"{self._cgroups.path}/{token}"
-        self._sandbox.enter(request.box, request.container)
+        return replace(self._settings, box=request.box.path, work_dir=f"{request.box.path}/{name}")
+
+    def _with_cgroup(self, settings: worker.Settings, token: str) -> worker.Settings:
+        """Let a child limit its memory later, when it knows the limit."""
+        if self._cgroups is None or not self._cgroups.memory:
+            return settings
+        if self._sandbox.changes_user:
+            return replace(settings, lent=self._cgroups.lend(token))
+        # entering a cgroup takes time, and most jobs have no limit
+        return replace(settings, cgroup=f"{self._cgroups.path}/{token}")
+
+    def _enter_box(self, box: BoxSpec, container: Container | None = None) -> None:
+        self._sandbox.enter(box, container)
         self._sandbox.close()
         procs.limit_open_files(self._usual_files)  # after the guardian's files were closed
-        settings = replace(self._settings, box=box, work_dir=f"{box}/{token}", cgroup=cgroup, lent=lent)
+
+    def _run_fork_server(self, request: protocol.StartForkServer, fds: list[int]) -> None:
+        from tiflow.exec.worker.fork_server import ForkServer  # late, because it needs asyncio
+
+        settings = self._prepare_python(request, layout.FORKED_NAME, fds[3:])
+        settings = self._with_cgroup(settings, request.token)
+        self._enter_box(request.box)
+        fork = ForkServer(fds, settings, has_mounts=self._sandbox.has_mounts).serve()
+        _serve(*fork)
+
+    def _run_stand_in(self, request: protocol.StartFork, fds: list[int], server: int, pipe: tuple[int, int]) -> None:
+        os.close(pipe[0])
+        settings = self._prepare_python(request, layout.FORKED_NAME, fds[2:4])
+        settings = self._with_cgroup(settings, request.token)
+        fork = forks.order(fds[4], pipe[1])
+        if fork is None:
+            self._enter_box(request.box)
+            _serve(fds[0], fds[1], settings)
+        recipe = []
+        if self._cgroups is not None and settings.lent:  # the fork must leave the cgroup of its server
+            members = os.open(f"{self._cgroups.path}/{request.token}/cgroup.procs", os.O_WRONLY)
+            recipe.append(recipes.instruction(os.write, b"0", fd=members))
+        recipe += self._sandbox.build_for_fork(request.box, request.server_box, server)
+        forks.hand_over(fork, recipe, fds[:2], settings)
+
+    def _run_worker(self, request: protocol.StartWorker, fds: list[int]) -> None:
+        settings = self._prepare_python(request, request.token, fds[2:])
+        bounded = False
+        if request.container is None:
+            settings = self._with_cgroup(settings, request.token)
+        elif self._cgroups is not None and self._cgroups.memory:
+            bounded = self._cgroups.enter(request.token, request.ulimits.memory_bytes)
+        self._enter_box(request.box, request.container)
         if request.container is not None:
             argv = image_entry.command(fds[0], fds[1], replace(settings, is_limited=True))
             recipes.follow(program.limits(request.ulimits, self._usual_files, bounded=bounded))
@@ -376,10 +452,7 @@ class Guardian:
                 if isinstance(error, OSError) and error.errno in program.TRANSIENT:
                     os._exit(1)
                 os._exit(image_entry.UNUSABLE_EXIT_CODE)
-        to_share = worker.serve(fds[0], fds[1], settings)
-        from tiflow.exec.worker.shared import SharedWorker  # late, because few programs need asyncio
-
-        SharedWorker(to_share).serve()
+        _serve(fds[0], fds[1], settings)
 
     # ---- end of processes
 
@@ -424,7 +497,9 @@ class Guardian:
         with suppress(ChildProcessError):
             while (dead := os.wait4(-1, os.WNOHANG))[0]:
                 ended = True
-                self._killed.pop(dead[0], None)
+                was_killed = self._killed.pop(dead[0], None) is not None
+                if self._adopt_fork(dead[0], has_succeeded=not (was_killed or dead[1])):
+                    continue
                 unstarted = self._launchers.take_back(dead[0])
                 if unstarted is not None:
                     self._start_again(dead[0], *unstarted)
@@ -504,6 +579,7 @@ class Guardian:
         if strays:
             spared = {*self._draining, *self._graces}  # a command may have exited since `_reap`
             spared.add(spawner)  # the group of the launchers that have no command
+            spared |= self._forks.servers - self._killed.keys()  # the groups of the forks that await adoption
             strays = {pid for pid in strays if os.getpgid(pid) not in spared}
         new = strays - self._killed.keys()
         for pid in new:
@@ -555,6 +631,13 @@ class Guardian:
             pass
         except ConnectionError:
             self._unsent.clear()  # the next read detects that the agent is gone
+
+
+def _serve(fd: int, memory_fd: int, settings: worker.Settings, loaded: worker.Loaded | None = None) -> Never:
+    to_share = worker.serve(fd, memory_fd, settings, loaded)
+    from tiflow.exec.worker.shared import SharedWorker  # late, because few programs need asyncio
+
+    SharedWorker(to_share).serve()
 
 
 def salvage_file(ended: list[protocol.EndedCommand]) -> int:

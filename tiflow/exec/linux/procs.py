@@ -107,12 +107,12 @@ def fork_for_exec() -> int:
     return pid
 
 
-def socket_to_task() -> tuple[socket.socket, socket.socket]:
+def socket_to_task(kind: int = socket.SOCK_STREAM) -> tuple[socket.socket, socket.socket]:
     """Return a socket pair for the agent and a task.
 
     On Linux 6.16 and newer, the task cannot send descriptors through it. Closing a lingering connection that a task
     has sent would block the agent."""
-    ours, theirs = socket.socketpair()
+    ours, theirs = socket.socketpair(type=kind)
     with contextlib.suppress(OSError):
         ours.setsockopt(socket.SOL_SOCKET, SO_PASSRIGHTS, 0)
     return ours, theirs

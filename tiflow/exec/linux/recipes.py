@@ -182,7 +182,8 @@ def _receive(sock: _socket.socket) -> tuple[bytes, list[int]]:
     return data, memoryview(ancillary[0][2]).cast("i").tolist()
 
 
-def _follow_message(data: bytes, fds: list[int]) -> None:
+def follow_message(data: bytes, fds: list[int]) -> None:
+    """Follow a recipe from `encode`. Raises OSError."""
     recipe, sent = marshal.loads(data)
     follow(recipe, dict(zip(sent, fds, strict=True)))
 
@@ -191,13 +192,13 @@ def _launch(data: bytes, fds: list[int], orders: int) -> None:
     """Be a launcher: follow the recipe in `data`, announce the pid on the first descriptor, and follow the recipe
     that arrives there. If that recipe executes no program, say so and die. `orders` is the spawner's socket."""
     try:
-        _follow_message(data, fds[1:])
+        follow_message(data, fds[1:])
         for fd in (orders, *fds[1:]):
             os.close(fd)
         sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET, 0, fds[0])
         os.write(fds[0], b"%d" % os.getpid())
         try:
-            _follow_message(*_receive(sock))
+            follow_message(*_receive(sock))
         finally:
             os.write(fds[0], b"failed")
     finally:

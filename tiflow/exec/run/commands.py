@@ -31,7 +31,7 @@ from tiflow.exec.guardian.protocol import (
 )
 from tiflow.exec.linux import task_user
 from tiflow.exec.linux.procs import now
-from tiflow.exec.run.driver import Driver, Position, identity_variables
+from tiflow.exec.run.driver import Driver, Position, batch_variables, identity_variables
 from tiflow.exec.run.input_jobs import JobResults
 from tiflow.exec.run.pipes import OutputPipes
 from tiflow.exec.worker import streams, task_paths
@@ -241,7 +241,7 @@ class CommandDriver(Driver[CommandProcess]):
     def start(self, run: Run) -> list[Action]:
         assignment, spec = run.assignment, run.assignment.spec
         assert isinstance(spec.work, Command)
-        variables = assignment.base_env(self._context.settings.env) | self._variables(run)
+        variables = assignment.base_env(self._context.settings.env) | batch_variables(self._context, run)
         try:
             work, own_env = expand_command(run, variables)
         except InvalidCommand as error:

@@ -139,21 +139,6 @@ class Driver(ABC, Generic[P]):
 
     # ---- for subclasses
 
-    def _variables(self, run: Run, env: dict[str, str] | None = None) -> dict[str, str]:
-        """Return the environment variables of a batch. `env` has the variables that its job sets."""
-        assignment = run.assignment
-        variables = self._context.cluster.variables | assignment.variables
-        if assignment.spec.threads:
-            unset = [name for name in THREAD_VARIABLES if name not in self._context.settings.env]
-            variables |= dict.fromkeys(unset, str(assignment.spec.threads))
-        if assignment.spec.gang:
-            variables["RANK"] = str(run.start)
-        if assignment.spec.cause:
-            variables |= event_variables(assignment.spec.cause, assignment.job_key, assignment.project)
-        if env:
-            variables |= env
-        return variables | self._gpu_variables(run) | identity_variables(run)
-
     def _gpu_variables(self, run: Run) -> dict[str, str]:
         """Return the variables that name the devices of a batch. Like `identity_variables`, they replace `env`."""
         return self._context.gpus.variables(run.devices)
@@ -187,6 +172,22 @@ class Driver(ABC, Generic[P]):
 
     def _log_failure(self, run: Run, error: str) -> None:
         log.debug("task_failed", job=run.assignment.job_id, error=error)
+
+
+def batch_variables(context: ExecutorContext, run: Run, env: dict[str, str] | None = None) -> dict[str, str]:
+    """Return the environment variables of a batch. `env` has the variables that its job sets."""
+    assignment = run.assignment
+    variables = context.cluster.variables | assignment.variables
+    if assignment.spec.threads:
+        unset = [name for name in THREAD_VARIABLES if name not in context.settings.env]
+        variables |= dict.fromkeys(unset, str(assignment.spec.threads))
+    if assignment.spec.gang:
+        variables["RANK"] = str(run.start)
+    if assignment.spec.cause:
+        variables |= event_variables(assignment.spec.cause, assignment.job_key, assignment.project)
+    if env:
+        variables |= env
+    return variables | context.gpus.variables(run.devices) | identity_variables(run)
 
 
 def identity_variables(run: Run) -> dict[str, str]:

@@ -15,7 +15,7 @@ from tiflow.exec.guardian.protocol import (
     Exited,
 )
 from tiflow.exec.linux.procs import now
-from tiflow.exec.run.driver import Driver, Position
+from tiflow.exec.run.driver import Driver, Position, batch_variables
 from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.exec.run.worker_process import WorkerProcess
 from tiflow.exec.worker.image_entry import UNUSABLE_EXIT_CODE
@@ -36,7 +36,7 @@ class PythonDriver(Driver[WorkerProcess]):
         worker = self.busy[run.slot] = self.workers.take(run)
         variables = None
         if worker.template is None or not run.assignment.runs_like(worker.template):
-            variables = self._variables(run, run.assignment.spec.env)
+            variables = batch_variables(self._context, run, run.assignment.spec.env)
         worker.start(run, variables)
         return []
 
@@ -173,9 +173,12 @@ class PythonDriver(Driver[WorkerProcess]):
     # ---- ends of processes
 
     def owns(self, token: str) -> bool:
-        return token in self.workers.processes
+        return token in self.workers.processes or token in self.workers.servers.by_token
 
     def child_ended(self, end: ChildEnded, kill_reason: str) -> None:
+        if end.token in self.workers.servers.by_token:
+            self.workers.servers.note_exit(end.token)
+            return
         worker = self.workers.processes[end.token]
         actions: list[Action] = []
         if worker.run is not None:
@@ -201,7 +204,7 @@ class PythonDriver(Driver[WorkerProcess]):
         position, step = worker.position(), worker.step
         is_shared = worker.has_left_threads
         running = None
-        if position is not None and position[0] is run and isinstance(end, Exited):
+        if position is not None and position[0] is run and isinstance(end, Exited) and not worker.has_failed_to_fork:
             running = position[1]
         # a task can exit with the same code, but only in a process that has started
         is_unusable = isinstance(end, Exited) and end.exit_code == UNUSABLE_EXIT_CODE and not worker.has_started

@@ -20,7 +20,7 @@ from tiflow.exec.data import persist
 from tiflow.exec.data.task_logs import AttemptOutput
 from tiflow.exec.guardian.protocol import ChildEnded
 from tiflow.exec.linux.procs import boot_ns, now
-from tiflow.exec.run.driver import Driver, Position, RunningTasks, identity_variables
+from tiflow.exec.run.driver import Driver, Position, RunningTasks, batch_variables, identity_variables
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.exec.run.worker_process import WorkerProcess, tasks_of, template_of
@@ -67,7 +67,7 @@ class SharedDriver(Driver[WorkerProcess]):
             calls = [call_id(run.number, index) for index in range(run.start, run.stop)]
             return self._agent.calls_ended(run.slot, (), now(), refused=calls)
         own = identity_variables(run)
-        common = self._variables(run, run.assignment.spec.env)
+        common = batch_variables(self._context, run, run.assignment.spec.env)
         common = {name: value for name, value in common.items() if name not in own}
         self._channels[run.slot].begin(run, common | {"TIFLOW_PROJECT": own["TIFLOW_PROJECT"]}, own)
         return []
@@ -303,8 +303,10 @@ class _Channel:
         )
 
     def _on_output(self, stream: str, data: bytes) -> bool:
-        """Log what was written to a descriptor, if there is only one call that can have written it."""
-        if len(self.calls) != 1:
+        """Log what was written to a descriptor, if there is only one call that can have written it.
+
+        The output of a fork server goes to the first call."""
+        if not self.calls or (len(self.calls) > 1 and self.process.has_started):
             return False
         self._log(next(iter(self.calls.values())), stream, data)
         return True

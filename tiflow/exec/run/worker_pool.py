@@ -4,6 +4,7 @@
 
 Clean processes are forked in advance, so that the first task of a program starts faster. An idle process has imported
 the modules of its program, and runs the program's next batch in any slot.
+The workers of apps, and of tasks with `recycle_after`, come from `fork_servers` instead of the clean processes.
 
 A process is bound to a single job, and exits when that job ends, if the job has no program id or if its tasks have
 left child processes or threads running.
@@ -21,12 +22,13 @@ from collections.abc import Callable, Collection, Set
 import structlog
 from msgspec.structs import replace
 
-from tiflow.exec.agent.actions import Assignment, Perform, Run
+from tiflow.exec.agent.actions import Assignment, Perform, Run, Stage
 from tiflow.exec.agent.devices import Share, Warm
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.guardian.protocol import StartWorker
+from tiflow.exec.guardian.protocol import StartFork, StartWorker
 from tiflow.exec.linux import capacity
 from tiflow.exec.linux.procs import now
+from tiflow.exec.run.fork_servers import ForkServers, ServerProcess, import_settings
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.run.worker_process import WorkerProcess
 from tiflow.spec.model import Python
@@ -47,6 +49,7 @@ class WorkerPool:
 
     def __init__(self, context: ExecutorContext, on_ends: Callable[[WorkerProcess], None], perform: Perform) -> None:
         self.step_calls = StepCalls()
+        self.servers = ForkServers(context)
         self.processes: dict[str, WorkerProcess] = {}  #: the processes in all states, by token
         self.busy: dict[int, WorkerProcess] = {}  #: by slot
         self._context = context
@@ -71,13 +74,17 @@ class WorkerPool:
                 self._idle.remove(process)
                 break
         else:
-            process = self._take_clean(assignment)
+            process = self._take_new(run)
             process.key = key
             process.gpus = Share.of(assignment, run.devices)
             process.assignment = replace(assignment, items=())
-            self.refill()
         process.may_park = assignment.attempt > 1 and self._has_room_to_park(assignment)
         return process
+
+    def warm(self, assignment: Assignment) -> None:
+        """Start the fork server of a prepared assignment that has no call, if its workers can be forked."""
+        if now() < self._context.agent.lease_until and not self._context.agent.killing:
+            self.servers.server_for(Run(0, 0, assignment, assignment.start, assignment.stop, ()))
 
     def _has_room_to_park(self, assignment: Assignment) -> bool:
         spec = assignment.spec
@@ -143,6 +150,16 @@ class WorkerPool:
                 timer.cancel()
                 self._kill_timers[token] = loop.call_at(deadline_s, self._kill, token, "a task needed its GPU")
 
+    def _take_new(self, run: Run) -> WorkerProcess:
+        server = self.servers.server_for(run)
+        if server is None:
+            process = self._take_clean(run.assignment)
+            self.refill()
+            return process
+        if self._clean:  # an executor that only runs apps does not need them
+            self._end(self._clean.pop())
+        return self._fork(server=server)
+
     def _take_clean(self, assignment: Assignment) -> WorkerProcess:
         while self._clean and not self._clean[0].box.exists:  # it was forked while the disk was full
             self._end(self._clean.pop(0))
@@ -161,17 +178,22 @@ class WorkerPool:
         while len(self._clean) < self._slots:
             self._clean.append(self._fork())
 
-    def _fork(self, assignment: Assignment | None = None) -> WorkerProcess:
+    def _fork(self, assignment: Assignment | None = None, server: ServerProcess | None = None) -> WorkerProcess:
         self.forked += 1
-        token = f"w{self.forked}"
-        process = WorkerProcess(self._context, token, self._on_ends, self.step_calls, self._perform)
+        token, boxes = f"w{self.forked}", self._context.boxes
+        box = boxes.take(token) if server is None else boxes.take_for_fork(server.box)
+        process = WorkerProcess(self._context, token, self._on_ends, self.step_calls, self._perform, box)
         self.processes[token] = process
-        if assignment is None:
-            request = StartWorker(token, process.box.spec)
+        start, fds = self._guardian.start_worker, process.child_fds
+        if server is not None:
+            process.server = server.token
+            server.workers[process] = now()
+            start(StartFork(token, box.spec, server.token, server.box.path), [*fds, server.orders.fileno()])
+        elif assignment is None:
+            start(StartWorker(token, box.spec), fds)
         else:
-            process.box.gid = assignment.gid
-            request = StartWorker(token, process.box.spec, assignment.container, assignment.spec.ulimits)
-        self._guardian.start_worker(request, process.child_fds)
+            box.gid = assignment.gid
+            start(StartWorker(token, box.spec, assignment.container, assignment.spec.ulimits), fds)
         for fd in process.child_fds:
             os.close(fd)
         return process
@@ -182,6 +204,8 @@ class WorkerPool:
         if process.parked_job:  # an earlier attempt may have been parked too, if this one did not get its process
             self._end_idle(lambda other: other.parked_job == process.parked_job)
         if process.must_recycle or (process.bound_job and (process.has_job_ended or process.ends_job)):
+            if process.server and process.stage is not Stage.RUNNING and not process.stopping:
+                self.servers.note_outdated(process)
             self._end(process)
             return
         if process.is_superseded and not process.parked_job:
@@ -192,6 +216,8 @@ class WorkerPool:
 
     def end_jobs(self, uids: Collection[int]) -> None:
         """End the worker processes that are bound to these jobs, with all processes that their tasks have started."""
+        if self.servers.by_token:
+            self.servers.retire_with_jobs(uids)
         self._end_idle(lambda process: process.bound_job in uids or process.parked_job in uids)
         for process in self.processes.values():
             if process.job_uid in uids:
@@ -201,6 +227,7 @@ class WorkerPool:
         """Let the worker processes of these versions of apps exit soon after their last call."""
         if not versions:
             return
+        self.servers.supersede(versions, SUPERSEDED_S)
         for process in self.processes.values():
             work = process.assignment and process.assignment.spec.work
             if isinstance(work, Python) and work.program.id in versions:
@@ -212,25 +239,47 @@ class WorkerPool:
         for process in self.processes.values():
             if process.assignment is not None and not names.isdisjoint(process.assignment.spec.secrets.values()):
                 process.has_old_secret = True
+        self.servers.retire_with_secrets(names)
         self._end_idle(lambda process: process.has_old_secret)
 
     def make_room(self) -> None:
         """End the least recently used idle processes until the rest fit beside the `memory` of the running tasks."""
         reserved_bytes = sum(one.spec.resources.get("memory", 0) for one in self._context.agent.running())
         room_bytes = self._context.memory_bytes - reserved_bytes
-        while self._idle and sum(process.resident_bytes for process in self._idle) > room_bytes:
+        while self._idle_bytes() > room_bytes and self._evict_one():
+            pass
+
+    def _idle_bytes(self) -> int:
+        """The memory of a server with a busy worker counts as part of that worker's `memory`."""
+        size_bytes = sum(process.resident_bytes for process in self._idle)
+        for server in self.servers.running():
+            if all(process in self._idle or process.token in self._ending for process in server.workers):
+                size_bytes += server.resident_bytes
+        return size_bytes
+
+    def _evict_one(self) -> bool:
+        """End a fork server without workers, or else an idle process. Return whether there was any."""
+        unused = self.servers.unused()
+        if unused:
+            unused[0].end()
+        elif self._idle:
             self._end(self._idle.pop(0))
+        else:
+            return False
+        return True
 
     def trim(self) -> None:
         """End the idle processes whose `keep_warm` has passed or whose memory is needed. Call this periodically."""
         self._end_idle(lambda process: process.idle_until_s <= now())
+        self.servers.trim()
         used = [process for process in self.processes.values() if process.resident_bytes]
-        is_short = bool(used or self._idle) and capacity.is_memory_short()
-        if self._idle and is_short:
-            self._end(self._idle.pop(0))  # only one, because its exit takes time and may free enough
+        is_short = bool(used or self._idle or self.servers.by_token) and capacity.is_memory_short()
+        if is_short:
+            self._evict_one()  # only one, because its exit takes time and may free enough
         self.make_room()
         sizes = {process: process.resident_bytes for process in used if process.token not in self._ending}
         free_bytes = self._context.memory_bytes - sum(sizes.values())
+        free_bytes -= sum(server.resident_bytes for server in self.servers.running())
         for process, size_bytes in sizes.items():
             process.allow_memory(0 if is_short else size_bytes + free_bytes)
 
@@ -245,6 +294,7 @@ class WorkerPool:
         self._end_idle(lambda process: True)
         while self._kill_timers:  # noqa: ASYNC110  once, at the end
             await asyncio.sleep(0.01)
+        await self.servers.end_unused()
 
     def _end(self, process: WorkerProcess) -> None:
         """Let a process exit like a Python program, and kill it after its grace period."""
@@ -270,13 +320,16 @@ class WorkerPool:
             self._guardian.release_child(token)
 
     def assignments(self) -> list[Assignment]:
-        """Return an assignment of each process that has run tasks."""
-        return [process.assignment for process in self.processes.values() if process.assignment is not None]
+        """Return an assignment of each fork server, and of each process that has run tasks."""
+        found = [process.assignment for process in self.processes.values() if process.assignment is not None]
+        return found + [server.assignment for server in self.servers.by_token.values()]
 
     def remove(self, process: WorkerProcess) -> None:
         """Remove a process that has exited or could not be started. If it has a batch, the caller must close it."""
         token = process.token
         del self.processes[token]
+        if process.server:
+            self.servers.remove_worker(process)
         if token in self._ending:
             self._release(token)
             del self._ending[token]
@@ -296,6 +349,7 @@ class WorkerPool:
         """Drop all processes, after they were killed."""
         for process in self.processes.values():
             process.close(may_run=True)
+        self.servers.forget()
         for timer in (self._refilling, *self._kill_timers.values()):
             if timer is not None:
                 timer.cancel()
@@ -310,19 +364,13 @@ class WorkerPool:
 
 def _key(assignment: Assignment) -> object:
     """Return the program, and all settings that a process applies only once. Equal keys can share a process."""
-    spec, work = assignment.spec, assignment.spec.work
-    assert type(work) is Python
-    files = None
-    if spec.files is not None:
-        shared_packs = [pack for pack in assignment.packs if not pack.stop]
-        files = spec.files.working_dir, spec.files.start, shared_packs
+    spec = assignment.spec
     # Calls that run one at a time get a dedicated process. If other calls could take that process, the next call
     # would have to load its cached objects again in a different process.
     serial = [use.limit.name for use in spec.limits if use.limit.concurrency == 1 and not use.limit.key]
     gpu = spec.resources.get("gpu")
     return (
-        (work.program, assignment.project, work.path, spec.directory, files, spec.packages, spec.setup),
-        (assignment.container, spec.env, assignment.variables, spec.secrets, assignment.secrets),
-        (spec.threads, spec.ulimits, spec.recycle_after, bool(assignment.worker), serial),
+        import_settings(assignment),
+        (spec.recycle_after, bool(assignment.worker), serial),
         gpu and (gpu, spec.gpu_function),
     )

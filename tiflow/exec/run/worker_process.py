@@ -20,6 +20,7 @@ from tiflow.errors import FailedPrecondition
 from tiflow.exec.agent.actions import Assignment, Perform, Run, Stage
 from tiflow.exec.agent.devices import Share
 from tiflow.exec.agent.mask import Mask
+from tiflow.exec.boxes.pool import Box
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, logs, persist
 from tiflow.exec.data.results import NO_ROOM_PAUSE_S, End, is_out_of_room
@@ -82,6 +83,7 @@ class WorkerProcess:
         on_ends: Callable[["WorkerProcess"], None],
         step_calls: StepCalls,
         perform: Perform,
+        box: Box,
     ) -> None:
         self._step_calls = step_calls
         self._perform = perform
@@ -90,7 +92,8 @@ class WorkerProcess:
         self._received = bytearray()  #: the beginning of a request of a workflow
         self._call_id = 0  #: id of the workflow's last request
         self._context = context
-        self.box = context.boxes.take(token)
+        self.box = box
+        self.server = ""  #: the token of its fork server, if it has one
         self._batch_fd = -1  #: see `salvage.record`
         self._persisting: deque[Future[list[End]]] = deque()  #: Ends whose output files are being moved
         self._next_try: asyncio.TimerHandle | None = None  #: set while an End waits for room for its result
@@ -160,9 +163,11 @@ class WorkerProcess:
         self._words[worker.PLACEMENT] = assignment.placement
         self._words[worker.START] = run.start
         self._words[worker.PARKED] = worker.MAY_PARK if self.may_park else 0
-        if assignment.container is not None and not self._words[worker.POSITION]:
+        if (self.server or assignment.container is not None) and not self._words[worker.POSITION]:
             # The interpreter is code from the image, so its startup is part of the first task. The startup uses that
-            # task's time limit and log, and the task fails if the interpreter exits.
+            # task's time limit and log, and the task fails if the interpreter exits. The wait for a fork server
+            # counts as loading.
+            self._words[worker.STAGE] = Stage.LOADING if self.server else Stage.STARTING
             self._words[worker.STARTED_NS] = procs.boot_ns()
             self._words[worker.POSITION] = run.number << 32 | run.start
         try:
@@ -321,6 +326,11 @@ class WorkerProcess:
         return bool(self._words[worker.SERVING])
 
     @property
+    def has_failed_to_fork(self) -> bool:
+        """For an exited process: whether it ended by itself on the way from its fork server. No task is to blame."""
+        return bool(self.server) and not (self.has_started or self.stopping)
+
+    @property
     def stage(self) -> Stage:
         """The stage of the current task. In a shared process, it is the stage of the first call."""
         return Stage(min(self._words[worker.STAGE], Stage.RUNNING))  # a task may have overwritten the word
@@ -463,13 +473,14 @@ class WorkerProcess:
             if self._stack_readers and streams.NAMES[number] == "stderr":
                 for output in self._stack_readers.values():
                     output.extend(data[: STACK_BYTES_MAX - len(output)])
-            self._write(streams.NAMES[number], data)
+            self.write(streams.NAMES[number], data)
             self._taken[number] += len(data)
             self._words[streams.TAKEN + number] = self._taken[number]
         self._words[streams.READING] = 0
         return len(data)
 
-    def _write(self, stream: str, data: bytes) -> None:
+    def write(self, stream: str, data: bytes) -> None:
+        """Add output to the log of the current task."""
         if self._on_output is not None and self._on_output(stream, data):
             return
         position = self.position()
@@ -542,9 +553,7 @@ class WorkerProcess:
         if self._logged is not None:
             self._close_logs()
         self._logs.clear()
-        self._words[worker.TOLD] = self._told = 0  # a new copy counts its requests from the start
-        if self._words[worker.RENEWS]:
-            self.template = None
+        self._words[worker.TOLD] = self._told = 0
         if self._call_id:
             self._step_calls.forget(self._call_id)
         self._received.clear()
@@ -552,7 +561,7 @@ class WorkerProcess:
 
     def note(self, text: str) -> None:
         """Add a line to the stderr log of the current task."""
-        self._write("stderr", f"{text}\n".encode(errors="backslashreplace"))
+        self.write("stderr", f"{text}\n".encode(errors="backslashreplace"))
 
     def close(self, *, may_run: bool = False) -> None:
         self._pipes.close()

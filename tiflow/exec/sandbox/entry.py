@@ -35,6 +35,7 @@ class BoxSpec(Struct, frozen=True):
     uid: int
     gid: int = 0  #: a supplementary group of the child, or 0
     is_reused: bool = False  #: whether an earlier child has run in this box
+    has_forks: bool = False  #: whether the child is a fork server
 
 
 class Sandbox:
@@ -64,6 +65,10 @@ class Sandbox:
     @property
     def changes_user(self) -> bool:
         return self._user is not None
+
+    @property
+    def has_mounts(self) -> bool:
+        return self._policy.mounts
 
     def prepare(self, box: BoxSpec) -> None:
         """Collect what earlier children have built. The guardian calls this before it starts a child in a box."""
@@ -113,6 +118,32 @@ class Sandbox:
             _, (rules,) = self._built[box.path]
         return recipe + self._restrictions(box, rules, os.getpid(), in_container=False)
 
+    def build_for_fork(self, box: BoxSpec, server_box: str, server_pid: int) -> Recipe:
+        """Return the recipe that moves a fork from the box of its server to `box`. Raises OSError.
+
+        The caller is a child with the stdout and stderr of the fork, and cannot enter a box afterwards. In its new
+        Landlock domain, the fork can neither signal nor inspect its siblings and its server."""
+        policy = self._policy
+        if self._user is not None:
+            for fd in (1, 2):  # see `TaskUser.switch`
+                os.fchown(fd, box.uid, self._user.gid)
+        if not policy.mounts:
+            own = box.path, layout.tmp_dir(server_box)  # the imports may have looked up the temporary directory
+            readable = layout.public_dir(layout.data_dir_of(box.path)), layout.server_work_dir(server_box)
+            return [landlock.restriction(landlock.ruleset(policy.landlock, policy.hidden, own, readable))]
+        listing = self._open_listing()
+        namespaces.create(with_user=policy.in_user_namespace, user_of=server_pid)
+        self._hide(box, server_box)
+        self._hide_listed(box, listing, server_box)
+        namespaces.mount(box.path, server_box, "", namespaces.BIND)
+        (mounts,) = namespaces.descriptors(with_user=False)
+        return [
+            syscalls.only_capabilities(self._capabilities | syscalls.FOR_SETNS),
+            instruction(recipes.setns, 0, fd=mounts),
+            syscalls.only_capabilities(self._capabilities),
+            landlock.restriction(self._rules),
+        ]
+
     def close(self) -> None:
         """Close all descriptors, in a child that has entered its box and executes no program."""
         for path in list(self._built):
@@ -131,6 +162,8 @@ class Sandbox:
             recipe += self._user.switch(box.uid, box.gid, parent)
             if policy.seccomp and box.uid != self._user.uid:  # tasks with their own uids may be hostile
                 recipe.append(seccomp.refusal(seccomp.BLOCKING))
+        elif box.has_forks and policy.mounts:  # Landlock and seccomp keep the server from mounting with them
+            recipe.append(syscalls.only_capabilities(self._capabilities, dormant=syscalls.FOR_SETNS))
         elif self._drops_capabilities or (in_container and not self._is_privileged):
             recipe.append(syscalls.only_capabilities(self._capabilities))
         if policy.landlock:
@@ -167,13 +200,14 @@ class Sandbox:
             return os.open(self._policy.listing, os.O_RDONLY | os.O_DIRECTORY)
         return None
 
-    def _hide(self, box: BoxSpec) -> None:
+    def _hide(self, box: BoxSpec, *shown: str) -> None:
         policy, path = self._policy, box.path
         tmp = layout.tmp_dir(path) if policy.has_tmp else ""
-        namespaces.hide(policy.hidden, [path], layout.public_dir(layout.data_dir_of(path)), tmp, policy.in_tmp)
+        public = layout.public_dir(layout.data_dir_of(path))
+        namespaces.hide(policy.hidden, [path, *shown], public, tmp, policy.in_tmp)
         os.chdir("/")  # the old directory may be below a cover
 
-    def _hide_listed(self, box: BoxSpec, listing: int | None) -> None:
+    def _hide_listed(self, box: BoxSpec, listing: int | None, *shown: str) -> None:
         policy = self._policy
         if listing is None:
             return
@@ -182,7 +216,7 @@ class Sandbox:
         os.close(listing)
         exposed = [path for path in visible if path not in self._never_hidden]
         if exposed:
-            private_paths.cover(exposed, [box.path], layout.public_dir(layout.data_dir_of(box.path)))
+            private_paths.cover(exposed, [box.path, *shown], layout.public_dir(layout.data_dir_of(box.path)))
 
     def _build(self, box: BoxSpec) -> list[int]:
         policy, path = self._policy, box.path
@@ -192,7 +226,10 @@ class Sandbox:
             fds = namespaces.descriptors(with_user=policy.in_user_namespace)
         else:
             public = layout.public_dir(layout.data_dir_of(path))
-            fds = [landlock.ruleset(policy.landlock, policy.hidden, path, public)]
+            own = [path]
+            if box.has_forks:  # a fork can only narrow these rules
+                own.append(layout.forks_dir(path))
+            fds = [landlock.ruleset(policy.landlock, policy.hidden, own, [public])]
         self._built[path] = 0.0, fds
         if box.is_reused:
             with suppress(OSError):  # then the next child builds it again

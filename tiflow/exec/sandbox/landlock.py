@@ -26,10 +26,12 @@ def abi() -> int:
     return max(0, int(syscall(_CREATE_RULESET, None, 0, 1)))
 
 
-def ruleset(version: int, hidden: Collection[str] = (), own: str = "", public: str = "") -> int:
+def ruleset(
+    version: int, hidden: Collection[str] = (), own: Collection[str] = (), public: Collection[str] = ()
+) -> int:
     """Return the descriptor of a ruleset that allows all files except the `hidden` ones.
 
-    Inside the hidden paths, the directory `own` is allowed, and `public` is allowed for reading.
+    Inside the hidden paths, the directories `own` are allowed, and the `public` ones can be read.
 
     Landlock has only allow rules. So the ruleset allows the siblings of a hidden path and of its parents, and no file
     can be created directly in those parents. The parents can be listed, as can hidden directories whose mode permits
@@ -42,9 +44,10 @@ def ruleset(version: int, hidden: Collection[str] = (), own: str = "", public: s
     if not hidden:
         _allow(rules, "/", handled)
         return rules
-    for path in (*_beside(hidden), own):
+    for path in (*_beside(hidden), *own):
         _allow(rules, path, handled)
-    _allow(rules, public, _READ_FILE | _EXECUTE)
+    for path in public:
+        _allow(rules, path, _READ_FILE | _EXECUTE)
     return rules
 
 

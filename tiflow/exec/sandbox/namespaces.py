@@ -27,14 +27,17 @@ _GROUP_CHECK_MS = 10
 _SSH_SETTINGS = "/etc/ssh/ssh_config.d"
 
 
-def create(*, with_user: bool) -> None:
+def create(*, with_user: bool, user_of: int = 0) -> None:
     """Enter a new mount namespace, which still receives the mount changes of the machine.
 
     With `with_user`, also enter a user namespace, which needs no privileges. There, the files of all other users
-    appear to belong to `nobody`."""
+    appear to belong to `nobody`. That namespace is new, unless `user_of` is the pid of a process that has one."""
     uid, gid = os.geteuid(), os.getegid()
-    checked(unshare(_NEW_MOUNTS | _NEW_USER * with_user), "unshare")
-    if with_user:
+    has_new_user = with_user and not user_of
+    if with_user and user_of:
+        recipes.setns(os.open(f"/proc/{user_of}/ns/user", os.O_RDONLY), _NEW_USER)
+    checked(unshare(_NEW_MOUNTS | _NEW_USER * has_new_user), "unshare")
+    if has_new_user:
         for name, text in (("setgroups", "deny"), ("uid_map", f"{uid} {uid} 1"), ("gid_map", f"{gid} {gid} 1")):
             _write(f"/proc/self/{name}", text)
     mount("", "/", "", _SLAVE | RECURSIVE)

@@ -7,7 +7,8 @@ a socket, and writes their outcomes to memory that it shares with the agent (see
     shared, shared_protocol    the loop and the messages of a process whose async calls run side by side
     functions, calls, pages    find or unpickle the function of a task, and its arguments
     modules                    the import path, and whether the imported modules are still current
-    lifetime, preloading       decide when a process is replaced, and fork its replacement after the imports
+    lifetime                   decides when a process is replaced
+    fork_server, fork_protocol imports a program once, and forks its worker processes
     fork_safety                whether the imports allow a fork, and what a fork must not share with its siblings
     streams                    keeps the output of consecutive tasks apart
     environment                sets the environment variables of each task

@@ -4,6 +4,7 @@ import importlib
 import os
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from operator import is_
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -22,7 +23,7 @@ from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import check_named, is_async, undecorated
 from tiflow.python.running import WorkflowAttempt, WorkflowHost, importing, run
 from tiflow.spec.data.packs import Pack
-from tiflow.spec.deployed.apps import DESCRIBE_APP, MIDDLEWARE_VARIABLE
+from tiflow.spec.deployed.apps import DESCRIBE_APP, MIDDLEWARE_VARIABLE, MODULES_VARIABLE
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
 from tiflow.spec.model import WEBHOOK, Blob, Python, TaskSpec
 
@@ -171,6 +172,29 @@ class Functions:
             with importing():
                 importlib.import_module(name)
         self.is_reusable = True
+
+    def preload(self, batch: Batch) -> None:
+        """Load the function of a batch and the other modules of its app, in a fork server. Raises any exception."""
+        work = batch.spec.work
+        assert type(work) is Python
+        self._blob_dir = batch.blob_dir
+        self._set_up(batch, work)
+        assert self.modules is not None
+        if not work.program.is_deployed:
+            self._preload_script(batch, work)
+        for name in batch.spec.env.get(MODULES_VARIABLE, "").split():
+            with importing(), suppress(ImportError):  # the function may have other packages than its app
+                importlib.import_module(name)
+        self.modules.note_imports()
+
+    def _preload_script(self, batch: Batch, work: Python) -> None:
+        sent = _code_of(batch)[0]
+        if work.runs_as != "task" and sent.pickled:
+            self._load(work, sent.pickled, sent.main)
+        elif not work.functions:
+            self._find(work.function)
+        elif work.runs_as == "task":
+            self._pickle_loader().find(work, None)
 
     def _warn_if_plain(self, name: str, function: object) -> None:
         """Warn once for each function that does not run the event loop."""

@@ -1,4 +1,4 @@
-"""A worker process: it is forked from the guardian and runs batches of `python` tasks of one program.
+"""A worker process: a fork of the guardian or of a fork server that runs batches of `python` tasks of one program.
 
 Batches arrive over a socket, and their template only when it changes. One message may bring several batches of one
 call each, for different jobs (`Run.followers`). The outcomes of tasks are written to memory that is shared with the
@@ -33,7 +33,6 @@ from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker import env_entry, environment, functions, task_paths, unfinished
 from tiflow.exec.worker.functions import Batch, BatchTasks, Functions, Template
 from tiflow.exec.worker.lifetime import Lifetime
-from tiflow.exec.worker.preloading import CopyEnded, Preloader
 from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits
 from tiflow.exec.worker.sent_directory import SentDirectory
 from tiflow.exec.worker.streams import Streams
@@ -70,10 +69,6 @@ LEAVES_MAX = 32  #: how often a workflow may catch `Leaving` and try another ste
 #: Makes `faulthandler` write the stacks of all threads to stderr. A process without a handler ignores this signal, so
 #: it cannot kill a worker that is still starting, or the programs that a task runs.
 STACK_SIGNAL = signal.SIGURG
-NOT_PRELOADED = (
-    "tiflow: each new worker process must import your code again, because the imports or `setup` have left {}; "
-    "create it on first use instead\n"
-)
 
 #: words at the beginning of the shared memory
 POSITION = 0  #: batch number << 32 | index of the current or last task
@@ -105,11 +100,8 @@ STAGE = 21  #: set by the worker: LOADING before STARTED_NS, and RUNNING after i
 YIELDS = 22  #: set by the worker before each request: whether other tasks may use its slot until the reply
 PARKED = 23  #: set by the agent before a batch to MAY_PARK or 0, and by the worker before DONE to IS_PARKED
 MAY_PARK, IS_PARKED = 1, 2
-#: Set by a copy before DONE, instead of RECYCLE: it exits, and the next batch needs its template again, because the
-#: preloader receives it. The preloader resets the word before each fork. See `preloading`.
-RENEWS = 24
-ROOM = 25  #: set by the agent: the bytes of memory that it can spare for this process; see `lifetime`
-WORDS = 26
+ROOM = 24  #: set by the agent: the bytes of memory that it can spare for this process; see `lifetime`
+WORDS = 25
 ENDS_AT = WORDS * 8
 TOLD_AT = (
     SHARED_BYTES // 2
@@ -137,6 +129,14 @@ class Settings(Struct, frozen=True):
 
     def result_writer(self, box: str) -> ResultWriter:
         return ResultWriter(box, self.result_bytes_max, self.results_url)
+
+
+class Loaded(Struct, frozen=True):
+    """What a worker process inherits from its fork server."""
+
+    functions: Functions
+    sent: SentDirectory | None
+    written_files: set[int]  #: the descriptors that the imports have opened for writing
 
 
 _ARRAY = struct.Struct(">BI")  #: header of an array in msgpack
@@ -193,7 +193,7 @@ def _timeout_note(spec: TaskSpec) -> str:
     return note
 
 
-def serve(fd: int, memory_fd: int, settings: Settings) -> "Worker":
+def serve(fd: int, memory_fd: int, settings: Settings, loaded: Loaded | None = None) -> "Worker":
     """Run batches from the socket `fd` until it is closed, and exit. Only a shared worker is returned.
 
     A short job spends most of its CPU time on copying the pages that this new process writes to, and Python writes
@@ -202,13 +202,14 @@ def serve(fd: int, memory_fd: int, settings: Settings) -> "Worker":
     os.close(memory_fd)
     faulthandler.enable(file=2)  # a task that crashes leaves a traceback in its log
     faulthandler.register(STACK_SIGNAL, file=2)
-    worker = Worker(fd, memory, settings)
+    worker = Worker(fd, memory, settings, loaded)
     worker.words[SERVING] = 1
-    _log_at_info()
     waiting = select.poll()
     waiting.register(fd, select.POLLIN)
-    if not waiting.poll(0):
-        warm_up()
+    if loaded is None:
+        log_at_info()
+        if not waiting.poll(0):
+            warm_up()
     while not worker.words[STOP]:
         # Linux also wakes a process that waits in `read` when the agent takes its notification from the socket.
         # No message can wait in the buffer of `receive`, because the agent sends a batch only to an idle process.
@@ -218,20 +219,29 @@ def serve(fd: int, memory_fd: int, settings: Settings) -> "Worker":
             break
         if body == SHARE:
             return worker
-        try:
-            worker.run(*_decode_message(body))
-        except CopyEnded:
-            worker.take_over()
+        worker.run(*_decode_message(body))
     return exit_process(join_threads=not worker.stopped)
 
 
-def _log_at_info() -> None:
+def log_at_info() -> None:
     """Send log records of level INFO and above to stderr. The root logger gets no handler, so `logging.basicConfig`
     still works, and any handler or level that the user configures takes precedence."""
     logging.root.setLevel(logging.INFO)
     assert logging.lastResort is not None
     logging.lastResort.setLevel(logging.INFO)
     logging.lastResort.setFormatter(logging.Formatter(logging.BASIC_FORMAT))
+
+
+def enter_environment(batch: Batch, work_dir: str, *, has_packages: bool = False) -> dict[str, str]:
+    """Set the variables of a batch, and switch to its packages unless the process has them already.
+
+    Return the search paths among the variables; see `task_paths`."""
+    os.environ.update(batch.variables)
+    paths = task_paths.completed(batch.spec, work_dir, os.environ, batch.variables)
+    os.environ.update(paths)  # .pth files need them
+    if batch.spec.packages is not None and not has_packages:
+        env_entry.enter(batch.variables["VIRTUAL_ENV"], batch.spec)
+    return paths
 
 
 def warm_up() -> None:
@@ -250,7 +260,7 @@ _EXAMPLE = _encode(((TaskSpec(Python("a:b")), "", {}, (), "", 0), [BatchTasks(1,
 
 
 class Worker:
-    def __init__(self, fd: int, memory: mmap.mmap, settings: Settings) -> None:
+    def __init__(self, fd: int, memory: mmap.mmap, settings: Settings, loaded: Loaded | None = None) -> None:
         self._settings = settings
         self._work_dir: WorkDirectory | SentDirectory | None = None  #: created for the first batch
         self._paths: dict[str, str] = {}  #: see `task_paths`
@@ -259,11 +269,6 @@ class Worker:
         self._module_count = 0  #: when the modules were last searched for libraries that need middleware
         self._meter = Meter()
         self.lifetime = Lifetime(0)
-        self._preloader: Preloader | None = None  #: only with `recycle_after`, in the preloader and in its copies
-        self._may_fork = False  #: whether this is a preloader, in which no call has run or failed
-        self._is_forking = False  #: whether a new child is a copy, and not the child of a task
-        self._is_copy = False
-        self.is_renewing = False  #: whether this is a copy that has set RENEWS, and must `exit_for_renewal`
         self._logged = 0, 0  #: the uid of the last job that has raised, and the size of its exceptions
         self._variables: dict[str, str] = {}  #: environment variables of the last template
         self._encoded_variables: dict[bytes, bytes] = {}  #: the same, as `os.environ` stores them
@@ -286,6 +291,9 @@ class Worker:
         self.functions = Functions()
         self._streams = Streams(self.words)
         self._files = unfinished.OpenFiles()
+        if loaded is not None:
+            self.functions, self._sent = loaded.functions, loaded.sent
+            self._files.inherit(loaded.written_files)
         self._is_interrupted = False  #: whether SIGTERM has interrupted the task, which happens only once
         self.unwinds = True  #: see `running.WorkflowHost`
         self._pid = os.getpid()
@@ -326,8 +334,6 @@ class Worker:
     def _detach_child(self) -> None:
         """Detach a child process that a task has forked: it must not read batches or keep the socket open, and
         SIGTERM must end it. The number of the descriptor is forgotten: further children may reuse it."""
-        if self._is_forking:
-            return
         if signal.getsignal(signal.SIGTERM) == self._on_sigterm:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         self._restore_sigterm()
@@ -542,12 +548,8 @@ class Worker:
             if tasks is last or end is None or not self._may_go_on(end, began_ns):
                 break
         self._become_idle(self._function)
-        if self._is_copy:
-            self._offer_renewal()
         self.words[DONE] = self._number
         os.write(self.fd, b".")
-        if self.is_renewing:
-            self.exit_for_renewal()
 
     def _may_go_on(self, end: End, began_ns: int) -> bool:
         """Whether the call of another job may follow a call that has ended."""
@@ -647,8 +649,6 @@ class Worker:
                 self._work_dir.clear()
         self._has_files = False
         self._become_idle(function)
-        if self._is_copy:
-            self._offer_renewal()
 
     def measure(self, function: str, spec: TaskSpec, *, is_idle: bool) -> str:
         """Measure the memory after a call, and return as `Lifetime.measure` does."""
@@ -692,55 +692,6 @@ class Worker:
             return False
         return self.functions.is_reusable and (self._sent is None or not self._sent.is_spent)
 
-    def _fork_copy(self) -> None:
-        """Continue the current call in a copy of this process, if that is safe. Raises CopyEnded in the preloader."""
-        assert self._preloader is not None
-        obstacle = self._preloader.obstacle()
-        if obstacle:
-            sys.stderr.write(NOT_PRELOADED.format(obstacle))
-            return
-        self._streams.flush()  # or every copy would write the buffers again
-        self._files.flush(search=True, may_have_raised=False)
-        self.words[RENEWS], self._is_forking = False, True
-        try:
-            self._is_copy = self._preloader.fork(lambda: self.words[RENEWS])
-        finally:
-            self._is_forking = False
-        if not self._is_copy:
-            return
-        self._pid, self._meter = os.getpid(), Meter()
-        if self._sent is not None:
-            self._sent.watch_separately()
-        if self.stopped:  # the signal may have arrived just before the fork
-            os.kill(self._pid, signal.SIGTERM)
-        self._preloader.unblock_signals()
-
-    def _offer_renewal(self) -> None:
-        """Let the preloader replace this idle copy, if necessary. Leftovers of tasks end only with the worker."""
-        if self.words[RECYCLE] and not self.words[LEFTOVERS]:
-            self.is_renewing = True
-            self.words[RENEWS], self.words[RECYCLE] = True, False
-
-    def exit_for_renewal(self) -> Never:
-        """End a copy. The next call waits for that, so its time limit must not run yet."""
-        assert self._preloader is not None
-        self.words[STAGE] = Stage.LOADING
-        self._preloader.spare_shared_objects()
-        self._exit_within(self._batch.spec.grace_ms / 1_000, join_threads=True)
-
-    def take_over(self) -> None:
-        """Prepare the preloader for the next message, after its copy and all descendants of the copy are gone."""
-        assert self._preloader is not None
-        assert self._work_dir is not None
-        self._stoppable = self._has_files = False
-        self._may_fork = True
-        self.lifetime = Lifetime(self._batch.spec.recycle_after)
-        self.words[THREADS], self.words[RESIDENT] = False, self._meter.resident_bytes()
-        if not self._preloader.clean_up():
-            self.retire()
-        if self._work_dir.go_back():
-            self._work_dir.clear()
-
     def _start_batch(self, batch: Batch, *, is_new_template: bool) -> None:
         assert type(batch.spec.work) is Python
         self._batch, self._function = batch, batch.spec.work.function
@@ -752,18 +703,15 @@ class Worker:
             # the time limit of the first task includes this, because its directory may hang
             self.words[STARTED_NS] = boot_ns()
             self.words[POSITION] = batch.number << 32 | batch.start
-            if batch.spec.files is not None:
+            if batch.spec.files is not None and self._sent is None:
                 self._sent = SentDirectory(self._settings.work_dir, batch.spec.files.start)
             self._work_dir = self._sent or WorkDirectory(self._settings.work_dir, batch.spec.directory)
             self.words[STAGE] = Stage.LOADING
             if not self._settings.is_limited and (batch.spec.ulimits != _UNLIMITED or self._settings.lent):
                 apply_ulimits(batch.spec.ulimits, self._settings.cgroup, self._settings.lent)
             if batch.spec.packages is not None or batch.spec.files is not None:
-                os.environ.update(batch.variables)
-                self._paths = task_paths.completed(batch.spec, self._settings.work_dir, os.environ, batch.variables)
-                os.environ.update(self._paths)  # .pth files need them
-            if batch.spec.packages is not None:
-                env_entry.enter(batch.variables["VIRTUAL_ENV"], batch.spec)
+                is_fork = self.functions.modules is not None
+                self._paths = enter_environment(batch, self._settings.work_dir, has_packages=is_fork)
             if batch.spec.setup:
                 from tiflow.python import event_loop  # imported late: few processes need asyncio
 
@@ -771,8 +719,6 @@ class Worker:
                 event_loop.current()
             self._files.watch()
             self.lifetime = Lifetime(batch.spec.recycle_after)
-            if batch.spec.recycle_after and not batch.spec.gang:  # a member of a gang always gets a new worker
-                self._preloader, self._may_fork = Preloader(self._settings.box), True
         if is_new_template:
             self._adopt_variables(batch)
         elif not self._encoded_variables.items() <= environment.current.items():  # an earlier task has changed some
@@ -844,8 +790,7 @@ class Worker:
     def load(
         self, batch: Batch, index: int, process: running.WorkflowHost
     ) -> tuple[Callable[..., bytes], tuple[Any, ...]]:
-        """Provide the files of a task, and return as `Functions.find` does. A preloader raises CopyEnded instead."""
-        may_fork, self._may_fork = self._may_fork, False
+        """Provide the files of a task, and return as `Functions.find` does."""
         if self._sent is not None and not self._has_files:
             try:
                 self._sent.begin(batch, index)
@@ -862,8 +807,6 @@ class Worker:
         self._has_files = batch.is_shared
         if self.functions.modules is not None:
             self.functions.modules.note_imports()
-        if may_fork:
-            self._fork_copy()
         if self._kept_children is None:
             self._kept_children = unfinished.children()
         self.words[STARTED_NS] = boot_ns()
@@ -895,8 +838,6 @@ class Worker:
             if has_new_threads:
                 self._join_threads(batch, older.values())
             return End(self.result_of(self._batch, index, value), (time.monotonic_ns() - self._began_ns) // 1_000)
-        except CopyEnded:
-            raise
         except BaseException as error:  # noqa: BLE001  also SystemExit: it must not end the worker process
             if self.fd < 0:
                 exit_process(error.__context__ if isinstance(error, CannotRun) else error)

@@ -97,6 +97,12 @@ class Modules:
             with suppress(OSError):  # the file has been removed
                 self._imported[name] = _version_of(file, spec)
 
+    def note_copy(self, directory: str) -> None:
+        """Record that the files in a directory were replaced by exact copies."""
+        for name, imported in self._imported.items():
+            if imported.file_state and imported.file.startswith(f"{directory}/"):
+                self._imported[name] = imported._replace(file_state=_state_of(imported.file))
+
     def are_current(self, sources: code.Sources) -> bool:
         """Return whether a new process with these sources would import the same code as this one has."""
         self.note_imports()

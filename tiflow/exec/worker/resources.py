@@ -64,6 +64,10 @@ class WorkDirectory:
             remove(f"{self.path}/{name}")
         self._is_empty()
 
+    def close(self) -> None:
+        """Close the descriptor. The process stays in the directory."""
+        os.close(max(self._named, self._fd))
+
     def _is_empty(self) -> bool:
         modified_ns = os.fstat(self._fd).st_mtime_ns
         is_old = time.time_ns() - modified_ns > _MTIME_NS  # else a new file may not change the modification time

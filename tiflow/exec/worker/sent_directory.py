@@ -62,11 +62,17 @@ class SentDirectory:
         if self._state and self._watcher.has_events():
             self.clear()
 
-    def watch_separately(self) -> None:
-        """Call this in a forked process, so that it does not take the events that its parent needs."""
-        is_stale, self._watcher = self._watcher.is_stale, _Watcher(self._logs)
-        self._expect(self._state)
-        self._watcher.is_stale = is_stale
+    def move_to(self, root: str) -> None:
+        """Continue with a new copy of the whole directory, in a forked process. Raises OSError."""
+        inside = f"{os.path.realpath(root)}/"
+        if f"{self._cwd}/".startswith(self._inside):
+            self._cwd = inside + self._cwd[len(self._inside) :]
+        self.root, self._inside = root, inside
+        os.chdir(self._cwd)
+        unpacking.mark_end(root)
+        self._watcher.close()
+        self._watcher = _Watcher(self._logs)
+        self._expect(self._scan())
 
     def begin(self, batch: Batch, index: int) -> None:
         """Provide the files of a task, and enter the directory. Raises OSError."""
@@ -240,6 +246,10 @@ class _Watcher:
             if not self._works:
                 break
         self.forget_events()
+
+    def close(self) -> None:
+        if self._fd >= 0:
+            os.close(self._fd)
 
     def forget_events(self) -> None:
         self.is_stale = False

@@ -29,7 +29,6 @@ from tiflow.exec.data.results import End
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker import functions, main, streams
 from tiflow.exec.worker import shared_protocol as protocol
-from tiflow.exec.worker.preloading import CopyEnded
 from tiflow.python import loop_state, middleware, progress, running
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.pickling import script
@@ -56,7 +55,8 @@ class SharedWorker:
 
     def __init__(self, worker: main.Worker) -> None:
         self.worker = worker
-        self.loop = loop_state.loop = _Loop()
+        self.loop = loop_state.loop = loop_state.loop or Loop()  # a fork server has one for `setup`
+        self.loop.set_task_factory(None)
         asyncio.set_event_loop(self.loop)
         pool = ThreadPoolExecutor(2 * CALLS_PER_WORKER_MAX, thread_name_prefix="asyncio")
         self.loop.set_default_executor(pool)
@@ -73,19 +73,10 @@ class SharedWorker:
         running.is_shared = True
         running.stop_reason_of = self.stop_reasons.get
         script.separate_calls()
-        for number, name in enumerate(streams.NAMES):
-            file = io.TextIOWrapper(_Stream(number + 1), "utf-8", "backslashreplace", write_through=True)
-            setattr(sys, name, file)
+        route_output()
         while not self._is_closed:
-            try:
-                for body in protocol.take_frames(self._received):
-                    self._handle(_decode(body))
-            except CopyEnded:  # the copy has handled everything that was received
-                self.calls.clear()
-                self._received.clear()
-                self.worker.take_over()
-            if self.worker.is_renewing and not self._received:  # the preloader must find only whole messages
-                self.worker.exit_for_renewal()
+            for body in protocol.take_frames(self._received):
+                self._handle(_decode(body))
             self._run_until_message()
         exit_process()
 
@@ -137,7 +128,7 @@ class SharedWorker:
                 self.calls[call.id] = call
                 calls.append((call, call.load()))
             else:
-                worker.words[main.RECYCLE] = not worker.is_renewing
+                worker.words[main.RECYCLE] = True
                 self.send(protocol.Refused(call_id(batch.number, index)))
         for call, context in calls:
             call.task = self.loop.create_task(call.run(), context=context)
@@ -155,8 +146,6 @@ class SharedWorker:
             self._measure_ns = boot_ns() + MEASURE_NS
             end = self.worker.with_usage(end)
         self.send(protocol.Ended(call.id, end))  # type: ignore[arg-type]
-        if self.worker.is_renewing:
-            self.loop.stop()
 
 
 class _WorkerCall:
@@ -197,8 +186,6 @@ class _WorkerCall:
             stack.enter_context(script.own_copy())
             try:
                 self._loaded = self._worker.load(self._batch, self._index, self)
-            except CopyEnded:
-                raise
             except BaseException as error:  # noqa: BLE001  the outcome of the call
                 self._loaded = error
             return copy_context()
@@ -383,6 +370,13 @@ class _WorkerCall:
         raise running.Leaving
 
 
+def route_output() -> None:
+    """Let sys.stdout and sys.stderr write to the log of the current shared call, or else to their descriptors."""
+    for number, name in enumerate(streams.NAMES):
+        file = io.TextIOWrapper(_Stream(number + 1), "utf-8", "backslashreplace", write_through=True)
+        setattr(sys, name, file)
+
+
 def _current_call() -> _WorkerCall | None:
     call = running.shared_call.get()
     assert call is None or isinstance(call, _WorkerCall)
@@ -407,7 +401,7 @@ class _Threads(ThreadPoolExecutor):
         return future
 
 
-class _Loop(asyncio.SelectorEventLoop):
+class Loop(asyncio.SelectorEventLoop):
     """An event loop whose default executor is always a `_Threads`, even if the user's code chooses the pool."""
 
     def set_default_executor(self, executor: Executor) -> None:

@@ -113,6 +113,16 @@ class OpenFiles:
         self._all_free: list[tuple[int, int]] = []
         self._own_count = 0  #: number of all descriptors before the first task; 0 before Linux 6.2
 
+    def of_tasks(self) -> set[int]:
+        """Return the descriptors that the last search has found."""
+        return {fd for fd, _ in self._descriptors - self._own}
+
+    def inherit(self, fds: set[int]) -> None:
+        """Flush these files too, although they were open before. See `of_tasks`."""
+        present = self._descriptors
+        self._descriptors = self._own = {(fd, inode) for fd, inode in present if fd not in fds}
+        self._search(present)
+
     def watch(self) -> None:
         """Call this before the first task. A new file gets the lowest free descriptor, so one system call shows
         whether tasks have left anything open."""

@@ -33,6 +33,7 @@ APP_VARIABLE = "TIFLOW_APP"  #: if it is set, `start` calls the functions of thi
 DEFAULTS_VARIABLE, QUALIFIED_VARIABLE = "TIFLOW_APP_DEFAULTS", "TIFLOW_APP_QUALIFIED"
 #: the modules that install middleware or initialize Sentry, which every worker imports
 MIDDLEWARE_VARIABLE = "TIFLOW_APP_MIDDLEWARE"
+MODULES_VARIABLE = "TIFLOW_APP_MODULES"  #: the modules with the functions of an app, which a fork server imports
 APP_NAME_CHARS_MAX = 39  #: the app name, a dot and a function name must fit into a schedule name
 FUNCTION_NAME_CHARS_MAX = 60
 FUNCTIONS_MAX = 1_000  #: per version

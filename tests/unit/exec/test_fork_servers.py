@@ -1,0 +1,226 @@
+"""The workers of apps, and of tasks with `recycle_after`, are forks of a process that has imported the program."""
+
+import os
+import signal
+from collections import Counter
+from itertools import count
+
+import pytest
+
+from tests.unit.exec.conftest import TASK_TIMEOUT_MS, TIMED_OUT, alive
+from tests.unit.exec.fake_leader import assignment, eventually, python
+from tiflow.spec.deployed.apps import MODULES_VARIABLE
+from tiflow.spec.model import Program, Python
+
+pytestmark = pytest.mark.tier(2)
+
+APP = """
+import asyncio, os, pathlib, subprocess, tempfile, time
+import numpy.random
+
+HERE = pathlib.Path(__file__).parent
+BORN, SEEN, SOURCE, SCRATCH = os.getpid(), [], open(__file__), tempfile.TemporaryDirectory()
+LOG = open(HERE / "log", "a")
+LOG.write("i")
+
+def set_up(): pass
+
+def plain(i):
+    SEEN.append(i)
+    LOG.write("c")
+    return BORN, os.getpid(), len(SEEN), len(SOURCE.read()) > 0, os.path.isdir(SCRATCH.name), numpy.random.random()
+
+async def in_loop(i):
+    await asyncio.sleep(0)
+    return plain(i)
+
+def crash(i): os.abort()
+def exit_quietly(i): os._exit(0)
+
+def hang(i):
+    daemon = subprocess.Popen(["sleep", "600"], start_new_session=True)
+    (HERE / "new").write_text(f"{BORN} {os.getpid()} {daemon.pid}")
+    os.rename(HERE / "new", HERE / "pids")
+    time.sleep(600)
+"""
+OBSTACLES = {
+    "the thread poller": "threading.Thread(target=time.sleep, args=(600,), name='poller', daemon=True).start()",
+    "an open connection": "DATABASE = socket.socket()",
+}
+
+
+@pytest.fixture
+def run(leader, tasks):
+    """Run the calls of a new placement, and return their results, or their errors."""
+    (tasks / "preloaded.py").write_text(APP)
+    placements = count(1)
+
+    async def run(function: str, calls: int = 1, **fields):
+        placement = next(placements)
+        fields = {"job_uid": 1, "grace_ms": 30_000, "recycle_after": 1} | fields
+        leader.assign(python(placement, function, calls, path=[tasks], **fields))
+        await leader.until(lambda: len(leader.ends(placement)) == calls)
+        return list(leader.results(placement).values()) or [end.error for end in leader.ends(placement).values()]
+
+    return run
+
+
+async def test_each_fork_starts_from_the_state_after_the_import(start, leader, tasks, run):
+    await start(leader)
+
+    plain = await run("preloaded:plain", 3, setup="preloaded:set_up")
+    plain += await run("preloaded:in_loop", 2, setup="preloaded:set_up")
+
+    born, pids, seen, has_read, has_scratch, numbers = zip(*plain, strict=True)
+    assert (len(set(born)), len(set(pids)), len(set(numbers))) == (1, 5, 5)
+    assert (set(seen), set(has_read), set(has_scratch)) == ({1}, {True}, {True})
+    assert (tasks / "log").read_text() == "iccccc"
+
+    shared = await run("preloaded:in_loop", 7, recycle_after=3, calls_per_worker=10, worker="w")
+    assert len({result[0] for result in shared}) == 1
+    assert sorted(Counter(result[1] for result in shared).values()) == [1, 3, 3]
+
+
+async def test_a_process_with_a_thread_or_a_connection_is_not_forked(start, leader, tasks, run):
+    executor = await start(leader)
+
+    for uid, (obstacle, line) in enumerate(OBSTACLES.items(), start=1):
+        source = f"import os, socket, threading, time\n{line}\nBORN = os.getpid()\ndef f(i): return BORN, os.getpid()"
+        (tasks / f"unsafe{uid}.py").write_text(source)
+
+        first, second = await run(f"unsafe{uid}:f", 2, job_uid=uid)
+
+        assert first[0] == first[1] != second[0] == second[1]
+        assert obstacle in (executor.data_dir / f"logs/{uid}/0.1.err").read_text()
+
+
+async def test_a_fork_crashes_stops_and_dies_like_any_worker(start, leader, tasks, run):
+    async def hanging_pids() -> list[int]:
+        await eventually((tasks / "pids").exists)
+        pids = list(map(int, (tasks / "pids").read_text().split()))
+        (tasks / "pids").unlink()
+        return pids
+
+    executor = await start(leader)
+
+    for function, error in [("crash", "killed by SIGABRT"), ("exit_quietly", "exit code 0")]:
+        await run("preloaded:plain")
+        assert error in (await run(f"preloaded:{function}"))[0]
+
+    await run("preloaded:plain")
+    assert await run("preloaded:hang", timeout_ms=TASK_TIMEOUT_MS) == [TIMED_OUT]
+    assert list(map(alive, await hanging_pids())) == [True, False, False]  # only the server is left
+
+    leader.assign(python(100, "preloaded:hang", path=[tasks], recycle_after=1))
+    pids = await hanging_pids()
+    executor.signal(signal.SIGKILL)
+    await eventually(lambda: not any(map(alive, pids)))
+
+
+GATED = """
+import os, pathlib, time
+
+HERE, BORN = pathlib.Path(__file__).parent, os.getpid()
+
+def wait_at(gate):
+    with open(HERE / f"at-{gate}", "a") as file:
+        print(os.getpid(), file=file)
+    while not (HERE / gate).exists():
+        time.sleep(0.005)
+
+print("importing")
+wait_at("import")
+
+def pids(i): return BORN, os.getpid()
+async def shared(i): return pids(i)
+
+def slow(i):
+    wait_at("call")
+    return pids(i)
+"""
+
+
+class App:
+    """A deployed app whose import, and whose function `slow`, wait until the test opens their gates."""
+
+    def __init__(self, leader, tasks, more: str = "") -> None:
+        self.leader, self.tasks = leader, tasks
+        (tasks / "gated.py").write_text(GATED + more)
+
+    def call(self, placement: int, function: str = "pids", **fields) -> None:
+        work = Python(f"gated:{function}", (str(self.tasks),), program=Program("version"), fork=True)
+        self.leader.assign(assignment(placement, work, 0, 1, env={MODULES_VARIABLE: "gated"}, **fields))
+
+    async def arrivals(self, gate: str) -> list[int]:
+        path = self.tasks / f"at-{gate}"
+        await eventually(lambda: path.exists() and path.read_text())
+        return list(map(int, path.read_text().split()))
+
+    def open(self, gate: str) -> None:
+        (self.tasks / gate).touch()
+
+    async def result(self, placement: int):
+        await self.leader.until(lambda: self.leader.ends(placement))
+        (result,) = self.leader.results(placement).values()
+        return result
+
+
+async def test_calls_share_one_import_and_outlive_their_server(start, leader, tasks):
+    executor, app = await start(leader, slots=3), App(leader, tasks)
+    app.call(1, "slow")
+    (server,) = await app.arrivals("import")
+    app.call(2, "shared", calls_per_worker=10, worker="w")
+    app.call(3, grace_ms=600_000)
+    await eventually(lambda: len(list(executor.data_dir.glob("work/*.forks/*"))) == 3)
+
+    leader.revoke(3)
+    await leader.until(lambda: leader.ends(3))
+    app.open("import")
+    assert (await app.result(2))[0] == server
+
+    (worker,) = await app.arrivals("call")
+    os.kill(server, signal.SIGKILL)
+    await eventually(lambda: not alive(server))
+    app.call(4)
+    assert (await app.result(4))[0] != server
+    app.open("call")
+    assert await app.result(1) == (server, worker)
+    assert (executor.data_dir / "logs/1/0.1.out").read_text() == "importing\n"
+
+
+@pytest.mark.parametrize("moment", ["import", "before", "after_in_child"])
+async def test_no_call_is_charged_for_a_server_that_fails(start, leader, tasks, moment):
+    await start(leader)
+    app = App(leader, tasks, "" if moment == "import" else f"os.register_at_fork({moment}=lambda: os._exit(3))")
+    app.call(1)
+    (server,) = await app.arrivals("import")
+
+    if moment == "import":
+        os.kill(server, signal.SIGKILL)
+    app.open("import")
+
+    born, pid = await app.result(1)
+    assert born == pid != server
+
+
+async def test_a_server_leaves_nothing_behind_after_keep_warm(start, leader, tasks):
+    executor, app = await start(leader), App(leader, tasks)
+    app.open("import")
+    app.call(1, keep_warm_ms=1)
+
+    pids = await app.result(1)
+
+    await eventually(lambda: not any(map(alive, pids)) and not list(executor.data_dir.glob("work/*.forks*")))
+
+
+async def test_a_server_with_outdated_modules_is_replaced(start, leader, tasks):
+    await start(leader)
+    app = App(leader, tasks)
+    app.open("import")
+    app.call(1, recycle_after=1, keep_warm_ms=600_000)
+    await app.result(1)
+
+    App(leader, tasks, "def pids(i): return 'edited'")
+    app.call(2, recycle_after=1)
+
+    assert await app.result(2) == "edited"

@@ -1,0 +1,276 @@
+"""A fork server: a process in a sandbox that imports a program once, and forks the program's worker processes.
+
+The server receives a batch from the agent, loads its code, and reports whether it can be forked. It never runs a
+call. Then it forks once for each order. An order is a socket to the stand-in of a new worker, which gives the fork
+its own sandbox and descriptors; see `tiflow.exec.guardian.forks`. The agent's end is `tiflow.exec.run.fork_servers`.
+
+The imported modules hold paths into the server's box. With mount namespaces, each fork sees its own box at that path.
+Otherwise the server's files are read-only for the forks, whose calls start in their own copies.
+"""
+
+import faulthandler
+import fcntl
+import os
+import select
+import shutil
+import signal
+import socket
+import sys
+import tempfile
+import time
+import traceback
+import weakref
+from contextlib import suppress
+from typing import NamedTuple
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tiflow.exec.data import layout, unpacking
+from tiflow.exec.linux import procs, recipes
+from tiflow.exec.worker import main, shared, unfinished
+from tiflow.exec.worker.fork_protocol import ADOPTED, FDS_MAX, Handover, LoadReport
+from tiflow.exec.worker.fork_safety import ForkCheck
+from tiflow.exec.worker.functions import Batch, Functions
+from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits
+from tiflow.exec.worker.sent_directory import SentDirectory
+from tiflow.python import event_loop, exiting, loop_state, middleware, running, texts
+from tiflow.spec.data.packs import BYTECODE_DIR
+from tiflow.spec.failures import cut, describe
+
+_ORPHAN_CHECK_S = 0.0002
+
+
+class Fork(NamedTuple):
+    """The arguments of `main.serve`."""
+
+    fd: int
+    memory_fd: int
+    settings: main.Settings
+    loaded: main.Loaded
+
+
+class ForkServer:
+    """`fds` are the first three descriptors of `StartForkServer`."""
+
+    def __init__(self, fds: list[int], settings: main.Settings, *, has_mounts: bool) -> None:
+        self._agent, self._orders = socket.socket(fileno=fds[0]), socket.socket(fileno=fds[1])
+        with open(fds[2], "rb") as file:
+            file.seek(0)
+            self._batch = msgpack.decode(file.read(), type=Batch)
+        self._settings = settings
+        self._has_mounts = has_mounts
+        self._functions = Functions()
+        self._sent: SentDirectory | None = None
+        self._files: unfinished.OpenFiles
+        self._check: ForkCheck
+        self._order: socket.socket | None = None  #: set during the fork of a worker, and not during other forks
+        self._fork: Fork | None = None  #: set in a new worker
+        # The handlers of libraries run after this one. They may start threads, which a later sandbox would miss.
+        os.register_at_fork(after_in_child=self._on_fork)
+
+    def serve(self) -> Fork:
+        """Return in each new worker. The server itself exits when the agent closes its socket."""
+        report = self._load()
+        self._agent.send(msgpack.encode(report))
+        self._agent.recv(1)  # the output of the imports is now in the log of a call
+        if report.obstacle or report.error:
+            self._orders.close()
+            exiting.exit_process(join_threads=False)
+        recipes.prctl(procs.PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)  # orphans become children of the guardian
+        events = select.poll()
+        events.register(self._agent, select.POLLIN)
+        events.register(self._orders, select.POLLIN)
+        while self._fork is None:
+            if self._agent.fileno() in dict(events.poll()):
+                exiting.exit_process()
+            if self._check.has_moved_files():
+                os._exit(0)  # exit functions could remove what the running workers need
+            self._take_order()
+        self._check.after_fork()
+        return self._fork
+
+    def _load(self) -> LoadReport:
+        pid, meter = os.getpid(), Meter()
+        try:
+            self._prepare()
+            self._import()
+            report = LoadReport(obstacle=cut(self._batch.mask(self._obstacle())))
+        except BaseException as error:  # noqa: BLE001  each call meets the error again in its own process
+            report = LoadReport(error=cut(self._batch.mask(describe(error))))
+        if os.getpid() != pid:  # a child that an import has forked
+            exiting.exit_process()
+        for stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__):
+            with suppress(Exception):  # an import may have replaced it by any object
+                stream.flush()  # type: ignore[union-attr]
+        exiting.freeze_objects()
+        return replace(report, resident_bytes=meter.resident_bytes())
+
+    def _prepare(self) -> None:
+        """Give the imports the surroundings that they have in a worker, whether or not its calls share it."""
+        batch, settings = self._batch, self._settings
+        faulthandler.enable(file=2)
+        main.log_at_info()
+        shared.route_output()
+        running.task_spec = batch.spec
+        if batch.spec.secrets:
+            texts.mask_secrets = batch.mask
+        apply_ulimits(replace(batch.spec.ulimits, nice=0), settings.cgroup, settings.lent)  # niceness would add up
+        main.enter_environment(batch, settings.work_dir)
+        time.tzset()
+        if batch.spec.files is None:
+            WorkDirectory(settings.work_dir, batch.spec.directory).close()
+        else:
+            self._sent = SentDirectory(settings.work_dir, batch.spec.files.start)
+            self._sent.begin(batch, batch.start)
+        if batch.spec.setup:
+            event_loop.current(shared.Loop)
+        self._files = unfinished.OpenFiles()
+        self._check = ForkCheck()
+
+    def _import(self) -> None:
+        self._functions.preload(self._batch)
+        middleware.install_for_libraries()
+        self._files.flush(search=True, may_have_raised=False)  # or every fork would write the buffers again
+        if self._sent is not None:
+            self._sent.keep_imports()
+
+    def _obstacle(self) -> str:
+        if loop_state.loop is not None and loop_state.loop.is_closed():
+            return "a closed event loop"
+        if self._sent is not None and self._sent.is_spent:
+            return "a file that is mapped for writing"
+        if not self._has_mounts:
+            for name in self._written_names():  # calls are likely to write there, too
+                return f"the file {name}, of which this sandbox cannot give each worker its own copy"
+        return self._check.obstacle()
+
+    def _written_names(self) -> list[str]:
+        names = _names_in(layout.tmp_dir(self._settings.box))
+        if self._sent is None:
+            return names + _names_in(self._settings.work_dir)
+        return names + sorted(name for name in self._sent.spared if BYTECODE_DIR not in name.split("/"))
+
+    def _take_order(self) -> None:
+        """If no process can be started, the stand-in finds its socket closed, and imports the program itself."""
+        _, fds, _, _ = socket.recv_fds(self._orders, 1, 1)
+        if not fds:
+            exiting.exit_process()
+        with socket.socket(fileno=fds[0]) as self._order, suppress(OSError):
+            self._order.setblocking(True)  # regardless of the program's default timeout
+            child = os.fork()
+            if child:
+                os.waitpid(child, 0)
+        self._order = None
+
+    # ---- in a new process
+
+    def _on_fork(self) -> None:
+        order, self._order = self._order, None
+        self._agent.close()
+        self._orders.close()
+        if order is None:
+            return
+        try:
+            self._fork = self._become_worker(order)
+        except BaseException:  # noqa: BLE001  Python would ignore it, and go on outside of the worker's sandbox
+            traceback.print_exc()
+        finally:
+            if self._fork is None:
+                os._exit(70)
+
+    def _become_worker(self, order: socket.socket) -> Fork:
+        origin = os.open(self._settings.box, os.O_PATH)  # the worker's mounts cover this path
+        open_paths = _open_paths(self._settings.box, has_own_tmp="TIFLOW_OWN_TMP" in self._batch.variables)
+        handover, fds = _await_adoption(order)
+        fd, memory_fd, *lent = fds
+        settings = replace(self._settings, cgroup=handover.cgroup, lent=tuple(lent))
+        if not self._has_mounts:
+            settings = replace(settings, box=handover.box, work_dir=layout.server_work_dir(handover.box))
+            if tempfile.tempdir == layout.tmp_dir(self._settings.box):
+                tempfile.tempdir = layout.tmp_dir(handover.box)
+        self._copy_files(f"/proc/self/fd/{origin}", settings)
+        os.close(origin)
+        if self._has_mounts:
+            for number, path in open_paths.items():
+                _open_again(number, path)
+        # The exit of one worker must not finalize what the others need, such as a temporary directory.
+        for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
+            finalizer.atexit = False
+        return Fork(fd, memory_fd, settings, main.Loaded(self._functions, self._sent, self._files.of_tasks()))
+
+    def _copy_files(self, origin: str, settings: main.Settings) -> None:
+        """Copy the files of the server's box, including those that the imports have created."""
+        directories = [settings.work_dir]
+        if self._has_mounts:
+            directories.append(layout.tmp_dir(settings.box))
+        shared_files = unpacking.read([pack.path for pack in self._batch.packs])
+        with unpacking.room_for(shared_files, settings.box, self._batch.reserve_bytes):
+            for directory in directories:
+                source = f"{origin}/{os.path.basename(directory)}"
+                if os.path.isdir(source):
+                    shutil.copytree(source, directory, symlinks=True, dirs_exist_ok=True)
+        if self._sent is not None:
+            self._sent.move_to(settings.work_dir)
+            assert self._functions.modules is not None
+            self._functions.modules.note_copy(os.path.realpath(settings.work_dir))
+
+
+def _await_adoption(order: socket.socket) -> tuple[Handover, list[int]]:
+    """Continue in a child of the guardian, in the sandbox of a worker. Also return the kept descriptors."""
+    parent = os.getpid()
+    if procs.fork_for_exec():  # Python's handlers are already running
+        os._exit(0)
+    if len(os.listdir("/proc/self/task")) > 1:
+        raise OSError("a native library has started a thread, which would stay outside of the sandbox")
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, [ADOPTED])
+    data = b""
+    with suppress(ConnectionError):
+        order.send(b"%d" % os.getpid())
+        data, fds, _, _ = socket.recv_fds(order, recipes.MESSAGE_BYTES_MAX, FDS_MAX)
+    if not data:  # the call was stopped while it waited
+        os._exit(0)
+    while os.getppid() == parent:
+        time.sleep(_ORPHAN_CHECK_S)
+    handover = msgpack.decode(data, type=Handover)
+    kept, used = fds[: handover.kept], fds[handover.kept :]
+    recipes.follow_message(handover.recipe, used)
+    for fd in used:
+        os.close(fd)
+    for fd in kept:
+        os.set_inheritable(fd, False)
+    order.send(b".")
+    while signal.sigwaitinfo([ADOPTED]).si_pid != os.getppid():
+        pass
+    os.setsid()
+    procs.become_subreaper()
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    return handover, kept
+
+
+def _names_in(directory: str) -> list[str]:
+    with suppress(FileNotFoundError):
+        return os.listdir(directory)
+    return []
+
+
+def _open_paths(box: str, *, has_own_tmp: bool) -> dict[int, str]:
+    """Return the paths of the open files in a box, by descriptor."""
+    inside = [f"{os.path.realpath(box)}/"]
+    if has_own_tmp:
+        inside.append("/tmp/")
+    found = {}
+    for name in os.listdir("/proc/self/fd"):
+        with suppress(OSError):  # the descriptor of the directory itself
+            path = os.readlink(f"/proc/self/fd/{name}")
+            if path.startswith(tuple(inside)):
+                found[int(name)] = path
+    return found
+
+
+def _open_again(fd: int, path: str) -> None:
+    """Point a descriptor to the worker's own copy of its file."""
+    own = os.open(path, fcntl.fcntl(fd, fcntl.F_GETFL))
+    os.lseek(own, os.lseek(fd, 0, os.SEEK_CUR), os.SEEK_SET)
+    os.dup2(own, fd, inheritable=os.get_inheritable(fd))
+    os.close(own)
