@@ -15,11 +15,12 @@ from tiflow.spec.model import Program, Python
 pytestmark = pytest.mark.tier(2)
 
 APP = """
-import asyncio, os, pathlib, subprocess, tempfile, time
+import asyncio, atexit, os, pathlib, shutil, subprocess, tempfile, time
 import numpy.random
 
 HERE = pathlib.Path(__file__).parent
 BORN, SEEN, SOURCE, SCRATCH = os.getpid(), [], open(__file__), tempfile.TemporaryDirectory()
+atexit.register(shutil.rmtree, SCRATCH.name)
 LOG = open(HERE / "log", "a")
 LOG.write("i")
 

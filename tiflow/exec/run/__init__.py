@@ -10,6 +10,7 @@ routes the guardian's events to the driver that owns the child. Drivers tell the
     python              the driver of Python tasks
     shared              the driver of async calls that share worker processes
     worker_pool         forks, reuses and ends worker processes
+    fork_servers        starts and ends the processes that import a program once for all its workers
     worker_process      the agent's end of one worker process: its socket, shared memory and output
     gpus                frees the devices of a batch before it starts, and reports tasks that find no device
     pipes               reads the stdout and stderr of a process of any kind

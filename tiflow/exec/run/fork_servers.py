@@ -25,7 +25,7 @@ from tiflow.exec.data import logs
 from tiflow.exec.guardian.protocol import StartForkServer
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import now
-from tiflow.exec.run.driver import batch_variables
+from tiflow.exec.run.driver import batch_variables, identity_variables
 from tiflow.exec.run.pipes import OutputPipes
 from tiflow.exec.run.worker_process import WorkerProcess, tasks_of, template_of
 from tiflow.exec.worker import streams
@@ -81,7 +81,7 @@ class ServerProcess:
         assignment = replace(self.assignment, spec=replace(self.assignment.spec, cause=None))
         run = replace(run, assignment=assignment, items=())  # all workers inherit what the server knows
         variables = batch_variables(self._context, run, assignment.spec.env) | self.box.variables
-        batch = tasks_of(run, {}).batch(template_of(assignment, variables))
+        batch = tasks_of(run, identity_variables(run)).batch(template_of(assignment, variables))
         self.box.write_token(run)
         with open(memory_file("tiflow-batch"), "wb") as file:
             file.write(msgpack.encode(batch))

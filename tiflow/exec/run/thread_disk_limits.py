@@ -11,6 +11,7 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import disk
 from tiflow.exec.linux import capacity, procs
 from tiflow.exec.run.driver import Process
+from tiflow.exec.run.fork_servers import ServerProcess
 from tiflow.exec.run.runner import AgentRunner
 
 CHECK_S = 0.5
@@ -31,12 +32,13 @@ class LimitEnforcer:
         while True:
             await next_round(CHECK_S)
             self._runner.workers.trim()
-            attempts = self._runner.processes()
+            importing = [server for server in self._runner.workers.servers.running() if server.is_loading]
+            attempts: list[Process | ServerProcess] = [*self._runner.processes(), *importing]
             if attempts:
                 await self._check_threads(attempts)
                 await self._check_files(attempts)
 
-    async def _check_threads(self, attempts: list[Process]) -> None:
+    async def _check_threads(self, attempts: list[Process | ServerProcess]) -> None:
         most = self._threads_max
         if capacity.threads() <= most:  # no attempt can have more threads than the whole machine
             return
@@ -46,7 +48,7 @@ class LimitEnforcer:
                 reason = f"it had more than {most} processes and threads (limits.threads)"
                 self._runner.kill_for_excess(attempt.token, reason)
 
-    async def _check_files(self, attempts: list[Process]) -> None:
+    async def _check_files(self, attempts: list[Process | ServerProcess]) -> None:
         short_bytes = disk.missing_bytes(self._data_dir, self._reserve_bytes)
         if not (short_bytes or self._disk_bytes):
             return

@@ -8,6 +8,7 @@ The imported modules hold paths into the server's box. With mount namespaces, ea
 Otherwise the server's files are read-only for the forks, whose calls start in their own copies.
 """
 
+import atexit
 import faulthandler
 import fcntl
 import os
@@ -194,9 +195,9 @@ class ForkServer:
         if self._has_mounts:
             for number, path in open_paths.items():
                 _open_again(number, path)
-        # The exit of one worker must not finalize what the others need, such as a temporary directory.
-        for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
-            finalizer.atexit = False
+        _leave_cleanup_to_server()
+        for name in self._batch.own_variables:  # they identify the call that has started the server
+            os.environ.pop(name, None)
         return Fork(fd, memory_fd, settings, main.Loaded(self._functions, self._sent, self._files.of_tasks()))
 
     def _copy_files(self, origin: str, settings: main.Settings) -> None:
@@ -246,6 +247,16 @@ def _await_adoption(order: socket.socket) -> tuple[Handover, list[int]]:
     procs.become_subreaper()
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     return handover, kept
+
+
+def _leave_cleanup_to_server() -> None:
+    """The exit of one worker must not remove what the others need, such as a temporary directory.
+
+    Other exit functions still run in each worker, because they flush that worker's buffers."""
+    for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
+        finalizer.atexit = False
+    for remove in (shutil.rmtree, os.remove, os.unlink, os.rmdir):
+        atexit.unregister(remove)
 
 
 def _names_in(directory: str) -> list[str]:
