@@ -20,10 +20,13 @@ There are three families of errors, depending on whether the request took effect
     └── OutcomeUnknown        unknown; the message says how to repeat it, or how to find out
                                   DEADLINE_EXCEEDED      exit 8
 
+`start_many` makes several requests, and raises `PartlyStarted` if only some of them took effect.
+
 Any other exception is a bug and ends the process.
 """
 
 import re
+from collections.abc import Mapping
 from concurrent.futures import CancelledError
 from typing import ClassVar
 from urllib.parse import unquote
@@ -208,6 +211,25 @@ class OutcomeUnknown(TiflowError):
     """
 
     code, http_status, exit_code = "DEADLINE_EXCEEDED", 504, 8
+
+
+class PartlyStarted(TiflowError):
+    """`start_many` has failed midway. The error that stopped it is the `__cause__`.
+
+    Items are known by their positions, which count from 0. An item that is in neither attribute has no job.
+
+    Attributes:
+        started: The id of each job that exists, by the position of its item. These jobs keep running.
+        uncertain: Likewise, the id of each job that may exist. To repeat such an item, pass this `id` to `start`, as
+            after `OutcomeUnknown`.
+    """
+
+    def __init__(
+        self, message: str, started: Mapping[int, str] | None = None, uncertain: Mapping[int, str] | None = None
+    ) -> None:
+        super().__init__(message)
+        self.started = dict(started or {})
+        self.uncertain = dict(uncertain or {})
 
 
 class TaskFailed(Exception):

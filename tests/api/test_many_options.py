@@ -50,7 +50,9 @@ def test_the_options_of_submitted_calls_make_no_job_and_no_template(client: tifl
 
 def test_the_options_of_started_calls_make_no_template(client: tiflow.Client, monkeypatch):
     task, sent, start = tiflow.task(variable, env={"A": "a"}, retries=2), [], client._starts.start
-    monkeypatch.setattr(client._starts, "start", lambda request: sent.append(type(request)) or start(request))
+    monkeypatch.setattr(
+        client._starts, "start", lambda batch, *rest: sent.extend(map(type, batch.starts)) or start(batch, *rest)
+    )
     with_own_options(task, 0).start()  # this may import modules, which makes the client look at its code again
 
     jobs = [with_own_options(task, number).start() for number in range(4)]

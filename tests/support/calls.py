@@ -8,13 +8,14 @@ from tiflow.client import starting
 from tiflow.client.client import Client
 from tiflow.client.job import Job
 from tiflow.client.results import Result
+from tiflow.client.start_batches import start_one
 from tiflow.sdk.command import command
 from tiflow.spec.model import JobSpec
 from tiflow.views.steps import JobSteps
 
 
 def start(client: Client, function: str | Callable[..., Any], /, *args: Any, **options: Any) -> Job[Any]:
-    return starting.start_call(client, function, args, {}, options)
+    return start_one(client, starting.add_call, function, args, {}, options)
 
 
 def start_map(
@@ -32,7 +33,7 @@ def start_command(
     """Run a command once, `count` times, or once for each item."""
     task = command(argv, **options)
     if items is None and count == 1:
-        return starting.start_command(client, task, (), {})
+        return start_one(client, starting.add_command, task, (), {})
     return starting.start_command_map(client, task, [range(count) if items is None else items], {})
 
 

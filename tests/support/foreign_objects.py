@@ -84,10 +84,8 @@ class Attack(NamedTuple):
 def attacks(scene: Scene) -> Iterator[Attack]:
     for attack in (*generated_attacks(scene), *_indirect_attacks(scene)):
         yield attack
-        if type(attack.request) is api.StartCall:
-            yield attack._replace(fields="call", request=api.StartJobs(call=attack.request))
-        if type(attack.request) is api.SubmitJob:
-            yield attack._replace(fields="job", request=api.StartJobs(job=attack.request))
+        if isinstance(attack.request, api.Start):
+            yield attack._replace(fields="starts", request=api.StartJobs((attack.request,)))
 
 
 def generated_attacks(scene: Scene) -> Iterator[Attack]:

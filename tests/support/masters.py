@@ -5,7 +5,7 @@ from typing import Any
 
 import grpc
 
-from tiflow.rpc.api import METHOD_SUFFIX, METHODS, SERVICE, StartJobs, StartNews, decode_request, encode
+from tiflow.rpc.api import METHOD_SUFFIX, METHODS, SERVICE, StartAnswer, StartJobs, StartNews, decode_request, encode
 
 
 class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]
@@ -36,9 +36,9 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]
     def _start_jobs(self, messages: Any, context: Any) -> Any:
         for data in messages:
             message: Any = decode_request(StartJobs, data)
-            request = message.call or message.job
+            (request,) = message.starts
             job = getattr(self._master, _snake_case(type(request).__name__))(request, context)
-            yield encode(StartNews(job.uid, job.id))
+            yield encode(StartNews((StartAnswer(job.uid, job.id),)))
 
 
 def _snake_case(name: str) -> str:

@@ -39,25 +39,32 @@ def _time_ms(time_chars: str) -> int:
     return int(time_chars.translate(_TO_DIGITS), 32) * 1_000
 
 
-class SubmissionToken:
-    """Its `with` block receives the token of a submission, which may be repeated until the block ends. Thread-safe.
+class SubmissionTokens:
+    """Its `with` block receives the tokens of submissions, which may be repeated until the block ends. Thread-safe.
 
     Masters store only the newest submission of each client (`sched.actions.jobs.Token`). Concurrent submissions
     therefore use different client names, and later submissions reuse those names.
     """
 
-    def __enter__(self) -> str:
-        try:
-            pid, client, number = _idle_clients.pop()
-        except IndexError:
-            pid = 0
-        if pid != os.getpid():  # a forked process must not use the names of its parent
-            pid, client, number = os.getpid(), os.urandom(16).hex(), 0
-        self._client = pid, client, number + 1
-        return f"{client}#{number + 1}"
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self._clients: list[tuple[int, str, int]] = []
+
+    def __enter__(self) -> list[str]:
+        own_pid, tokens = os.getpid(), []
+        for _ in range(self._count):
+            try:
+                pid, client, number = _idle_clients.pop()
+            except IndexError:
+                pid = 0
+            if pid != own_pid:  # a forked process must not use the names of its parent
+                client, number = os.urandom(16).hex(), 0
+            self._clients.append((own_pid, client, number + 1))
+            tokens.append(f"{client}#{number + 1}")
+        return tokens
 
     def __exit__(self, *error: object) -> None:
-        _idle_clients.append(self._client)
+        _idle_clients.extend(self._clients)
 
 
 def new_uid(rng: Random) -> str:

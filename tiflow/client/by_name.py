@@ -16,9 +16,11 @@ from tiflow.client.job import Job
 from tiflow.client.shipping import ship
 from tiflow.client.shipping.refs import Attachments, CallPacker
 from tiflow.client.shipping.uploads import Upload
+from tiflow.client.start_batches import Batch, NewJob, start_many, start_one
 from tiflow.errors import InvalidArgument
 from tiflow.python import calls, middleware
 from tiflow.python.encoding import call_item, json_item, plain_arguments
+from tiflow.python.many import rows_of
 from tiflow.python.pickling import pickler
 from tiflow.python.pickling.app_classes import describe_classes
 from tiflow.python.runner import (
@@ -46,7 +48,6 @@ from tiflow.spec.deployed.call_options import (
 from tiflow.spec.deployed.json_arguments import json_digest, json_text
 from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX, Attachment, Python, TaskSpec
 from tiflow.spec.options import START, Options
-from tiflow.views.records import JobInfo
 
 KNOWN_FUNCTIONS_MAX = 1_000
 
@@ -89,26 +90,42 @@ class NamedFunction:
             AlreadyExists: A job with the same `id` has a different function or different arguments, or was canceled.
             Unavailable, OutcomeUnknown: No leader answered in time. Retry the call with ``id=error.job_id``.
         """
+        return start_one(self._client, self._add, args, kwargs)
+
+    def _add(self, batch: Batch, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if middleware.installed and not self._is_prepared:
-            return self._prepared("start", (args, kwargs)).start(*args, **kwargs)
+            self._prepared("start", (args, kwargs))._add(batch, args, kwargs)
+            return
         digest = self._digest(args, kwargs) if "id" in self._options else 0
         plain = plain_arguments(args, kwargs)
         if plain is not None and memoryview(plain.data).nbytes <= INLINE_BYTES_MAX:
             submission.check_imported()
-            return self._send(_of_one_call(plain, args, kwargs, digest))
-        with self._upload() as upload:
-            attachments, packer = Attachments(), CallPacker(upload, takes_jobs=True)
-            with pickler.only_importable() as classes:
-                item = submission.ArgumentsItem(args, kwargs)
-                pickled = submission.pickle_item(item, None, self._local, None, packer)
-            arguments = _of_one_call(call_item(0, attachments.encode(pickled, 0)), args, kwargs, digest)
-            arguments = replace(arguments, attachments=attachments.result(), input_jobs=attachments.input_jobs())
-            return self._send(replace(arguments, classes=describe_classes(classes)), upload)
+            self._add_encoded(batch, _of_one_call(plain, args, kwargs, digest))
+            return
+        upload = self._upload()
+        batch.uploads.append(upload)
+        attachments, packer = Attachments(), CallPacker(upload, takes_jobs=True)
+        with pickler.only_importable() as classes:
+            item = submission.ArgumentsItem(args, kwargs)
+            pickled = submission.pickle_item(item, None, self._local, None, packer)
+        arguments = _of_one_call(call_item(0, attachments.encode(pickled, 0)), args, kwargs, digest)
+        arguments = replace(arguments, attachments=attachments.result(), input_jobs=attachments.input_jobs())
+        self._add_encoded(batch, replace(arguments, classes=describe_classes(classes)), upload)
 
     async def astart(self, /, *args: Any, **kwargs: Any) -> Job[Any]:
         """Like `start`, without blocking the event loop."""
         job: Job[Any] = await start_in_thread(self.start, args, kwargs)
         return job
+
+    def start_many(self, /, *iterables: Iterable[Any], **kwargs: Any) -> list[Job[Any]]:
+        """Start a separate job for each item of the iterables, and return the jobs. See `Task.start_many`."""
+        rows = rows_of(iterables, self._options)
+        return start_many(self._client, lambda batch, args: self._add(batch, args, dict(kwargs)), rows)
+
+    async def astart_many(self, /, *iterables: Iterable[Any], **kwargs: Any) -> list[Job[Any]]:
+        """Like `start_many`, without blocking the event loop."""
+        jobs: list[Job[Any]] = await start_in_thread(self.start_many, iterables, kwargs)
+        return jobs
 
     def start_map(self, /, *iterables: Iterable[Any], **kwargs: Any) -> Job[list[Any]]:
         """Start a job that calls the function for each item of the iterables. `kwargs` are passed to every call.
@@ -139,18 +156,19 @@ class NamedFunction:
                 task.items, len(columns), tuple(kwargs), task.attachments, count, keys, digest=digest
             )
             arguments = replace(arguments, input_jobs=attachments.input_jobs(), classes=describe_classes(classes))
-            return self._send(arguments, upload)
+            return start_one(self._client, self._add_encoded, arguments, upload)
 
     def _start_words(self, args: Sequence[str], kwargs: Mapping[str, str]) -> Job[Any]:
         """Like `start`, with the words of a command line; see `json_arguments.Word`."""
         text = json_text([list(args), dict(kwargs), "words"]).encode()
         with self._upload() as upload:
             if len(text) <= INLINE_BYTES_MAX:
-                return self._send(api.JsonArguments(text), upload)
+                return start_one(self._client, self._add_encoded, api.JsonArguments(text), upload)
             blob = upload.add(text, name="the arguments")
             digest = json_digest(text) if self._options.get("id") else 0
             arguments = _of_one_call(json_item(blob), args, kwargs, digest)
-            return self._send(replace(arguments, attachments=(Attachment(blob, "value", 0, 1),)), upload)
+            arguments = replace(arguments, attachments=(Attachment(blob, "value", 0, 1),))
+            return start_one(self._client, self._add_encoded, arguments, upload)
 
     def _digest(self, *arguments: object) -> int:
         """Return `EncodedArguments.digest`. Only a call with an id can be repeated, so only it needs one."""
@@ -184,21 +202,20 @@ class NamedFunction:
         options = {**self._options, **check_caller_options(added)}
         return dataclasses.replace(self, _options=options, _is_prepared=True)
 
-    def _send(self, arguments: api.EncodedArguments | api.JsonArguments, upload: Upload | None = None) -> Job[Any]:
+    def _add_encoded(
+        self, batch: Batch, arguments: api.EncodedArguments | api.JsonArguments, upload: Upload | None = None
+    ) -> None:
         if upload is not None:
             upload.flush()
         (name, options), client = self._request, self._client
         own_id = self._options.get("id") or ""
 
-        def send(id: str, token: str, at_ms: int) -> api.StartNews | JobInfo:
-            call = api.StartCall(
+        def request(id: str, token: str, at_ms: int) -> api.StartCall:
+            return api.StartCall(
                 name, arguments, id, token, at_ms, options, not own_id, self._target, client._waiter()
             )
-            if client._starts is None:
-                return client._masters.call(call)
-            return client._starts.start(call)
 
-        return starting.create_job(client, own_id, send, names.function_name(self.name))
+        batch.waiting.append(NewJob(own_id, names.function_name(self.name), request))
 
 
 def _of_one_call(

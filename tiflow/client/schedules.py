@@ -170,7 +170,7 @@ class Schedules:
             NotFound: There is no such schedule.
             FailedPrecondition: The items of the run cannot be read.
         """
-        with ids.SubmissionToken() as token:
+        with ids.SubmissionTokens(1) as (token,):
             job = self._masters.call(api.TriggerSchedule(name, token, self._client._clock.now_ms()))
         return Job(self._client, job.id, job.uid, is_new=True)
 

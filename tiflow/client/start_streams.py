@@ -18,7 +18,7 @@ from msgspec import Struct, msgpack
 
 from tiflow.base.startup import if_imported
 from tiflow.base.systems import after_fork
-from tiflow.errors import CLASSES, Internal, NotFound, PermissionDenied, Unavailable
+from tiflow.errors import Unavailable
 from tiflow.python.runner import refuse_in_workflow
 from tiflow.rpc import api
 from tiflow.rpc.channel import IDLE_S_MAX
@@ -27,8 +27,8 @@ from tiflow.rpc.status import CallError, no_answer
 from tiflow.rpc.to_masters import ATTEMPT_S_MAX, FIRST_ATTEMPT_S_MAX, MasterChannel
 
 IDLE_MAX = 64  #: streams that are kept for later starts
-#: Starts that a process sends at the same time. The leader keeps only as many streams of a caller open, and a busy
-#: leader accepts new streams so slowly that a larger crowd would time out.
+#: Starts that a process sends at the same time. A busy leader accepts new streams so slowly that a larger crowd would
+#: time out, and one process must not take all the streams that the leader keeps open for its token.
 TURNS = 32
 TEMPLATES_MAX = 256
 ROUTE_S = 0.5  #: interval at which the files with the token and the certificates are checked for changes
@@ -116,29 +116,21 @@ class StartStreams:
         self._route_s = 0.0 if is_on_executor else ROUTE_S
         self._known_route: tuple[str, object, float] = "", None, 0.0  #: with its address, and until when it counts
 
-    def start_known(self, key: Hashable, make: Callable[[str], api.StartCall]) -> api.StartNews | None:
-        """Start a job by the name of its template, which `make` receives.
-
-        Return None if the caller must send the whole job. With the same token, both requests start one job.
-        """
+    def template_name(self, key: Hashable) -> str:
+        """Return the name of a template, or "" if the caller must send the whole job."""
         name, code = self.templates.get(key, ("", ()))
-        if not name or any(upload.is_lost() for upload in code):
-            return None
-        try:
-            return self.start(make(name))
-        except (NotFound, PermissionDenied):  # the template was deleted, or a new token has another project
-            self.templates.pop(key, None)
-            return None
+        if any(upload.is_lost() for upload in code):
+            return ""
+        return name
 
     def remember(self, key: Hashable, name: str, code: Sequence[Any] = ()) -> None:
         if len(self.templates) >= TEMPLATES_MAX:
             self.templates.clear()
         self.templates[key] = name, code
 
-    def start(self, request: api.StartCall | api.SubmitJob) -> api.StartNews:
-        """Start a job, and return the reply. Raises the same errors as `MasterChannel.call`."""
+    def start(self, message: api.StartJobs, on_repeat: Callable[[], None]) -> tuple[api.StartAnswer, ...]:
+        """Send a batch, and return its answers. See `MasterChannel.open_duplex` for `on_repeat` and the errors."""
         refuse_in_workflow()
-        message = api.StartJobs(call=request) if isinstance(request, api.StartCall) else api.StartJobs(job=request)
         masters, turns, waited_s = self._masters, self._turns, 0.0
         try:
             turns.free.pop()
@@ -158,18 +150,19 @@ class StartStreams:
                 except CallError as error:
                     stream, failed = None, (address, error)
             if stream is None:
-                stream, address, reply = masters.open_duplex(message, failed=failed, waited_s=waited_s)
+                stream, address, reply = masters.open_duplex(
+                    message, failed=failed, waited_s=waited_s, on_repeat=on_repeat
+                )
                 route = self._find_route(address)
 
-            self._keep(reply.uid if reply.reports_end else -id(stream), _Idle(stream, route, time.monotonic()))
+            key = reply.answers[0].uid if reply.reports_end else -id(stream)
+            self._keep(key, _Idle(stream, route, time.monotonic()))
         finally:
             if turns.waiters:
                 turns.pass_on()
             else:
                 turns.free.append(None)
-        if reply.refusal is not None:
-            raise CLASSES.get(reply.refusal.kind, Internal)(reply.refusal.text)
-        return reply
+        return reply.answers
 
     def _find_route(self, address: str) -> object:
         route = self._masters.channel(address), self._masters.metadata(address)
@@ -182,7 +175,7 @@ class StartStreams:
         stream.send(message, limit_s)
         while (data := stream.receive(limit_s)) is not None:
             news = _decode(data)
-            if news.id or news.refusal is not None:  # otherwise it is the end of the previous job
+            if news.answers:  # otherwise it is the end of the previous job
                 masters.count_call()
                 return news
         stream.close()

@@ -1,4 +1,7 @@
-"""Starts jobs: calls, maps, commands and job files. A returned job is on disk on a majority of the masters."""
+"""Describes new jobs: calls, maps, commands and job files. `start_batches.py` sends them.
+
+A returned job is on disk on a majority of the masters.
+"""
 
 import os
 import sys
@@ -19,7 +22,8 @@ from tiflow.client.connection import Connection
 from tiflow.client.job import Job
 from tiflow.client.shipping import refs, ship
 from tiflow.client.shipping.uploads import Upload
-from tiflow.errors import AlreadyExists, InvalidArgument, OutcomeUnknown, Unavailable
+from tiflow.client.start_batches import Batch, NewJob, start_one
+from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown, PermissionDenied, Unavailable
 from tiflow.python import commands, running, texts
 from tiflow.python.identity import NEED_IDENTITY, with_identity
 from tiflow.python.limits import KeyReader, with_own_limit
@@ -54,20 +58,20 @@ _NEED_SPEC = frozenset({"working_dir", "inputs", "limit", "concurrency", *FOLLOW
 _OF_JOBS = frozenset(JOB_KINDS) - {"id", "project"}
 
 
-def start_call(
-    client: Connection,
+def add_call(
+    batch: Batch,
     function: str | Callable[..., Any],
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
     options: Mapping[str, Any],
     of_caller: Collection[str] = (),
-) -> Job[Any]:
-    """Start a job that makes one call. The function may be a name, "module:function".
+) -> None:
+    """Add a job that makes one call. The function may be a name, "module:function".
 
     `of_caller` names the options that were set for this call, and not for the function.
     """
     call = submission.ArgumentsItem(tuple(args), dict(kwargs))
-    return _start_python(client, function, [call], options, of_caller, call=call)
+    _add_python(batch, function, [call], options, of_caller, call=call)
 
 
 def start_map(
@@ -80,7 +84,7 @@ def start_map(
     of_caller: Collection[str] = (),
 ) -> Job[list[Any]]:
     """Start a job that makes a call for each item. Raises ValueError if the iterables differ in length."""
-    return _start_python(client, function, map_items(iterables, kwargs), options, of_caller, path)
+    return start_one(client, _add_python, function, map_items(iterables, kwargs), options, of_caller, path)
 
 
 def map_items(iterables: Sequence[Iterable[Any]], kwargs: Mapping[str, Any]) -> Iterable[Any]:
@@ -96,8 +100,8 @@ def map_items(iterables: Sequence[Iterable[Any]], kwargs: Mapping[str, Any]) -> 
     return rows
 
 
-def _start_python(
-    client: Connection,
+def _add_python(
+    batch: Batch,
     function: str | Callable[..., Any],
     items: Iterable[Any],
     options: Mapping[str, Any],
@@ -105,7 +109,7 @@ def _start_python(
     path: Sequence[str] | None = None,
     *,
     call: submission.ArgumentsItem | None = None,
-) -> Job[Any]:
+) -> None:
     """`call` is the only item, unless the job is a map."""
     given = submission.checked_options(options, START)
     submission.check_imported()
@@ -115,33 +119,37 @@ def _start_python(
     if "limit" in given and (key_reader := KeyReader(function, given)).names:
         items = _noting_keys(items, key_reader, keys)
 
-    with upload_for(client, given) as upload:
-        work, blocks, attachments = submission.python_work(function, items, path, upload, takes_jobs=True)
-        if not NEED_IDENTITY.isdisjoint(given):
-            work = with_identity(work, function, given)
-        job = PythonJob(work, blocks, attachments, given, traveling(given, of_caller))
-        if call is None:
-            spec = replace(job.spec(keys, is_call=False), parameters=texts.parameter_names(function))
-            return ship_and_submit(client, spec, upload)
-        if given.get("show_values", True):
-            job.preview = texts.arguments_text(function, *call)
-        has_cron = "cron" in getattr(function, "_explicit_options", ())
-        return start_single(client, job, upload, keys, has_cron=has_cron)
+    upload = upload_for(batch.client, given)
+    batch.uploads.append(upload)
+    work, blocks, attachments = submission.python_work(function, items, path, upload, takes_jobs=True)
+    if not NEED_IDENTITY.isdisjoint(given):
+        work = with_identity(work, function, given)
+    job = PythonJob(work, blocks, attachments, given, traveling(given, of_caller))
+    if call is None:
+        spec = replace(job.spec(keys, is_call=False), parameters=texts.parameter_names(function))
+        add_spec(batch, spec, upload)
+        return
+    if given.get("show_values", True):
+        job.preview = texts.arguments_text(function, *call)
+    has_cron = "cron" in getattr(function, "_explicit_options", ())
+    add_single(batch, job, upload, keys, has_cron=has_cron)
 
 
-def start_single(
-    client: Connection, job: "PythonJob", upload: Upload, keys: Sequence[tuple[str, ...]], *, has_cron: bool
-) -> Job[Any]:
-    """Start a job that makes one call. `keys` has the limit keys of that call. See also `CallDetails.has_cron`."""
+def add_single(
+    batch: Batch, job: "PythonJob", upload: Upload, keys: Sequence[tuple[str, ...]], *, has_cron: bool
+) -> None:
+    """Add a job that makes one call. `keys` has the limit keys of that call. See also `CallDetails.has_cron`."""
     if has_cron:
         spec = job.spec(keys)
         call = replace(spec.call or CallDetails(), has_cron=True)
-        return ship_and_submit(client, replace(spec, call=call), upload)
-    if not job.has_fixed_template():
-        return ship_and_submit(client, job.spec(keys), upload)
-    upload.flush()
-    send = partial(_send_by_template, client, job, upload)
-    return create_job(client, job.given.get("id", ""), send, function_name(job.work.function))
+        add_spec(batch, replace(spec, call=call), upload)
+    elif not job.has_fixed_template():
+        add_spec(batch, job.spec(keys), upload)
+    else:
+        upload.flush()
+        start = _ByTemplate(batch, job, upload)
+        name = function_name(job.work.function)
+        batch.waiting.append(NewJob(job.given.get("id", ""), name, start.request, start.on_answer))
 
 
 class PythonJob(Struct):
@@ -188,25 +196,40 @@ class PythonJob(Struct):
         return api.StartCall(template, arguments, id, token, at_ms, options, "id" not in self.given, "", waiter)
 
 
-def _send_by_template(
-    client: Connection, job: PythonJob, upload: Upload, id: str, token: str, at_ms: int
-) -> api.StartNews:
-    """Send only the name of the template if the leader has it, and otherwise the whole job."""
-    starts, key = client._starts, job.template_key(upload.project)
-    assert starts is not None
-    reply = starts.start_known(key, lambda name: job.call(name, id, token, at_ms, client._waiter()))
-    if reply is not None:
-        return reply
+class _ByTemplate:
+    """Sends only the name of a job's template if the leader has it, and otherwise the whole job. See `NewJob`.
 
-    spec = replace(job.spec(), id=id, project=upload.project)
-    _check_python(client, spec)
-    spec = ship.ship_job(spec, upload)
-    submission.check(spec)
-    upload.flush()
-    reply = starts.start(api.SubmitJob(spec, token, at_ms, client._waiter()))
-    if not spec.unique:  # otherwise the reply may describe another job, which this one has joined
-        starts.remember(key, reply.template, [one for one in upload.used if isinstance(one, Upload)])
-    return reply
+    With the same token, both requests start one job.
+    """
+
+    def __init__(self, batch: Batch, job: PythonJob, upload: Upload) -> None:
+        self._client, self._streams = batch.client, batch.streams
+        self._job, self._upload = job, upload
+        self._key = job.template_key(upload.project)
+        self._name = self._streams.template_name(self._key)
+        self._spec: JobSpec | None = None
+        if not self._name:
+            self._spec = _shipped(batch.client, job.spec(), upload)
+
+    def request(self, id: str, token: str, at_ms: int) -> api.Start:
+        waiter = self._client._waiter()
+        if self._name:
+            return self._job.call(self._name, id, token, at_ms, waiter)
+        if self._spec is None:
+            self._spec = _shipped(self._client, self._job.spec(), self._upload)
+        return api.SubmitJob(replace(self._spec, id=id), token, at_ms, waiter)
+
+    def on_answer(self, answer: api.StartAnswer) -> bool:
+        if self._spec is not None:
+            if answer.template and not self._spec.unique:  # otherwise this job may have joined another job
+                code = [one for one in self._upload.used if isinstance(one, Upload)]
+                self._streams.remember(self._key, answer.template, code)
+            return False
+        if answer.refusal is None or answer.refusal.kind not in (NotFound.__name__, PermissionDenied.__name__):
+            return False
+        self._streams.templates.pop(self._key, None)  # the template was deleted, or a new token has another project
+        self._name = ""
+        return True
 
 
 def _noting_keys(items: Iterable[Any], reader: KeyReader, keys: list[tuple[str, ...]]) -> Iterator[Any]:
@@ -238,14 +261,14 @@ class _JobsInItems:
         return job_item(job.id, job.uid)
 
 
-def start_command(client: Connection, task: Function, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Job[Any]:
-    """Start a job that runs a command once."""
+def add_command(batch: Batch, task: Function, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    """Add a job that runs a command once."""
     commands.check_call(task, args, kwargs)
-    jobs = _JobsInItems(client, task)
+    jobs = _JobsInItems(batch.client, task)
     items = [commands.plain_item(item, partial(jobs.value_of, None)) for item in args]
     input_jobs = jobs.attachments.input_jobs()
     preview = texts.arguments_text(task, args if input_jobs else items, {})
-    return _start_command(client, task, 1, items_encode(items), input_jobs, arguments=preview)
+    _add_command(batch, task, 1, items_encode(items), input_jobs, arguments=preview)
 
 
 def start_command_map(
@@ -256,21 +279,21 @@ def start_command_map(
     are_indexes = type(items) is range and len(items) > 1 and items == range(len(items))
     if are_indexes and "limit" not in task._explicit_options:  # a task without an item receives its index
         commands.check_call(task, [0] * len(iterables), kwargs)
-        return _start_command(client, task, len(cast("range", items)), ())
+        return start_one(client, _add_command, task, len(cast("range", items)), ())
     jobs = _JobsInItems(client, task)
     blocks = items_encode(commands.items_of(task, iterables, kwargs, jobs.value_of))
-    return _start_command(client, task, items_count(blocks), blocks, jobs.attachments.input_jobs())
+    return start_one(client, _add_command, task, items_count(blocks), blocks, jobs.attachments.input_jobs())
 
 
-def _start_command(
-    client: Connection,
+def _add_command(
+    batch: Batch,
     task: Function,
     count: int,
     items: tuple[bytes, ...],
     input_jobs: tuple[InputJob, ...] = (),
     *,
     arguments: str | None = None,
-) -> Job[Any]:
+) -> None:
     """`arguments` is the preview of a single call, and None for a map."""
     given = with_own_limit(check_options(options_for(task, COMMAND), COMMAND), task)
     submission.check_imported()
@@ -281,7 +304,7 @@ def _start_command(
     spec = _with_own(job_spec(with_item_keys(task_spec), options, is_call=arguments is not None), own)
     if arguments and task_spec.show_values:
         spec = replace(spec, arguments=arguments)
-    return ship_and_submit(client, spec, upload_for(client, given))
+    add_spec(batch, spec, upload_for(batch.client, given))
 
 
 def _split(given: Mapping[str, Any], traveling: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -323,7 +346,7 @@ def start_spec(
 def _start_or_check(client: Connection, spec: JobSpec, *, dry_run: bool) -> Job[Any] | JobInfo:
     upload = client._new_upload(spec.project, dry_run=dry_run)
     if not dry_run:
-        return ship_and_submit(client, spec, upload)
+        return start_one(client, add_spec, spec, upload)
     with ship.shipped(replace(spec, id=spec.id or _new_id(client, name_of_job(spec))), upload) as spec:
         return client._masters.call(api.CheckJob(spec))
 
@@ -372,15 +395,24 @@ def upload_for(client: Connection, options: Mapping[str, Any]) -> Upload:
     return client._new_upload(project or DEFAULT_PROJECT)
 
 
-def ship_and_submit(client: Connection, spec: JobSpec, upload: Upload) -> Job[Any]:
-    """Send the data and the files of a job, and submit it."""
+def add_spec(batch: Batch, spec: JobSpec, upload: Upload) -> None:
+    """Send the data and the files of a job, and add the job."""
+    batch.uploads.append(upload)
+    shipped = _shipped(batch.client, spec, upload)
+
+    def request(id: str, token: str, at_ms: int) -> api.SubmitJob:
+        return api.SubmitJob(replace(shipped, id=id), token, at_ms, own_task())
+
+    batch.waiting.append(NewJob(shipped.id, name_of_job(shipped), request))
+
+
+def _shipped(client: Connection, spec: JobSpec, upload: Upload) -> JobSpec:
+    """Return a checked job whose blobs stay in the cluster until the upload is closed."""
     _check_python(client, spec)
-    with ship.shipped(replace(spec, project=upload.project), upload, spec.id or "any") as spec:
-
-        def request(id: str, token: str, at_ms: int) -> api.Request[JobInfo]:
-            return api.SubmitJob(replace(spec, id=id), token, at_ms, own_task())
-
-        return submit(client, spec.id, request, name_of_job(spec))
+    spec = ship.ship_job(replace(spec, project=upload.project), upload)
+    submission.check(replace(spec, id=spec.id or "any"))
+    upload.flush()
+    return spec
 
 
 def _check_python(client: Connection, spec: JobSpec) -> None:
@@ -400,30 +432,13 @@ def submit(
     name: str,
     stop: Event | None = None,
 ) -> Job[Any]:
-    """Like `create_job`, with a function that only builds the request. For `stop`, see `MasterChannel.call`."""
-
-    def send(id: str, token: str, at_ms: int) -> JobInfo | api.StartNews:
-        built = request(id, token, at_ms)
-        if client._starts is not None and isinstance(built, api.SubmitJob):
-            return client._starts.start(built)
-        return client._masters.call(built, stop=stop)
-
-    return create_job(client, id, send, name)
-
-
-def create_job(
-    client: Connection, id: str, send: Callable[[str, str, int], JobInfo | api.StartNews], name: str
-) -> Job[Any]:
-    """Create a job. `send` makes the request, given the id (generated if `id` is ""), a token, and the time.
-
-    A generated id begins with `name`, the function or the command.
-    """
+    """Create a job with a request such as `CloneJob`. See `NewJob`, and `MasterChannel.call` for `stop`."""
     while True:
         now_ms = client._clock.now_ms()
         job_id = id or ids.new_id(id_prefix(name), client._rng, now_ms)
-        with ids.SubmissionToken() as token:
+        with ids.SubmissionTokens(1) as (token,):
             try:
-                job = send(job_id, token, now_ms)
+                job = client._masters.call(request(job_id, token, now_ms), stop=stop)
                 return Job(client, job.id, job.uid, bool(job.is_new))
             except AlreadyExists:
                 if id:  # a generated id is simply replaced

@@ -73,6 +73,10 @@ class MirrorReader:
         rows = self._select(ARCHIVED_JOB, conditions, NEWEST_FIRST, 1)
         return ArchivedJob(*rows[0]) if rows else None
 
+    def ids(self, after: str, limit: int) -> list[str]:
+        """Return the next ids of all jobs, in ascending order."""
+        return [id for (id,) in self._select("id", [("id > ?", [after])], "ORDER BY id LIMIT ?", limit)]
+
     def records(self, uids: Sequence[int]) -> list[JobRecord]:
         """Return the records of these jobs without their blobs, in order, until a page is full."""
         with self._reading() as connection:

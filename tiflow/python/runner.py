@@ -415,6 +415,9 @@ class Runner(Protocol):
     def start(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Start a job that makes one call and belongs to the cluster, and return the job."""
 
+    def start_many(self, function: Function, rows: Iterable[tuple[Any, ...]], kwargs: dict[str, Any]) -> list[Any]:
+        """Start a job for each row of positional arguments, and return the jobs. Each call also gets `kwargs`."""
+
     def start_map(self, function: Function, iterables: Sequence[Iterable[Any]], kwargs: dict[str, Any]) -> Any:
         """Start a job that makes a call for each item, and return the job. Each call also gets `kwargs`."""
 

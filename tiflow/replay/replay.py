@@ -16,6 +16,7 @@ from tiflow.errors import AlreadyExists, Canceled, FailedPrecondition, InvalidAr
 from tiflow.python import commands, progress, running, texts, workflows
 from tiflow.python.calls import encode
 from tiflow.python.limits import KeyReader, with_own_limit
+from tiflow.python.many import start_each
 from tiflow.python.pickling import culprits
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import Arguments, Function, callable_of, options_for, undecorated, workflow_threads
@@ -451,6 +452,9 @@ class Replay:
         future.blocking_result()
         step = self.ledger.steps[future.number]
         return StartedJob(self._waiter, future.number, step.spec.name, names.bare(step.child_id), not step.has_joined)
+
+    def start_many(self, function: Function, rows: Iterable[tuple[Any, ...]], kwargs: dict[str, Any]) -> list[Any]:
+        return start_each(lambda args: self.start(function, args, dict(kwargs)), rows)
 
     def start_map(self, function: Function, iterables: Any, kwargs: Any) -> Never:
         if function._explicit_options.get("gang"):

@@ -149,7 +149,7 @@ class CallingTask(Struct, frozen=True, forbid_unknown_fields=True):
 # ---- jobs
 
 
-class SubmitJob(Request[JobInfo], frozen=True):
+class SubmitJob(Request[JobInfo], frozen=True, tag="job"):
     right = Right(SUBMITTER, submits=True, spec="spec")
     if_unanswered = _starts("{spec.id}")
     spec: JobSpec
@@ -194,12 +194,12 @@ class EncodedArguments(Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     classes: Annotated[tuple[tuple[Text, Count], ...], Meta(max_length=ARGUMENT_CLASSES_MAX)] = ()  #: see `Arguments`
 
 
-class StartCall(Request[JobInfo], frozen=True):
+class StartCall(Request[JobInfo], frozen=True, tag="call"):
     """Start a job that calls a function of an app."""
 
     right = Right(SUBMITTER, submits=True, app="function")
     if_unanswered = _starts("{new_id}")
-    function: Text  #: APP/FUNCTION, or a `StartNews.template`
+    function: Text  #: APP/FUNCTION, or a `StartAnswer.template`
     arguments: JsonArguments | EncodedArguments
     new_id: Text
     token: Text
@@ -522,6 +522,7 @@ OPEN_JOBS_MAX = 10_000  #: jobs that one stream of submitted calls follows
 PARTS_MAX = 64  #: parts in one message
 PART_CALLS_MAX = 1_024
 CHANGES_MAX = 200  #: entries in each of the other lists of one message
+STARTS_MAX = 150  #: jobs in one message, which fill about two log entries
 RELEASED_MAX = 500  #: positions in one message
 STREAM_IDLE_S = 30.0  #: a master may end a stream that has carried no message of the client for this time
 Position: TypeAlias = Annotated[int, Meta(ge=0, lt=(1 << 32) - PART_CALLS_MAX)]  #: of a submitted call in its job
@@ -535,34 +536,41 @@ class Refusal(Struct, frozen=True, array_like=True):
     text: str
 
 
-class StartNews(Struct, frozen=True, array_like=True):
-    """The reply to a start, which has an `id` or a `refusal`. Otherwise, the news that the job `uid` has ended."""
+Start: TypeAlias = StartCall | SubmitJob
+
+
+class StartAnswer(Struct, frozen=True, array_like=True):
+    """The job that a start has created or joined, or else a `refusal`."""
 
     uid: int = 0
     id: str = ""
+    is_new: bool = False  #: see `Job.is_new`
+    template: str = ""  #: for a `SubmitJob`, a name with which `StartCall` starts the same function
     refusal: Refusal | None = None
-    template: str = ""  #: in the reply to a `SubmitJob`, a name with which `StartCall` starts the same function
+
+
+class StartNews(Struct, frozen=True, array_like=True):
+    """A reply, which has an answer for each start. Without answers, the news that the newest job has ended."""
+
+    answers: tuple[StartAnswer, ...] = ()
     reports_end: bool = False  #: in a reply, whether the news of the job's end will follow
     #: the encoded result of a call that has succeeded; None if the client must read the outcome with `WatchJob`
     value: bytes | None = None
-    is_new: bool = False  #: in a reply, see `Job.is_new`
 
 
 class StartJobs(Request[StartNews], frozen=True):
-    """Start one job after another. Until the next message, the leader also reports the end of the newest job."""
+    """Start a batch of independent jobs. Until the next message, the leader also reports the end of a single job."""
 
     right = Right(SUBMITTER, submits=True, is_filtered=True)
-    if_unanswered = "a repeat can start a second job, so check `tiflow job list` first"
+    if_unanswered = "to repeat a start without starting a second job, give it the same id (the option `id`)"
     streams = is_duplex = True
 
-    call: StartCall | None = None
-    job: SubmitJob | None = None
+    starts: Annotated[tuple[Start, ...], Meta(min_length=1, max_length=STARTS_MAX)]
 
     def advice(self) -> str:
-        start = self.call or self.job
-        if start is None:
-            return self.if_unanswered
-        return start.advice()
+        if len(self.starts) == 1:
+            return self.starts[0].advice()
+        return self.if_unanswered
 
 
 class OpenCalls(Request[JobInfo], frozen=True):
@@ -1443,10 +1451,10 @@ encode = msgpack.Encoder().encode
 
 
 def encode_request(request: Request[Any]) -> bytes:
-    with_records: Request[Any] | None = request
+    requests: Sequence[Request[Any]] = (request,)
     if type(request) is StartJobs:
-        with_records = request.job
-    if with_records is not None:
+        requests = [start for start in request.starts if type(start) is SubmitJob]
+    for with_records in requests:
         for name in with_records.__struct_fields__:
             value = getattr(with_records, name)
             parts = value if type(value) is tuple else (value,)

@@ -20,7 +20,9 @@ from tiflow.security.principal import Principal
 from tiflow.security.tls import Credentials, Tls
 
 UPLOADS_MAX = 32
-OPEN_STREAMS_MAX = 32
+#: Streams that stay open: each principal has a few for itself, and all principals share the spare ones. So a web app
+#: with many processes needs no new stream for each start, and further principals do not multiply its large share.
+OPEN_STREAMS_MAX, SPARE_STREAMS_MAX = 32, 128
 KNOWN_MAX = 4_096  #: certificates whose principal is cached
 
 
@@ -72,6 +74,13 @@ async def read_request(context: Any) -> Any:
     return request
 
 
+class SpareStreams:
+    """Counts the open streams of a server that exceed the shares of their principals."""
+
+    def __init__(self) -> None:
+        self.count = 0
+
+
 class Uploads:
     """Limits concurrent uploads of requests, because gRPC buffers each request, however slowly it arrives.
 
@@ -83,16 +92,20 @@ class Uploads:
         self.open_streams = 0
 
     @contextmanager
-    def open_stream(self) -> Iterator[bool]:
+    def open_stream(self, spare: SpareStreams) -> Iterator[bool]:
         """Yield whether a stream may stay open for any number of messages during the block."""
         if self.open_streams >= OPEN_STREAMS_MAX:
-            yield False
-            return
+            if spare.count >= SPARE_STREAMS_MAX:
+                yield False
+                return
+            spare.count += 1
         self.open_streams += 1
         try:
             yield True
         finally:
             self.open_streams -= 1
+            if self.open_streams >= OPEN_STREAMS_MAX:
+                spare.count -= 1
 
     async def read(self, context: Any) -> Any:
         """See `read_request`. Also raises Throttled."""

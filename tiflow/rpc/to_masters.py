@@ -222,11 +222,13 @@ class MasterChannel:
         stop: threading.Event | None = None,
         failed: tuple[str, CallError] | None = None,
         waited_s: float = 0.0,
+        on_repeat: Callable[[], None] = lambda: None,
     ) -> tuple[Duplex, str, Reply]:
         """Like `call`, for the first message of a stream. Return the stream, its master's address and the reply.
 
         `failed` has the address and the error of the stream that this one replaces. It counts as the first attempt.
         `waited_s` is the part of the timeout that has already passed. Enough time for one attempt always remains.
+        `on_repeat` is called before the request is repeated after an attempt that may have had an effect.
         """
         kind, data = type(request), api.encode_request(request)
         shortest_s = min(self.timeout_s, FIRST_ATTEMPT_S_MAX)
@@ -234,6 +236,8 @@ class MasterChannel:
         if failed is not None and failed[1].code() is not StatusCode.UNAUTHENTICATED:  # the token may be new
             attempts.failed(*failed, write=True)
         while stop is None or not stop.is_set():
+            if failed is not None or attempts.may_have_succeeded:
+                on_repeat()
             address, limit_s = attempts.address, attempts.attempt_s()
             metadata = self.metadata(address)
             try:

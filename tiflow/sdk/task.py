@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeV
 from tiflow.errors import InvalidArgument
 from tiflow.python.future import Future
 from tiflow.python.limits import KeyReader, check_plain_call
+from tiflow.python.many import rows_of
 from tiflow.python.middleware import refuse_headers
 from tiflow.python.runner import (
     Function,
@@ -154,6 +155,39 @@ class Task(Function, Generic[P, R_co]):
     async def astart(self, /, *args: Any, **kwargs: Any) -> Any:
         """Like `start`, without blocking the event loop."""
         return await start_in_thread(self.start, args, kwargs)  # connecting may block, too
+
+    @overload
+    def start_many(
+        self: "Task[P, Coroutine[Any, Any, V]]", /, *iterables: Iterable[Any], **kwargs: Any
+    ) -> "list[Job[V]]": ...
+    @overload
+    def start_many(self, /, *iterables: Iterable[Any], **kwargs: Any) -> "list[Job[R_co]]": ...
+    def start_many(self, /, *iterables: Iterable[Any], **kwargs: Any) -> Any:
+        """Start a separate job for each item of the iterables, and return the jobs in order.
+
+        This has the effect of calling `start` in a loop, but sends up to 150 jobs in one request. `kwargs` are passed
+        to every call. Middleware sees a `start` for each job, and each job fills in its own `unique` key. In a
+        workflow, each job is a step, as with `start`.
+
+        Raises:
+            PartlyStarted: An error occurred after some jobs were started, or may have been started. Any other error,
+                such as those of `start`, means that no job was started.
+            InvalidArgument: The option `id` is set, which can name only one job.
+            ValueError: The iterables differ in length.
+        """
+        rows = rows_of(iterables, self._explicit_options)
+        self._check_arguments(len(iterables), kwargs)
+        return self._runner().start_many(self, rows, kwargs)
+
+    @overload
+    async def astart_many(
+        self: "Task[P, Coroutine[Any, Any, V]]", /, *iterables: Iterable[Any], **kwargs: Any
+    ) -> "list[Job[V]]": ...
+    @overload
+    async def astart_many(self, /, *iterables: Iterable[Any], **kwargs: Any) -> "list[Job[R_co]]": ...
+    async def astart_many(self, /, *iterables: Iterable[Any], **kwargs: Any) -> Any:
+        """Like `start_many`, without blocking the event loop."""
+        return await start_in_thread(self.start_many, iterables, kwargs)
 
     @overload
     def start_map(

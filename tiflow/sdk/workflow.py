@@ -3,7 +3,7 @@
 import functools
 import inspect
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextvars import copy_context
 from datetime import UTC, datetime, timedelta
 from types import CodeType, CoroutineType
@@ -14,6 +14,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import runner as runners
 from tiflow.python.future import Future
 from tiflow.python.limits import KeyReader, check_plain_call, is_callee
+from tiflow.python.many import rows_of
 from tiflow.python.middleware import refuse_headers
 from tiflow.python.runner import (
     Function,
@@ -136,6 +137,29 @@ class Workflow(Function, Generic[P, T_co]):
     async def astart(self, /, *args: Any, **kwargs: Any) -> Any:
         """Like `start`, without blocking the event loop."""
         return await start_in_thread(self.start, args, kwargs)
+
+    @overload
+    def start_many(
+        self: "Workflow[P, Coroutine[Any, Any, V]]", /, *iterables: Iterable[Any], **kwargs: Any
+    ) -> "list[Job[V]]": ...
+    @overload
+    def start_many(self, /, *iterables: Iterable[Any], **kwargs: Any) -> "list[Job[T_co]]": ...
+    def start_many(self, /, *iterables: Iterable[Any], **kwargs: Any) -> Any:
+        """Start a separate job for each item of the iterables, and return the jobs. See `Task.start_many`."""
+        rows = rows_of(iterables, self._explicit_options)
+        self._check_arguments(len(iterables), kwargs)
+        runner = self._replay() or current_runner()
+        return runner.start_many(self, rows, kwargs)
+
+    @overload
+    async def astart_many(
+        self: "Workflow[P, Coroutine[Any, Any, V]]", /, *iterables: Iterable[Any], **kwargs: Any
+    ) -> "list[Job[V]]": ...
+    @overload
+    async def astart_many(self, /, *iterables: Iterable[Any], **kwargs: Any) -> "list[Job[T_co]]": ...
+    async def astart_many(self, /, *iterables: Iterable[Any], **kwargs: Any) -> Any:
+        """Like `start_many`, without blocking the event loop."""
+        return await start_in_thread(self.start_many, iterables, kwargs)
 
     @overload
     def submit(self: "Workflow[P, Coroutine[Any, Any, V]]", /, *args: P.args, **kwargs: P.kwargs) -> "Future[V]": ...

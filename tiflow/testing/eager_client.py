@@ -25,6 +25,7 @@ from tiflow.python.encoding import result_for_command
 from tiflow.python.future import Future, JobFuture
 from tiflow.python.identity import with_filled_key, with_identity
 from tiflow.python.limits import KeyReader, with_own_limit
+from tiflow.python.many import start_each
 from tiflow.python.pickling import culprits, pickler
 from tiflow.python.pickling.input_jobs import Placeholder, load_result
 from tiflow.python.raised import Raised
@@ -244,6 +245,9 @@ class _Runner:
         function = with_filled_key(function, args, kwargs)
         function = middleware.prepared(function, "start", (args, kwargs))
         return self._start(function, [(args, kwargs)], is_call=not function.is_workflow)
+
+    def start_many(self, function: Function, rows: Iterable[tuple[Any, ...]], kwargs: dict[str, Any]) -> list[Any]:
+        return start_each(lambda args: self.start(function, args, dict(kwargs)), rows)
 
     def start_map(self, function: Function, iterables: Sequence[Iterable[Any]], kwargs: dict[str, Any]) -> Job[Any]:
         for items in iterables:

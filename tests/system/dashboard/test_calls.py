@@ -7,6 +7,7 @@ from tests.support.calls import start_command
 from tests.support.cluster import Cluster
 from tests.system.dashboard.browser import Person
 from tiflow.client import starting
+from tiflow.client.start_batches import start_one
 
 pytestmark = pytest.mark.tier(2)
 
@@ -21,7 +22,7 @@ def test_lists_show_the_call_and_the_arguments_of_a_failed_item(cluster: Cluster
         return region.upper()
 
     client = cluster.client()
-    call = starting.start_call(client, transform, [HOSTILE, "hunter2"], {}, {})
+    call = start_one(client, starting.add_call, transform, [HOSTILE, "hunter2"], {}, {})
     regions = starting.start_map(client, transform, [["eu", "asia"]], {}, {})
     for job in (call, regions, start_command(client, ["echo", "--token", "hunter2"])):
         job.wait()

@@ -13,6 +13,7 @@ from tests.support.mysql import Server
 from tests.system.metadata.conftest import backup, create_database, refusing_large, revert
 from tests.system.metadata.masters import Master, mirrored
 from tests.system.metadata.test_projector import in_database, until
+from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.master.archive import mirror_source
 from tiflow.master.archive.archive import Archive
@@ -115,6 +116,27 @@ async def test_a_job_that_has_run_again_does_not_expire_because_of_an_earlier_re
 
         assert await expiry == 0
         assert (await archive.with_id("j")).retry_token == "again"
+
+
+async def test_a_new_id_needs_no_query_and_no_archived_id_is_missed(master: Master, monkeypatch):
+    monkeypatch.setattr("tiflow.master.archive.id_filter.PAGE_IDS", 2)
+    ids = []
+
+    async def archive_and_find(*new_ids: str) -> None:
+        ids.extend(master.ended(id).request.id for id in new_ids)
+        master.archive_ended()
+        assert [(await archive.with_id(id)).request.id for id in ids] == ids
+
+    async with master.leading() as archive, Scope("filter") as scope:
+        await archive_and_find("m", "n", "o", "p", "q")
+        scope.spawn(archive._ids.run())
+        await until(lambda: bool(archive._ids._bits))
+        await archive_and_find("during")
+        await until(lambda: not archive._ids.may_contain("new"))
+        await archive_and_find("after")
+
+        monkeypatch.setattr(archive, "read", None)
+        assert await archive.with_id("new") is None
 
 
 async def test_a_job_stays_in_the_archive_if_the_request_that_needs_it_is_rejected(master: Master):

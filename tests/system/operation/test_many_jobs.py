@@ -186,7 +186,7 @@ def use_pool(ask: Ask) -> None:
     ask(api.SubmitCalls(client, follow=(uid,), parts=(part,)))
     ask(api.SubmitCalls(client, cancel=(api.Cancellation(uid, 0, 0, 2, False),)))
     ask(api.SubmitCalls(client, close=(uid,)))
-    ask(api.StartJobs(job=api.SubmitJob(JobSpec("streamed", NOWHERE), *token())))
+    ask(api.StartJobs((api.SubmitJob(JobSpec("streamed", NOWHERE), *token()),)))
     for kind in (api.CancelJob, api.DeleteJob):
         ask(kind("streamed"))
     ask(api.DeleteJob("pool"))

@@ -197,7 +197,7 @@ def test_a_value_that_equals_its_default_is_not_sent():
 
     data = b"".join(
         api.encode_request(request)
-        for request in (api.StartJobs(job=api.SubmitJob(spec, "t", 1)), api.SubmitJob(spec, "t", 1))
+        for request in (api.StartJobs((api.SubmitJob(spec, "t", 1),)), api.SubmitJob(spec, "t", 1))
     )
 
     assert not any(name in data for name in (b"grace_ms", b"ulimits", b"project"))

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import count
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -24,9 +25,16 @@ from tests.support.cluster import eventually
 from tests.unit.master.test_submitted_calls import ADA, Masters
 from tiflow.base.clock import SystemClock
 from tiflow.client.client import Client
-from tiflow.errors import AlreadyExists, NotFound, NotLeader, Unauthenticated, Unavailable
+from tiflow.errors import (
+    AlreadyExists,
+    InvalidArgument,
+    NotFound,
+    NotLeader,
+    PartlyStarted,
+    Unauthenticated,
+    Unavailable,
+)
 from tiflow.master.api.call_streams import SubmissionService
-from tiflow.master.api.calls import CallService
 from tiflow.master.api.jobs import JobService
 from tiflow.master.server.grpc_server import ClientServer, ServerCounts
 from tiflow.master.server.requests import RequestRouter
@@ -66,9 +74,6 @@ class Proposer:
 
     def clock(self) -> Clock:
         return Clock(self._masters.now_ms, self.wall_ms())
-
-    def note_looping_caller(self) -> None:
-        pass
 
     def propose(self, action: Callable[..., Any], /, *args: Any, **kwargs: Any) -> asyncio.Future[Any]:
         return self.enqueue(lambda state: action(state, *args, **kwargs))
@@ -129,8 +134,6 @@ class Master:
 
         handlers = {
             api.OpenCalls: SubmissionService(context, jobs).open_calls,
-            api.SubmitJob: jobs.submit_job,
-            api.StartCall: CallService(context, jobs).start_call,
             api.ListExecutors: nothing,
         }
         self.server = grpc.aio.server()
@@ -367,6 +370,7 @@ def test_a_stream_ends_when_its_token_is_revoked(servers: Servers, client: Clien
 
 def test_a_principal_has_few_pending_reads_but_any_number_of_streams(servers: Servers, client: Client, monkeypatch):
     monkeypatch.setattr("tiflow.rpc.server.OPEN_STREAMS_MAX", 0)
+    monkeypatch.setattr("tiflow.rpc.server.SPARE_STREAMS_MAX", 0)
     monkeypatch.setattr("tiflow.client.start_streams.RESULT_S_MAX", LONG_S)
     monkeypatch.setattr("tiflow.client.job.WAIT_S_MAX", LONG_S)
     opened, open_stream = [], Duplex.open
@@ -386,11 +390,12 @@ def test_a_principal_has_few_pending_reads_but_any_number_of_streams(servers: Se
 
 def test_a_stream_beyond_the_limit_is_not_read_any_further(servers: Servers, client: Client, monkeypatch):
     monkeypatch.setattr("tiflow.rpc.server.OPEN_STREAMS_MAX", 1)
+    monkeypatch.setattr("tiflow.rpc.server.SPARE_STREAMS_MAX", 0)
     masters = client._masters
 
     def start(job_id: str) -> api.StartJobs:
         spec = JobSpec(job_id, TaskSpec(Command(("true",))))
-        return api.StartJobs(job=api.SubmitJob(spec, job_id, SystemClock().now_ms()))
+        return api.StartJobs((api.SubmitJob(spec, job_id, SystemClock().now_ms()),))
 
     servers.leader.proposer.is_running = False
     kept, _, _ = masters.open_duplex(start("a"))
@@ -404,3 +409,71 @@ def test_a_stream_beyond_the_limit_is_not_read_any_further(servers: Servers, cli
         assert kept.receive(LONG_S)
 
     assert set(servers.masters.state.index.jobs) == set("abcd")
+
+
+def _started_arguments(servers: Servers) -> dict[str, Any]:
+    """Return the argument of each job by its id, in the order of the starts."""
+    state, found = servers.masters.state, {}
+    for uid in sorted(state.index.jobs.values()):
+        (item,) = msgpack.decode(payloads.arguments_of(state, state.calls[uid]).items[0])
+        found[state.calls[uid].request.id] = _first_argument(item)
+    return found
+
+
+def _fail_proposals(servers: Servers, monkeypatch, fails: Callable[[int], Exception | None]) -> None:
+    proposer, numbers = servers.leader.proposer, count()
+    propose, proposer.is_running = proposer.propose, False
+
+    def failing(*args: Any, **kwargs: Any) -> asyncio.Future[Any]:
+        error = fails(next(numbers))
+        if error is not None:
+            raise error
+        return propose(*args, **kwargs)
+
+    monkeypatch.setattr(proposer, "propose", failing)
+
+
+def test_a_batch_that_was_partly_committed_is_repeated_in_order(servers: Servers, client: Client, monkeypatch):
+    monkeypatch.setattr("tiflow.client.start_batches.QUICK_S", math.inf)
+    _fail_proposals(servers, monkeypatch, {10: NotLeader(), 70: Unavailable("full")}.get)
+
+    jobs = tiflow.task("builtins:abs").start_many(range(200))
+
+    assert list(_started_arguments(servers).items()) == [(job.id, number) for number, job in enumerate(jobs)]
+    assert all(job.is_new for job in jobs)
+    assert servers.leader.counts.requests.total() < 10
+
+
+def test_the_error_of_a_batch_covers_every_job_that_exists(servers: Servers, client: Client, monkeypatch):
+    def refuse_the_repeat(number: int) -> Exception | None:
+        if number < 40:
+            return None
+        servers.leader.is_revoked = True
+        return NotLeader()
+
+    monkeypatch.setattr("tiflow.client.start_batches.QUICK_S", math.inf)
+    _fail_proposals(servers, monkeypatch, refuse_the_repeat)
+
+    with pytest.raises(PartlyStarted, match="items 0-31, and may have started items 32-95") as caught:
+        tiflow.task("builtins:abs").start_many(range(200))
+
+    error = pickle.loads(pickle.dumps(caught.value))
+    ids = error.started | error.uncertain
+    assert _started_arguments(servers) == {ids[item]: item for item in range(40)}
+
+
+def test_a_refused_item_does_not_hide_the_other_jobs_of_its_batch(servers: Servers, client: Client, monkeypatch):
+    _fail_proposals(servers, monkeypatch, dict.fromkeys([2, 3], InvalidArgument("refused twice")).get)
+
+    with pytest.raises(PartlyStarted, match=r"items 0-1, 3-31 .*refused") as caught:
+        tiflow.task("builtins:abs").start_many(range(200))
+
+    assert {id: item for item, id in caught.value.started.items()} == _started_arguments(servers)
+    assert not caught.value.uncertain
+
+
+def test_large_arguments_are_divided_among_messages(servers: Servers, client: Client, monkeypatch):
+    monkeypatch.setattr("tiflow.rpc.api.REQUEST_BYTES_MAX", 600_000)
+    servers.leader.proposer.is_running = False
+
+    assert len(tiflow.task("builtins:len").start_many(["x" * 30_000] * 32)) == 32

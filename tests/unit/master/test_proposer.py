@@ -198,22 +198,3 @@ async def test_the_queue_is_bounded_by_the_bytes_of_requests_even_if_their_calle
 
         await world.proposer.enqueue(lambda state: None)
         await world.register(1)
-
-
-async def test_callers_in_a_loop_share_their_entries_although_they_return_one_by_one(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(module, "GATHER_FACTOR", 1e9)
-    monkeypatch.setattr(module, "GATHER_S_MAX", 600)
-
-    async def call_in_a_loop(calls: int, delay_turns: int) -> None:
-        for _ in range(calls):
-            reply = world.proposer.propose(lambda state: None)
-            world.proposer.note_looping_caller()
-            await reply
-            for _ in range(delay_turns):
-                await asyncio.sleep(0)
-
-    async with leading() as world, asyncio.timeout(30):
-        await call_in_a_loop(3, 0)  # a lone caller is never kept waiting
-        await asyncio.gather(*(call_in_a_loop(5, 10 * number) for number in range(4)))
-
-    assert len(world.raft.entries) == 3 + 5

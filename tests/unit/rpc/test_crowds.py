@@ -5,7 +5,7 @@ import os
 import sys
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from threading import Semaphore
 from typing import Any
 from unittest import mock
@@ -20,6 +20,7 @@ from tiflow.master.server.grpc_server import ClientServer, ServerCounts
 from tiflow.rpc import api
 from tiflow.rpc.channel import Channel
 from tiflow.rpc.duplex import Duplex
+from tiflow.rpc.server import SpareStreams, Uploads
 
 
 class Crowd:
@@ -33,12 +34,14 @@ class Crowd:
         self._threads = threads
 
     def _answer(self, message: api.StartJobs, **_: object) -> tuple[Any, str, api.StartNews]:
-        self.sent.append(message.call.new_id)
+        (start,) = message.starts
+        self.sent.append(start.new_id)
         assert self.answers.acquire(timeout=60)
-        return mock.Mock(is_reusable=lambda: False), "", api.StartNews(id=message.call.new_id)
+        return mock.Mock(is_reusable=lambda: False), "", api.StartNews((api.StartAnswer(id=start.new_id),))
 
     def start(self, name: str) -> str:
-        return self.streams.start(api.StartCall("app/f", mock.Mock(), name, name, 0)).id
+        message = api.StartJobs((api.StartCall("app/f", mock.Mock(), name, name, 0),))
+        return self.streams.start(message, mock.Mock())[0].id
 
     def join(self, name: str) -> Future[str]:
         """Start a job in a new thread, and wait until that thread has sent its request or waits for its turn."""
@@ -104,6 +107,15 @@ def test_a_forked_child_does_not_wait_for_the_threads_of_its_parent(crowd: Crowd
         os._exit(1)
 
     assert os.waitpid(pid, 0)[1] == 0
+
+
+def test_a_crowd_with_one_token_borrows_the_spare_streams_but_not_those_of_other_tokens():
+    spare = SpareStreams()
+    with ExitStack() as streams:
+        for uploads, expected in ((Uploads(), 160), (Uploads(), 32)):
+            assert sum(streams.enter_context(uploads.open_stream(spare)) for _ in range(200)) == expected
+
+    assert spare.count == 0
 
 
 def _deliver(channel: Channel, kind: type[api.Request[Any]]) -> Duplex:

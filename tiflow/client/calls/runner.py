@@ -19,6 +19,7 @@ from tiflow.client.connection import Connection
 from tiflow.client.display import notebook
 from tiflow.client.shipping.refs import CallPacker, Packed
 from tiflow.client.shipping.uploads import Upload
+from tiflow.client.start_batches import Batch, start_many, start_one
 from tiflow.client.submission import check_imported, check_traveling, checked_options
 from tiflow.client.workflows import submission as workflow_submission
 from tiflow.errors import FailedPrecondition
@@ -240,19 +241,31 @@ class ClusterRunner:
         if not function._explicit_options.keys().isdisjoint(FOLLOW_UPS) and self._must_send_follow_ups(function):
             with workflow_submission.sending_follow_ups(self.client, function) as complete:
                 return self.start(complete, args, kwargs)
+        return start_one(self.client, self._add, function, args, kwargs)
+
+    def start_many(self, function: Function, rows: Iterable[tuple[Any, ...]], kwargs: dict[str, Any]) -> list[Any]:
+        if self._must_send_follow_ups(function):
+            with workflow_submission.sending_follow_ups(self.client, function) as complete:
+                return self.start_many(complete, rows, kwargs)
+        return start_many(self.client, lambda batch, args: self._add(batch, function, args, dict(kwargs)), rows)
+
+    def _add(self, batch: Batch, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if "unique" in function._explicit_options and self._must_fill_key(function):
             function = with_filled_key(function, args, kwargs)
         if function.is_command:
-            return starting.start_command(self.client, function, args, kwargs)
+            starting.add_command(batch, function, args, kwargs)
+            return
         named = self._deployed.find(function)
         if named is not None:
-            return named.start(*args, **kwargs)
+            named._add(batch, args, kwargs)
+            return
         if middleware.installed:
             function = middleware.prepared(function, "start", (args, kwargs))
         if function.is_workflow:
-            return workflow_submission.submit(self.client, function, args, kwargs)
+            workflow_submission.add_run(batch, function, args, kwargs)
+            return
         options = options_for(function, START)
-        return starting.start_call(self.client, function._target, args, kwargs, options, function._caller_options)
+        starting.add_call(batch, function._target, args, kwargs, options, function._caller_options)
 
     def start_map(self, function: Function, iterables: Sequence[Iterable[Any]], kwargs: dict[str, Any]) -> Any:
         if self._must_send_follow_ups(function):

@@ -49,6 +49,10 @@ class Upload:
         return self
 
     def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Let the cluster remove the blobs to which no job refers."""
         if self.leases:
             self.blobs.leases.end(*(lease.id for lease in self.leases))
 

@@ -12,10 +12,10 @@ from tiflow.client import starting, submission
 from tiflow.client.calls.future import CallFuture
 from tiflow.client.calls.prepared import Surroundings
 from tiflow.client.connection import Connection
-from tiflow.client.job import Job
 from tiflow.client.shipping import program
 from tiflow.client.shipping.refs import Attachments, CallPacker, placeholder_for
 from tiflow.client.shipping.uploads import Upload
+from tiflow.client.start_batches import Batch
 from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.python import calls, code, determinism, running, texts, workflows
 from tiflow.python.identity import with_identity
@@ -92,8 +92,8 @@ class _Description:
         return self._pickled is None or self._pickled.is_current()
 
 
-def submit(client: Connection, job: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Job[Any]:
-    upload = starting.upload_for(client, job._explicit_options)
+def add_run(batch: Batch, job: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
+    upload = starting.upload_for(batch.client, job._explicit_options)
     item, input_jobs = arguments_of(job, args, kwargs, upload)
     known: _Description | None = job._reusable
     if known is None or not known.is_current(job):
@@ -104,10 +104,9 @@ def submit(client: Connection, job: Function, args: tuple[Any, ...], kwargs: Map
     work, attachments = replace(known.work, input_jobs=input_jobs), known.attachments + item.attachments(0)
     call = _WorkflowJob(work, items_encode([item]), attachments, given, {}, preview, item, upload)
     has_cron = "cron" in job._explicit_options
-    if not attachments:
-        return starting.start_single(client, call, upload, keys, has_cron=has_cron)
-    with upload:
-        return starting.start_single(client, call, upload, keys, has_cron=has_cron)
+    if attachments:
+        batch.uploads.append(upload)
+    starting.add_single(batch, call, upload, keys, has_cron=has_cron)
 
 
 def arguments_of(

@@ -6,7 +6,8 @@ request, declare its class, write the method, and add a row to `handlers.py`.
 
 A handler has the form `async def cancel_job(self, request, caller)`. When it runs, `tiflow.master.server.requests`
 has already checked the caller's role, and `authorization.py` has checked that the caller may use the job's project.
-Job ids and schedule names arrive as keys, which include their project (`tiflow.spec.names`).
+Job ids and schedule names arrive as keys, which include their project (`tiflow.spec.names`). Starts arrive in
+batches, so their handler in `starts.py` calls `authorization.py` itself, once for each job.
 
 Handlers follow three rules:
 

@@ -21,6 +21,15 @@ from tiflow.security.rights import Right
 from tiflow.spec import names
 
 
+async def authorized(context: Context, principal: Principal, request: Any) -> Any:
+    """Check the objects of a request, after `naming.with_keys`, and return the request for its handler."""
+    if type(request) is api.ReadExecutor:
+        await check_relayed(context, principal, request)
+    elif principal.projects:
+        await check_projects(context, principal, request.right, request)
+    return with_allowed_waiter(context.state, principal, request)
+
+
 async def check_projects(context: Context, principal: Principal, right: Right, request: Any) -> None:
     """Check the request of a caller that is limited to some projects, after `naming.with_keys`. Raises TiflowError.
 

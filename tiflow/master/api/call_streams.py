@@ -1,24 +1,23 @@
 """The handlers of Python calls: `OpenCalls`, and the leader's ends of the streams `StartJobs` and `SubmitCalls`."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
-from functools import lru_cache, partial
+from collections.abc import Iterable
+from functools import partial
 from operator import attrgetter
-from typing import Any, TypeAlias
+from typing import Any
 
 from tiflow.daemon.eventloop import Wakeup
 from tiflow.daemon.offload import offload
-from tiflow.errors import InvalidArgument, NoSpace, NotLeader, OutcomeUnknown, Rejected, TiflowError, Unauthenticated
+from tiflow.errors import InvalidArgument, NoSpace, NotLeader, OutcomeUnknown, Rejected, TiflowError
 from tiflow.master.api.authorization import with_allowed_waiter
 from tiflow.master.api.jobs import JobService
-from tiflow.master.auth.audit import UNKNOWN
+from tiflow.master.api.starts import start_jobs
 from tiflow.master.context import Context
 from tiflow.master.leader.clients import actions
 from tiflow.master.leader.clients.actions import NO_FINDINGS, Findings, Submitter
 from tiflow.master.leader.clients.feed import Feed
-from tiflow.master.replica.proposer import log_time_of
 from tiflow.master.sessions.session import Session
-from tiflow.master.work import admission, named_calls
+from tiflow.master.work import admission
 from tiflow.master.work.input_jobs import find_sources
 from tiflow.master.work.outcomes import decode_result
 from tiflow.rpc import api
@@ -30,13 +29,8 @@ from tiflow.spec import names
 from tiflow.spec.model import DEFAULT_PROJECT, TaskSpec
 from tiflow.views.records import JobInfo
 
-#: A larger call by name takes the path of ordinary requests, which may check it in a thread.
-PLAIN_CALL_BYTES_MAX, PLAIN_CALL_OPTIONS_MAX = 4 << 10, 8
 #: The reply to a lone submitted call waits this long for its result, if calls of its function take at most so long.
 HOLD_S, SHORT_US_MAX = 0.01, 2_000
-
-#: checks, handles and audits a decoded request
-Answer: TypeAlias = Callable[[api.Request[JobInfo], Caller], Awaitable[JobInfo]]
 
 
 class SubmissionService:
@@ -94,82 +88,36 @@ class CallStream:
 class StartStream(CallStream):
     """Serves `StartJobs`."""
 
-    def __init__(self, context: Context, answer: Answer) -> None:
+    def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._answer = answer
         self._reply: api.StartNews | None = None
         self._end: api.StartNews | None = None
         self._awaited = 0  #: the uid of the job whose end the client will be told
         self._caller: Caller | None = None
 
     async def take(self, message: api.StartJobs, size_bytes: int, caller: Caller) -> tuple[str, str]:
-        is_looping = self._awaited != 0  # the client has not waited for its previous job
-        if is_looping:
+        if self._awaited:
             self._stop_awaiting()
         self._caller, self._end = caller, None
-        request = message.call or message.job
-        if request is None:
-            raise InvalidArgument("StartJobs: must have a call or a job")
-        try:
-            started = None
-            if message.call is not None and size_bytes <= PLAIN_CALL_BYTES_MAX:
-                started = await self._start_plain_call(message.call, caller, is_looping)
-            if started is None:
-                job = await self._answer(request, caller)
-                started = job.uid, job.id, bool(job.is_new)
-        except Unauthenticated:
-            raise
-        except Rejected as error:
-            self._reply = api.StartNews(refusal=api.Refusal(class_name(error), str(error)))
-            self.wakeup.set()
-            return type(request).__name__, error.code
+        outcomes = await start_jobs(self._context, message.starts, caller)
 
-        uid, job_id, is_new = started
-        reports_end = request.waiter is None and self._await_end(uid)  # a waiting task must give up its slot
-        template = ""
-        if message.job is not None and uid in self._machine.state.calls:
-            template = names.qualified(self._machine.state.calls[uid].request.function, DEFAULT_PROJECT)
-        self._reply = api.StartNews(uid, job_id, template=template, reports_end=reports_end, is_new=is_new)
+        answers, code, calls = [], "OK", self._machine.state.calls
+        for request, outcome in zip(message.starts, outcomes, strict=True):
+            if isinstance(outcome, Rejected):
+                answers.append(api.StartAnswer(refusal=api.Refusal(class_name(outcome), str(outcome))))
+                code = outcome.code
+                continue
+            template = ""
+            if type(request) is api.SubmitJob and outcome.uid in calls:
+                template = names.qualified(calls[outcome.uid].request.function, DEFAULT_PROJECT)
+            answers.append(api.StartAnswer(outcome.uid, names.shown(outcome.job_id), outcome.is_new, template))
+
+        first, reports_end = message.starts[0], False
+        if len(answers) == 1 and code == "OK" and first.waiter is None:  # a waiting task must give up its slot
+            reports_end = self._await_end(answers[0].uid)
+        self._reply = api.StartNews(tuple(answers), reports_end)
         self.wakeup.set()
-        return type(request).__name__, "OK"
-
-    async def _start_plain_call(
-        self, call: api.StartCall, caller: Caller, is_looping: bool
-    ) -> tuple[int, str, bool] | None:
-        """Start a call that needs nothing special, and return its uid, its id and whether the job is new.
-
-        Return None for any other call, and after a rejection. The ordinary handler then finds the exact answer.
-        """
-        context, arguments = self._context, call.arguments
-        if call.waiter is not None or not call.is_id_generated or len(call.options) > PLAIN_CALL_OPTIONS_MAX:
-            return None
-        if type(arguments) is not api.EncodedArguments:
-            return None
-        proposer, state, principal = context.proposer, self._machine.state, caller.principal
-        function, project = _function_and_project(call.function, names.current_project.get())
-        job_id, clock = names.key_of(project, call.new_id), proposer.clock()
-        if not principal.sees(project) or ":" in call.new_id or admission.may_be_archived(job_id, clock.wall_ms):
-            return None
-
-        outcome = UNKNOWN
-        try:
-            if call.target:
-                function = named_calls.find_function(state, function, call.target).name
-            admitted = named_calls.admit_call(state, function, arguments, call.options, principal.name, job_id)
-            token = admission.token_of(call.token, log_time_of(call.token_at_ms, clock), job_id)
-            starting = proposer.propose(admission.start, admitted=admitted, token=token)
-            if is_looping:
-                proposer.note_looping_caller()
-            receipt = await starting
-            outcome, job_id = "OK", receipt.job_id
-        except Rejected:
-            outcome = ""
-            return None
-        finally:
-            if outcome:
-                subject = f"{job_id} from {function}"
-                context.audit.record(principal, caller.peer, "StartCall", outcome, subject, project)
-        return receipt.uid, names.shown(job_id), receipt.is_new
+        return type(first).__name__, code
 
     def _await_end(self, uid: int) -> bool:
         """Arrange to tell the client the end of a job. Return False if the client must ask."""
@@ -189,14 +137,14 @@ class StartStream(CallStream):
     def _on_end(self, job: Call) -> None:
         context, caller, outcome = self._context, self._caller, job.outcome
         assert caller is not None
-        self._awaited, self._end = 0, api.StartNews(job.uid)
+        self._awaited, self._end = 0, api.StartNews()
         self.wakeup.set()
         if outcome is None or outcome.code is not Code.SUCCEEDED or len(outcome.values) != 1:
             return
         workflow = self._machine.state.workflows.get(job.uid)
         value = decode_result(outcome.values[0])
         if type(value) is bytes and not (workflow and workflow.signals):  # a signal may have left a warning
-            self._end = api.StartNews(job.uid, value=value)
+            self._end = api.StartNews(value=value)
             request = job.request
             context.audit.record(caller.principal, caller.peer, "WatchJob", "OK", request.id, request.project)
 
@@ -209,12 +157,6 @@ class StartStream(CallStream):
     def close(self) -> None:
         super().close()
         self._stop_awaiting()
-
-
-@lru_cache(256)
-def _function_and_project(name: str, current_project: str) -> tuple[str, str]:
-    function = names.resolve(name, current_project)
-    return function, names.project_in(function)
 
 
 class SubmitStream(CallStream):

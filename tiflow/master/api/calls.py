@@ -1,4 +1,4 @@
-"""The handler that starts a function of an app by its name."""
+"""Admits the calls that name their function, for `starts.py` and for schedules."""
 
 from contextlib import suppress
 from functools import partial
@@ -8,9 +8,7 @@ from msgspec.structs import replace
 
 from tiflow.base.counting import VALUES_MAX, has_more_values, has_too_many_values
 from tiflow.daemon.offload import INLINE_BYTES_MAX, offload
-from tiflow.errors import InvalidArgument, Rejected
-from tiflow.master.api.jobs import JobService
-from tiflow.master.context import Context
+from tiflow.errors import InvalidArgument
 from tiflow.master.work import admission, payloads
 from tiflow.master.work.admission import Admitted
 from tiflow.master.work.named_calls import admit_call, find_function
@@ -19,41 +17,16 @@ from tiflow.python.encoding import json_item
 from tiflow.rpc import api
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.state import State
-from tiflow.security.principal import Caller
 from tiflow.spec import names
 from tiflow.spec.deployed.call_options import argument_keys
 from tiflow.spec.deployed.json_arguments import TooCostly, convert_arguments, json_digest, parse_arguments
 from tiflow.spec.deployed.signatures import check_fit
-from tiflow.spec.keys import key_was_reused
-from tiflow.views.records import JobInfo
 
 #: The budget for checking JSON arguments against type hints, in the steps of `convert_arguments`. It grows with the
 #: size of the arguments, and the largest budget takes about a second.
 STEPS_MIN, STEPS_PER_BYTE, STEPS_MAX = 20_000, 10, 300_000
 #: A call within these limits is built in the event loop, in about a millisecond. Other calls use the offload thread.
 INLINE_TEXT_BYTES_MAX, INLINE_STEPS_MAX, INLINE_OPTION_VALUES_MAX = 4 << 10, 500, 60
-
-
-class CallService:
-    def __init__(self, context: Context, jobs: JobService) -> None:
-        self._context = context
-        self._jobs = jobs
-
-    async def start_call(self, request: api.StartCall, caller: Caller) -> JobInfo:
-        _ = self._context.leader
-        token = self._jobs.token_of(request, request.new_id)
-        try:
-            admitted = await admit_by_name(self._context.state, request, caller.name)
-        except Rejected:
-            # A refusal must not be based on an outdated state, and a repeated request may predate a deploy.
-            state = await self._context.read()
-            receipt = state.receipts.get(token.client)
-            if receipt is not None and receipt.number == token.number:
-                return await self._jobs.started_info(receipt)
-            if receipt is not None and token.is_idempotency_key:
-                raise key_was_reused(receipt.job_id) from None
-            admitted = await admit_by_name(state, request, caller.name)
-        return await self._jobs.started_info(await self._jobs.start(admitted, token, request.waiter))
 
 
 async def scheduled_call(state: State, request: api.CreateSchedule, by: str) -> Admitted:

@@ -12,7 +12,6 @@ from tiflow.master.api.apps import AppService
 from tiflow.master.api.attempts import AttemptService
 from tiflow.master.api.blobs import BlobService
 from tiflow.master.api.call_streams import SubmissionService
-from tiflow.master.api.calls import CallService
 from tiflow.master.api.executors import ExecutorService
 from tiflow.master.api.hosts import HostService
 from tiflow.master.api.jobs import JobService
@@ -56,7 +55,6 @@ class Services:
         self.storage = storage
         self.open_join = open_join
         self.jobs = JobService(context)
-        self.calls = CallService(context, self.jobs)
         self.submissions = SubmissionService(context, self.jobs)
         self.values = ValueService(context)
         self.repairs = RepairService(context, self.jobs)
@@ -81,7 +79,8 @@ class Services:
     def handlers(self) -> dict[type[api.Request[Any]], Handler]:
         """Return the handler of each request. The streams of calls are served by `master.server.duplex`."""
         return {
-            api.SubmitJob: self.jobs.submit_job,
+            api.SubmitJob: self.jobs.start_job,
+            api.StartCall: self.jobs.start_job,
             api.CloneJob: self.jobs.clone_job,
             api.CheckJob: self.jobs.check_job,
             api.GetJob: self.jobs.get_job,
@@ -105,7 +104,6 @@ class Services:
             api.Publish: self.values.publish,
             api.GetCheckpoint: self.values.get_checkpoint,
             api.WatchValues: self.values.watch_values,
-            api.StartCall: self.calls.start_call,
             api.OpenCalls: self.submissions.open_calls,
             api.ListTasks: self.attempts.list_tasks,
             api.GetAttempts: self.attempts.get_attempts,

@@ -13,7 +13,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from tiflow.daemon.offload import offload
-from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Rejected, Unavailable
+from tiflow.master.api import starts
 from tiflow.master.api.job_list import list_jobs
 from tiflow.master.api.lost_results import is_replaced, is_rerunnable, rerun
 from tiflow.master.api.watch import KEEPALIVE_S, Watch
@@ -42,11 +43,10 @@ from tiflow.sched.actions.jobs import Token
 from tiflow.sched.actions.schedules import runs
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.cluster import Receipt
-from tiflow.sched.state.options import CallOptions, overridden
 from tiflow.sched.state.state import State
 from tiflow.security.principal import Caller
 from tiflow.spec import names
-from tiflow.spec.model import INLINE_BYTES_MAX, NOTIFICATION, TOKEN_CHARS_MAX, JobSpec
+from tiflow.spec.model import INLINE_BYTES_MAX, NOTIFICATION, TOKEN_CHARS_MAX
 from tiflow.spec.rules import Length
 from tiflow.spec.steps import NAME_CHARS_MAX
 from tiflow.views.records import EventPage, FollowUpInfo, JobInfo, JobPage, JobStory, JobUpdate
@@ -62,11 +62,15 @@ class JobService:
 
     # ---- starting
 
-    async def submit_job(self, request: api.SubmitJob, caller: Caller) -> JobInfo:
-        _ = self._context.leader
-        admitted = await _admit(request.spec, caller)
-        token = self.token_of(request, request.spec.id)
-        return await self.started_info(await self.start(admitted, token, request.waiter))
+    async def start_job(self, request: api.Start, caller: Caller) -> JobInfo:
+        """Start a batch of one, and describe the job. The REST API and the public gRPC API need that description."""
+        (outcome,) = await starts.start_jobs(self._context, [request], caller)
+        if isinstance(outcome, Rejected):
+            try:
+                raise outcome
+            finally:
+                del outcome  # a cycle with its traceback would keep the request in memory
+        return await self.started_info(outcome)
 
     async def clone_job(self, request: api.CloneJob, caller: Caller) -> JobInfo:
         state, job = await self._context.find(await self._context.read(), request.id)
@@ -77,12 +81,12 @@ class JobService:
         self._context.leader.blobs.check_stored(state, job)
         spec = payloads.spec_of(state, job)
         admitted = await offload(lambda: admission.admit_copy(job, spec, request.new_id, caller.name))
-        token = self.token_of(request, request.new_id)
+        token = admission.token_of(request.token, self._proposer.log_time_ms(request.token_at_ms), request.new_id)
         return await self.started_info(await self.start(admitted, token, request.waiter))
 
     async def check_job(self, request: api.CheckJob, caller: Caller) -> JobInfo:
-        admitted = await _admit(request.spec, caller)
-        archived = await self._archived_holder(request.spec.id)
+        admitted = await starts.admit_spec(request.spec, caller)
+        archived = await starts.archived_holder(self._context, request.spec.id)
         await self._context.read()
         conditions = self._context.leader.conditions
 
@@ -98,44 +102,10 @@ class JobService:
 
         return self._proposer.dry_run(start_and_explain)
 
-    def token_of(self, request: api.SubmitJob | api.CloneJob | api.StartCall, job_id: str) -> Token:
-        return admission.token_of(request.token, self._proposer.log_time_ms(request.token_at_ms), job_id)
-
     async def start(self, admitted: Admitted, token: Token, waiter: api.CallingTask | None = None) -> Receipt:
-        """Start a job. `waiter` is the task whose client starts it. See `admission.start` for the errors."""
-        if waiter is not None:
-            admitted = replace(self._with_priority_of(waiter, admitted), starter=waiter.job_uid)
-        archived = await self._archived_holder(admitted.request.id)
-        if admitted.sources:
-            context, uids = self._context, [source.uid for source in admitted.sources]
-            sources = await find_sources(context.state, context.archived, admitted.request.project, uids)
-            admitted = replace(admitted, sources=sources)
-        return await self._proposer.propose(admission.start, admitted, token, archived=archived)
-
-    def _with_priority_of(self, waiter: api.CallingTask, admitted: Admitted) -> Admitted:
-        """Give a job at least the priority of the task that starts it. Otherwise further tasks of that task's job
-        would start first, and wait as well."""
-        starter, request = self._context.leader.waits.caller_of(waiter), admitted.request
-        template = self._context.state.index.current.get(request.function)
-        options = CallOptions() if template is None else template.options
-        if request.overrides is not None:
-            options = overridden(options, request.overrides)
-        if starter is None or starter.priority <= options.priority:
-            return admitted
-        return admission.with_priority(admitted, starter.priority)
-
-    async def _archived_holder(self, job_id: str) -> Call | None:
-        """Return the job that has an id, because the scheduler forgets archived jobs. Raises Unavailable.
-
-        A job in the state counts too, because it may be archived before the start has its turn.
-        """
-        archive = self._context.archive
-        if archive is None or not admission.may_be_archived(job_id, self._proposer.wall_ms()):
-            return None
-        state = self._context.state
-        if job_id in state.index.jobs:
-            return state.calls[state.index.jobs[job_id]]
-        return await archive.with_id(job_id) or await archive.lost_with_id(job_id)
+        """Start a job that another handler has described, such as a copy. See `starts.propose`."""
+        proposal = await starts.propose(self._context, admitted, token, waiter)
+        return await proposal
 
     async def started_info(self, receipt: Receipt) -> JobInfo:
         """Return the reply to a start. If the request is a repeat, the job may be archived or deleted."""
@@ -424,9 +394,3 @@ class JobService:
         if job.uid >= next_uid or job.uid not in self._context.state.calls:
             raise job_not_found(request.id)
         return await self.delete_job(replace(request, uid=job.uid), caller)  # it has returned from the archive
-
-
-async def _admit(spec: JobSpec, caller: Caller) -> Admitted:
-    if admission.is_expensive(spec):
-        return await offload(lambda: admission.admit(spec, caller.name))
-    return admission.admit(spec, caller.name)

@@ -13,6 +13,7 @@ from tiflow.daemon.tasks import first
 from tiflow.errors import FailedPrecondition, Rejected, TiflowError, Unavailable
 from tiflow.master.archive import rows
 from tiflow.master.archive.copy import ArchiveCopy
+from tiflow.master.archive.id_filter import IdFilter
 from tiflow.master.replica.ending import ends_work
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
@@ -110,6 +111,7 @@ class Archive:
         self._proposer = proposer
         self._copy = copy
         self._retention = retention
+        self._ids = IdFilter(machine, self.read)
         self._cached: dict[int, _Cached] = {}  #: by uid, the oldest first
         self._expiring = asyncio.Lock()  #: held while an expiry is on its way to the log
         self._backups = 0  #: the number of backups that are being read
@@ -118,7 +120,7 @@ class Archive:
 
     async def run(self) -> None:
         """Expire and mirror jobs until canceled."""
-        loops = [self._expire()]
+        loops = [self._expire(), self._ids.run()]
         if self.mirror is not None:
             loops.append(self.mirror.run())
         await first(*loops)
@@ -157,6 +159,8 @@ class Archive:
 
     async def with_id(self, job_id: str) -> Call | None:
         """Return the archived job that has this id. The id of an expired job is free again. Raises Unavailable."""
+        if not self._ids.may_contain(job_id):
+            return None
         found = await self._from_archive(job_id, 0)
         if found is None or found.job.uid in self._machine.state.calls:
             return None

@@ -52,6 +52,10 @@ class Allowance:
             turn.set_result(None)
         return self._wait(turn, due_s - BURST_S, size_bytes)
 
+    def add_submissions(self, count: int) -> None:
+        """Count the further jobs of a batch that has entered as one submission. Later submissions wait for them."""
+        self._submission_due_s += count / SUBMISSIONS_PER_S
+
     async def _wait(self, turn: asyncio.Future[None], until_s: float, size_bytes: int) -> None:
         try:
             await asyncio.shield(turn)

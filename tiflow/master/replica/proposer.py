@@ -3,9 +3,6 @@
 One entry is in flight at a time, because each entry is made from the state after the previous one. The actions that
 arrive in the meantime share the next entry, and each caller receives the reply to its own action.
 
-An entry costs the three masters several times as much as a call does. Callers that start jobs in a loop are answered
-together, and then return one by one. So the next entry waits briefly for them, instead of leaving with the first one.
-
 The renewal of an executor's lease takes about ten turns of the event loop, and each of them may have to wait for an
 entry. So a leader that is short of CPU cuts its entries short, and makes none while it is renewing leases. If it is
 starved (see `daemon.pacing`), it also rests after each late entry.
@@ -40,11 +37,6 @@ from tiflow.sched.transaction import Transaction
 from tiflow.spec.model import Millis
 
 QUEUE_MAX, QUEUE_BYTES_MAX = 20_000, 256 << 20  #: clients are refused while this much is queued
-#: An entry waits for looping callers at most this many times as long as the previous entry took. So a leader that has
-#: time to spare hardly waits.
-GATHER_FACTOR = 2
-GATHER_S_MAX = 0.05
-GATHER_ACTIONS_MAX = 50  #: an entry with this many actions gains little from further ones
 COMPANY_S = 0.005  #: how long an action that is not urgent waits for others
 RETRY_PAUSE_S = 0.05  #: pause after Raft has refused an entry
 IDLE_S_MAX = 1.0  #: an idle leader notices within this time that the wall clock was set, or that the disk has room
@@ -109,8 +101,6 @@ class Proposer:
         self._actions: deque[Action] = deque()
         self._waiters: deque[_Waiter] = deque()  #: one for each of `_actions`
         self._queued_bytes = 0
-        self._looping = 0  #: the queued actions whose callers are in a loop
-        self._awaited_looping = 0  #: how many of them the next entry is waiting for; 0 if it is not waiting
         self._wakeup = Wakeup()
         self.is_leading = False
         self._is_idle = False
@@ -167,12 +157,6 @@ class Proposer:
         if not args:  # the actions of frequent requests take keywords, which need no wrapper in Python
             return self.enqueue(partial(action, **kwargs), size_bytes=size_bytes)
         return self.enqueue(lambda state: action(state, *args, **kwargs), action, size_bytes=size_bytes)
-
-    def note_looping_caller(self) -> None:
-        """Note that the caller of the newest action will probably send another one as soon as it has the reply."""
-        self._looping += 1
-        if self._looping == self._awaited_looping:
-            self._wakeup.set()
 
     async def propose_internal(
         self, action: Callable[Concatenate[State, P], T], /, *args: P.args, **kwargs: P.kwargs
@@ -304,7 +288,6 @@ class Proposer:
                 await asyncio.sleep(RETRY_PAUSE_S)
                 continue
 
-            answered, self._looping = self._looping, 0
             precise_s = perf_counter()  # the event loop's time has steps of a millisecond
             proposal, waiters = self._make_entry(clock, is_short)
             if proposal.entry is None:
@@ -331,21 +314,6 @@ class Proposer:
                     future.set_result(reply.value)
             if is_late:
                 await asyncio.sleep(starvation.rest_s(perf_counter() - precise_s))
-            elif answered and answered + self._looping > 1:
-                await self._gather(answered + self._looping, perf_counter() - precise_s)
-
-    async def _gather(self, callers: int, entry_s: float) -> None:
-        """Wait until this many looping callers have queued an action, given the duration of the previous entry."""
-        until_s = self._loop.time() + min(GATHER_FACTOR * entry_s, GATHER_S_MAX)
-        self._awaited_looping = min(callers, GATHER_ACTIONS_MAX)
-        try:
-            while self._looping < self._awaited_looping and len(self._actions) < GATHER_ACTIONS_MAX:
-                left_s = until_s - self._loop.time()
-                if left_s <= 0:
-                    return
-                await self._wakeup.wait(left_s)
-        finally:
-            self._awaited_looping = 0
 
     def _idle_s(self, clock: Clock, read_s: float) -> float:
         """Return how long the loop may wait for an action. `clock` was read at the event loop's time `read_s`."""

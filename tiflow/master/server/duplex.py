@@ -4,7 +4,7 @@ A stream is authenticated when it opens, and again whenever the rights of its ca
 counts against the caller's rate limits, like an ordinary request. One task reads the messages while another task
 writes. A read is never canceled, because grpcio would not free its memory; it ends with its stream.
 
-Only a few streams of a principal stay open for further messages (see `rpc.server.Uploads`). A header tells the caller
+Only a limited number of streams stay open for further messages (see `rpc.server.Uploads`). A header tells the caller
 of any other stream how many messages are read, after which that caller opens a new stream on the same connection.
 """
 
@@ -31,6 +31,7 @@ from tiflow.master.server.requests import RequestRouter, decode
 from tiflow.raft.network.streams import STREAM_ERRORS
 from tiflow.rpc import api
 from tiflow.rpc.metadata import MESSAGES_MAX
+from tiflow.rpc.server import SpareStreams
 from tiflow.rpc.status import from_rpc_error, is_ours
 from tiflow.security.principal import MASTER, UNVERIFIED, Caller
 
@@ -68,6 +69,7 @@ class DuplexServer:
         self._router = router
         self._gate = gate
         self._counts = counts
+        self._spare = SpareStreams()
         self._tasks = Scope("duplex streams")
 
     async def serve(self, kind: Kind, context: Any, caller: Caller, first: bytes) -> None:
@@ -86,7 +88,7 @@ class DuplexServer:
     def _open_stream(self, caller: Caller) -> AbstractContextManager[bool]:
         if caller.forwarded or caller.principal.kind in (MASTER, UNVERIFIED):  # a follower sends only whole messages
             return nullcontext(True)
-        return self._router.limits.of(caller.principal).uploads.open_stream()
+        return self._router.limits.of(caller.principal).uploads.open_stream(self._spare)
 
     async def _answer_or_relay(self, incoming: _Incoming) -> None:
         try:
@@ -103,7 +105,7 @@ class DuplexServer:
 
     def _new_stream(self, kind: Kind) -> CallStream:
         if kind is api.StartJobs:
-            return StartStream(self._master, self._router.answer_decoded)
+            return StartStream(self._master)
         return SubmitStream(self._master)
 
     async def _read(self, incoming: _Incoming, take: Callable[[bytes], Awaitable[None]]) -> None:
@@ -152,6 +154,8 @@ class DuplexServer:
             # A client must keep its lease while its other requests wait, so a mere renewal does not wait.
             if may_be_renewal and (message.parts or has_changes(message)):
                 allowance = await self._router.take_turn(kind, data, caller)
+            if kind is api.StartJobs and allowance is not None and len(message.starts) > 1:
+                allowance.add_submissions(len(message.starts) - 1)
             if not stream.is_closed:
                 self._counts[await stream.take(message, len(data), caller)] += 1
         finally:

@@ -23,12 +23,7 @@ from tiflow.errors import (
     Unauthenticated,
     Unavailable,
 )
-from tiflow.master.api.authorization import (
-    check_projects,
-    check_relayed,
-    subject_of,
-    with_allowed_waiter,
-)
+from tiflow.master.api.authorization import authorized, subject_of
 from tiflow.master.api.handlers import Handler
 from tiflow.master.auth.audit import UNKNOWN
 from tiflow.master.auth.forwarding import on_behalf
@@ -40,9 +35,8 @@ from tiflow.master.views.naming import restore_name, with_keys, with_names
 from tiflow.rpc.api import (
     STALE_READS,
     CloneJob,
-    ReadExecutor,
     Request,
-    StartCall,
+    Start,
     check_request_size,
     decode_reply,
     decode_request,
@@ -133,23 +127,16 @@ class RequestRouter:
         reply = await self._handle(await decode(kind, data), caller)
         return encode(with_names(reply, caller.current_project))
 
-    async def answer_decoded(self, request: Request[T], caller: Caller) -> T:
-        """On the leader, answer a request that is a part of a message which has passed `take_turn`."""
-        reply: T = await _guarded(type(request), lambda: self._handle(request, caller))
-        return with_names(reply, caller.current_project)
-
     async def _handle(self, given: Request[Any], caller: Caller) -> Any:
         """Check the object of a request, and return the reply or the stream of replies."""
+        if isinstance(given, Start):  # `starts.start_jobs` checks and audits each start, however it has arrived
+            return await self._handlers[type(given)](given, caller)
         request = with_keys(given, caller)
         kind, principal, outcome = type(request), caller.principal, UNKNOWN
         right, reply = kind.right, None
         about = subject_of(self._context.state, right, request) if right.is_audited or not kind.reads else None
         try:
-            if type(request) is ReadExecutor:
-                await check_relayed(self._context, principal, request)
-            elif principal.projects:
-                await check_projects(self._context, principal, right, request)
-            reply = self._handlers[kind](with_allowed_waiter(self._context.state, principal, request), caller)
+            reply = self._handlers[kind](await authorized(self._context, principal, request), caller)
             reply, outcome = reply if kind.streams else await reply, "OK"
             return reply
         except TiflowError as error:
@@ -162,7 +149,7 @@ class RequestRouter:
             if (about and not is_routine) or outcome == PermissionDenied.code:
                 subject, project = about or subject_of(self._context.state, right, request)
                 project = getattr(reply, "project", project)  # this also works for an archived job
-                if isinstance(request, CloneJob | StartCall) and outcome != PermissionDenied.code:
+                if isinstance(request, CloneJob) and outcome != PermissionDenied.code:
                     subject = f"{getattr(reply, 'id', request.new_id)} from {subject}"
                 if getattr(request, "dry_run", False):
                     subject += " (dry run)"

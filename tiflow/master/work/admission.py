@@ -57,7 +57,7 @@ from tiflow.spec.rules import Length, check_fields, is_generated_id
 from tiflow.spec.steps import DATA_BYTES_MAX, check_name
 
 SCHEDULE_BYTES_MAX = 256 << 10  #: of the description of a schedule's runs
-#: see `ids.SubmissionToken` for "#", and `web.route.RouteRequest.submission_token` for "="
+#: see `ids.SubmissionTokens` for "#", and `web.route.RouteRequest.submission_token` for "="
 _match_numbered_token = re.compile(r"([0-9a-f]{32})([#=])([0-9]{1,15})").fullmatch
 _encode = msgpack.Encoder().encode
 _templates = Cache[Hashable, Template](64 << 20)  #: the templates that have passed the checks

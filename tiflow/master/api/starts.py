@@ -1,0 +1,209 @@
+"""The one handler that starts jobs. It takes a batch, and a single start is a batch of one.
+
+Each start of a batch has its own token, action and receipt. A batch may therefore span several log entries, and its
+client can repeat all of it after only a part has been committed.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from time import perf_counter
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from tiflow.daemon.offload import offload
+from tiflow.daemon.pacing import next_turn
+from tiflow.errors import OutcomeUnknown, PermissionDenied, Rejected, TiflowError, Unavailable
+from tiflow.master.api.authorization import authorized
+from tiflow.master.api.calls import admit_by_name
+from tiflow.master.auth.audit import UNKNOWN
+from tiflow.master.context import Context
+from tiflow.master.replica.proposer import log_time_of, request_bytes
+from tiflow.master.views.naming import restore_name, with_keys
+from tiflow.master.work import admission
+from tiflow.master.work.admission import Admitted
+from tiflow.master.work.input_jobs import find_sources
+from tiflow.rpc import api
+from tiflow.sched.actions.jobs import Token
+from tiflow.sched.state.calls import Call
+from tiflow.sched.state.cluster import Receipt
+from tiflow.sched.state.options import CallOptions, overridden
+from tiflow.security.principal import Caller
+from tiflow.spec import names
+from tiflow.spec.keys import key_was_reused
+from tiflow.spec.model import JobSpec
+
+SLICE_S = 0.005  #: how long the checks of a batch may occupy the event loop at a time
+
+
+class _Start(Struct):
+    """One start on its way through the handler."""
+
+    given: api.Start
+    request: api.Start  #: with keys in place of names
+    proposal: asyncio.Future[Receipt] | None = None
+    outcome: Receipt | TiflowError | None = None  #: None while it is unknown
+
+
+async def start_jobs(context: Context, requests: Sequence[api.Start], caller: Caller) -> list[Receipt | Rejected]:
+    """Check, start and audit jobs in order, and return the outcome of each. A refusal does not affect the others.
+
+    Raises:
+        Unavailable: No job was started.
+        OutcomeUnknown: Some of the jobs may have been started.
+    """
+    _ = context.leader
+    request_bytes.set(request_bytes.get() // len(requests))  # each action counts its share of the message
+    batch = _Batch(context, caller)
+    try:
+        await batch.run(requests)
+        return batch.outcomes()
+    finally:
+        batch.audit()
+
+
+class _Batch:
+    def __init__(self, context: Context, caller: Caller) -> None:
+        self._context = context
+        self._caller = caller
+        self._starts: list[_Start] = []
+        self._has_read = False  #: whether the state is known to be at least as new as the batch
+
+    async def run(self, requests: Sequence[api.Start]) -> None:
+        pause_at_s = perf_counter() + SLICE_S
+        for given in requests:
+            if perf_counter() > pause_at_s:
+                await next_turn()
+                pause_at_s = perf_counter() + SLICE_S
+            start = _Start(given, given)
+            self._starts.append(start)
+            try:
+                await self._propose(start)
+            except TiflowError as error:
+                start.outcome = error.with_traceback(None)
+                if not isinstance(error, Rejected):  # the client will repeat this start, so none may overtake it
+                    break
+
+        for start in self._starts:
+            if start.proposal is None:
+                continue
+            try:
+                start.outcome = await start.proposal
+            except TiflowError as error:
+                start.outcome = error.with_traceback(None)
+
+    async def _propose(self, start: _Start) -> None:
+        context, caller = self._context, self._caller
+        start.request = with_keys(start.given, caller)
+        request = await authorized(context, caller.principal, start.request)
+        job_id = request.spec.id if type(request) is api.SubmitJob else request.new_id
+        token = admission.token_of(request.token, log_time_of(request.token_at_ms, context.proposer.clock()), job_id)
+        while True:
+            try:
+                if type(request) is api.SubmitJob:
+                    admitted = await admit_spec(request.spec, caller)
+                else:
+                    admitted = await admit_by_name(context.state, request, caller.name)
+                start.proposal = await propose(context, admitted, token, request.waiter)
+                return
+            except Rejected:
+                if self._has_read:
+                    start.outcome = self._receipt_of(token)  # a repeated request may predate a deploy
+                    if start.outcome is None:
+                        raise
+                    return
+            await context.read()  # a refusal must not be based on an outdated state
+            self._has_read = True
+
+    def _receipt_of(self, token: Token) -> Receipt | None:
+        receipt = self._context.state.receipts.get(token.client)
+        if receipt is None or receipt.number == token.number:
+            return receipt
+        if token.is_idempotency_key:
+            raise key_was_reused(receipt.job_id) from None
+        return None
+
+    def outcomes(self) -> list[Receipt | Rejected]:
+        outcomes: list[Receipt | Rejected] = []
+        for start in self._starts:
+            outcome = start.outcome
+            if isinstance(outcome, Rejected):
+                restore_name(outcome, start.given, start.request, self._caller.current_project)
+            elif not isinstance(outcome, Receipt):
+                assert outcome is not None
+                if all(isinstance(other.outcome, Rejected | Unavailable) for other in self._starts):
+                    raise outcome
+                raise OutcomeUnknown(str(outcome))  # Unavailable would promise that nothing has happened
+            outcomes.append(outcome)
+        return outcomes
+
+    def audit(self) -> None:
+        caller = self._caller
+        for start in self._starts:
+            request, outcome, code = start.request, start.outcome, UNKNOWN
+            if isinstance(outcome, Receipt):
+                code = "OK"
+            elif isinstance(outcome, Rejected | Unavailable):
+                code = outcome.code
+
+            if isinstance(request, api.SubmitJob):
+                subject, project = request.spec.id, request.spec.project
+            else:
+                subject, project = request.function, names.project_in(request.function)
+                if isinstance(outcome, Receipt):
+                    subject = f"{outcome.job_id} from {subject}"
+                elif code != PermissionDenied.code:
+                    subject = f"{request.new_id} from {subject}"
+            self._context.audit.record(caller.principal, caller.peer, type(request).__name__, code, subject, project)
+
+
+async def admit_spec(spec: JobSpec, caller: Caller) -> Admitted:
+    if admission.is_expensive(spec):
+        return await offload(lambda: admission.admit(spec, caller.name))
+    return admission.admit(spec, caller.name)
+
+
+async def propose(
+    context: Context, admitted: Admitted, token: Token, waiter: api.CallingTask | None
+) -> asyncio.Future[Receipt]:
+    """Queue the start of a job, and return the future of its receipt. See `admission.start` for the errors.
+
+    Args:
+        waiter: The task whose client starts the job.
+    """
+    if waiter is not None:
+        admitted = replace(_with_priority_of(context, waiter, admitted), starter=waiter.job_uid)
+    archived = await archived_holder(context, admitted.request.id)
+    if admitted.sources:
+        uids = [source.uid for source in admitted.sources]
+        sources = await find_sources(context.state, context.archived, admitted.request.project, uids)
+        admitted = replace(admitted, sources=sources)
+    return context.proposer.propose(admission.start, admitted=admitted, token=token, archived=archived)
+
+
+def _with_priority_of(context: Context, waiter: api.CallingTask, admitted: Admitted) -> Admitted:
+    """Give a job at least the priority of the task that starts it. Otherwise further tasks of that task's job would
+    start first, and wait as well."""
+    starter, request = context.leader.waits.caller_of(waiter), admitted.request
+    template = context.state.index.current.get(request.function)
+    options = CallOptions() if template is None else template.options
+    if request.overrides is not None:
+        options = overridden(options, request.overrides)
+    if starter is None or starter.priority <= options.priority:
+        return admitted
+    return admission.with_priority(admitted, starter.priority)
+
+
+async def archived_holder(context: Context, job_id: str) -> Call | None:
+    """Return the job that has an id, because the scheduler forgets archived jobs. Raises Unavailable.
+
+    A job in the state counts too, because it may be archived before the start has its turn.
+    """
+    if not admission.may_be_archived(job_id, context.proposer.wall_ms()):
+        return None
+    archive, state = context.archive, context.state
+    if archive is None:
+        return None
+    if job_id in state.index.jobs:
+        return state.calls[state.index.jobs[job_id]]
+    return await archive.with_id(job_id) or await archive.lost_with_id(job_id)
