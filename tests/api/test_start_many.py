@@ -7,7 +7,9 @@ from collections.abc import Iterator
 import pytest
 
 import tiflow
+from tests.support.cluster import Cluster
 from tiflow.errors import InvalidArgument, PartlyStarted
+from tiflow.rpc import api
 from tiflow.testing import eager
 
 LONG_S = 60
@@ -75,3 +77,20 @@ def test_other_errors_mean_that_nothing_has_started(connected: tiflow.Client):
         add.start_many([threading.Lock(), 1])
 
     assert not connected.jobs()
+
+
+def test_small_results_are_read_together_but_only_within_the_project(cluster: Cluster):
+    admin = cluster.client(token=cluster.admin_token())
+    with admin:
+        foreign = add.start(1)
+        assert foreign.result(LONG_S) == 1
+    with cluster.client() as client:
+        jobs = tiflow.task("builtins:bytes").start_many([-1, 100_000, *range(10)])
+        for job in jobs:
+            job.wait(LONG_S)
+        uids = [job.uid for job in jobs]
+
+        assert list(client._masters.call(api.GetResults((foreign.uid, *uids)))) == uids[2:]
+        error, *values = tiflow.gather(jobs, LONG_S, return_exceptions=True)
+        assert isinstance(error, ValueError)
+        assert values == [bytes(size) for size in (100_000, *range(10))]

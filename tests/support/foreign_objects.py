@@ -141,6 +141,7 @@ def _indirect_attacks(scene: Scene) -> Iterator[Attack]:
     for kind in FOR_ANY_PROJECT:
         yield Attack("", own_request(kind, scene), HIDDEN)
     yield Attack("uids", api.WaitJobs((scene.uid,)), HIDDEN)
+    yield Attack("uids", api.GetResults((scene.uid,)), "^reply {}$")
     yield Attack("job", api.WatchEvents(tail=100, job=scene.id), HIDDEN)
     yield Attack("JobFilter.project", api.ListJobs(filter=JobFilter(project=("red",))), HIDDEN)
     yield Attack("JobFilter.schedule", api.ListJobs(filter=JobFilter(schedule="red:theirs")), HIDDEN)

@@ -192,7 +192,12 @@ class Job(HasFuture[R_co]):
 
     def _as_future(self) -> JobFuture:
         """Return a future for `result`. It needs no thread of its own, and canceling it does not cancel the job."""
-        return self._client._job_waiter.add(self.uid, self.result)
+        return self._client._job_waiter.add(self.uid, self._read_result)
+
+    def _read_result(self, encoded: bytes | None) -> Any:
+        if encoded is None:
+            return self.result()
+        return _decoded(encoded)
 
     def _label(self) -> str:
         return f"job {self.id}"

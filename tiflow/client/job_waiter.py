@@ -2,7 +2,7 @@
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
@@ -14,6 +14,7 @@ from tiflow.python.future import JobFuture
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_masters import MasterChannel
+from tiflow.views.records import JobInfo
 
 READ_THREADS = 4
 #: A request does not cover jobs that are added while it is open. So its duration is the time since a job was last
@@ -24,7 +25,7 @@ SHARED_WAIT_S = 0.9
 
 
 class _Wait(NamedTuple):
-    read: Callable[[], Any]  #: returns the value of the future once the job has ended
+    read: Callable[[bytes | None], Any]  #: returns the value of an ended job, given its encoded result if known
     task: api.CallingTask | None  #: the waiting task, which frees its slot during the wait
 
 
@@ -39,7 +40,7 @@ class JobWaiter:
         self._added_s = 0.0
         self._thread: threading.Thread | None = None
 
-    def add(self, uid: int, read: Callable[[], Any]) -> JobFuture:
+    def add(self, uid: int, read: Callable[[bytes | None], Any]) -> JobFuture:
         """Return a future that gets the outcome of `read` when the job has ended. Canceling it ends the wait."""
         future = JobFuture()
         with self._lock:
@@ -56,10 +57,12 @@ class JobWaiter:
                 asked = [future for uid in request.uids for future in self._waits[uid]]
             try:
                 ended = self._masters.call(request)
+                results = self._results_of(ended)
                 for job in ended:
                     waits = self._take(job.uid)  # its result is read once, for all of its futures
                     futures = [future for future in waits if future.set_running_or_notify_cancel()]
-                    self._readers.run(partial(resolve, futures, next(iter(waits.values())).read))
+                    read = partial(next(iter(waits.values())).read, results.get(job.uid))
+                    self._readers.run(partial(resolve, futures, read))
                     asked += futures  # some may have been added during the request
                 for future in asked:
                     if future.running() or future.done() or not ended:  # a reply may list only some of the ended jobs
@@ -67,6 +70,13 @@ class JobWaiter:
             except Exception as error:  # noqa: BLE001  otherwise the futures would never end
                 for uid in request.uids:
                     fail(self._take(uid), error)
+
+    def _results_of(self, ended: Sequence[JobInfo]) -> dict[int, bytes]:
+        """Read small results in one request, unless the threads can read all of the jobs at once."""
+        uids = tuple(job.uid for job in ended if job.state == "succeeded")
+        if len(uids) <= READ_THREADS:
+            return {}
+        return self._masters.call(api.GetResults(uids))
 
     def _next_request(self) -> api.WaitJobs | None:
         """Drop the canceled futures, and return the request for the rest, or None if the thread can exit."""

@@ -86,6 +86,7 @@ HOLD_MS_MIN, HOLD_MS_MAX = 1_000, 3_600_000  #: short, because a hold cannot be 
 JSON_ARGUMENTS_BYTES_MAX = 1 << 20
 HOSTS_PER_PAGE = 100
 WAITED_JOBS_MAX = 2_000
+ENDED_JOBS_MAX = 200  #: in a reply to `WaitJobs`
 WAIT_MS_MAX = 1_000  #: longest wait of `WaitJobs`; shorter than a client's time limit for one attempt
 TTL_MS_MAX = 3_650 * 86_400_000
 
@@ -412,6 +413,14 @@ class WaitJobs(Request[tuple[JobInfo, ...]], frozen=True):
     uids: Annotated[tuple[Count, ...], Meta(max_length=WAITED_JOBS_MAX)]
     wait_ms: Annotated[Millis, Meta(ge=0, le=WAIT_MS_MAX)] = 0
     waiter: CallingTask | None = None
+
+
+class GetResults(Request[dict[int, bytes]], frozen=True):
+    """Return the encoded results of calls by uid. Use `WatchJob` for the jobs that are left out."""
+
+    right = Right(VIEWER, is_filtered=True)
+    reads = True
+    uids: Annotated[tuple[Count, ...], Meta(max_length=ENDED_JOBS_MAX)]
 
 
 class GetGrid(Request[tuple[int, bytes]], frozen=True):

@@ -174,9 +174,9 @@ class _Fetcher:
 
 
 class _JobWaiter:
-    def add(self, uid: int, read: Callable[[], Any]) -> JobFuture:
+    def add(self, uid: int, read: Callable[[bytes | None], Any]) -> JobFuture:
         future = JobFuture()
-        resolve([future], read)
+        resolve([future], lambda: read(None))
         future.asked.set()
         return future
 

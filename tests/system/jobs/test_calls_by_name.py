@@ -104,6 +104,21 @@ def test_calls_share_a_warm_process_until_a_deploy_replaces_it(shop: Shop):
     eventually(lambda: not Path(f"/proc/{first[2]}").exists())
 
 
+def test_many_calls_start_by_name_and_middleware_sees_each_of_them(shop: Shop, monkeypatch):
+    class Recorder(tiflow.Middleware):
+        def before_call(self, call) -> None:
+            seen.append((call.method, call.args))
+
+    seen = []
+    monkeypatch.setattr("tiflow.python.middleware.installed", [Recorder()])
+    values = [1, date.min, b"x" * 200_000]
+
+    for echo in (shop.tasks.echo, shop.client.function(f"{shop.name}/echo")):
+        assert tiflow.gather(echo.start_many(values)) == values
+
+    assert seen == [("start", (value,)) for value in values] * 2
+
+
 def test_mistakes_are_refused_at_the_start(shop: Shop):
     with pytest.raises(tiflow.NotFound, match="did you mean refund"):
         shop.client.function(f"{shop.name}/refnud").start()

@@ -124,6 +124,7 @@ def read(ask: Ask) -> None:
     ask(api.ListExecutorTasks(ask(api.ListExecutors())[0].name))
     assert ask(api.ReadExecutor(ask(api.ListExecutors())[0].uid, "OwnLog"))
     assert ask(api.WatchJob("large"))[-1].rows
+    ask(api.GetResults(tuple(range(api.ENDED_JOBS_MAX))))
     assert ask(api.WaitJobs(tuple(range(api.WAITED_JOBS_MAX))))
 
 

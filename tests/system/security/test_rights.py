@@ -46,7 +46,7 @@ ALLOWED = {
     "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
     "|ReadKeptLog|GetScheduleGrid|GetApp|GetFunction|ListApps"
     "|Jobs/(Get|List|Watch).*|Cluster/.*|ServerReflection/.*"
-    "|ListLimits|WaitJobs|WatchValues|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
+    "|ListLimits|WaitJobs|GetResults|WatchValues|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
     "submitter": ".*(Job|Schedule|Backfill)"
     "|Acknowledge(All)?|GetStack|Publish|GetCheckpoint"
     "|RerunLost|OpenCalls|SubmitCalls|StartJobs|IsHolderDown"

@@ -145,6 +145,9 @@ class FakeMaster:
         self.enter(request, context)
         return [job for job in self.jobs.values() if job.uid in request.uids and job.ended]
 
+    def get_results(self, request: api.GetResults, context: Any) -> dict[int, bytes]:
+        return {}
+
     def list_jobs(self, request: api.ListJobs, context: Any) -> JobPage:
         self.enter(request, context)
         jobs = [job for job in self.jobs.values() if not request.filter.state or job.state in request.filter.state]

@@ -19,11 +19,11 @@ from tiflow.master.leader.clients.feed import Feed
 from tiflow.master.sessions.session import Session
 from tiflow.master.work import admission
 from tiflow.master.work.input_jobs import find_sources
-from tiflow.master.work.outcomes import decode_result
+from tiflow.master.work.outcomes import plain_result
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.status import class_name
-from tiflow.sched.state.calls import Call, Code, Kind
+from tiflow.sched.state.calls import Call, Kind
 from tiflow.security.principal import Caller
 from tiflow.spec import names
 from tiflow.spec.model import DEFAULT_PROJECT, TaskSpec
@@ -135,16 +135,12 @@ class StartStream(CallStream):
         self._awaited = 0
 
     def _on_end(self, job: Call) -> None:
-        context, caller, outcome = self._context, self._caller, job.outcome
+        context, caller = self._context, self._caller
         assert caller is not None
-        self._awaited, self._end = 0, api.StartNews()
+        value = plain_result(self._machine.state, job)
+        self._awaited, self._end = 0, api.StartNews(value=value)
         self.wakeup.set()
-        if outcome is None or outcome.code is not Code.SUCCEEDED or len(outcome.values) != 1:
-            return
-        workflow = self._machine.state.workflows.get(job.uid)
-        value = decode_result(outcome.values[0])
-        if type(value) is bytes and not (workflow and workflow.signals):  # a signal may have left a warning
-            self._end = api.StartNews(value=value)
+        if value is not None:
             request = job.request
             context.audit.record(caller.principal, caller.peer, "WatchJob", "OK", request.id, request.project)
 

@@ -89,6 +89,7 @@ class Services:
             api.GetJobStory: self.jobs.get_job_story,
             api.WatchJob: self.jobs.watch_job,
             api.WaitJobs: self.jobs.wait_jobs,
+            api.GetResults: self.jobs.get_results,
             api.CancelJob: self.jobs.cancel_job,
             api.PauseJob: self.jobs.pause_job,
             api.ResumeJob: self.jobs.resume_job,

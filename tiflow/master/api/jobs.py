@@ -34,6 +34,7 @@ from tiflow.master.views.values import with_outcome
 from tiflow.master.work import admission, payloads
 from tiflow.master.work.admission import Admitted
 from tiflow.master.work.input_jobs import find_sources
+from tiflow.master.work.outcomes import plain_result
 from tiflow.master.work.steps import signal_value
 from tiflow.rpc import api
 from tiflow.sched.actions import archive as archiving
@@ -50,8 +51,6 @@ from tiflow.spec.model import INLINE_BYTES_MAX, NOTIFICATION, TOKEN_CHARS_MAX
 from tiflow.spec.rules import Length
 from tiflow.spec.steps import NAME_CHARS_MAX
 from tiflow.views.records import EventPage, FollowUpInfo, JobInfo, JobPage, JobStory, JobUpdate
-
-ENDED_PER_REPLY = 200
 
 
 class JobService:
@@ -260,8 +259,21 @@ class JobService:
             context.record_wait(request.waiter, uid)
         await context.leader.watchers.until_any(request.uids, has_ended, request.wait_ms / 1_000)
         state = await context.read(start)
-        ended = {uid: visible(uid) for uid in islice(filter(has_ended, request.uids), ENDED_PER_REPLY)}
+        ended = {uid: visible(uid) for uid in islice(filter(has_ended, request.uids), api.ENDED_JOBS_MAX)}
         return [job_info(state, job) if job else JobInfo(uid=uid) for uid, job in ended.items()]
+
+    async def get_results(self, request: api.GetResults, caller: Caller) -> dict[int, bytes]:
+        state, results = await self._context.read(), {}
+        for uid in request.uids:
+            job = state.calls.get(uid)
+            if job is None or not job.request.id or not caller.principal.sees(job.request.project):
+                continue
+            value = plain_result(state, job)
+            if value is not None:
+                results[uid] = value
+                subject = job.request.id, job.request.project
+                self._context.audit.record(caller.principal, caller.peer, "WatchJob", "OK", *subject, repeats=True)
+        return results
 
     # ---- changing an unfinished job
 

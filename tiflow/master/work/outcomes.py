@@ -260,3 +260,17 @@ def _cannot_run_text(state: State, call: Call) -> str:
     if app in state.apps:
         return f"{name}: the app {bare(app)} has no such function; deploy a fix, and retry the job"
     return f"{name}: the app is not deployed anymore, or no longer has this function; deploy it, and retry the job"
+
+
+def plain_result(state: State, job: Call) -> bytes | None:
+    """Return the encoded result of a call, if the state has it and a client needs to know nothing else."""
+    outcome = job.outcome
+    if job.kind not in (Kind.CALL, Kind.WORKFLOW):
+        return None
+    if outcome is None or outcome.code is not Code.SUCCEEDED or len(outcome.values) != 1:
+        return None
+    workflow = state.workflows.get(job.uid)
+    if workflow is not None and workflow.signals:  # a signal may have left a warning
+        return None
+    value = decode_result(outcome.values[0])
+    return value if type(value) is bytes else None
