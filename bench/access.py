@@ -44,7 +44,7 @@ def install() -> None:
         return await real(*args)
 
     GrpcGate.caller, requests.RequestRouter.admit = timed(GrpcGate.caller), timed(requests.RequestRouter.admit)
-    requests.check_projects, requests.RequestRouter.answer = timed(requests.check_projects), answer
+    requests.authorized, requests.RequestRouter.answer = timed(requests.authorized), answer
 
 
 def measure(cluster: Cluster, client: tiflow.Client, at_once: int) -> float:

@@ -9,6 +9,7 @@ from tiflow.client.client import Client
 from tiflow.client.job import Job
 from tiflow.client.results import Result
 from tiflow.client.start_batches import start_one
+from tiflow.client.workflows.submission import add_run
 from tiflow.sdk.command import command
 from tiflow.spec.model import JobSpec
 from tiflow.views.steps import JobSteps
@@ -52,3 +53,7 @@ def steps_of(job: Job[Any], *, start: int = 1, limit: int = 1_000) -> JobSteps:
 def failures(job: Job[Any]) -> list[Result]:
     """Wait for the job, and return the records of its failed tasks."""
     return [result for result in job.results(details=True) if result.state == "failed"]
+
+
+def start_workflow(client: Client, workflow: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Job[Any]:
+    return start_one(client, add_run, workflow, args, kwargs)

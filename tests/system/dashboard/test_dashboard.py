@@ -13,12 +13,11 @@ from playwright.sync_api import Browser, expect
 
 import tiflow
 from bench.scale.__main__ import simulated
-from tests.support.calls import start_command
+from tests.support.calls import start_command, start_workflow
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import WAITS, Http
 from tests.system.dashboard.browser import DESKTOP, Person
 from tests.system.dashboard.proxy import proxy
-from tiflow.client.workflows.submission import submit
 
 
 def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, tmp_path: Path):
@@ -350,7 +349,7 @@ def test_a_workflow_shows_its_steps_and_takes_a_signal(person: Person, cluster: 
         return tiflow.task(repr)(tiflow.signal("<b>approved").result(timeout="3d"))
 
     client = cluster.client()
-    job = submit(client, approval, (), {})
+    job = start_workflow(client, approval, (), {})
     person.opens(f"jobs/{job.id}", "Waits for step 1", "Waiting wait for <b>approved")
     person.finds_it_accessible()
     person.chooses("Signal…")

@@ -8,10 +8,10 @@ import pytest
 from playwright.sync_api import Route, expect
 
 import tiflow
+from tests.support.calls import start_workflow
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import WAITS, Http
 from tests.system.dashboard.browser import DESKTOP, PHONE, Person
-from tiflow.client.workflows.submission import submit
 
 
 @pytest.mark.tier(3)
@@ -33,7 +33,7 @@ def test_failures_are_found_by_their_error_and_all_retried(
         http("POST", "jobs", {"id": id, "argv": ["sh", "-c", script], "retries": 0})
         assert http("GET", f"jobs/{id}?wait=30s")["state"] == "failed"
 
-    run = submit(cluster.client(), parent, (), {})
+    run = start_workflow(cluster.client(), parent, (), {})
     run.wait()
     for id, error in {"full-1": "Disk is full", "full-2": "Disk is full", "other": "No route"}.items():
         fail(id, error)

@@ -10,12 +10,11 @@ from typing import Any
 import pytest
 
 import tiflow
-from tests.support.calls import start_command, start_map
+from tests.support.calls import start_command, start_map, start_workflow
 from tests.support.cluster import Cluster, eventually
 from tests.support.volumes import small_disks
 from tests.system.faults import test_blob_faults
 from tests.system.faults.test_blob_faults import FULL_DISK, LONG_S, MIB
-from tiflow.client.workflows.submission import submit
 from tiflow.rpc import api
 from tiflow.spec.model import Blob
 
@@ -59,7 +58,7 @@ def test_values_wait_for_room_on_the_disks_without_their_slots(new_cluster: NewC
     client.projects.set("other")
     full.touch()
     jobs = {
-        name: submit(client, export, (name, 100_000), {"submits": name == "task"})
+        name: start_workflow(client, export, (name, 100_000), {"submits": name == "task"})
         for name in ("call", "task", "gone")
     }
     for job in jobs.values():
@@ -85,7 +84,7 @@ def test_jobs_wait_at_the_quotas_of_their_project_and_continue(new_cluster: NewC
         client.projects.set(name, **quota)
 
     def start(job: tiflow.Workflow, project: str, *args: object) -> tiflow.Job[Any]:
-        return submit(client, job.options(project=project), args, {})
+        return start_workflow(client, job.options(project=project), args, {})
 
     jobs = {
         start(export, "steps", "steps", 60_000, 20): ("--memory-max", 1_200_000),
@@ -119,7 +118,7 @@ def test_a_step_waits_for_room_for_its_arguments(new_cluster: NewCluster, tmp_pa
     def measure(data: bytes) -> int:
         return len(data)
 
-    job = submit(client, measure.options(), (bytes(100_000),), {})
+    job = start_workflow(client, measure.options(), (bytes(100_000),), {})
     cluster._add_executor("e1", 1, None, {})
     cluster.patch("e1", FULL_DISK.format(path=str(full)))
     cluster.restart("e1")
@@ -133,7 +132,9 @@ def test_waiting_values_survive_a_change_of_the_leader(new_cluster: NewCluster, 
     cluster, log = new_cluster(masters=3, executors=1, slots=2, master_config=CONFIG), tmp_path / "log"
     client, (export, _) = cluster.client(), workflows(log)
     client.projects.set("default", data_max="50KiB")
-    jobs = [submit(client, export.options(), (name, 100_000, 1, name == "task"), {}) for name in ("call", "task")]
+    jobs = [
+        start_workflow(client, export.options(), (name, 100_000, 1, name == "task"), {}) for name in ("call", "task")
+    ]
     for job in jobs:
         wait_for_reason(client, job.id, "--data-max")
 
@@ -192,12 +193,12 @@ main.bounds_of = lambda config: replace(bounds_of(config), stalled_max=1)
         tiflow.signal("go").result()
         return size
 
-    holder = submit(client, hold.options(), (), {})
+    holder = start_workflow(client, hold.options(), (), {})
     eventually(
         lambda: any(one.signal for one in client.job(holder.id).info().explanations) and not holder.info().running,
         LONG_S,
     )
-    waiting = submit(client, export.options(), ("waits", 600_000), {})
+    waiting = start_workflow(client, export.options(), ("waits", 600_000), {})
     wait_for_reason(client, waiting.id, "--data-max")
     wait_for_reason(client, start_command(client, ["true"], selectors=["none"]).id, "waiting for room")
     holder.signal("go")

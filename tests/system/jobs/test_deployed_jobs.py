@@ -12,10 +12,9 @@ import pytest
 
 import tiflow
 from tests.support.apps import write_app
-from tests.support.calls import steps_of
+from tests.support.calls import start_workflow, steps_of
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import Http
-from tiflow.client.workflows.submission import submit
 from tiflow.spec.model import INLINE_BYTES_MAX
 
 VERSIONED = """
@@ -122,7 +121,7 @@ def test_large_arguments_of_a_workflow_arrive(cluster: Cluster):
     client, large = cluster.client(), "x" * 200_000
     assert client.function("shop/echo").start(large).result() == ((large,), {})
     edge = "x" * (INLINE_BYTES_MAX - 25)  # its pickle fits into a spec, but not together with the keys of the item
-    assert submit(client, tick, (edge,), {}).result() == edge
+    assert start_workflow(client, tick, (edge,), {}).result() == edge
 
 
 def test_arguments_are_json_or_strings(cluster: Cluster):
@@ -142,7 +141,7 @@ def test_a_sleep_is_no_waiting_time_in_the_metrics(cluster: Cluster):
         tiflow.sleep(1)
 
     client, before_s = cluster.client(), waited_s()
-    job = submit(client, nap, (), {})
+    job = start_workflow(client, nap, (), {})
     job.result()
     info = client.job(job.id).wait()
 

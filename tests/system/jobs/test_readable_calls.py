@@ -9,11 +9,10 @@ import pytest
 
 import tiflow
 from tests.support.apps import write_app
-from tests.support.calls import start_command, steps_of
+from tests.support.calls import start_command, start_workflow, steps_of
 from tests.support.cluster import Cluster
 from tests.support.rest import Http
 from tiflow.client import starting
-from tiflow.client.workflows.submission import submit
 
 pytestmark = pytest.mark.tier(2)
 
@@ -187,7 +186,11 @@ def test_secrets_are_masked_and_a_function_can_turn_its_texts_off(cluster: Clust
     returned, raised = (client.function("etl/leak").start(fails) for fails in (False, True))
     mixed = client.function("etl/mixed").start("2retnuh")
     private = client.function("etl/private")
-    hidden = [private.start("hunter2"), private.start_map(["hunter2"]), submit(client, quiet, ("hunter2",), {})]
+    hidden = [
+        private.start("hunter2"),
+        private.start_map(["hunter2"]),
+        start_workflow(client, quiet, ("hunter2",), {}),
+    ]
     hidden[-1].signal("more", "hunter2")
     for job in (returned, raised, mixed, *hidden):
         job.wait()

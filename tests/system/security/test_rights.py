@@ -15,10 +15,9 @@ from grpc_reflection.v1alpha import reflection_pb2
 
 import tiflow
 from tests.support import foreign_objects
-from tests.support.calls import start_command, steps_of
+from tests.support.calls import start_command, start_workflow, steps_of
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.principals import issue_without_role, named
-from tiflow.client.workflows.submission import submit
 from tiflow.raft.wire import raft_pb2
 from tiflow.rpc import api, tiflow_pb2
 from tiflow.rpc.metadata import FORWARDED, ON_BEHALF
@@ -287,7 +286,7 @@ def test_viewers_see_neither_the_signals_nor_the_arguments_of_a_durable_job(call
     def private(word: str) -> None:
         tiflow.task(len).submit(tiflow.signal("word").result()).result()
 
-    job = submit(submitter, private, ("hunter2",), {})
+    job = start_workflow(submitter, private, ("hunter2",), {})
     job.signal("word", "hunter2")
     job.result()
 

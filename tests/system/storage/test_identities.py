@@ -10,14 +10,13 @@ from unittest.mock import Mock
 import pytest
 import sqlalchemy as sa
 
-from tests.support.calls import start_map
+from tests.support.calls import start_map, start_workflow
 from tests.support.cluster import Cluster, eventually
 from tests.support.work import payments
 from tests.system.faults.test_database_outage import metadata
 from tests.system.metadata.conftest import url  # noqa: F401  a fixture
 from tests.system.storage.test_disaster import logs, lose_all_disks, restore
 from tiflow.client.client import Client
-from tiflow.client.workflows.submission import submit
 from tiflow.config.master import MasterConfig
 from tiflow.errors import FailedPrecondition
 from tiflow.master.leadership import Leadership
@@ -60,7 +59,7 @@ def test_keys_stay_and_fences_rise_after_a_rebuild_and_after_a_restore(
     config = {"keepalive-ttl": "3s", "keepalive-stretch-max": "0s"}
     one = new_cluster(masters=1, executors=1, slots=4, metadata_url=url, master_config=config)
     client = one.client()
-    submit(client, payments.order.options(id="order"), (str(books),), {})
+    start_workflow(client, payments.order.options(id="order"), (str(books),), {})
     start_map(client, f"{payments.__name__}:charge_and_wait", [str(books)] * 2, id="plain")
     wait_for_effects(books, 2)
     one.cli("cluster", "backup", str(file), check=True)

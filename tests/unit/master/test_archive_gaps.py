@@ -7,6 +7,7 @@ import pytest
 from tests.support.replica import context_of, lone_replica
 from tiflow.errors import Unavailable
 from tiflow.master.api.jobs import JobService
+from tiflow.master.api.starts import archived_holder
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.rpc import api
 from tiflow.security.principal import Caller, Principal
@@ -28,4 +29,4 @@ async def test_a_list_is_not_empty_because_the_leader_has_stopped(service: JobSe
 
 async def test_an_id_is_not_free_because_the_archive_is_slow(service: JobService):
     with pytest.raises(Unavailable):
-        await service._archived_holder("old")
+        await archived_holder(service._context, "old")
