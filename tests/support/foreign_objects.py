@@ -170,6 +170,8 @@ def _indirect_attacks(scene: Scene) -> Iterator[Attack]:
 
 
 def own_request(kind: Any, scene: Scene) -> Any:
+    if kind is api.StartJobs:
+        return kind((own_request(api.StartCall, scene),))
     values = {
         "id": scene.own_id,
         "project": scene.home,
@@ -193,7 +195,7 @@ def own_request(kind: Any, scene: Scene) -> Any:
     request = kind(
         **{one.name: values.get(one.name, by_type.get(one.type, 0)) for one in fields(kind) if one.required}
     )
-    if kind is api.StartCall:  # such a call takes the shortcut of the stream
+    if kind is api.StartCall:
         return replace(request, is_id_generated=True, new_id=new_id("f", Random(), values["token_at_ms"]))
     return request
 

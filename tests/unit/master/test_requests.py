@@ -102,7 +102,7 @@ def test_every_handler_returns_the_declared_type(kind: type[Request[Any]], handl
     hints = get_type_hints(handler)
 
     answer = get_args(hints["return"])[0] if kind.streams else hints["return"]
-    assert hints["request"] is kind
+    assert kind in (hints["request"], *get_args(hints["request"]))
     assert answer == promised or get_args(answer)[:1] == get_args(promised)[:1], "a list is as good as a tuple"
 
 
