@@ -65,14 +65,15 @@ def link(state: State, uid: int, project: str, sources: Sequence[InputSource], s
         has_items = source.has_items or (source.position == WHOLE and source.uid in state.maps)
         row = Input(uid, step, number, source.uid, source.position, None, source.is_only_awaited, project, has_items)
         row = with_outcome(replace(row, job_id=source.job_id), outcome)
-        if row.outcome is None:
+        copied = row.outcome
+        if copied is None:
             missing += 1
-        elif row.job_id and row.outcome.code is Code.SUCCEEDED and not row.outcome.blobs:
-            readable_bytes += sum(map(len, row.outcome.values))
+        elif row.job_id and copied.code is Code.SUCCEEDED and not copied.blobs:
+            readable_bytes += sum(map(len, copied.values))
             if readable_bytes > COPIED_BYTES_MAX:
                 row = replace(row, outcome=Outcome(), has_items=True)
         else:
-            copied_bytes += sum(map(len, row.outcome.values)) + len(row.outcome.message)
+            copied_bytes += sum(map(len, copied.values)) + len(copied.message)
         state.inputs.put(row)
         if copied_bytes > COPIED_BYTES_MAX:
             raise ResourceExhausted(
