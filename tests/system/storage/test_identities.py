@@ -145,4 +145,4 @@ def test_the_first_leader_after_a_restore_checks_its_clock(ahead):
     context = Mock(state=state, config=MasterConfig(), proposer=Mock(wall_ms=lambda: 2_000))
 
     with pytest.raises(FailedPrecondition, match=r"7\.0 s behind the restored data"):
-        asyncio.run(Leadership(context, Mock())._prepare(1, Mock()))
+        asyncio.run(Leadership(context, Mock())._prepare(1, Mock(), Mock()))
