@@ -10,6 +10,7 @@ a socket, and writes their outcomes to memory that it shares with the agent (see
     lifetime                   decides when a process is replaced
     fork_server, fork_protocol imports a program once, and forks its worker processes
     fork_safety                whether the imports allow a fork, and what a fork must not share with its siblings
+    fork_libraries             the libraries that are known to recover after a fork
     streams                    keeps the output of consecutive tasks apart
     environment                sets the environment variables of each task
     resources, task_paths      limits, usage, the working directory, and search paths

@@ -1,0 +1,64 @@
+"""The short list of libraries that work in a fork although they have started threads or connections.
+
+    Django         connects again after its connections were closed
+    NumPy          ends its threads before a fork, and gets a new seed
+    OpenTelemetry  restarts the threads of its batch processors, with empty queues
+    PyArrow        has a thread of its allocator, which a fork does not need
+    Sentry         restarts its threads on first use
+
+OpenTelemetry's periodic metric reader is left out on purpose. It would go on running the app's callbacks in the fork
+server, and a worker that is forked during an export would inherit a lock that nothing ever releases.
+"""
+
+import gc
+import threading
+
+from tiflow.base.startup import if_imported
+from tiflow.python import middleware, running
+
+NATIVE_THREADS = frozenset({"jemalloc_bg_thd"})  #: by their names in /proc
+_OTEL_THREADS = "OtelBatchSpan", "OtelBatchLog"  #: the ends of these names differ between versions
+_SENTRY_SENDER = "sentry-sdk.BackgroundWorker"
+
+
+def recovers(thread: threading.Thread) -> bool:
+    """Return whether the library of a thread starts that thread again in a fork."""
+    if thread.name.startswith(_OTEL_THREADS):
+        return True
+    return _is_of_sentry(thread) and thread.name != _SENTRY_SENDER
+
+
+def before_forks() -> None:
+    """Close the connections that these libraries open again when they need them."""
+    connections = if_imported("django.db", "connections")
+    if connections is not None and running.has_django():  # many apps run a query while they are imported
+        connections.close_all()
+    if middleware.has_sentry():
+        _stop_sentry_sender()
+
+
+def after_fork() -> None:
+    seed = if_imported("numpy.random", "seed")
+    if seed is not None:  # the module `random` does this by itself
+        seed()
+
+
+def _is_of_sentry(thread: threading.Thread) -> bool:
+    target = getattr(thread, "_target", None)  # most of Sentry's threads have no name
+    return str(getattr(target, "__module__", "")).startswith("sentry_sdk.")
+
+
+def _stop_sentry_sender() -> None:
+    """Send the events of the imports, which every fork would send again, and give Sentry an unused transport."""
+    middleware.flush_reports()
+    senders = [thread for thread in threading.enumerate() if thread.name == _SENTRY_SENDER]
+    client = if_imported("sentry_sdk", "get_client")()
+    if not senders or client.transport is None:
+        return
+    client.transport.kill()
+    client.transport = if_imported("sentry_sdk.transport", "make_transport")(client.options)
+    if client.monitor is not None:
+        client.monitor.transport = client.transport
+    for thread in senders:
+        thread.join(middleware.FLUSH_S_MAX)
+    gc.collect()  # a transport has no method that closes its connections
