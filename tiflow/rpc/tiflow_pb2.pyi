@@ -285,7 +285,7 @@ class StepAnswer(_message.Message):
     def __init__(self, id: _Optional[int] = ..., reply: _Optional[bytes] = ...) -> None: ...
 
 class LeaderMessage(_message.Message):
-    __slots__ = ("welcome", "assignments", "revoke", "events_ack", "lease_grant", "expired", "redirect", "refused", "deleted", "ended", "blocked", "step_answer", "access", "more")
+    __slots__ = ("welcome", "assignments", "revoke", "events_ack", "lease_grant", "expired", "redirect", "refused", "deleted", "ended", "warm_up", "blocked", "step_answer", "access", "more")
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     ASSIGNMENTS_FIELD_NUMBER: _ClassVar[int]
     REVOKE_FIELD_NUMBER: _ClassVar[int]
@@ -296,6 +296,7 @@ class LeaderMessage(_message.Message):
     REFUSED_FIELD_NUMBER: _ClassVar[int]
     DELETED_FIELD_NUMBER: _ClassVar[int]
     ENDED_FIELD_NUMBER: _ClassVar[int]
+    WARM_UP_FIELD_NUMBER: _ClassVar[int]
     BLOCKED_FIELD_NUMBER: _ClassVar[int]
     STEP_ANSWER_FIELD_NUMBER: _ClassVar[int]
     ACCESS_FIELD_NUMBER: _ClassVar[int]
@@ -310,11 +311,12 @@ class LeaderMessage(_message.Message):
     refused: Refused
     deleted: Deleted
     ended: Ended
+    warm_up: WarmUp
     blocked: Blocked
     step_answer: StepAnswer
     access: Access
     more: _containers.RepeatedCompositeFieldContainer[LeaderMessage]
-    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignments: _Optional[_Union[Assignments, _Mapping]] = ..., revoke: _Optional[_Union[Revoke, _Mapping]] = ..., events_ack: _Optional[_Union[EventsAck, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrant, _Mapping]] = ..., expired: _Optional[_Union[Expired, _Mapping]] = ..., redirect: _Optional[_Union[Redirect, _Mapping]] = ..., refused: _Optional[_Union[Refused, _Mapping]] = ..., deleted: _Optional[_Union[Deleted, _Mapping]] = ..., ended: _Optional[_Union[Ended, _Mapping]] = ..., blocked: _Optional[_Union[Blocked, _Mapping]] = ..., step_answer: _Optional[_Union[StepAnswer, _Mapping]] = ..., access: _Optional[_Union[Access, _Mapping]] = ..., more: _Optional[_Iterable[_Union[LeaderMessage, _Mapping]]] = ...) -> None: ...
+    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignments: _Optional[_Union[Assignments, _Mapping]] = ..., revoke: _Optional[_Union[Revoke, _Mapping]] = ..., events_ack: _Optional[_Union[EventsAck, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrant, _Mapping]] = ..., expired: _Optional[_Union[Expired, _Mapping]] = ..., redirect: _Optional[_Union[Redirect, _Mapping]] = ..., refused: _Optional[_Union[Refused, _Mapping]] = ..., deleted: _Optional[_Union[Deleted, _Mapping]] = ..., ended: _Optional[_Union[Ended, _Mapping]] = ..., warm_up: _Optional[_Union[WarmUp, _Mapping]] = ..., blocked: _Optional[_Union[Blocked, _Mapping]] = ..., step_answer: _Optional[_Union[StepAnswer, _Mapping]] = ..., access: _Optional[_Union[Access, _Mapping]] = ..., more: _Optional[_Iterable[_Union[LeaderMessage, _Mapping]]] = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("cluster_id", "incarnation", "term", "ttl_ms", "keepalive_ms", "masters", "unknown", "replaces", "relayed_from", "stretch_ms", "access", "histories", "store_dir")
@@ -510,6 +512,16 @@ class Ended(_message.Message):
     job_uids: _containers.RepeatedScalarFieldContainer[int]
     programs: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, job_uids: _Optional[_Iterable[int]] = ..., programs: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class WarmUp(_message.Message):
+    __slots__ = ("term", "assignment", "old_versions")
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    ASSIGNMENT_FIELD_NUMBER: _ClassVar[int]
+    OLD_VERSIONS_FIELD_NUMBER: _ClassVar[int]
+    term: int
+    assignment: Assignment
+    old_versions: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, term: _Optional[int] = ..., assignment: _Optional[_Union[Assignment, _Mapping]] = ..., old_versions: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Expired(_message.Message):
     __slots__ = ()

@@ -579,6 +579,7 @@ class LeaderSession:
                 self._on_change()
             case "deleted" if message.deleted.secrets:
                 self._runner.workers.end_with_secrets(set(message.deleted.secrets))
+                self._runner.warm_ups.cancel_with_secrets(message.deleted.secrets)
             case "deleted":
                 self._job_data.remove(list(message.deleted.job_uids))
                 if message.deleted.lists_store:
@@ -587,6 +588,9 @@ class LeaderSession:
             case "ended":
                 self._runner.workers.end_jobs(list(message.ended.job_uids))
                 self._runner.workers.supersede(set(message.ended.programs))
+                self._runner.warm_ups.cancel_versions(message.ended.programs)
+            case "warm_up":
+                self._warm_up(message.warm_up)
             case "expired":
                 self._runner.perform(self._agent.expire())
                 raise _Disconnect("the leader ended this incarnation")
@@ -617,6 +621,15 @@ class LeaderSession:
         if has_tentative and not self._agent.outbox.sendable:
             self._collect_until = now() + BUSY_FLUSH_S
         self._runner.assign(assignments)
+
+    def _warm_up(self, message: pb.WarmUp) -> None:
+        self._check_term(message.term)
+        try:
+            assignment = convert.assignment(message.assignment, self._secret_files)
+        except errors.InvalidArgument as error:
+            log.info("warm_up_failed", function=message.assignment.job_id, reason=str(error))
+            return
+        self._runner.warm_ups.begin(assignment, message.old_versions)
 
     def _check_term(self, term: int) -> None:
         """Disconnect from a stale leader: a newer one may have made other decisions."""

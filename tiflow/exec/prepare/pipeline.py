@@ -112,7 +112,7 @@ class Preparer:
     async def _prepare(self, assignment: Assignment, activities: list[str]) -> None:
         current_activities.set(activities)
         while True:
-            prepared, error = await self._run_steps(assignment)
+            prepared, error = await self.run_steps(assignment)
             is_released = False
             if not isinstance(error, NoSpace):
                 break
@@ -146,7 +146,8 @@ class Preparer:
             raise CannotRun(str(error)) from None
         return replace(assignment, spec=replace(spec, env=env))
 
-    async def _run_steps(self, assignment: Assignment) -> tuple[Assignment, Exception | None]:
+    async def run_steps(self, assignment: Assignment) -> tuple[Assignment, Exception | None]:
+        """Return the prepared assignment, and the error if a step has failed. The agent learns nothing of it."""
         try:
             with bugs_fail_tasks(assignment.job_id):
                 assignment = await self.blobs.prepare(assignment)

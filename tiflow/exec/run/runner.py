@@ -41,6 +41,7 @@ from tiflow.exec.run.gpus import DeviceGate
 from tiflow.exec.run.python import PythonDriver
 from tiflow.exec.run.result_copies import ResultCopies
 from tiflow.exec.run.shared import SharedDriver
+from tiflow.exec.run.warm_ups import WarmUps
 from tiflow.spec.model import Command
 
 STUCK_NAMED_MAX = 3  #: processes to show in `executor list`; the log has all
@@ -76,6 +77,7 @@ class AgentRunner:
         self.gpu_gate = DeviceGate(context, self.workers, self._started_slots)
         self.shares = DiskShares(context.data_dir, context.config.retention.disk_reserve.bytes)
         self.preparer = Preparer(context, self.perform, self._assignments_in_use, self.gpu_gate.secure)
+        self.warm_ups = WarmUps(context, self.preparer, self.workers)
         self._result_copies = ResultCopies(context, self.perform, self.preparer.blobs.holder, self.workers.step_calls)
 
         self._is_warm = False  #: whether the drivers have warmed up since the start, or since all were killed
@@ -215,6 +217,7 @@ class AgentRunner:
         self.perform(self._agent.all_killed(now()))
 
     async def _kill_children(self) -> None:
+        self.warm_ups.cancel(lambda _: True)
         await self._guardian.kill_all()
         self._is_warm = False
         for driver in self._drivers:
@@ -319,4 +322,4 @@ class AgentRunner:
 
     def _assignments_in_use(self) -> list[Assignment]:
         """Return the assignments whose files a task or a worker process may use."""
-        return self._agent.assignments() + self.workers.assignments()
+        return self._agent.assignments() + self.workers.assignments() + list(self.warm_ups.preparing.values())

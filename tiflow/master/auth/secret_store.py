@@ -12,7 +12,6 @@ from tiflow.master.auth.secret_keys import KEY_BYTES, SecretKeys
 from tiflow.master.replica.replica import Replica
 from tiflow.sched.actions.admin.secrets import find_secret, reseal_secrets
 from tiflow.sched.state.access import Secret
-from tiflow.sched.state.calls import Call
 from tiflow.security.principal import Caller
 from tiflow.spec.model import SECRET_FILE
 
@@ -60,14 +59,16 @@ class SecretStore:
         }
         return key_id, await self._replica.proposer.propose(reseal_secrets, key_id, sealed, sorted(other_keys))
 
-    def reveal(self, job: Call, sources: dict[str, str], executor: Caller) -> dict[str, str]:
-        """Return a job's stored secrets by variable name. Check `is_usable` first. Raises Rejected."""
-        project, values = job.request.project, {}
+    def reveal(self, project: str, user: str, sources: dict[str, str], executor: Caller) -> dict[str, str]:
+        """Return stored secrets by variable name. Check `is_usable` first. Raises Rejected.
+
+        `user` is the job or the deployed function that needs the secrets, for the audit log."""
+        values = {}
         for variable, source in sources.items():
             if not source.startswith(SECRET_FILE):
                 values[variable] = self._open(find_secret(self._replica.state, project, source))
         for source in sources.values():
-            subject = f"{source} for {job.request.id}"
+            subject = f"{source} for {user}"
             self._audit.record(executor.principal, executor.peer, "ReadSecret", "OK", subject, project, repeats=True)
         return values
 

@@ -17,6 +17,7 @@ from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.leader.assignments import assignment_of
 from tiflow.master.leader.term import Term
+from tiflow.master.leader.warm_ups import warm_ups
 from tiflow.master.sessions.leases import SMALL_CLUSTER
 from tiflow.master.sessions.session import Session
 from tiflow.master.sessions.task_events import bug_outcome, end_lease
@@ -105,7 +106,7 @@ class Dispatcher:
     def _follow_others(self, applied: Applied) -> None:
         changes = applied.changes
         if "apps" in changes:
-            self._send_superseded()
+            self._follow_deploys()
         if "access" in changes:
             self.send_access()
         if "secrets" in changes:
@@ -167,8 +168,8 @@ class Dispatcher:
         if task.spec.secrets:
             if not all(is_usable(state, self._secrets.key_ids, name) for name in options_of(state, call).secrets):
                 return None
-            job = state.calls[assignment.job_uid]
-            assignment.secrets.update(self._secrets.reveal(job, task.spec.secrets, session.caller))
+            values = self._secrets.reveal(assignment.project, assignment.job_id, task.spec.secrets, session.caller)
+            assignment.secrets.update(values)
         session.templates.attach(assignment, task)  # last, because the assignment must be sent now
         return assignment
 
@@ -227,18 +228,31 @@ class Dispatcher:
             if session is not None:
                 session.send(pb.LeaderMessage(ended=pb.Ended(job_uids=ended[executor])), urgent=False)
 
-    def _send_superseded(self) -> None:
-        superseded: dict[str, set[str]] = {}  #: versions by executor
+    def _follow_deploys(self) -> None:
+        superseded: dict[str, list[tuple[str, str]]] = {}  #: functions and versions, by executor
         for function, version in list(self._executors_of_version):
             current = self._machine.state.index.current.get(function)
             if current is not None and current.version == version:
                 continue
             for executor in self._executors_of_version.pop((function, version)):
-                superseded.setdefault(executor, set()).add(version)
-        for executor, versions in superseded.items():
-            session = self._sessions.get(executor)
-            if session is not None:
-                session.send(pb.LeaderMessage(ended=pb.Ended(programs=sorted(versions))), urgent=False)
+                superseded.setdefault(executor, []).append((function, version))
+        if superseded:
+            self._term.spawn(self._send_superseded(superseded))
+
+    async def _send_superseded(self, superseded: dict[str, list[tuple[str, str]]]) -> None:
+        """Tell executors to warm the current versions of the functions that they have run, and to drop the old."""
+        async for executor in in_slices(list(superseded)):
+            session, state = self._sessions.get(executor), self._machine.state
+            if session is None:
+                continue
+            functions = [function for function, _ in superseded[executor]]
+            versions = sorted({version for _, version in superseded[executor]})
+            for assignment in warm_ups(state, self._secrets, session, functions):
+                warm_up = pb.WarmUp(term=self._term.number, assignment=assignment, old_versions=versions)
+                session.send(pb.LeaderMessage(warm_up=warm_up))
+                current = state.index.current[assignment.job_id]
+                self._executors_of_version.setdefault((current.name, current.version), set()).add(executor)
+            session.send(pb.LeaderMessage(ended=pb.Ended(programs=versions)), urgent=False)
 
     def _forget_secrets(self, changes: Iterable[tuple[str, Secret | None, Secret | None]]) -> None:
         """Remove the old values of secrets from the memory of executors. A new key for sealing changes no value."""
