@@ -93,7 +93,7 @@ def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> by
         found = find_functions(modules)
         names = _names_of(found, old_names)
         functions = {name: _describe(found[target], names) for target, name in names.items()}
-        warnings = _determinism_warnings(found.values())
+        warnings = _fork_warnings() + _determinism_warnings(found.values())
     except (InvalidArgument, TypeError, RuntimeWarning) as error:  # a filter may turn warnings into errors
         return msgpack.encode(Description(error=str(error)))
     warnings += (
@@ -110,6 +110,18 @@ def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> by
         middleware_modules=tuple(middleware.installing_modules),
     )
     return msgpack.encode(description)
+
+
+def _fork_warnings() -> list[str]:
+    if running.fork_obstacle is None:
+        return []
+    obstacle = running.fork_obstacle()
+    if not obstacle:
+        return []
+    return [
+        f"workers cannot be forked, so each imports the app itself: the imports or `setup` have left {obstacle}; "
+        "create it on first use instead, or set fork = false in [tool.tiflow]"
+    ]
 
 
 def _determinism_warnings(functions: Iterable[Function]) -> list[str]:

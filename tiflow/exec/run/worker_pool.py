@@ -31,6 +31,7 @@ from tiflow.exec.linux.procs import now
 from tiflow.exec.run.fork_servers import ForkServers, ServerProcess, import_settings
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.run.worker_process import WorkerProcess
+from tiflow.spec.deployed.apps import DESCRIBE_APP
 from tiflow.spec.model import Python
 
 REFILL_S = 0.004  #: delay between starting a batch and forking clean processes, which would slow down short tasks
@@ -107,7 +108,9 @@ class WorkerPool:
 
     def _idle_for(self, assignment: Assignment, key: object) -> list[WorkerProcess]:
         """Return the idle processes that can run the tasks of an assignment, the most recently used one first."""
-        if assignment.spec.gang:
+        # The check of a deploy must observe the imports, without the threads and connections of earlier calls.
+        work = assignment.spec.work
+        if assignment.spec.gang or (type(work) is Python and work.function == DESCRIBE_APP):
             return []
         now_s, found = now(), []
         for process in reversed(self._idle):

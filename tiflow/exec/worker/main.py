@@ -31,6 +31,7 @@ from tiflow.exec.data.results import NO_ROOM_PAUSE_S, DurableEnd, End, ResultToo
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker import env_entry, environment, functions, task_paths, unfinished
+from tiflow.exec.worker.fork_safety import ForkCheck
 from tiflow.exec.worker.functions import Batch, BatchTasks, Functions, Template
 from tiflow.exec.worker.lifetime import Lifetime
 from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits
@@ -39,6 +40,7 @@ from tiflow.exec.worker.streams import Streams
 from tiflow.python import handlers, loop_state, middleware, running, texts
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.raised import CallFailed, Raised, user_traceback
+from tiflow.spec.deployed.apps import DESCRIBE_APP
 from tiflow.spec.failures import STOP_REASONS, CannotRun, cut
 from tiflow.spec.keys import item_key
 from tiflow.spec.model import (
@@ -719,6 +721,8 @@ class Worker:
                 event_loop.current()
             self._files.watch()
             self.lifetime = Lifetime(batch.spec.recycle_after)
+            if batch.spec.work.fork and self._function == DESCRIBE_APP:
+                running.fork_obstacle = ForkCheck().obstacle
         if is_new_template:
             self._adopt_variables(batch)
         elif not self._encoded_variables.items() <= environment.current.items():  # an earlier task has changed some
