@@ -180,6 +180,13 @@ class ForkServers:
         server.keep_warm(assignment.spec.keep_warm_ms / 1_000)
         return server
 
+    def warm(self, run: Run) -> None:
+        """Start or keep the server of a version that has become current."""
+        server = self.server_for(run)
+        if server is not None:
+            server.keep_warm_s_max = math.inf  # a rollback may find the server of a superseded version
+            server.keep_warm(run.assignment.spec.keep_warm_ms / 1_000)
+
     def _obstacle(self, assignment: Assignment) -> str:
         """Return why a fork could not have the sandbox that an ordinary worker has, or ""."""
         boxes = self._context.boxes

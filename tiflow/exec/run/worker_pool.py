@@ -85,7 +85,7 @@ class WorkerPool:
     def warm(self, assignment: Assignment) -> None:
         """Start the fork server of a prepared assignment that has no call, if its workers can be forked."""
         if now() < self._context.agent.lease_until and not self._context.agent.killing:
-            self.servers.server_for(Run(0, 0, assignment, assignment.start, assignment.stop, ()))
+            self.servers.warm(Run(0, 0, assignment, assignment.start, assignment.stop, ()))
 
     def _has_room_to_park(self, assignment: Assignment) -> bool:
         spec = assignment.spec
