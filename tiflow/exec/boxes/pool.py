@@ -48,7 +48,8 @@ class Box:
         self.gid = 0  #: supplementary group of the current process; 0: none
         self.is_reused = False
         self.has_forks = False  #: whether its process is a fork server
-        self.server_box = ""  #: the box of the fork server of its process, if there is one
+        self.fork_count = 0  #: the boxes of that server's workers that were not released yet
+        self.server_box: Box | None = None  #: the box of the fork server of its process, if there is one
         self.read_only_dir = ""  #: the files of that server, unless the process sees its own copy there
         self._key = key
         self._token_fd = -1
@@ -207,13 +208,16 @@ class Boxes:
         """Return a box for a worker of a fork server."""
         box = self._new_box(layout.forks_dir(server.path))
         box.open(layout.FORKED_NAME)
-        box.server_box = server.path
+        box.server_box = server
+        server.fork_count += 1
         if not self.policy.mounts:
             box.read_only_dir = server.work_dir
         return box
 
     def release(self, box: Box, *, may_run: bool = False) -> None:
         """Take a box back. `may_run` means that a killed process may still be hanging in it."""
+        if box.server_box is not None:
+            box.server_box.fork_count -= 1
         is_reusable = not (may_run or box.has_forks or box.server_box)
         # with the same uid, the next task would own the files that this task left outside the box
         if box.close() and is_reusable and len(self.uids) == 1 and len(self._free) < FREE_MAX:

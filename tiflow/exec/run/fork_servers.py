@@ -9,6 +9,7 @@ import asyncio
 import itertools
 import math
 import os
+import signal
 import socket
 from collections.abc import Callable, Collection, Set
 from contextlib import suppress
@@ -37,6 +38,7 @@ from tiflow.spec.model import Python
 
 RETRY_S = 60.0  #: how long workers import a program themselves after its server has failed
 FORK_S_MAX = 30.0  #: a server is taken to hang if a worker has not started after this time
+START_S_MAX = 120.0  #: a worker that has not started this long after the end of its server hangs, too
 REFUSALS_MAX = 256
 UNUSED_MAX = 8  #: servers without workers
 NOT_FORKED = (
@@ -57,7 +59,7 @@ class ServerProcess:
         self.assignment = replace(run.assignment, items=())
         self.key: object = _key(run.assignment)  #: None once it must fork no further workers
         self.box = context.boxes.take_for_server()
-        #: With the time since which each could have been forked; oldest first. Some may wait for the imports.
+        #: With the time since which each could have started; oldest first. Some may wait for the imports.
         self.workers: dict[WorkerProcess, float] = {}
         self.started_s = now()
         self.idle_until_s = 0.0  #: when it exits if it has no workers
@@ -95,7 +97,10 @@ class ServerProcess:
     def hangs(self) -> bool:
         if self.is_loading:
             return now() > self.started_s + LOAD_S_MAX
-        return any(not one.has_started and now() > since_s + FORK_S_MAX for one, since_s in self.workers.items())
+        return bool(self.late_workers(FORK_S_MAX))
+
+    def late_workers(self, limit_s: float) -> list[WorkerProcess]:
+        return [one for one, since_s in self.workers.items() if not one.has_started and now() > since_s + limit_s]
 
     def keep_warm(self, for_s: float) -> None:
         self.idle_until_s = min(max(self.idle_until_s, now() + for_s), now() + self.keep_warm_s_max)
@@ -114,6 +119,7 @@ class ServerProcess:
         if self.has_exited:
             return
         self.key, self.has_exited = None, True
+        self.workers = dict.fromkeys(self.workers, now())
         self._pipes.close()
         asyncio.get_running_loop().remove_reader(self._sock)
         self._sock.close()
@@ -267,7 +273,9 @@ class ForkServers:
                 server.end()
         for server in list(self.by_token.values()):
             if server.has_exited:
-                if not server.workers:
+                for worker in server.late_workers(START_S_MAX):
+                    self._context.guardian.signal(worker.token, signal.SIGKILL)  # see `has_failed_to_fork`
+                if not server.box.fork_count:  # the output files of a dead worker may still be collected
                     self._remove(server)
             elif server.kill_at_s <= now():
                 self._context.guardian.release_child(server.token)
