@@ -225,3 +225,29 @@ async def test_a_server_with_outdated_modules_is_replaced(start, leader, tasks):
     app.call(2, recycle_after=1)
 
     assert await app.result(2) == "edited"
+
+
+LOGGING = """
+import asyncio, logging
+
+logging.basicConfig(format="%(message)s")
+BOTH = asyncio.Barrier(2)
+
+async def log(i):
+    await BOTH.wait()
+    logging.info("called")
+    await BOTH.wait()
+    return BORN != os.getpid(), "TIFLOW_FENCE" in os.environ
+"""
+
+
+async def test_a_log_handler_of_the_imports_keeps_shared_calls_apart(start, leader, tasks):
+    executor, app = await start(leader), App(leader, tasks, LOGGING)
+    app.open("import")
+
+    for placement in (1, 2):
+        app.call(placement, "log", calls_per_worker=10, worker="w")
+
+    for placement in (1, 2):
+        assert await app.result(placement) == (True, False)
+        assert (executor.data_dir / f"logs/{placement}/0.1.err").read_text() == "called\n"
