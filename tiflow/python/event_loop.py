@@ -46,6 +46,12 @@ def adopt_after_fork(loop: asyncio.AbstractEventLoop) -> None:
     asyncio.set_event_loop(loop)
 
 
+def stop_tracking_tasks(loop: asyncio.AbstractEventLoop) -> None:
+    """Remove the task factory that only `run` needs. A factory of the user, such as Sentry's, stays."""
+    if loop.get_task_factory() is _new_task:
+        loop.set_task_factory(None)
+
+
 def has_tasks() -> bool:
     """Return whether the event loop has unfinished asyncio tasks."""
     return loop_state.loop is not None and bool(asyncio.all_tasks(loop_state.loop))

@@ -204,6 +204,32 @@ async def test_no_call_is_charged_for_a_server_that_fails(start, leader, tasks, 
     assert born == pid != server
 
 
+LOOP_SETUP = """
+import asyncio, concurrent.futures, threading
+
+def factory(loop, coroutine, **options): return asyncio.Task(coroutine, loop=loop, **options)
+
+async def set_up():
+    asyncio.get_running_loop().set_task_factory(factory)
+    asyncio.get_running_loop().set_default_executor(concurrent.futures.ThreadPoolExecutor(1, "own"))
+
+async def inspect(i):
+    thread = await asyncio.to_thread(threading.current_thread)
+    return BORN != os.getpid(), asyncio.get_running_loop().get_task_factory() is factory, thread.name
+"""
+
+
+async def test_a_fork_keeps_the_task_factory_and_the_thread_pool_of_setup(start, leader, tasks):
+    await start(leader)
+    app = App(leader, tasks, LOOP_SETUP)
+    app.open("import")
+
+    app.call(1, "inspect", setup="gated:set_up", calls_per_worker=10, worker="w")
+    app.call(2, "inspect", setup="gated:set_up")
+
+    assert await app.result(1) == await app.result(2) == (True, True, "own_0")
+
+
 async def test_a_server_leaves_nothing_behind_after_keep_warm(start, leader, tasks):
     executor, app = await start(leader), App(leader, tasks)
     app.open("import")

@@ -29,7 +29,7 @@ from tiflow.exec.data.results import End
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker import functions, main, streams
 from tiflow.exec.worker import shared_protocol as protocol
-from tiflow.python import loop_state, middleware, progress, running
+from tiflow.python import event_loop, loop_state, middleware, progress, running
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.pickling import script
 from tiflow.python.runner import check_async, name_of
@@ -56,10 +56,11 @@ class SharedWorker:
     def __init__(self, worker: main.Worker) -> None:
         self.worker = worker
         self.loop = loop_state.loop = loop_state.loop or Loop()  # a fork server has one for `setup`
-        self.loop.set_task_factory(None)
+        event_loop.stop_tracking_tasks(self.loop)
         asyncio.set_event_loop(self.loop)
         pool = ThreadPoolExecutor(2 * CALLS_PER_WORKER_MAX, thread_name_prefix="asyncio")
-        self.loop.set_default_executor(pool)
+        if not (isinstance(self.loop, Loop) and self.loop.has_executor):  # `setup` may have chosen a pool
+            self.loop.set_default_executor(pool)
         self.threads = _Threads(pool)
         self.calls: dict[int, _WorkerCall] = {}  #: by id
         self.stop_reasons: dict[tuple[int, int], str] = {}  #: of the stopped calls, by placement and index
@@ -404,7 +405,10 @@ class _Threads(ThreadPoolExecutor):
 class Loop(asyncio.SelectorEventLoop):
     """An event loop whose default executor is always a `_Threads`, even if the user's code chooses the pool."""
 
+    has_executor = False
+
     def set_default_executor(self, executor: Executor) -> None:
+        self.has_executor = True
         super().set_default_executor(_Threads(executor))
 
 
