@@ -230,6 +230,33 @@ async def test_a_fork_keeps_the_task_factory_and_the_thread_pool_of_setup(start,
     assert await app.result(1) == await app.result(2) == (True, True, "own_0")
 
 
+FORK_HANDLER = """
+import socket
+
+LOG = open(HERE / "log", "a")
+
+def connect():
+    global METRICS
+    METRICS = socket.socket(type=socket.SOCK_DGRAM)
+    METRICS.connect(("127.0.0.1", 9))
+    LOG.close()
+
+os.register_at_fork(after_in_child=connect)
+
+def send(i): return METRICS.send(b"sent")
+"""
+
+
+async def test_a_fork_handler_may_open_connections_and_close_files(start, leader, tasks):
+    await start(leader)
+    app = App(leader, tasks, FORK_HANDLER)
+    app.open("import")
+
+    app.call(1, "send")
+
+    assert await app.result(1) == 4
+
+
 async def test_a_server_leaves_nothing_behind_after_keep_warm(start, leader, tasks):
     executor, app = await start(leader), App(leader, tasks)
     app.open("import")

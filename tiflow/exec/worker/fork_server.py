@@ -88,7 +88,6 @@ class ForkServer:
             if self._check.has_moved_files():
                 os._exit(0)  # exit functions could remove what the running workers need
             self._take_order()
-        self._check.after_fork()
         return self._fork
 
     def _load(self) -> LoadReport:
@@ -195,6 +194,7 @@ class ForkServer:
         if self._has_mounts:
             for number, path in open_paths.items():
                 _open_again(number, path)
+        self._check.after_fork()  # before the program's fork handlers open connections and files of their own
         _leave_cleanup_to_server()
         for name in self._batch.own_variables:  # they identify the call that has started the server
             os.environ.pop(name, None)
