@@ -260,7 +260,6 @@ FORKED = """
 import os, pathlib, tempfile, threading, time
 
 BORN, SERVER_TOKEN = os.getpid(), os.environ["TIFLOW_TOKEN_FILE"]
-tempfile.gettempdir()
 os.register_at_fork(after_in_child=lambda: threading.Thread(target=time.sleep, args=[600], daemon=True).start())
 
 def victim(_):
@@ -307,12 +306,18 @@ async def test_a_fork_can_reach_neither_its_siblings_nor_its_server(
 
 
 APP = """
-import logging, os, pathlib, tiflow
+import logging, os, pathlib, tempfile, tiflow
 
 BORN, HERE = os.getpid(), pathlib.Path(__file__).resolve().parent
 if os.environ.get("LOGS"):
     logging.basicConfig(filename=HERE / "log", format="%(message)s")
     logging.warning("imported")
+if os.environ.get("SCRATCH"):
+    SCRATCH = pathlib.Path(tempfile.gettempdir(), "scratch")
+
+@tiflow.task(retries=0, recycle_after=1, env={"SCRATCH": "1"})
+def scratch():
+    SCRATCH.touch(exist_ok=False)
 
 @tiflow.task(retries=0, recycle_after=1)
 def append(beside_module):
@@ -348,6 +353,8 @@ def test_forks_never_see_each_other_s_changes_to_the_files_of_an_app(top: Path, 
         for _ in range(2):
             assert list(log.start().result(WAIT_S)) == [has_mounts, ["imported", "called"]]
         if not has_mounts:
+            for _ in range(2):
+                client.function("a/scratch").start().result(WAIT_S)
             job = append.start(True)
             with pytest.raises(PermissionError):
                 job.result(WAIT_S)

@@ -128,7 +128,7 @@ class Sandbox:
             for fd in (1, 2):  # see `TaskUser.switch`
                 os.fchown(fd, box.uid, self._user.gid)
         if not policy.mounts:
-            own = box.path, layout.tmp_dir(server_box)  # the imports may have looked up the temporary directory
+            own = box.path, layout.tmp_dir(server_box)  # libraries such as SQLite read TMPDIR only once
             readable = layout.public_dir(layout.data_dir_of(box.path)), layout.server_work_dir(server_box)
             return [landlock.restriction(landlock.ruleset(policy.landlock, policy.hidden, own, readable))]
         listing = self._open_listing()

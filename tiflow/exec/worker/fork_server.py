@@ -143,6 +143,8 @@ class ForkServer:
         if not self._has_mounts:
             for name in self._written_names():  # calls are likely to write there, too
                 return f"the file {name}, of which this sandbox cannot give each worker its own copy"
+            if tempfile.tempdir == layout.tmp_dir(self._settings.box):  # a module may have kept that path
+                return "the path of the temporary directory, which all workers would share in this sandbox"
         return self._check.obstacle()
 
     def _written_names(self) -> list[str]:
@@ -187,8 +189,6 @@ class ForkServer:
         settings = replace(self._settings, cgroup=handover.cgroup, lent=tuple(lent))
         if not self._has_mounts:
             settings = replace(settings, box=handover.box, work_dir=layout.server_work_dir(handover.box))
-            if tempfile.tempdir == layout.tmp_dir(self._settings.box):
-                tempfile.tempdir = layout.tmp_dir(handover.box)
         self._copy_files(f"/proc/self/fd/{origin}", settings)
         os.close(origin)
         if self._has_mounts:
