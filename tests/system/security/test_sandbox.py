@@ -306,7 +306,7 @@ async def test_a_fork_can_reach_neither_its_siblings_nor_its_server(
 
 
 APP = """
-import logging, os, pathlib, tempfile, tiflow
+import logging, os, pathlib, sqlite3, tempfile, tiflow
 
 BORN, HERE = os.getpid(), pathlib.Path(__file__).resolve().parent
 if os.environ.get("LOGS"):
@@ -318,6 +318,10 @@ if os.environ.get("SCRATCH"):
 @tiflow.task(retries=0, recycle_after=1, env={"SCRATCH": "1"})
 def scratch():
     SCRATCH.touch(exist_ok=False)
+
+@tiflow.task(retries=0, recycle_after=1)
+def query():
+    sqlite3.connect(HERE / "db.sqlite3")
 
 @tiflow.task(retries=0, recycle_after=1)
 def append(beside_module):
@@ -357,6 +361,10 @@ def test_forks_never_see_each_other_s_changes_to_the_files_of_an_app(top: Path, 
                 client.function("a/scratch").start().result(WAIT_S)
             job = append.start(True)
             with pytest.raises(PermissionError):
+                job.result(WAIT_S)
+            assert "fork = false" in job.info().error
+            job = client.function("a/query").start()
+            with pytest.raises(Exception, match="unable to open"):
                 job.result(WAIT_S)
             assert "fork = false" in job.info().error
 

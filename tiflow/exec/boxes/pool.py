@@ -34,6 +34,7 @@ FREE_MAX = 48
 PUBLISH_S = 1.0  #: interval at which the tasks' copies of the CA and of the masters' addresses are updated
 #: removes files in the background; there may be millions, and removing them must not delay other work
 REMOVER = ThreadPoolExecutor(2, thread_name_prefix="tiflow-remove")
+_SQLITE_CANNOT_WRITE = re.compile("unable to open database file|readonly database")  #: these errors name no path
 _OF_ANOTHER_USER = re.compile(
     "Permission denied|not permitted|uid not found|No user exists|name for user ID|safe.directory"
 )
@@ -75,7 +76,7 @@ class Box:
 
     def explain(self, error: str, directory: str) -> str:
         """Extend a task's error with how its box may have caused it. `directory` is the intended start directory."""
-        if self.read_only_dir and self.read_only_dir in error:
+        if self.read_only_dir and (self.read_only_dir in error or _SQLITE_CANNOT_WRITE.search(error)):
             reason = (
                 "workers share the directory from which the app was imported, and cannot write there; use a path "
                 "relative to the current directory, or set fork = false in [tool.tiflow]"
