@@ -157,7 +157,8 @@ class Options(TypedDict, total=False):
     output: Literal["show", "log"] | None
     #: A function, written as ``"module:function"``, that each worker process calls once before it imports your code,
     #: such as ``"django:setup"``. It may be ``async``. Asyncio tasks that it starts run during all async calls of
-    #: the process, and pause during other calls. By default, no function is called.
+    #: the process, and pause during other calls. For forked workers it runs only once, before the forks. By default,
+    #: no function is called.
     setup: str | None
     #: The concurrency and rate limits that each attempt must acquire before it starts. Pass a `Limit`, the name of an
     #: existing limit, or a list of these. By default, no limits apply.
