@@ -55,7 +55,8 @@ def dependent_task_spec(owner: TaskSpec, work: Work, options: Mapping[str, Any])
     name = work.function if isinstance(work, Python) else work.argv[0]
     _check_files(owner.files or Files(""), name, options)
     if isinstance(work, Python):
-        work = replace(work, input_jobs=(), fork=owner.work.fork and work.program == owner.work.program)
+        fork = owner.work.fork if work.program == owner.work.program else "never"
+        work = replace(work, input_jobs=(), fork=fork)
     task = build_task_spec(work, {**options, "working_dir": ""})
     task = with_inherited_image(task, owner)
     packages = task.packages

@@ -176,6 +176,11 @@ RULES_0_2 = 2  #: the `unique` keys of decorators have placeholders, and steps m
 CURRENT_RULES = RULES_0_2
 
 
+#: With "auto", workers are forked where each can have its own copy of the app's files at the path of the import.
+#: "shared" also accepts a read-only copy there.
+ForkMode: TypeAlias = Literal["never", "auto", "shared"]
+
+
 class Python(Record, frozen=True, tag="python", tag_field="work"):
     """Calls of Python functions, which run in reused worker processes.
 
@@ -215,7 +220,7 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     #: set only if an option needs it.
     identity: Annotated[str, Length(0, TOKEN_CHARS_MAX), Since(2)] = ""
     #: Whether workers may be forks of a process that has imported the app. It always accompanies `program`.
-    fork: Annotated[bool, Since(2)] = False
+    fork: Annotated[ForkMode, Since(2)] = "never"
 
 
 Work: TypeAlias = Command | Python

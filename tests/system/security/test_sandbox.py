@@ -349,6 +349,11 @@ def test_forks_never_see_each_other_s_changes_to_the_files_of_an_app(top: Path, 
         client = cluster.client()
         client.apps.deploy(project)
         append, log = client.function("a/append"), client.function("a/log")
+        if not has_mounts:  # the app must accept a read-only directory before it is forked
+            assert [append.start(True).result(WAIT_S)[1] for _ in range(2)] == ["sent+", "sent+"]
+            with open(project / "pyproject.toml", "a") as settings:
+                settings.write("\nfork = true")
+            client.apps.deploy(project)
 
         first, second = (append.start(has_mounts).result(WAIT_S) for _ in range(2))
 

@@ -149,7 +149,7 @@ class App:
         (tasks / "gated.py").write_text(GATED + more)
 
     def call(self, placement: int, function: str = "pids", **fields) -> None:
-        work = Python(f"gated:{function}", (str(self.tasks),), program=Program("version"), fork=True)
+        work = Python(f"gated:{function}", (str(self.tasks),), program=Program("version"), fork="auto")
         self.leader.assign(assignment(placement, work, 0, 1, env={MODULES_VARIABLE: "gated"}, **fields))
 
     async def arrivals(self, gate: str) -> list[int]:

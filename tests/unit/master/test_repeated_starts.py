@@ -47,7 +47,7 @@ async def test_a_dry_run_names_the_archived_job_that_has_done_its_work(monkeypat
     cluster, admitted, uid = finished_call()
     archived = cluster[uid]
     cluster.advance(5_000)
-    monkeypatch.setattr(handlers, "_admit", AsyncMock(return_value=admitted))
+    monkeypatch.setattr(handlers.starts, "admit_spec", AsyncMock(return_value=admitted))
     context = Mock(state=cluster.state, read=AsyncMock(), archive=Mock(with_id=AsyncMock(return_value=archived)))
     context.proposer = SimpleNamespace(dry_run=cluster.run, wall_ms=lambda: cluster.clock.wall_ms)
 

@@ -66,7 +66,7 @@ def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload
     env = {**options.get("env", {}), APP_VARIABLE: settings.name}
     if settings.defaults:  # executors would expand a dollar sign
         env[DEFAULTS_VARIABLE] = json.encode(settings.defaults).decode().replace("$", r"\u0024")
-    if settings.fork:
+    if settings.fork != "never":
         modules = " ".join(chain(*find_modules(settings, sources).values()))
         env[MODULES_VARIABLE] = textwrap.shorten(modules, _MODULES_CHARS_MAX, placeholder="")
     options["env"] = dict(sorted(env.items()))

@@ -10,6 +10,7 @@ from tiflow.base.toml import read_toml
 from tiflow.base.values import show, suggest
 from tiflow.errors import InvalidArgument
 from tiflow.spec.deployed.apps import check_app_name
+from tiflow.spec.model import ForkMode
 from tiflow.spec.options import DEPLOY_KINDS, SCHEDULE_KINDS, START, TASK, check_options
 
 FILE_NAME = "pyproject.toml"
@@ -34,7 +35,7 @@ class AppSettings:
     modules: tuple[str, ...]
     options: dict[str, Any]  #: as `check_options` returns them
     defaults: dict[str, Any]  #: the options for all tasks, likewise
-    fork: bool = True  #: whether workers may be forked after the imports
+    fork: ForkMode = "auto"  #: whether workers may be forked after the imports
 
 
 def find_root(directory: str | os.PathLike[str]) -> Path | None:
@@ -93,8 +94,10 @@ def _parse(root: Path, table: Any) -> AppSettings:
             )
     check_type("inputs", table.get("inputs", []), list[str])
     options = check_options({key: table.get(key) for key in _OPTIONS}, START)
-    fork = table.get("fork", True)
-    check_type("fork", fork, bool)
+    fork: ForkMode = "auto"
+    if "fork" in table:
+        check_type("fork", table["fork"], bool)
+        fork = "shared" if table["fork"] else "never"
     return AppSettings(root, table["app"], tuple(sorted(set(table["modules"]))), options, _defaults(table), fork)
 
 

@@ -200,9 +200,13 @@ class ForkServers:
             return "the tasks run in an image"
         if assignment.spec.resources.get("gpu"):
             return "the tasks use GPUs"
-        if assignment.spec.files is not None and not (boxes.policy.mounts or _work(assignment).fork):
-            return "without mount namespaces, the files of the script would be read-only"
-        return boxes.fork_obstacle()
+        obstacle = boxes.fork_obstacle()
+        if obstacle or boxes.policy.mounts or assignment.spec.files is None or _work(assignment).fork == "shared":
+            return obstacle
+        return (
+            "without mount namespaces, forks would share a read-only copy of the code's directory; if the tasks of "
+            "an app never write there, set fork = true in [tool.tiflow]"
+        )
 
     def _refuse(self, assignment: Assignment, reason: str, for_s: float) -> None:
         log.info("workers_import_separately", job=assignment.job_id, reason=cut(reason))
@@ -321,7 +325,7 @@ def _wants_forks(assignment: Assignment) -> bool:
     if spec.gang or any(pack.stop for pack in assignment.packs):  # the imports may read a task's rank or its inputs
         return False
     if work.program.is_deployed:
-        return work.fork and work.function != DESCRIBE_APP  # the check of a deploy observes the imports
+        return work.fork != "never" and work.function != DESCRIBE_APP  # the check of a deploy observes the imports
     return bool(spec.recycle_after)
 
 

@@ -721,7 +721,7 @@ class Worker:
                 event_loop.current()
             self._files.watch()
             self.lifetime = Lifetime(batch.spec.recycle_after)
-            if batch.spec.work.fork and self._function == DESCRIBE_APP:
+            if batch.spec.work.fork != "never" and self._function == DESCRIBE_APP:
                 running.fork_obstacle = ForkCheck().obstacle
         if is_new_template:
             self._adopt_variables(batch)

@@ -59,4 +59,4 @@ def _may_run(state: State, secrets: SecretStore, session: Session, template: Tem
 def _is_forked(task: TaskSpec) -> bool:
     if task.image or task.gang or task.resources.get("gpu") or not task.keep_warm_ms:
         return False
-    return isinstance(task.work, Python) and task.work.fork
+    return isinstance(task.work, Python) and task.work.fork != "never"
