@@ -23,6 +23,7 @@ from tiflow.errors import (
     InvalidArgument,
     OutcomeUnknown,
     PermissionDenied,
+    Unauthenticated,
     Unavailable,
 )
 from tiflow.python.many import raise_partly_started
@@ -131,7 +132,7 @@ class Batch:
             self.uncertain[one.position] = one.id
         try:
             return self.streams.start(api.StartJobs(tuple(requests)), self._note_repeat)
-        except (Unavailable, OutcomeUnknown, InvalidArgument, PermissionDenied) as error:
+        except (Unavailable, OutcomeUnknown, InvalidArgument, PermissionDenied, Unauthenticated) as error:
             if isinstance(error, Unavailable | OutcomeUnknown) and len(sent) == 1:
                 error.job_id = sent[0].id
             if not (isinstance(error, OutcomeUnknown) or self._is_repeat):

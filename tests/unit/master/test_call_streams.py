@@ -477,3 +477,10 @@ def test_large_arguments_are_divided_among_messages(servers: Servers, client: Cl
     servers.leader.proposer.is_running = False
 
     assert len(tiflow.task("builtins:len").start_many(["x" * 30_000] * 32)) == 32
+
+
+def test_a_refused_token_leaves_no_doubt_about_a_batch(servers: Servers, client: Client):
+    servers.leader.is_revoked = True
+
+    with pytest.raises(Unauthenticated):
+        client.function("shop/total").start_many([1, 2])
