@@ -178,15 +178,17 @@ def start_many(
 
 
 def _send_rows(batch: Batch, add: Callable[[Batch, tuple[Any, ...]], None], rows: Iterable[tuple[Any, ...]]) -> None:
-    size = FIRST_JOBS
+    size, answered_s = FIRST_JOBS, time.monotonic()
     try:
         for row in rows:
             add(batch, row)
-            if len(batch.waiting) < size:
+            now_s = time.monotonic()
+            is_slow = now_s - answered_s >= QUICK_S  # a generator may take hours to fill a batch
+            if len(batch.waiting) < size and not is_slow:
                 continue
-            began_s = time.monotonic()
             batch.send()
-            size = _next_size(size, time.monotonic() - began_s)
+            answered_s = time.monotonic()
+            size = _next_size(size, answered_s - now_s)
     except Exception:
         batch.send()  # as in a loop, the items before an invalid item start, wherever the batch happens to end
         raise

@@ -463,6 +463,7 @@ def test_the_error_of_a_batch_covers_every_job_that_exists(servers: Servers, cli
 
 
 def test_a_refused_item_does_not_hide_the_other_jobs_of_its_batch(servers: Servers, client: Client, monkeypatch):
+    monkeypatch.setattr("tiflow.client.start_batches.QUICK_S", math.inf)
     _fail_proposals(servers, monkeypatch, dict.fromkeys([2, 3], InvalidArgument("refused twice")).get)
 
     with pytest.raises(PartlyStarted, match=r"items 0-1, 3-31 .*refused") as caught:
@@ -484,3 +485,18 @@ def test_a_refused_token_leaves_no_doubt_about_a_batch(servers: Servers, client:
 
     with pytest.raises(Unauthenticated):
         client.function("shop/total").start_many([1, 2])
+
+
+def test_the_items_of_a_slow_generator_do_not_wait_for_a_full_batch(servers: Servers, client: Client, monkeypatch):
+    def one_per_minute() -> Iterator[int]:
+        for number in range(3):
+            yield number
+            started.append(len(servers.masters.state.index.jobs))
+
+    started: list[int] = []
+    monkeypatch.setattr("tiflow.client.start_batches.time", SimpleNamespace(monotonic=lambda: 60 * len(started)))
+    servers.leader.proposer.is_running = False
+
+    tiflow.task("builtins:abs").start_many(one_per_minute())
+
+    assert started == [0, 2, 3]
