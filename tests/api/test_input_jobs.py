@@ -15,7 +15,7 @@ import tiflow.testing
 from tests.support.apps import write_app
 from tests.support.calls import steps_of
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
-from tiflow.errors import NotFound
+from tiflow.errors import InvalidArgument, NotFound
 
 pytestmark = pytest.mark.tier(2)
 
@@ -49,6 +49,21 @@ def test_every_kind_of_call_waits_in_the_cluster_and_receives_the_result(client:
     eventually(lambda: all(future.part and future.part.is_accepted for future in dependents[3:]))
     first.signal("open", 5)
     assert tiflow.gather([*dependents, chained], LONG_S) == [5, [5], [5], 5, 6, 7, 11]
+
+
+def test_more_results_than_the_masters_copy_reach_a_function_but_no_command(client: tiflow.Client):
+    jobs = tiflow.task(lambda number: f"{number:16000}").start_many(range(270))
+    tiflow.gather(jobs, LONG_S)
+    parse = tiflow.task(lambda before, texts, after: [*before, *map(int, texts), after])
+
+    parsed = parse.start(same.start_map([-1]), jobs, tiflow.put(270))
+
+    assert parsed.result(LONG_S) == list(range(-1, 271))
+    with pytest.raises(InvalidArgument, match=r"exceed 4 MiB; pass tiflow.gather"):
+        tiflow.command(["test", "-n", "{item}"]).options(id="too-many-results").start_map(jobs)
+    with pytest.raises(NotFound):
+        client.job("too-many-results").info()
+    tiflow.command(["true"]).options(delay="1h").start_map(jobs).cancel()  # it only waits, so it is accepted
 
 
 def test_the_result_is_kept_for_the_call_even_if_its_job_is_deleted(client: tiflow.Client):
@@ -175,11 +190,11 @@ def test_a_run_that_never_got_its_arguments_is_replayed_without_a_cluster(client
     tiflow.gather([*ended, unread], LONG_S, return_exceptions=True)
     recordings = [tiflow.testing.record(run) for run in (waiting, *ended, unread)]
 
-    with mock.patch("tiflow.client.connect.read_result") as read_result:
+    with mock.patch("tiflow.client.connect.read_results") as read_results:
         for recording in recordings:
             tiflow.testing.replay(never, recording)
 
-    read_result.assert_not_called()
+    read_results.assert_not_called()
 
 
 @pytest.mark.parametrize("size", [1, 100_000])

@@ -14,6 +14,7 @@ from tiflow.base.values import parse_address
 from tiflow.client.client import Client
 from tiflow.client.connection import current_connection, oldest_connection
 from tiflow.client.contexts import ClientContext, read_config
+from tiflow.client.job import Job
 from tiflow.client.local_cluster import LocalCluster
 from tiflow.client.results import JobReader
 from tiflow.client.shipping.refs import Ref
@@ -22,6 +23,7 @@ from tiflow.client.target import CLUSTER_VARIABLES, CREDENTIAL_VARIABLES, choose
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
 from tiflow.python.runner import refuse_in_workflow
+from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_masters import TIMEOUT_S
 
@@ -119,17 +121,28 @@ def connect(
     return client
 
 
-def read_result(job_id: str, uid: int) -> Any:
-    """Return the result of a job for the task that takes it as an argument; see `pickling.input_jobs`.
+def read_results(jobs: Sequence[tuple[str, int]]) -> list[Any]:
+    """Return the results of the jobs among a task's arguments, given their ids and uids; see `pickling.input_jobs`.
 
     The large results of a map exist only on their executors. The items of lost results run again, and meanwhile the
     task gives up its slot, like any task that waits for a job.
     """
     if substitute is not None:
-        return substitute.job(job_id, uid=uid).result()
+        return [substitute.job(job_id, uid=uid).result() for job_id, uid in jobs]
+    results = []
     with closing(Client()) as client:
-        job = client.job(job_id, uid=uid)
-        return JobReader(client, job.id, uid, rerun_lost=job.info().is_map).result()
+        for start in range(0, len(jobs), api.ENDED_JOBS_MAX):
+            part = jobs[start : start + api.ENDED_JOBS_MAX]
+            small = client._masters.call(api.GetResults(tuple(uid for _, uid in part)))
+            results += [_result_of(client, job_id, uid, small.get(uid)) for job_id, uid in part]
+    return results
+
+
+def _result_of(client: Client, job_id: str, uid: int, encoded: bytes | None) -> Any:
+    if encoded is not None:
+        return Job(client, job_id, uid)._read_result(encoded)
+    job = client.job(job_id, uid=uid)
+    return JobReader(client, job.id, uid, rerun_lost=job.info().is_map).result()
 
 
 def client_of_worker() -> Client:

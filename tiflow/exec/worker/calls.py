@@ -124,7 +124,7 @@ class Calls:
             load_input = partial(self._load_input, keys)
             assert self._prepared is not None
             with input_jobs.providing(self._prepared.input_jobs, self._fetch, load_input):
-                values = [_load(what, calls.unpack, one, self._fetch, load_input) for one in package.inputs]
+                values = _load(what, input_jobs.load_inputs, package.inputs, self._fetch, load_input)
             packing.set_inputs(values)
             try:
                 buffers = [_load(what, self._fetch, blob) for blob in package.buffers]

@@ -21,6 +21,7 @@ from tiflow.daemon.offload import INLINE_BYTES_MAX
 from tiflow.errors import FailedPrecondition
 from tiflow.master.work import options, payloads, steps
 from tiflow.master.work.cache import Cache
+from tiflow.master.work.input_jobs import check_command_has_results
 from tiflow.sched.actions import calls, jobs, limits, workflows
 from tiflow.sched.actions.admin.secrets import find_secret
 from tiflow.sched.actions.inputs import InputSource
@@ -550,6 +551,8 @@ def start(
     if admitted.templates or admitted.secrets or admitted.needs_function:
         store(state, admitted, level)
     receipt = jobs.start(state, request, token, sources or admitted.sources, level, admitted.starter)
+    if admitted.sources and receipt.is_new:
+        check_command_has_results(state, state.calls[receipt.uid])
     if admitted.signal is not None:
         send_signal(state, admitted.signal, state.calls[receipt.uid], request.id)
     return receipt

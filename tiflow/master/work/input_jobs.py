@@ -7,17 +7,19 @@ from typing import TypeAlias
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tiflow.errors import InvalidArgument
 from tiflow.master.work.cache import Cache
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.outcomes import decode_result
-from tiflow.master.work.payloads import INPUT_JOB_BYTES
-from tiflow.sched.actions.inputs import InputSource, inputs_of
+from tiflow.master.work.payloads import INPUT_JOB_BYTES, task_spec_of
+from tiflow.sched.actions.inputs import COPIED_BYTES_MAX, InputSource, inputs_of
 from tiflow.sched.state.calls import Call, Code, Kind
 from tiflow.sched.state.parts import Input
 from tiflow.sched.state.state import State
 from tiflow.spec.data.items import JOB_RESULTS_BYTES_MAX
 from tiflow.spec.model import ATTACHMENTS_MAX, TASKS_PER_JOB_MAX, Attachment, Blob, Command, InputJob, TaskSpec
 from tiflow.spec.names import bare
+from tiflow.spec.placeholders import count_items
 
 SENT_BYTES_MAX = 1 << 20  #: of the results in one assignment; the worker reads any further results itself
 _NONE = msgpack.encode(None)
@@ -48,6 +50,22 @@ def _source_of(uid: int, job: Call | None) -> InputSource:
         return InputSource(uid)
     has_items = job.kind in (Kind.MAP, Kind.SUBMISSIONS)
     return InputSource(uid, outcome=job.outcome, has_items=has_items, job_id=bare(job.request.id))
+
+
+def check_command_has_results(state: State, job: Call) -> None:
+    """Raise InvalidArgument if a new command lacks the copy of a result. Unlike a worker, it cannot read the job."""
+    task = task_spec_of(state, job)
+    work = task.work
+    if not isinstance(work, Command):
+        return
+    if not any(map(count_items, (*work.argv, work.cwd, work.stdin, *task.env.values()))):
+        return  # the command only waits for the jobs
+    for row in inputs_of(state, job.uid):
+        if row.has_items:
+            raise InvalidArgument(
+                f"items: a command cannot receive the result of job {row.job_id}, because the results of its jobs "
+                f"exceed {COPIED_BYTES_MAX >> 20} MiB; pass tiflow.gather(jobs) instead, or start several maps"
+            )
 
 
 def responsible_input(state: State, call: Call) -> Input | None:

@@ -20,7 +20,7 @@ from tiflow.python import calls
 from tiflow.python.pickling.packing import Fetch, Package
 from tiflow.spec.model import InputJob
 
-READER = "tiflow.client.connect:read_result"  #: most worker processes never load the client
+READER = "tiflow.client.connect:read_results"  #: most worker processes never load the client
 
 #: by the uid of a job, the function that loads the result which the masters have sent
 _sent: ContextVar[dict[int, Callable[[], Any]] | None] = ContextVar("sent_results", default=None)
@@ -29,6 +29,7 @@ _sent: ContextVar[dict[int, Callable[[], Any]] | None] = ContextVar("sent_result
 Recorder: TypeAlias = Callable[[int, Callable[[], Any]], Any]
 _recorder: ContextVar[Recorder | None] = ContextVar("recorder", default=None)
 _gives_ids = ContextVar("gives_ids", default=False)
+_is_deferring = ContextVar("is_deferring", default=False)
 
 
 @dataclass(frozen=True)
@@ -73,6 +74,20 @@ def as_ids() -> Iterator[None]:
         _gives_ids.reset(reset)
 
 
+def load_inputs(packages: Sequence[Package], fetch: Fetch, loads: Callable[..., Any]) -> list[Any]:
+    """Return the values of the inputs of a call. The results that the masters have not sent are read together."""
+    reset = _is_deferring.set(True)
+    try:
+        values = [calls.unpack(package, fetch, loads) for package in packages]
+    finally:
+        _is_deferring.reset(reset)
+    unsent = {at: value for at, value in enumerate(values) if type(value) is Placeholder}  # a job is a whole input
+    if unsent:
+        for at, result in zip(unsent, _read_results(list(unsent.values())), strict=True):
+            values[at] = result
+    return values
+
+
 def load_result(job_id: str, uid: int) -> Any:
     """Return the result of a job. Do not rename this: the pickles of stored jobs refer to it."""
     if _gives_ids.get():
@@ -83,10 +98,17 @@ def load_result(job_id: str, uid: int) -> Any:
     recorder = _recorder.get()
     if recorder is not None:
         return recorder(uid, partial(_read_result, job_id, uid))
+    if _is_deferring.get():
+        return Placeholder(job_id, uid)
     return _read_result(job_id, uid)
 
 
 def _read_result(job_id: str, uid: int) -> Any:
+    return _read_results([Placeholder(job_id, uid)])[0]
+
+
+def _read_results(jobs: Sequence[Placeholder]) -> list[Any]:
     context = Context()  # without the replay of a workflow, which refuses the requests of clients
     context.run(call_variables.set, call_variables.get())
-    return context.run(pkgutil.resolve_name(READER), job_id, uid)
+    results: list[Any] = context.run(pkgutil.resolve_name(READER), [(job.id, job.uid) for job in jobs])
+    return results
