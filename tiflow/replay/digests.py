@@ -33,7 +33,7 @@ _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{6,16}\b(?=.{0,200}>)")  #: as in the d
 _FRAME = re.compile(r'  File ".*", line \d+.*\n(?:    .*\n)*')  #: of a traceback
 #: matches the directory of any worker process, since a recorded value may mention another worker's; see
 #: `exec.data.layout`
-_WORK_DIR = re.compile(r"(?<![\w./@+-])/[\w./@+-]*?/work/\d+/w\d+\b")
+_WORK_DIR = re.compile(r"(?<![\w./@+-])/[\w./@+-]*?/work/(?:\d+\.forks/)?\d+/w\d+\b")
 #: names of attributes that are caches, or that only say which release of a library has pickled the object
 _CACHE = re.compile(r"_.*cache($|d)|_memo$|_hash$|fields_cache$|_(django|sklearn)_version$")
 _SEQUENCES: tuple[type, ...] = (list, tuple, type({}.keys()), type({}.values()), type({}.items()))

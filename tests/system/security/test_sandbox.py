@@ -297,7 +297,7 @@ async def test_a_fork_can_reach_neither_its_siblings_nor_its_server(
     await eventually(lambda: site.leader.connected, WAIT_S)
     site.leader.assign(python(1, "forked:victim", **options))
     await eventually(lambda: site.sleeper(603), WAIT_S)
-    (secret,) = site.data.glob("work/*.forks/*/app/secret")
+    (secret,) = site.data.glob("work/*.forks/*/w0/secret")
     facts = site.sleeper(603), [str(secret), str(secret.parents[1] / "token")]
 
     (end,) = await site.run(python(2, "forked:attack", items=msgpack.encode([facts]), **options))

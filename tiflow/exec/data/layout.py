@@ -43,7 +43,8 @@ from tiflow.exec.linux.trees import remove_tree
 
 KINDS = ("results", "files", "logs")
 FORKS_SUFFIX = ".forks"
-FORKED_NAME = "app"  #: of the working directories of a fork server and of its workers
+#: Of the working directories of a fork server and of its workers. `replay.digests` recognizes them by this form.
+FORKED_NAME = "w0"
 
 
 def boxes_dir(data_dir: str) -> str:
