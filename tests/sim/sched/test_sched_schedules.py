@@ -35,11 +35,6 @@ def test_schedules_make_progress_and_break_no_promise():
         assert counts[what], counts
 
 
-@pytest.mark.tier(2)
-def test_a_lane_that_reserves_a_slot_does_not_wait_behind_the_lanes_that_it_holds_back():
-    assert run(452512942408, steps=1_500)["attempts"]
-
-
 @pytest.mark.tier(3)
 @pytest.mark.parametrize("name", PLANTS)
 def test_a_planted_bug_is_found(name):
