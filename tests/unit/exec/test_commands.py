@@ -4,6 +4,7 @@
 
 import asyncio
 import contextlib
+import glob
 import os
 import resource
 import sys
@@ -378,7 +379,7 @@ async def test_each_attempt_has_an_empty_working_directory_of_its_own(start, lea
     await eventually(
         lambda: not [at for at, *inside in os.walk(work) if work in Path(at).parents[1:] and any(inside)]
     )
-    await eventually(lambda: not list(work.glob("*/c*")))
+    await eventually(lambda: not glob.glob(f"{work}/*/c*"))  # Path.glob fails if a box is removed meanwhile
 
 
 async def test_tasks_have_only_the_environment_that_the_settings_name(start, leader, tasks, monkeypatch):

@@ -1,5 +1,6 @@
 """The workers of apps, and of tasks with `recycle_after`, are forks of a process that has imported the program."""
 
+import glob
 import os
 import signal
 from collections import Counter
@@ -172,7 +173,7 @@ async def test_calls_share_one_import_and_outlive_their_server(start, leader, ta
     (server,) = await app.arrivals("import")
     app.call(2, "shared", calls_per_worker=10, worker="w")
     app.call(3, grace_ms=600_000)
-    await eventually(lambda: len(list(executor.data_dir.glob("work/*.forks/*"))) == 3)
+    await eventually(lambda: len(glob.glob(f"{executor.data_dir}/work/*.forks/*")) == 3)
 
     leader.revoke(3)
     await leader.until(lambda: leader.ends(3))
