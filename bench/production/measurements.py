@@ -57,6 +57,8 @@ class Bench:
 
     def web(self) -> Figures:
         with closing(Clients(self._system, WEB_CLIENTS)) as clients:
+            # During its first requests, a forked client copies its parent's memory, which would dominate the figures.
+            self._arrivals("warm-up", clients, Load())
             return self._arrivals("web", clients, Load())
 
     def slots(self) -> Figures:
