@@ -42,7 +42,7 @@ class History(Record, frozen=True):
     revision: int = 0  #: the last revision of the previous history that the restore has included
     lacks_jobs: bool = False  #: whether the restore has left out archived jobs, whose data must stay
     first_fence: int = 0  #: leases with lower fencing tokens were granted before the restore
-    named_at_ms: Millis = 0  #: log time
+    named_at_ms: Millis = 0  #: unused; it remains because the rows of format 1 have it
     named_at_measured_ms: Annotated[Millis, Since(2)] = 0  #: see `Clock.measured_ms`
 
 

@@ -25,7 +25,6 @@ def name_history(state: State) -> None:
         histories[-1],
         id=f"{clock.wall_ms:x}",
         first_fence=state.next_uid,
-        named_at_ms=clock.now_ms,
         named_at_measured_ms=clock.measured_ms,
     )
     state.cluster.put(replace(state.cluster_row, histories=(*histories[:-1], named)))
