@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import grpc.aio
 import structlog
+from msgspec.structs import replace
 
 from tiflow import __version__
 from tiflow.config.executor import ExecutorConfig
@@ -39,6 +40,7 @@ from tiflow.exec.reports.journal import ReportJournal
 from tiflow.exec.run.runner import AgentRunner
 from tiflow.exec.run.sampler import Sampler
 from tiflow.exec.run.thread_disk_limits import LimitEnforcer
+from tiflow.exec.worker.fork_safety import ForkSandbox
 from tiflow.exec.worker.main import Settings
 from tiflow.python.pickling import versions
 from tiflow.rpc import tiflow_pb2 as pb
@@ -286,15 +288,17 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
     if credentials is None and not config.security.insecure:
         credentials = LocalKey.load(EXECUTOR, config.name)
     channels = Channels(credentials)
+    boxes = Boxes(data_dir, key, startup.tls, sandbox.policy, sandbox.uids, config.env)
+    forks = ForkSandbox(boxes.fork_obstacle(), sandbox.policy.mounts)
     return ExecutorContext(
         config=config,
         uid=startup.uid,
-        settings=startup.settings,
+        settings=replace(startup.settings, forks=forks),
         credentials=credentials,
         agent=Agent(startup.slots, startup.gpus.devices),
         gpus=startup.gpus,
         guardian=startup.guardian,
-        boxes=Boxes(data_dir, key, startup.tls, sandbox.policy, sandbox.uids, config.env),
+        boxes=boxes,
         journal=ReportJournal(f"{data_dir}/journal"),
         ended_attempts=AttemptStore(f"{data_dir}/attempts.db"),
         task_logs=TaskLogs(

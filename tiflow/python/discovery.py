@@ -119,8 +119,8 @@ def _fork_warnings() -> list[str]:
     if not obstacle:
         return []
     return [
-        f"workers cannot be forked, so each imports the app itself: the imports or `setup` have left {obstacle}; "
-        "create it on first use instead, or set fork = false in [tool.tiflow]"
+        f"the executor that checked the app cannot fork its workers, so each imports the app itself: {obstacle}; "
+        "to accept this, set fork = false in [tool.tiflow]"
     ]
 
 

@@ -347,13 +347,13 @@ def test_forks_never_see_each_other_s_changes_to_the_files_of_an_app(top: Path, 
     patches = {"e1": f"{EARLY}from tests.system.security import machine; machine.enter({user!r})"}
     with Cluster(1, 1, 2, top, executor_config={"sandbox": sandbox}, tls=True, patches=patches) as cluster:
         client = cluster.client()
-        client.apps.deploy(project)
+        assert ("set fork = true" in str(client.apps.deploy(project).warnings)) != has_mounts
         append, log = client.function("a/append"), client.function("a/log")
         if not has_mounts:  # the app must accept a read-only directory before it is forked
             assert [append.start(True).result(WAIT_S)[1] for _ in range(2)] == ["sent+", "sent+"]
             with open(project / "pyproject.toml", "a") as settings:
                 settings.write("\nfork = true")
-            client.apps.deploy(project)
+            assert not client.apps.deploy(project).warnings
 
         first, second = (append.start(has_mounts).result(WAIT_S) for _ in range(2))
 
@@ -372,6 +372,9 @@ def test_forks_never_see_each_other_s_changes_to_the_files_of_an_app(top: Path, 
             with pytest.raises(Exception, match="unable to open"):
                 job.result(WAIT_S)
             assert "fork = false" in job.info().error
+            for code, reason in [("open('new', 'w').close()", "file new"), ("tempfile.gettempdir()", "temporary")]:
+                (project / "jobs.py").write_text(APP + code)
+                assert reason in str(client.apps.deploy(project).warnings)
 
 
 def has_launchers(task: int) -> bool:

@@ -416,7 +416,7 @@ class Guardian:
         settings = self._prepare_python(request, layout.FORKED_NAME, fds[3:])
         settings = self._with_cgroup(settings, request.token)
         self._enter_box(request.box)
-        fork = ForkServer(fds, settings, has_mounts=self._sandbox.has_mounts).serve()
+        fork = ForkServer(fds, settings).serve()
         _serve(*fork)
 
     def _run_stand_in(self, request: protocol.StartFork, fds: list[int], server: int, pipe: tuple[int, int]) -> None:

@@ -177,7 +177,7 @@ class ForkServers:
             return None
         server = next((one for one in self.by_token.values() if one.key == key), None)
         if server is None:
-            obstacle = self._obstacle(assignment)
+            obstacle = self._context.settings.forks.obstacle_for(assignment.spec)
             if obstacle:
                 self._refuse(assignment, obstacle, math.inf)
                 return None
@@ -192,21 +192,6 @@ class ForkServers:
         if server is not None:
             server.keep_warm_s_max = math.inf  # a rollback may find the server of a superseded version
             server.keep_warm(run.assignment.spec.keep_warm_ms / 1_000)
-
-    def _obstacle(self, assignment: Assignment) -> str:
-        """Return why a fork could not have the sandbox that an ordinary worker has, or ""."""
-        boxes = self._context.boxes
-        if assignment.container is not None:
-            return "the tasks run in an image"
-        if assignment.spec.resources.get("gpu"):
-            return "the tasks use GPUs"
-        obstacle = boxes.fork_obstacle()
-        if obstacle or boxes.policy.mounts or assignment.spec.files is None or _work(assignment).fork == "shared":
-            return obstacle
-        return (
-            "without mount namespaces, forks would share a read-only copy of the code's directory; if the tasks of "
-            "an app never write there, set fork = true in [tool.tiflow]"
-        )
 
     def _refuse(self, assignment: Assignment, reason: str, for_s: float) -> None:
         log.info("workers_import_separately", job=assignment.job_id, reason=cut(reason))

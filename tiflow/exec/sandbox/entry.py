@@ -66,10 +66,6 @@ class Sandbox:
     def changes_user(self) -> bool:
         return self._user is not None
 
-    @property
-    def has_mounts(self) -> bool:
-        return self._policy.mounts
-
     def prepare(self, box: BoxSpec) -> None:
         """Collect what earlier children have built. The guardian calls this before it starts a child in a box."""
         if self._is_per_box and box.is_reused and box.path not in self._built:

@@ -9,17 +9,56 @@ import os
 import signal
 import socket
 import stat
+import sys
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from msgspec import Struct
+
+from tiflow.exec.data import layout
 from tiflow.exec.linux import procs
 from tiflow.exec.worker import fork_libraries, unfinished
+from tiflow.exec.worker.sent_directory import SentDirectory
 from tiflow.python import loop_state
+from tiflow.spec.model import Python, TaskSpec
 
 _STATELESS = (os.devnull, "/dev/urandom", "/dev/random")
 _THREAD_EXIT_S = 0.2  #: the kernel still lists a thread for a moment after it was joined
+
+
+class ForkSandbox(Struct, frozen=True):
+    """What an executor's sandbox allows forks to do."""
+
+    obstacle: str = ""  #: why no worker can be forked
+    has_mounts: bool = False  #: whether each fork sees its own box at the path of its server's box
+
+    def obstacle_for(self, spec: TaskSpec) -> str:
+        """Return why a fork could not have the sandbox that an ordinary worker has, or ""."""
+        assert type(spec.work) is Python
+        if spec.image:
+            return "the tasks run in an image"
+        if spec.resources.get("gpu"):
+            return "the tasks use GPUs"
+        if self.obstacle or self.has_mounts or spec.files is None or spec.work.fork == "shared":
+            return self.obstacle
+        return (
+            "without mount namespaces, forks would share a read-only copy of the code's directory; if the tasks of "
+            "an app never write there, set fork = true in [tool.tiflow]"
+        )
+
+    def shared_path(self, box: str, work_dir: str, sent: SentDirectory | None) -> str:
+        """Return what the imports have left in a box that forks would have to share, or ""."""
+        if self.has_mounts:
+            return ""
+        written = _names_in(work_dir) if sent is None else sent.written_names()
+        for name in _names_in(layout.tmp_dir(box)) + written:  # calls are likely to write there, too
+            return f"the file {name}, of which this sandbox cannot give each worker its own copy"
+        tempfile = sys.modules.get("tempfile")
+        if tempfile is not None and tempfile.tempdir == layout.tmp_dir(box):  # a module may have kept that path
+            return "the path of the temporary directory, which all workers would share in this sandbox"
+        return ""
 
 
 class ForkCheck:
@@ -71,6 +110,12 @@ class ForkCheck:
             if addresses not in self._own_memory:
                 return f"shared memory, such as a lock of multiprocessing, in {path}"
         return ""
+
+
+def _names_in(directory: str) -> list[str]:
+    with suppress(FileNotFoundError):
+        return os.listdir(directory)
+    return []
 
 
 def _shared_memory() -> dict[str, str]:

@@ -17,7 +17,6 @@ import shutil
 import signal
 import socket
 import sys
-import tempfile
 import time
 import traceback
 import weakref
@@ -36,7 +35,6 @@ from tiflow.exec.worker.functions import Batch, Functions
 from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits
 from tiflow.exec.worker.sent_directory import SentDirectory
 from tiflow.python import event_loop, exiting, loop_state, middleware, running, texts
-from tiflow.spec.data.packs import BYTECODE_DIR
 from tiflow.spec.failures import cut, describe
 
 _ORPHAN_CHECK_S = 0.0002
@@ -54,13 +52,13 @@ class Fork(NamedTuple):
 class ForkServer:
     """`fds` are the first three descriptors of `StartForkServer`."""
 
-    def __init__(self, fds: list[int], settings: main.Settings, *, has_mounts: bool) -> None:
+    def __init__(self, fds: list[int], settings: main.Settings) -> None:
         self._agent, self._orders = socket.socket(fileno=fds[0]), socket.socket(fileno=fds[1])
         with open(fds[2], "rb") as file:
             file.seek(0)
             self._batch = msgpack.decode(file.read(), type=Batch)
         self._settings = settings
-        self._has_mounts = has_mounts
+        self._has_mounts = settings.forks.has_mounts
         self._functions = Functions()
         self._sent: SentDirectory | None = None
         self._files: unfinished.OpenFiles
@@ -140,18 +138,8 @@ class ForkServer:
             return "a closed event loop"
         if self._sent is not None and self._sent.is_spent:
             return "a file that is mapped for writing"
-        if not self._has_mounts:
-            for name in self._written_names():  # calls are likely to write there, too
-                return f"the file {name}, of which this sandbox cannot give each worker its own copy"
-            if tempfile.tempdir == layout.tmp_dir(self._settings.box):  # a module may have kept that path
-                return "the path of the temporary directory, which all workers would share in this sandbox"
-        return self._check.obstacle()
-
-    def _written_names(self) -> list[str]:
-        names = _names_in(layout.tmp_dir(self._settings.box))
-        if self._sent is None:
-            return names + _names_in(self._settings.work_dir)
-        return names + sorted(name for name in self._sent.spared if BYTECODE_DIR not in name.split("/"))
+        settings = self._settings
+        return settings.forks.shared_path(settings.box, settings.work_dir, self._sent) or self._check.obstacle()
 
     def _take_order(self) -> None:
         """If no process can be started, the stand-in finds its socket closed, and imports the program itself."""
@@ -257,12 +245,6 @@ def _leave_cleanup_to_server() -> None:
         finalizer.atexit = False
     for remove in (shutil.rmtree, os.remove, os.unlink, os.rmdir):
         atexit.unregister(remove)
-
-
-def _names_in(directory: str) -> list[str]:
-    with suppress(FileNotFoundError):
-        return os.listdir(directory)
-    return []
 
 
 def _open_paths(box: str, *, has_own_tmp: bool) -> dict[int, str]:

@@ -18,6 +18,7 @@ import threading
 import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from functools import partial
 from typing import Any, Never
 
 from msgspec import Struct, msgpack
@@ -31,7 +32,7 @@ from tiflow.exec.data.results import NO_ROOM_PAUSE_S, DurableEnd, End, ResultToo
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker import env_entry, environment, functions, task_paths, unfinished
-from tiflow.exec.worker.fork_safety import ForkCheck
+from tiflow.exec.worker.fork_safety import ForkCheck, ForkSandbox
 from tiflow.exec.worker.functions import Batch, BatchTasks, Functions, Template
 from tiflow.exec.worker.lifetime import Lifetime
 from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits
@@ -122,6 +123,7 @@ class Settings(Struct, frozen=True):
     result_bytes_max: int
     env: dict[str, str] = {}
     results_url: str = ""  #: URL of the shared store for large results; "": they are stored below data_dir
+    forks: ForkSandbox = ForkSandbox()
     # set by the guardian
     box: str = ""
     work_dir: str = ""  #: own directory of the process, which is empty when a task starts
@@ -722,12 +724,23 @@ class Worker:
             self._files.watch()
             self.lifetime = Lifetime(batch.spec.recycle_after)
             if batch.spec.work.fork != "never" and self._function == DESCRIBE_APP:
-                running.fork_obstacle = ForkCheck().obstacle
+                running.fork_obstacle = partial(self._fork_obstacle, batch.spec, ForkCheck())
         if is_new_template:
             self._adopt_variables(batch)
         elif not self._encoded_variables.items() <= environment.current.items():  # an earlier task has changed some
             environment.set_lasting(self._variables)
         environment.set_for_task(batch.own_variables)
+
+    def _fork_obstacle(self, spec: TaskSpec, check: ForkCheck) -> str:
+        """Return why this executor would not fork the app that this process has imported, or ""."""
+        settings = self._settings
+        in_sandbox = settings.forks.obstacle_for(spec)
+        if in_sandbox:
+            return in_sandbox
+        left = settings.forks.shared_path(settings.box, settings.work_dir, self._sent) or check.obstacle()
+        if left:
+            return f"the imports or `setup` have left {left}; create it on first use instead"
+        return ""
 
     def _adopt_variables(self, batch: Batch) -> None:
         """Set the environment variables of a new template."""

@@ -120,6 +120,11 @@ class SentDirectory:
         if self._new_modules() or is_first:
             self.is_spent |= _maps_for_writing(self._inside)  # inotify does not report such writes
 
+    def written_names(self) -> list[str]:
+        """Return the names that were created or changed since the copy was made, except for bytecode."""
+        names = self.spared | {name for name, _ in self._scan().items() - self._state.items()}
+        return sorted(name for name in names if packs.BYTECODE_DIR not in name.split("/"))
+
     def go_back(self) -> bool:
         """Return whether the task may have changed something."""
         if len(self._modules) != len(sys.modules) and self._new_modules():
