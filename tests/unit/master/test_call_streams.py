@@ -30,12 +30,15 @@ from tiflow.errors import (
     InvalidArgument,
     NotFound,
     NotLeader,
+    OutcomeUnknown,
     PartlyStarted,
+    PermissionDenied,
     Unauthenticated,
     Unavailable,
 )
 from tiflow.master.api.call_streams import SubmissionService
 from tiflow.master.api.jobs import JobService
+from tiflow.master.api.starts import start_jobs
 from tiflow.master.server.grpc_server import ClientServer, ServerCounts
 from tiflow.master.server.requests import RequestRouter
 from tiflow.master.work import payloads
@@ -420,6 +423,11 @@ def _started_arguments(servers: Servers) -> dict[str, Any]:
     return found
 
 
+def _command(job_id: str, project: str = "default") -> api.SubmitJob:
+    spec = JobSpec(job_id, TaskSpec(Command(("true",))), project=project)
+    return api.SubmitJob(spec, job_id, SystemClock().now_ms())
+
+
 def _fail_proposals(servers: Servers, monkeypatch, fails: Callable[[int], Exception | None]) -> None:
     proposer, numbers = servers.leader.proposer, count()
     propose, proposer.is_running = proposer.propose, False
@@ -460,6 +468,25 @@ def test_the_error_of_a_batch_covers_every_job_that_exists(servers: Servers, cli
     error = pickle.loads(pickle.dumps(caught.value))
     ids = error.started | error.uncertain
     assert _started_arguments(servers) == {ids[item]: item for item in range(40)}
+
+
+def test_a_batch_that_the_leader_cannot_complete_is_never_reported_as_unstarted(servers: Servers, monkeypatch):
+    _fail_proposals(servers, monkeypatch, {1: Unavailable("full")}.get)
+
+    with pytest.raises(OutcomeUnknown):
+        servers.wait(start_jobs(servers.leader, [_command("a"), _command("b")], Caller(ADA, "host")))
+
+    assert set(servers.masters.state.index.jobs) == {"a"}
+
+
+def test_the_rights_are_checked_for_each_start_of_a_batch(servers: Servers):
+    servers.leader.proposer.is_running = False
+    caller = Caller(replace(ADA, projects=("default",)), "host")
+
+    _, foreign = servers.wait(start_jobs(servers.leader, [_command("a"), _command("b", "other")], caller))
+
+    assert isinstance(foreign, PermissionDenied)
+    assert set(servers.masters.state.index.jobs) == {"a"}
 
 
 def test_a_refused_item_does_not_hide_the_other_jobs_of_its_batch(servers: Servers, client: Client, monkeypatch):
