@@ -24,6 +24,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from tiflow.exec.data import layout
 from tiflow.replay.digests import Digest, exact_digest, scalars_digest
 from tiflow.replay.plain_calls import ChangeCheck
 from tiflow.sdk.task import FutureList
@@ -252,6 +253,13 @@ class Tagged:
 
 class Tags(pydantic.BaseModel):
     names: set[int]
+
+
+def test_a_path_has_the_same_digest_in_a_worker_a_fork_server_and_a_fork():
+    box = f"{layout.boxes_dir('/data')}/1"
+    directories = f"{box}/w7", layout.server_work_dir(box), layout.server_work_dir(f"{layout.forks_dir(box)}/2")
+
+    assert len({Digest([f"{directory}/in.csv"]).number for directory in directories}) == 1
 
 
 def test_an_exact_digest_ignores_only_the_order_of_sets_and_dicts():
