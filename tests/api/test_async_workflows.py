@@ -6,17 +6,13 @@ import concurrent.futures
 import gc
 import os
 import threading
-import time
 import warnings
 from collections.abc import Iterator
 from contextlib import asynccontextmanager, suppress
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-import anyio.to_thread
 import pytest
-from packaging.version import Version
 
 import tiflow
 from tests.support.calls import steps_of
@@ -512,17 +508,6 @@ def test_a_retry_repeats_a_failure_that_other_branches_have_not_noticed(client: 
         assert sorted(names(log)) == ["gated", "gated", "pay"]
 
 
-@pytest.mark.tier(2)
-def test_the_clock_does_not_count_time_that_passed_before_a_wait(client: tiflow.Client):
-    async def flow():
-        earlier = tiflow.task(lambda: time.sleep(0.05)).submit()
-        await same(earlier)
-        await earlier
-        return asyncio.get_running_loop().time()
-
-    assert start(flow).result(timeout=LONG_S) == 0
-
-
 def test_a_timer_keeps_its_step_if_the_code_changes_another_duration(tiflow_eager: EagerClient):
     durations = {"remind": 5, "expire": 3_600}
 
@@ -783,16 +768,6 @@ async def awaits_a_canceled_task():
     await task
 
 
-UNNOTICED_THREAD = []
-if Version(version("anyio")) >= Version("4.17"):
-    UNNOTICED_THREAD = [
-        pytest.mark.xfail(
-            reason="workflows do not notice the threads of anyio 4.17", raises=AssertionError, strict=True
-        ),
-        pytest.mark.filterwarnings("ignore:Exception in thread AnyIO worker thread"),
-    ]
-
-
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize(
     ("function", "error", "message"),
@@ -802,12 +777,6 @@ if Version(version("anyio")) >= Version("4.17"):
         (shares_a_semaphore, FailedPrecondition, "global Semaphore SHARED.*create it in the workflow"),
         (leaves_a_generator, FailedPrecondition, "aclosing"),
         (lambda: branches.submit(tiflow.signal("never")), FailedPrecondition, "pass `await future`"),
-        pytest.param(
-            lambda: anyio.to_thread.run_sync(pytest.fail),
-            FailedPrecondition,
-            "write the tool as an `async def`",
-            marks=UNNOTICED_THREAD,
-        ),
         (lambda: tiflow.publish("name", 1), TypeError, "but not publish"),
         (lambda: asyncio.create_task(tiflow.signal("a")), TypeError, "`create_task` does not accept"),
         (gives_a_future_to_a_group, ExceptionGroup, "`create_task` does not accept"),
@@ -832,16 +801,10 @@ def test_a_mistake_fails_the_job_and_names_the_remedy(tiflow_eager: EagerClient,
     async def flow():
         await function()
 
-    earlier_threads = set(threading.enumerate())
     job = start(flow)
 
-    try:
-        with pytest.raises(error, match=message):
-            job.result()
-    finally:
-        for thread in set(threading.enumerate()) - earlier_threads:
-            if thread.name.startswith("AnyIO"):  # its exception would otherwise fail a later test
-                thread.join(30)
+    with pytest.raises(error, match=message):
+        job.result()
     gc.collect()
 
 

@@ -29,6 +29,7 @@ from tiflow.python import handlers
 from tiflow.python.runner import Arguments, Function, awaited_call
 from tiflow.python.running import Continuing, Leaving
 from tiflow.python.workflows import SavedValue
+from tiflow.replay.clock import Clock
 from tiflow.replay.closures import SCALARS
 from tiflow.replay.futures import SignalFuture, StepFuture, Waiter
 from tiflow.replay.loop import EventLoop, LoopTask, LoopTimer
@@ -101,6 +102,8 @@ class Awaits:
         self._loop = EventLoop(  # type: ignore[abstract]
             self._ledger.callers.note, self._ledger.check_caller, self._note_failure
         )
+        self._clock = Clock(self._ledger, waiter.seen)
+        self._loop.read_clock = self._clock.read
         self._main: LoopTask
         self._callbacks: dict[StepFuture, list[Callback]] = {}  #: the awaited futures
         self._steps: dict[int, StepFuture] = {}  #: by number, the awaited futures that are not signals
@@ -111,8 +114,6 @@ class Awaits:
         self._ended: list[tuple[int, int]] = []  #: the order and the number of the ended `_steps` and `_offered`
         self._arrived: list[tuple[int, int]] = []  #: the arrival and the number of the ended `_offered`
         self._known = 0  #: how much of `Ledger.ended` the heaps have seen
-        self._clock_ms = 0  #: the recorded time up to which the loop's clock has counted
-        self._lone_call = 0  #: the newest step that was the only thing to wait for; see `_call_here`
         self._canceled_at = 0  #: the step at which the job's cancellation has reached the function
         self._waits = Counter[int]()  #: by step: how often the function has waited for it or asked about it
         self._errors: dict[int, tuple[BaseException, int]] = {}  #: by id: the exceptions of steps, with the steps
@@ -401,8 +402,6 @@ class Awaits:
             self._call_here(calls.pop())
         else:
             has_submitted = self._submit_calls()
-        if is_lone:
-            self._lone_call = self._ledger.count
         if has_submitted:
             self._begin_signals()
             self._begin_timers(timers)
@@ -469,8 +468,9 @@ class Awaits:
         begun = []
         for timer in timers:
             self._ledger.callers.deferred_line = timer.line
-            duration_ms = round(min(max(0.0, timer.due_s - self._loop.now_s) * 1_000, WAIT_MS_MAX))
+            duration_ms = round(min(max(0.0, timer.delay_s) * 1_000, WAIT_MS_MAX))
             number = self._waiter.begin(SLEEP, "" if timer.is_sleep else TIMEOUT, duration_ms)
+            timer.due_s = timer.when()  # before the clock advances
             begun.append((self._ledger.steps[number].spec.wait_ms or 0, number, timer))
         self._await_shortest(sorted(begun, reverse=True))
 
@@ -496,7 +496,7 @@ class Awaits:
         self._add_callback(future, expire)
 
     def _expire(self, timer: LoopTimer, future: StepFuture) -> None:
-        self._loop.now_s = max(self._loop.now_s, timer.due_s)
+        self._clock.reach(timer.when())
         if not timer.is_sleep:
             self._waiter.expired[future.number] = self._ledger.count
             self._has_timed_out = True
@@ -555,7 +555,6 @@ class Awaits:
 
     def _deliver(self, number: int) -> None:
         self._waiter.seen.setdefault(number, self._ledger.count)
-        self._count_wait(number)
         future = self._steps.get(number)
         if future is None:
             future = self._offered.pop(number)
@@ -563,17 +562,6 @@ class Awaits:
         for callback in self._forget(future):
             self._loop.call_soon(callback, future)
         self._claims = self._waiter.claims  # the other futures would still take the same steps
-
-    def _count_wait(self, number: int) -> None:
-        """Advance the clock. A lone call may have run in this process, which does not learn its recorded time. So
-        it is unknown how much of an older step's time has passed since then, and counting too much ends deadlines
-        early."""
-        if number <= self._lone_call:
-            return
-        step = self._ledger.steps[number]
-        waited_ms = step.ended_at_ms - max(self._clock_ms, step.began_at_ms)
-        self._loop.now_s += max(0, waited_ms) / 1_000
-        self._clock_ms = max(self._clock_ms, step.ended_at_ms)
 
 
 def _first_in(error: BaseException | None) -> BaseException | None:

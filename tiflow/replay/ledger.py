@@ -45,6 +45,11 @@ _RULE = (
     "random ids that a library puts into arguments, sort sets, move random numbers, files and the network into "
     "tasks, and keep the values of steps in local variables, not in caches or globals"
 )
+_ASYNC_RULE = "if asyncio.wait is given the futures of asyncio.gather, loop over your own list instead of its sets"
+_NEW_CLOCK = (
+    "if tiflow 0.1 has recorded that step, the cause may be that loop.time() now includes the time of all steps; "
+    "continue the run with `tiflow job retry --from STEP`"
+)
 
 _has_replayed = False
 _encode = msgpack.Encoder().encode
@@ -94,6 +99,7 @@ class Ledger:
         self.cancel_order = 0  #: see `StepReply`. It never changes, because canceling a job stops its process
         self.has_raised = False  #: whether the function has received `Canceled`
         self.round = 0  #: see `StepSpec`
+        self.clock_origin_ms: Millis | None = None  #: see `StepSpec`
         self.local_root = ""  #: in a replay outside the cluster: the directory of the project
         #: waits for the next attempt of the suspended workflow, and returns `StepRequest.resumes`
         self.park: Callable[[StepRequest], int] = lambda _: process.leave()
@@ -173,6 +179,8 @@ class Ledger:
         ordinal = self._counts.get((kind, name), 0)
         spec = StepSpec(self.count, kind, name, digest, line, (), wait_ms, ordinal, self.round, self.has_raised)
         self._counts[kind, name] = ordinal + 1
+        if self.clock_origin_ms is not None:
+            spec = replace(spec, clock_origin_ms=self.clock_origin_ms)
         for renewal in self._renewals:
             if renewal.includes(spec):
                 spec = replace(spec, generation=spec.generation + 1)
@@ -198,7 +206,12 @@ class Ledger:
             self.diverge(min(later, key=lambda step: step.spec.number), instead())
 
     def diverge(self, recorded: RecordedStep, instead: str) -> None:
-        self._process.leave(f"the replay differs: {difference(recorded.spec, instead)}; {_RULE}")
+        advice = _RULE
+        if self.loop is not None:
+            advice = f"{advice}; {_ASYNC_RULE}"
+        if self.clock_origin_ms is not None and recorded.spec.clock_origin_ms is None:
+            advice = f"{_NEW_CLOCK}. Otherwise, {advice}"
+        self._process.leave(f"the replay differs: {difference(recorded.spec, instead)}; {advice}")
 
     def record(self, spec: StepSpec, outcome: StepOutcome, run_us: int = 0) -> None:
         """Record a step together with its outcome, and wait until it is durable."""
@@ -232,8 +245,9 @@ class Ledger:
         if unconfirmed:
             self._unconfirmed = ()
             self._process.tell(b"")
-        if reply.is_confirmed:
-            own = RecordedStep(unconfirmed[0].spec, self._order + 1, 0, 0, unconfirmed[0].outcome)
+        if reply.confirmed_ms is not None:
+            began_ms, ended_ms = reply.confirmed_ms
+            own = RecordedStep(unconfirmed[0].spec, self._order + 1, began_ms, 0, unconfirmed[0].outcome, ended_ms)
             reply = replace(reply, steps=(own, *reply.steps))
         self._take(reply)
         while reply.more:

@@ -1,28 +1,29 @@
-"""The event loop of an `async def` workflow. It has no clock, no I/O and no threads, so it runs its callbacks in the
-same order in each replay. It knows nothing of steps: `awaits` decides what happens when no callback is ready."""
+"""The event loop of an `async def` workflow. It has no real clock, no I/O and no threads, so it runs its callbacks in
+the same order in each replay. It knows nothing of steps: `awaits` decides what happens when no callback is ready."""
 
 # The methods that schedule callbacks return handles of this module, instead of the classes of asyncio.
 # mypy: disable-error-code="override"
 
 import asyncio
+import functools
 import gc
+import inspect
 import itertools
 import logging
 import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from contextvars import Context, copy_context
 from types import AsyncGeneratorType, CoroutineType, FrameType
 from typing import Any, Never
 
 from tiflow.errors import FailedPrecondition
 from tiflow.python.running import Leaving
+from tiflow.replay import anyio_threads
 
 THROWS_MAX = 100  #: each `async with TaskGroup()` around a wait needs one more exception to unwind
-#: the functions in which `asyncio.as_completed` creates tasks, before and since Python 3.13, with their parameters
-_AS_COMPLETED = {"as_completed": "fs", "_AsCompletedIterator.__init__": "aws"}
 
 
 class Handle:
@@ -47,12 +48,16 @@ class Handle:
 class LoopTimer(Handle):
     """A callback that is due at a time of the loop."""
 
-    due_s = 0.0
+    delay_s = 0.0
+    due_s: float | None = None  #: None until it is needed, because reading the clock may cost a request
+    time: Callable[[], float]
     line = ""  #: the FILE:LINE that has set the timer
     is_sleep = False  #: whether `asyncio.sleep` has set the timer; any other timer counts as a timeout
     on_cancel: Callable[[], object] | None = None
 
     def when(self) -> float:
+        if self.due_s is None:
+            self.due_s = self.time() + self.delay_s
         return self.due_s
 
     def cancel(self) -> None:
@@ -121,17 +126,6 @@ class LoopTask(asyncio.Task[Any]):
         if on_noticed is not None:
             on_noticed()
 
-    def add_done_callback(self, fn: Any, /, **options: Any) -> None:
-        """anyio ties a new worker thread to a task before it gives the thread any work. That is the only moment at
-        which the loop can refuse the work in the same way in each replay."""
-        if isinstance(getattr(fn, "__self__", None), threading.Thread):
-            fn(self)  # stops the thread
-            raise FailedPrecondition(
-                "a workflow cannot run a plain function in a thread, because a replay would run it again; if it is "
-                "the tool of an agent, write the tool as an `async def` that awaits a task"
-            )
-        super().add_done_callback(fn, **options)
-
     def cancel(self, msg: Any = None) -> bool:
         self.notice()  # if a retry repeated the failed step, canceling this task would take a step of its own
         loop: Any = self.get_loop()
@@ -160,7 +154,7 @@ class LoopTask(asyncio.Task[Any]):
 
 def _coroutines_in(coroutine: Any) -> Iterator[Any]:
     """Yield the coroutines among the arguments of a new coroutine, and among their arguments."""
-    for one in gc.get_referents(coroutine):
+    for one in inspect.getcoroutinelocals(coroutine).values():
         if type(one) is CoroutineType and not one.cr_running and not one.cr_suspended:
             yield one
             yield from _coroutines_in(one)
@@ -198,7 +192,7 @@ class EventLoop(asyncio.AbstractEventLoop):
     def __init__(
         self, note_caller: Callable[[], str], check: Callable[[], None], on_failure: Callable[[LoopTask], None]
     ) -> None:
-        self.now_s = 0.0
+        self.read_clock: Callable[[], float] = float  #: returns the time in seconds
         self.serials = itertools.count(1)
         self.new_timers: list[LoopTimer] = []  #: those that have no step yet
         # The loop keeps its tasks and async generators alive, so that the garbage collector never runs their code.
@@ -211,7 +205,7 @@ class EventLoop(asyncio.AbstractEventLoop):
         self._started_early: dict[object, LoopTask] = {}  #: by coroutine; see `_start_in_order`
         self._note_caller, self._check, self._on_failure = note_caller, check, on_failure
         self._thread = threading.get_ident()
-        self._is_closed = False
+        self._is_closed = self._knows_anyio = False
 
     # ---- for `awaits`
 
@@ -226,6 +220,8 @@ class EventLoop(asyncio.AbstractEventLoop):
         sys.set_asyncgen_hooks(self.generators.append, lambda _: None)  # type: ignore[arg-type]
         try:
             while self._ready:
+                if not self._knows_anyio and "anyio" in sys.modules:
+                    self._refuse_threads_of_anyio()
                 self._ready.popleft().run()
                 self._check()
         finally:
@@ -243,6 +239,14 @@ class EventLoop(asyncio.AbstractEventLoop):
         canceled = [task for task in tasks if task.cancel(message)]
         self.spared = None
         return canceled
+
+    def _refuse_threads_of_anyio(self) -> None:
+        """anyio must be called in a task. That task runs at once and has no serial, because a replay must not depend
+        on the modules that its process has imported."""
+        self._knows_anyio = True
+        task = asyncio.Task(anyio_threads.refuse(), loop=self)
+        self._ready.pop().run()
+        task.result()
 
     def note_line(self) -> str:
         """Return FILE:LINE of the user's code that is running, or else of the code that created the running task."""
@@ -269,7 +273,7 @@ class EventLoop(asyncio.AbstractEventLoop):
     def call_soon(self, callback: Any, *args: Any, context: Context | None = None) -> Any:
         if isinstance(getattr(callback, "__self__", None), asyncio.Timeout):
             # A timeout of zero must be a step too, so that a signal that has already arrived is in time.
-            return self.call_at(self.now_s, callback, *args, context=context)
+            return self.call_later(0, callback, *args, context=context)
         handle = Handle(callback, args, context)
         self._ready.append(handle)
         return handle
@@ -280,18 +284,19 @@ class EventLoop(asyncio.AbstractEventLoop):
         return self.call_soon(callback, *args, context=context)
 
     def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> Any:
-        timer = self.call_at(self.now_s + delay, callback, *args, context=context)
-        timer.is_sleep = sys._getframe(1).f_code is asyncio.sleep.__code__
-        return timer
-
-    def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> Any:
         timer = LoopTimer(callback, args, context)
-        timer.due_s, timer.line = when, self.note_line()
+        timer.delay_s, timer.time, timer.line = delay, self.read_clock, self.note_line()
+        timer.is_sleep = callback is _callback_of_sleep()
         self.new_timers.append(timer)
         return timer
 
+    def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> Any:
+        timer = self.call_later(when - self.time(), callback, *args, context=context)
+        timer.due_s = when
+        return timer
+
     def time(self) -> float:
-        return self.now_s
+        return self.read_clock()
 
     def create_future(self) -> asyncio.Future[Any]:
         return _Future(self)
@@ -311,11 +316,14 @@ class EventLoop(asyncio.AbstractEventLoop):
 
     def _start_in_order(self, frame: FrameType | None) -> None:
         """If the caller is `asyncio.as_completed`, start all its coroutines in the order of its argument. It puts
-        them into a set first, and so would start them in the order of their addresses."""
+        them into a set first, and so would start them in the order of their addresses.
+
+        Only its frame has that order, and without the frame the loop could not even refuse the call. This relies on
+        the public name and parameter of the function.
+        """
         while frame is not None and frame.f_globals.get("__name__") == "asyncio.tasks":
-            parameter = _AS_COMPLETED.get(frame.f_code.co_qualname)
-            if parameter is not None:
-                given = frame.f_locals[parameter]
+            if frame.f_code is asyncio.as_completed.__code__:
+                given = frame.f_locals["fs"]
                 if not isinstance(given, list | tuple | dict):
                     raise FailedPrecondition(
                         f"in a workflow, asyncio.as_completed needs a list, not a {type(given).__name__}, so that "
@@ -349,6 +357,26 @@ class EventLoop(asyncio.AbstractEventLoop):
 
     def get_task_factory(self) -> None:
         return None
+
+
+@functools.cache
+def _callback_of_sleep() -> object:
+    """Return the callback with which `asyncio.sleep` sets its timers, by letting it set one."""
+    callbacks = []
+
+    class Recorder(asyncio.BaseEventLoop):
+        def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> Any:
+            callbacks.append(callback)
+            return Handle(callback, args, context)
+
+    outer = asyncio._get_running_loop()
+    with closing(Recorder()) as recorder, closing(asyncio.sleep(1)) as sleep:
+        asyncio._set_running_loop(recorder)
+        try:
+            sleep.send(None)
+        finally:
+            asyncio._set_running_loop(outer)
+    return callbacks[0]
 
 
 def _refused(method: str) -> FailedPrecondition:

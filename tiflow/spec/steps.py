@@ -23,7 +23,7 @@ from tiflow.spec.model import (
     ScheduledTime,
     TaskSpec,
 )
-from tiflow.spec.record import Record
+from tiflow.spec.record import Record, Since
 
 CALL: Final = "call"
 JOB: Final = "job"
@@ -119,6 +119,9 @@ class StepSpec(Record, frozen=True):
     unclaimed: Annotated[tuple[Number, ...], Meta(max_length=NEEDS_MAX)] = ()
     #: a preview of the arguments of a call or a job. If None, neither the arguments nor the result are shown
     arguments: Annotated[str, Meta(max_length=TEXT_CHARS_MAX)] | None = None
+    #: The time from which `loop.time()` counts, once an async workflow has needed it. Each step that may depend on
+    #: the clock repeats this time, because a retry may delete the first step and keep later ones.
+    clock_origin_ms: Annotated[Millis | None, Since(2)] = None
 
     @property
     def series(self) -> str:
@@ -338,8 +341,9 @@ class StepReply(Record, frozen=True):
     more: bool = False  #: whether more steps did not fit into the reply
     must_exit: bool = False  #: whether the job is suspended, paused or canceled, or the executor is drained
     may_park: bool = False  #: with `must_exit`: whether the next attempt can repeat the request, with `resumes`
-    #: whether the step of `StepRequest.confirms` has the first order after `StepRequest.after`, and was left out
-    is_confirmed: bool = False
+    #: When the step of `StepRequest.confirms` began and ended. This is set if that step has the first order after
+    #: `StepRequest.after`, and was left out.
+    confirmed_ms: tuple[Millis, Millis] | None = None
     error: str = ""  #: why the request was rejected
     is_taken: bool = False  #: whether it was rejected because another job has the id of `child`
     crash: Crash | None = None  #: for the workflow function, until the step is recorded

@@ -455,8 +455,10 @@ def reply(state: State, admitted: CheckedSteps) -> StepReply:
         return page_of(steps.step_of(state, row) for row in rows)
 
     confirmed = state.steps.get((holder.uid, request.finished[0].spec.number)) if request.confirms else None
-    is_confirmed = confirmed is not None and confirmed.order == request.after + 1
-    update = history.read(state, holder.uid, holder.fence, request.after + is_confirmed)
+    after, confirmed_ms = request.after, None
+    if confirmed is not None and confirmed.order == after + 1:
+        after, confirmed_ms = confirmed.order, (confirmed.began_at_ms, confirmed.ended_at_ms)
+    update = history.read(state, holder.uid, holder.fence, after)
     if update is None:
         return EXIT
     has_returned = request.finished and request.finished[-1].spec.kind == END  # the end of the job frees its memory
@@ -468,7 +470,7 @@ def reply(state: State, admitted: CheckedSteps) -> StepReply:
     return StepReply(
         tuple(map(partial(steps.step_of, state), update.steps)),
         update.has_more,
-        is_confirmed=is_confirmed,
+        confirmed_ms=confirmed_ms,
         crash=crash,
         losses=update.losses,
         attempt_floor=update.attempt_floor,

@@ -1,0 +1,161 @@
+"""The event loop of async workflows: its clock, and what it refuses."""
+
+import asyncio
+import itertools
+import subprocess
+import sys
+import time
+from contextlib import aclosing, suppress
+from pathlib import Path
+
+import anyio
+import pytest
+from anyio.to_thread import run_sync
+
+import tiflow
+from tests.support.calls import steps_of
+from tests.support.cluster import SLOWDOWN, Cluster, eventually
+from tests.support.work.durable import fail_unless, same
+from tiflow.errors import FailedPrecondition
+from tiflow.testing import EagerClient, replay
+
+LONG_S = 60 * SLOWDOWN
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+def test_a_step_in_the_process_of_the_workflow_uses_up_a_deadline(cluster: Cluster):
+    @tiflow.workflow
+    async def bid():
+        deadline = now() + 0.04
+        await tiflow.task(lambda: time.sleep(0.05))()
+        await same(now())
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline):
+                return await asyncio.sleep(0.01, "in time")
+        return "too late"
+
+    with tiflow.connect(cluster.master_addrs):
+        job = bid.start()
+        assert job.result(LONG_S) == "too late"
+        replay(bid, job)
+        assert [step.name for step in steps_of(job).steps if step.kind == "sleep"][:2] == ["timeout", ""]
+
+
+@pytest.mark.tier(2)
+def test_a_retry_of_the_first_step_does_not_change_the_times_of_kept_steps(cluster: Cluster, tmp_path: Path):
+    @tiflow.workflow
+    async def flow():
+        first = fail_unless.submit(tmp_path / "log", "first", tmp_path / "gate")
+        await asyncio.sleep(0.01)
+        await same(now())
+        return await first
+
+    with tiflow.connect(cluster.master_addrs):
+        job = flow.start()
+        eventually(lambda: job.info().state == "failed", within_s=LONG_S)
+        (tmp_path / "gate").touch()
+        job.retry()
+        assert job.result(LONG_S) == "first"
+
+
+def test_a_cleanup_sees_the_time_of_the_cancellation(tiflow_eager: EagerClient):
+    @tiflow.workflow
+    async def flow():
+        try:
+            await tiflow.signal("never")
+        finally:
+            tiflow.publish("days", now() // 86_400)
+
+    job = flow.start()
+    tiflow_eager.skip_time("3d")
+    job.cancel()
+
+    assert job.get("days") == 3
+
+
+def test_the_clock_keeps_running_after_new_code_has_prolonged_a_sleep(tiflow_eager: EagerClient):
+    days = [1]
+
+    @tiflow.workflow
+    async def flow():
+        await asyncio.sleep(days[0] * 86_400)
+        await tiflow.timer("2d")
+        return round(now() / 86_400)
+
+    job = flow.start()
+    days[0] = 7
+
+    assert job.result() == 9
+
+
+@pytest.mark.parametrize("has_limiter", [False, True])
+def test_anyio_runs_no_function_of_a_workflow_even_in_an_idle_thread(tiflow_eager: EagerClient, has_limiter: bool):
+    calls = []
+
+    @tiflow.workflow
+    async def agent():
+        await run_sync(calls.append, "workflow", limiter=anyio.CapacityLimiter(1) if has_limiter else None)
+
+    anyio.run(run_sync, calls.append, "before")
+    with pytest.raises(FailedPrecondition, match="write the tool as an `async def`"):
+        agent.start().result()
+    anyio.run(run_sync, calls.append, "after")
+
+    assert calls == ["before", "after"]
+
+
+IMPORTS_LATE = """
+import sys, tiflow.testing
+
+@tiflow.workflow
+async def agent():
+    assert "anyio" not in sys.modules
+    import anyio.to_thread
+    await anyio.to_thread.run_sync(print, "has run")
+
+with tiflow.testing.eager():
+    agent.start().result()
+"""
+
+
+@pytest.mark.tier(2)
+def test_anyio_runs_no_function_if_the_workflow_itself_imports_it():
+    ended = subprocess.run([sys.executable, "-c", IMPORTS_LATE], capture_output=True, text=True, check=False)
+
+    assert "has run" not in ended.stdout
+    assert "move threads and I/O into a task" in ended.stderr
+
+
+def test_a_replay_that_visits_gathers_in_another_order_names_the_remedy(tiflow_eager: EagerClient):
+    replays = itertools.count()
+
+    @tiflow.workflow
+    async def flow():
+        batches = [asyncio.gather(same(number)) for number in range(2)]
+        await asyncio.wait(batches)
+        await same(batches[min(1, next(replays))].result())  # as other addresses would
+        await asyncio.sleep(3)
+
+    with pytest.raises(tiflow.TaskFailed, match=r"asyncio\.gather, loop over your own list"):
+        flow.start().result()
+
+
+def test_aclosing_closes_a_generator_right_after_a_break(tiflow_eager: EagerClient):
+    async def pages(events):
+        try:
+            yield
+        finally:
+            events.append(await same("close"))
+
+    @tiflow.workflow
+    async def search():
+        events = []
+        async with aclosing(pages(events)) as results:
+            async for _ in results:
+                break
+        return [*events, "later"]
+
+    assert search.start().result() == ["close", "later"]
