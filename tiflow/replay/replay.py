@@ -515,10 +515,12 @@ class Replay:
 
     def end_round(self, arguments: Any, end: Callable[[], str]) -> Never:
         """Record the arguments of the next round, which begins when this process has left."""
-        pickled, _ = workflows.dump(self.finish(arguments, end, "continue_as_new: (args, kwargs)"))
+        arguments = self.finish(arguments, end, "continue_as_new: (args, kwargs)")
+        pickled, _ = workflows.dump(arguments)
         spec = self.ledger.next(CONTINUE)
         if spec.number not in self.ledger.steps:
-            spec = replace(spec, unclaimed=self._waiter.unreceived())
+            described = specs.round_arguments(self._attempt, *arguments)
+            spec = replace(spec, unclaimed=self._waiter.unreceived(), round_arguments=described)
             self.ledger.record(spec, self._store.success(pickled))
         while True:
             self.ledger.send(awaits=ANY)

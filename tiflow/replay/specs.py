@@ -11,6 +11,7 @@ from tiflow.python import calls, commands, texts
 from tiflow.python.encoding import call_item
 from tiflow.python.identity import identity_of, with_filled_key, with_identity
 from tiflow.python.pickling import packing, pickler
+from tiflow.python.pickling.app_classes import describe_classes
 from tiflow.python.runner import Function, callable_of, is_async, options_for
 from tiflow.python.running import WorkflowAttempt
 from tiflow.python.specs import dependent_task_spec
@@ -23,7 +24,7 @@ from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import job_spec
 from tiflow.spec.model import RULES_0_2, Blob, CallDetails, JobSpec, Python, RetryPolicy, TaskSpec, Work
 from tiflow.spec.options import STEP, WORKFLOW, check_options, plain, retry_policy
-from tiflow.spec.steps import Data
+from tiflow.spec.steps import ROUND_ARGUMENTS_MAX, Data, RoundArguments
 from tiflow.spec.validate import check_starts_at_once
 
 #: if a task has any option other than these, a plain call of it runs in a separate task
@@ -157,6 +158,15 @@ def with_call(spec: JobSpec, args: Any, kwargs: Any) -> JobSpec:
         return spec
     keys = argument_keys([value] for value in (*args, *kwargs.values()))
     return replace(spec, call=replace(spec.call, positional=len(args), keywords=tuple(kwargs), keys=keys))
+
+
+def round_arguments(attempt: WorkflowAttempt, args: Any, kwargs: Any) -> RoundArguments | None:
+    """Return `StepSpec.round_arguments`."""
+    assert isinstance(attempt.spec.work, Python)
+    if not attempt.spec.work.deployed:
+        return None
+    classes = describe_classes(pickler.classes_in((args, kwargs)))
+    return RoundArguments(min(len(args), ROUND_ARGUMENTS_MAX), tuple(kwargs)[:ROUND_ARGUMENTS_MAX], classes)
 
 
 def _started_call(attempt: WorkflowAttempt, task: Function, arguments: WorkflowItem, id: str) -> JobSpec:

@@ -299,6 +299,9 @@ def continue_as_new(*args: Any, **kwargs: Any) -> Never:
     This waits for the workflow's calls and children, and then exits the function, like `sys.exit`. The job keeps its
     id and any signals that it has not received yet. The steps of each round get new idempotency keys.
 
+    In an app, the next round runs the current version. If the arguments do not fit that version, the run keeps its
+    version, and `JobInfo.warnings` says why. A child workflow keeps the version of its parent.
+
     Raises:
         FailedPrecondition: The caller is not a workflow that runs on the cluster.
     """

@@ -10,6 +10,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 from msgspec import Meta, Struct
 
 from tiflow.errors import InvalidArgument
+from tiflow.spec.arguments import ARGUMENT_CLASSES_MAX
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import (
     ERROR_CHARS_MAX,
@@ -52,6 +53,7 @@ UNCOMPARED_MAX = 16
 DATA_BYTES_MAX = 64 << 10
 WAIT_MS_MAX = 3_650 * 24 * 3_600_000
 JOB_ID_CHARS_MAX = 260  #: with its project
+ROUND_ARGUMENTS_MAX = 1_000  #: more than a deployed function has parameters, so only these many are described
 BEGIN_MAX = 200  #: calls in one request, which the leader begins in one turn of its event loop
 REQUEST_BYTES_MAX = 2 << 20
 PAGE_BYTES, PAGE_STEPS = 1 << 20, 2_000  #: limits of one reply
@@ -95,6 +97,14 @@ def workflow_warnings(uncompared: Sequence[str] = (), unreceived: Sequence[tuple
     return tuple(warnings)
 
 
+class RoundArguments(Record, frozen=True):
+    """Describes the arguments of `continue_as_new` to the masters. The fields are as in `arguments.Arguments`."""
+
+    positional: Annotated[int, Meta(ge=0, le=ROUND_ARGUMENTS_MAX)] = 0
+    keywords: Annotated[tuple[str, ...], Meta(max_length=ROUND_ARGUMENTS_MAX)] = ()
+    classes: Annotated[tuple[tuple[str, int], ...], Meta(max_length=ARGUMENT_CLASSES_MAX)] = ()
+
+
 class StepSpec(Record, frozen=True):
     """A step as the workflow function requests it. A replay must request the same `kind`, `name` and `digest`."""
 
@@ -122,6 +132,7 @@ class StepSpec(Record, frozen=True):
     #: The time from which `loop.time()` counts, once an async workflow has needed it. Each step that may depend on
     #: the clock repeats this time, because a retry may delete the first step and keep later ones.
     clock_origin_ms: Annotated[Millis | None, Since(2)] = None
+    round_arguments: Annotated[RoundArguments | None, Since(2)] = None  #: for CONTINUE in the workflow of an app
 
     @property
     def series(self) -> str:
@@ -165,7 +176,9 @@ class StepSpec(Record, frozen=True):
 
     def for_next_round(self) -> "StepSpec":
         """Return the first step of the round that follows this CONTINUE."""
-        return StepSpec(1, CONTINUE, f"round {self.round + 2}", round=self.round + 1)
+        return StepSpec(
+            1, CONTINUE, f"round {self.round + 2}", round=self.round + 1, round_arguments=self.round_arguments
+        )
 
     @property
     def is_full(self) -> bool:

@@ -129,7 +129,9 @@ def replay(workflow: Function, run: Job[Any] | bytes) -> None:
     recording = msgpack.decode(run, type=_Recording)
     function, store, key = callable_of(workflow), _RecordedStore(recording), recording.input.key
     work = Python("", runs_as="workflow", input_jobs=recording.input.input_jobs)
-    item = _arguments(function, msgpack.decode(recording.input.items)[0], store)
+    item = WorkflowItem()  # a later round reads its arguments from its first step
+    if not any(step.spec.begins_round for step in recording.steps):
+        item = _arguments(function, msgpack.decode(recording.input.items)[0], store)
     attempt = WorkflowAttempt(TaskSpec(work), 1, 0, key, 0)
     steps = [step for step in recording.steps if not step.spec.is_cleanup and step.outcome != JOB_CANCELED]
     process = _LocalProcess()

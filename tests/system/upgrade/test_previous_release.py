@@ -101,20 +101,20 @@ def test_the_public_names_of_the_previous_release_still_exist(old: Path):
 class OldCluster:
     """A drained cluster of the previous release, with unfinished work."""
 
-    def __init__(self, cluster: Cluster, tree: Path, directory: Path) -> None:
+    def __init__(self, cluster: Cluster, tree: Path, directory: Path, code: str) -> None:
         self.cluster = cluster
         self.tree = tree
         self.book = directory / "book"
-        self.app = write_app(directory / "app", SHOP)
+        self.app = write_app(directory / "app", code)
         self.token = ""
 
-    def start(self) -> None:
+    def start(self, script: str) -> None:
         cluster = self.cluster
         for name in (*cluster.masters, "e1"):
             cluster.patch(name, patch(self.tree))
             cluster.restart(name)
         eventually(lambda: "executor_registered" in cluster.log("e1"), within_s=60)
-        program = f"{patch(self.tree)}\n{LEAVE_WORK}"
+        program = f"{patch(self.tree)}\n{script}"
         argv = [sys.executable, "-c", program, cluster.master_addrs, self.app, self.book]
         self.token = subprocess.check_output(argv, cwd=self.app, text=True, timeout=120 * SLOWDOWN).strip()
 
@@ -129,22 +129,71 @@ class OldCluster:
 
 
 @pytest.fixture
-def old_cluster(old: Path, tmp_path: Path) -> Iterator[Callable[[int], OldCluster]]:
+def old_cluster(old: Path, tmp_path: Path) -> Iterator[Callable[..., OldCluster]]:
     """`new_cluster` would wait for the masters with requests of this release, which they refuse."""
     clusters = []
 
-    def start(masters: int) -> OldCluster:
+    def start(masters: int, code: str = SHOP, script: str = LEAVE_WORK) -> OldCluster:
         config = {"metadata": {"retention": "1s", "url": f"sqlite:///{tmp_path}/db"}, "keepalive-stretch-max": "0s"}
         cluster = Cluster(masters, executors=1, data_dir=tmp_path / "cluster", master_config=config)
         clusters.append(cluster)
         Cluster.living.add(cluster)
-        site = OldCluster(cluster, old, tmp_path)
-        site.start()
+        site = OldCluster(cluster, old, tmp_path, code)
+        site.start(script)
         return site
 
     yield start
     for cluster in clusters:
         cluster.stop()
+
+
+BIDS = """
+import asyncio, time
+
+@tiflow.task
+def write(book, line):
+    time.sleep(0.05)
+    with open(book, "a") as file:
+        print(line, file=file)
+
+@tiflow.workflow
+async def bid(book, seconds):
+    deadline = asyncio.get_running_loop().time() + seconds
+    await write(book, "prepared")
+    await write(book, "late" if asyncio.get_running_loop().time() > deadline else "bid")
+    async with asyncio.timeout(3_600):
+        await tiflow.signal("sold")
+    await write(book, "paid")
+"""
+LEAVE_BIDS = """
+import tiflow
+from tests.support.cluster import eventually
+
+addresses, app, book = sys.argv[1:]
+client = tiflow.connect(addresses)
+client.apps.deploy(app)
+for id, seconds in ("same", 3_600), ("changed", 0.04):
+    job = client.function("shop/bid").options(id=id).start(f"{book}-{id}", seconds)
+    eventually(lambda: "signal sold" in "".join(job.info().waiting), within_s=60)
+"""
+
+
+@pytest.mark.tier(3)
+def test_an_async_workflow_continues_unless_the_new_clock_changes_its_steps(old_cluster):
+    site = old_cluster(1, BIDS, LEAVE_BIDS)
+    site.stop_and_upgrade()
+    for name in ("m1", "e1"):
+        site.cluster.restart(name)
+    site.cluster.wait_leader()
+    same, changed = map(site.cluster.client().job, ("same", "changed"))
+    same.signal("sold")
+    changed.signal("sold")
+
+    same.result(timeout=120)
+    with pytest.raises(tiflow.TaskFailed, match=r"step 2 .* loop.time\(\) now includes"):
+        changed.result(timeout=120)
+    assert Path(f"{site.book}-same").read_text().split() == ["prepared", "bid", "paid"]
+    assert Path(f"{site.book}-changed").read_text().split() == ["prepared", "bid"]
 
 
 def finish_jobs(client: tiflow.Client) -> None:

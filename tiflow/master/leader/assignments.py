@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.master.sessions.templates import EncodedTaskSpec
-from tiflow.master.work import input_jobs, outcomes, payloads, steps
+from tiflow.master.work import input_jobs, outcomes, payloads, rounds, steps
 from tiflow.master.work.cache import Cache
 from tiflow.master.work.locations import location_of
 from tiflow.rpc import tiflow_pb2 as pb
@@ -30,7 +30,10 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedTaskS
     """
     lease = call.lease
     assert lease is not None
-    arguments = payloads.arguments_of(state, call)
+    if call.kind is Kind.WORKFLOW:
+        arguments = rounds.arguments_to_run(state, call)
+    else:
+        arguments = payloads.arguments_of(state, call)
     if call.version:
         refusal = payloads.refusal_of(state, call, arguments)
         if refusal:

@@ -18,7 +18,7 @@ from tiflow.sched.state.calls import Phase
 from tiflow.sched.state.cluster import App, Deploy, Template
 from tiflow.sched.state.state import State
 from tiflow.spec import packages
-from tiflow.spec.deployed.apps import APP_VARIABLE, AppFunction, AppVersion, app_of, class_key, schedule_name
+from tiflow.spec.deployed.apps import APP_VARIABLE, AppFunction, AppVersion, app_of, class_changes, schedule_name
 from tiflow.spec.deployed.signatures import signature_text
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.names import bare
@@ -85,8 +85,8 @@ async def call_warnings(
         problem = _problem_of(state, shape, templates)
         if problem:
             problems[problem] += calls
-        for change in _class_changes(shape, old, new.version):
-            classes[change] += calls
+        for change in class_changes(shape.classes, old, new.version):
+            classes[f"{bare(shape.function)}: {change}"] += calls
 
     of_functions = tuple(
         f"{problem}; {calls:,} of its waiting calls will fail in this version. Deploy a version that keeps the "
@@ -99,17 +99,6 @@ async def call_warnings(
         for change, calls in classes.most_common(WARNINGS_MAX)
     )
     return of_functions + of_classes
-
-
-def _class_changes(shape: Shape, old: AppVersion | None, new: AppVersion) -> Iterator[str]:
-    """Describe the classes in the arguments of waiting calls that a new version has changed. A class that neither
-    version lists belongs to a package, or to a module that the app imports later."""
-    for name, fields in shape.classes:
-        key, subject = class_key(name), f"{bare(shape.function)}: the class {name[:200]}"
-        if new.classes.get(key, fields) != fields:
-            yield f"{subject} has other fields"
-        elif key not in new.classes and old is not None and key in old.classes:
-            yield f"{subject} was removed, renamed or moved"
 
 
 def _problem_of(state: State, shape: Shape, templates: Mapping[str, Template]) -> str:

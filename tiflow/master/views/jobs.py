@@ -9,6 +9,7 @@ from tiflow.master.views.results import next_row, outcome_at, results_from, task
 from tiflow.master.work import payloads
 from tiflow.master.work.input_jobs import responsible_input
 from tiflow.master.work.outcomes import TASK_FAILURES, code_text, error_text
+from tiflow.master.work.rounds import version_warnings
 from tiflow.master.work.steps import warnings_of
 from tiflow.meta.records import JobRow
 from tiflow.python import texts
@@ -56,7 +57,7 @@ def job_info(state: State, job: Call) -> JobInfo:
         failed_revision = max(failed_revision, progress.failed_revision)
     if job.kind is Kind.WORKFLOW:
         changes = (state.workflows[job.uid].order, state.index.owned_running.get(job.uid, 0))
-        warnings = warnings_of(state, job)
+        warnings = warnings_of(state, job) + version_warnings(state, job)
 
     failed_input, failed_input_task, failed_input_exit_code = "", 0, 0
     if (job.outcome or job.stop) and not (job.started_at_ms or job.missing_inputs):

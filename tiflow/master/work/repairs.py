@@ -13,7 +13,7 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.master.work import outcomes, payloads, steps
+from tiflow.master.work import outcomes, payloads, rounds, steps
 from tiflow.master.work.input_jobs import with_results
 from tiflow.sched.actions.repairs import retrying, selection, upgrading
 from tiflow.sched.actions.repairs.retrying import Move, WorkflowRetry
@@ -128,7 +128,7 @@ def _change_of(state: State, move: Move) -> WorkflowRepair:
     job = replace(move.job, version=move.version)
     is_new_code = move.version != move.job.version
     if is_new_code:
-        refusal = payloads.refusal_of(state, job, payloads.arguments_of(state, job))
+        refusal = payloads.refusal_of(state, job, rounds.arguments_to_run(state, job))
         if refusal:
             raise FailedPrecondition(f"job {job.request.id} cannot use the current version: {refusal}")
     return WorkflowRepair(move, payloads.task_spec_of(state, job), is_new_code)
@@ -217,7 +217,7 @@ def check_spec(state: State, change: WorkflowRepair, key: str) -> JobSpec:
     `state` may be that of an archived job, so the caller passes the `key` of the workflow.
     """
     job, from_step, work = change.move.job, change.move.rewind.from_step, _work_of(change.task_spec)
-    arguments = payloads.with_event(state, job, key, payloads.arguments_of(state, job))
+    arguments = payloads.with_event(state, job, key, rounds.arguments_to_run(state, job))
     digest = derive_key(key, retrying.digest_of(state, job, work.program.id), job.ended_at_ms, from_step)
     received = with_results(state, job, change.task_spec, arguments.input_jobs)
     checked = CheckedRun(job.request.id, job.uid, key, from_step, _work_of(received).input_jobs)

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from tiflow.base.counting import VALUES_MAX, has_more_values
 from tiflow.base.parts import in_parts
 from tiflow.errors import AlreadyExists, InvalidArgument, Rejected, TiflowError, Unavailable
-from tiflow.master.work import admission, children, outcomes, payloads, steps
+from tiflow.master.work import admission, children, outcomes, payloads, rounds, steps
 from tiflow.master.work.admission import Admitted
 from tiflow.python import texts
 from tiflow.sched.actions import attempts, workflows
@@ -272,7 +272,7 @@ def take_steps(state: State, admitted: CheckedSteps) -> None:
     for finished in request.finished:
         spec, outcome = finished.spec, steps.stored(finished.outcome)
         if spec.kind == CONTINUE:
-            workflows.continue_as_new(state, holder, spec, outcome)
+            rounds.continue_as_new(state, holder, spec, outcome)
         elif spec.kind == PUBLISH:
             assert isinstance(finished.outcome.data, bytes)
             workflows.publish(state, holder, spec, finished.outcome.data)

@@ -474,6 +474,14 @@ def dumps(value: object, resolve: Callable[[Any], Any] | None = None) -> bytes:
         return file.getvalue()
 
 
+def classes_in(value: object) -> set[type]:
+    """Return the classes in the pickle of a value. Raises the errors of pickling."""
+    with io.BytesIO() as file:
+        pickler = Pickler(file)
+        pickler.dump(value)
+        return set(pickler._classes)
+
+
 def dump_result(value: object) -> bytes:
     """Like `dumps`, with a manifest, because a future may pass the result to another call."""
     with io.BytesIO() as file:

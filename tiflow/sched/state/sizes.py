@@ -34,6 +34,9 @@ def step_bytes(step: Step) -> int:
     spec = step.spec
     size = ROW_BYTES + len(spec.name) + len(spec.line) + len(spec.arguments or "")
     size += VALUE_BYTES * (len(spec.needs) + len(spec.unclaimed))
+    if spec.round_arguments is not None:
+        names = [*spec.round_arguments.keywords, *(name for name, _ in spec.round_arguments.classes)]
+        size += RECORD_BYTES + VALUE_BYTES * len(names) + sum(map(len, names))
     for attempt in step.attempts:
         size += RECORD_BYTES + len(attempt.message)
     return size + outcome_bytes(step.outcome)

@@ -7,7 +7,7 @@ pickle. See decision 68 for the rationale.
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Annotated
 from zlib import crc32
 
@@ -210,6 +210,17 @@ def class_key(name: str) -> str:
     """Return the key in `AppVersion.classes` for module:QualName. Numbers are unsafe keys; see `base.counting`."""
     checksum = crc32(name.encode(errors="replace"))
     return f"{checksum:08x}"
+
+
+def class_changes(classes: Iterable[tuple[str, int]], old: AppVersion | None, new: AppVersion) -> Iterator[str]:
+    """Describe the `Arguments.classes` that a new version has changed. A class that neither version lists belongs to
+    a package, or to a module that the app imports later."""
+    for name, fields in classes:
+        key = class_key(name)
+        if new.classes.get(key, fields) != fields:
+            yield f"the class {name[:200]} has other fields"
+        elif key not in new.classes and old is not None and key in old.classes:
+            yield f"the class {name[:200]} was removed, renamed or moved"
 
 
 def schedule_name(app: str, function: str) -> str:
