@@ -397,7 +397,8 @@ async def as_completed_order(world):
 
 @behavior()
 async def as_completed_generator(world):
-    return sorted([await task for task in asyncio.as_completed(world.step(name) for name in "ab")])
+    steps = map(world.step, "ab")  # Python 3.11 mistakes a real generator for a coroutine
+    return sorted([await task for task in asyncio.as_completed(steps)])
 
 
 @behavior("see end:z; signal go 1")
