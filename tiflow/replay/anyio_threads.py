@@ -5,7 +5,6 @@ only after the function has run. So this module guards the method that anyio's p
 this purpose. The guard has no effect on other event loops.
 """
 
-import asyncio
 import functools
 from typing import Any
 
@@ -13,8 +12,8 @@ from tiflow.errors import FailedPrecondition
 from tiflow.python.runner import running_loop
 
 
-async def refuse() -> None:
-    """Refuse anyio's threads in the running loop."""
+async def refuse(loop_class: type) -> None:
+    """Refuse anyio's threads in the running loop, and in all loops of its class."""
     import anyio.abc  # imported late: this only runs if the user's code has imported anyio
     import anyio.to_thread
 
@@ -24,7 +23,7 @@ async def refuse() -> None:
     limiter.acquire_on_behalf_of_nowait(object())
     if hasattr(anyio.abc, "AsyncBackend"):  # since anyio 4
         for backend in anyio.abc.AsyncBackend.__subclasses__():
-            _guard(backend, type(asyncio.get_running_loop()))
+            _guard(backend, loop_class)
 
 
 @functools.cache

@@ -244,7 +244,7 @@ class EventLoop(asyncio.AbstractEventLoop):
         """anyio must be called in a task. That task runs at once and has no serial, because a replay must not depend
         on the modules that its process has imported."""
         self._knows_anyio = True
-        task = asyncio.Task(anyio_threads.refuse(), loop=self)
+        task = asyncio.Task(anyio_threads.refuse(EventLoop), loop=self)
         self._ready.pop().run()
         task.result()
 

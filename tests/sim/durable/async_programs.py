@@ -72,6 +72,7 @@ class AsyncRun:
 
     async def call(self, options: dict[str, Any]) -> None:
         self.see(await programs.act.options(**options)("", self._run.seen, 0))
+        self.see(asyncio.get_running_loop().time())
 
     async def submit(self) -> None:
         self._futures.append(programs.act.submit("", self._run.seen, 0, *self._futures[-1:]))
