@@ -108,13 +108,19 @@ def test_anyio_runs_no_function_of_a_workflow_even_in_an_idle_thread(tiflow_eage
 
 
 IMPORTS_LATE = """
-import sys, tiflow.testing
+import os, sys, threading, tiflow.testing
+
+def start(thread, start=threading.Thread.start):
+    os.write(1, type(thread).__module__.encode())
+    start(thread)
+
+threading.Thread.start = start
 
 @tiflow.workflow
 async def agent():
     assert "anyio" not in sys.modules
     import anyio.to_thread
-    await anyio.to_thread.run_sync(print, "has run")
+    await anyio.to_thread.run_sync(int)
 
 with tiflow.testing.eager():
     agent.start().result()
@@ -122,10 +128,10 @@ with tiflow.testing.eager():
 
 
 @pytest.mark.tier(2)
-def test_anyio_runs_no_function_if_the_workflow_itself_imports_it():
+def test_anyio_starts_no_thread_if_the_workflow_itself_imports_it():
     ended = subprocess.run([sys.executable, "-c", IMPORTS_LATE], capture_output=True, text=True, check=False)
 
-    assert "has run" not in ended.stdout
+    assert "anyio" not in ended.stdout
     assert "move threads and I/O into a task" in ended.stderr
 
 
