@@ -174,8 +174,7 @@ def test_canceling_the_job_lets_each_branch_finish_its_cleanup(client: tiflow.Cl
     async def book(name, steps):
         try:
             await tiflow.signal(name)
-            note.submit(log, "too-late")
-            await asyncio.Event().wait()
+            await note.submit(log, "too-late")
         except asyncio.CancelledError:
             for number in range(steps):
                 await note(log, f"undo-{name}-{number}")
@@ -451,8 +450,8 @@ def test_a_background_task_of_a_canceled_job_is_canceled_once(tiflow_eager: Eage
         finally:
             if main_waits_for == "call":
                 await same(1)
-                worker.cancel()
             if main_waits_for != "nothing":
+                worker.cancel()
                 await worker
 
     job = start(flow)
@@ -500,7 +499,9 @@ def test_a_retry_repeats_a_failure_that_other_branches_have_not_noticed(client: 
     log.with_name("gate").touch()
 
     if shape not in ("gather", "background"):
-        with pytest.raises(FailedPrecondition, match="would run no step"):
+        with pytest.raises(
+            FailedPrecondition, match="a wait for an earlier step" if shape == "lock" else "would run no step"
+        ):
             job.retry()
     else:
         job.retry()
@@ -637,14 +638,14 @@ def test_a_cleanup_that_was_not_awaited_is_reported(is_canceled: bool):
             same("release")
 
     def run():
-        with eager():  # raises AssertionError for the error of a canceled job
+        with eager():
             job = start(flow)
             if is_canceled:
                 job.cancel()
             with suppress(tiflow.Canceled):
                 job.result()
 
-    with pytest.raises((AssertionError, TimeoutError), match=r"same at \S+ was never awaited"):
+    with pytest.raises((FailedPrecondition, TimeoutError), match=r"same at \S+ was never awaited"):
         run()
 
 
@@ -788,7 +789,6 @@ async def awaits_a_canceled_task():
         (lambda: asyncio.to_thread(int), FailedPrecondition, "loop.run_in_executor.*move this code into a task"),
         (lambda: asyncio.open_connection("localhost", 1), FailedPrecondition, "loop.create_connection"),
         (lambda: asyncio.create_subprocess_exec("true"), FailedPrecondition, "loop.subprocess_exec"),
-        (lambda: asyncio.Event().wait(), FailedPrecondition, "would wait forever"),
         (lambda: same.submit(1).result(), FailedPrecondition, "write `await future`"),
         (lambda: tiflow.gather([same.submit(1)]), FailedPrecondition, "asyncio.gather"),
         (lambda: tiflow.sleep(1), FailedPrecondition, "await tiflow.timer"),
@@ -897,7 +897,8 @@ def test_a_timeout_stops_a_running_call(client: tiflow.Client, log: Path):
     job = start(flow)
 
     assert job.result(timeout=LONG_S) == [4, 22]
-    assert kinds(job)[:3] == ["call wait_for", "sleep timeout", "cancel force"]
+    assert kinds(job)[:2] == ["call wait_for", "sleep timeout"]
+    assert steps_of(job).steps[0].state == "canceled"
     assert all(step.line.startswith("test_async_workflows.py:") for step in steps_of(job).steps)
 
 

@@ -141,10 +141,10 @@ def test_running_steps_stop_before_the_cleanup_which_has_other_keys(log: Path, t
     noted(log, "submitted", "inline")
     job.cancel()
 
-    assert job.wait(LONG_S).state == "canceled"
+    assert job.wait(LONG_S).state == "failed"
     assert names(log)[4:] == ["refund", "refund-ended"]
     assert len({(tmp_path / name).read_text() for name in ("submitted", "inline", "refund")}) == 3
-    assert "has not finished cleaning up: LookupError: a bug" in str(job.history())
+    assert "LookupError: a bug" in job.info().error
     with pytest.raises(FailedPrecondition, match="has begun to undo its work"):
         job.retry()
 
@@ -290,8 +290,8 @@ def test_a_cleanup_that_fails_on_a_canceled_result_is_reported(log: Path):
     noted(log, "waits")
     job.cancel()
 
-    assert job.wait(LONG_S).state == "canceled"
-    assert "has not finished cleaning up" in str(job.history())
+    assert job.wait(LONG_S).state == "failed"
+    assert "CancelledError" in job.info().error
 
 
 def test_force_reaches_a_child_whose_future_was_canceled(client: tiflow.Client, log: Path):

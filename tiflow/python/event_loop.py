@@ -72,6 +72,14 @@ def run(coroutine: Coroutine[Any, Any, Any], *, keeps_tasks: bool) -> Any:
             if main.done():
                 print(f"tiflow: canceled {len(left)} asyncio tasks that the call did not await", file=sys.stderr)
             _cancel(loop, left, older)
+            if main in left and main.done() and not main.cancelled():
+                _raise_failed_cleanup(main)
+
+
+def _raise_failed_cleanup(main: asyncio.Task[Any]) -> None:
+    """The call was interrupted while it waited, so its handlers have run only after that interruption."""
+    if getattr(sys.exception(), "stop_reason", None) == "canceled":
+        main.result()
 
 
 def _new_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:

@@ -73,16 +73,6 @@ def stack_has_handlers() -> bool:
     return found or any(map(_coroutine_has_handlers, paused.get()()))
 
 
-def has_passed_handlers(error: BaseException) -> bool:
-    """Whether an exception was raised inside a `try` or `with` block of the user, whose code may have reacted."""
-    link = error.__traceback__
-    while link is not None:
-        if not _is_trusted(link.tb_frame) and _caught_names(link.tb_frame.f_code, link.tb_lasti) != ():
-            return True
-        link = link.tb_next
-    return False
-
-
 def _is_trusted(frame: FrameType) -> bool:
     return str(frame.f_globals.get("__name__")).startswith(("tiflow.", "asyncio."))
 

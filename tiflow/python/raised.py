@@ -16,11 +16,11 @@ from typing import Any, TypeAlias
 from msgspec import Struct, msgpack
 
 from tiflow.base.startup import if_imported
-from tiflow.errors import RemoteError, redact
+from tiflow.errors import RemoteError, TaskStopped, redact
 from tiflow.python import hints
 from tiflow.python.encoding import RAISED
 from tiflow.spec.failures import cut, describe, describe_with_notes, retry_after_ms
-from tiflow.spec.model import TRACEBACK_CHARS_MAX
+from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, TRACEBACK_CHARS_MAX
 
 #: modules whose frames users do not see in a traceback before the first frame of user code
 LEADING_FRAMES = (
@@ -126,6 +126,39 @@ class CallFailed(BaseException):
     def __init__(self, raised: Raised, *, final: bool) -> None:
         super().__init__(raised.description)
         self.raised, self.final = raised, final
+
+
+class CleanupFailed(CallFailed):
+    """Ends a call that has raised an exception while it was being canceled."""
+
+    def __init__(self, raised: Raised) -> None:
+        super().__init__(raised, final=True)
+
+    def encode(self) -> bytes:
+        """Return the exception in a size that fits into a report, because a stopped call uploads nothing."""
+        data = self.raised.encode()
+        if len(data) > COLLECTED_INLINE_BYTES_MAX:
+            return Raised(self.raised.description).encode()
+        return data
+
+
+def is_failed_cleanup(error: BaseException | None, stop_reason: str | None) -> bool:
+    """Whether a canceled call has raised this exception in a handler of its interruption. Other exceptions do not
+    count, because the stop itself may have caused them, for example by ending a subprocess."""
+    if stop_reason != "canceled" or not isinstance(error, Exception):
+        return False
+    return has_context(error, TaskStopped) or has_context(error, if_imported("asyncio", "CancelledError") or ())
+
+
+def has_context(error: BaseException | None, kind: type[BaseException] | tuple[type[BaseException], ...]) -> bool:
+    """Whether an exception is of this kind, or was raised while such an exception was being handled."""
+    visited = set()
+    while error is not None and id(error) not in visited:
+        if isinstance(error, kind):
+            return True
+        visited.add(id(error))
+        error = error.__context__
+    return False
 
 
 _decode = msgpack.Decoder(Raised).decode

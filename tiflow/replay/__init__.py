@@ -16,6 +16,7 @@ an ordinary call. `tiflow.master.work.step_requests` is the leader's side of the
     anyio_threads  the refusal of threads that bypass that loop
     ledger     the recorded steps, the requests to the leader, and the check that a replay takes the same steps
     check      a ledger that takes no new steps, used to try new code against a recorded run
+    mistakes   the errors for common mistakes in async workflows, such as a call that is never awaited
     callers    the source lines of steps, and the check that the function left no state for the next replay
     perform    one attempt of a step
     data       the store for large values

@@ -6,14 +6,18 @@ this purpose. The guard has no effect on other event loops.
 """
 
 import functools
+from collections.abc import Callable
 from typing import Any
 
 from tiflow.errors import FailedPrecondition
 from tiflow.python.runner import running_loop
 
 
-async def refuse(loop_class: type) -> None:
-    """Refuse anyio's threads in the running loop, and in all loops of its class."""
+async def refuse(loop_class: type) -> Callable[[], bool]:
+    """Refuse anyio's threads in the running loop, and in all loops of its class.
+
+    Return a function that tells whether a call has come too early for that, and waits in vain for a thread.
+    """
     import anyio.abc  # imported late: this only runs if the user's code has imported anyio
     import anyio.to_thread
 
@@ -24,6 +28,7 @@ async def refuse(loop_class: type) -> None:
     if hasattr(anyio.abc, "AsyncBackend"):  # since anyio 4
         for backend in anyio.abc.AsyncBackend.__subclasses__():
             _guard(backend, loop_class)
+    return lambda: limiter.statistics().tasks_waiting > 0
 
 
 @functools.cache

@@ -4,24 +4,21 @@ The loop runs until no callback is ready. Then the calls, signals and timers tha
 become steps, and the loop learns the outcome of exactly one step: the awaited step that ended first. The ledger
 records that order, and the loop has no other input, so each replay interleaves the tasks in the same way.
 
-If the job is canceled, the loop first learns all outcomes that are not late (see `Ledger.is_late`). The calls and
-children that begin meanwhile are recorded as canceled, and never run. Then the main task is canceled, as in asyncio.
+Cancellation follows one rule (decision 100). Canceling the job cancels the main task, once the loop has learned the
+outcomes that are not late (see `Ledger.is_late`), and asyncio passes that on. A canceled `await` stops its own call
+or child, and resumes when that has ended.
 """
 
 import asyncio
-import dis
-import inspect
-import itertools
 import sys
-import weakref
 from collections import ChainMap, Counter
 from collections.abc import Callable, Container, Coroutine, Sequence
 from concurrent.futures import CancelledError
+from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass
 from heapq import heappop, heappush
 from operator import attrgetter
-from types import CodeType
 from typing import Any
 
 from tiflow.errors import Canceled, FailedPrecondition
@@ -33,20 +30,11 @@ from tiflow.replay.clock import Clock
 from tiflow.replay.closures import SCALARS
 from tiflow.replay.futures import SignalFuture, StepFuture, Waiter
 from tiflow.replay.loop import EventLoop, LoopTask, LoopTimer
+from tiflow.replay.mistakes import UnawaitedCalls, check_function, first_in
 from tiflow.replay.replay import Replay
-from tiflow.spec.failures import describe
-from tiflow.spec.steps import CALL, JOB, JOB_CANCELED, SLEEP, TIMEOUT, WAIT_MS_MAX
+from tiflow.spec.steps import CALL, CANCEL, FORCE, JOB, JOB_CANCELED, SLEEP, TIMEOUT, WAIT_MS_MAX
 
 Callback = Callable[[StepFuture], object]
-_BOUND_TO_A_LOOP = (asyncio.Lock, asyncio.Semaphore, asyncio.Event, asyncio.Condition, asyncio.Barrier, asyncio.Queue)
-_NOT_AWAITABLE = (
-    "tiflow: await calls of tasks, futures and jobs, but not publish, reply, now, uuid or sending a signal; for a "
-    "map, write `await asyncio.gather(*task.map(...))`"
-)
-_NOT_A_COROUTINE = (
-    "tiflow: `submit`, `signal` and `timer` return futures, which `create_task` does not accept; await the future in "
-    "an `async def` function, and pass a call of that function"
-)
 
 
 @dataclass
@@ -59,6 +47,8 @@ class _NewCall:
     #: receives (value, exception), because an asyncio future cannot hold every exception
     outcome: asyncio.Future[tuple[Any, BaseException | None]]
     snapshots: dict[int, SavedValue]  #: by id, the arguments that other tasks may change before the step begins
+    is_of_main_task: bool
+    future: StepFuture | None = None  #: set once the call is a step that runs in another process
 
     def awaited_arguments(self) -> Arguments:
         """Return the arguments as they were when the call was awaited."""
@@ -69,23 +59,6 @@ class _NewCall:
         for key, snapshot in self.snapshots.items():
             values[key] = snapshot.restore(values[key])
         return tuple(values[id(value)] for value in args), {name: values[id(one)] for name, one in kwargs.items()}
-
-
-@dataclass
-class _MadeCall:
-    """A call of a task whose coroutine the function must await."""
-
-    description: str
-    #: the `LoopTask` that has made the call; None if the call was made in an exception handler
-    owner: Any
-
-    def check_excused(self) -> None:
-        """Raise the error for a call that was not awaited."""
-        if self.owner is None or not self.owner.has_given_up():
-            raise FailedPrecondition(
-                f"the call of {self.description} was never awaited, so it did not run; in an async workflow, await "
-                "every call of a task, or use `submit`"
-            )
 
 
 def run(replay: Replay, coroutine: Coroutine[Any, Any, Any]) -> Any:
@@ -105,6 +78,7 @@ class Awaits:
         self._clock = Clock(self._ledger, waiter.seen)
         self._loop.read_clock = self._clock.read
         self._main: LoopTask
+        self._unawaited = UnawaitedCalls(self._loop)
         self._callbacks: dict[StepFuture, list[Callback]] = {}  #: the awaited futures
         self._steps: dict[int, StepFuture] = {}  #: by number, the awaited futures that are not signals
         self._signals: dict[SignalFuture, None] = {}  #: the other awaited futures
@@ -114,13 +88,13 @@ class Awaits:
         self._ended: list[tuple[int, int]] = []  #: the order and the number of the ended `_steps` and `_offered`
         self._arrived: list[tuple[int, int]] = []  #: the arrival and the number of the ended `_offered`
         self._known = 0  #: how much of `Ledger.ended` the heaps have seen
-        self._canceled_at = 0  #: the step at which the job's cancellation has reached the function
+        #: the canceled calls and children that have not stopped yet, with the futures on which tasks wait for that
+        self._stopping: dict[int, list[asyncio.Future[None]]] = {}
         self._waits = Counter[int]()  #: by step: how often the function has waited for it or asked about it
         self._errors: dict[int, tuple[BaseException, int]] = {}  #: by id: the exceptions of steps, with the steps
-        self._kept: dict[Any, _MadeCall] = {}  #: by coroutine: the calls that the function may await later
         # The remaining fields describe what has happened since the loop last waited.
-        self._made: dict[Any, _MadeCall] = {}  #: by coroutine
         self._new_calls: list[_NewCall] = []
+        self._canceled: list[StepFuture] = []  #: the new members of `_stopping`
         self._withdrawn: set[StepFuture] = set()  #: the futures whose waits have ended without them
         self._has_timed_out = False
 
@@ -131,41 +105,27 @@ class Awaits:
         awaited_call.set(self._call)
         handlers.paused.set(self._loop.paused)
         self._main = self._loop.create_task(self._coroutine)
-        ledger.loop, ledger.callers.check = self._loop, _check_function
+        ledger.loop, ledger.callers.check = self._loop, check_function
         self._waiter.awaits = self
+        ledger.is_async = True
         try:
             return self._run_to_end()
         except asyncio.CancelledError as error:
             if ledger.has_raised:
-                self._check_all_awaited()
+                self._unawaited.check_all_awaited()
                 raise Canceled(JOB_CANCELED.error) from None
             # The caller of the job was not canceled, so it must not receive the exception of asyncio.
             raise CancelledError("the workflow has awaited an asyncio task that was canceled") from error
         except Exception as error:
-            self._add_notes(error)
+            self._unawaited.add_notes(error)
             raise
         finally:
             for task in self._loop.failed:
                 task.notice()
             ledger.is_active = False
             self._loop.discard()
-            for coroutine in (*self._kept, *self._made):
-                if _is_unstarted(coroutine):
-                    coroutine.close()
+            self._unawaited.close()
             ledger.is_active, ledger.loop, self._waiter.awaits = True, None, None
-
-    def _add_notes(self, error: Exception) -> None:
-        text = describe(error)
-        if text.startswith("TypeError") and "can't be" in text and "await" in text:  # Python's wording varies
-            error.add_note(_NOT_AWAITABLE)
-        first = _first_in(error)  # a `TaskGroup` wraps the error
-        if isinstance(first, TypeError) and "a coroutine was expected" in describe(first):
-            error.add_note(_NOT_A_COROUTINE)
-        try:
-            self._check_all_awaited()
-        except FailedPrecondition as forgotten:
-            if str(forgotten) not in text:
-                error.add_note(f"tiflow: {forgotten}")
 
     def _run_to_end(self) -> Any:
         try:
@@ -178,6 +138,8 @@ class Awaits:
             raise
         has_main_ended = self._main.done()
         self._end_tasks()
+        if self._ledger.has_raised and (self._main.cancelled() or self._main.exception() is None):
+            self._loop.raise_failed_cleanup()
         value = continuing = None
         try:
             if has_main_ended or not self._main.cancelled():
@@ -185,9 +147,8 @@ class Awaits:
             for task in self._loop.failed:
                 task.result()
         except* Continuing as group:  # a `TaskGroup` wraps it
-            continuing = _first_in(group)
-        self._check_all_awaited()
-        self._cancel_abandoned()
+            continuing = first_in(group)
+        self._unawaited.check_all_awaited()
         if continuing is not None:
             raise continuing
         return value
@@ -195,7 +156,7 @@ class Awaits:
     def _is_over(self) -> bool:
         """Whether the function has ended, or a task that nothing awaits has called `continue_as_new`."""
         errors = map(asyncio.Task.exception, self._loop.failed)
-        return self._main.done() or any(isinstance(_first_in(error), Continuing) for error in errors)
+        return self._main.done() or any(isinstance(first_in(error), Continuing) for error in errors)
 
     def _end_tasks(self) -> None:
         """Cancel the remaining tasks and close the async generators, as `asyncio.run` does. Both may take steps."""
@@ -214,22 +175,23 @@ class Awaits:
                 self._run_until(lambda: not task.is_cleaning_up())  # noqa: B023  it is called at once
                 if task in loop.tasks:
                     break
+        self._run_until(lambda: not self._stopping)
 
     def _run_until(self, is_over: Callable[[], bool]) -> None:
         self._loop.run_ready()
         while not is_over():
             if not self._main.done():
-                self._check_none_dropped()
+                self._unawaited.check_none_dropped()
             self._advance()
             self._ledger.callers.deferred_line = ""
             self._loop.run_ready()
 
     def _note_failure(self, task: LoopTask) -> None:
-        """If the failure of a step has ended its task without passing a handler, the function has not reacted until
-        other code looks at that task. So the steps that other branches take meanwhile do not depend on the failure,
-        and a retry can repeat the step."""
+        """If the failure of a step has ended its task, the function has not reacted until other code looks at that
+        task, so a retry can repeat the step. If a `finally` block has influenced the steps of other branches, the
+        check before the retry finds that these steps are missing."""
         seen, error = self._waiter.seen, asyncio.Task.exception(task)
-        if error is None or id(error) not in self._errors or handlers.has_passed_handlers(error):
+        if error is None or id(error) not in self._errors:
             return
         _, number = self._errors[id(error)]
 
@@ -240,23 +202,6 @@ class Awaits:
         if seen[number] == self._ledger.count:
             task.on_noticed = react
 
-    # ---- calls that are never awaited
-
-    def _check_none_dropped(self) -> None:
-        """Raise an error if the function has dropped the coroutine of a call, before later steps rely on the call."""
-        unstarted = [(weakref.ref(one), call) for one, call in self._made.items() if _is_unstarted(one)]
-        self._made.clear()
-        for reference, call in unstarted:
-            if reference() is None:
-                call.check_excused()
-            else:
-                self._kept[reference()] = call
-
-    def _check_all_awaited(self) -> None:
-        for coroutine, call in (self._kept | self._made).items():
-            if _is_unstarted(coroutine) and coroutine not in self._loop.dropped:
-                call.check_excused()
-
     # ---- in the tasks
 
     def _call(self, task: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, Any]:
@@ -265,16 +210,21 @@ class Awaits:
         line = self._loop.note_line()
         coroutine: Any = self._await_call(task, (args, kwargs), line)
         coroutine.__qualname__ = task.__name__  # for Python's warning if the coroutine is never awaited
-        owner = asyncio.current_task(self._loop) if sys.exception() is None else None
-        self._made[coroutine] = _MadeCall(f"{task.__name__} at {line}", owner)
+        self._unawaited.add(coroutine, f"{task.__name__} at {line}")
         return coroutine  # type: ignore[no-any-return]
 
     async def _await_call(self, task: Function, arguments: Arguments, line: str) -> Any:
         snapshots = self._take_snapshots(arguments) if self._loop.has_ready_callbacks else {}
-        outcome = self._loop.create_future()
-        self._new_calls.append(_NewCall(task, arguments, line, outcome, snapshots))
+        is_main = asyncio.current_task() is self._main
+        call = _NewCall(task, arguments, line, self._loop.create_future(), snapshots, is_main)
+        self._new_calls.append(call)
         del snapshots  # they may be large, and the step may take long
-        value, error = await outcome
+        try:
+            value, error = await call.outcome
+        except asyncio.CancelledError:
+            if call.future is not None:
+                await self._stop(call.future)
+            raise
         if error is not None:
             raise error
         return value
@@ -294,41 +244,70 @@ class Awaits:
         """See `futures.AsyncWaits`."""
         outcome = self._loop.create_future()
         self._connect(future, outcome)
-        await outcome
+        try:
+            await outcome
+        except asyncio.CancelledError:
+            await self._stop(future)
+            raise
         return future.result()
 
+    async def _stop(self, future: StepFuture) -> None:
+        """Stop the call or the child of a canceled `await`. Raises the exception of its cleanup."""
+        if not self._is_call_or_child(future):
+            return
+        self._request_stop(future)
+        while future.number in self._stopping:
+            stopped = self._loop.create_future()
+            self._stopping[future.number].append(stopped)
+            with suppress(asyncio.CancelledError):  # a second cancellation cannot make the step stop sooner
+                await stopped
+        if self._waiter.has_failed_cleanup(future.number):
+            future.result()
+
+    def cancel(self, future: StepFuture) -> bool:
+        """See `futures.AsyncWaits`."""
+        self._ledger.check_caller()
+        if self._is_call_or_child(future) and self._ledger.next_step_of_0_1() is None:
+            self._request_stop(future)
+            return future.number in self._stopping
+        self._waiter.cancel(future, force=False)
+        return future.cancelled()
+
+    def _request_stop(self, future: StepFuture) -> None:
+        self._waiter.canceled.add(future.number)
+        if future.number not in self._waiter.seen and future.number not in self._stopping:
+            self._stopping[future.number] = []
+            self._canceled.append(future)
+
+    def outcome_of(self, future: StepFuture) -> tuple[Any, BaseException | None]:
+        """See `futures.AsyncWaits`."""
+        value, error = future.outcome()
+        if future.cancelled():
+            return None, asyncio.CancelledError(str(error))
+        return value, error
+
     def _connect(self, future: StepFuture, outcome: asyncio.Future[Any]) -> None:
-        """Pass the outcome of a step to an asyncio future, and the cancellation of that future to the step."""
+        """Pass the outcome of a step to an asyncio future, unless that future is canceled first."""
 
         def pass_outcome(_: StepFuture) -> None:
             if outcome.done():
                 return
-            if self._ledger.steps[future.number].outcome == JOB_CANCELED:
-                outcome.cancel(JOB_CANCELED.error)
-                return
-            value, error = future.outcome()
+            value, error = self.outcome_of(future)
             if error is not None:
                 self._errors[id(error)] = error, future.number
             outcome.set_result((value, error))
 
-        def pass_cancellation(_: object) -> None:
+        def withdraw(_: object) -> None:
             if outcome.cancelled():
                 self.remove_callback(future, pass_outcome)
-                self._abandon(future)
 
-        outcome.add_done_callback(pass_cancellation)
+        outcome.add_done_callback(withdraw)
         self.add_callback(future, pass_outcome)
 
-    def _abandon(self, future: StepFuture) -> None:
-        if not isinstance(future, SignalFuture) and self._is_stoppable(future.number):
-            self._waiter.abandoned.add(future.number)
-
-    def _is_stoppable(self, number: int) -> bool:
-        """Whether a step is a call or a child that the cancellation of the job has not stopped."""
-        return number > self._canceled_at and self._is_call_or_child(number)
-
-    def _is_call_or_child(self, number: int) -> bool:
-        step = self._ledger.steps.get(number)
+    def _is_call_or_child(self, future: StepFuture) -> bool:
+        if isinstance(future, SignalFuture):
+            return False
+        step = self._ledger.steps.get(future.number)
         return step is None or step.spec.kind in (CALL, JOB)  # only a call can be unsent
 
     def add_callback(self, future: StepFuture, callback: Callback) -> None:
@@ -339,7 +318,7 @@ class Awaits:
     def _add_callback(self, future: StepFuture, callback: Callback) -> None:
         """Unlike `add_callback`, this never raises an exception, so it is safe while the tasks are discarded."""
         self._waits[future.number] += 1
-        if future.number in self._waiter.seen and not self._is_held(future.number):
+        if future.number in self._waiter.seen:
             self._loop.call_soon(callback, future)
             return
         self._callbacks.setdefault(future, []).append(callback)
@@ -393,40 +372,53 @@ class Awaits:
         """Begin the steps that the tasks need, and wait until a callback is ready."""
         self._withdrawn.clear()
         self._has_timed_out = False
-        self._cancel_abandoned()
+        if self._canceled:
+            self._stop_canceled()
         calls = self._new_calls = [call for call in self._new_calls if not call.outcome.done()]
         timers = [timer for timer in self._loop.new_timers if not timer.cancelled()]
         is_lone = len(calls) == 1 and not (timers or self._callbacks)
         has_submitted = False
-        if is_lone and not self._ledger.must_raise:
+        # Canceling the job interrupts this process, and any other task than the main task may be shielded.
+        if is_lone and calls[0].is_of_main_task and not self._ledger.must_raise:
             self._call_here(calls.pop())
         else:
             has_submitted = self._submit_calls()
         if has_submitted:
             self._begin_signals()
             self._begin_timers(timers)
+        if has_submitted and not self._loop.has_ready_callbacks:
             self._deliver_next()
 
-    def _cancel_abandoned(self) -> None:
-        """Stop the calls and children whose waits were canceled. The newest go first, so that none of them starts in
-        the slot of an older call.
+    def _stop_canceled(self) -> None:
+        """Stop the steps that were canceled together. Their tasks resume together too, and failures come first,
+        because a canceled `gather` passes on the first end among its branches without waiting for the others."""
+        futures, self._canceled = self._canceled, []
+        numbers = [future.number for future in futures]
+        left = set(numbers)
 
-        This is left until the function continues. If the function fails instead, the end of its job stops these
-        steps, and a retry does not mistake their cancellation for a reaction to the failure.
-        """
-        numbers = sorted(self._waiter.abandoned.difference(self._steps), reverse=True)
-        self._waiter.abandoned.clear()
-        stopping = []
-        for number in numbers:
-            self._ledger.callers.deferred_line = self._line_of(number)
-            if self._waiter.begin_cancel(number, force=True):
-                stopping.append(StepFuture(self._waiter, number))
-        for future in stopping:  # only now, because the others must not go on while a child cleans up
-            next(self._waiter.completed([future], None))
+        def note_end(future: StepFuture) -> None:
+            left.remove(future.number)
+            if future.cancelled() and not self._ledger.steps[future.number].was_attempted:
+                self._waiter.remove_receiver(future.number)
+            if left:
+                return
+            for number in sorted(numbers, key=self._waiter.has_failed_cleanup, reverse=True):
+                for stopped in self._stopping.pop(number):
+                    if not stopped.done():
+                        stopped.set_result(None)
 
-    def _line_of(self, number: int) -> str:
-        step = self._ledger.steps.get(number)
-        return "" if step is None else step.spec.line
+        for future in sorted(futures, key=hash, reverse=True):
+            self._match_cancel_of_0_1(future.number)
+            self._add_callback(future, note_end)
+        self._waiter.abandon(numbers)
+
+    def _match_cancel_of_0_1(self, number: int) -> None:
+        """Release 0.1 took a step for each canceled `await`, unless the job's cancellation had stopped the call."""
+        ledger = self._ledger
+        if ledger.next_step_of_0_1() is None:
+            return
+        if not ledger.has_raised or ledger.steps[number].spec.is_cleanup:
+            ledger.next(CANCEL, FORCE, number)
 
     def _call_here(self, call: _NewCall) -> None:
         """Make a call as a plain workflow does. It may block this process, because nothing else can happen."""
@@ -437,7 +429,10 @@ class Awaits:
             raise
         except BaseException as error:  # noqa: BLE001  what the step has raised
             self._ledger.check_caller()
-            call.outcome.set_result((None, error))
+            if isinstance(error, CancelledError) and self._waiter.is_canceled(self._ledger.count):
+                call.outcome.set_result((None, asyncio.CancelledError(str(error))))
+            else:
+                call.outcome.set_result((None, error))
 
     def _submit_calls(self) -> bool:
         """Return False if a call was refused, so that its task can continue."""
@@ -449,6 +444,7 @@ class Awaits:
                 call.outcome.set_result((None, error))
                 del self._new_calls[: position + 1]
                 return False
+            call.future, call.snapshots = future, {}
             self._connect(future, call.outcome)
         self._new_calls.clear()
         return True
@@ -508,24 +504,26 @@ class Awaits:
         while not (number := self._first_ended()):
             if ledger.must_raise:
                 ledger.record_cancellation()
-                self._canceled_at = ledger.count
                 self._loop.cancel_for_good([self._main], JOB_CANCELED.error)
                 return
-            if not self._callbacks:
+            if not (self._callbacks or self._may_await_cancellation()):
                 raise _deadlock(has_generators=bool(self._loop.generators))
-            self._waiter.wait_for_any([one for one in (*self._steps, *self._offered) if not self._is_held(one)])
+            self._waiter.wait_for_any([*self._steps, *self._offered])
+        if self._stopping and number not in self._stopping:
+            old = ledger.next_step_of_0_1()  # that release has paused all branches until the steps had stopped
+            if old is not None:
+                ledger.diverge(old, f"the reaction to step {number}")
         self._deliver(number)
 
-    def _is_held(self, number: int) -> bool:
-        """Whether the loop must not learn the outcome of a step yet, because the job was canceled.
+    def _may_await_cancellation(self) -> bool:
+        """Whether a function that awaits no step may be waiting for the cancellation of its job on purpose."""
+        if self._ledger.has_raised or self._main.done():
+            return False
+        return not (self._loop.generators or self._loop.awaits_thread())
 
-        A stopped call cancels the task that awaits it. That is put off while the cleanup awaits other calls, because
-        the cleanup may go on to cancel the same task, and a second cancellation would interrupt that task's handler.
-        """
-        if self._ledger.must_raise:
-            return self._ledger.is_late(number)
-        was_stopped = number < self._canceled_at and self._is_call_or_child(number) and self._ledger.is_late(number)
-        return was_stopped and any(map(self._is_stoppable, reversed(self._steps)))
+    def _is_held(self, number: int) -> bool:
+        """Whether the cancellation of the job must reach the function before the outcome of this step."""
+        return self._ledger.must_raise and self._ledger.is_late(number)
 
     def _note_if_ended(self, number: int) -> None:
         if not self._ledger.has_ended(number):
@@ -564,16 +562,6 @@ class Awaits:
         self._claims = self._waiter.claims  # the other futures would still take the same steps
 
 
-def _first_in(error: BaseException | None) -> BaseException | None:
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    return error
-
-
-def _is_unstarted(coroutine: Any) -> bool:
-    return inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED
-
-
 def _deadlock(*, has_generators: bool) -> FailedPrecondition:
     remedy = "move threads and I/O into a task, and await the task"
     if has_generators:
@@ -582,29 +570,3 @@ def _deadlock(*, has_generators: bool) -> FailedPrecondition:
         "the workflow would wait forever: its tasks wait for a lock, an event, a queue or a thread, and none waits "
         f"for a step, a signal or a timer; {remedy}"
     )
-
-
-def _check_function(code: CodeType, variables: dict[str, Any]) -> None:
-    """Refuse a function that shares a lock with other replays, or whose cleanup would silently be skipped because it
-    expects `tiflow.Canceled`."""
-    shared = {name for name in code.co_names if issubclass(type(variables.get(name)), _BOUND_TO_A_LOOP)}
-    may_expect_canceled = "Canceled" in code.co_names and "CancelledError" not in code.co_names
-    if not (shared or may_expect_canceled):
-        return
-    for before, instruction in itertools.pairwise(dis.get_instructions(code)):
-        name = instruction.argval
-        if instruction.opname == "LOAD_GLOBAL" and name in shared:
-            raise FailedPrecondition(
-                f"{code.co_name} uses the global {type(variables[name]).__name__} {name}, but each replay needs a "
-                "new one; create it in the workflow, or use tiflow.Limit to limit the calls of all jobs"
-            )
-        if name != "Canceled" or not may_expect_canceled:
-            continue
-        found = variables.get("Canceled")
-        if instruction.opname == "LOAD_ATTR":
-            found = getattr(variables.get(before.argval), "Canceled", None)
-        if found is Canceled:
-            raise FailedPrecondition(
-                f"{code.co_name} expects tiflow.Canceled, but an async workflow is canceled like any asyncio task; "
-                "write `except asyncio.CancelledError`"
-            )

@@ -74,12 +74,17 @@ def run_job(
             raised = Raised.capture(error, attempt.mask)
             replay.ledger.check_complete(partial(_end_by_error, raised, error))
             replay.finish_calls()
+            failure: BaseException | None = error
             if isinstance(error, Canceled) and replay.ledger.cancel_order:
+                failure = replay.failed_cleanup()
+            if failure is None:
                 replay.record_end(lambda: JOB_CANCELED)
             else:
+                if failure is not error:
+                    raised = Raised.capture(failure, attempt.mask)
                 replay.record_end(lambda: store.failure(raised))
-                if not (replay.ledger.is_check or is_remote(error)):  # a step has logged its own exception
-                    middleware.log_failure(name_of(function), error)
+                if not (replay.ledger.is_check or is_remote(failure)):  # a step has logged its own exception
+                    middleware.log_failure(name_of(function), failure)
             raise CallFailed(raised, final=True) from None
         is_large = len(result) > COLLECTED_INLINE_BYTES_MAX
         if (item.is_child and is_large) or replay.unclaimed_signals():  # a parent takes the value from this step

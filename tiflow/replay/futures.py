@@ -23,6 +23,7 @@ from tiflow.spec.model import Millis
 from tiflow.spec.steps import (
     ANY,
     AWAIT,
+    BEGIN_MAX,
     CALL,
     CANCEL,
     FORCE,
@@ -40,13 +41,21 @@ from tiflow.spec.steps import (
 )
 
 _REMEDY = "use its methods result, exception and done, or tiflow.wait, tiflow.gather and tiflow.as_completed"
+#: what `asyncio.wait` needs of a started job
+_FOR_ASYNCIO = ("add_done_callback", "remove_done_callback", "done", "cancelled", "exception")
 
 
 class AsyncWaits(Protocol):
     """What the futures of an `async def` workflow need from its event loop."""
 
     def wait(self, future: "StepFuture") -> Coroutine[Any, Any, Any]:
-        """Return the result of a future. Canceling the wait cancels a call or a child that no other task awaits."""
+        """Return the result of a future. Canceling the wait cancels a call or a child, and waits for its end."""
+
+    def outcome_of(self, future: "StepFuture") -> tuple[Any, BaseException | None]:
+        """Return the value and the exception of a future that is done. A canceled step has asyncio's exception."""
+
+    def cancel(self, future: "StepFuture") -> bool:
+        """Cancel a step without waiting for it. Return False if the function knows that the step has ended."""
 
     def add_callback(self, future: "StepFuture", callback: Callable[["StepFuture"], object]) -> None:
         """Begin a wait, which calls back in the loop when the future is done."""
@@ -77,7 +86,9 @@ class StepFuture(StepInput, Summarized, Future[Any]):
     def result(self, timeout: Any = None) -> Any:
         if self._waiter.awaits is not None:
             self._waiter.awaits.check_done([self])
-        value, error = self.outcome(timeout)
+            value, error = self._waiter.awaits.outcome_of(self)
+        else:
+            value, error = self.outcome(timeout)
         if error is not None:
             raise error
         return value
@@ -111,9 +122,12 @@ class StepFuture(StepInput, Summarized, Future[Any]):
         """See `Future.cancel`. Timers and children are canceled without `force`, too. The answer is recorded.
 
         With `force`, this waits until a running call or child has stopped, so that the next step can undo its work.
+        In an async workflow, a running call is also stopped without `force`, and awaiting the future waits for that.
         """
         if self._waiter.awaits is not None:
             self._waiter.awaits.note_use(self)
+            if not force:
+                return self._waiter.awaits.cancel(self)
         self._waiter.cancel(self, force=force)
         return self.cancelled()
 
@@ -218,7 +232,9 @@ class StartedJob(StepInput, Summarized, HasFuture[Any]):
     def __await__(self) -> Any:
         return self._as_future().__await__()
 
-    def __getattr__(self, name: str) -> Never:
+    def __getattr__(self, name: str) -> Any:
+        if name in _FOR_ASYNCIO and self._waiter.awaits is not None:
+            return getattr(self._as_future(), name)
         raise AttributeError(
             f"in a workflow, a job has only id, is_new, result and signal, because {name} could differ in a replay; "
             "pass the id to a task, and use client.job(id) there"
@@ -244,7 +260,8 @@ class Waiter:
         self.expired: dict[int, int] = {}  #: by timer: `Ledger.count` when the timer ended a wait
         self.was_read: set[int] = set()  #: steps whose outcome the function has received
         self.awaits: AsyncWaits | None = None  #: set while the function of an async workflow runs
-        self.abandoned: set[int] = set()  #: calls and children whose `await` was canceled, and that must be stopped
+        self.abandoned: dict[int, int] = {}  #: by step: `Ledger.count` when an async function canceled it
+        self.canceled: set[int] = set()  #: the steps that the function has canceled in any way, perhaps too late
         self.signals: WeakSet[SignalFuture] = WeakSet()  #: the futures of signals that have no step yet
         self.jobs: WeakSet[StartedJob] = WeakSet()  #: the started jobs for which no step waits yet
         #: for each signal step that the function has only used as an argument: the steps that received it
@@ -288,23 +305,37 @@ class Waiter:
             raise FailedPrecondition(outcome.error)
 
     def cancel(self, future: StepFuture, *, force: bool) -> None:
-        if self.begin_cancel(future.number, force=force):
-            next(self.completed([future], None))
-
-    def begin_cancel(self, number: int, *, force: bool) -> bool:
-        """Cancel a step. Return whether the caller must wait for the step, because it is still stopping."""
-        ledger = self._ledger
-        self.was_read.add(number)  # the function does not need to see its failure either
+        """Take a step that cancels another step. With `force`, wait until that step has stopped."""
+        ledger, number = self._ledger, future.number
+        self.canceled.add(number)
         if number in self.seen:
-            return False
+            return
         count = ledger.count
         own = self.begin(CANCEL, FORCE if force else "", needs=(number,))
         if ledger.has_ended(number) and ledger.order_of(number) < ledger.order_of(own):
             self.seen[number] = count
             if self.is_canceled(number):
-                self._remove_receiver(number)
-            return False
-        return force and ledger.steps[number].spec.kind in (CALL, JOB)
+                self.remove_receiver(number)
+        elif force and ledger.steps[number].spec.kind in (CALL, JOB):
+            next(self.completed([future], None))
+
+    def abandon(self, numbers: Sequence[int]) -> None:
+        """Have calls and children of an async function stopped. The newest go first, so that none of them starts in
+        the slot of an older call."""
+        ledger = self._ledger
+        self._flush()
+        self.canceled.update(numbers)
+        unsent = []
+        for number in sorted(numbers, reverse=True):
+            self.abandoned.setdefault(number, ledger.count)
+            if not (ledger.is_check or ledger.has_ended(number) or ledger.steps[number].is_abandoned):
+                unsent.append(number)
+        for start in range(0, len(unsent), BEGIN_MAX):
+            ledger.send(abandons=tuple(unsent[start : start + BEGIN_MAX]), abandoned_at=ledger.count)
+
+    def has_failed_cleanup(self, number: int) -> bool:
+        outcome = self._ledger.steps[number].outcome
+        return outcome is not None and outcome.is_failed_cleanup and not outcome.cause
 
     def is_canceled(self, number: int) -> bool:
         """Whether the function has learned that a step was canceled."""
@@ -384,7 +415,7 @@ class Waiter:
             if number in self._receivers:
                 self._receivers[number].add(step)
 
-    def _remove_receiver(self, step: int) -> None:
+    def remove_receiver(self, step: int) -> None:
         """Free the signals that only this canceled step would have received."""
         for number in self._ledger.steps[step].spec.needs:
             if number not in self._receivers:

@@ -46,9 +46,9 @@ _RULE = (
     "tasks, and keep the values of steps in local variables, not in caches or globals"
 )
 _ASYNC_RULE = "if asyncio.wait is given the futures of asyncio.gather, loop over your own list instead of its sets"
-_NEW_CLOCK = (
-    "if tiflow 0.1 has recorded that step, the cause may be that loop.time() now includes the time of all steps; "
-    "continue the run with `tiflow job retry --from STEP`"
+_NEW_RULES = (
+    "tiflow 0.1 has recorded that step, so the cause may be that async workflows now cancel as asyncio does, or that "
+    "loop.time() now includes the time of all steps; continue the run with `tiflow job retry --from STEP`"
 )
 
 _has_replayed = False
@@ -104,6 +104,7 @@ class Ledger:
         #: waits for the next attempt of the suspended workflow, and returns `StepRequest.resumes`
         self.park: Callable[[StepRequest], int] = lambda _: process.leave()
         self.loop: object = None  #: the event loop, while the function of an async workflow runs
+        self.is_async = False  #: whether such a function has begun
         self.callers = Callers()
         self.is_active = True  #: whether the function is running outside of its steps
         self._caller = os.getpid(), threading.get_ident()
@@ -112,6 +113,7 @@ class Ledger:
         if not is_first_attempt:
             self.send()
         self._recorded = max(self.steps, default=0)
+        self._late_from = self._first_late_order() if self.cancel_order else 0
 
     @property
     def linger_ms(self) -> Millis:
@@ -134,13 +136,34 @@ class Ledger:
         """Whether the job was canceled, and the function does not know it yet."""
         return bool(self.cancel_order) and not self.has_raised
 
+    def _first_late_order(self) -> int:
+        """Return the order of the first outcome that an async function learns only after its cancellation.
+
+        Its calls and children have continued until this replay, and the function must know their outcomes to undo
+        their work. But no later signal or timer may overtake the cancellation.
+        """
+        first = self._order + 1
+        for step in self.steps.values():
+            if step.spec.kind == CANCELED:
+                return step.spec.digest
+            if step.outcome is None or step.order < self.cancel_order:
+                continue
+            if step.spec.kind not in (CALL, JOB) or step.outcome.is_canceled or step.outcome.is_failed_cleanup:
+                first = min(first, step.order)
+        return first
+
     def is_late(self, number: int) -> bool:
-        """Whether the job was canceled before this step ended. A call that finished anyway does not count as late, so
-        that the function can undo it. All calls have stopped before the replay, so the answer never changes."""
+        """Whether the function receives the cancellation of its job before the outcome of this step.
+
+        A call that finished anyway does not count as late, so that the function can undo it. The calls of a plain
+        function have stopped before the replay, so the answer never changes.
+        """
         step = self.steps.get(number)
-        if step is None or step.outcome in (None, JOB_CANCELED):
+        if step is None or step.outcome is None or step.outcome == JOB_CANCELED:
             return True
-        return step.order >= self.cancel_order and step.spec.kind != CALL
+        if step.spec.is_async:
+            return step.order >= self._late_from
+        return step.order >= self.cancel_order and (step.spec.kind != CALL or step.outcome.is_failed_cleanup)
 
     def check_canceled(self) -> None:
         """Raise `Canceled`, and record the position, once the function has taken all steps from before the cancel.
@@ -160,7 +183,7 @@ class Ledger:
         """Take the step after which the function cleans up."""
         self.has_raised = True
         self._counts.clear()
-        spec = self.next(CANCELED)
+        spec = self.next(CANCELED, digest=self._late_from)
         if spec.number not in self.steps:
             self.record(spec, JOB_CANCELED)
 
@@ -181,6 +204,8 @@ class Ledger:
         self._counts[kind, name] = ordinal + 1
         if self.clock_origin_ms is not None:
             spec = replace(spec, clock_origin_ms=self.clock_origin_ms)
+        if self.is_async:
+            spec = replace(spec, is_async=True)
         for renewal in self._renewals:
             if renewal.includes(spec):
                 spec = replace(spec, generation=spec.generation + 1)
@@ -192,8 +217,8 @@ class Ledger:
             if (known.spec.kind, known.spec.name) == (kind, spec.name):
                 instead += " with other arguments"
             self.diverge(known, instead)
-        if known is None and self.must_raise and kind in (CALL, JOB):  # it was not sent before the cancel
-            self.record(spec, JOB_CANCELED)
+        if known is None and self.must_raise and kind in (CALL, JOB) and not self.is_async:
+            self.record(spec, JOB_CANCELED)  # it was not sent before the cancel
         return spec
 
     def check_complete(self, instead: Callable[[], str]) -> None:
@@ -209,9 +234,16 @@ class Ledger:
         advice = _RULE
         if self.loop is not None:
             advice = f"{advice}; {_ASYNC_RULE}"
-        if self.clock_origin_ms is not None and recorded.spec.clock_origin_ms is None:
-            advice = f"{_NEW_CLOCK}. Otherwise, {advice}"
+        if self.is_async and not recorded.spec.is_async:
+            advice = f"{_NEW_RULES}. Otherwise, {advice}"
         self._process.leave(f"the replay differs: {difference(recorded.spec, instead)}; {advice}")
+
+    def next_step_of_0_1(self) -> RecordedStep | None:
+        """Return the next step of an async function, if release 0.1 has recorded it."""
+        step = self.steps.get(self.count + 1)
+        if step is None or step.spec.is_async or step.spec.kind == END:
+            return None
+        return step
 
     def record(self, spec: StepSpec, outcome: StepOutcome, run_us: int = 0) -> None:
         """Record a step together with its outcome, and wait until it is durable."""

@@ -6,7 +6,6 @@ the same order in each replay. It knows nothing of steps: `awaits` decides what 
 
 import asyncio
 import functools
-import gc
 import inspect
 import itertools
 import logging
@@ -20,6 +19,7 @@ from types import AsyncGeneratorType, CoroutineType, FrameType
 from typing import Any, Never
 
 from tiflow.errors import FailedPrecondition
+from tiflow.python.raised import has_context
 from tiflow.python.running import Leaving
 from tiflow.replay import anyio_threads
 
@@ -82,6 +82,8 @@ class LoopTask(asyncio.Task[Any]):
     unrepeatable moment: when it collects the task."""
 
     is_retrieved = False
+    is_awaited = False  #: whether its exception is raised in other code, which `gather` does not promise
+    handles_cancellation = False  #: whether its newest wait has begun in a handler of `CancelledError`
     is_ending = False  #: whether the job's cancellation or the end of the function has canceled the task
     #: is called once, when other code first learns that the task has failed
     on_noticed: Callable[[], object] | None = None
@@ -102,10 +104,13 @@ class LoopTask(asyncio.Task[Any]):
         return self._serial
 
     def __await__(self) -> Any:
+        self.is_awaited = True
         self._retrieve()
+        _note_wait(self.get_loop())
         return super().__await__()
 
     def result(self) -> Any:
+        self.is_awaited = True
         self._retrieve()
         return super().result()
 
@@ -127,7 +132,8 @@ class LoopTask(asyncio.Task[Any]):
             on_noticed()
 
     def cancel(self, msg: Any = None) -> bool:
-        self.notice()  # if a retry repeated the failed step, canceling this task would take a step of its own
+        if super().done():
+            self._retrieve()  # as in asyncio, this gives up the exception
         loop: Any = self.get_loop()
         if loop.spared is not None:
             if self in loop.spared:
@@ -147,7 +153,7 @@ class LoopTask(asyncio.Task[Any]):
         """
         if super().done():
             return False
-        if self.is_ending or any(map(_handles_cancellation, _awaited_by(self.get_coro()))):
+        if self.is_ending or self.handles_cancellation:
             return True
         return self._helps is not None and self._helps.is_cleaning_up()
 
@@ -160,23 +166,11 @@ def _coroutines_in(coroutine: Any) -> Iterator[Any]:
             yield from _coroutines_in(one)
 
 
-def _awaited_by(paused: Any) -> Iterator[Any]:
-    """Yield a paused coroutine, and the coroutines and async generators that it awaits, directly or not."""
-    while True:
-        if type(paused).__name__ in ("async_generator_asend", "async_generator_athrow"):
-            paused = gc.get_referents(paused)[0]
-        if type(paused) not in (CoroutineType, AsyncGeneratorType):
-            return
-        yield paused
-        paused = paused.cr_await if type(paused) is CoroutineType else paused.ag_await
-
-
-def _handles_cancellation(coroutine: Any) -> bool:
-    """CPython lists the exception that a paused coroutine is handling as its last referent."""
-    handled = gc.get_referents(coroutine)[-1]
-    while isinstance(handled, BaseException) and not isinstance(handled, asyncio.CancelledError):
-        handled = handled.__context__
-    return isinstance(handled, asyncio.CancelledError)
+def _note_wait(loop: asyncio.AbstractEventLoop) -> None:
+    """Update `LoopTask.handles_cancellation` of the running task, which is about to wait."""
+    task = asyncio.current_task(loop)
+    if isinstance(task, LoopTask):
+        task.handles_cancellation = has_context(sys.exception(), asyncio.CancelledError)
 
 
 class EventLoop(asyncio.AbstractEventLoop):
@@ -193,12 +187,15 @@ class EventLoop(asyncio.AbstractEventLoop):
         self, note_caller: Callable[[], str], check: Callable[[], None], on_failure: Callable[[LoopTask], None]
     ) -> None:
         self.read_clock: Callable[[], float] = float  #: returns the time in seconds
+        self.awaits_thread: Callable[[], bool] = bool  #: see `anyio_threads.refuse`
         self.serials = itertools.count(1)
         self.new_timers: list[LoopTimer] = []  #: those that have no step yet
         # The loop keeps its tasks and async generators alive, so that the garbage collector never runs their code.
         self.tasks: dict[LoopTask, None] = {}  #: those that have not ended, oldest first
         self.failed: list[LoopTask] = []  #: the tasks with an exception, which may not have been retrieved
+        self._failed_cleanups: list[LoopTask] = []  #: the tasks that have failed after they were canceled
         self.dropped: set[object] = set()  #: `LoopTask.given` of the tasks that have given up
+        self.is_ending = False  #: whether `cancel_for_good` was called
         self.spared: Container[LoopTask] | None = None  #: set only during `cancel_for_good`
         self.generators: list[AsyncGeneratorType[Any, Any]] = []
         self._ready: deque[Handle] = deque()
@@ -235,7 +232,7 @@ class EventLoop(asyncio.AbstractEventLoop):
     ) -> list[LoopTask]:
         """Cancel tasks, and return those that accept it. Each task passes its cancellation on to the tasks that it
         awaits. All these tasks become `LoopTask.is_ending`, unless they are `spared`."""
-        self.spared = spared
+        self.spared, self.is_ending = spared, True
         canceled = [task for task in tasks if task.cancel(message)]
         self.spared = None
         return canceled
@@ -246,7 +243,13 @@ class EventLoop(asyncio.AbstractEventLoop):
         self._knows_anyio = True
         task = asyncio.Task(anyio_threads.refuse(EventLoop), loop=self)
         self._ready.pop().run()
-        task.result()
+        self.awaits_thread = task.result()
+
+    def raise_failed_cleanup(self) -> None:
+        """Raise the exception of a branch that has failed in its cleanup. A canceled `gather` would drop it."""
+        for task in self._failed_cleanups:
+            if not task.is_awaited:
+                task.result()
 
     def note_line(self) -> str:
         """Return FILE:LINE of the user's code that is running, or else of the code that created the running task."""
@@ -299,6 +302,7 @@ class EventLoop(asyncio.AbstractEventLoop):
         return self.read_clock()
 
     def create_future(self) -> asyncio.Future[Any]:
+        _note_wait(self)
         return _Future(self)
 
     def create_task(self, coro: Any, **options: Any) -> LoopTask:
@@ -309,6 +313,7 @@ class EventLoop(asyncio.AbstractEventLoop):
         return self._start(coro, **options)
 
     def _start(self, coroutine: Any, **options: Any) -> LoopTask:
+        _note_wait(self)
         task = LoopTask(coroutine, self, **options)
         self.tasks[task] = None
         task.add_done_callback(self._note_end)
@@ -336,6 +341,9 @@ class EventLoop(asyncio.AbstractEventLoop):
 
     def _note_end(self, task: LoopTask) -> None:
         del self.tasks[task]
+        is_canceled = task.is_ending or task.handles_cancellation
+        if is_canceled and self.is_ending and task.has_given_up() and not task.cancelled():
+            self._failed_cleanups.append(task)
         if task.has_given_up():
             self.dropped.update(task.given)
         if not (task.cancelled() or task.is_retrieved or asyncio.Task.exception(task) is None):

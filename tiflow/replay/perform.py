@@ -7,7 +7,7 @@ from typing import Any
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import TaskFailed, TaskStopped
 from tiflow.python import calls, middleware, progress, running, workflows
-from tiflow.python.raised import CallFailed, Raised
+from tiflow.python.raised import CallFailed, CleanupFailed, Raised, is_failed_cleanup
 from tiflow.python.runner import Arguments, name_of
 from tiflow.python.running import CurrentAttempt, WorkflowAttempt, WorkflowHost
 from tiflow.python.scheduled import scheduled_at
@@ -75,6 +75,9 @@ def perform(
     except TaskStopped:
         raise
     except BaseException as error:  # noqa: BLE001  whatever the user raises
+        if process.stopped and is_failed_cleanup(error, job.stop_reason):
+            middleware.log_failure(name_of(function), error)
+            raise CleanupFailed(Raised.capture(error, attempt.mask)) from None
         is_interrupted = process.stopped or process.is_leaving  # then the caller ignores the exception
         will_retry = is_interrupted or middleware.judge_failure(name_of(function), function, error, retry)
         raised = Raised.capture(error, attempt.mask)

@@ -18,7 +18,7 @@ from tiflow.python.calls import encode
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.many import start_each
 from tiflow.python.pickling import culprits
-from tiflow.python.raised import CallFailed, Raised
+from tiflow.python.raised import CallFailed, CleanupFailed, Raised
 from tiflow.python.runner import Arguments, Function, callable_of, options_for, undecorated, workflow_threads
 from tiflow.python.running import Continuing, WorkflowAttempt, WorkflowHost
 from tiflow.python.workflows import WorkflowItem
@@ -92,10 +92,10 @@ class Replay:
 
     def begin(self) -> tuple[Any, Any] | None:
         """Return the arguments of this round; None in the first round. In a canceled job, first wait until the calls
-        have stopped."""
+        of a plain function have stopped."""
         ledger = self.ledger
         if ledger.cancel_order:
-            calls = (step for step in ledger.steps.values() if step.spec.kind == CALL)
+            calls = (step for step in ledger.steps.values() if step.spec.kind == CALL and not step.spec.is_async)
             self._waiter.wait_for_all([step.spec.number for step in calls if step.order < ledger.cancel_order])
         first = ledger.steps.get(1)
         if first is not None and first.spec.begins_round and first.outcome is not None:
@@ -182,7 +182,7 @@ class Replay:
             self._process.mark_step(spec.number)
             try:
                 outcome = self._perform(
-                    function, spec.number, spec.path, spec.digest, 1 + losses, arguments, inputs, retry
+                    spec, function, spec.number, spec.path, spec.digest, 1 + losses, arguments, inputs, retry
                 )
                 run_us += (time.monotonic_ns() - began_ns) // 1_000
                 if isinstance(outcome, StepOutcome):
@@ -202,6 +202,14 @@ class Replay:
             self.flush()
         return None
 
+    def _leave_with_failed_cleanup(self, spec: StepSpec, failure: CleanupFailed) -> Never:
+        """A stopped process gets no more replies, but its executor passes on the step that it leaves behind."""
+        outcome = StepOutcome(failure.encode(), failure.raised.description, is_failed_cleanup=True)
+        self.ledger.record_later(spec, outcome, run_us=1)
+        with suppress(Exception):  # the user may have replaced or closed the stream
+            print(failure.raised.trace.rstrip(), file=sys.stderr, flush=True)
+        self._process.leave()
+
     def _record(self, spec: StepSpec, outcome: StepOutcome, run_us: int) -> StepOutcome | None:
         """See `_call_here`. The function must not react to a failure that is not durable, and the upload of a large
         value ends with this task, so only a small value is recorded later."""
@@ -213,7 +221,7 @@ class Replay:
         self.ledger.record_later(spec, outcome, run_us)
         return outcome
 
-    def _perform(self, *step: Any) -> StepOutcome | Raised:
+    def _perform(self, spec: StepSpec, *step: Any) -> StepOutcome | Raised:
         """Run the first attempt of a step, with the arguments of `perform`. Return the exception for a retry."""
         if _count_threads():
             workflow_threads.update(set(threading.enumerate()).difference(self._threads))
@@ -227,6 +235,8 @@ class Replay:
                 self.ledger.is_active, self._process.unwinds = True, False
                 if _count_threads():
                     self._threads = threading.enumerate()
+        except CleanupFailed as failure:
+            self._leave_with_failed_cleanup(spec, failure)
         except CallFailed as failure:
             outcome = failure.raised
             with suppress(Exception):  # the user may have replaced or closed the stream
@@ -530,7 +540,22 @@ class Replay:
         if self.ledger.must_raise and any(map(self.ledger.is_late, (*self._inputs, *others))):
             self.ledger.check_canceled()
         self.flush()
+        if self.ledger.has_raised:
+            self._abandon_leftovers()
         self._waiter.wait_for_all([number for number in self.ledger.running() if number <= self.ledger.count])
+
+    def _abandon_leftovers(self) -> None:
+        """Stop the calls and children from before the cancellation that an async function has left running."""
+        running_specs = (self.ledger.steps[number].spec for number in self.ledger.running())
+        self._waiter.abandon([spec.number for spec in running_specs if spec.is_async and not spec.is_cleanup])
+
+    def failed_cleanup(self) -> BaseException | None:
+        """Return the first exception that a canceled call or child has raised, and that the function has not read."""
+        for number in sorted(self._inputs.keys() - self._waiter.was_read):
+            if self._waiter.has_failed_cleanup(number):
+                self._waiter.seen.setdefault(number, self.ledger.count)
+                return self._waiter.read(number)[1]
+        return None
 
     def finish(self, value: Any, end: Callable[[], str], name: str = "the result") -> Any:
         """Wait for all steps, and return the value with its futures resolved. Raises the first step exception that
@@ -548,7 +573,11 @@ class Replay:
         self._wait_for_steps(numbers)
         if numbers:
             value = workflows.load(pickled, lambda number: StepFuture(self._waiter, number).result())
-        read = self._waiter.was_read.union(*self._inputs.values())
+        if self._waiter.canceled or self.ledger.has_raised:
+            failure = self.failed_cleanup()
+            if failure is not None:
+                raise failure
+        read = self._waiter.was_read.union(self._waiter.canceled, *self._inputs.values())
         for number, step in sorted(self.ledger.steps.items()):
             is_unread = step.spec.kind in (CALL, JOB) and number not in read
             if is_unread and step.outcome and step.outcome.error and not step.outcome.is_canceled:
@@ -560,10 +589,11 @@ class Replay:
     def finish_calls(self) -> None:
         """Wait for the calls of a function that raised an exception, because some of them may be cleaning up."""
         self.flush()
+        if self.ledger.cancel_order:
+            self._abandon_leftovers()
         running_steps = self.ledger.running()
         # signals and timers that are open, children that are not cleaning up, and the calls that wait for them
         canceled = {number for number, step in self.ledger.steps.items() if not step.outcome} - set(running_steps)
-        canceled |= self._waiter.abandoned
         for number in sorted(running_steps):
             spec = self.ledger.steps[number].spec
             if (spec.kind == JOB and not self.ledger.cancel_order) or not canceled.isdisjoint(spec.needs):
@@ -592,7 +622,10 @@ class Replay:
         """
         count, failed = self.ledger.count, set(filter(self.failed, self.ledger.ended))
         met_at = self._waiter.given_up | self._waiter.seen
-        if count not in self._waiter.expired.values() and not any(met_at.get(number) == count for number in failed):
+        causes = failed - self._waiter.abandoned.keys()
+        for number, abandoned_at in self._waiter.abandoned.items():
+            met_at[number] = min(abandoned_at, met_at.get(number, count))
+        if count not in self._waiter.expired.values() and not any(met_at.get(number) == count for number in causes):
             return failed
         kept = {number for number in failed if met_at.get(number, count) < count}
         for number in reversed(self._inputs):

@@ -36,7 +36,9 @@ START: Final = "start"  #: starts a job that does not belong to the workflow
 AWAIT: Final = "await"  #: waits for the job that the step in `needs` has started, and records its outcome
 PUBLISH: Final = "publish"  #: publishes the value that it is recorded with, and keeps no copy of it
 CANCEL: Final = "cancel"  #: cancels the step in `needs`
-CANCELED: Final = "canceled"  #: the position at which `Canceled` was raised in the function
+#: The position at which the function has received the cancellation of its job. The digest is the first
+#: `RecordedStep.order` that an async function has not learned before that.
+CANCELED: Final = "canceled"
 #: `continue_as_new`, whose outcome holds the new arguments. This step ends one round and becomes step 1 of the next
 CONTINUE: Final = "continue"
 END: Final = "end"  #: the outcome of the function, unless the result of its task is sufficient
@@ -133,6 +135,9 @@ class StepSpec(Record, frozen=True):
     #: the clock repeats this time, because a retry may delete the first step and keep later ones.
     clock_origin_ms: Annotated[Millis | None, Since(2)] = None
     round_arguments: Annotated[RoundArguments | None, Since(2)] = None  #: for CONTINUE in the workflow of an app
+    #: Whether an async function has begun the step. The cancellation of the job leaves it to that function to stop
+    #: the step. Release 0.1 has never set this field.
+    is_async: Annotated[bool, Since(2)] = False
 
     @property
     def series(self) -> str:
@@ -199,6 +204,7 @@ class StepOutcome(Record, frozen=True):
     #: stored only once, however many steps depend on it
     cause: Annotated[int, Meta(ge=0, le=1 << 32)] = 0
     exit_code: int = 0  #: see `TaskFailed.exit_code`; only the leader sets it
+    is_failed_cleanup: bool = False  #: whether the call or the child has failed while it was being canceled
 
     @classmethod
     def of_error(cls, error: str) -> "StepOutcome":
@@ -230,6 +236,8 @@ class RecordedStep(Record, frozen=True):
     ran_ms: Millis = 0  #: run time of its attempts that have ended
     running_since_ms: Millis = 0  #: start of the running attempt; 0 if no attempt is known to be running
     has_joined: bool = False  #: whether a START step has joined an existing job
+    is_abandoned: bool = False  #: whether `StepRequest.abandons` has reached the step before its end
+    was_attempted: bool = False  #: for an abandoned step, whether its call had to be interrupted
 
     @property
     def due_at_ms(self) -> Millis | None:
@@ -345,6 +353,10 @@ class StepRequest(Record, frozen=True):
     #: why the task cannot store a value that it holds. Any task can send this alone; the reply tells it to try again
     no_room: Annotated[str, Meta(max_length=ERROR_CHARS_MAX)] = ""
     message: StepMessage | None = None  #: what `begin` sends
+    #: The calls and children that an async function has canceled. This is not a step, because the function learns
+    #: nothing from it but the outcomes of these steps.
+    abandons: Annotated[tuple[Number, ...], Meta(max_length=BEGIN_MAX)] = ()
+    abandoned_at: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  #: the number of steps that it had taken by then
 
 
 class StepReply(Record, frozen=True):

@@ -121,10 +121,7 @@ class EagerMasters:
                     yield job_info(self._state, job), outcomes.code_text(outcome), self._data_of(outcome)
 
     def _unread_failure(self, job: Call) -> Outcome | None:
-        """A workflow receives the failure of its child, and of a job that it waits for. The failed cleanup of a
-        canceled workflow is never visible."""
-        if job.phase is Phase.CANCELED and job.outcome is not None and job.outcome.caused_by is Code.RAISED:
-            return job.outcome
+        """A workflow receives the failure of its child, and of a job that it waits for."""
         if job.phase not in (Phase.FAILED, Phase.SKIPPED) or job.owner or job.uid in self._read:
             return None
         if any(step.spec.kind == AWAIT and step.job_id == job.request.id for step in self._state.steps.values()):

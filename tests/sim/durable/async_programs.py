@@ -15,11 +15,21 @@ from tests.sim.durable import programs
 from tiflow.python.runner import workflow_runner
 
 _WEIGHTS = {"call": 6, "submit": 2, "result": 2, "sleep": 2, "signal": 2, "race": 1.5, "now": 0.5, "fail": 0.2}
+_WEIGHTS |= {"own": 4, "cancel": 1}
 _WITH_BLOCKS = {"branches": 6, "timeout": 3, "attempt": 2, "guard": 2, "locked": 1, "child": 1, "renew": 0.3}
+_WITH_BLOCKS |= {"shield": 1.5}
 _BOOKS = [["book"], ["now"], ["book"], ["book"]]
 #: branches at several depths, for schedules that cancel their jobs
 BOOKINGS = [
-    ["branches", "group", [_BOOKS, [["branches", "group", [_BOOKS, [["branches", "gather", [_BOOKS] * 2]]]]]]]
+    [
+        "branches",
+        "group",
+        [
+            _BOOKS,
+            [["shield", [["book"]] * 2]],
+            [["branches", "group", [_BOOKS, [["branches", "gather", [_BOOKS] * 2]]]]],
+        ],
+    ]
 ]
 _JOINS = ("gather", "group", "as_completed", "first")
 
@@ -41,6 +51,7 @@ def _draw(rng: Random, length: int, depth: int) -> list[Any]:
         "timeout": lambda: [rng.choice((0.001, 0.02, 30)), block()],
         "attempt": lambda: [block(), block()],
         "guard": lambda: [block(), block()],
+        "shield": lambda: [block()],
         "locked": lambda: [rng.choice(programs.OPTIONS)],
         "child": lambda: [[programs.ASYNC, *block()]],
         "renew": lambda: [[programs.ASYNC, *block()]],
@@ -81,8 +92,39 @@ class AsyncRun:
         for future in self._futures[-1:]:
             self.see(await future)
 
+    async def cancel(self) -> None:
+        for future in self._futures[-1:]:
+            self.see(future.cancel())
+
     async def child(self, program: list[Any]) -> None:
-        self.see(await programs.interpret.submit(program, f"child {next(self._children)}", self._run.seen))
+        await self._await_own(programs.interpret.submit(program, f"child {next(self._children)}", self._run.seen))
+
+    async def own(self) -> None:
+        await self._await_own(programs.act.submit("", self._run.seen, 0))
+
+    async def _await_own(self, future: Any) -> None:
+        """Await a step that no other task knows, and check the rule of cancellation. The first check also fails if a
+        retry keeps a canceled step, but repeats the reason for its cancellation."""
+        model = self._process.model
+        try:
+            self.see(await future)
+        except asyncio.CancelledError:
+            self._process.check_alive()
+            outcome = getattr(self._ledger.steps.get(future.number), "outcome", None)
+            model.require(asyncio.current_task().cancelling(), "a step is canceled, but not its await", future)
+            model.require(outcome, "a canceled await resumes before its step has stopped", future)
+            model.require(not (outcome and outcome.is_failed_cleanup), "an await hides a failed cleanup", future)
+            model.counts["canceled awaits"] += 1
+            raise
+
+    async def shield(self, body: list[Any]) -> None:
+        task = asyncio.create_task(self.block(body))
+        try:
+            await asyncio.shield(task)
+        except asyncio.CancelledError:
+            await task
+            self._process.model.counts["shielded"] += 1
+            raise
 
     async def sleep(self, duration_s: float) -> None:
         await asyncio.sleep(duration_s)
@@ -150,14 +192,18 @@ class AsyncRun:
             raise
 
     async def book(self) -> None:
-        """In a program without timeouts, a canceled job must know of each success, and finish each cleanup."""
+        """In a program without timeouts, a canceled job must know of earlier successes, and finish each cleanup."""
         require, future = self._process.model.require, programs.act.submit("", self._run.seen, 0)
         try:
-            with suppress(*programs.CAUGHT):
-                self.see(await future)
+            await self._await_own(future)
+        except programs.CAUGHT:
+            if asyncio.current_task().cancelling():
+                raise
         except asyncio.CancelledError:
             self.see("undo")
-            require(self._ledger.steps[future.number].outcome.error, "a cancellation hides a success", future)
+            step = self._ledger.steps[future.number]
+            is_hidden = step.outcome and not step.outcome.error and step.order < self._ledger.cancel_order
+            require(not is_hidden, "a cancellation hides a success", future)
             try:
                 await self.attempt([["call", {}]], [])
             except asyncio.CancelledError:
@@ -166,8 +212,13 @@ class AsyncRun:
             raise
 
     async def locked(self, options: dict[str, Any]) -> None:
-        async with self._lock:
-            await self.call(options)
+        """Other branches notice the release of the lock, so the step's own exception would make the leader check
+        a retry first. The simulated retries have no such check."""
+        try:
+            async with self._lock:
+                await self.call(options)
+        except programs.CAUGHT as error:
+            raise programs.Failure(repr(error)) from None
 
     async def renew(self, program: list[Any]) -> None:
         tiflow.continue_as_new(program, "next")

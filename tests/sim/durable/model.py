@@ -17,7 +17,7 @@ from tiflow.python import calls
 from tiflow.python.running import CurrentAttempt
 from tiflow.sched.actions.lookup import call_with_fence
 from tiflow.sched.actions.repairs.selection import cleanup_step, last_steps
-from tiflow.sched.state.calls import Call, Code, Event, Phase
+from tiflow.sched.state.calls import Call, Code, Event, Outcome, Phase
 from tiflow.sched.state.parts import Rewind
 from tiflow.sched.state.state import State
 from tiflow.spec.model import Blob
@@ -88,6 +88,7 @@ class Model:
         self.jobs: defaultdict[int, KnownJob] = defaultdict(KnownJob)
         self.counts: Counter[str] = Counter()
         self.failure_rate = 0.0
+        self.cleanups_fail = False  #: whether some steps are long, and fail when they are canceled
         self._rng, self._state, self._blobs = rng, state, blobs
         # What other systems remember, which no restore takes back. An effect is named by its program.
         self._effects: dict[str, str] = {}  #: by key
@@ -140,6 +141,25 @@ class Model:
             task = step.step, process.assignment.attempt
             self.require(task not in job.tasks, "two attempts share a log", process)
             job.tasks.add(task)
+
+    def stop_reason(self, process: Process) -> str:
+        call = call_with_fence(self._state(), process.fence)
+        return "canceled" if call is not None and call.lease.stop is Code.CANCELED else "drained"
+
+    def duration(self) -> int:
+        """Return for how many events a step runs. Only a long step is still running when its workflow stops it."""
+        return self._rng.choice((1, 1, 300)) if self.cleanups_fail else 1
+
+    def fails_cleanup(self, process: Process) -> bool:
+        return self.cleanups_fail and process.stop_reason == "canceled" and self._rng.random() < 0.4
+
+    def check_grant(self, call: Call) -> None:
+        state = self._state()
+        owner = state.calls.get(call.owner)
+        if owner is not None and owner.cleanup_from and not call.request.id:
+            has_decided = any(row.spec.kind == CANCELED for row in rows_of(state, owner.uid))
+            has_met_quota = any(attempt.message for attempt in owner.attempts)
+            self.require(has_decided or has_met_quota, "a call starts between the cancel and Canceled", call)
 
     def check_start(self, fence: int) -> None:
         """Tasks are sent to an executor. Their fence must also lock out other jobs, such as one with the same id."""
@@ -196,6 +216,7 @@ class Model:
         kinds, has_lease = {one.spec.kind for one in request.finished}, process.fence in self._state().index.fences
         if CANCELED in kinds and has_lease:
             calls = [step for step in steps_of(self._state(), process.uid).values() if step.index]
+            calls = [step for step in calls if not step.spec.is_async]
             unknown = [step for step in calls if step.outcome is None or step.order > request.after]
             self.require(not unknown, "Canceled is raised before the calls have stopped", unknown)
         if CONTINUE in kinds and has_lease:
@@ -279,23 +300,30 @@ class Model:
         job_id, cancel_order = job.request.id, state.workflows[job.uid].cancel_order
         is_closed = job.stop is not None or job.outcome is not None
         has_raised = any(step.spec.kind == CANCELED for step in steps.values())
-        ends_otherwise = job.phase is Phase.FAILED or (has_raised and job.phase is Phase.SUCCEEDED)
-        self.require(not ends_otherwise, "a canceled job ends otherwise", job_id)
+        self.require(not (has_raised and job.phase is Phase.SUCCEEDED), "a canceled job succeeds", job_id)
+        end = steps.get(max(steps, default=0))
+        if job.outcome == Outcome(Code.CANCELED) and end is not None and end.spec.kind == END:
+            self.require(end.outcome.is_canceled, "a failed cleanup is not visible", job_id, end)
         self.require(is_closed or job.deadline_at_ms, "a canceled job has unlimited time", job_id)
         if not (has_raised or is_closed):
             begun = [
                 step for step in steps.values() if step.index and not step.outcome and step.order >= cancel_order
             ]
+            begun = [step for step in begun if not step.spec.is_async]  # see `check_grant`
             self.require(not begun, "a call begins between the cancel and Canceled", begun)
         for row in rows_of(state, job.uid) if job.uid not in state.index.chores_by_call else ():
             child = state.calls.get(row.call)
-            if child and row.spec.kind == JOB and row.order < cancel_order:
+            if row.spec.is_async:
+                is_stopped = child and child.stop and not row.job_id and child.stop.code is Code.OWNER_CANCELED
+                self.require(row.canceled_by or not is_stopped, "a step is stopped behind its function", row)
+            elif child and row.spec.kind == JOB and row.order < cancel_order:
                 is_canceled = child.outcome or child.stop or child.cleanup_from
                 self.require(is_canceled, "a child is not canceled", child.request.id)
 
     def _check_new(self, state: State, job: Call, step: RecordedStep) -> None:
         known, spec, outcome = self.jobs[job.uid], step.spec, step.outcome
         self.counts[f"{spec.kind} {'failed' if outcome.error else 'ended'}"] += 1
+        self.counts["failed cleanups"] += outcome.is_failed_cleanup
         if spec.kind == JOB and outcome.error == f"job {step.child_id} was canceled":
             uid = state.steps[job.uid, spec.number].call  # a child that has undone its work cannot continue
             has_undone = cleanup_step(last_steps(state, uid)) is not None
@@ -327,7 +355,8 @@ class Model:
         known.unrepeated = {one for one in known.unrepeated if (one.round, one.step) < first}
         unclaimed = {number for step in known.ended.values() for number in step.spec.unclaimed}
         for number, step in list(known.ended.items()):
-            is_revived = step.outcome == FUTURE_CANCELED and number not in steps
+            was_canceled = step.outcome == FUTURE_CANCELED or step.is_abandoned or step.outcome.is_failed_cleanup
+            is_revived = was_canceled and number not in steps
             if step.spec.kind == END or (number < from_step and not is_revived):
                 continue
             self.require(number not in steps, "a retry from an earlier step keeps this", step)
@@ -354,13 +383,14 @@ class Model:
                 del known.ended[number]
             elif number in gone:
                 was_stopped = step.outcome == JOB_CANCELED or step.spec.kind == END
+                was_stopped |= step.outcome.is_failed_cleanup or (step.is_abandoned and bool(step.outcome.error))
                 self.require(was_stopped or (has_raised and step.outcome.error), "a retry repeats this", step)
                 self.counts["failures repeated"] += step.spec.kind != END
                 del known.ended[number]
             elif step.outcome.error and not step.outcome.is_canceled and step.spec.kind in (CALL, JOB):
                 causes = [one for one in step.spec.needs if one in gone and gone[one].outcome == step.outcome]
                 self.require(not (causes and step.outcome.data), "a failure stays, but not its cause", step, causes)
-                is_unseen = has_raised and step.order > known.known_at_end
+                is_unseen = has_raised and step.order > known.known_at_end and not step.outcome.is_failed_cleanup
                 self.require(not is_unseen, "a retry keeps a failure that the function has not seen", step)
         known.history, known.known_at_end = [], 0
         self.counts["retries"] += 1

@@ -64,6 +64,8 @@ _NEWEST_ATTEMPT = (
 )
 _ASYNC = _KILLS | {"async": True}
 _TIMES_OUT = [["timeout", 0.001, [["sleep", 5]]], ["call", {}], ["fail"]]
+_ASYNC_CANCELS = _ASYNC | _CANCELS | {"failures": 0.5, "cleanups": True}
+_GROUP_FAILS = _ASYNC | _FAILURES | {"async_first": [["branches", "group", [[["own"]], [["child", [["sleep", 5]]]]]]]}
 _BRANCHES = [[["call", {}], ["call", {}]]] * 3
 
 
@@ -82,7 +84,7 @@ PLANTS = {
         Ledger, "record_cancellation", "self.record(spec, JOB_CANCELED)", "pass", _CANCELS
     ),
     "canceled-too-early": _plant(Ledger, "check_canceled", "self.count < self._recorded", "False", _CANCELS),
-    "canceled-swallowed": _plant(Replay, "finish", "self.ledger.has_raised", "False", _CANCELS),
+    "canceled-swallowed": _plant(Replay, "finish", "if self.ledger.has_raised:", "if False:", _CANCELS),
     "cleanup-beside-calls": _plant(Replay, "begin", "if ledger.cancel_order:", "if False:", _CANCELS),
     "round-repeats-keys": _plant(Replay, "begin", "1, first.spec.round", "1, 0", _KILLS),
     "ends-by-number": _plant(Waiter, "completed", "key=ledger.order_of", "key=int", _KILLS),
@@ -132,8 +134,8 @@ PLANTS = {
     "cancel-hides-successes": _plant(
         Awaits,
         "_is_held",
-        "return self._ledger.is_late(number)",
-        "return self._ledger.count >= self._ledger._recorded",
+        "self._ledger.is_late(number)",
+        "self._ledger.count >= self._ledger._recorded",
         _ASYNC | _CANCELS,
     ),
     "lost-wait-takes-a-signal": _plant(
@@ -141,6 +143,23 @@ PLANTS = {
     ),
     "retry-repeats-handled-timeouts": _plant(
         Awaits, "_expire", "if not timer.is_sleep:", "if False:", _ASYNC | _FAILURES | {"async_last": _TIMES_OUT}
+    ),
+    # the rule of cancellation
+    "cancel-ignores-shields": _plant(
+        calls, "stop_by_owner", " and not _is_left_to_function(state, call)", "", _ASYNC_CANCELS
+    ),
+    "steps-start-after-the-cancel": _plant(
+        jobs, "cancel_call", "holds_steps=True", "holds_steps=False", _ASYNC_CANCELS | {"crowded": True}
+    ),
+    "await-resumes-early": _plant(
+        Awaits, "_stop", "    while future.number in", "    while False and 0 in", _ASYNC_CANCELS
+    ),
+    "await-hides-failed-cleanup": _plant(Awaits, "_stop", "future.result()", "pass", _ASYNC_CANCELS, seed=26),
+    "job-hides-failed-cleanup": _plant(
+        calls, "close", "replace(outcome, caused_by=Code.CANCELED)", "Outcome(Code.CANCELED)", _ASYNC_CANCELS, seed=26
+    ),
+    "retry-keeps-canceled-siblings": _plant(
+        Selection, "repeats", "self._may_lose_its_cause(step)", "False", _GROUP_FAILS
     ),
     # steps and signals
     "begun-twice": Plant(

@@ -13,7 +13,7 @@ from msgspec import msgpack
 from tiflow.errors import TaskStopped
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.python import running
-from tiflow.python.raised import CallFailed
+from tiflow.python.raised import CallFailed, CleanupFailed
 from tiflow.replay import entry
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.calls import Seat
@@ -58,6 +58,7 @@ class Process:
         self.model, self.seat, self.assignment = model, seat, assignment
         self.uid, self.fence, self.is_function = assignment.job_uid, assignment.placement, spec.is_workflow
         self.stopped, self.unwinds, self.is_leaving = False, True, False
+        self.stop_reason: str | None = None
         self.at = "start"  #: the boundary at which it is paused
         self.end: pb.TaskEvent | None = None
         self.parked: list[Process] | None = None  #: where it may park; None if it must leave instead
@@ -124,6 +125,7 @@ class Process:
     def stop(self) -> None:
         """Like SIGTERM in `exec.worker`."""
         self.stopped = True
+        self.stop_reason = self.model.stop_reason(self)
         if self.unwinds and self._greenlet:
             self.is_waiting = False
             self.resume(TaskStopped)
@@ -203,7 +205,7 @@ class Process:
         try:
             kind, fields = self._run_task()
             self.pause("before its end")
-            self._exit("canceled") if self.stopped else self._exit(kind, **fields)
+            self._exit("canceled") if self.stopped and kind != "canceled" else self._exit(kind, **fields)
         except TaskStopped:
             self._exit("canceled")
         except Gone:
@@ -218,6 +220,8 @@ class Process:
         )
         try:
             result = entry.run_task(self, attempt, getattr(import_module(module), name), item)
+        except CleanupFailed as error:
+            return "canceled", {"error": str(error), "exception": msgpack.encode(error.encode())}
         except (CannotRun, CallFailed) as error:
             self.check_alive()
             self.model.check_end(self, str(error))

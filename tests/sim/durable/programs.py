@@ -12,10 +12,11 @@ from zlib import crc32
 
 import tiflow
 from tests.sim.durable.process import Process
-from tiflow.errors import TaskFailed
+from tiflow.errors import TaskFailed, TaskStopped
 
 SIGNALS = ("a", "b")
 ASYNC = ["async"]  #: begins a program of `async_programs`
+CLEANUP = "cleanup"  #: the argument of a `Failure` in the cleanup of a step
 STRAYS = ("arguments", "task", "sleep", "return", "raise")
 _WEIGHTS = {
     "call": 5,
@@ -93,7 +94,13 @@ def act(name: str, seen: int, size: int, *inputs: Any) -> tuple[Any, ...]:
     for value in _values(inputs):
         process.model.check_value(process, value)
     value, fails = process.model.effect(process, step, effect or step.key)
-    process.pause("after the effect")
+    try:
+        for _ in range(process.model.duration()):
+            process.pause("after the effect")
+    except TaskStopped:
+        if process.model.fails_cleanup(process):
+            raise Failure(CLEANUP) from None
+        raise
     if fails:
         raise Failure(value)
     return (*value, b"x" * size)

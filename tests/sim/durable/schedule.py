@@ -24,8 +24,12 @@ from tiflow.sched.state.calls import Phase
 from tiflow.spec.model import Blob
 
 
+def _stop_reason(_attempt: object) -> str | None:
+    return programs.Process.current.stop_reason
+
+
 @contextmanager
-def simulation(rng: Random, trace: Trace = None) -> Iterator[World]:
+def simulation(rng: Random, trace: Trace = None, *, is_crowded: bool = False) -> Iterator[World]:
     blobs: dict[Blob, bytes] = {}
 
     def upload(_store: data.WorkerStore, content: bytes) -> Blob:
@@ -40,9 +44,10 @@ def simulation(rng: Random, trace: Trace = None) -> Iterator[World]:
         mock.patch.object(ledger, "PARKED_STEPS_MIN", 0),
         mock.patch("time.process_time", float),
         mock.patch("tiflow.replay.replay.time", SimpleNamespace(monotonic_ns=int)),
+        mock.patch("tiflow.python.running.stop_reason_of", _stop_reason),
         mock.patch.dict(os.environ),
         redirect_stderr(io.StringIO()),
-        closing(World(rng, trace, blobs)) as world,
+        closing(World(rng, trace, blobs, is_crowded=is_crowded)) as world,
     ):
         yield world
 
@@ -62,12 +67,18 @@ def run(seed, *, changes=None, steps=STEPS, trace=None, may_be_async=True) -> Co
     # Tests rely on the schedules of the first seeds.
     is_async = changes.get("async", may_be_async and not changes and seed > 16 and seed % 7 < 2)
     risks = {name: changes.get(name, most * has_disasters) for name, most in disasters.RATES.items()}
-    with simulation(rng, trace) as world, world.values.turned_on() if has_values else nullcontext():
+    has_guards = changes.get("guards", is_async and not changes and seed % 3 == 0)
+    is_crowded = changes.get("crowded", is_async and not changes and seed % 4 < 2)
+    with (
+        simulation(rng, trace, is_crowded=is_crowded) as world,
+        world.values.turned_on() if has_values else nullcontext(),
+    ):
         if changes.get("parks", not changes and seed % 3 != 0):
             world.parked = []
         operator = disasters.Disasters(world, chance)
         operator.back_up()  # from before the submissions
         faults, world.model.failure_rate = Faults(world), changes.get("failures", rng.choice((0, 0.1, 0.3)))
+        world.model.cleanups_fail = changes.get("cleanups", not changes and seed > 16 and seed % 11 < 4)
         upgrades = Upgrades(world) if has_upgrades else None
         for number in range(rng.randint(1, 3)):
             program = programs.draw(rng, rng.randint(3, 12))
@@ -75,7 +86,7 @@ def run(seed, *, changes=None, steps=STEPS, trace=None, may_be_async=True) -> Co
                 program.insert(rng.randint(0, len(program)), ["stray", rng.choice(programs.STRAYS)])
             program = [*changes.get("first", ()), *program, *changes.get("last", ())]
             held = limits.add_limits(rng, program, number) if has_limits else ()
-            if changes.get("guards"):
+            if has_guards:
                 world.stops_slowly = True
                 program = [
                     ["map", {}, 3, False],
@@ -84,8 +95,9 @@ def run(seed, *, changes=None, steps=STEPS, trace=None, may_be_async=True) -> Co
                 ]
             if is_async:
                 program, held = async_programs.draw(rng, rng.randint(2, 6)) + changes.get("async_last", []), ()
-                if changes.get("guards"):
+                if has_guards:
                     program[1:1] = async_programs.BOOKINGS
+                program[1:1] = changes.get("async_first", [])
             if has_values:
                 program = deepcopy(program)  # it shares operations with `changes`
                 values.add_to(rng, program)
@@ -95,7 +107,7 @@ def run(seed, *, changes=None, steps=STEPS, trace=None, may_be_async=True) -> Co
             for name in rng.choices(list(rates), list(rates.values())) if rng.random() < sum(rates.values()) else ():
                 world.trace("fault", name)
                 getattr(faults, name)()
-            if changes.get("guards") and chance.random() < 0.03:
+            if has_guards and chance.random() < 0.03:
                 faults.cancel_during_a_call()
             if chance.random() < sum(risks.values()):
                 (name,) = chance.choices(list(risks), list(risks.values()))

@@ -53,6 +53,15 @@ def test_canceled_async_workflows_learn_of_all_successes_and_finish_their_cleanu
     assert counts["undone"] >= 4, counts
 
 
+@pytest.mark.tier(2)
+def test_the_rule_of_cancellation_holds_while_slots_are_scarce():
+    changes = {"async": True, "guards": True, "crowded": True, "cleanups": True, "failures": 0.3}
+    counts = sum((run(seed, changes=changes, steps=PLANTED_STEPS) for seed in range(4)), Counter())
+
+    for what in ("canceled awaits", "shielded", "failed cleanups"):
+        assert counts[what], counts
+
+
 def test_a_step_with_a_failed_input_is_skipped_even_if_its_process_is_killed_at_that_moment():
     assert run(195840649662, may_be_async=False)["replayed"]
 

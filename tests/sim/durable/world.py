@@ -121,7 +121,7 @@ class Archive(dict[int, Rows]):
 class World:
     """It also serves as the leader's `Proposer`."""
 
-    def __init__(self, rng: Random, trace: Trace, blobs: dict[Blob, bytes]) -> None:
+    def __init__(self, rng: Random, trace: Trace, blobs: dict[Blob, bytes], *, is_crowded: bool = False) -> None:
         self.rng, self._trace, self.clock = rng, trace, Clock()
         self.machine, self.replica = Machine(BOUNDS), Machine(BOUNDS)
         self.model = Model(rng, lambda: self.state, blobs)
@@ -143,6 +143,8 @@ class World:
         self._unrecorded: list[tuple[Action, asyncio.Future[Any]]] = []  #: reports, which executors repeat
         self._tasks: list[asyncio.Task[None]] = []
         self._slots = rng.choice((1, 2, 4))
+        if is_crowded:  # two steps then leave no slot for their workflow
+            self._slots = 1
         self.begin_term()
         self.found()
 
@@ -234,6 +236,7 @@ class World:
 
     def start_process(self, call: Call) -> None:
         self.model.check_start(call.lease.fence)
+        self.model.check_grant(call)
         assignment, task = assignment_of(self.state, call)
         assignment.spec = task.data
         calls, seat = self.calls[call.lease.seat.executor], call.lease.seat

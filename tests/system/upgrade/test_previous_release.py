@@ -196,6 +196,65 @@ def test_an_async_workflow_continues_unless_the_new_clock_changes_its_steps(old_
     assert Path(f"{site.book}-changed").read_text().split() == ["prepared", "bid"]
 
 
+TRIPS = """
+import asyncio
+
+@tiflow.task
+def write(book, line, *inputs):
+    with open(book, "a") as file:
+        print(line, file=file)
+
+@tiflow.workflow
+async def trip(book, shape):
+    write.submit(book, "unwanted", tiflow.signal("never")).cancel()
+    try:
+        async with asyncio.timeout(0.01):
+            await write(book, "first", tiflow.signal("never"))
+    except TimeoutError:
+        await (write.submit if shape == "overlapped" else write)(book, "fallback")
+    try:
+        await write.submit(book, "paid", tiflow.signal("go"))
+    finally:
+        await write(book, "closed")
+        if shape == "canceling":
+            await tiflow.signal("end")
+"""
+LEAVE_TRIPS = """
+import tiflow
+from tests.support.calls import steps_of
+from tests.support.cluster import eventually
+
+addresses, app, book = sys.argv[1:]
+client = tiflow.connect(addresses)
+client.apps.deploy(app)
+for shape in "same", "overlapped", "canceled", "canceling":
+    job = client.function("shop/trip").options(id=shape).start(f"{book}-{shape}", shape)
+    eventually(lambda: "go" in [step.name for step in steps_of(job).steps[:-1]], within_s=60)
+job.cancel()
+eventually(lambda: steps_of(job).steps[-1].name == "end", within_s=60)
+"""
+
+
+@pytest.mark.tier(3)
+def test_an_async_workflow_continues_unless_the_new_cancellation_changes_its_steps(old_cluster):
+    site = old_cluster(1, TRIPS, LEAVE_TRIPS)
+    site.stop_and_upgrade()
+    for name in ("m1", "e1"):
+        site.cluster.restart(name)
+    site.cluster.wait_leader()
+    jobs = list(map(site.cluster.client().job, ("same", "overlapped", "canceled", "canceling")))
+    same, overlapped, canceled, canceling = jobs
+    same.signal("go")
+    overlapped.signal("go")
+    canceled.cancel()
+    canceling.signal("end")
+
+    assert [job.wait(timeout=120).state for job in jobs] == ["succeeded", "failed", "canceled", "canceled"]
+    assert "now cancel as asyncio does" in overlapped.info().error
+    books = [Path(f"{site.book}-{job.id}").read_text().split() for job in jobs]
+    assert books == [["fallback", "paid", "closed"], ["fallback", "paid"], *[["fallback", "closed"]] * 2]
+
+
 def finish_jobs(client: tiflow.Client) -> None:
     client.job("order").signal("shipped")
     assert client.job("order").result(timeout=120) == 1_000_000

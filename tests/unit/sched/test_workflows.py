@@ -284,12 +284,12 @@ def test_a_canceled_workflow_stops_its_steps_and_is_replayed_to_clean_up() -> No
     assert run.job.outcome == child.job.outcome == Outcome(Code.CANCELED)
 
 
-def test_a_cleanup_that_fails_or_outlasts_its_grace_still_ends_as_canceled() -> None:
+def test_a_failed_cleanup_fails_its_job_and_a_cleanup_that_outlasts_its_grace_is_canceled() -> None:
     run, child = _cleaning_up()
     child.fail()
     run.sleep(3, 3_600_000)
     run.suspend(3)
-    assert (child.job.phase, child.job.outcome.caused_by) == (Phase.CANCELED, Code.RAISED)
+    assert (child.job.phase, child.job.outcome.is_failed_cleanup) == (Phase.FAILED, True)
 
     run.cluster.advance(GRACE_MS)
 
@@ -386,8 +386,7 @@ def test_a_child_takes_the_priority_of_its_parent_unless_it_has_its_own() -> Non
     assert [child.job.priority for child in children] == [10, 90, 50]
 
 
-def test_a_child_that_its_parent_has_canceled_ends_its_step_like_a_canceled_future() -> None:
-    """A retry of the parent keeps only steps with this code canceled."""
+def test_a_child_that_its_parent_has_canceled_passes_on_the_failure_of_its_cleanup() -> None:
     run = Run.start(cluster_with_workflow())
     child = run.child(1)
     child.listen(1)
@@ -397,4 +396,4 @@ def test_a_child_that_its_parent_has_canceled_ends_its_step_like_a_canceled_futu
     assert run.codes()[1] is None
     child.fail()
 
-    assert run.codes()[1] is Code.FUTURE_CANCELED
+    assert run.codes()[1] is Code.RAISED

@@ -455,11 +455,20 @@ class Agent:
         return actions
 
     def stopped(
-        self, slot: int, number: int, run_us: int, now: float, *, leaves: bool = False, **used: Unpack[Used]
+        self,
+        slot: int,
+        number: int,
+        run_us: int,
+        now: float,
+        *,
+        leaves: bool = False,
+        cleanup: tuple[str, Result | None] = ("", None),
+        **used: Unpack[Used],
     ) -> list[Action]:
         """Record that the next task of the batch was stopped. Its worker process exits, too.
 
-        `leaves` means that the task stopped itself, in order to continue in another attempt."""
+        `leaves` means that the task stopped itself, in order to continue in another attempt. `cleanup` has the error
+        and the exception of a canceled task whose cleanup has failed."""
         actions = self._check_lease(now)
         batch = self._batch_in(slot, number)
         if batch is not None:
@@ -467,7 +476,12 @@ class Agent:
                 kind, error = "released", ""
             else:
                 kind, error = _outcome(batch, "stopped")
-            self._report(batch, batch.next, batch.next + 1, kind, error=error, run_us=run_us, **used)
+            exception = None
+            if kind == "canceled":
+                error, exception = cleanup
+            self._report(
+                batch, batch.next, batch.next + 1, kind, error=error, exception=exception, run_us=run_us, **used
+            )
             self._record(batch, 1, kind, run_us, used, error)
             self._advance(batch, 1, run_us, now)
         return actions
@@ -719,7 +733,20 @@ class Agent:
         used = Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes)
         if verdict is not None:
             kind, error, code = verdict
-            self._report(batch, call.index, batch.stop, kind, error=error, exit_code=code, run_us=end.run_us, **used)
+            exception = None
+            if kind == "canceled" and end.stopped:  # its cleanup may have failed
+                error, exception = end.error, end.exception
+            self._report(
+                batch,
+                call.index,
+                batch.stop,
+                kind,
+                error=error,
+                exit_code=code,
+                exception=exception,
+                run_us=end.run_us,
+                **used,
+            )
         elif end.result is not None:
             kind, error = "succeeded", ""
             actions = self._report_success(batch, [end.result], end.run_us, used)

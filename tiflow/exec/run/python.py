@@ -155,7 +155,9 @@ class PythonDriver(Driver[WorkerProcess]):
             self.busy[run.slot].ends_job = False
             self._context.progress.read(self.busy[run.slot].box, {run.assignment.placement: run.assignment})
         if end.stopped:
-            return self._agent.stopped(run.slot, run.number, end.run_us, now(), leaves=end.leaves, **used)
+            return self._agent.stopped(
+                run.slot, run.number, end.run_us, now(), leaves=end.leaves, cleanup=(end.error, end.exception), **used
+            )
         self._log_failure(run, end.error)
         return self._agent.failed(
             run.slot,

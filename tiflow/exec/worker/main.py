@@ -40,7 +40,7 @@ from tiflow.exec.worker.sent_directory import SentDirectory
 from tiflow.exec.worker.streams import Streams
 from tiflow.python import handlers, loop_state, middleware, running, texts
 from tiflow.python.exiting import exit_code, exit_process
-from tiflow.python.raised import CallFailed, Raised, user_traceback
+from tiflow.python.raised import CallFailed, CleanupFailed, Raised, is_failed_cleanup, user_traceback
 from tiflow.spec.deployed.apps import DESCRIBE_APP
 from tiflow.spec.failures import STOP_REASONS, CannotRun, cut
 from tiflow.spec.keys import item_key
@@ -794,6 +794,8 @@ class Worker:
             end = self._run_task(batch, index)
             self._stoppable = False
             run_us, trace = end.run_us, end.trace
+            if end.stopped and end.exception:  # its cleanup has failed
+                return end
         except TaskStopped:  # raised outside of the task's function; inside, `_run_task` catches it
             self._stoppable = False
         if self._leaving is not None:
@@ -892,6 +894,12 @@ class Worker:
         if stop_reason == "timeout":
             error.add_note(_timeout_note(batch.spec))
             middleware.log_failure(name, error, will_retry=has_retries and retry.retries_crashes, verb="timed out")
+        if is_failed_cleanup(error, stop_reason):
+            middleware.log_failure(name, error)
+            error = CleanupFailed(Raised.capture(error, mask))
+        if isinstance(error, CleanupFailed):
+            raised = error.raised
+            return End(None, run_us, raised.description, stopped=True, exception=error.encode(), trace=raised.trace)
         if stop_reason is not None:
             return End(None, run_us, stopped=True, trace=user_traceback(error, mask))
         if isinstance(error, CallFailed):

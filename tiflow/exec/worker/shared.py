@@ -32,6 +32,7 @@ from tiflow.exec.worker import shared_protocol as protocol
 from tiflow.python import event_loop, loop_state, middleware, progress, running
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.pickling import script
+from tiflow.python.raised import is_failed_cleanup
 from tiflow.python.runner import check_async, name_of
 from tiflow.spec.failures import cut
 from tiflow.spec.keys import item_key
@@ -327,7 +328,8 @@ class _WorkerCall:
                 return None, error
 
         value, error = asyncio.run_coroutine_threadsafe(outcome(), self._shared.loop).result()
-        if self.stopped:
+        reason = self._shared.stop_reasons.get((self._batch.placement, self._index))
+        if self.stopped and not is_failed_cleanup(error, reason):
             raise TaskStopped from error
         if error is not None:
             raise error

@@ -180,4 +180,5 @@ def _interruption(event: pb.TaskEvent) -> Outcome:
         code = Code.RUN_ALONE
     elif event.kind == "released" and not event.run_us and not event.error:
         code = Code.GIVEN_BACK
-    return Outcome(code, message=cut(event.error[:ERROR_CHARS_MAX]))
+    values, blobs = _exception_of(event)  # of a cleanup that has failed
+    return Outcome(code, values, blobs, cut(event.error[:ERROR_CHARS_MAX]))

@@ -89,7 +89,7 @@ def _events_of(state: State, job: Call) -> Iterator[JobEvent]:
     outcome = job.outcome
     if outcome is None:
         return
-    if job.cleanup_from and outcome.caused_by is not None:
+    if job.cleanup_from and outcome.caused_by is not None and not outcome.is_failed_cleanup:
         error = error_text(state, job, replace(outcome, code=outcome.caused_by))
         yield JobEvent(0, job.ended_at_ms, "warning", f"the workflow has not finished cleaning up: {error}")
     error = early_error(state, job)

@@ -258,7 +258,9 @@ def _failed_input(state: State, job: Call) -> tuple[str, int, int]:
 def early_error(state: State, job: Call) -> str:
     """Return why a job was stopped before its tasks had ended, or why a workflow has failed; otherwise ""."""
     outcome = job.outcome or job.stop
-    if outcome is None or outcome.code in CANCELLATIONS or outcome.code is Code.ITEMS_FAILED or job.cleanup_from:
+    if outcome is None or outcome.code in CANCELLATIONS or outcome.code is Code.ITEMS_FAILED:
+        return ""
+    if job.cleanup_from and not outcome.is_failed_cleanup:
         return ""
     if outcome.code in TASK_FAILURES and job.kind is Kind.CALL:
         return ""

@@ -55,7 +55,7 @@ def compared_steps(state: State, job: Call, from_step: int, after: int) -> Itera
         rows, continued = preview.kept + preview.continued, {row.number for row in preview.continued}
     for row in sorted((row for row in rows if row.order > after), key=lambda row: row.order):
         step = steps.step_of(state, row)
-        if row.number in continued and step.outcome == JOB_CANCELED:
+        if row.number in continued and (step.outcome == JOB_CANCELED or row.is_abandoned):
             step = replace(step, outcome=None)
         yield step
 
@@ -196,7 +196,19 @@ def needs_check(state: State, plan: Plan) -> bool:
     """Whether recorded steps would be replayed with other code, or a retry might fail again without any effect."""
     if any(change.is_new_code and state.workflows[change.move.job.uid].steps for change in plan):
         return True
+    if any(map(_repeats_failure_of_branch, plan)):
+        return True
     return bool(plan) and all(map(_repeats_no_step, plan))
+
+
+def _repeats_failure_of_branch(change: WorkflowRepair) -> bool:
+    """Whether a retry repeats a failure of an async function, and keeps steps that other branches began after that
+    failure. Only a replay can show that these steps do not depend on it, for example through a lock."""
+    if change.preview is None or not change.preview.kept or not change.preview.kept[-1].spec.is_async:
+        return False
+    newest = change.preview.kept[-1].number
+    ended = (row for row in change.preview.repeated if row.outcome is not None)
+    return any(0 < row.newest_at_end < newest for row in ended)
 
 
 def _repeats_no_step(change: WorkflowRepair) -> bool:

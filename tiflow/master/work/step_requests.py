@@ -90,11 +90,13 @@ class CheckedSteps(Struct, frozen=True):
     archived: InputSource | None = None  #: for an AWAIT whose job has left the state; see `source_in_archive`
     lost_job: Call | None = None  #: for a step whose job has already ended in a cluster that was lost
     is_lost_job_deleted: bool = False  #: for an AWAIT, whether a user has deleted such a job, so that it runs again
+    releases_steps: bool = False  #: whether this is the first wait of a canceled function
 
     @property
     def has_changes(self) -> bool:
         request = self.request
-        return bool(request.finished or request.calls or request.begin or request.report)
+        has_steps = request.finished or request.calls or request.begin
+        return bool(has_steps or request.report or request.abandons or self.releases_steps)
 
 
 def decode(data: bytes) -> StepRequest:
@@ -124,7 +126,7 @@ def admit_steps(state: State, call: Call, request: StepRequest) -> CheckedSteps:
     holder = LeaseHolder(call.uid, call.lease.fence)
     if request.resumes and not history.may_resume(state, call.uid, request.resumes):
         return CheckedSteps(LeaseHolder(call.uid, 0), StepRequest())  # like any process without a lease, it must exit
-    takes_steps = bool(request.finished or request.calls or request.begin or request.awaits)
+    takes_steps = bool(request.finished or request.calls or request.begin or request.awaits or request.abandons)
     # a workflow that has steps is no check, and this test is cheaper
     is_function = call.kind is Kind.WORKFLOW and (
         state.workflows.get(call.uid, _NEW).order > 0 or payloads.task_spec_of(state, call).checks is None
@@ -151,7 +153,8 @@ def admit_steps(state: State, call: Call, request: StepRequest) -> CheckedSteps:
     except Rejected as error:
         assert spec is not None
         raise _naming(spec, error) from None
-    return CheckedSteps(holder, request, tuple(admitted_calls), child)
+    releases_steps = bool(request.awaits and call.cleanup_from) and state.workflows.get(call.uid, _NEW).holds_steps
+    return CheckedSteps(holder, request, tuple(admitted_calls), child, releases_steps=releases_steps)
 
 
 def _fits_into_job(outcome: StepOutcome) -> bool:
@@ -284,6 +287,10 @@ def take_steps(state: State, admitted: CheckedSteps) -> None:
             return
     if request.begin is not None and not _try_to_begin(state, admitted, request.begin, None, admitted.child):
         return
+    if request.abandons:
+        workflows.abandon_steps(state, holder, request.abandons, request.abandoned_at)
+    if admitted.releases_steps:
+        workflows.release_steps(state, holder)
     if request.awaits and not may_linger(state, request):
         suspend_if_waiting(state, admitted)
 

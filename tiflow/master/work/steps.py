@@ -71,6 +71,10 @@ def record_of(row: parts.Step) -> RecordedStep:
     step = RecordedStep(
         row.spec, row.order, row.began_at_ms, 0, outcome_of(row), row.ended_at_ms, child_id=row.job_id
     )
+    if step.outcome is not None and row.outcome is not None and row.outcome.caused_by is not None:
+        step = replace(step, outcome=replace(step.outcome, is_failed_cleanup=row.outcome.is_failed_cleanup))
+    if row.is_abandoned:
+        step = replace(step, is_abandoned=True, was_attempted=bool(row.attempts))
     if row.outcome == parts.JOINED:
         return replace(step, has_joined=True)
     if row.call and not row.job_id:
@@ -96,6 +100,8 @@ def outcome_of(row: parts.Step) -> StepOutcome | None:
         return StepOutcome.of_error(f"job {row.job_id} was canceled")
     if code in CANCELLATIONS:
         return FUTURE_CANCELED
+    if code is Code.DEADLINE_PASSED and outcome.is_failed_cleanup:
+        return StepOutcome.of_error(f"job {row.job_id} has not finished cleaning up; give it a longer `grace`")
 
     error = ""
     if code is not Code.SUCCEEDED:
@@ -125,6 +131,8 @@ def stored(outcome: StepOutcome) -> calls.Outcome:
     """Return an outcome that a process has sent, as the scheduler stores it."""
     if outcome.cause:
         return calls.Outcome(Code.INPUT_FAILED)
+    if outcome.is_failed_cleanup:
+        return replace(stored(replace(outcome, is_failed_cleanup=False)), caused_by=Code.CANCELED)
     if outcome.error and outcome.is_canceled:
         return calls.Outcome(Code.OWNER_CANCELED if outcome == JOB_CANCELED else Code.FUTURE_CANCELED)
     code, data = Code.RAISED if outcome.error else Code.SUCCEEDED, outcome.data
@@ -152,7 +160,11 @@ def warnings_of(state: State, job: Call) -> tuple[str, ...]:
     signals: list[tuple[str, int]] = []
     if progress.signals and job.outcome is not None:
         signals = unreceived_signals(state, job).most_common(WARNED_SIGNALS_MAX)
-    return workflow_warnings(progress.uncompared, signals)
+    warnings = workflow_warnings(progress.uncompared, signals)
+    failed = progress.failed_cleanup
+    if failed is not None:
+        warnings += (f"step {failed.number} ({failed.describe()}) was canceled, and has failed in its cleanup",)
+    return warnings
 
 
 def unreceived_signals(state: State, job: Call) -> Counter[str]:

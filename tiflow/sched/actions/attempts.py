@@ -10,7 +10,18 @@ from tiflow.sched.actions import calls, faults, limits
 from tiflow.sched.actions.lookup import leased_call, options_of
 from tiflow.sched.actions.quotas import is_short_of_memory
 from tiflow.sched.state import sizes
-from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, Code, Event, Kind, Lease, Outcome, PastAttempt, Phase
+from tiflow.sched.state.calls import (
+    CANCELLATIONS,
+    LEASE_ITEMS_MAX,
+    Call,
+    Code,
+    Event,
+    Kind,
+    Lease,
+    Outcome,
+    PastAttempt,
+    Phase,
+)
 from tiflow.sched.state.cluster import RunTime
 from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.parts import Chore, Work
@@ -165,6 +176,9 @@ def _share_of(outcome: Outcome, items: int, start: int, stop: int) -> Outcome:
 
 
 def _end_attempt(state: State, call: Call, lease: Lease, report: Report, outcome: Outcome) -> None:
+    if outcome.code is Code.STOPPED and outcome.values and _fails_with_its_cleanup(state, call):
+        outcome = replace(outcome, code=Code.RAISED, caused_by=Code.CANCELED)
+        call = replace(call, stop=outcome)
     if outcome.code is Code.STOPPED and lease.stop not in (None, Code.GIVEN_BACK):
         outcome = replace(outcome, code=lease.stop)
     if outcome.code is Code.PREEMPTED and lease.preemptor is not None:
@@ -187,6 +201,13 @@ def _end_attempt(state: State, call: Call, lease: Lease, report: Report, outcome
         _tell_gang(state, call, outcome)
     else:
         retry_or_close(state, call, outcome)
+
+
+def _fails_with_its_cleanup(state: State, call: Call) -> bool:
+    """Whether a call is a canceled job or step. Nobody waits for the outcome of any other canceled call."""
+    if call.kind is not Kind.CALL or call.stop is None or call.stop.code not in CANCELLATIONS:
+        return False
+    return bool(call.request.id) or call.owner in state.workflows
 
 
 def _attempt_of(state: State, call: Call, lease: Lease, report: Report, outcome: Outcome) -> PastAttempt:

@@ -41,6 +41,7 @@ def wait(state: State, call: Call) -> Call:
     stop, is_paused = call.stop, call.is_paused
     if call.owner and not call.request.id:
         stop = stop or stop_by_owner(state, call)
+    if call.owner:
         is_paused = is_paused or is_held_by_owner(state, call)
     if stop is not None:
         return close(state, call, stop)
@@ -157,8 +158,10 @@ def close(state: State, call: Call, outcome: Outcome) -> Call:
     """End a call that has no lease, and return it. An owner first waits until the calls that it owns have stopped."""
     if call.kind is Kind.CALL or call.kind is Kind.ITEMS:
         return end(state, call, outcome)
-    if call.cleanup_from and outcome.code is not Code.SUCCEEDED and outcome.code not in CANCELLATIONS:
-        outcome = replace(outcome, code=Code.CANCELED, caused_by=outcome.code)  # its cleanup has failed
+    if call.cleanup_from and outcome.code is Code.DEADLINE_PASSED:
+        outcome = replace(outcome, code=Code.CANCELED, caused_by=outcome.code)
+    elif call.cleanup_from and outcome.code is not Code.SUCCEEDED and outcome.code not in CANCELLATIONS:
+        outcome = replace(outcome, caused_by=Code.CANCELED)
     review_owned(state, call.uid)
     if call.kind is Kind.WORKFLOW and state.workflows[call.uid].has_start_signals:
         state.chores.put(Chore(call.uid, Work.PASS_ON_SIGNALS))
@@ -328,15 +331,25 @@ def stop_by_owner(state: State, call: Call) -> Outcome | None:
     final = owner.stop or owner.outcome
     if final is not None:
         return Outcome(Code.KILLED if final.code is Code.KILLED else Code.OWNER_ENDED)
-    if call.uid < owner.cleanup_from:
+    if call.uid < owner.cleanup_from and not _is_left_to_function(state, call):
         return Outcome(Code.OWNER_CANCELED)
     return None
+
+
+def _is_left_to_function(state: State, call: Call) -> bool:
+    """Whether the function of a canceled workflow decides if this call or child stops."""
+    step = state.steps.get((call.owner, call.position))
+    return step is not None and step.spec.is_async and not step.spec.is_cleanup
 
 
 def is_held_by_owner(state: State, call: Call) -> bool:
     """Whether a call must wait because its owner does. A child workflow is a job, and is paused on its own."""
     owner = state.calls.get(call.owner)
-    if owner is None or call.request.id:
+    if owner is None:
+        return False
+    if owner.cleanup_from and state.workflows[owner.uid].holds_steps and _is_left_to_function(state, call):
+        return not (call.request.id and call.started_at_ms)
+    if call.request.id:
         return False
     if owner.kind is Kind.WORKFLOW and state.workflows[owner.uid].rewind is not None:
         return True  # an upgrade is replacing the call

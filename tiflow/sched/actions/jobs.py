@@ -391,7 +391,8 @@ def withdraw(state: State, job_id: str, uid: int = 0, *, by: str = "", reason: s
 def cancel_call(state: State, call: Call, outcome: Outcome) -> None:
     """Stop a call. A workflow that has started first gets its grace period to clean up, unless it is killed.
 
-    The workflow's steps are stopped and its function is replayed. The replay raises `Canceled` at `cancel_order`.
+    The function is replayed, and receives the cancellation at `cancel_order`. The steps of a plain function are
+    stopped first, whereas an async function stops its steps itself.
     """
     if call.kind is not Kind.WORKFLOW or not call.started_at_ms or outcome.code is Code.KILLED:
         calls.stop(state, call, outcome)
@@ -399,7 +400,7 @@ def cancel_call(state: State, call: Call, outcome: Outcome) -> None:
     if call.phase in ENDED or call.stop is not None or call.cleanup_from:
         return
     workflow = state.workflows[call.uid]
-    state.workflows.put(replace(workflow, cancel_order=workflow.order + 1))
+    state.workflows.put(replace(workflow, cancel_order=workflow.order + 1, holds_steps=True))
     deadline_at_ms = state.clock.now_ms + max(1, options_of(state, call).grace_ms)
     call = replace(call, cleanup_from=state.next_uid, deadline_at_ms=deadline_at_ms, is_paused=False, retry_at_ms=0)
     calls.review_owned(state, call.uid)

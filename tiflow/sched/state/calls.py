@@ -111,10 +111,15 @@ class Outcome(Record, frozen=True):
     message: str = ""  #: the error as the executor reported it, or the reason that a user gave
     exit_code: int = 0
     is_final: bool = False  #: whether the executor knows that a retry cannot help, or that `retry_on` excludes it
-    #: The code of the underlying failure: of the input for INPUT_FAILED, or of the cleanup of a canceled workflow.
+    #: The code of the underlying failure: of the input for INPUT_FAILED, or DEADLINE_PASSED for a canceled workflow
+    #: whose grace period has ended. In a failure, CANCELED means that the call has failed in its cleanup.
     caused_by: Code | None = None
     rank: int | None = None  #: in a gang, the member whose attempt ended in this way
     retry_after_ms: Millis = 0  #: the delay that a failed attempt has asked for; 0 if the backoff applies
+
+    @property
+    def is_failed_cleanup(self) -> bool:
+        return self.caused_by is Code.CANCELED and self.code is not Code.INPUT_FAILED
 
 
 class FollowedCall(Record, frozen=True):
@@ -341,7 +346,7 @@ class Call(Record, frozen=True):
     #: running attempt had already succeeded.
     stop: Outcome | None = None
     #: For a canceled workflow that cleans up, the first uid after the cancellation. Older calls of its steps are
-    #: stopped, and an older lease cannot begin steps.
+    #: stopped unless they are `StepSpec.is_async`, and an older lease cannot begin steps.
     cleanup_from: int = 0
     gang_outcome: Outcome | None = None  #: in AWAITING_PEERS, how the member's own attempt has ended
     outcome: Outcome | None = None  #: set exactly if the phase is one of ENDED

@@ -159,6 +159,11 @@ class WorkflowRow(Record, frozen=True):
     #: The losses that checkpoints have removed from `Call.lost_on` since the last step was added. They still count as
     #: attempts of the step that runs in the process of the workflow.
     forgiven_losses: int = 0
+    #: Set from a cancellation until the function next waits. Meanwhile, the earlier steps of an async function do not
+    #: start, because the function has yet to say which of them are shielded.
+    holds_steps: Annotated[bool, Since(2)] = False
+    #: The newest step that has failed in its cleanup, for a warning. A canceled `gather` may drop that exception.
+    failed_cleanup: Annotated[StepSpec | None, Since(2)] = None
 
     @property
     def is_deleting_steps(self) -> bool:
@@ -191,6 +196,9 @@ class Step(Record, frozen=True):
     size_bytes: int = 0  #: see `sizes.step_bytes`
     #: whether the step was only recorded, because the job `call` had already ended in a cluster that was lost
     has_lost_job: Annotated[bool, Since(2)] = False
+    #: Whether an async function has canceled this step. That takes no step, so `canceled_by` is then the newest step
+    #: that the function had taken.
+    is_abandoned: Annotated[bool, Since(2)] = False
 
 
 class Signal(Record, frozen=True):

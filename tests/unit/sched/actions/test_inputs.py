@@ -28,15 +28,17 @@ def test_an_unsuccessful_input_ends_a_chain_of_calls_but_not_a_call_that_only_wa
 ) -> None:
     cluster = cluster_with()
     source = cluster.start()
+    values = (b"exception",)
     if code is Code.STOPPED:
+        values = ()  # an exception would mean that its cleanup has failed
         cluster.run(jobs.cancel, cluster.id_of(source))
     if has_ended:
-        cluster.report(source, code, values=(b"exception",))
+        cluster.report(source, code, values=values)
     second = cluster.start("f", InputSource(source))
     third = cluster.start("f", InputSource(second), items=2)
     after = cluster.start("f", InputSource(source, is_only_awaited=True))
     if not has_ended:
-        cluster.report(source, code, values=(b"exception",))
+        cluster.report(source, code, values=values)
 
     assert [cluster[uid].phase for uid in (second, third, after)] == [phase, phase, Phase.RUNNING]
     assert values_of(cluster, after) == [()]

@@ -105,7 +105,7 @@ def prepare(state: State, job: Call, how: WorkflowRetry) -> Call:
 def _find_failed_child(state: State, parent: Call, number: int) -> tuple[Step, Call]:
     step = state.steps.get((parent.uid, number))
     child = None
-    if step is not None and not step.canceled_by:
+    if step is not None and (step.is_abandoned or not step.canceled_by):
         child = state.calls.get(step.call)
     is_child = child is not None and child.owner == parent.uid and child.kind is Kind.WORKFLOW
     if step is None or child is None or not is_child or child.phase is Phase.SUCCEEDED:
@@ -229,5 +229,6 @@ def with_version(state: State, job: Call, version: str, by: str = "") -> Call:
 
 def begin_rewind(state: State, uid: int, rewind: Rewind) -> None:
     progress = state.workflows[uid]
-    state.workflows.put(replace(progress, rewind=rewind, awaits=0, cancel_order=0, crashed_step=0, crash=None))
+    progress = replace(progress, cancel_order=0, holds_steps=False)
+    state.workflows.put(replace(progress, rewind=rewind, awaits=0, crashed_step=0, crash=None))
     state.chores.put(Chore(uid, Work.REWIND, cursor=(0,)))

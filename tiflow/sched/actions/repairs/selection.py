@@ -2,7 +2,8 @@
 
 A plain retry keeps all outcomes, except for the failures and timeouts to which the function has not reacted with
 further steps. The END step lists those to which it has reacted. Steps that were interrupted are repeated too, and all
-repeated steps keep their keys.
+repeated steps keep their keys. A step that an async function has canceled is repeated together with the likely cause:
+the cancellation of the job, or a failure or a timeout that is repeated.
 
 A retry from a step also repeats that step and all later steps, and the earlier steps that these have canceled. Among
 the later steps, those that have succeeded get new keys. If the step is in a child, each ancestor has a plain
@@ -74,7 +75,12 @@ class Selection:
             return spec.kind != SLEEP or spec.is_timeout  # a sleep continues, but a timeout starts again
         if outcome.code is Code.OWNER_CANCELED and spec.kind != AWAIT:
             return True
-        if outcome.code is Code.FUTURE_CANCELED and spec.kind != AWAIT:
+        if outcome.is_failed_cleanup and spec.kind == CALL and not step.canceled_by:  # it was stopped with its job
+            return True
+        if step.is_abandoned and outcome.code is not Code.SUCCEEDED:
+            return self.is_later(step.canceled_by) or self._may_lose_its_cause(step)
+        was_canceled = outcome.code is Code.FUTURE_CANCELED or (outcome.is_failed_cleanup and step.canceled_by)
+        if was_canceled and spec.kind != AWAIT:
             # this time, the function may not cancel it or its input
             return self.is_later(step.canceled_by) or (has_lost_input and not step.canceled_by)
         if outcome.code is Code.SUCCEEDED:
@@ -94,6 +100,15 @@ class Selection:
 
     def is_later(self, number: int) -> bool:
         return 0 < self._rewind.from_step <= number
+
+    def _may_lose_its_cause(self, abandoned: Step) -> bool:
+        """Whether the next replay may not cancel a step again, and no later step depends on its cancellation."""
+        newest = self._newest_taken
+        if newest is None or abandoned.canceled_by > newest.number:  # the job was canceled
+            return True
+        if abandoned.canceled_by < newest.number:
+            return False
+        return newest.spec.is_timeout or self._reacted_to is None or self._is_ignored(abandoned)
 
     def _is_ignored(self, step: Step) -> bool:
         return self._reacted_to is not None and step.number not in self._reacted_to

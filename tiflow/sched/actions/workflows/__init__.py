@@ -18,6 +18,7 @@ report of its end.
 
 from tiflow.sched.actions.workflows.process import (
     LeaseHolder,
+    abandon_steps,
     await_job,
     begin_call,
     begin_wait,
@@ -28,6 +29,7 @@ from tiflow.sched.actions.workflows.process import (
     publish,
     record_lost_job,
     record_step,
+    release_steps,
     reply,
     signal_job,
     start_job,
@@ -41,6 +43,7 @@ from tiflow.sched.actions.workflows.successors import pass_on_slice
 
 __all__ = [
     "LeaseHolder",
+    "abandon_steps",
     "await_job",
     "begin_call",
     "begin_wait",
@@ -57,6 +60,7 @@ __all__ = [
     "publish",
     "record_lost_job",
     "record_step",
+    "release_steps",
     "reply",
     "rewind_slice",
     "send_signal",

@@ -16,7 +16,15 @@ from tiflow.sched.actions.lookup import handlers_above, key_of, leased_call
 from tiflow.sched.actions.quotas import Level, QuotaExceeded
 from tiflow.sched.actions.schedules import runs
 from tiflow.sched.actions.workflows import children, history, signals
-from tiflow.sched.actions.workflows.steps import add_step, delete_step, end_owned, end_step, new_step
+from tiflow.sched.actions.workflows.steps import (
+    add_step,
+    cancellation_of,
+    delete_step,
+    end_owned,
+    end_step,
+    new_step,
+    put_step,
+)
 from tiflow.sched.state.calls import CANCELLATIONS, Call, CallRequest, Code, Kind, Outcome, PastAttempt, Phase
 from tiflow.sched.state.parts import JOINED, Chore, Published, Step, Work
 from tiflow.sched.state.state import State
@@ -114,6 +122,8 @@ def begin_call(
         attempt = _local_attempt(state, workflow, floor + 1, failure, run_us)
         attempt = replace(attempt, workflow_attempt=workflow.attempt)
         attempts.retry_or_close(state, replace(call, attempt=floor + 1, attempts=(attempt,)), failure)
+    elif workflow.cleanup_from:
+        calls.reconsider(state, call)  # only its step shows whether the call is held
 
 
 def start_job(state: State, holder: LeaseHolder, spec: StepSpec, request: CallRequest) -> None:
@@ -275,11 +285,31 @@ def cancel_step(state: State, holder: LeaseHolder, spec: StepSpec, number: int, 
         return
     step = state.steps.get((workflow.uid, number))
     if step is not None and step.outcome is None:
-        _cancel_open_step(state, step, spec.number, stops_running)
+        _cancel_open_step(state, step, spec.number, stops_running=stops_running)
     add_step(state, replace(new_step(state, workflow, spec), outcome=Outcome()), Level.DONE)
 
 
-def _cancel_open_step(state: State, step: Step, canceled_by: int, stops_running: bool) -> None:
+def abandon_steps(state: State, holder: LeaseHolder, numbers: Sequence[int], newest: int) -> None:
+    """Stop the calls and children that an async function has canceled after it had taken the step `newest`."""
+    workflow = _workflow_of(state, holder)
+    if workflow is None or history.is_outdated(state, workflow):
+        return
+    for number in numbers:
+        step = state.steps.get((workflow.uid, number))
+        if step is not None and step.outcome is None:
+            _cancel_open_step(state, replace(step, is_abandoned=True), max(number, newest), stops_running=True)
+
+
+def release_steps(state: State, holder: LeaseHolder) -> None:
+    """Let the steps start that a canceled function has not stopped; see `WorkflowRow.holds_steps`."""
+    workflow = _workflow_of(state, holder)
+    if workflow is None or history.is_outdated(state, workflow) or not state.workflows[holder.uid].holds_steps:
+        return
+    state.workflows.put(replace(state.workflows[holder.uid], holds_steps=False))
+    calls.review_owned(state, holder.uid)
+
+
+def _cancel_open_step(state: State, step: Step, canceled_by: int, *, stops_running: bool) -> None:
     call = state.calls.get(step.call)
     if call is not None and call.outcome is not None:
         end_owned(state, state.calls[step.uid], call)
@@ -288,11 +318,14 @@ def _cancel_open_step(state: State, step: Step, canceled_by: int, stops_running:
     if step.canceled_by or (is_running and not stops_running):
         return
     step = state.steps.put(replace(step, canceled_by=canceled_by))
+    if step.is_abandoned:  # no other step records that the function has acted
+        step = put_step(state, step)
+    outcome = cancellation_of(state.calls[step.uid], step)
     if call is not None:
-        jobs.cancel_call(state, call, Outcome(Code.FUTURE_CANCELED))
+        jobs.cancel_call(state, call, outcome)
     is_cleaning_up = stops_running and call is not None and call.kind is Kind.WORKFLOW and call.started_at_ms
     if not (is_running or is_cleaning_up):
-        end_step(state, step, Outcome(Code.FUTURE_CANCELED))
+        end_step(state, step, outcome)
 
 
 def suspend(
@@ -310,6 +343,8 @@ def suspend(
     if workflow is None:
         return
     is_outdated = history.is_outdated(state, workflow)
+    if retry_after_ms:
+        release_steps(state, holder)  # they may be what fills the quota
     assert workflow.lease is not None
     run_us = 1_000 * max(0, state.clock.wall_ms - workflow.lease.granted_at_ms)
     attempt = _local_attempt(state, workflow, workflow.attempt, Outcome(Code.GIVEN_BACK, message=reason), run_us)

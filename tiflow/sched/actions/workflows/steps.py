@@ -30,10 +30,10 @@ def add_step(state: State, step: Step, level: Level) -> Step:
     workflow = state.calls[step.uid]
     if workflow.failures or workflow.lost_on:  # a workflow that makes progress may survive any number of crashes
         state.calls.put(replace(workflow, failures=0, lost_on=()))
-    return _put_step(state, step)
+    return put_step(state, step)
 
 
-def _put_step(state: State, step: Step) -> Step:
+def put_step(state: State, step: Step) -> Step:
     """Store a step, whose `size_bytes` is up to date, as the newest change of its workflow."""
     progress = state.workflows[step.uid]
     old = state.steps.get((step.uid, step.number))
@@ -47,6 +47,8 @@ def _put_step(state: State, step: Step) -> Step:
     if step.spec.uncompared:
         classes = dict.fromkeys((*progress.uncompared, *step.spec.uncompared))
         progress = replace(progress, uncompared=tuple(classes)[:UNCOMPARED_MAX])
+    if step.outcome is not None and step.outcome.caused_by is not None and step.outcome.is_failed_cleanup:
+        progress = replace(progress, failed_cleanup=replace(step.spec, needs=(), arguments=None))
     order = progress.order + 1
     state.workflows.put(replace(progress, order=order))
     return state.steps.put(replace(step, order=order))
@@ -63,18 +65,18 @@ def delete_step(state: State, step: Step) -> None:
 def renumber_step(state: State, step: Step, spec: StepSpec) -> None:
     delete_step(state, step)
     step = replace(step, number=spec.number, spec=spec)
-    _put_step(state, replace(step, size_bytes=sizes.step_bytes(step)))
+    put_step(state, replace(step, size_bytes=sizes.step_bytes(step)))
 
 
 def reopen_step(state: State, step: Step) -> None:
     """Take the signal away from a step. No function may have reacted to that signal."""
     step = replace(step, outcome=None, ended_at_ms=0, signal="", newest_at_end=0)
-    _put_step(state, replace(step, size_bytes=sizes.step_bytes(step)))
+    put_step(state, replace(step, size_bytes=sizes.step_bytes(step)))
 
 
 def postpone_step(state: State, step: Step) -> None:
     """Let replays see the end of a step after the ends of all other steps; see `ended_after_newest`."""
-    _put_step(state, step)
+    put_step(state, step)
 
 
 def ended_after_newest(state: State, uid: int) -> Iterator[Step]:
@@ -87,6 +89,8 @@ def ended_after_newest(state: State, uid: int) -> Iterator[Step]:
         return
     key = state.index.step_order.last_below((uid + 1, 0, 0))
     while key is not None and key[0] == uid and state.steps[uid, key[2]].newest_at_end >= newest.number:
+        if state.steps[uid, key[2]].is_abandoned:  # the function has acted on the earlier outcomes
+            return
         yield state.steps[uid, key[2]]
         key = state.index.step_order.last_below(key)
 
@@ -111,7 +115,7 @@ def end_step(state: State, step: Step, outcome: Outcome) -> None:
     newest = newest_step(state, step.uid)
     assert newest is not None
     step = replace(step, outcome=outcome, ended_at_ms=state.clock.wall_ms, newest_at_end=newest.number)
-    _put_step(state, replace(step, size_bytes=sizes.step_bytes(step)))
+    put_step(state, replace(step, size_bytes=sizes.step_bytes(step)))
     _delete_input(state, step.uid, step.number)
     inputs.announce(state, step.uid, step.number, outcome)
     if state.workflows[step.uid].awaits in (ANY, step.number):
@@ -152,17 +156,28 @@ def end_owned(state: State, workflow: Call, call: Call) -> None:
     is_unexpected = outcome.code is not Code.SUCCEEDED and not step.canceled_by
     if is_unexpected and _has_interrupted_its_calls(state, workflow):
         return  # the call had no chance to use its retries, so a retry of the workflow must repeat the step
-    if is_unexpected and outcome.code in CANCELLATIONS and call.uid < workflow.cleanup_from:
+    is_stopped_with_job = call.uid < workflow.cleanup_from and not step.spec.is_async
+    is_cut_short = call.cleanup_from and outcome.caused_by is Code.DEADLINE_PASSED
+    if is_cut_short and (step.canceled_by or is_stopped_with_job):  # the parent must not rely on that cleanup
+        outcome = Outcome(Code.DEADLINE_PASSED, caused_by=Code.CANCELED)
+    elif is_unexpected and outcome.code in CANCELLATIONS and is_stopped_with_job:
         outcome = Outcome(Code.OWNER_CANCELED)
     if outcome.code is Code.INPUT_FAILED:
         step = replace(step, cause=_cause_of_skip(state, step))
     if step.cause:
         outcome = Outcome(Code.INPUT_FAILED, caused_by=outcome.caused_by)
-    elif call.kind is Kind.WORKFLOW and step.canceled_by:  # however its cleanup ends, a retry must not revive it
-        outcome = Outcome(Code.FUTURE_CANCELED)
+    elif call.kind is Kind.WORKFLOW and step.canceled_by and not outcome.is_failed_cleanup:
+        outcome = cancellation_of(workflow, step)
     elif call.kind is Kind.WORKFLOW:
         outcome = _recorded_outcome(state, call.uid, outcome)
     end_step(state, replace(step, attempts=call.attempts), outcome)
+
+
+def cancellation_of(workflow: Call, step: Step) -> Outcome:
+    """Return the outcome of a step that the function has canceled. A retry always repeats OWNER_CANCELED."""
+    if step.is_abandoned and workflow.cleanup_from:
+        return Outcome(Code.OWNER_CANCELED)
+    return Outcome(Code.FUTURE_CANCELED)
 
 
 def note_attempts(state: State, call: Call) -> None:
@@ -186,7 +201,7 @@ def _recorded_outcome(state: State, uid: int, reported: Outcome) -> Outcome:
     shared store, so the child also records such a value in its END step, where each replay can read it."""
     end = newest_step(state, uid)
     if end is not None and end.spec.kind == END and end.outcome is not None and end.outcome.code is reported.code:
-        return end.outcome
+        return replace(end.outcome, caused_by=reported.caused_by)
     return reported
 
 
