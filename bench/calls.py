@@ -35,9 +35,8 @@ from bench.processes import tree
 from tests.support.cluster import REPOSITORY, Cluster
 from tiflow.client.calls import conversation
 
-#: Each budget is 20 % above a measured count. "limit" is a `start` of a task that also has a limit. "untimed" is a
-#: workflow whose steps have no timeout, and therefore run in its own process.
-BUDGETS = {"submit": 1_125, "start": 910, "limit": 1_000, "workflow": 13_940, "untimed": 5_530}
+#: Each budget is 20 % above a measured count. "limit" is a `start` of a task that also has a limit.
+BUDGETS = {"submit": 1_125, "start": 910, "limit": 1_000, "workflow": 13_940}
 ROLES = ("client", "leader", "agents", "guardians", "workers")
 WARM_UPS, REPETITIONS = 20, 25
 SETTLE_S = 0.02  #: time for the acknowledgements that follow an operation
@@ -89,15 +88,6 @@ def handle(order):
 def limited(order):
     logging.getLogger("shop").warning("handling order %s", order["id"])
     return order["id"]
-
-@tiflow.task(retries=3, backoff=0)
-def untimed(order):
-    logging.getLogger("shop").warning("handling order %s", order["id"])
-    return order["id"]
-
-@tiflow.workflow
-def three_untimed_steps(order):
-    return [untimed(order), untimed(order), untimed(order)]
 
 @tiflow.workflow
 def three_steps(order):
@@ -205,7 +195,6 @@ def counted_cluster() -> Iterator[CountedCluster]:
                         "start": lambda: deployed.start(ORDER).result(),
                         "limit": lambda: limited.start(ORDER).result(),
                         "workflow": lambda: script.three_steps.start(ORDER).result(),
-                        "untimed": lambda: script.three_untimed_steps.start(ORDER).result(),
                     }
                     yield CountedCluster(cluster, directory, operations)
             finally:

@@ -14,8 +14,10 @@ from typing import Any, NamedTuple, Never, Protocol
 from tiflow.base.startup import if_imported
 from tiflow.python import progress
 from tiflow.python.exiting import exit_process
+from tiflow.python.raised import Raised
 from tiflow.python.scheduled import with_scheduled
 from tiflow.spec.model import Attachment, Packages, Python, TaskSpec
+from tiflow.spec.steps import StepSpec
 
 _GENERATORS = frozenset({GeneratorType, AsyncGeneratorType})  #: types of values that are not results
 
@@ -64,9 +66,15 @@ class WorkflowHost(Protocol):
     def mark_step(self, number: int) -> None:
         """Blame this step if the process dies from now on. With 0, blame the workflow itself."""
 
-    def end_leftovers(self) -> None:
-        """Exit if the marked step, which has failed, has left threads or processes running. The step then counts as
-        crashed, and is retried when all of them are gone."""
+    def clock_step(self, spec: StepSpec | None, timeout_ms: int = 0) -> None:
+        """Start the clock of the marked step, or stop the clock with None, which must precede recording the step.
+
+        The executor shows a step that lasts as running, and stops this process after `timeout_ms`, unless that is 0.
+        """
+
+    def end_leftovers(self, failure: Raised | None) -> None:
+        """Exit if the marked step, which has failed, has left threads or processes running. The workflow is
+        replayed when all of them are gone. `failure` causes a retry; it is None if the step is recorded already."""
 
     def is_success(self, error: SystemExit) -> bool:
         """Whether a function that has called `sys.exit` has succeeded, with the result None."""

@@ -13,13 +13,13 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, Canceled, FailedPrecondition, InvalidArgument, TaskStopped
-from tiflow.python import commands, progress, running, texts, workflows
+from tiflow.python import commands, middleware, progress, running, texts, workflows
 from tiflow.python.calls import encode
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.many import start_each
 from tiflow.python.pickling import culprits
-from tiflow.python.raised import CallFailed, Raised
-from tiflow.python.runner import Arguments, Function, callable_of, options_for, undecorated, workflow_threads
+from tiflow.python.raised import CallFailed, Raised, user_traceback
+from tiflow.python.runner import Arguments, Function, callable_of, name_of, options_for, undecorated, workflow_threads
 from tiflow.python.running import Continuing, WorkflowAttempt, WorkflowHost
 from tiflow.python.workflows import WorkflowItem
 from tiflow.replay import specs
@@ -33,9 +33,9 @@ from tiflow.replay.requests import RequestFuture
 from tiflow.replay.specs import StepTraits
 from tiflow.spec import names
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.failures import describe
+from tiflow.spec.failures import TIMEOUT_NOTE, describe
 from tiflow.spec.model import Blob, Millis, TaskSpec, Ulimits, encoded_bytes
-from tiflow.spec.options import GANG_IN_WORKFLOW, STEP, check_options
+from tiflow.spec.options import GANG_IN_WORKFLOW, STEP, check_options, retry_policy
 from tiflow.spec.steps import (
     ANY,
     BEGIN_MAX,
@@ -51,6 +51,7 @@ from tiflow.spec.steps import (
     START,
     UNCOMPARED_MAX,
     WAIT_MS_MAX,
+    Crash,
     RemoteStep,
     StepOutcome,
     StepRequest,
@@ -149,7 +150,8 @@ class Replay:
             outcome = self._call_here(spec, function, traits, (args, kwargs))
             if outcome is not None:
                 return self._waiter.value_of_unconfirmed(spec, outcome)
-        self._inputs[spec.number] = self.ledger.steps[spec.number].spec.needs
+        if spec.number in self.ledger.steps:
+            self._inputs[spec.number] = self.ledger.steps[spec.number].spec.needs
         return StepFuture(self._waiter, spec.number).blocking_result()
 
     def _call_here(self, spec: StepSpec, task: Function, traits: StepTraits, given: Arguments) -> StepOutcome | None:
@@ -164,43 +166,58 @@ class Replay:
         if spec.needs or self._unsent:
             self._waiter.wait_for_all(spec.needs)
         self.ledger.confirm()
-        retry, crash, run_us = traits.retry, self.ledger.crash, 1
-        losses = self.ledger.losses  # a lost process may have begun this step, which it records only at the end
-        inputs = list(map(self.ledger.steps.__getitem__, spec.needs))
-
-        # The step has killed the previous process, unless that process was only about to skip it.
-        if crash is not None and crash.step == spec.number and outcome_if_skipped(inputs) is None:
-            failure = Raised(crash.error)
-            if retry is None or not retry.retries_crashes:
-                self.ledger.record(spec, StepOutcome.of_error(crash.error), run_us)
-                return None
-        else:
-            function = undecorated(task)
-            if function is task:
-                function = callable_of(task)
-            began_ns = time.monotonic_ns()
-            self._process.mark_step(spec.number)
-            try:
-                outcome = self._perform(
-                    function, spec.number, spec.path, spec.digest, 1 + losses, arguments, inputs, retry
-                )
-                run_us += (time.monotonic_ns() - began_ns) // 1_000
-                if isinstance(outcome, StepOutcome):
-                    return self._record(spec, outcome, run_us)
-                failure = outcome
-                self._process.end_leftovers()
-            finally:
-                self._process.mark_step(0)
-
         assert traits.options is not None
+        losses = self.ledger.losses  # a lost process may have begun this step, which it records only at the end
+        gives_way = traits.timeout_ms and self.ledger.is_turn_over and self._can_run_elsewhere(task)
+        if gives_way or self._crash_of(spec):
+            shared = self.ledger.callers.shared_variables()
+            self._add(spec, callable_of(task), traits.options, (*given, shared), {}, losses)
+            return None
+
+        inputs = list(map(self.ledger.steps.__getitem__, spec.needs))
+        function = undecorated(task)
+        if function is task:
+            function = callable_of(task)
+        step = function, spec.number, spec.path, spec.digest, 1 + losses, arguments, inputs, traits.retry
+        if self._process.stopped:  # the signal is still on its way, and may be meant for the previous step
+            self._process.leave()
+        began_ns = time.monotonic_ns()
+        self._process.mark_step(spec.number)
+        try:
+            outcome = self._perform(spec, traits, step)
+            run_us = 1 + (time.monotonic_ns() - began_ns) // 1_000
+            if isinstance(outcome, StepOutcome):
+                return self._record(spec, outcome, run_us)
+            failure = outcome
+            self._process.end_leftovers(failure)
+        finally:
+            self._process.mark_step(0)
+
         spec_number = self._task_spec_for(spec, callable_of(task), traits.options)
         if spec_number is not None:  # the leader schedules its retries
             pickled = arguments if isinstance(arguments, bytes) else workflows.dump((*given, None))[0]
-            step = self._remote_step(spec, spec_number, pickled, {}, losses)
+            retry = self._remote_step(spec, spec_number, pickled, {}, losses)
             error = StepOutcome.of_error(failure.description).error
-            self._unsent.append(replace(step, failure=error, run_us=run_us, retry_after_ms=failure.retry_after_ms))
+            self._unsent.append(replace(retry, failure=error, run_us=run_us, retry_after_ms=failure.retry_after_ms))
             self.flush()
         return None
+
+    def _can_run_elsewhere(self, task: Function) -> bool:
+        """Whether a task can be pickled. A step must not fail only because the cluster is busy."""
+        try:
+            specs.work_of(self._attempt, callable_of(task))
+        except Exception:  # noqa: BLE001  whatever the user's __reduce__ raises
+            return False
+        return True
+
+    def _crash_of(self, spec: StepSpec) -> Crash | None:
+        """Return how a new step has ended an earlier process, unless that process was only about to skip it."""
+        crash = self.ledger.crash
+        if crash is None or crash.step != spec.number or not all(map(self.ledger.has_ended, spec.needs)):
+            return None
+        if any(map(self.failed, spec.needs)):
+            return None
+        return crash
 
     def _record(self, spec: StepSpec, outcome: StepOutcome, run_us: int) -> StepOutcome | None:
         """See `_call_here`. The function must not react to a failure that is not durable, and the upload of a large
@@ -209,33 +226,47 @@ class Replay:
         if outcome.error or is_large or self.ledger.cancel_order:
             was_skipped = outcome.cause or outcome.is_canceled
             self.ledger.record(spec, outcome, 0 if was_skipped else run_us)
+            if outcome.error and not was_skipped:
+                self._process.end_leftovers(None)
             return None
         self.ledger.record_later(spec, outcome, run_us)
         return outcome
 
-    def _perform(self, *step: Any) -> StepOutcome | Raised:
+    def _perform(self, spec: StepSpec, traits: StepTraits, step: tuple[Any, ...]) -> StepOutcome | Raised:
         """Run the first attempt of a step, with the arguments of `perform`. Return the exception for a retry."""
         if _count_threads():
             workflow_threads.update(set(threading.enumerate()).difference(self._threads))
         try:
             self.ledger.is_active, self._process.unwinds = False, True
             try:
+                self._process.clock_step(spec, traits.timeout_ms)
                 outcome: StepOutcome | Raised = self._attempt.call(
                     running.in_new_context, perform, *step, self.current, self._process, self._attempt, self._store
                 )
             finally:
                 self.ledger.is_active, self._process.unwinds = True, False
+                self._process.clock_step(None)
                 if _count_threads():
                     self._threads = threading.enumerate()
         except CallFailed as failure:
             outcome = failure.raised
-            with suppress(Exception):  # the user may have replaced or closed the stream
-                print(failure.raised.trace.rstrip() or failure.raised.description, file=sys.stderr, flush=True)
+            _print_error(failure.raised.trace or failure.raised.description)
         except TaskStopped as error:
+            self._log_timeout(traits, error)
             self._process.leave("" if self._process.stopped else describe(error))
         if self._process.stopped or self._process.is_leaving:  # the step may have been cut short
+            self._log_timeout(traits, TaskStopped(self.current.stop_reason))
             self._process.leave()
         return outcome
+
+    def _log_timeout(self, traits: StepTraits, error: TaskStopped) -> None:
+        """If a step was stopped for its timeout, show where it was, and report it like the timeout of any task."""
+        if self.current.stop_reason != "timeout":
+            return
+        error.add_note(TIMEOUT_NOTE)
+        _print_error(user_traceback(error, self._attempt.mask))
+        will_retry = traits.retry is not None and traits.retry.retries_crashes
+        middleware.log_failure(name_of(traits.function), error, will_retry=will_retry, verb="timed out")
 
     def submit(self, function: Function, calls: Iterable[tuple[Any, Any]]) -> list[Any]:
         """Start child workflows, or begin calls in separate tasks, which are sent when the function next waits."""
@@ -316,16 +347,28 @@ class Replay:
             self._fail(spec, error)
             return None
 
-    def _add(self, spec: StepSpec, function: Any, options: Mapping[str, Any], given: Any, keys: Any) -> None:
-        """Add a call to the next request."""
+    def _add(
+        self, spec: StepSpec, function: Any, options: Mapping[str, Any], given: Any, keys: Any, losses: int = 0
+    ) -> None:
+        """Add a call to the next request. If its first attempt has ended an earlier process, that attempt counts."""
         dumped = self._dump(spec, function, given)
         if dumped is None:
+            return
+        pickled, needs = dumped
+        spec = replace(spec, needs=needs)
+        crash = self._crash_of(spec)
+        if crash is not None and not _is_retried(crash, options):
+            self._inputs[spec.number] = needs
+            self.ledger.record(spec, StepOutcome.of_error(crash.error), run_us=1)
             return
         spec_number = self._task_spec_for(spec, function, options)
         if spec_number is None:
             return
-        pickled, needs = dumped
-        self._queue(self._remote_step(replace(spec, needs=needs), spec_number, pickled, keys))
+        if crash is None:
+            self._queue(self._remote_step(spec, spec_number, pickled, keys, losses))
+        else:
+            retry = self._remote_step(spec, spec_number, pickled, keys, self.ledger.losses)
+            self._queue(replace(retry, failure=StepOutcome.of_error(crash.error).error, run_us=1))
 
     def _add_command(self, spec: StepSpec, task: Function, options: Mapping[str, Any], args: Any, keys: Any) -> None:
         """Like `_add`. No Python code runs before a command, so the replay itself reads the futures in its item."""
@@ -597,6 +640,15 @@ class Replay:
             if number in kept:
                 kept.update(failed.intersection(self._inputs[number]))
         return kept
+
+
+def _is_retried(crash: Crash, options: Mapping[str, Any]) -> bool:
+    return bool(options.get("retries")) and (crash.has_raised or retry_policy(options).retries_crashes)
+
+
+def _print_error(text: str) -> None:
+    with suppress(Exception):  # the user may have replaced or closed the stream
+        print(text.rstrip(), file=sys.stderr, flush=True)
 
 
 def _milliseconds(seconds: float) -> Millis:

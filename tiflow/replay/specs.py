@@ -22,12 +22,12 @@ from tiflow.spec.deployed.call_options import argument_keys, recorded
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import job_spec
 from tiflow.spec.model import RULES_0_2, Blob, CallDetails, JobSpec, Python, RetryPolicy, TaskSpec, Work
-from tiflow.spec.options import STEP, WORKFLOW, check_options, plain, retry_policy
+from tiflow.spec.options import STEP, WORKFLOW, check_options, parsed, plain, retry_policy
 from tiflow.spec.steps import Data
 from tiflow.spec.validate import check_starts_at_once
 
 #: if a task has any option other than these, a plain call of it runs in a separate task
-_LOCAL_OPTIONS = frozenset({"retries", "retry_on", "backoff", "backoff_max", "output", "show_values"})
+_LOCAL_OPTIONS = frozenset({"retries", "retry_on", "backoff", "backoff_max", "timeout", "output", "show_values"})
 
 
 class StepTraits:
@@ -46,12 +46,15 @@ class StepTraits:
         self.parameters = texts.parameter_names(self.function)
         self.options: Mapping[str, Any] | None = None
         self.retry: RetryPolicy | None = None
+        self.timeout_ms = 0
         options = options_for(task, STEP)
         self.show_values: bool | None = options.get("show_values")
         if not (task.is_command or task.is_workflow) and _LOCAL_OPTIONS.issuperset(options):
             self.options = check_options(options, STEP)
             if self.options.get("retries"):
                 self.retry = retry_policy(self.options)
+            if "timeout" in self.options:
+                self.timeout_ms = parsed(self.options, "timeout")
 
 
 def traits_of(task: Function) -> StepTraits:

@@ -13,6 +13,7 @@ from tiflow.spec.model import ERROR_CHARS_MAX, RETRY_FUNCTION, TIMEOUT_MS_MAX, R
 CANCELED, DRAINED = "canceled", "drained"
 #: what a stopped function or command can be told; see `CurrentAttempt.stop_reason`
 STOP_REASONS = (CANCELED, "timeout", "preempted", DRAINED, "shutdown", "gang")
+TIMEOUT_NOTE = "tiflow: the task has exceeded its timeout"  #: follows the traceback in the log
 
 
 class CannotRun(Exception):

@@ -60,6 +60,8 @@ LINGER_MS_MAX = 2_000
 #: The process of a suspended workflow with this many steps is parked: it keeps its stack, and continues without a
 #: replay. The replay of fewer steps costs about as much as the rest of a wake-up.
 PARKED_STEPS_MIN = 100
+#: A step in its workflow's process is shown as running after this time, which costs a log entry.
+SHOWN_AFTER_MS = 500
 GRACE = "5m"  #: the default time that a canceled workflow has for cleaning up
 
 Number: TypeAlias = Annotated[int, Meta(ge=1, le=1 << 32)]
@@ -263,10 +265,12 @@ class Verdict(Record, frozen=True):
 
 
 class Crash(Record, frozen=True):
-    """The process of a workflow has died while it ran a step, so the attempt counts against that step."""
+    """The process of a workflow has ended with a step that crashed, timed out, or failed and left work running. The
+    attempt counts against that step."""
 
     step: int
     error: str
+    has_raised: bool = False  #: whether the step has raised an exception that `retry_on` covers
 
 
 RunTime: TypeAlias = Annotated[int, Meta(ge=0, le=1_000 * WAIT_MS_MAX)]  #: in microseconds
@@ -278,6 +282,13 @@ class FinishedStep(Record, frozen=True):
     spec: StepSpec
     outcome: StepOutcome
     run_us: RunTime = 0  #: 0 if no function was called
+
+
+class RunningStep(Record, frozen=True):
+    """A step that is still running in the workflow's process."""
+
+    spec: StepSpec
+    run_us: RunTime
 
 
 class RemoteStep(Record, frozen=True):
@@ -329,6 +340,7 @@ class StepRequest(Record, frozen=True):
     #: why the task cannot store a value that it holds. Any task can send this alone; the reply tells it to try again
     no_room: Annotated[str, Meta(max_length=ERROR_CHARS_MAX)] = ""
     message: StepMessage | None = None  #: what `begin` sends
+    running: RunningStep | None = None  #: the executor sends this alone, with `is_told`
 
 
 class StepReply(Record, frozen=True):
@@ -347,6 +359,7 @@ class StepReply(Record, frozen=True):
     attempt_floor: int = 0  #: for the workflow function: the attempts of new calls are numbered from above this
     cancel_order: int = 0  #: the first `RecordedStep.order` after the job was canceled; 0 if it was not canceled
     renewals: tuple[Renewal, ...] = ()  #: for the workflow function, with its first steps
+    is_turn_over: bool = False  #: whether other work should get the slot before the next timed step
 
 
 EXIT: Final = StepReply(must_exit=True)

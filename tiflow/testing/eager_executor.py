@@ -45,7 +45,7 @@ from tiflow.spec.data.items import items_encode
 from tiflow.spec.failures import is_retried
 from tiflow.spec.follow_ups import EncodedEvent
 from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, Python, RetryPolicy, TaskSpec
-from tiflow.spec.steps import StepReply, StepRequest
+from tiflow.spec.steps import StepReply, StepRequest, StepSpec
 from tiflow.testing.eager_calls import MemoryStore, as_attempt, attempt_variables, call_function
 from tiflow.testing.eager_scheduler import EXECUTOR, Scheduler, plain_job, plain_task_spec
 from tiflow.testing.eager_stack import Stack
@@ -322,7 +322,10 @@ class _Process:
     def mark_step(self, number: int) -> None:
         """Do nothing: a crash would end the test, so there is no need to attribute it to a step."""
 
-    def end_leftovers(self) -> None:
+    def clock_step(self, spec: StepSpec | None, timeout_ms: int = 0) -> None:
+        """Do nothing: eager mode enforces no timeouts."""
+
+    def end_leftovers(self, failure: Raised | None) -> None:
         """Do nothing: the threads and processes belong to the test."""
 
     def is_success(self, error: SystemExit) -> bool:

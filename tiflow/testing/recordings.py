@@ -12,6 +12,7 @@ from tiflow.client.apps.settings import find_root
 from tiflow.client.job import Job
 from tiflow.python.encoding import CALL, JSON, call_parts, json_text_of
 from tiflow.python.handlers import stack_has_handlers
+from tiflow.python.raised import Raised
 from tiflow.python.runner import Function, callable_of
 from tiflow.python.running import Leaving, WorkflowAttempt
 from tiflow.python.signatures import from_json
@@ -21,7 +22,7 @@ from tiflow.replay.entry import check_job
 from tiflow.rpc import api
 from tiflow.spec import names
 from tiflow.spec.model import Blob, Python, TaskSpec
-from tiflow.spec.steps import END, JOB_CANCELED, Data, RecordedStep, RunInput, Verdict
+from tiflow.spec.steps import END, JOB_CANCELED, Data, RecordedStep, RunInput, StepSpec, Verdict
 from tiflow.testing.eager_calls import MemoryStore, as_attempt, attempt_variables
 from tiflow.testing.eager_stack import Stack
 
@@ -65,7 +66,10 @@ class _LocalProcess:
     def mark_step(self, number: int) -> None:
         """Do nothing: a check runs no steps."""
 
-    def end_leftovers(self) -> None:
+    def clock_step(self, spec: StepSpec | None, timeout_ms: int = 0) -> None:
+        """Do nothing: a check runs no steps."""
+
+    def end_leftovers(self, failure: Raised | None) -> None:
         """Do nothing: a check runs no steps."""
 
     def is_success(self, error: SystemExit) -> bool:

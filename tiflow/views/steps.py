@@ -12,7 +12,7 @@ NEEDS_SHOWN_MAX = 1_000
 
 
 class StepInfo(Struct, frozen=True):
-    """A step of a workflow. A call that runs in the workflow's own process is recorded only after it ends."""
+    """A step of a workflow. A call in the workflow's own process appears after 0.5 s, or when it ends."""
 
     number: int  #: number of the step, counted from 1 in the order in which the workflow began its steps
     #: one of "call", "job" (a child workflow), "start" (an independent job), "await" (a wait for such a job),

@@ -13,12 +13,13 @@ from msgspec import msgpack
 from tiflow.errors import TaskStopped
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.python import running
-from tiflow.python.raised import CallFailed
+from tiflow.python.raised import CallFailed, Raised
 from tiflow.replay import entry
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.calls import Seat
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, TaskSpec
+from tiflow.spec.steps import StepSpec
 
 if TYPE_CHECKING:
     from tests.sim.durable.model import Model
@@ -146,7 +147,10 @@ class Process:
     def mark_step(self, number: int) -> None:
         self._step = number
 
-    def end_leftovers(self) -> None:
+    def clock_step(self, spec: StepSpec | None, timeout_ms: int = 0) -> None:
+        """A simulated step takes no time."""
+
+    def end_leftovers(self, failure: Raised | None) -> None:
         """A simulated step starts no threads or processes."""
 
     def is_success(self, error: SystemExit) -> bool:

@@ -139,6 +139,30 @@ def test_a_deploy_says_why_an_app_is_not_forked(app: App, code: str, reason: str
     assert len(set(app.call("pids"))) == 1
 
 
+def test_waits_inside_a_finally_block_do_not_import_the_app_again(app: App):
+    app.deploy(
+        """
+@tiflow.workflow
+def serve():
+    try:
+        for _ in range(3):
+            tiflow.request("pids").result().reply(tiflow.task(lambda: (BORN, os.getpid()))())
+    finally:
+        print("released")
+"""
+    )
+    job = app.client.function(f"{app.name}/serve").start()
+
+    replies = []
+    for _ in range(3):
+        eventually(lambda: "signal pids" in "".join(job.info().waiting), within_s=60)
+        replies.append(job.ask("pids", timeout=60))
+    job.result(timeout=60)
+
+    born, pids = zip(*replies, strict=True)
+    assert (len(set(born)), len(set(pids))) == (1, 3)
+
+
 def test_steps_children_and_submitted_calls_follow_the_setting_of_their_app(app: App):
     code = """
 @tiflow.task

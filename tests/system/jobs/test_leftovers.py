@@ -72,7 +72,14 @@ def leave(kind: str, path: str) -> bool:
 
 @tiflow.workflow
 def as_step(kind: str, path: str) -> bool:
-    return tiflow.task(leave, **RETRY)(kind, path)
+    return tiflow.task(leave, **RETRY).options(retry_on=OSError, timeout="5m")(kind, path)
+
+
+@tiflow.workflow
+def with_fallback(kind: str, path: str) -> bool:
+    with pytest.raises(OSError, match="the first attempt fails"):
+        tiflow.task(leave, timeout="5m")(kind, path)
+    return tiflow.task(is_free)(path)
 
 
 @pytest.mark.usefixtures("client")
@@ -93,6 +100,7 @@ def test_the_leftovers_of_a_last_attempt_are_gone_when_its_failure_is_known(kind
         tiflow.task(leave).submit(kind, path).result(timeout=120)
 
     assert is_free(path)
+    assert with_fallback.start(kind, str(tmp_path / "step")).result(timeout=120)
 
 
 @tiflow.task

@@ -25,6 +25,7 @@ from tiflow.exec.agent.actions import (
     call_id,
 )
 from tiflow.exec.agent.core import RESUME_S_MAX, YIELDED_PER_SLOT, Agent
+from tiflow.exec.agent.local_steps import STEP_CHECK_S, STEP_GRACE_S, TimedStep
 from tiflow.exec.agent.outbox import PendingReport
 from tiflow.spec.model import NOT_STARTED, TIMED_OUT, Command, KeptResult, Python, TaskSpec
 
@@ -115,6 +116,44 @@ def test_a_workflow_with_a_seat_of_its_own_keeps_its_slot():
 
     assert agent.yield_slot(run.slot, run.number, 0.0) == []
     assert agent.answered(run.slot, 0.0)
+
+
+def in_timed_step():
+    agent = leased(until=1_000.0)
+    (run,) = agent.assign([assignment(1, 1, work=Python("m:f", runs_as="workflow"), grace_ms=300_000)], 0.0)
+    agent.read_step = lambda _: TimedStep(1, 0.0, 2.0)
+    assert agent.tick({0: (run.number, 0, 0.0)}, 1.0) == []
+    assert reports(agent) == [("started", 1, 0, 1)]
+    return agent, run
+
+
+def test_only_the_deadline_of_the_running_step_stops_a_workflow():
+    agent, run = in_timed_step()
+    assert agent.next_tick() == 1.0 + STEP_CHECK_S  # the next step may have a shorter timeout
+
+    agent.read_step = lambda _: None
+    assert agent.tick({}, 3.0) == []
+    agent.read_step = lambda _: TimedStep(2, 3.0, 2.0)
+    assert agent.tick({}, 4.99) == []
+    assert agent.next_tick() == 5.0
+    assert agent.tick({}, 5.0) == [Skip(0, run.number), Terminate(0, "timeout")]
+    assert agent.tick({}, 5.0 + STEP_GRACE_S) == [Kill(0)]
+
+    agent.worker_died(0, run.number, 0, "killed", 20.0, step=3)
+    (report,) = agent.outbox.take().reports
+    assert (report.error, report.exit_code, report.step) == ("timed out after 2 s", TIMED_OUT, 2)
+
+
+def test_a_timed_step_that_ignores_a_cancellation_leaves_time_for_the_cleanup():
+    agent, _ = in_timed_step()
+    agent.revoke([1], 1.0)
+    assert agent.tick({}, 1.0 + STEP_GRACE_S) == [Kill(0)]
+
+
+def test_a_wait_for_storage_does_not_count_toward_the_timeout_of_a_step():
+    agent, _ = in_timed_step()
+    agent.block([(1, 0)], 1.0, stalled={1})
+    assert agent.tick({}, 100.0) == []
 
 
 def test_a_task_begins_when_its_function_begins():

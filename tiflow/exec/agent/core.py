@@ -66,6 +66,7 @@ from tiflow.exec.agent.actions import (
 )
 from tiflow.exec.agent.batch_size import Key, Paces
 from tiflow.exec.agent.devices import DeviceHolder, Share, Warm, choose
+from tiflow.exec.agent.local_steps import STEP_CHECK_S, STEP_GRACE_S, TimedStep
 from tiflow.exec.agent.outbox import Outbox, Used
 from tiflow.exec.agent.shared import (
     LOAD_S_MAX,
@@ -111,6 +112,7 @@ class _Unreported(Struct):
     final: bool = False
     retry_after_ms: int = 0
     log_ends: Sequence[LogEnd] = ()
+    step: int = 0
 
 
 class _Placement(Struct):
@@ -154,6 +156,8 @@ class _Batch(Struct):
     reason: str = ""  #: why it is being stopped: timeout, or the `ending` of its placement; "": not being stopped
     timed_out: int = -1  #: the task that has exceeded its time limit
     timeout_error: str = ""
+    timed_out_step: int = 0  #: the step of its workflow that has exceeded its time limit
+    step_check_at: float | None = None  #: when to look for such a step; None before the first tick, and for a task
     #: The first task that had not ended when the agent decided to stop the batch; infinite without a stop. A signal
     #: reaches whichever task runs when it arrives, and that task may handle the signal and return half a result. So
     #: the outcomes of this task and all later ones do not count. Earlier tasks cannot have noticed the stop, and
@@ -206,6 +210,8 @@ class Agent:
         self.hold_followers: Callable[[int], int] = lambda _slot: 0
         #: Asks when the tasks in a slot have last shown that they are alive. It is used once a task seems silent.
         self.read_beats: Callable[[int], Beats] = lambda _slot: {}
+        #: Asks which step with a timeout the workflow in a slot is running.
+        self.read_step: Callable[[int], TimedStep | None] = lambda _slot: None
         #: Asks for the end of the log of a task that has failed or was canceled. There is none without output.
         self.read_log_end: Callable[[Assignment, int], Sequence[LogEnd]] = lambda _task, _index: ()
         self.slots = slots
@@ -439,16 +445,17 @@ class Agent:
         exception: Result | None = None,
         exit_code: int = 0,
         retry_after_ms: int = 0,
+        step: int = 0,
         **used: Unpack[Used],
     ) -> list[Action]:
-        """Record that the next task of the batch failed. `exception` is the exception that it raised."""
+        """Record that the next task of the batch failed. `exception` is what the task, or its `step`, raised."""
         actions = self._check_lease(now)
         batch = self._batch_in(slot, number)
         if batch is None:
             return actions
         if batch.next >= batch.stopped_from:
             return actions + self.stopped(slot, number, run_us, now, **used)
-        failure = _Unreported(run_us, used, error, final, retry_after_ms)
+        failure = _Unreported(run_us, used, error, final, retry_after_ms, step=step)
         actions += self._report_failure(batch, failure, exception, exit_code)
         self._record(batch, 1, "failed", run_us, used, error)
         self._advance(batch, 1, run_us, now)
@@ -811,6 +818,8 @@ class Agent:
                     times.append(batch.timeout_at)
                 if batch.placement.assignment.spec.heartbeat_ms:
                     times.append(batch.silent_at)
+                if batch.step_check_at is not None and not batch.reason:
+                    times.append(batch.step_check_at)
                 if batch.kill_at is not None:
                     times.append(batch.kill_at)
                 if batch.truncate_at is not None and batch.current + 1 < batch.stop:
@@ -1222,6 +1231,8 @@ class Agent:
             return []  # already being stopped
         if grace_s <= 0:
             return [Skip(slot, batch.number), Kill(slot)]
+        if batch.placement.assignment.spec.is_workflow and self.read_step(slot) is not None:
+            grace_s = min(grace_s, STEP_GRACE_S)  # a step that hangs must not use up the time for the cleanup
         batch.kill_at = now + grace_s
         return [Skip(slot, batch.number), Terminate(slot, why)]
 
@@ -1265,7 +1276,23 @@ class Agent:
             return self._stop_slot(slot, batch, "timeout", spec.grace_ms / 1_000, now, "timeout")
         if batch.slow_index == batch.current and batch.current + 1 < batch.stop:
             return self._truncate(slot, batch, now)
+        if spec.is_workflow:
+            return self._check_step(slot, batch, now)
         return []
+
+    def _check_step(self, slot: int, batch: _Batch, now: float) -> list[Action]:
+        """Stop a workflow whose step has exceeded its time limit; see `local_steps`."""
+        batch.step_check_at = now + STEP_CHECK_S
+        step = self.read_step(slot)
+        if step is None:
+            return []
+        timeout_at = step.timeout_at(batch.resumed_at)
+        if now < timeout_at:
+            batch.step_check_at = min(batch.step_check_at, timeout_at)
+            return []
+        batch.timed_out, batch.timed_out_step = batch.current, step.number
+        batch.timeout_error = f"timed out after {step.timeout_s:g} s"
+        return self._stop_slot(slot, batch, "timeout", STEP_GRACE_S, now, "timeout")
 
     def _is_silent(self, slot: int, batch: _Batch, now: float) -> bool:
         if now >= batch.silent_at:
@@ -1323,6 +1350,7 @@ class Agent:
             final=task.final,
             retry_after_ms=task.retry_after_ms,
             exception=exception,
+            step=task.step,
             run_us=task.run_us,
             **task.used,
         )
@@ -1345,7 +1373,7 @@ class Agent:
         **used: Unpack[Used],
     ) -> None:
         if kind == "failed" and batch.reason == "timeout":
-            exit_code = TIMED_OUT
+            exit_code, step = TIMED_OUT, batch.timed_out_step
         log_ends: Sequence[LogEnd] = ()
         if kind in ("failed", "canceled"):
             log_ends = self.read_log_end(batch.placement.assignment, start)

@@ -46,6 +46,7 @@ class End(Struct, array_like=True, frozen=True):
     trace: Annotated[str, Meta(max_length=TRACEBACK_CHARS_MAX)] = ""  #: the agent adds it to the task's log
     is_fault: bool = False  #: whether the executor has caused the failure, for example by a full disk
     retry_after_ms: Count = 0  #: see `Raised.retry_after_ms`
+    step: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0  #: the step of a workflow that has raised `exception`
 
     @property
     def exit_code(self) -> int:

@@ -6,6 +6,7 @@ import signal
 import structlog
 
 from tiflow.exec.agent.actions import Action, Perform, Run, Stage
+from tiflow.exec.agent.local_steps import TimedStep
 from tiflow.exec.agent.outbox import Used
 from tiflow.exec.boxes.pool import clear
 from tiflow.exec.context import ExecutorContext
@@ -70,13 +71,18 @@ class PythonDriver(Driver[WorkerProcess]):
 
     def poll(self, *, blocks: bool = False) -> list[Action]:
         actions: list[Action] = []
-        for slot in list(self.busy):
+        for slot, worker in list(self.busy.items()):
+            worker.announce_step()
             actions += self._read_ends(slot, blocks=blocks)
         return actions
 
     def count_ended(self, slot: int, number: int) -> int:
         worker = self.busy.get(slot)
         return 0 if worker is None else worker.ends_written(number)
+
+    def timed_step(self, slot: int) -> TimedStep | None:
+        worker = self.busy.get(slot)
+        return None if worker is None else worker.step_clock.timed_step()
 
     def stages(self) -> dict[int, Stage]:
         return {slot: process.stage for slot, process in self.busy.items()}
@@ -167,6 +173,7 @@ class PythonDriver(Driver[WorkerProcess]):
             exception=end.exception,
             exit_code=end.exit_code,
             retry_after_ms=end.retry_after_ms,
+            step=end.step,
             **used,
         )
 
@@ -201,7 +208,7 @@ class PythonDriver(Driver[WorkerProcess]):
 
     async def _worker_died(self, worker: WorkerProcess, run: Run, end: ChildEnded, kill_reason: str) -> None:
         """Report the death of a worker process that had not completed its batch."""
-        position, step = worker.position(), worker.step
+        position, step = worker.position(), worker.step_clock.marked_step
         is_shared = worker.has_left_threads
         running = None
         if position is not None and position[0] is run and isinstance(end, Exited) and not worker.has_failed_to_fork:

@@ -72,6 +72,7 @@ class AgentRunner:
         self._agent.warm_for = self.workers.warm_for
         self._agent.count_ended = self._count_ended
         self._agent.read_beats = self._read_beats
+        self._agent.read_step = self._python_driver.timed_step
         self._agent.read_log_end = context.task_logs.end_of
         self._agent.hold_followers = self._python_driver.hold_followers
         self.gpu_gate = DeviceGate(context, self.workers, self._started_slots)

@@ -32,6 +32,7 @@ from tiflow.exec.run.pipes import OutputPipes
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.worker import functions, streams
 from tiflow.exec.worker import main as worker
+from tiflow.exec.worker.step_clock import StepClock
 from tiflow.spec.failures import STOP_REASONS, cut, stop_reason_for_task
 from tiflow.spec.model import KeptResult, Python
 from tiflow.spec.steps import EXIT, REQUEST_BYTES_MAX, StepRequest
@@ -141,6 +142,7 @@ class WorkerProcess:
         fcntl.fcntl(memory_fd, procs.F_ADD_SEALS, FIXED_SIZE)  # reading truncated memory would crash the agent
         self._memory = mmap.mmap(memory_fd, worker.SHARED_BYTES)
         self._words = memoryview(self._memory)[: worker.ENDS_AT].cast("Q")
+        self.step_clock = StepClock(self._memory, self._words)
         self.allow_memory(context.memory_bytes)
         self._pipes = OutputPipes(self._copy)
         self._taken = [0] * len(streams.NAMES)  #: bytes read; a task may overwrite the copies in the shared memory
@@ -351,11 +353,6 @@ class WorkerProcess:
         return None
 
     @property
-    def step(self) -> int:
-        """The step that a workflow runs in this process now, or 0."""
-        return self._words[worker.STEP] & 0xFFFFFFFF
-
-    @property
     def next_index(self) -> int:
         """The first task of the batch whose End was not read."""
         assert self.run is not None
@@ -446,6 +443,12 @@ class WorkerProcess:
         if self._words[worker.TOLD] == told:  # otherwise the process has sent the step itself in the meantime
             self._told = told
             self._step_calls.tell(run.assignment.placement, run.start, request, self._log_ends_for(run, request))
+
+    def announce_step(self) -> None:
+        """Tell the leader about a step that has been running in this process for a while."""
+        request, run = self.step_clock.announcement(), self.run
+        if request and run is not None and run.assignment.spec.is_workflow:
+            self._step_calls.tell(run.assignment.placement, run.start, request)
 
     def _must_wait_for_room(self, run: Run, end: End) -> bool:
         """Try to move a durable result out of the box. If the disk is full, call `on_ends` again later."""

@@ -12,6 +12,7 @@ a socket, and writes their outcomes to memory that it shares with the agent (see
     fork_safety                whether the imports allow a fork, and what a fork must not share with its siblings
     fork_libraries             the libraries that are known to recover after a fork
     streams                    keeps the output of consecutive tasks apart
+    step_clock                 shows the agent which step a workflow is running, and its time limit
     environment                sets the environment variables of each task
     resources, task_paths      limits, usage, the working directory, and search paths
     sent_directory             restores the copy of the job's files between tasks

@@ -37,12 +37,13 @@ from tiflow.exec.worker.functions import Batch, BatchTasks, Functions, Template
 from tiflow.exec.worker.lifetime import Lifetime
 from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits
 from tiflow.exec.worker.sent_directory import SentDirectory
+from tiflow.exec.worker.step_clock import STEP, StepClock
 from tiflow.exec.worker.streams import Streams
 from tiflow.python import handlers, loop_state, middleware, running, texts
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.raised import CallFailed, Raised, user_traceback
 from tiflow.spec.deployed.apps import DESCRIBE_APP
-from tiflow.spec.failures import STOP_REASONS, CannotRun, cut
+from tiflow.spec.failures import STOP_REASONS, TIMEOUT_NOTE, CannotRun, cut
 from tiflow.spec.keys import item_key
 from tiflow.spec.model import (
     COLLECTED_INLINE_BYTES_MAX,
@@ -91,7 +92,7 @@ START = 8  #: first task of the batch; set like PLACEMENT
 NO_ROOM = 12  #: number of the last batch whose durable result has had to wait for room
 RESIDENT = 13  #: set by the worker before DONE: the bytes of memory that it shares with no other process
 LEFTOVERS = 14  #: set like RESIDENT: whether a task has left child processes or threads running
-STEP = 15  #: set by the worker: the step that a workflow runs in this process, or 0
+#: 15 and 25 to 27 are in step_clock.py
 THREADS = 16  #: set by the worker before each task and before DONE: whether threads of earlier tasks run
 BEGUN = 17  #: set by a shared worker: number of the newest batch that it has begun
 SERVING = 18  #: set by the worker before its first task: its interpreter has started
@@ -104,7 +105,7 @@ YIELDS = 22  #: set by the worker before each request: whether other tasks may u
 PARKED = 23  #: set by the agent before a batch to MAY_PARK or 0, and by the worker before DONE to IS_PARKED
 MAY_PARK, IS_PARKED = 1, 2
 ROOM = 24  #: set by the agent: the bytes of memory that it can spare for this process; see `lifetime`
-WORDS = 25
+WORDS = 28
 ENDS_AT = WORDS * 8
 TOLD_AT = (
     SHARED_BYTES // 2
@@ -190,7 +191,7 @@ def _is_stopped_or_retried(batch: Batch, end: End) -> bool:
 def _timeout_note(spec: TaskSpec) -> str:
     """Explain a stop in the log. Only the executor knows which of the two time limits has passed."""
     if not spec.heartbeat_ms:
-        return "tiflow: the task has exceeded its timeout"
+        return TIMEOUT_NOTE
     note = f"tiflow: the task has sent no heartbeat for {spec.heartbeat_ms / 1_000:g} s"
     if spec.timeout_ms:
         note += ", or has exceeded its timeout"
@@ -291,6 +292,7 @@ class Worker:
         self._stream = open(fd, "rb", closefd=False)  # noqa: SIM115
         self._memory = memory
         self.words = memoryview(memory)[:ENDS_AT].cast("Q")
+        self.clock_step = StepClock(memory, self.words).set  #: see `running.WorkflowHost`
         self._result_writer = settings.result_writer(settings.box)
         self.functions = Functions()
         self._streams = Streams(self.words)
@@ -462,11 +464,27 @@ class Worker:
         if procs.get_handler(signal.SIGTERM) is not self._handler:
             procs.set_handler(signal.SIGTERM, self._handler)
 
-    def end_leftovers(self) -> None:
+    def end_leftovers(self, failure: Raised | None) -> None:
         """See `running.WorkflowHost`."""
-        if self._has_leftovers(is_strict=True):
-            self._streams.flush()
-            self._exit_within(0, SystemExit(1), join_threads=False)
+        if not self._has_leftovers(is_strict=failure is not None):
+            return
+        self._stoppable = False
+        self._streams.flush()
+        run_us = (boot_ns() - self.words[STARTED_NS]) // 1_000
+        end = End(None, run_us, stopped=True, leaves=True)
+        if failure is not None:
+            # The step is retried, so nobody reads its exception. The leader only needs to see that there was one.
+            end = End(None, run_us, failure.description, exception=Raised("").encode(), step=self.words[STEP])
+            end = replace(end, retry_after_ms=failure.retry_after_ms)
+        self.words[FILLED_AT_EXIT] = self._write_last_end(end)
+        self._exit_within(0, join_threads=False)
+
+    def _write_last_end(self, end: End) -> int:
+        """Write the End of a task with which this process exits. Return the new value for FILLED."""
+        data = _encode(end)
+        count, size = divmod(self.words[FILLED], 1 << 32)
+        self._memory[ENDS_AT + size : ENDS_AT + size + len(data)] = data
+        return count + 1 << 32 | size + len(data)
 
     def _has_leftovers(self, *, is_strict: bool) -> bool:
         """Whether threads or processes may still be working for the current task.
@@ -482,10 +500,10 @@ class Worker:
             threads = {thread for thread in unfinished.new_threads(older) if not thread.daemon}
         return bool(children - kept_children) or any(map(unfinished.is_busy, threads))
 
-    def _exit_within(self, limit_s: float, error: SystemExit | None = None, *, join_threads: bool) -> Never:
+    def _exit_within(self, limit_s: float, *, join_threads: bool) -> Never:
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.alarm(min(1 + int(limit_s), EXIT_S_MAX))
-        exit_process(error, join_threads=join_threads)
+        exit_process(join_threads=join_threads)
 
     def is_success(self, error: SystemExit) -> bool:
         """See `running.WorkflowHost`."""
@@ -518,11 +536,8 @@ class Worker:
         try:
             middleware.flush_reports()
             self._streams.flush()
-            words, end = self.words, _encode(self._left)
-            count, size = divmod(words[FILLED], 1 << 32)
-            self._memory[ENDS_AT + size : ENDS_AT + size + len(end)] = end
-            filled = count + 1 << 32 | size + len(end)
-            if unfinished.running_children():
+            words, filled = self.words, self._write_last_end(self._left)
+            if self.stopped or unfinished.running_children():  # the threads of a stopped step may still be working
                 words[FILLED_AT_EXIT] = filled
             else:
                 words[FILLED] = filled

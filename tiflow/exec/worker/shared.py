@@ -32,10 +32,12 @@ from tiflow.exec.worker import shared_protocol as protocol
 from tiflow.python import event_loop, loop_state, middleware, progress, running
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.pickling import script
+from tiflow.python.raised import Raised
 from tiflow.python.runner import check_async, name_of
 from tiflow.spec.failures import cut
 from tiflow.spec.keys import item_key
 from tiflow.spec.model import CALLS_PER_WORKER_MAX, COLLECTED_INLINE_BYTES_MAX, Python
+from tiflow.spec.steps import StepSpec
 
 T = TypeVar("T")
 
@@ -351,7 +353,10 @@ class _WorkerCall:
     def mark_step(self, number: int) -> None:
         """See `running.WorkflowHost`. Only the function of a workflow runs other steps in its process."""
 
-    def end_leftovers(self) -> None:
+    def clock_step(self, spec: StepSpec | None, timeout_ms: int = 0) -> None:
+        """See `running.WorkflowHost`. Only the function of a workflow runs other steps in its process."""
+
+    def end_leftovers(self, failure: Raised | None) -> None:
         """See `running.WorkflowHost`. Only the function of a workflow runs other steps in its process."""
 
     def is_success(self, error: SystemExit) -> bool:

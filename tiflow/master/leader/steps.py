@@ -39,7 +39,7 @@ from tiflow.spec.model import CheckedRun
 from tiflow.spec.names import bare, new_key
 from tiflow.spec.steps import AWAIT, EXIT, StepReply, StepRequest
 
-TOLD_MAX = 4  #: queued steps of one lease for which no process waits; a correct executor sends at most two
+TOLD_MAX = 4  #: queued steps of one lease for which no process waits; a correct executor sends at most three
 RETRY_PAUSE_S = 0.2  #: before a request is repeated that may succeed in a moment
 
 _encode = msgpack.Encoder().encode
@@ -71,7 +71,8 @@ class StepRequests:
                 request = step_requests.decode(message.request)
                 only_finished = StepRequest(request.after, request.finished, confirms=request.confirms)
                 if request.is_told:
-                    self._take_told(session, message, step_requests.admit_steps(state, call, only_finished))
+                    told = replace(only_finished, running=request.running)
+                    self._take_told(session, message, step_requests.admit_steps(state, call, told))
                 elif (session, message.placement) in self._active:
                     continue
                 elif request.confirms and request == only_finished:
@@ -109,7 +110,7 @@ class StepRequests:
         def answer(_: object) -> None:
             try:
                 future.result()
-                reply = EXIT if session.draining else step_requests.reply(self._machine.state, admitted)
+                reply = EXIT if session.draining else self._reply(self._machine.state, admitted)
             except Exception:  # noqa: BLE001  the task meets the error again, and handles it
                 if not session.closed:
                     self._term.spawn_for(session, self._serve(session, message, admitted.request))
@@ -191,7 +192,13 @@ class StepRequests:
             await self._linger(admitted)
         if session.draining and call.kind is Kind.WORKFLOW:
             return EXIT  # between two steps, nothing is interrupted
-        return step_requests.reply(term.state, admitted)
+        return self._reply(term.state, admitted)
+
+    def _reply(self, state: State, admitted: CheckedSteps) -> StepReply:
+        reply = step_requests.reply(state, admitted)
+        if state.index.lanes and self._proposer.planner.is_turn_over(admitted.holder.uid):
+            return replace(reply, is_turn_over=True)
+        return reply
 
     async def _linger(self, admitted: CheckedSteps) -> None:
         """Wait briefly for a step to end, and otherwise suspend the workflow."""

@@ -5,9 +5,11 @@ of a `map` or of a loop. In a folded page, the first step of a long series repre
 """
 
 import re
+from bisect import insort
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import zip_longest
+from operator import attrgetter
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -50,13 +52,15 @@ class Captured(Struct, frozen=True):
     calls: dict[int, Call]  #: by uid, the calls and the children of the steps that have not ended
     signals: Counter[str]  #: those that the function has not received, by name
     arrivals: dict[str, int] = {}  #: by token, `RecordedStep.arrival` of the signals that steps have received
+    local_step: parts.LocalStep | None = None
 
 
 def capture(state: State, job: Call) -> Captured:
     open_steps = (state.steps[key] for key in state.index.open_steps.with_prefix((job.uid,)))
     calls = {row.call: state.calls[row.call] for row in open_steps if row.call in state.calls}
     arrivals = {token: arrival for _, arrival, token in state.index.received.with_prefix((job.uid,))}
-    return Captured(job, rows_of(state, job.uid), calls, unreceived_signals(state, job), arrivals)
+    local_step = state.workflows[job.uid].local_step if job.uid in state.workflows else None
+    return Captured(job, rows_of(state, job.uid), calls, unreceived_signals(state, job), arrivals, local_step)
 
 
 def all_steps(captured: Captured) -> tuple[list[RecordedStep], dict[int, tuple[str, int]]]:
@@ -74,6 +78,13 @@ def all_steps(captured: Captured) -> tuple[list[RecordedStep], dict[int, tuple[s
             pending[row.number] = "canceled", step.attempt
         else:
             pending[row.number] = "running" if row.job_id and row.call else "waiting", step.attempt
+    local = captured.local_step
+    if local is not None and job.lease is not None and job.lease.fence == local.fence:
+        order = 1 + max((step.order for step in steps), default=0)
+        step = RecordedStep(local.spec, order, local.began_at_ms, job.attempt)
+        step = replace(step, started_at_ms=local.began_at_ms, running_since_ms=local.began_at_ms)
+        insort(steps, step, key=attrgetter("spec.number"))  # a retry may have kept later steps
+        pending[local.spec.number] = "running", job.attempt
     return steps, pending
 
 

@@ -124,7 +124,7 @@ def admit_steps(state: State, call: Call, request: StepRequest) -> CheckedSteps:
     holder = LeaseHolder(call.uid, call.lease.fence)
     if request.resumes and not history.may_resume(state, call.uid, request.resumes):
         return CheckedSteps(LeaseHolder(call.uid, 0), StepRequest())  # like any process without a lease, it must exit
-    takes_steps = bool(request.finished or request.calls or request.begin or request.awaits)
+    takes_steps = bool(request.finished or request.calls or request.begin or request.awaits or request.running)
     # a workflow that has steps is no check, and this test is cheaper
     is_function = call.kind is Kind.WORKFLOW and (
         state.workflows.get(call.uid, _NEW).order > 0 or payloads.task_spec_of(state, call).checks is None
@@ -164,6 +164,8 @@ def _is_inline(outcome: StepOutcome) -> bool:
 
 def _has_matching_kinds(request: StepRequest) -> bool:
     if request.confirms and not request.finished:
+        return False
+    if request.running is not None and request.running.spec.kind != CALL:
         return False
     for finished in request.finished:
         if finished.spec.kind not in _FINISHED_KINDS or finished.spec.wait_ms is not None:
@@ -269,6 +271,8 @@ def take_steps(state: State, admitted: CheckedSteps) -> None:
     progress = state.workflows.get(holder.uid)
     if progress is None or request.after > progress.order:
         return  # the process has outlived a restore that has lost some of its steps
+    if request.running is not None:
+        workflows.show_step(state, holder, request.running.spec, request.running.run_us)
     for finished in request.finished:
         spec, outcome = finished.spec, steps.stored(finished.outcome)
         if spec.kind == CONTINUE:
@@ -464,7 +468,7 @@ def reply(state: State, admitted: CheckedSteps) -> StepReply:
         return EXIT  # it is granted again when there is room
     crash = None
     if update.crash is not None:
-        crash = Crash(update.crashed_step, outcomes.code_text(update.crash))
+        crash = Crash(update.crashed_step, outcomes.code_text(update.crash), update.crash.code is Code.RAISED)
     return StepReply(
         tuple(map(partial(steps.step_of, state), update.steps)),
         update.has_more,

@@ -17,6 +17,7 @@ from tiflow.sched.state.parts import Chore, Work
 from tiflow.sched.state.state import State
 from tiflow.spec.model import ERROR_CHARS_MAX, UNLIMITED_RETRIES, Millis
 from tiflow.spec.record import Record
+from tiflow.spec.steps import SHOWN_AFTER_MS
 
 ATTEMPTS_KEPT = 10
 AVOID_MS = 10_000  #: how long a lost call waits for an executor other than those that it was lost on
@@ -43,7 +44,7 @@ class Report(Record, frozen=True):
     run_us: int = 0  #: of each item
     cpu_us: int = 0  #: of all items together
     memory_bytes: int = 0
-    step: int = 0  #: the step that the process of a workflow was running when it died
+    step: int = 0  #: the step that the process of a workflow was running when it died or was stopped for a timeout
 
 
 def record(state: State, executor: str, report: Report) -> bool:
@@ -165,6 +166,8 @@ def _share_of(outcome: Outcome, items: int, start: int, stop: int) -> Outcome:
 
 
 def _end_attempt(state: State, call: Call, lease: Lease, report: Report, outcome: Outcome) -> None:
+    if report.step and call.kind is Kind.WORKFLOW:
+        outcome = _blame_step(state, call, lease, report, outcome)
     if outcome.code is Code.STOPPED and lease.stop not in (None, Code.GIVEN_BACK):
         outcome = replace(outcome, code=lease.stop)
     if outcome.code is Code.PREEMPTED and lease.preemptor is not None:
@@ -179,14 +182,28 @@ def _end_attempt(state: State, call: Call, lease: Lease, report: Report, outcome
             call = replace(call, stop=Outcome(Code.CANCELED))
     else:
         call = without_lease(state, call, _attempt_of(state, call, lease, report, outcome))
-    if report.step and call.kind is Kind.WORKFLOW:
-        state.workflows.put(replace(state.workflows[call.uid], crashed_step=report.step, crash=outcome))
 
     if call.kind is Kind.ITEMS and state.maps[call.owner].gang is not None:
         state.calls.put(replace(call, phase=Phase.AWAITING_PEERS, gang_outcome=outcome))
         _tell_gang(state, call, outcome)
     else:
         retry_or_close(state, call, outcome)
+
+
+def _blame_step(state: State, workflow: Call, lease: Lease, report: Report, outcome: Outcome) -> Outcome:
+    """Keep the failure of the step that has ended a workflow's process, so that the next replay can record or retry
+    that step. Return the outcome of the workflow's own attempt, which has failed only if the process has crashed."""
+    progress, wall_ms = state.workflows[workflow.uid], state.clock.wall_ms
+    run_ms = min(report.run_us // 1_000, SHOWN_AFTER_MS)
+    if progress.local_step is not None and progress.local_step.fence == lease.fence:
+        run_ms = max(0, wall_ms - progress.local_step.began_at_ms)
+    attempt = _attempt_of(state, workflow, lease, report, outcome)
+    attempt = replace(attempt, granted_at_ms=wall_ms - run_ms, run_us=1_000 * run_ms, cpu_us=0)
+    progress = replace(progress, crashed_step=report.step, crash=outcome, crashed_attempt=attempt, local_step=None)
+    state.workflows.put(progress)
+    if outcome.code in (Code.TIMED_OUT, Code.RAISED):
+        return Outcome(Code.STOPPED, message=f"step {report.step}: {outcome.message}"[:ERROR_CHARS_MAX])
+    return outcome
 
 
 def _attempt_of(state: State, call: Call, lease: Lease, report: Report, outcome: Outcome) -> PastAttempt:

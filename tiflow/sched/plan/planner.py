@@ -73,6 +73,11 @@ class Planner:
         """Yield the lanes of each function and priority, for `scaling`."""
         return self._turns.siblings(depth=3)
 
+    def is_turn_over(self, uid: int) -> bool:
+        """Whether a running workflow should leave its slot to other work. Call this between two transactions."""
+        call = self._state.calls.get(uid)
+        return call is not None and self._contenders.want_turn(call)
+
     def plan(self, transaction: Transaction) -> None:
         """Grant what can start now.
 

@@ -132,6 +132,14 @@ class Rewind(Record, frozen=True):
     is_upgrade: bool = False  #: whether only the calls that still wait are repeated
 
 
+class LocalStep(Record, frozen=True):
+    """A step that has been running in the workflow's process for a while. Users see it, but replays do not."""
+
+    spec: StepSpec
+    fence: int  #: the step runs only as long as this lease lasts
+    began_at_ms: Millis
+
+
 class WorkflowRow(Record, frozen=True):
     """What a workflow has in addition to its call and its steps."""
 
@@ -159,6 +167,9 @@ class WorkflowRow(Record, frozen=True):
     #: The losses that checkpoints have removed from `Call.lost_on` since the last step was added. They still count as
     #: attempts of the step that runs in the process of the workflow.
     forgiven_losses: int = 0
+    local_step: Annotated[LocalStep | None, Since(2)] = None
+    #: the attempt of `crashed_step`, with the number of the workflow's attempt, until a step is added
+    crashed_attempt: Annotated[PastAttempt | None, Since(2)] = None
 
     @property
     def is_deleting_steps(self) -> bool:

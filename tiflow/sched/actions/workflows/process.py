@@ -18,7 +18,7 @@ from tiflow.sched.actions.schedules import runs
 from tiflow.sched.actions.workflows import children, history, signals
 from tiflow.sched.actions.workflows.steps import add_step, delete_step, end_owned, end_step, new_step
 from tiflow.sched.state.calls import CANCELLATIONS, Call, CallRequest, Code, Kind, Outcome, PastAttempt, Phase
-from tiflow.sched.state.parts import JOINED, Chore, Published, Step, Work
+from tiflow.sched.state.parts import JOINED, Chore, LocalStep, Published, Step, Work
 from tiflow.sched.state.state import State
 from tiflow.spec import names
 from tiflow.spec.keys import derive_key, id_was_canceled
@@ -26,6 +26,7 @@ from tiflow.spec.model import Millis
 from tiflow.spec.steps import END, JOB, SIGNAL, StepSpec
 
 LOST_RETRY_MS = 10_000  #: how often a cleanup checks whether a job with a lost outcome was deleted
+SHOWN_NEEDS_MAX = 16  #: keeps a `LocalStep` small, because it counts toward no quota
 
 
 class LeaseHolder(Struct, frozen=True):
@@ -55,8 +56,8 @@ def record_step(
         return
     step = replace(new_step(state, workflow, spec), outcome=outcome, cause=cause)
     if run_us:  # its output is in the log of the workflow's attempt
-        attempt = _local_attempt(state, workflow, workflow.attempt, outcome, run_us)
-        step = replace(step, began_at_ms=attempt.granted_at_ms, attempts=(attempt,))
+        attempt, outcome = _first_attempt(state, workflow, spec, outcome, run_us)
+        step = replace(step, outcome=outcome, began_at_ms=attempt.granted_at_ms, attempts=(attempt,))
     was_full = _is_full(state, holder.uid)
     add_step(state, step, Level.DONE)
     if holder.uid in state.index.checkpoints and outcome.code is Code.SUCCEEDED:
@@ -65,6 +66,15 @@ def record_step(
         calls.stop(state, state.calls[holder.uid], Outcome(Code.CANCELED))
     elif was_full:
         calls.stop(state, state.calls[holder.uid], Outcome(Code.TOO_MANY_STEPS))
+
+
+def show_step(state: State, holder: LeaseHolder, spec: StepSpec, run_us: int) -> None:
+    """Let users see a step that has been running in the workflow's process for `run_us`."""
+    if _workflow_of(state, holder) is None or (holder.uid, spec.number) in state.steps:
+        return
+    spec = replace(spec, needs=spec.needs[:SHOWN_NEEDS_MAX], uncompared=(), unclaimed=())
+    step = LocalStep(spec, holder.fence, max(0, state.clock.wall_ms - run_us // 1_000))
+    state.workflows.put(replace(state.workflows[holder.uid], local_step=step))
 
 
 def begin_call(
@@ -95,6 +105,7 @@ def begin_call(
         raise InvalidArgument("a step is a single call; begin one step for each item")
     level = Level.ADDED
     if failure is not None:
+        attempt, failure = _first_attempt(state, workflow, spec, failure, run_us)
         level = Level.DONE  # a replay would repeat the attempt that has failed
 
     request = _request_of_step(state, workflow, spec, request)
@@ -111,8 +122,7 @@ def begin_call(
     if call.outcome is not None:
         end_owned(state, workflow, call)
     elif failure is not None and child is None:
-        attempt = _local_attempt(state, workflow, floor + 1, failure, run_us)
-        attempt = replace(attempt, workflow_attempt=workflow.attempt)
+        attempt = replace(attempt, number=floor + 1, workflow_attempt=attempt.number)
         attempts.retry_or_close(state, replace(call, attempt=floor + 1, attempts=(attempt,)), failure)
 
 
@@ -364,6 +374,20 @@ def _request_of_step(state: State, workflow: Call, spec: StepSpec, request: Call
     if request.id and (parent.cause or parent.handlers):
         request = replace(request, handlers=handlers_above(state, parent))
     return replace(request, key=key, project=parent.project, by=parent.by, scheduled=parent.scheduled)
+
+
+def _first_attempt(
+    state: State, workflow: Call, spec: StepSpec, outcome: Outcome, run_us: int
+) -> tuple[PastAttempt, Outcome]:
+    """Return the attempt of a step in its workflow's process, and its outcome. If the step has ended an earlier
+    process, the report of that process says more than the replay knows."""
+    progress = state.workflows[workflow.uid]
+    crash, attempt = progress.crash, progress.crashed_attempt
+    if progress.crashed_step != spec.number or crash is None or attempt is None or outcome.code is Code.SUCCEEDED:
+        return _local_attempt(state, workflow, workflow.attempt, outcome, run_us), outcome
+    if crash.code in (Code.TIMED_OUT, Code.CRASHED):
+        outcome = replace(outcome, code=crash.code)
+    return attempt, replace(outcome, retry_after_ms=crash.retry_after_ms)
 
 
 def _local_attempt(state: State, workflow: Call, number: int, outcome: Outcome, run_us: int) -> PastAttempt:

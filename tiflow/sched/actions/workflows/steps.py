@@ -42,6 +42,8 @@ def _put_step(state: State, step: Step) -> Step:
         progress = replace(
             progress, steps=progress.steps + 1, size_bytes=size_bytes, suspended_fence=0, forgiven_losses=0
         )
+        if progress.local_step or progress.crashed_attempt:
+            progress = replace(progress, local_step=None, crashed_attempt=None)
     else:
         progress = replace(progress, size_bytes=progress.size_bytes + step.size_bytes - old.size_bytes)
     if step.spec.uncompared:

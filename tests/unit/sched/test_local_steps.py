@@ -1,0 +1,73 @@
+"""Steps in the process of their workflow: their timeouts, how they are shown, and when other work gets a turn."""
+
+import pytest
+
+from tests.unit.sched.runs import Run, cluster_with_workflow
+from tiflow.master.views.step_pages import all_steps, capture
+from tiflow.sched.actions import workflows
+from tiflow.sched.plan.contenders import WORKFLOW_TURN_MS
+from tiflow.sched.state.calls import Code, Outcome
+from tiflow.spec.steps import CALL, StepSpec
+
+
+def shown(run: Run) -> dict[int, tuple[str, int]]:
+    return all_steps(capture(run.cluster.state, run.job))[1]
+
+
+def test_a_timeout_is_an_attempt_of_the_step_and_no_failure_of_the_workflow() -> None:
+    cluster = cluster_with_workflow()
+    cluster.function("retried", retries=1)
+    run = Run.start(cluster)
+    run.ask(workflows.show_step, StepSpec(1, CALL), 3_000_000)
+
+    cluster.report(run.uid, Code.TIMED_OUT, step=1, message="timed out after 3 s")
+    assert (run.job.failures, run.job.attempt) == (0, 2)
+
+    call = cluster[run.call(1, "retried", failure=Outcome(Code.RAISED), run_us=1)]
+    (attempt,) = call.attempts
+    assert (call.failures, attempt.code, attempt.workflow_attempt) == (1, Code.TIMED_OUT, 1)
+    assert attempt.run_us >= 3_000_000
+
+
+def test_a_step_is_shown_as_running_until_it_or_its_lease_ends() -> None:
+    cluster = cluster_with_workflow()
+    run = Run.start(cluster)
+    run.ask(workflows.show_step, StepSpec(1, CALL), 1)
+    assert shown(run) == {1: ("running", 1)}
+    assert run.read().steps == []
+
+    run.local(1)
+    run.ask(workflows.show_step, StepSpec(1, CALL), 1)  # a repeat
+    assert shown(run) == {}
+
+    run.ask(workflows.show_step, StepSpec(2, CALL), 1)
+    cluster.report(run.uid, Code.STOPPED)
+    assert shown(run) == {}
+
+
+@pytest.mark.parametrize(("priority", "expected"), [(1, (True, True)), (0, (False, True)), (-1, (False, False))])
+def test_the_turn_of_a_workflow_depends_on_the_priority_of_waiting_work(priority, expected) -> None:
+    cluster = cluster_with_workflow(slots=1)
+    run = Run.start(cluster)
+    cluster.start(cluster.function("other", priority=priority))
+    cluster.advance(WORKFLOW_TURN_MS)  # the workflow has not begun yet
+    cluster.report(run.uid, None)
+
+    at_once = cluster.leader.planner.is_turn_over(run.uid)
+    cluster.advance(WORKFLOW_TURN_MS)
+
+    assert (at_once, cluster.leader.planner.is_turn_over(run.uid)) == expected
+
+
+@pytest.mark.parametrize("amount", [1, 2])
+def test_a_workflow_does_not_give_way_to_work_that_could_not_use_its_slot(amount: int) -> None:
+    cluster = cluster_with_workflow(slots=1)
+    cluster.start("f")
+    cluster.join("licensed", slots=2, capacity={"license": 1})
+    cluster.start(cluster.function("holder", resources=(("license", 1),)))
+    run = Run.start(cluster)
+
+    cluster.start(cluster.function("urgent", priority=1, resources=(("license", amount),)))
+
+    assert run.job.lease is not None
+    assert not cluster.leader.planner.is_turn_over(run.uid)
