@@ -18,7 +18,8 @@ BENCHMARKS = {
     "web": "the REST API, metrics and the dashboard",
     "cli": "the CPU time of each command",
     "data": "an array of 1 GiB for 100 tasks, large arguments, and 10,000,000 items",
-    "durable": "workflows: steps per second, replays, and the memory of waiting workflows",
+    "durable": "workflows: timed steps, busy slots and waits, compared with targets and the previous release",
+    "durable.costs": "workflows: steps per second, replays, and the memory of waiting workflows",
     "async_calls": "10,000 async calls that share four worker processes",
 }
 
@@ -27,7 +28,7 @@ def main(args: list[str]) -> None:
     if not args or args[0] in ("-h", "--help"):
         print('Usage: make bench NAME=name [ARGS="arguments"]\n')
         for name, summary in BENCHMARKS.items():
-            print(f"  {name:12} {summary}")
+            print(f"  {name:13} {summary}")
         return
     name, *arguments = args
     if name not in BENCHMARKS:

@@ -2,6 +2,7 @@
 
 import operator
 import statistics
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from bench.peers.measurements import Figures
@@ -88,44 +89,43 @@ def is_met(results: Results, target: Target) -> bool | None:
     return RELATIONS[target.relation](own, bound)
 
 
-def has_failed(results: Results) -> bool:
+def has_failed(results: Results, targets: Sequence[Target] = TARGETS) -> bool:
     """Return whether a trial has failed, or tiflow has missed a requirement that was measured."""
     if any("error" in trial for trials in results.values() for trial in trials):
         return True
-    return any(is_met(results, target) is False for target in TARGETS if target.kind == "must")
+    return any(is_met(results, target) is False for target in targets if target.kind == "must")
 
 
-def markdown(caption: str, results: Results) -> str:
-    return "\n\n".join(
-        [caption, markdown_table(_medians(results)), markdown_table(_verdicts(results)), _notes(results)]
-    )
+def markdown(caption: str, results: Results, rows: dict[str, str] = ROWS, targets: Sequence[Target] = TARGETS) -> str:
+    tables = _medians(results, rows), _verdicts(results, rows, targets)
+    return "\n\n".join([caption, *map(markdown_table, tables), _notes(results)])
 
 
 def _cell(value: float | None) -> str:
     return SKIPPED if value is None else show(value)
 
 
-def _medians(results: Results) -> Table:
+def _medians(results: Results, rows: dict[str, str]) -> Table:
     table = [["what", *(CATALOG[name].title for name in results)]]
-    for row, title in ROWS.items():
+    for row, title in rows.items():
         cells = [_cell(median(results, name, row)) for name in results]
         if set(cells) != {SKIPPED}:
             table.append([title, *cells])
     return table
 
 
-def _verdicts(results: Results) -> Table:
+def _verdicts(results: Results, rows: dict[str, str], targets: Sequence[Target]) -> Table:
     table = [["what", "importance", "target", "bound", "tiflow", "verdict"]]
-    for target in TARGETS:
+    for target in targets:
         text = f"{target.relation} {target.factor}"
         if target.system:
             text += f" times {CATALOG[target.system].title}"
         if target.other_row:
-            text += f' in "{ROWS[target.other_row]}"'
+            text += f' in "{rows[target.other_row]}"'
         met = is_met(results, target)
         outcome = "not measured" if met is None else verdict(met)
         own = median(results, "tiflow", target.row)
-        table.append([ROWS[target.row], target.kind, text, _cell(bound_of(results, target)), _cell(own), outcome])
+        table.append([rows[target.row], target.kind, text, _cell(bound_of(results, target)), _cell(own), outcome])
     return table
 
 

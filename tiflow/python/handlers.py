@@ -13,7 +13,7 @@ from collections import ChainMap
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from functools import lru_cache, reduce
-from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType, GeneratorType, MethodType
+from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType, FunctionType, GeneratorType, MethodType
 from typing import Any
 
 from tiflow.python import running
@@ -98,8 +98,9 @@ def _coroutine_has_handlers(coroutine: Any) -> bool:
 
 def _has_only_exits_of_asyncio(coroutine: Any) -> bool:
     """Whether the open `async with` blocks of a coroutine are all task groups, timeouts or locks. Python keeps
-    their bound `__aexit__` methods in the frame, where only the garbage collector can see them."""
-    methods = (one for one in gc.get_referents(coroutine) if type(one) is MethodType)
+    their `__aexit__` methods in the frame, where only the garbage collector can see them. Since Python 3.14, these
+    methods are not bound."""
+    methods = (one for one in gc.get_referents(coroutine) if type(one) in (MethodType, FunctionType))
     modules = [method.__module__ for method in methods if getattr(method, "__name__", "") == "__aexit__"]
     return bool(modules) and all(module.startswith("asyncio.") for module in modules)
 

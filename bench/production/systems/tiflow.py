@@ -10,14 +10,15 @@ from bench.production.system import NODES, SLOTS, WAIT_S_MAX, on_node
 from bench.production.work import Order
 from tests.support.cluster import Cluster
 
-APP = Path(__file__).parents[1] / "app"
-
 
 class TiflowCaller:
+    app = Path(__file__).parents[1] / "app"
+    name, module = "production", "orders"
+
     def __init__(self, address: str) -> None:
-        os.environ.update(TIFLOW_APP="production", TIFLOW_MASTER_ADDRS=address)
-        sys.path.insert(0, str(APP))
-        self._app = importlib.import_module("orders")
+        os.environ.update(TIFLOW_APP=self.name, TIFLOW_MASTER_ADDRS=address)
+        sys.path.insert(0, str(self.app))
+        self._app = importlib.import_module(self.module)
 
     def start(self, function: str, order: Order, id: str | None) -> None:
         task = getattr(self._app, function)
@@ -36,20 +37,21 @@ class Tiflow:
     version = tiflow.__version__
     caller = TiflowCaller
     prefetch = 1
+    slots = SLOTS
 
     def __init__(self) -> None:
-        self._cluster = Cluster(
+        self.cluster = Cluster(
             masters=3,
             executors=NODES,
-            slots=SLOTS // NODES,
+            slots=self.slots // NODES,
             data_dir=Path.cwd(),
             env={"PYTHONPATH": os.environ["PYTHONPATH"]},
             before=on_node,
         )
-        self._cluster.start()
-        self.address = self._cluster.master_addrs
+        self.cluster.start()
+        self.address = self.cluster.master_addrs
         with tiflow.Client(self.address) as client:
-            client.apps.deploy(APP)
+            client.apps.deploy(self.caller.app)
 
     def node_pids(self) -> list[int]:
-        return [self._cluster.pid(name) for name in self._cluster.executors]
+        return [self.cluster.pid(name) for name in self.cluster.executors]

@@ -1,7 +1,10 @@
 """A waiting workflow gives up its process only if unwinding it would run the user's code."""
 
+import asyncio
 import builtins
 import contextlib
+import contextvars
+import gc
 import textwrap
 
 import pytest
@@ -39,3 +42,44 @@ def test_handlers_are_found(body: str, is_handled: bool):
     running.run(variables["workflow"])
 
     assert found == [is_handled]
+
+
+@pytest.mark.parametrize(
+    ("body", "is_handled"),
+    [
+        ("await asyncio.sleep(0)", False),
+        ("try: await asyncio.sleep(0)\nexcept OSError: pass", False),
+        ("async with asyncio.Lock(): await asyncio.sleep(0)", False),
+        ("async with contextlib.nullcontext(), asyncio.Lock(): await asyncio.sleep(0)", True),
+        ("with contextlib.nullcontext():\n async with asyncio.Lock(): await asyncio.sleep(0)", True),
+        ("try: await asyncio.sleep(0)\nfinally: int()", True),
+    ],
+)
+def test_handlers_of_paused_coroutines_are_found(body: str, is_handled: bool):
+    variables = {"asyncio": asyncio, "contextlib": contextlib}
+    exec("async def branch():\n" + textwrap.indent(body, " "), variables)
+    context = contextvars.Context()
+
+    with contextlib.closing(variables["branch"]()) as branch:
+        branch.send(None)
+        context.run(handlers.paused.set, lambda: [branch])
+        assert context.run(running.run, handlers.stack_has_handlers) == is_handled
+
+
+@pytest.mark.parametrize("collected", [None, 0, 1, 2])
+def test_a_paused_generator_is_found_in_each_generation(collected: int | None):
+    def generator():
+        with contextlib.nullcontext():
+            yield
+
+    gc.freeze()  # hides the generators of pytest
+    try:
+        handlers.note_start()
+        paused = generator()
+        assert not running.run(handlers.would_run)
+        next(paused)
+        if collected is not None:
+            gc.collect(collected)
+        assert running.run(handlers.would_run)
+    finally:
+        gc.unfreeze()

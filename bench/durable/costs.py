@@ -1,6 +1,6 @@
 """Measures workflows on three masters and one executor against their goals.
 
-`python -m bench.durable [steps] [replay] [polling] [waiting]`; MASTERS=1 has faster commits.
+`python -m bench.durable.costs [steps] [replay] [polling] [waiting]`; MASTERS=1 has faster commits.
 """
 
 import os

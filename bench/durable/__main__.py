@@ -1,0 +1,76 @@
+"""`make bench NAME=durable`."""
+
+import os
+import sys
+import time
+
+import click
+
+from bench.durable import trial
+from bench.durable.trial import IN_FLIGHT, SAGAS, STEP_S, WAITS
+from bench.peers import install
+from bench.peers.rounds import own_descendants, run_trial
+from bench.production import catalog, delays, report
+from bench.production.report import Target
+
+#: The rates come first, because they load the app on both executors. Of the previous release, only figures that a
+#: verdict needs or that take no time are measured.
+MEASUREMENTS = {
+    "tiflow": ("rates", "entries", "busy", "urgent", "shown", "waits"),
+    "previous": ("timed_rates", "entries"),
+}
+ROWS = {
+    "entries": "Three timed steps, one run at a time: log entries per run",
+    **{f"timed_{count}_per_s": f"Three timed steps, {count} in flight (runs/s)" for count in IN_FLIGHT},
+    **{f"untimed_{count}_per_s": f"No timeouts, {count} in flight (runs/s)" for count in IN_FLIGHT},
+    "timeout_ms": "Busy slots: a timeout reaches the function (ms)",
+    "signal_ms": "Busy slots: a signal reaches the function (ms)",
+    "cancel_ms": "Busy slots: a cancellation reaches the function (ms)",
+    "cleanups": "Slots busy for longer than `grace`: cleanups that ran",
+    "wait_imports": f"{SAGAS * WAITS} waits inside `try/finally`: imports",
+    "wait_cpu_ms": f"{SAGAS * WAITS} waits inside `try/finally`: the cluster's CPU time for each (ms)",
+    "urgent_ms": f"An urgent call waits beside chains of steps of {STEP_S} s (ms)",
+    "shown_ms": "A timed step is shown as running after (ms)",
+}
+TARGETS = (
+    Target("must", "entries", "at most", 4.5),
+    *(Target("must", f"timed_{n}_per_s", "at least", 0.8, "tiflow", f"untimed_{n}_per_s") for n in IN_FLIGHT),
+    *(Target("must", f"timed_{n}_per_s", "at least", 2, "previous") for n in IN_FLIGHT),
+    *(Target("must", row, "at most", 1_000) for row in ("timeout_ms", "signal_ms", "cancel_ms")),
+    Target("must", "cleanups", "at least", 1),
+    Target("must", "wait_imports", "at most", 0),
+    Target("must", "wait_cpu_ms", "at most", 120),
+    Target("must", "urgent_ms", "at most", round(1_000 * (STEP_S + 1))),
+    Target("must", "shown_ms", "at most", 2_000),
+)
+
+
+@click.command(context_settings={"show_default": True})
+@click.option("--rounds", type=click.IntRange(1), default=3, help="Number of rounds.")
+@click.option("--delays", "has_delays", is_flag=True, help="Delay the disk and the network, as `production` does.")
+def main(rounds: int, has_delays: bool) -> None:
+    """Measure workflows on three masters and eight slots, beside the previous release.
+
+    The exit code is 1 if a trial fails, or if a target is missed.
+    """
+    own_descendants()
+    caption, prefix = f"{time.strftime('%Y-%m-%d')}, {len(os.sched_getaffinity(0))} cores.", []
+    if has_delays:
+        caption, prefix = f"{caption} {delays.describe()}", delays.command_prefix()
+    names = list(MEASUREMENTS)
+    results: report.Results = {name: [] for name in names}
+    for number in range(1, rounds + 1):
+        for name in names:
+            python, variables = catalog.install_system(name)
+            log, began_s = install.TOOLS / "logs" / f"durable-{name}-{number}.log", time.monotonic()
+            log.unlink(missing_ok=True)
+            figures = run_trial([*prefix, *python, "-m", trial.__name__, *MEASUREMENTS[name]], variables, log)
+            results[name].append({"round": number, **figures})
+            print(f"round {number} of {rounds}, {name}: {time.monotonic() - began_s:.0f} s, {log}", file=sys.stderr)
+        names.reverse()  # A machine that becomes slower must not favor the first release.
+    print(report.markdown(caption, results, ROWS, TARGETS))
+    sys.exit(report.has_failed(results, TARGETS))
+
+
+if __name__ == "__main__":
+    main()

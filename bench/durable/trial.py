@@ -1,0 +1,155 @@
+"""Measures one cluster of one release. The arguments are the names of the measurements."""
+
+import os
+import sys
+import time
+import traceback
+from collections import Counter
+from contextlib import closing
+from pathlib import Path
+
+import tiflow
+from bench import processes
+from bench.peers.measurements import Figures
+from bench.peers.system import wait_until
+from bench.peers.trial import record
+from bench.production import work
+from bench.production.clients import Clients, Load
+from bench.production.system import WAIT_S_MAX
+from bench.production.systems.tiflow import Tiflow, TiflowCaller
+from tests.support.calls import steps_of
+
+IN_FLIGHT = (10, 100)
+SAGAS, WAITS, WAIT_S = 5, 10, 0.3  #: each wait is long enough for the workflow to give up its process
+GRACE_S = 1.5
+STEP_S = 0.2  #: of each step in a chain
+
+
+class Caller(TiflowCaller):
+    app = Path(__file__).with_name("app")
+    name, module = "durable", "flows"
+
+
+class System(Tiflow):
+    caller = Caller
+    slots = 8
+
+
+class Bench:
+    def __init__(self) -> None:
+        self._system = System()
+        self._cluster = self._system.cluster
+        self._client = tiflow.Client(self._system.address)
+
+    def rates(self, functions: tuple[str, ...] = ("timed", "untimed", "untimed", "timed")) -> Figures:
+        """The order of the functions favors neither, if the cluster becomes faster or slower."""
+        runs, took_s = Counter[str](), Counter[str]()
+        with closing(Clients(self._system, max(IN_FLIGHT))) as clients:
+            clients.loop(Load("timed", "call"), max(IN_FLIGHT), 1)
+            for count in IN_FLIGHT:
+                for function in functions:
+                    row, load, began_s = f"{function}_{count}_per_s", Load(function, "call"), time.monotonic()
+                    jobs = len(clients.loop(load, count, 0.7))
+                    took_s[row] += time.monotonic() - began_s
+                    runs[row] += len(load.marks(jobs * work.STEPS)) // work.STEPS
+        return {row: runs[row] / took_s[row] for row in runs}
+
+    def timed_rates(self) -> Figures:
+        return self.rates(("timed",))
+
+    def entries(self) -> Figures:
+        leader, runs = self._cluster.wait_leader(), 20
+        self._start("timed", _order(Load())).result(WAIT_S_MAX)
+        before = self._cluster.status_of(leader).applied_index
+        for _ in range(runs):
+            self._start("timed", _order(Load())).result(WAIT_S_MAX)
+        return {"entries": (self._cluster.status_of(leader).applied_index - before) / runs}
+
+    def busy(self) -> Figures:
+        """Wake three workflows while all slots stay busy for longer than `grace`."""
+        cleanup, blockers, jobs = Load(), Load(), {}
+        for name, timeout_s in {"signal": WAIT_S_MAX, "cancel": WAIT_S_MAX, "timeout": 1.5}.items():
+            jobs[name] = self._start("listen", str(Path.cwd() / name), timeout_s, _order(cleanup), grace=GRACE_S)
+        wait_until(lambda: all(job.info().waiting and steps_of(job).total == 2 for job in jobs.values()), WAIT_S_MAX)
+        due_s = {"timeout": max(step.due_at_ms or 0 for step in steps_of(jobs["timeout"]).steps) / 1_000}
+        blocking = [self._start("block", _order(blockers)) for _ in range(System.slots)]
+        blockers.marks(System.slots)
+        if time.time() > due_s["timeout"]:
+            raise RuntimeError("the timeout has passed before all slots were busy; use an idle machine")
+
+        due_s["signal"] = time.time()
+        jobs["signal"].signal("go")
+        due_s["cancel"] = time.time()
+        jobs["cancel"].cancel()
+        time.sleep(2 * GRACE_S)
+        Path(f"{blockers.file}.go").touch()
+        for job in (*blocking, *jobs.values()):
+            job.wait(WAIT_S_MAX)
+
+        figures: Figures = {"cleanups": cleanup.file.stat().st_size // work.MARK.size}
+        for name, at_s in due_s.items():
+            reached_s = time.time()  # a function that was never reached has waited at least until now
+            if Path(name).exists():
+                reached_s = float(Path(name).read_text())
+            figures[f"{name}_ms"] = 1_000 * (reached_s - at_s)
+        return figures
+
+    def urgent(self) -> Figures:
+        chains, call = [Load(duration_s=STEP_S) for _ in range(System.slots)], Load()
+        jobs = [self._start("timed", _order(chain), 20) for chain in chains]
+        wait_until(lambda: all(chain.file.stat().st_size for chain in chains), WAIT_S_MAX)
+        self._start("handle", _order(call), priority=10)
+        (mark,) = call.marks(1)
+        for job in jobs:
+            job.cancel(force=True)
+        for job in jobs:
+            job.wait(WAIT_S_MAX)
+        return {"urgent_ms": 1_000 * (mark.began_s - mark.sent_s)}
+
+    def shown(self) -> Figures:
+        load = Load()
+        job = self._start("blocked", _order(load))
+        (mark,) = load.marks(1)
+        wait_until(lambda: "running" in steps_of(job).counts or time.monotonic() > mark.began_s + 3, WAIT_S_MAX)
+        shown_s = time.monotonic() - mark.began_s
+        Path(f"{load.file}.go").touch()
+        job.result(WAIT_S_MAX)
+        return {"shown_ms": 1_000 * shown_s}
+
+    def waits(self) -> Figures:
+        imports, cpu_s = _imports(), processes.cpu_s(processes.descendants())
+        for job in [self._start("saga", _order(Load()), WAITS, WAIT_S) for _ in range(SAGAS)]:
+            job.result(WAIT_S_MAX)
+        cpu_s = processes.cpu_s(processes.descendants()) - cpu_s
+        return {"wait_imports": _imports() - imports, "wait_cpu_ms": 1_000 * cpu_s / (SAGAS * WAITS)}
+
+    def _start(self, function: str, *args: object, **options: object) -> tiflow.Job:
+        return self._client.function(f"{Caller.name}/{function}").options(**options).start(*args)
+
+
+def _order(load: Load) -> work.Order:
+    return work.new_order(load.file, load.duration_s)
+
+
+def _imports() -> int:
+    return sum(file.stat().st_size for file in Path.cwd().glob("*.imports"))
+
+
+def main(*names: str) -> None:
+    processes.adopt_orphans()
+    os.environ[work.IMPORTS] = ""
+    step = "setup"
+    try:
+        bench = Bench()
+        record({"version": System.version})
+        for step in names:
+            print(f"{time.strftime('%X')} measuring: {step}", flush=True)
+            record(getattr(bench, step)())
+    except Exception as error:  # noqa: BLE001  reported in the table
+        traceback.print_exc()
+        record({"error": f"{step}: {type(error).__name__}: {error}"})
+    os._exit(0)  # A normal exit would wait for the clients.
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
