@@ -98,7 +98,7 @@ class Bench:
         chains, call = [Load(duration_s=STEP_S) for _ in range(System.slots)], Load()
         jobs = [self._start("timed", _order(chain), 20) for chain in chains]
         wait_until(lambda: all(chain.file.stat().st_size for chain in chains), WAIT_S_MAX)
-        self._start("handle", _order(call), priority=10)
+        self._start("handle", _order(call), priority=100)
         (mark,) = call.marks(1)
         for job in jobs:
             job.cancel(force=True)

@@ -36,24 +36,23 @@ _PAUSED_PARTS: dict[type, tuple[str, str]] = {
 
 #: in an async workflow: returns the coroutines of its tasks, and its async generators
 paused: ContextVar[Callable[[], Iterable[Any]]] = ContextVar("paused", default=tuple)
-_promotions_at_start = 0
+_marker: list[None] = []  #: older than all objects of the present replay
 
 
 def note_start() -> None:
     """Note that a replay begins, so that searches for its objects can usually skip the oldest generation."""
-    global _promotions_at_start
-    _promotions_at_start = _promotions()
+    global _marker
+    _marker = []
 
 
 def has_old_objects() -> bool:
-    return _promotions() != _promotions_at_start
+    """Whether objects of the replay may be in the oldest generation. The counts of collections cannot tell, because
+    the versions of Python promote objects at different times."""
+    return id(_marker) not in map(id, _young_objects())
 
 
-def _promotions() -> int:
-    """Count the garbage collections that have moved objects to the oldest generation."""
-    _, middle, oldest = gc.get_stats()
-    collections: int = middle["collections"] + oldest["collections"]
-    return collections
+def _young_objects() -> list[Any]:
+    return gc.get_objects(0) + gc.get_objects(1)
 
 
 def would_run() -> bool:
@@ -107,7 +106,7 @@ def _has_only_exits_of_asyncio(coroutine: Any) -> bool:
 
 def _generators_have_handlers() -> bool:
     """Whether a generator is paused in a block with a handler, which would run when the generator is dropped."""
-    objects = gc.get_objects() if has_old_objects() else gc.get_objects(0) + gc.get_objects(1)
+    objects = gc.get_objects() if has_old_objects() else _young_objects()
     frames = (one.gi_frame for one in objects if type(one) is GeneratorType and one.gi_suspended)
     return any(frame and _has_handler(frame) for frame in frames)
 

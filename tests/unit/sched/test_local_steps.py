@@ -7,6 +7,7 @@ from tiflow.master.views.step_pages import all_steps, capture
 from tiflow.sched.actions import workflows
 from tiflow.sched.plan.contenders import WORKFLOW_TURN_MS
 from tiflow.sched.state.calls import Code, Outcome
+from tiflow.spec.model import DEFAULT_PRIORITY
 from tiflow.spec.steps import CALL, StepSpec
 
 
@@ -49,7 +50,7 @@ def test_a_step_is_shown_as_running_until_it_or_its_lease_ends() -> None:
 def test_the_turn_of_a_workflow_depends_on_the_priority_of_waiting_work(priority, expected) -> None:
     cluster = cluster_with_workflow(slots=1)
     run = Run.start(cluster)
-    cluster.start(cluster.function("other", priority=priority))
+    cluster.start(cluster.function("other", priority=DEFAULT_PRIORITY + priority))
     cluster.advance(WORKFLOW_TURN_MS)  # the workflow has not begun yet
     cluster.report(run.uid, None)
 
@@ -67,7 +68,7 @@ def test_a_workflow_does_not_give_way_to_work_that_could_not_use_its_slot(amount
     cluster.start(cluster.function("holder", resources=(("license", 1),)))
     run = Run.start(cluster)
 
-    cluster.start(cluster.function("urgent", priority=1, resources=(("license", amount),)))
+    cluster.start(cluster.function("urgent", priority=DEFAULT_PRIORITY + 1, resources=(("license", amount),)))
 
     assert run.job.lease is not None
     assert not cluster.leader.planner.is_turn_over(run.uid)
