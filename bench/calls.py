@@ -36,7 +36,7 @@ from tests.support.cluster import REPOSITORY, Cluster
 from tiflow.client.calls import conversation
 
 #: Each budget is 20 % above a measured count. "limit" is a `start` of a task that also has a limit.
-BUDGETS = {"submit": 1_125, "start": 910, "limit": 1_000, "workflow": 13_940}
+BUDGETS = {"submit": 1_125, "start": 910, "limit": 1_000, "workflow": 5_310}
 ROLES = ("client", "leader", "agents", "guardians", "workers")
 WARM_UPS, REPETITIONS = 20, 25
 SETTLE_S = 0.02  #: time for the acknowledgements that follow an operation

@@ -14,7 +14,6 @@ from typing import Any, NamedTuple, Never, Protocol
 from tiflow.base.startup import if_imported
 from tiflow.python import progress
 from tiflow.python.exiting import exit_process
-from tiflow.python.raised import Raised
 from tiflow.python.scheduled import with_scheduled
 from tiflow.spec.model import Attachment, Packages, Python, TaskSpec
 from tiflow.spec.steps import StepSpec
@@ -72,9 +71,9 @@ class WorkflowHost(Protocol):
         The executor shows a step that lasts as running, and stops this process after `timeout_ms`, unless that is 0.
         """
 
-    def end_leftovers(self, failure: Raised | None) -> None:
+    def end_leftovers(self, error: str = "", retry_after_ms: int = 0) -> None:
         """Exit if the marked step, which has failed, has left threads or processes running. The workflow is
-        replayed when all of them are gone. `failure` causes a retry; it is None if the step is recorded already."""
+        replayed when all of them are gone. Pass the `error` of a step that will be retried, and is not recorded."""
 
     def is_success(self, error: SystemExit) -> bool:
         """Whether a function that has called `sys.exit` has succeeded, with the result None."""

@@ -189,7 +189,7 @@ class Replay:
             if isinstance(outcome, StepOutcome):
                 return self._record(spec, outcome, run_us)
             failure = outcome
-            self._process.end_leftovers(failure)
+            self._process.end_leftovers(failure.description, failure.retry_after_ms)
         finally:
             self._process.mark_step(0)
 
@@ -227,7 +227,7 @@ class Replay:
             was_skipped = outcome.cause or outcome.is_canceled
             self.ledger.record(spec, outcome, 0 if was_skipped else run_us)
             if outcome.error and not was_skipped:
-                self._process.end_leftovers(None)
+                self._process.end_leftovers()
             return None
         self.ledger.record_later(spec, outcome, run_us)
         return outcome

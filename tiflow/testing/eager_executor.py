@@ -325,7 +325,7 @@ class _Process:
     def clock_step(self, spec: StepSpec | None, timeout_ms: int = 0) -> None:
         """Do nothing: eager mode enforces no timeouts."""
 
-    def end_leftovers(self, failure: Raised | None) -> None:
+    def end_leftovers(self, error: str = "", retry_after_ms: int = 0) -> None:
         """Do nothing: the threads and processes belong to the test."""
 
     def is_success(self, error: SystemExit) -> bool:

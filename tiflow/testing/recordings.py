@@ -12,7 +12,6 @@ from tiflow.client.apps.settings import find_root
 from tiflow.client.job import Job
 from tiflow.python.encoding import CALL, JSON, call_parts, json_text_of
 from tiflow.python.handlers import stack_has_handlers
-from tiflow.python.raised import Raised
 from tiflow.python.runner import Function, callable_of
 from tiflow.python.running import Leaving, WorkflowAttempt
 from tiflow.python.signatures import from_json
@@ -69,7 +68,7 @@ class _LocalProcess:
     def clock_step(self, spec: StepSpec | None, timeout_ms: int = 0) -> None:
         """Do nothing: a check runs no steps."""
 
-    def end_leftovers(self, failure: Raised | None) -> None:
+    def end_leftovers(self, error: str = "", retry_after_ms: int = 0) -> None:
         """Do nothing: a check runs no steps."""
 
     def is_success(self, error: SystemExit) -> bool:

@@ -13,7 +13,7 @@ from msgspec import msgpack
 from tiflow.errors import TaskStopped
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.python import running
-from tiflow.python.raised import CallFailed, Raised
+from tiflow.python.raised import CallFailed
 from tiflow.replay import entry
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.calls import Seat
@@ -150,7 +150,7 @@ class Process:
     def clock_step(self, spec: StepSpec | None, timeout_ms: int = 0) -> None:
         """A simulated step takes no time."""
 
-    def end_leftovers(self, failure: Raised | None) -> None:
+    def end_leftovers(self, error: str = "", retry_after_ms: int = 0) -> None:
         """A simulated step starts no threads or processes."""
 
     def is_success(self, error: SystemExit) -> bool:

@@ -7,7 +7,7 @@ from tiflow.master.views.step_pages import all_steps, capture
 from tiflow.sched.actions import workflows
 from tiflow.sched.plan.contenders import WORKFLOW_TURN_MS
 from tiflow.sched.state.calls import Code, Outcome
-from tiflow.spec.model import DEFAULT_PRIORITY
+from tiflow.sched.state.options import DEFAULT_PRIORITY
 from tiflow.spec.steps import CALL, StepSpec
 
 

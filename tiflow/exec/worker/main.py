@@ -464,18 +464,18 @@ class Worker:
         if procs.get_handler(signal.SIGTERM) is not self._handler:
             procs.set_handler(signal.SIGTERM, self._handler)
 
-    def end_leftovers(self, failure: Raised | None) -> None:
+    def end_leftovers(self, error: str = "", retry_after_ms: int = 0) -> None:
         """See `running.WorkflowHost`."""
-        if not self._has_leftovers(is_strict=failure is not None):
+        if not self._has_leftovers(is_strict=bool(error)):
             return
         self._stoppable = False
         self._streams.flush()
         run_us = (boot_ns() - self.words[STARTED_NS]) // 1_000
         end = End(None, run_us, stopped=True, leaves=True)
-        if failure is not None:
+        if error:
             # The step is retried, so nobody reads its exception. The leader only needs to see that there was one.
-            end = End(None, run_us, failure.description, exception=Raised("").encode(), step=self.words[STEP])
-            end = replace(end, retry_after_ms=failure.retry_after_ms)
+            end = End(None, run_us, error, exception=Raised("").encode(), step=self.words[STEP])
+            end = replace(end, retry_after_ms=retry_after_ms)
         self.words[FILLED_AT_EXIT] = self._write_last_end(end)
         self._exit_within(0, join_threads=False)
 

@@ -32,7 +32,6 @@ from tiflow.exec.worker import shared_protocol as protocol
 from tiflow.python import event_loop, loop_state, middleware, progress, running
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.pickling import script
-from tiflow.python.raised import Raised
 from tiflow.python.runner import check_async, name_of
 from tiflow.spec.failures import cut
 from tiflow.spec.keys import item_key
@@ -356,7 +355,7 @@ class _WorkerCall:
     def clock_step(self, spec: StepSpec | None, timeout_ms: int = 0) -> None:
         """See `running.WorkflowHost`. Only the function of a workflow runs other steps in its process."""
 
-    def end_leftovers(self, failure: Raised | None) -> None:
+    def end_leftovers(self, error: str = "", retry_after_ms: int = 0) -> None:
         """See `running.WorkflowHost`. Only the function of a workflow runs other steps in its process."""
 
     def is_success(self, error: SystemExit) -> bool:
