@@ -108,7 +108,7 @@ def test_a_step_behaves_the_same_locally_and_on_the_cluster(call):
     with pytest.raises(FailedPrecondition, match="look_up_discount ran and changed its argument of type Invoice"):
         call(lambda: Invoice().look_up_discount())
     with pytest.raises(FailedPrecondition, match="changed its argument"):
-        call(lambda: Invoice.look_up_discount.options(timeout=LONG_S)(Invoice()))
+        call(lambda: Invoice.look_up_discount.options(grace=1)(Invoice()))
     with pytest.raises(FailedPrecondition, match="changed the Invoice that it is bound to"):
         call(lambda: tiflow.task(Invoice().waive)())
 

@@ -37,6 +37,7 @@ from tiflow.sched.actions.lookup import call_with_fence
 from tiflow.sched.actions.recovery import unarchiving
 from tiflow.sched.actions.recovery.code import Rows
 from tiflow.sched.leader import Action, SchedulerLeader
+from tiflow.sched.plan.planner import Planner
 from tiflow.sched.machine import Applied, Machine
 from tiflow.sched.plan.fit import Conditions
 from tiflow.sched.state import state as sched_state
@@ -247,6 +248,10 @@ class World:
             process = Process(self.model, calls, seat, assignment)
             process.parked = self.parked
         self.processes.append(process)
+
+    @property
+    def planner(self) -> Planner:
+        return self._leader.planner
 
     def enqueue(self, action: Action, *, is_urgent: bool = True) -> asyncio.Future[Any]:
         self.proposed.append((action, future := self.loop.create_future()))

@@ -35,7 +35,7 @@ def extract(*inputs):
     log("extract")
     return "12,50" + " " * 100_000
 
-@tiflow.task(timeout=600)
+@tiflow.task(timeout=600, grace=1)  # with its own grace, a step runs in another process
 def transform(text):
     log("transform")
     return float(text)

@@ -56,6 +56,7 @@ def test_the_turn_of_a_workflow_depends_on_the_priority_of_waiting_work(priority
 
     at_once = cluster.leader.planner.is_turn_over(run.uid)
     cluster.advance(WORKFLOW_TURN_MS)
+    run.local(1)
 
     assert (at_once, cluster.leader.planner.is_turn_over(run.uid)) == expected
 
