@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 from msgspec import Struct
 
 from tiflow.errors import Internal
-from tiflow.sched.actions import archive, duties
+from tiflow.sched.actions import archive, duties, grace
 from tiflow.sched.actions.quotas import QuotaExceeded
 from tiflow.sched.actions.schedules import firing
 from tiflow.sched.actions.workflows import deadlocks
@@ -31,7 +31,8 @@ CHORE_WRITES_MIN, CHORE_WRITES_PER_WRITE = 300, 4
 ARCHIVE_EVERY_MS = 1_000
 ARCHIVE_PAUSE_MS = 100  #: how long archiving waits for the leader's disk before it asks again
 DEADLOCK_SLICE_EVERY_MS = 250
-#: A new leader counts only the time that the log has recorded against a rate, so an idle log must still advance.
+#: A new leader counts only the time that the log has recorded against a rate or a grace period, so an idle log must
+#: still advance.
 IDLE_MS_MAX = 10_000
 BUG_PAUSE_MS = 10_000  #: how long a timer, a chore or the planner is skipped after a bug, or a chore after a quota
 DISTRUST_PAUSE_MS = 100  #: how long a timer of the wall clock is put off while that clock is not trusted
@@ -127,7 +128,10 @@ class SchedulerLeader:
             needs_plan = state.index.lanes or not self.planner.is_idle
             if needs_plan and self.is_granting and _PLANNER not in self._paused_until_ms:
                 self._plan(transaction)
-            is_needed = bool(replies or state.journal or (state.starts and idle_ms >= IDLE_MS_MAX))
+            if state.index.cleanups:
+                transaction.run(grace.follow_writes)
+            is_measuring = state.starts or state.index.cleanups
+            is_needed = bool(replies or state.journal or (is_measuring and idle_ms >= IDLE_MS_MAX))
         finally:
             entry = transaction.finish()
         return Proposal(entry if is_needed else None, replies, transaction.bugs)
@@ -259,7 +263,7 @@ class SchedulerLeader:
             times_ms.append(self._next_archive_ms)
         if state.index.suspended_holders.size and self._may_have_deadlock():
             times_ms.append(self._next_deadlock_slice_ms)
-        if state.starts:
+        if state.starts or state.index.cleanups:
             times_ms.append(state.clock.now_ms + IDLE_MS_MAX)
         if not times_ms:
             return None

@@ -99,7 +99,7 @@ class Options(TypedDict, total=False):
     heartbeat: Duration | None
     #: How long a stopped attempt may take to clean up between SIGTERM and SIGKILL, as a duration. The default is 5
     #: seconds. For a workflow, this is the time allowed for cleanup after a cancellation, and the default is 5
-    #: minutes.
+    #: minutes. The time in which the cleanup only waits in a queue does not count.
     grace: Duration | None
     #: The number of CPU cores to reserve for each call, such as ``2``, ``0.5`` or ``"500m"`` (thousandths of a core).
     #: By default, a call takes one slot of an executor and reserves no cores.

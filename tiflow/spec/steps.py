@@ -329,6 +329,7 @@ class StepRequest(Record, frozen=True):
     #: why the task cannot store a value that it holds. Any task can send this alone; the reply tells it to try again
     no_room: Annotated[str, Meta(max_length=ERROR_CHARS_MAX)] = ""
     message: StepMessage | None = None  #: what `begin` sends
+    needs_slot: bool = False  #: whether the function must leave a spare process, because it is about to run a step
 
 
 class StepReply(Record, frozen=True):
@@ -347,6 +348,7 @@ class StepReply(Record, frozen=True):
     attempt_floor: int = 0  #: for the workflow function: the attempts of new calls are numbered from above this
     cancel_order: int = 0  #: the first `RecordedStep.order` after the job was canceled; 0 if it was not canceled
     renewals: tuple[Renewal, ...] = ()  #: for the workflow function, with its first steps
+    is_spare: bool = False  #: whether the function is in the spare process of its executor, where it runs no step
 
 
 EXIT: Final = StepReply(must_exit=True)

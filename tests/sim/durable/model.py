@@ -281,7 +281,8 @@ class Model:
         has_raised = any(step.spec.kind == CANCELED for step in steps.values())
         ends_otherwise = job.phase is Phase.FAILED or (has_raised and job.phase is Phase.SUCCEEDED)
         self.require(not ends_otherwise, "a canceled job ends otherwise", job_id)
-        self.require(is_closed or job.deadline_at_ms, "a canceled job has unlimited time", job_id)
+        is_timed = job.deadline_at_ms or (job.lease is None and state.index.lanes)  # a queue pauses the grace period
+        self.require(is_closed or is_timed, "a canceled job has unlimited time", job_id)
         if not (has_raised or is_closed):
             begun = [
                 step for step in steps.values() if step.index and not step.outcome and step.order >= cancel_order

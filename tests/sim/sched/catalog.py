@@ -9,6 +9,7 @@ PROJECTS = ("default", "team")
 APP = "app"  #: belongs to the first project
 CUSTOMERS = ("ann", "bob", "eve")
 GANG_MAX = 3
+GRACE_MS = 2_000
 RATE_WINDOW_MS = 400
 #: by name, the labels and the capacity. The first machine suits every call.
 MACHINES = {
@@ -35,7 +36,7 @@ LIMITS = {name: spec for project in PROJECTS for name, spec in _limits(project).
 
 def _template(name, project="default", *, limits=(), **options):
     specs = tuple(LIMITS[f"{project}:{limit}"] for limit in limits)
-    defaults = {"retries": 1, "backoff_ms": 50, "backoff_max_ms": 500, "grace_ms": 2_000}
+    defaults = {"retries": 1, "backoff_ms": 50, "backoff_max_ms": 500, "grace_ms": GRACE_MS}
     options = CallOptions(limits=specs, **(defaults | options))
     return Template(name, "", options, is_workflow=name.endswith("flow"), project=project)
 

@@ -19,6 +19,7 @@ from tiflow.sched.state.calls import Code, Kind, Outcome
 
 SHORT_MS = 20  #: after this time, an attempt is reported as begun, and the calls behind it are given back
 RECONNECT_MS = 150
+CROWDED_UNTIL_MS = 30_000  #: later tasks are quick again, so that the backlog ends
 _FAILURES = (Code.RAISED, Code.RAISED, Code.CRASHED, Code.TIMED_OUT, Code.NOT_STARTED, Code.EXECUTOR_FAULT)
 
 
@@ -238,10 +239,16 @@ class Executor:
         self.oracle.begin(attempt)
         world.after(SHORT_MS, self._announce, attempt)
 
+        if attempt.seat.is_spare and world.chance(0.05):
+            world.note("spins", attempt)
+            while True:
+                yield None
         if grant.work.program is not None:
             return (yield from Replay(world, self.oracle, attempt).run())
         if grant.work.request.function.endswith("short") and world.chance(0.95):
             yield world.rng.randint(0, 3)
+        elif world.weather.is_crowded and world.now_ms < CROWDED_UNTIL_MS:
+            yield world.rng.randint(0, 3 * catalog.GRACE_MS)
         else:
             yield world.rng.choice((1, 10, 50, 300))
             if world.chance(0.1):

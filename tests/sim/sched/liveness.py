@@ -4,9 +4,12 @@ from collections import Counter, deque
 
 from tests.sim.sched.oracle import Violation, require
 from tests.unit.sched import invariants
+from tiflow.sched.actions.lookup import options_of
+from tiflow.sched.actions.spare_turns import SLOT_WAIT_MS
 from tiflow.sched.plan.explain import explain
-from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.plan.fit import Conditions, Obstacle, Reason
 from tiflow.sched.plan.planner import Planner
+from tiflow.sched.state.calls import Kind, Phase
 from tiflow.sched.state.state import State
 
 _LASTING_TABLES = ("cluster", "executors", "projects")
@@ -24,6 +27,23 @@ def check_nothing_could_start(state, conditions):
             why = explain(state, conditions, call)
             if why is not None and why.obstacle is None and why.room >= why.seats:
                 raise Violation(f"the leader sleeps although this call could start: {call}")
+
+
+def check_no_spare_is_missed(state, conditions, oracle, now_ms, idle_ms):
+    """If a woken workflow lacks only a slot, and could use a free spare process, the leader must wake up in time."""
+    leases = [call.lease for call in state.calls.values() if call.lease is not None]
+    taken = {lease.seat.executor for lease in leases if lease.seat.is_spare}
+    for call in state.calls.values():
+        if call.kind is not Kind.WORKFLOW or call.phase is not Phase.QUEUED or not call.attempt:
+            continue
+        if (call.uid, call.attempt, call.cleanup_from) in oracle.spare_attempts and not call.spare_at_ms:
+            continue
+        why = explain(state, conditions, call)
+        if why is None or why.obstacle is not None or (options_of(state, call).limits and not call.holds):
+            continue
+        if why.executors[Obstacle(Reason.SLOTS)] > len(taken):
+            is_in_time = idle_ms is not None and now_ms + idle_ms <= call.spare_at_ms <= now_ms + SLOT_WAIT_MS
+            require(is_in_time, call.request.id, "is woken, and does not get a free spare process")
 
 
 def _may_be_behind_a_younger_lane(state, reservations, lane):

@@ -9,6 +9,7 @@ from unittest import mock
 from msgspec import Struct
 
 from tests.sim.sched import liveness
+from tests.sim.sched.cleanups import Cleanups
 from tests.sim.sched.oracle import Violation, require
 from tests.sim.sched.timing import Timing
 from tests.sim.sched.world import Stream
@@ -75,6 +76,7 @@ class Masters:
         self.world = world
         self.oracle = oracle
         self.members = [Master(world.weather.bounds) for _ in NAMES]
+        self.cleanups = Cleanups(world)
         self.timing = Timing(world)
         self.leading = self.members[0]  #: during an election, the next leader
         self.leader = None
@@ -181,6 +183,7 @@ class Masters:
         may_poll_memory = self.oracle.has_limited_memory and self.leader.planner.next_alarm_ms is not None
         if not may_poll_memory:
             liveness.check_nothing_could_start(self.state, self.conditions)
+            liveness.check_no_spare_is_missed(self.state, self.conditions, self.oracle, self.clock.now_ms, idle_ms)
         if idle_ms is not None:
             self.wake(idle_ms)
 
@@ -205,6 +208,7 @@ class Masters:
                 message.on_commit(reply.value)
         self.oracle.observe(self.state, applied)
         self.timing.observe(self.state, applied)
+        self.cleanups.observe(self.state, self.timing.entry_at_ms)
         if self.world.chance(0.2):
             invariants.check(self.state)
         if self.world.chance(0.02):
@@ -265,6 +269,7 @@ class Masters:
         if self.state.revision:
             gap = outages.measure_gap(self.state, self._readings(last.now_ms))
         self._time = LogTime(last, gap.confirmed_ms, self._wall_ms(), self._monotonic_s())
+        self.cleanups.begin_term()
         self.timing.begin_term(is_second_dispute=bool(gap.dispute and self.state.cluster_row.disputed_outage))
         self.leader = SchedulerLeader(self.state, self.conditions)
         self.receive(Message(partial(outages.begin_term, gap=gap, readings=self._readings(self.clock.now_ms))))

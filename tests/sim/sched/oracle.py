@@ -105,6 +105,7 @@ class Oracle:
         self.archive = {}  #: by uid, the rows of a job that is not in the state
         self.joins = {}  #: by the name of a step, the job that the step waits for
         self.blocked_seats = set()  #: the ids of the seats that have ever given up their slot
+        self.spare_attempts = set()  #: uid, attempt and `cleanup_from` of each grant of a spare process
         # What operators have set.
         self.version = ""
         self.is_app_deleted = False
@@ -247,9 +248,11 @@ class Oracle:
             gpu = amounts.pop("gpu", 0)
             require(len(other.seat.devices) == -(-gpu // DEVICE), other, "has the wrong number of GPUs")
             used.update({device: min(gpu, DEVICE) for device in other.seat.devices})
-            if other.seat.id not in self.blocked_seats:  # a call that was blocked continues without waiting for room
+            if other.seat.is_spare:
+                used.update(amounts, spares=1)
+            elif other.seat.id not in self.blocked_seats:  # a blocked call continues without waiting for room
                 used.update(amounts, slots=1)
-        capacity = {"cpu": float("inf"), "slots": executor.slots} | executor.capacity
+        capacity = {"cpu": float("inf"), "slots": executor.slots, "spares": 1} | executor.capacity
         capacity |= dict.fromkeys(range(capacity.get("gpu", 0) // DEVICE), DEVICE)
         for name, amount in used.items():
             require(amount <= capacity.get(name, 0), attempt, f"its executor uses {amount} of the resource {name}")
@@ -363,6 +366,10 @@ class Oracle:
         require(call.lease.seat.executor not in self.drained, work, "is granted to a drained executor")
         if call.version and work.program is None and (work.owner is None or work.owner.program is None):
             require(call.version == self.version, work, f"is granted with the old version {call.version}")
+        if call.lease.seat.is_spare:
+            self.world.note("spare turns", work)
+            require(work.program and work.items[0].grants, work, "gets a spare process, but is no woken workflow")
+            self.spare_attempts.add((call.uid, call.attempt, call.cleanup_from))
         allowances = {}
         for limit in options.limits:
             require(limit.name not in self.paused_limits, work, f"is granted while {limit.name} is paused")

@@ -2,11 +2,11 @@
 
 from tests.sim.raft.planted import Edit, Plant
 from tiflow.sched import entries
-from tiflow.sched.actions import attempts, calls, executors, gangs, jobs, results, retries, settling
+from tiflow.sched.actions import attempts, calls, executors, gangs, grace, jobs, results, retries, settling, spare_turns
 from tiflow.sched.actions.recovery import outages
 from tiflow.sched.actions.schedules import backfills, firing, runs
 from tiflow.sched.actions.workflows import history, rounds
-from tiflow.sched.plan import fit, gpus
+from tiflow.sched.plan import fit, gpus, spares
 from tiflow.sched.plan.planner import Planner
 from tiflow.sched.state.callees import Callee
 
@@ -14,6 +14,12 @@ _CALLS = {"activities": ("start_call", "start_map")}
 _WORKFLOWS = {"activities": ("start_workflow", "signal"), "functions": ("plain", "short")}
 _SCHEDULES = {"activities": ("schedule", "retry"), "failure_rate": 0.3}
 _OUTAGES = _CALLS | {"faults": ("outage", "elect"), "fault_rate": 0.015, "activity_rate": 0.05}
+CROWDED = {
+    "activities": ("start_call", "start_workflow", "start_workflow", "signal", "cancel", "cancel", "cancel"),
+    "functions": ("plain",),
+    "activity_rate": 0.05,
+    "is_crowded": True,
+}
 PLANTS = {
     # requests and reports
     "receipt-ignored": Plant(
@@ -78,6 +84,30 @@ PLANTS = {
     "unclaimed-signal-lost": Plant(
         (Edit(rounds, "next_round_slice", "if step.number in unclaimed:", "if False:"),),
         changes=_WORKFLOWS,
+    ),
+    "grace-ignores-queued-steps": Plant(
+        (Edit(grace, "_is_held_up", "uid in index.owned_in_line", "False"),),
+        changes=CROWDED,
+    ),
+    "grace-begins-again": Plant(
+        (Edit(grace, "run", "left_ms(state, job)", "options_of(state, job).grace_ms"),),
+        changes=CROWDED,
+    ),
+    "grace-counts-outages": Plant(
+        (Edit(calls, "stop_if_overdue", "grace.left_ms(state, job)", "False"),),
+        changes=CROWDED | {"faults": ("outage", "elect"), "fault_rate": 0.015},
+    ),
+    "new-run-in-spare": Plant(
+        (Edit(spare_turns, "allowed_from_ms", "return 0", "return int(not workflow.attempt)"),),
+        changes=CROWDED,
+    ),
+    "spare-granted-twice": Plant(
+        (Edit(spares, "_with_free_spare", " and not load.spare_seats", ""),),
+        changes=CROWDED,
+    ),
+    "freed-spare-wakes-nothing": Plant(
+        (Edit(Planner, "_follow_call", "old.lease.seat.is_spare or ", ""),),
+        changes=CROWDED,
     ),
     # schedules
     "run-ignores-its-turn": Plant(

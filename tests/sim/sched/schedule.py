@@ -20,7 +20,7 @@ from tests.sim.sched.faults import Faults
 from tests.sim.sched.masters import Masters, Message
 from tests.sim.sched.oracle import Oracle, Violation, require
 from tests.sim.sched.workflows import SIGNAL_NAME
-from tests.sim.sched.world import Weather, World, draw
+from tests.sim.sched.world import Weather, World, crowded, draw
 from tiflow.sched import entries, leader
 from tiflow.sched.actions import archive, maps, results, templates
 from tiflow.sched.actions.recovery import unarchiving
@@ -33,6 +33,7 @@ from tiflow.spec.model import DAY_MS
 
 STEP_MS = 10
 SETTLE_ROUNDS = 150
+CROWDED_EVERY = 6  #: one of this many seeds has hardly any free slots
 #: by module, the sizes that a schedule would otherwise never reach
 SMALL_SIZES = {
     entries: {"SLICE_BYTES": 500, "_SLICE_ROWS": 3},
@@ -53,14 +54,18 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
     """Run a schedule, and return counts of what has happened. Raises Violation, and the bugs of actions."""
     rng = Random(seed)
     changes = {name: value for name, value in (changes or {}).items() if name in Weather.__struct_fields__}
-    weather = replace(draw(rng), **changes)
+    weather = draw(rng)
+    if (seed + 1) % CROWDED_EVERY == 0:
+        weather = crowded(weather)
+    weather = replace(weather, **changes)
     with ExitStack() as patches:
         for module, values in (SMALL_SIZES | (TINY_ENTRIES if weather.has_tiny_entries else {})).items():
             patches.enter_context(mock.patch.multiple(module, **values))
         world = World(weather, rng, trace)
         world.note("schedules", weather)
         masters = Masters(world, Oracle(world))
-        executors = [Executor(world, masters, uid, slots=rng.randint(1, 3)) for uid in catalog.MACHINES]
+        slots_max = 1 if weather.is_crowded else 3
+        executors = [Executor(world, masters, uid, slots=rng.randint(1, slots_max)) for uid in catalog.MACHINES]
         clients, faults = Clients(world, masters), Faults(world, masters, executors)
         masters.receive(setting_project(Project(catalog.PROJECTS[1])))
         clients.spawn(clients.deploy())

@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from tests.sim.raft.runner import find_planted_bug
-from tests.sim.sched.planted import PLANTS
+from tests.sim.sched.planted import CROWDED, PLANTS
 from tests.sim.sched.schedule import run
 from tests.sim.sched.world import ACTIVITIES, FAULTS
 from tiflow.sched.entries import UnreadableEntry
@@ -32,6 +32,14 @@ def test_schedules_make_progress_and_break_no_promise():
         "lost leases",
         *FAULTS,
     ):
+        assert counts[what], counts
+
+
+@pytest.mark.tier(2)
+def test_workflows_react_and_clean_up_without_free_slots():
+    counts = sum((run(seed, changes=CROWDED, steps=SHORT_STEPS) for seed in range(3)), Counter())
+
+    for what in ("spare turns", "spins", "paused graces", "cleanups"):
         assert counts[what], counts
 
 

@@ -1,5 +1,5 @@
-"""Compares the timers in the log with the true time. With at most one wrong clock, no deadline, backoff or grace
-period may end early, and `deadline` and `expires` must count every outage."""
+"""Compares the timers in the log with the true time. With at most one wrong clock, no deadline or backoff may end
+early, and `deadline` and `expires` must count every outage. `cleanups` checks the grace periods."""
 
 from tests.sim.sched.oracle import require
 from tiflow.sched.actions.recovery.outages import AGREEMENT_MS
@@ -25,7 +25,7 @@ class Timing:
         for uid, old, call in applied.changes.get("calls", ()):
             for field in FIELDS:
                 old_ms, new_ms = getattr(old, field, 0), getattr(call, field, 0)
-                if not new_ms:
+                if not new_ms or (call.cleanup_from and field == "deadline_at_ms"):
                     self._due_ms.pop((uid, field), None)
                 elif new_ms > old_ms or (new_ms < old_ms and _has_begun_again(old, call)):
                     self._due_ms[uid, field] = new_ms + to_true_ms
@@ -38,9 +38,9 @@ class Timing:
                 continue
             late_ms = getattr(call, field) + to_true_ms - due_ms
             require(late_ms >= -self._terms, f"{field} of call {uid}", f"ends {-late_ms} ms early")
-            if field != "retry_at_ms" and not call.cleanup_from and not may_be_late:
+            if field != "retry_at_ms" and not may_be_late:
                 require(late_ms <= self._terms * AGREEMENT_MS, f"{field} of call {uid}", f"ends {late_ms} ms late")
 
 
 def _has_begun_again(old, call):
-    return (old.cleanup_from, old.attempt, old.notes) != (call.cleanup_from, call.attempt, call.notes)
+    return (old.attempt, old.notes) != (call.attempt, call.notes)

@@ -90,6 +90,7 @@ class Replay:
         self.work = attempt.grant.work
         self.holder = LeaseHolder(attempt.uid, attempt.fence)
         self.is_cleanup = 0 < attempt.dispatch.call.cleanup_from <= attempt.fence
+        self.is_spare = attempt.seat.is_spare
         self.steps = {}  #: by number, as of the newest reply
         self.order = 0  #: of the newest change among them
         self.handled = []  #: the numbers of the failed steps after which the function has continued
@@ -171,6 +172,8 @@ class Replay:
             yield from self._begin_call(spec, statement)
 
     def _begin_call(self, spec, statement):
+        if statement.verb == "local" and self.is_spare:
+            raise _Exit([Message(partial(workflows.wait_for_slot, holder=self.holder))])
         project = self.work.request.project
         work = self.oracle.add_work(
             step_name(self.work, spec),
@@ -207,7 +210,7 @@ class Replay:
 
     def _wait(self, number, how):
         while self.steps[number].outcome is None:
-            if self.world.chance(0.5):
+            if not self.is_spare and self.world.chance(0.5):
                 yield self.world.rng.randint(0, 50)
                 yield from self._ask(_do_nothing)
             elif how == "any":

@@ -6,6 +6,7 @@ from heapq import heappop, heappush
 from itertools import count
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from tests.sim.sched import catalog
 from tiflow.sched.state.cluster import Bounds
@@ -67,6 +68,7 @@ class Weather(Struct, frozen=True):
     commit_ms_max: int
     has_tiny_entries: bool
     bounds: Bounds
+    is_crowded: bool = False  #: whether long tasks keep the slots busy for longer than a grace period
 
 
 def draw(rng):
@@ -96,6 +98,12 @@ def draw(rng):
             steps_max=rng.choice((5, 50_000, 50_000)),
         ),
     )
+
+
+def crowded(weather):
+    """Return a weather in which workflows are woken and canceled while no slot is free."""
+    activities = (*weather.activities, "start_call", "start_workflow", "signal", "cancel", "cancel")
+    return replace(weather, activities=activities, is_crowded=True)
 
 
 class World:

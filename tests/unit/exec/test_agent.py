@@ -50,6 +50,20 @@ def reports(agent):
     return found
 
 
+def test_one_spare_batch_runs_beside_the_slots_and_takes_none_of_them():
+    agent = leased()
+    (busy,) = agent.assign([assignment(1, 1), assignment(2, 1)], 0.0)
+
+    (spare,) = agent.assign([assignment(number, 1, is_spare=True) for number in (3, 4, 5)], 0.0)
+    assert spare.assignment.placement == 3
+    assert not agent.revoke([4], 0.0)
+
+    for ending, following in ((busy, 2), (spare, 5)):
+        agent.stopped(ending.slot, ending.number, 1, 0.0, leaves=True)
+        (run,) = agent.batch_ended(ending.slot, ending.number, 0.0)
+        assert run.assignment.placement == following
+
+
 @pytest.mark.parametrize("work", [PYTHON, COMMAND])
 def test_a_single_task_is_reported_only_when_its_large_result_is_replicated(work):
     agent, single = leased(), assignment(1, 1, work=work)

@@ -39,6 +39,7 @@ class Cluster:
         self.conditions = Conditions(self.connected)
         self.leader = SchedulerLeader(self.state, self.conditions)
         self.now_ms = 1
+        self.leaderless_ms = 0  #: the part of `now_ms` that has passed between two terms
         self.entries: list[bytes] = []
         self.archive: list[ArchiveUpdate] = []
         self._checks = checks
@@ -50,7 +51,7 @@ class Cluster:
 
     @property
     def clock(self) -> Clock:
-        return Clock(self.now_ms, WALL_MS + self.now_ms, self.now_ms)
+        return Clock(self.now_ms, WALL_MS + self.now_ms, self.now_ms - self.leaderless_ms)
 
     # ---- the log
 

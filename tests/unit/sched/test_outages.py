@@ -98,6 +98,7 @@ def test_a_canceled_workflow_gets_its_grace_period_after_an_outage():
     cluster.run(jobs.cancel, run.job.request.id)
 
     cluster.now_ms += 60 * MINUTE_MS
+    cluster.leaderless_ms += 60 * MINUTE_MS
     cluster.commit(partial(outages.begin_term, gap=Gap(60 * MINUTE_MS), readings=readings(0, 0, 0)))
 
     cluster.advance(MINUTE_MS - 1)

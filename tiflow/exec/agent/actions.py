@@ -72,6 +72,7 @@ class Assignment(Struct, frozen=True):
     template: DecodedTemplate | None = None
     is_whole_job: bool = False  #: whether no other task of its job follows, except for another attempt
     headers: str = ""  #: the option `headers` as a JSON object; "": there are none
+    is_spare: bool = False  #: whether it runs in the spare process for woken workflows, and takes no slot
 
     def mask(self) -> Mask:
         return Mask(self.spec.secrets, self.secrets)

@@ -25,13 +25,16 @@ A claim counts like a running batch, so nothing can keep a member from starting 
 A workflow *yields* its slot while its step is committed, so that another task can use the slot meanwhile. It receives
 the leader's reply only when it has a slot again.
 
+One *spare* batch may run beside the slots. The leader uses it for woken workflows, and limits their time there.
+
 A task whose result must be durable leaves its slot, but is reported only when that result is on two machines.
 
 A task that the agent has decided to stop has the outcome of that stop, whatever it returns or raises afterwards. Only
 the tasks that had ended before the decision keep their own outcomes; see `_Batch.stopped_from`.
 
 Invariants: all slots are empty once the lease has expired; at most `slots` batches run, plus one for each batch whose
-task is blocked, waiting for other jobs, or has yielded; each task of a placement is reported as ended once.
+task is blocked, waiting for other jobs, or has yielded, plus the spare batch; each task of a placement is reported as
+ended once.
 
 `now` is in seconds of a monotonic clock that includes the time during which the machine was suspended.
 
@@ -217,6 +220,9 @@ class Agent:
         self._answered: dict[int, float] = {}  #: by yielded slot, when its reply has arrived; oldest first
         self._blocked: dict[int, set[int]] = {}  #: placement → tasks that wait for other jobs
         self._placements: dict[int, _Placement] = {}
+        #: The placements for the spare process. Only the first one runs; the leader sends the next one when it has
+        #: suspended a workflow, whose process may still be leaving.
+        self._spares: deque[_Placement] = deque()
         #: The devices claimed for each waiting member of a gang, by placement. `_fill` removes obsolete claims.
         self._claims: dict[int, list[tuple[str, ...]]] = {}
         self._paces = Paces()
@@ -243,6 +249,8 @@ class Agent:
                 waiting = deque(_left(assignment) if assignment.left else [(assignment.start, assignment.stop)])
                 if waiting:
                     placement = self._placements[assignment.placement] = _Placement(assignment, waiting, now)
+                    if assignment.is_spare:
+                        self._spares.append(placement)
                     if self.draining or self.unhealthy:  # the leader did not know this yet when it placed the tasks
                         self._end_waiting(placement, "released")
         return actions + self._fill(now)
@@ -363,6 +371,7 @@ class Agent:
         self.lapsed = True
         self.lease_until = float("-inf")
         self._placements.clear()
+        self._spares.clear()
         self._claims.clear()
         self._shared.clear()
         self._yielded.clear()
@@ -492,7 +501,8 @@ class Agent:
         batch = self._batches[slot]
         if batch is None or batch.number != number or batch.reason or batch.slow_index == batch.current:
             return []
-        if batch.placement.assignment.seat or batch.placement.assignment.spec.resources:
+        assignment = batch.placement.assignment
+        if assignment.seat or assignment.spec.resources or assignment.is_spare:
             return []
         self._yielded[slot] = now
         return self._fill(now) if len(self._placements) > 1 else []
@@ -940,11 +950,15 @@ class Agent:
             return actions
         if self._claims:
             actions += self._start_members(now)
+        if self._spares:
+            actions += self._fill_spare(now)
         free: int | None = None
         oldest: _Placement | None = None  # the oldest placement that is left without a slot
         behind_long_tasks: list[_Placement] = []
         for placement in self._placements.values():
             if not (placement.waiting and (placement.assignment.is_ready or placement.assignment.spec.gang)):
+                continue
+            if placement.assignment.is_spare:
                 continue
             if free is None:
                 yielded_max = min(YIELDED_PER_SLOT * self.slots, YIELDED_MAX)
@@ -993,6 +1007,17 @@ class Agent:
         if oldest is not None and not actions:
             self._release_backlog(oldest, now)
         return actions
+
+    def _fill_spare(self, now: float) -> list[Action]:
+        while self._spares and not self._spares[0].batches:
+            placement = self._spares[0]
+            if not placement.waiting or placement.assignment.placement not in self._placements:
+                self._spares.popleft()
+            elif placement.assignment.is_ready:
+                return [self._start(placement, (), now)]
+            else:
+                break
+        return []
 
     def _claim(self, placement: _Placement, free_slots: int) -> None:
         """Claim slots and devices for all waiting members of a placement, or for none of them."""
@@ -1047,6 +1072,8 @@ class Agent:
         if self._blocked:
             others = (batch for slot, batch in enumerate(self._batches) if slot not in self._yielded)
             batches -= sum(map(self._is_blocked, filter(None, others)))
+        if self._spares and not self._blocked.get(self._spares[0].assignment.placement):
+            batches -= self._spares[0].batches
         claims = sum(map(len, self._claims.values()))
         return self.slots - batches - claims - sum(map(self._has_slot, self._shared.values()))
 
@@ -1056,7 +1083,7 @@ class Agent:
             for placement in [one for one in self._placements.values() if one.assignment.attempt == 1]:
                 if not placement.assignment.spec.gang:  # a gang is only waiting for its peers
                     self._end_waiting(placement, "released")
-        elif all(batch is None or batch.slow_index == batch.current for batch in self._batches):
+        elif all(map(_frees_no_slot_soon, self._batches)):
             for placement in [one for one in self._placements.values() if one.assignment.tentative]:
                 self._end_waiting(placement, "released")
 
@@ -1375,6 +1402,10 @@ def pace_key(assignment: Assignment) -> Key:
     if work.attached:
         return assignment.job_uid, work.functions or work.function
     return assignment.job_uid, work.runs_as  # the function of a workflow says nothing about its steps
+
+
+def _frees_no_slot_soon(batch: _Batch | None) -> bool:
+    return batch is None or batch.slow_index == batch.current or batch.placement.assignment.is_spare
 
 
 def _may_lead(run: Run) -> bool:

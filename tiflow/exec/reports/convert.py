@@ -69,6 +69,7 @@ def assignment(
         is_ready=known.is_ready,
         template=known,
         is_whole_job=message.is_whole_job,
+        is_spare=message.is_spare,
         headers=message.headers,
     )
 

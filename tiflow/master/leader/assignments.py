@@ -70,6 +70,7 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedTaskS
         failures=call.failures,
         losses=len(call.lost_on),
         devices=seat.devices,
+        is_spare=seat.is_spare,
         is_whole_job=call is job and (call.kind is Kind.CALL or call.attempt == 1),
     )
     if seat.sharing_key and task.calls_per_worker > 1:

@@ -199,7 +199,7 @@ class StepRequests:
         def is_over() -> bool:
             return not step_requests.is_waiting(self._term.state, admitted)
 
-        if step_requests.may_linger(self._term.state, admitted.request):
+        if step_requests.may_linger(self._term.state, admitted):
             await self._watchers.until(admitted.holder.uid, is_over, admitted.request.linger_ms / 1_000)
         if not is_over():
             await self._proposer.propose_internal(step_requests.suspend_if_waiting, admitted)

@@ -17,10 +17,11 @@ from tiflow.master.views.jobs import rebuild_pause_reason, task_counts
 from tiflow.master.work.input_jobs import responsible_input
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.outcomes import limit_text
+from tiflow.sched.actions import grace
 from tiflow.sched.actions.lookup import earlier_call, find_project, options_of, template_of
 from tiflow.sched.actions.quotas import memory_quota
 from tiflow.sched.actions.schedules import runs
-from tiflow.sched.plan import explain, fit, gpus
+from tiflow.sched.plan import explain, fit, gpus, spares
 from tiflow.sched.plan.fit import Conditions, Demand, Obstacle, Reason
 from tiflow.sched.state.calls import HELD_BACK, Call, Code, Kind, Phase
 from tiflow.sched.state.cluster import Executor
@@ -85,7 +86,8 @@ def explain_job(state: State, conditions: Conditions, job: Call, clock: Clock) -
     elif job.phase in HELD_BACK:
         yield _held_explanation(subject._replace(text=""), _held_by_phase(state, job, clock))
     elif job.kind is Kind.WORKFLOW:
-        yield from _explain_workflow(state, conditions, job, subject, clock)
+        for explanation in _explain_workflow(state, conditions, job, subject, clock):
+            yield _with_paused_grace(state, job, explanation)
     elif counts.waiting:
         call = _waiting_call(state, job)
         if call is not None:
@@ -243,7 +245,35 @@ def _explain_workflow(
         yield _explain_step(state, job, subject)
         return
     for explanation in _explain_call(state, conditions, job, subject, clock):
-        yield explain_no_room(job, explanation.reason) if explanation.cause == "room" else explanation
+        if explanation.cause == "room":
+            yield explain_no_room(job, explanation.reason)
+        elif job.attempt and any(one.name == "slots" and one.removes for one in explanation.filters):
+            yield _with_remark(explanation, _spare_text(state, job))
+        else:
+            yield explanation
+
+
+def _spare_text(state: State, job: Call) -> str:
+    """Say why a workflow that has begun, and finds no slot, is not in a spare process either."""
+    if spares.needs_more_than_a_process(state, job):
+        return "the workflow needs resources or limits, which a spare process does not provide"
+    if job.spare_at_ms:
+        return "the workflow also waits for its turn in a spare process"
+    if job.attempts and job.attempts[-1].code is Code.STOPPED:
+        return "the workflow's function took too long for a spare process"
+    return "the workflow needs a slot to run its next step"
+
+
+def _with_paused_grace(state: State, job: Call, explanation: Explanation) -> Explanation:
+    if not grace.is_paused(state, job):
+        return explanation
+    left = span(grace.left_ms(state, job) / 1_000)
+    text = f"the cleanup cannot work, so its grace period is paused with {left} left"
+    return _with_remark(explanation, f"{text}; `tiflow job cancel --force` skips the cleanup")
+
+
+def _with_remark(explanation: Explanation, text: str) -> Explanation:
+    return replace(explanation, summary=f"{explanation.summary}; {text}", reason=f"{explanation.reason}; {text}")
 
 
 def _explain_step(state: State, job: Call, subject: _Subject) -> Explanation:
@@ -381,8 +411,7 @@ def _with_reservation(
         text += ", where other tasks are stopping"
     elif reservation.free_by_ms is not None:
         text += f", and is free in at most {span(max(0, reservation.free_by_ms - clock.wall_ms) / 1_000)}"
-    summary, reason = f"{explanation.summary}; {text}", f"{explanation.reason}; {text}"
-    return replace(explanation, summary=summary, reason=reason, reserved=tuple(names))
+    return replace(_with_remark(explanation, text), reserved=tuple(names))
 
 
 # ---- the conditions that an executor must meet

@@ -204,7 +204,7 @@ def _text_with_options(state: State, call: Call, outcome: Outcome) -> str:
 
     options = options_of(state, call)
     if code is Code.DEADLINE_PASSED and call.cleanup_from:
-        return f"timed out after {options.grace_ms} ms (grace)"
+        return f"timed out after {options.grace_ms} ms (grace); set a longer `grace` on the workflow"
     if code is Code.DEADLINE_PASSED and options.deadline_ms:
         return f"timed out after {options.deadline_ms} ms (deadline)"
     if code is Code.EXPIRED and options.expires_ms:

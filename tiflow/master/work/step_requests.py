@@ -94,7 +94,7 @@ class CheckedSteps(Struct, frozen=True):
     @property
     def has_changes(self) -> bool:
         request = self.request
-        return bool(request.finished or request.calls or request.begin or request.report)
+        return bool(request.finished or request.calls or request.begin or request.report or request.needs_slot)
 
 
 def decode(data: bytes) -> StepRequest:
@@ -284,8 +284,10 @@ def take_steps(state: State, admitted: CheckedSteps) -> None:
             return
     if request.begin is not None and not _try_to_begin(state, admitted, request.begin, None, admitted.child):
         return
-    if request.awaits and not may_linger(state, request):
+    if request.awaits and not may_linger(state, admitted):
         suspend_if_waiting(state, admitted)
+    if request.needs_slot:
+        workflows.wait_for_slot(state, admitted.holder)
 
 
 def _report(state: State, holder: LeaseHolder, reported: StepOutcome) -> None:
@@ -417,9 +419,12 @@ def _sources_of(state: State, uid: int, spec: StepSpec) -> list[InputSource]:
     return sources
 
 
-def may_linger(state: State, request: StepRequest) -> bool:
+def may_linger(state: State, admitted: CheckedSteps) -> bool:
     """Whether a process may keep its slot for a moment while it waits. If workflows filled all slots in this way,
     their steps could not start, and a short replay costs less than that delay."""
+    request, call = admitted.request, state.calls.get(admitted.holder.uid)
+    if call is None or call.lease is None or call.lease.seat.is_spare:
+        return False
     if request.linger_ms > LINGER_MS_MIN:
         return True
     return request.linger_ms > 0 and bool(state.index.free or not state.index.lanes)
@@ -474,6 +479,7 @@ def reply(state: State, admitted: CheckedSteps) -> StepReply:
         attempt_floor=update.attempt_floor,
         cancel_order=update.cancel_order,
         renewals=update.renewals,
+        is_spare=call.lease is not None and call.lease.seat.is_spare,
     )
 
 

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from tiflow.base import bitsets
 from tiflow.errors import InvalidArgument, ResourceExhausted
-from tiflow.sched.actions import calls, faults, limits
+from tiflow.sched.actions import calls, faults, limits, spare_turns
 from tiflow.sched.actions.lookup import leased_call, options_of
 from tiflow.sched.actions.quotas import is_short_of_memory
 from tiflow.sched.state import sizes
@@ -82,6 +82,8 @@ def _record_beginning(state: State, call: Call, lease: Lease, items: int) -> Non
         return
     if lease.is_first_holder:
         limits.count_start(state, call)
+    if lease.turn_ends_at_ms:
+        lease = replace(lease, turn_ends_at_ms=state.clock.now_ms + spare_turns.TURN_MS)
     begun_at_ms = lease.begun_at_ms or state.clock.wall_ms
     state.calls.put(replace(call, lease=replace(lease, begun=lease.begun | items, begun_at_ms=begun_at_ms)))
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from tiflow.sched.actions import limits, published, results
+from tiflow.sched.actions import grace, limits, published, results, spare_turns
 from tiflow.sched.actions.lookup import earlier_call, first_in_lines, on_failure_of, options_of, template_of
 from tiflow.sched.actions.quotas import has_much_code
 from tiflow.sched.state.calls import CANCELLATIONS, ENDED, HELD_BACK, Call, Code, Event, Kind, Note, Outcome, Phase
@@ -20,7 +20,6 @@ from tiflow.sched.state.index import OWNER_KINDS
 from tiflow.sched.state.parts import WHOLE, Chore, ResultRange, Work
 from tiflow.sched.state.sharing import shared_keys
 from tiflow.sched.state.state import State
-from tiflow.spec.model import Millis
 
 NOTES_KEPT = 20
 NOTE_CHARS_MAX = 1_000
@@ -67,6 +66,8 @@ def wait(state: State, call: Call) -> Call:
         phase = Phase.OPEN
     else:
         keys = shared_keys(_queue_keys(state, call)) if state.limits else ()
+        if call.kind is Kind.WORKFLOW:
+            call = replace(call, spare_at_ms=spare_turns.allowed_from_ms(state, call))
         return state.calls.put(replace(call, phase=Phase.QUEUED, keys=keys))
     if call.kind in OWNER_KINDS:
         review_owned(state, call.uid)
@@ -127,30 +128,11 @@ def stop_if_overdue(state: State, uid: int) -> bool:
         return True
     if not 0 < job.deadline_at_ms <= now_ms:
         return False
-    later_ms = _end_of_grace_after_pause(state, job)
-    if later_ms > now_ms:
-        state.calls.put(replace(job, deadline_at_ms=later_ms))
+    if job.cleanup_from and grace.left_ms(state, job):  # the timer has counted an outage
+        grace.run(state, job)
     else:
         stop(state, job, Outcome(Code.DEADLINE_PASSED))
     return True
-
-
-def _end_of_grace_after_pause(state: State, job: Call) -> Millis:
-    """A canceled workflow cannot clean up during an outage or while its app is paused, so it gets its whole grace
-    period afterwards.
-
-    Return the log time at which that period ends. For any other job, return a time in the past.
-    """
-    template = template_of(state, job)
-    if not job.cleanup_from or template is None:
-        return 0
-    since_ms = state.cluster_row.resumed_at_ms
-    app = state.apps.get(template.app)
-    if app is not None and app.is_paused:
-        since_ms = state.clock.now_ms
-    elif app is not None:
-        since_ms = max(since_ms, app.resumed_at_ms)
-    return since_ms + options_of(state, job).grace_ms
 
 
 def close(state: State, call: Call, outcome: Outcome) -> Call:

@@ -15,6 +15,7 @@ from tiflow.sched.actions import (
     limits,
     maps,
     settling,
+    spare_turns,
     templates,
     workflows,
 )
@@ -85,6 +86,7 @@ TIMER_HANDLERS: dict[Timer, Callable[[State, Any], object]] = {
     Timer.DEADLINE: calls.stop_if_overdue,
     Timer.EXPIRY: calls.stop_if_overdue,
     Timer.SLEEP: workflows.end_sleep,
+    Timer.SPARE_TURN: spare_turns.end_turn,
     Timer.TEMPLATE: templates.delete_template_if_unused,
     Timer.RELEASE: templates.delete_release_if_unused,
     Timer.LIMIT: limits.delete_if_unused,

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from tiflow.sched.actions import calls, limits
+from tiflow.sched.actions import calls, limits, spare_turns
 from tiflow.sched.actions.lookup import find_project
 from tiflow.sched.actions.quotas import Level, is_short_of_memory, memory_quota
 from tiflow.sched.state.calls import Call, Code, Kind, Lease, Outcome, Phase, Seat
@@ -126,6 +126,8 @@ def grant(state: State, call: Call, count: int, seat: Seat, template: Template, 
     if call.owner in state.maps:
         _mark_started(state, call.owner)
     lease = Lease(state.new_uid(), seat, wall_ms, left=(1 << count) - 1, is_first_holder=is_first_holder)
+    if seat.is_spare:
+        lease = replace(lease, turn_ends_at_ms=state.clock.now_ms + spare_turns.LOAD_MS_MAX)
     granted = replace(
         call,
         phase=Phase.RUNNING,
@@ -139,6 +141,7 @@ def grant(state: State, call: Call, count: int, seat: Seat, template: Template, 
         holds=holds,
         avoid_until_ms=0,
         expires_at_ms=0,
+        spare_at_ms=0,
         started_at_ms=call.started_at_ms or wall_ms,
     )
     state.calls.put(granted)

@@ -8,7 +8,7 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
-from tiflow.sched.actions import calls, inputs, limits, ordering
+from tiflow.sched.actions import calls, grace, inputs, limits, ordering
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import duplicates_of, find_job, find_template, handlers_above, options_of
 from tiflow.sched.actions.quotas import Level, check_quota
@@ -399,9 +399,9 @@ def cancel_call(state: State, call: Call, outcome: Outcome) -> None:
     if call.phase in ENDED or call.stop is not None or call.cleanup_from:
         return
     workflow = state.workflows[call.uid]
-    state.workflows.put(replace(workflow, cancel_order=workflow.order + 1))
-    deadline_at_ms = state.clock.now_ms + max(1, options_of(state, call).grace_ms)
-    call = replace(call, cleanup_from=state.next_uid, deadline_at_ms=deadline_at_ms, is_paused=False, retry_at_ms=0)
+    state.workflows.put(replace(workflow, cancel_order=workflow.order + 1, needs_slot_after=0))
+    call = grace.begin(state, call)
+    call = replace(call, cleanup_from=state.next_uid, expires_at_ms=0, is_paused=False, retry_at_ms=0)
     calls.review_owned(state, call.uid)
     if call.lease is None:
         calls.wait(state, call)

@@ -148,8 +148,6 @@ def set_paused(state: State, name: str, *, is_paused: bool) -> None:
         NotFound: There is no such app.
     """
     app = find_app(state, name)
-    if app.is_paused and not is_paused:
-        app = replace(app, resumed_at_ms=state.clock.now_ms)
     state.apps.put(replace(app, is_paused=is_paused))
     if is_paused:
         for uid in list(state.index.loads):

@@ -15,6 +15,8 @@ Only a blocked call enters `reserving`. That module compares the `vacancies` of 
 calls of a lower priority, and makes the `reservations` that keep small calls from overtaking a large call forever.
 `claims` do the same for a call that needs several limits, or a limit and room, at the same time.
 
+Finally, `spares` gives the spare process of each executor to a woken workflow that has found no slot.
+
 Two modules only read: `explain` shows users the obstacles of a call, and `scaling` tells an autoscaler how many
 executors the queues need.
 """

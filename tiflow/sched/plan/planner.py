@@ -11,6 +11,7 @@ from tiflow.sched.plan.fit import ROUNDS_MIN, Conditions, Reason
 from tiflow.sched.plan.placing import Blocked
 from tiflow.sched.plan.reserving import is_new_and_large, may_preempt, reserve
 from tiflow.sched.plan.shares import Shares
+from tiflow.sched.plan.spares import Spares
 from tiflow.sched.plan.turns import Path, Turns
 from tiflow.sched.state.calls import Call, Phase
 from tiflow.sched.state.queues import Lane, lane_of
@@ -56,6 +57,7 @@ class Planner:
         self._waker = Waker(self._turns)
         self._shares = Shares(state)
         self._contenders = Contenders(state, conditions, self._turns)
+        self._spares = Spares(state, conditions)
         self._old_queues: Iterator[Path] | None = _paths_of_queues(state)  #: None once all of them are in the tree
 
         # These four belong to the present plan.
@@ -67,6 +69,7 @@ class Planner:
     def wake_all(self) -> None:
         """Try all blocked queues again."""
         self._waker.wake_groups(*self._turns.closed)
+        self._spares.wake_all()
         self.is_behind, self.is_idle = True, False
 
     def lanes_by_function(self) -> Iterator[Collection[Lane]]:
@@ -76,7 +79,7 @@ class Planner:
     def plan(self, transaction: Transaction) -> None:
         """Grant what can start now.
 
-        The planner must be the last participant of every transaction, except while it is idle and no call is queued.
+        The planner must see every change of a queue or a lease, except while it is idle and no call is queued.
         """
         state, waker = self._state, self._waker
         self._followed_writes = 0
@@ -97,10 +100,15 @@ class Planner:
                 break
         if state.index.lanes and not state.index.free:
             self._serve_without_slots(transaction)
+        if state.index.woken or self._spares.is_active:
+            self._spares.plan(transaction)
+            self._follow_writes()
 
         is_cut_short = bool(state.index.lanes) and not self._has_budget()
         self.is_behind = is_cut_short or bool(waker.pending) or self._old_queues is not None
         self.next_alarm_ms = waker.alarms[0][0] if waker.alarms else None
+        if state.index.woken:
+            self.next_alarm_ms = self._spares.earliest_ms(self.next_alarm_ms)
         self.is_idle = not (state.index.lanes or waker.alarms or self.is_behind)
 
     def _has_budget(self) -> bool:
@@ -224,15 +232,21 @@ class Planner:
                 self._waker.wake_groups(key, Awaited.ROOM)  # a lane that is blocked now must release its reservation
             elif table is state.secrets:
                 self._waker.wake_groups(Awaited.OTHER)
+                self._spares.wake_all()
             elif table.name in _ROOM_TABLES:
                 self._waker.wake_groups(*Awaited)
+                self._spares.wake_all()
         self._followed_writes = len(state.journal)
 
     def _follow_call(self, old: Call | None, new: Call | None) -> None:
         if new is not None and new.phase is Phase.QUEUED:
             self._turns.add(_path_of(lane_of(new), new.keys))
+            if new.spare_at_ms:
+                self._spares.wake_at(new.spare_at_ms)
         if old is None:
             return
+        if old.lease is not None and (old.lease.seat.is_spare or old.lost_on):  # lost calls shun each other
+            self._spares.wake_at(0)
         if old.phase is Phase.QUEUED:
             self._leave_queue(old)
         if old.lease is not None and Awaited.ROOM in self._turns.closed:

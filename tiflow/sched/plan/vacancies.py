@@ -99,7 +99,8 @@ def _occupants_of(state: State, load: Load, demand: Demand, may_stop: MayStop) -
     for uid in state.index.leased_on(load.executor.uid):
         call = state.calls[uid]
         assert call.lease is not None
-        calls_by_seat.setdefault(call.lease.seat.id, []).append(call)
+        if not call.lease.seat.is_spare:  # its end frees no room
+            calls_by_seat.setdefault(call.lease.seat.id, []).append(call)
 
     occupants = []
     for seat_id, calls in calls_by_seat.items():

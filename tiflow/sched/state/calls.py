@@ -46,6 +46,8 @@ class Phase(IntEnum):
 ENDED = frozenset({Phase.SUCCEEDED, Phase.FAILED, Phase.CANCELED, Phase.SKIPPED})
 #: The phases in which a job waits for its time or for other jobs. The items of such a map wait too.
 HELD_BACK = frozenset({Phase.DELAYED, Phase.AWAITING_INPUTS, Phase.AWAITING_TURN, Phase.AWAITING_EARLIER})
+#: The phases in which a call is ready to run, and waits until the cluster lets it.
+IN_LINE = frozenset({Phase.QUEUED, Phase.AWAITING_TURN, Phase.AWAITING_EARLIER})
 
 
 class Code(IntEnum):
@@ -200,6 +202,8 @@ class Seat(Record, frozen=True):
     refill_until_ms: Millis = 0  #: log time until which calls may join although other work waits for the slot
     is_preemptible: bool = False
     is_spread: bool = False  #: whether its calls have `spread_over` or `max_per_executor`; see `Load.items_by_owner`
+    #: Whether this is the executor's spare process for woken workflows, which takes no slot; see `plan.spares`.
+    is_spare: Annotated[bool, Since(2)] = False
 
 
 class Lease(Record, frozen=True):
@@ -227,6 +231,7 @@ class Lease(Record, frozen=True):
     #: Who has asked to cancel the job unless it has begun, and their reason. If the executor gives the attempt back,
     #: the job is canceled. Otherwise the request has no effect, and disappears with the lease.
     withdrawal: tuple[str, str] | None = None
+    turn_ends_at_ms: Annotated[Millis, Since(2)] = 0  #: in a spare process, the log time at which it is stopped
 
 
 class PastAttempt(Record, frozen=True):
@@ -354,6 +359,8 @@ class Call(Record, frozen=True):
     reported_failures: int = 0  #: how often `on_failure` was due, which is a part of the follow-up's key
     has_reported_success: bool = False  #: a job succeeds a second time if it recomputes a lost result
     repeats: int = 0  #: how often a workflow was retried after a success, which is a part of the key of `on_success`
+    #: While a workflow is queued, the log time from which it may use a spare process; 0 if it must wait for a slot.
+    spare_at_ms: Annotated[Millis, Since(2)] = 0
 
     @property
     def scheduled_time(self) -> ScheduledTime | None:

@@ -78,7 +78,6 @@ class Cluster(Record, frozen=True):
     is_paused: bool = False  #: whether calls wait until an operator has seen what the takeover could not restore
     #: By the address of a master, how far its wall clock is ahead of log time at most.
     clock_offsets_ms: Annotated[dict[str, int], Since(2)] = {}
-    resumed_at_ms: Annotated[Millis, Since(2)] = 0  #: the log time at which the newest outage ended
     disputed_outage: Annotated[DisputedOutage | None, Since(2)] = None
 
 
@@ -155,7 +154,7 @@ class App(Record, frozen=True):
     deploy: int  #: differs after each deploy
     project: str = DEFAULT_PROJECT
     is_paused: bool = False
-    resumed_at_ms: Millis = 0  #: log time at which its last pause has ended
+    resumed_at_ms: Millis = 0  #: unused; the rows of 0.1.0 have this field
     deploy_count: int = 0  #: the number of its newest `Deploy` row
 
 

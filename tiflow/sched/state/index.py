@@ -18,7 +18,7 @@ from msgspec.structs import astuple
 
 from tiflow.sched.state import sizes
 from tiflow.sched.state.access import Secret
-from tiflow.sched.state.calls import ENDED, HELD_BACK, Call, CallRequest, Kind, Lease, Phase, Role, Seat
+from tiflow.sched.state.calls import ENDED, HELD_BACK, IN_LINE, Call, CallRequest, Kind, Lease, Phase, Role, Seat
 from tiflow.sched.state.cluster import (
     App,
     Cluster,
@@ -80,6 +80,7 @@ class Timer(IntEnum):
     BACKFILL = 17
     DELETED_SCHEDULE = 18
     UNARCHIVING = 19
+    SPARE_TURN = 20
 
 
 Alarm: TypeAlias = tuple[Millis, Timer, Any]  #: a time, what is due then, and the key of the row
@@ -134,6 +135,8 @@ class Index:
 
         self.lanes: dict[Lane, dict[tuple[str, ...], Queue]] = {}  #: no lane and no queue is empty
         self.lane_items: defaultdict[Lane, int] = defaultdict(int)  #: the sum of `Queue.items` of each lane
+        #: By lane, `spare_at_ms` and uid of the queued workflows that may use a spare process. No set is empty.
+        self.woken: dict[Lane, SortedSet[tuple[Millis, int]]] = {}
         self.timers: SortedSet[Alarm] = SortedSet()  #: in log time
         self.wall_timers: SortedSet[Alarm] = SortedSet()
         self.receipts: SortedSet[Alarm] = SortedSet()  #: in log time; also tells which receipt is the oldest
@@ -143,6 +146,9 @@ class Index:
         self.owned: SortedSet[tuple[int, int, int]] = SortedSet()  #: owner, position, uid
         self.owned_calls = Counter[int]()  #: by owner, the number of its calls that are not jobs
         self.open_children = Counter[int]()  #: by owner, the number of its jobs that have not ended
+        self.children: SortedSet[tuple[int, int]] = SortedSet()  #: owner and uid of these jobs
+        self.cleanups: dict[int, None] = {}  #: the uids of the canceled workflows that may still clean up
+        self.owned_in_line = Counter[int]()  #: by workflow, the number of its steps and children that are IN_LINE
         self.owned_running = Counter[int]()  #: by owner, the number of its items that have a lease
         self.parts: SortedSet[tuple[int, str, Any]] = SortedSet()  #: uid of the call, table, key; without steps
         #: The keys of all steps. They are shared with the table, so a step takes less memory here than in `parts`.
@@ -304,11 +310,16 @@ class Index:
                 usage.follow_ups += sign
             if call.owner:
                 add_to(self.open_children, call.owner, sign)
+                self.children.update((call.owner, call.uid), sign)
+            if call.cleanup_from and call.stop is None:
+                _set_entry(self.cleanups, call.uid, None, sign)
         if phase in _WAITING:
             if call.kind not in OWNER_KINDS:
                 usage.waiting += items
             if phase is Phase.QUEUED:
                 self._count_queued(call, sign)
+            if call.owner and request.key and phase in IN_LINE:  # items and submitted calls derive their keys
+                add_to(self.owned_in_line, call.owner, sign)
         if request.unique:
             self.unique.update((request.project, request.unique, call.uid), sign)
         if request.client:
@@ -349,6 +360,8 @@ class Index:
         if queue is None:
             queue = queues[call.keys] = Queue()
         self.lane_items[lane] += sign * call.count
+        if call.spare_at_ms:
+            self._count_woken(lane, call, sign)
         if sign > 0:
             queue.add(call)
             return
@@ -357,6 +370,14 @@ class Index:
             del queues[call.keys]
         if not queues:
             del self.lanes[lane], self.lane_items[lane]
+
+    def _count_woken(self, lane: Lane, call: Call, sign: int) -> None:
+        woken = self.woken.get(lane)
+        if woken is None:
+            woken = self.woken[lane] = SortedSet()
+        woken.update((call.spare_at_ms, call.uid), sign)
+        if not woken.size:
+            del self.woken[lane]
 
     def _count_lease(self, call: Call, lease: Lease, items: int, sign: int) -> None:
         """`items` is the number of items that are left, multiplied by `sign`."""
@@ -369,6 +390,8 @@ class Index:
             seats, slots = load.count_items(seat, items, begun, blocked)
         else:
             seats, slots = load.count_items(seat, items)
+        if lease.turn_ends_at_ms:
+            self.timers.update((lease.turn_ends_at_ms, Timer.SPARE_TURN, call.uid), sign)
         if lease.is_stalled:
             self.usage[call.request.project].stalled += sign * lease.blocked.bit_count()
         if sign > 0:

@@ -44,6 +44,7 @@ class Load(Struct):
     devices: Counter[int] = field(default_factory=Counter)  #: thousandths by the position of the GPU
     items_by_owner: Counter[int] = field(default_factory=Counter)  #: only of the seats with `is_spread`
     suspects: int = 0
+    spare_seats: int = 0  #: 1 while a workflow runs in the spare process
 
     def copy(self) -> "Load":
         """Return a load on which the planner can try changes of the seats."""
@@ -72,6 +73,9 @@ class Load(Struct):
         slots = (use.items > use.blocked) - was_active
         if not use.items:
             del self.seats[seat.id]
+        if seat.is_spare:
+            self.spare_seats += seats
+            return seats, 0
 
         self.free_slots -= slots
         self.blocked_seats += seats - slots

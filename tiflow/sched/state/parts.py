@@ -132,6 +132,13 @@ class Rewind(Record, frozen=True):
     is_upgrade: bool = False  #: whether only the calls that still wait are repeated
 
 
+class Grace(Record, frozen=True):
+    """The time that a canceled workflow has for its cleanup; see `actions.grace`."""
+
+    left_ms: Millis
+    since_ms: Millis | None = None  #: the measured time from which `left_ms` counts; None while the period is paused
+
+
 class WorkflowRow(Record, frozen=True):
     """What a workflow has in addition to its call and its steps."""
 
@@ -159,6 +166,9 @@ class WorkflowRow(Record, frozen=True):
     #: The losses that checkpoints have removed from `Call.lost_on` since the last step was added. They still count as
     #: attempts of the step that runs in the process of the workflow.
     forgiven_losses: int = 0
+    grace: Annotated[Grace | None, Since(2)] = None  #: of the newest cancellation
+    #: The number of an attempt that could not get any further in a spare process, so that the next one needs a slot.
+    needs_slot_after: Annotated[int, Since(2)] = 0
 
     @property
     def is_deleting_steps(self) -> bool:

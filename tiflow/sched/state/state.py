@@ -57,7 +57,8 @@ class Clock(Record, frozen=True):
     now_ms: Millis = 0  #: log time, which never goes back; timeouts and backoffs use it
     wall_ms: Millis = 0  #: the leader's wall clock; delays, sleeps and everything that users see use it
     #: Log time without the gaps between leaders, whose length is only estimated. Rates and the wait for the
-    #: leases of a lost cluster use it, so that a wrong estimate can never let too many calls start.
+    #: leases of a lost cluster use it, so that a wrong estimate can never let too many calls start. Grace periods use
+    #: it because no workflow can clean up without a leader.
     measured_ms: Millis = 0
 
 

@@ -31,7 +31,6 @@ from tiflow.spec.model import Millis
 AGREEMENT_MS = 2_000  #: two measurements agree if they differ by no more than the error of two slow readings
 DRIFT_MS = 50  #: is added to each recorded offset, so that a drifting clock seldom needs a log entry
 SETBACK_MS = 250  #: an offset that has fallen by this much is recorded again
-OUTAGE_MS_MIN = 5_000  #: a shorter gap is an ordinary election, which interrupts no work
 
 
 class Offset(Struct, frozen=True):
@@ -91,8 +90,6 @@ def _confirmed_growth(earlier_ms: Mapping[str, int], readings: Readings) -> tupl
 def begin_term(state: State, gap: Gap, readings: Readings) -> None:
     """Record that a gap has been counted. This must come before any action of the term that sets a timer."""
     cluster = state.cluster_row
-    if gap.confirmed_ms >= OUTAGE_MS_MIN:
-        cluster = replace(cluster, resumed_at_ms=state.clock.now_ms)
     older = cluster.disputed_outage
     if older is None or older.offsets_ms.keys() != set(readings.masters):
         cluster = replace(cluster, disputed_outage=gap.dispute)

@@ -185,10 +185,8 @@ def _allows_overlap(state: State, name: str) -> bool:
 
 def give_turn(state: State, run: Call) -> None:
     """Let a run proceed. Its deadlines count from now, so that a long queue does not make it fail."""
-    options, now_ms = options_of(state, run), state.clock.now_ms
-    run = jobs.with_deadlines(run, options, now_ms)
-    if run.cleanup_from:
-        run = replace(run, deadline_at_ms=now_ms + max(1, options.grace_ms))
+    if not run.cleanup_from:  # a cleanup has only its grace period
+        run = jobs.with_deadlines(run, options_of(state, run), state.clock.now_ms)
     calls.wait(state, replace(run, has_turn=True))
 
 

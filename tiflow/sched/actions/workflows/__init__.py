@@ -32,6 +32,7 @@ from tiflow.sched.actions.workflows.process import (
     signal_job,
     start_job,
     suspend,
+    wait_for_slot,
 )
 from tiflow.sched.actions.workflows.rewinding import rewind_slice
 from tiflow.sched.actions.workflows.rounds import next_round_slice
@@ -63,4 +64,5 @@ __all__ = [
     "signal_job",
     "start_job",
     "suspend",
+    "wait_for_slot",
 ]

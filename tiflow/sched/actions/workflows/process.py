@@ -10,7 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument, NotFound, Rejected
-from tiflow.sched.actions import attempts, calls, inputs, jobs, published
+from tiflow.sched.actions import attempts, calls, inputs, jobs, published, spare_turns
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import handlers_above, key_of, leased_call
 from tiflow.sched.actions.quotas import Level, QuotaExceeded
@@ -320,8 +320,16 @@ def suspend(
     elif is_outdated or history.is_wait_over(state, holder.uid, awaits, after):
         calls.wait(state, workflow)
     else:
-        state.workflows.put(replace(state.workflows[holder.uid], awaits=awaits))
+        state.workflows.put(replace(state.workflows[holder.uid], awaits=awaits, needs_slot_after=0))
         state.calls.put(replace(workflow, phase=Phase.SUSPENDED))
+
+
+def wait_for_slot(state: State, holder: LeaseHolder) -> None:
+    """Queue a function again that is in a spare process, and has reached a step which runs in its own process."""
+    workflow = _workflow_of(state, holder)
+    if workflow is not None and workflow.lease is not None and workflow.lease.seat.is_spare:
+        spare_turns.require_slot(state, workflow)
+        suspend(state, holder, 0)
 
 
 def continue_as_new(state: State, holder: LeaseHolder, spec: StepSpec, arguments: Outcome) -> None:

@@ -1,0 +1,161 @@
+"""Lets woken workflows that find no slot run in the **spare process** that each executor has beside its slots.
+
+A workflow must run its function to notice a timeout, a signal or a cancellation, and its own steps may occupy all
+slots. In a spare process, the function only decides what happens next. It leaves at its next wait, or before a step
+that would run in its process, and `actions.spare_turns` stops it if it takes too long.
+
+A woken workflow also stays in its ordinary queue, and takes whichever comes first. This module finds it in
+`Index.woken`, so it does not matter how many other calls and lanes are waiting.
+"""
+
+from collections.abc import Iterator
+from heapq import heappop, heappush
+from typing import TypeAlias
+
+from tiflow.sched.actions import grants
+from tiflow.sched.actions.lookup import options_of, template_of
+from tiflow.sched.plan import fit
+from tiflow.sched.plan.fit import Conditions, Demand
+from tiflow.sched.state.calls import Call, Seat
+from tiflow.sched.state.cluster import Executor
+from tiflow.sched.state.queues import Lane
+from tiflow.sched.state.state import State
+from tiflow.sched.transaction import Transaction
+from tiflow.spec.model import Millis
+
+GRANTS_MAX = 20  #: in one plan
+ERROR_PAUSE_MS = 1_000
+#: By project, a heap with the first woken workflow of each lane: negative priority, `spare_at_ms`, uid and lane.
+_Heads: TypeAlias = dict[str, list[tuple[int, Millis, int, Lane]]]
+
+
+class Spares:
+    """Gives the spare processes to the projects in turn, and within a project by priority and time of waiting.
+
+    Attributes:
+        is_active: Whether the last plan has left woken workflows waiting. Otherwise this object remembers nothing.
+    """
+
+    def __init__(self, state: State, conditions: Conditions) -> None:
+        self.is_active = False
+        #: The log time from which a plan may find something to do; None until the state changes.
+        self._alarm_ms: Millis | None = 0
+        self._state = state
+        self._conditions = conditions
+        self._turns = 0
+        self._last_turns: dict[str, int] = {}  #: by project
+        self._unfit: set[Lane] = set()  #: the lanes that could not use a spare process even if all were free
+
+    def earliest_ms(self, other_ms: Millis | None) -> Millis | None:
+        """Return the log time of the next plan, if another alarm is set for `other_ms`."""
+        if self._alarm_ms is None:
+            return other_ms
+        if other_ms is None:
+            return self._alarm_ms
+        return min(self._alarm_ms, other_ms)
+
+    def wake_at(self, at_ms: Millis) -> None:
+        self._alarm_ms = self.earliest_ms(at_ms)
+
+    def wake_all(self) -> None:
+        """Try all lanes again, because executors, apps, projects or secrets have changed."""
+        self._unfit.clear()
+        self._alarm_ms = 0
+
+    def plan(self, transaction: Transaction) -> None:
+        """Grant the free spare processes. Call this after the slots have been granted."""
+        state = self._state
+        if self._alarm_ms is not None and self._alarm_ms <= state.clock.now_ms:
+            self._alarm_ms = None
+            self._unfit.intersection_update(state.index.woken)
+            self._take_turns(transaction)
+        self.is_active = bool(state.index.woken)
+        if not self.is_active:
+            self._alarm_ms = None
+            self._last_turns.clear()
+            self._unfit.clear()
+
+    def _take_turns(self, transaction: Transaction) -> None:
+        free = {executor.uid: executor for executor in _with_free_spare(self._state)}
+        if not free:
+            return
+        heads: _Heads = {}
+        for lane in self._state.index.woken:
+            self._add_head(heads, lane)
+
+        turns_max = self._turns + GRANTS_MAX
+        while heads and free:
+            if self._turns == turns_max:
+                self.wake_at(0)
+                return
+            project = min(heads, key=lambda name: (self._last_turns.get(name, 0), name))
+            *_, uid, lane = heappop(heads[project])
+            if not heads[project]:
+                del heads[project]
+            reply = transaction.run(self._serve, lane, uid, free)
+            if reply.error is not None:
+                self.wake_at(self._state.clock.now_ms + ERROR_PAUSE_MS)
+            elif reply.value:
+                self._turns += 1
+                self._last_turns[project] = self._turns
+                self._add_head(heads, lane)
+
+    def _add_head(self, heads: _Heads, lane: Lane) -> None:
+        woken = self._state.index.woken.get(lane)
+        if woken is None or lane in self._unfit:
+            return
+        at_ms, uid = woken.first
+        if at_ms > self._state.clock.now_ms:
+            self.wake_at(at_ms)
+        else:
+            heappush(heads.setdefault(lane.project, []), (-lane.priority, at_ms, uid, lane))
+
+    def _serve(self, state: State, lane: Lane, uid: int, free: dict[str, Executor]) -> bool:
+        """Give a workflow one of the `free` spare processes. Return whether the workflow has left its queue."""
+        call, conditions = state.calls[uid], self._conditions
+        template, options = template_of(state, call), options_of(state, call)
+        if template is None or needs_more_than_a_process(state, call):
+            self._unfit.add(lane)
+            return False
+        demand = Demand(lane, call, template, options)
+        obstacle = fit.lane_obstacle(state, conditions, demand)
+        if obstacle is not None:
+            if obstacle.until_ms:
+                self.wake_at(obstacle.until_ms)
+            else:
+                self._unfit.add(lane)
+            return False
+        if grants.move_if_misplaced(state, call, template, options):
+            return True
+
+        executor = _choose(state, conditions, demand, free)
+        if executor is None:
+            if not fit.could_ever_fit(state, conditions, demand):
+                self._unfit.add(lane)
+            return False
+        seat = Seat(state.new_uid(), executor.uid, executor.incarnation, is_spare=True)
+        grants.grant(state, call, 1, seat, template, options)
+        del free[executor.uid]
+        return True
+
+
+def needs_more_than_a_process(state: State, workflow: Call) -> bool:
+    """Whether a workflow must wait for a slot because of its options. It lacks its limits only after a retry."""
+    options = options_of(state, workflow)
+    return bool(options.resources or (options.limits and not workflow.holds))
+
+
+def _with_free_spare(state: State) -> Iterator[Executor]:
+    for _, load in sorted(state.index.loads.items()):
+        if load.executor is not None and not load.spare_seats:
+            yield load.executor
+
+
+def _choose(state: State, conditions: Conditions, demand: Demand, free: dict[str, Executor]) -> Executor | None:
+    """Prefer the executor of the previous attempt, which has the code, and may have parked the function."""
+    shunned = fit.shunned_executors(state, conditions, demand)
+    previous = [attempt.executor for attempt in demand.call.attempts[-1:]]
+    for uid in (*previous, *free):
+        if uid in free and uid not in shunned and fit.mismatch(state, conditions, free[uid], demand.options) is None:
+            return free[uid]
+    return None
