@@ -87,7 +87,7 @@ class Ledger:
         self._counts: dict[tuple[str, str], int] = {}  #: like `count`, by kind and name
         self._process = process
         self._order = 0
-        self._is_spare = False  #: see `StepReply`
+        self.is_spare = False  #: see `StepReply`
         self._renewals: tuple[Renewal, ...] = ()
         self._unconfirmed: tuple[FinishedStep, ...] = ()  #: the newest step, if it may not be durable yet
         self.crash: Crash | None = None  #: see `StepReply`
@@ -216,10 +216,13 @@ class Ledger:
         self._process.tell(_encode(StepRequest(self._order, self._unconfirmed, is_told=True)))
 
     def confirm(self) -> None:
-        """Wait until a step may run in this process: all earlier steps are durable, and the function has a slot."""
+        """Wait until all steps that have run are durable."""
         if self._unconfirmed:
             self.send()
-        if self._is_spare:
+
+    def wait_for_slot(self, number: int) -> None:
+        """Leave a spare process before the step with this number, unless only its crash remains to be recorded."""
+        while self.is_spare and (self.crash is None or self.crash.step != number):
             self.send(needs_slot=True)
 
     def send(self, *finished: FinishedStep, **fields: Any) -> str:
@@ -247,7 +250,7 @@ class Ledger:
         self.crash, self.losses, self.attempt_floor = reply.crash, reply.losses, reply.attempt_floor
         self._renewals = reply.renewals or self._renewals
         self.cancel_order = reply.cancel_order
-        self._is_spare = reply.is_spare
+        self.is_spare = reply.is_spare
         for step in reply.steps:
             self.steps[step.spec.number], self._order = step, step.order
             if step.outcome is None:

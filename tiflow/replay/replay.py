@@ -164,6 +164,8 @@ class Replay:
         if spec.needs or self._unsent:
             self._waiter.wait_for_all(spec.needs)
         self.ledger.confirm()
+        if self.ledger.is_spare:
+            self.ledger.wait_for_slot(spec.number)
         retry, crash, run_us = traits.retry, self.ledger.crash, 1
         losses = self.ledger.losses  # a lost process may have begun this step, which it records only at the end
         inputs = list(map(self.ledger.steps.__getitem__, spec.needs))

@@ -46,7 +46,7 @@ def hold(released: Path) -> None:
 def spin(gate: Path) -> str:
     tiflow.signal("go").result()
     while not gate.exists():
-        time.sleep(0.01)
+        pass
     return "done"
 
 

@@ -286,7 +286,7 @@ def take_steps(state: State, admitted: CheckedSteps) -> None:
         return
     if request.awaits and not may_linger(state, admitted):
         suspend_if_waiting(state, admitted)
-    if request.needs_slot:
+    if request.needs_slot and not request.resumes:  # a parked process repeats its request once it has a slot
         workflows.wait_for_slot(state, admitted.holder)
 
 

@@ -325,9 +325,9 @@ def suspend(
 
 
 def wait_for_slot(state: State, holder: LeaseHolder) -> None:
-    """Queue a function again that is in a spare process, and has reached a step which runs in its own process."""
+    """Queue a function again before a step that runs in its own process, for which a spare process is of no use."""
     workflow = _workflow_of(state, holder)
-    if workflow is not None and workflow.lease is not None and workflow.lease.seat.is_spare:
+    if workflow is not None:
         spare_turns.require_slot(state, workflow)
         suspend(state, holder, 0)
 
