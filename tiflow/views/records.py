@@ -185,7 +185,8 @@ class JobInfo(Struct, frozen=True):
     start_at_ms: Millis | None = None  #: time at which the job's `delay` ends; None if the job has no delay
     unique: str = ""  #: value of the job's `unique` option
     repair: Repair | None = None  #: how the workflow continues; only set by `Job.retry` and `Job.upgrade`
-    #: for a workflow, warnings about values that a replay cannot compare, and about signals that it never received
+    #: for a workflow, warnings about values that a replay cannot compare, about signals that it never received,
+    #: and about a cleanup that its `grace` has cut short
     warnings: tuple[str, ...] = ()
     #: for a run of a schedule, its scheduled time in ISO 8601, with the UTC offset of the schedule
     scheduled_at: str = ""

@@ -2,7 +2,18 @@
 
 from tests.sim.raft.planted import Edit, Plant
 from tiflow.sched import entries
-from tiflow.sched.actions import attempts, calls, executors, gangs, grace, jobs, results, retries, settling, spare_turns
+from tiflow.sched.actions import (
+    attempts,
+    calls,
+    executors,
+    gangs,
+    grace,
+    jobs,
+    results,
+    retries,
+    settling,
+    spare_turns,
+)
 from tiflow.sched.actions.recovery import outages
 from tiflow.sched.actions.schedules import backfills, firing, runs
 from tiflow.sched.actions.workflows import history, rounds
@@ -29,7 +40,7 @@ PLANTS = {
     "old-report-accepted": Plant(
         (Edit(attempts, "record", "leased_call(state, report.uid, report.fence)", "state.calls.get(report.uid)"),),
         changes=_CALLS | {"loss_rate": 0.3, "failure_rate": 0.3},
-        seeds=(14,),
+        seeds=(13,),
     ),
     "one-retry-too-many": Plant(
         (Edit(attempts, "retry_or_close", "call.failures > options.retries", "call.failures > options.retries + 1"),),
@@ -88,6 +99,7 @@ PLANTS = {
     "grace-ignores-queued-steps": Plant(
         (Edit(grace, "_is_held_up", "uid in index.owned_in_line", "False"),),
         changes=CROWDED,
+        seeds=(8,),
     ),
     "grace-begins-again": Plant(
         (Edit(grace, "run", "left_ms(state, job)", "options_of(state, job).grace_ms"),),
@@ -117,7 +129,7 @@ PLANTS = {
     "backfill-ignores-other-runs": Plant(
         (Edit(backfills, "_has_room", "state.calls[uid].role is Role.BACKFILL", "True"),),
         changes=_SCHEDULES,
-        seeds=(1,),
+        seeds=(123,),
     ),
     "manual-run-replaced": Plant(
         (Edit(firing, "_overlapping_runs", "Role.REGULAR", "Role.MANUAL"),),
@@ -146,10 +158,12 @@ PLANTS = {
     "one-clock-believed": Plant(
         (Edit(outages, "_confirmed_growth", "growths_ms[-readings.majority]", "growths_ms[-1]"),),
         changes=_OUTAGES,
+        seeds=(19,),
     ),
     "disputed-outage-forgotten": Plant(
         (Edit(outages, "begin_term", "disputed_outage=gap.dispute", "disputed_outage=None"),),
         changes=_OUTAGES,
+        seeds=(8,),
     ),
     # the masters
     "snapshot-not-captured": Plant(

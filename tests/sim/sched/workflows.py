@@ -67,7 +67,10 @@ def _draw_statement(rng, functions, depth, earlier):
     if verb == "start":  # a function waits for the arguments of a job itself
         return Statement(verb, rng.choice(functions), (), wait)
     if verb == "remote":
-        return Statement(verb, rng.choice(functions), futures, wait)
+        function = rng.choice(functions)
+        if function.startswith("ordered") and any(statement.child for statement in earlier):
+            futures = ()  # the steps of a child could stand behind it in its line, and the program would deadlock
+        return Statement(verb, function, futures, wait)
     if verb in ("sleep", "signal"):
         return Statement(verb, wait=wait or "step")
     if verb == UNCLAIMED:

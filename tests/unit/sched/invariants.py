@@ -236,6 +236,8 @@ def _check_inputs(state: State) -> None:
     for row in state.inputs.values():
         if row.outcome is not None:
             continue
+        if row.uid not in state.calls and _has_chore(state, row.uid, Work.PURGE):
+            continue  # the call no longer waits, so its source may leave before this row is deleted
         missing[row.uid] += not row.step
         is_announced = _has_chore(state, row.source, Work.RELEASE, row.position)
         assert is_announced or row.source in state.calls, f"{row} waits for a call that is gone"

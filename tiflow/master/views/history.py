@@ -13,10 +13,10 @@ from msgspec.structs import replace
 
 from tiflow.base import bitsets
 from tiflow.master.views import task_states
-from tiflow.master.views.jobs import ENDED_STATES, check_task, early_error, task_counts
+from tiflow.master.views.jobs import ENDED_STATES, check_task, cleanup_warnings, early_error, task_counts
 from tiflow.master.views.schedules import no_items_warning
 from tiflow.master.views.tasks import executor_name
-from tiflow.master.work.outcomes import TASK_FAILURES, attempt_text, code_text, error_text, tasks_text
+from tiflow.master.work.outcomes import TASK_FAILURES, attempt_text, code_text, tasks_text
 from tiflow.master.work.steps import rows_of, warnings_of
 from tiflow.sched.actions import results
 from tiflow.sched.state import calls
@@ -86,12 +86,10 @@ def _events_of(state: State, job: Call) -> Iterator[JobEvent]:
     if job.kind is Kind.WORKFLOW:
         yield from _warnings_of_workflow(state, job)
 
-    outcome = job.outcome
-    if outcome is None:
+    if job.outcome is None:
         return
-    if job.cleanup_from and outcome.caused_by is not None:
-        error = error_text(state, job, replace(outcome, code=outcome.caused_by))
-        yield JobEvent(0, job.ended_at_ms, "warning", f"the workflow has not finished cleaning up: {error}")
+    for warning in cleanup_warnings(state, job):
+        yield JobEvent(0, job.ended_at_ms, "warning", warning)
     error = early_error(state, job)
     if error:
         yield JobEvent(0, job.ended_at_ms, "failing", error)

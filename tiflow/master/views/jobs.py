@@ -57,6 +57,8 @@ def job_info(state: State, job: Call) -> JobInfo:
     if job.kind is Kind.WORKFLOW:
         changes = (state.workflows[job.uid].order, state.index.owned_running.get(job.uid, 0))
         warnings = warnings_of(state, job)
+        if job.cleanup_from:
+            warnings += cleanup_warnings(state, job)
 
     failed_input, failed_input_task, failed_input_exit_code = "", 0, 0
     if (job.outcome or job.stop) and not (job.started_at_ms or job.missing_inputs):
@@ -114,6 +116,15 @@ def listed_info(state: State, job: Call, info: JobInfo) -> JobInfo:
     """
     error = "" if job.phase is Phase.SUCCEEDED else full_error(state, job)
     return replace(info, arguments=payloads.preview_of(state, job), error=error)
+
+
+def cleanup_warnings(state: State, job: Call) -> tuple[str, ...]:
+    """Return a warning if a job has ended as canceled although its cleanup was cut short."""
+    outcome = job.outcome
+    if outcome is None or outcome.caused_by is None or job.phase is not Phase.CANCELED:
+        return ()
+    error = error_text(state, job, replace(outcome, code=outcome.caused_by))
+    return (f"the workflow has not finished cleaning up: {error}",)
 
 
 def job_state(state: State, job: Call) -> str:

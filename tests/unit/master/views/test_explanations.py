@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from tests.unit.master.views.support import Viewed
-from tiflow.sched.actions import executors
+from tiflow.sched.actions import executors, jobs
 from tiflow.sched.state.calls import Code
 from tiflow.sched.state.cluster import Project
 from tiflow.spec.limits import LimitSpec, Rate
@@ -74,3 +74,22 @@ def test_a_reservation_is_shown_to_both_sides(cluster: Viewed):
 
     assert cluster.reasons(large)[0].reserved == ("e0",)
     assert "have reserved their room for job large" in cluster.reasons(small)[0].summary
+
+
+def test_a_canceled_workflow_says_why_its_cleanup_waits_and_that_grace_has_ended_it(cluster: Viewed):
+    uid = cluster.start(cluster.function("w", is_workflow=True, grace_ms=9_000, resources=(("cpu", 1),)))
+    cluster.start(cluster.function(priority=90), items=4)
+    cluster.run(jobs.cancel, cluster.id_of(uid))
+    cluster.report(uid, Code.STOPPED)
+    cluster.advance(60_000)
+
+    (reason,) = cluster.reasons(uid)
+    for text in ("no free slot", "the workflow needs resources", "grace period is paused with 9", "--force"):
+        assert text in reason.summary
+
+    cluster.report(cluster.running()[0])
+    cluster.advance(9_000)
+    cluster.report(uid, Code.STOPPED)
+
+    (warning,) = cluster.info(uid).warnings
+    assert "has not finished cleaning up: timed out after 9000 ms (grace)" in warning

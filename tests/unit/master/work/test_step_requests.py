@@ -78,6 +78,16 @@ def test_a_short_workflow_gives_its_slot_to_its_step_in_the_same_entry(slots: in
     assert cluster[workflow.uid].phase is (Phase.RUNNING if lingers else Phase.SUSPENDED)
 
 
+def test_a_workflow_never_lingers_in_a_spare_process():
+    cluster, workflow = start(slots=1)
+    ask(cluster, workflow, calls=(remote(1),), begin=StepSpec(2, SLEEP, wait_ms=1), awaits=2)
+    cluster.advance(1_000)
+    workflow = cluster[workflow.uid]
+
+    assert ask(cluster, workflow).is_spare
+    assert ask(cluster, workflow, awaits=1, linger_ms=LINGER_MS_MAX).must_exit
+
+
 def test_a_step_gets_the_code_of_its_workflow_and_the_large_value_of_its_input():
     cluster, workflow = start()
     ask(cluster, workflow, calls=(remote(1), remote(2, 1)))
