@@ -87,6 +87,7 @@ class Ledger:
         self._counts: dict[tuple[str, str], int] = {}  #: like `count`, by kind and name
         self._process = process
         self._order = 0
+        self.is_spare = False  #: see `StepReply`
         self._renewals: tuple[Renewal, ...] = ()
         self._unconfirmed: tuple[FinishedStep, ...] = ()  #: the newest step, if it may not be durable yet
         self.crash: Crash | None = None  #: see `StepReply`
@@ -222,6 +223,11 @@ class Ledger:
         if self._unconfirmed:
             self.send()
 
+    def wait_for_slot(self, number: int) -> None:
+        """Leave a spare process before the step with this number, unless only its crash remains to be recorded."""
+        while self.is_spare and (self.crash is None or self.crash.step != number):
+            self.send(needs_slot=True)
+
     def send(self, *finished: FinishedStep, **fields: Any) -> str:
         """Send a `StepRequest`, and read all changes. Return the error if the id of a child is taken, or else ""."""
         unconfirmed = self._unconfirmed
@@ -248,6 +254,7 @@ class Ledger:
         self.is_turn_over = reply.is_turn_over
         self._renewals = reply.renewals or self._renewals
         self.cancel_order = reply.cancel_order
+        self.is_spare = reply.is_spare
         for step in reply.steps:
             self.steps[step.spec.number], self._order = step, step.order
             if step.outcome is None:

@@ -166,6 +166,8 @@ class Replay:
         if spec.needs or self._unsent:
             self._waiter.wait_for_all(spec.needs)
         self.ledger.confirm()
+        if self.ledger.is_spare:
+            self.ledger.wait_for_slot(spec.number)
         assert traits.options is not None
         losses = self.ledger.losses  # a lost process may have begun this step, which it records only at the end
         gives_way = traits.timeout_ms and self.ledger.is_turn_over and self._can_run_elsewhere(task)

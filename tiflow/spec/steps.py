@@ -341,6 +341,7 @@ class StepRequest(Record, frozen=True):
     no_room: Annotated[str, Meta(max_length=ERROR_CHARS_MAX)] = ""
     message: StepMessage | None = None  #: what `begin` sends
     running: RunningStep | None = None  #: the executor sends this alone, with `is_told`
+    needs_slot: bool = False  #: whether the function must leave a spare process, because it is about to run a step
 
 
 class StepReply(Record, frozen=True):
@@ -360,6 +361,7 @@ class StepReply(Record, frozen=True):
     cancel_order: int = 0  #: the first `RecordedStep.order` after the job was canceled; 0 if it was not canceled
     renewals: tuple[Renewal, ...] = ()  #: for the workflow function, with its first steps
     is_turn_over: bool = False  #: whether other work should get the slot before the next timed step
+    is_spare: bool = False  #: whether the function is in the spare process of its executor, where it runs no step
 
 
 EXIT: Final = StepReply(must_exit=True)

@@ -140,6 +140,13 @@ class LocalStep(Record, frozen=True):
     began_at_ms: Millis
 
 
+class Grace(Record, frozen=True):
+    """The time that a canceled workflow has for its cleanup; see `actions.grace`."""
+
+    left_ms: Millis
+    since_ms: Millis | None = None  #: the measured time from which `left_ms` counts; None while the period is paused
+
+
 class WorkflowRow(Record, frozen=True):
     """What a workflow has in addition to its call and its steps."""
 
@@ -170,6 +177,9 @@ class WorkflowRow(Record, frozen=True):
     local_step: Annotated[LocalStep | None, Since(2)] = None
     #: the attempt of `crashed_step`, with the number of the workflow's attempt, until a step is added
     crashed_attempt: Annotated[PastAttempt | None, Since(2)] = None
+    grace: Annotated[Grace | None, Since(2)] = None  #: of the newest cancellation
+    #: The number of an attempt that could not get any further in a spare process, so that the next one needs a slot.
+    needs_slot_after: Annotated[int, Since(2)] = 0
 
     @property
     def is_deleting_steps(self) -> bool:
