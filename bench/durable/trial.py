@@ -45,7 +45,8 @@ class Bench:
         """The order of the functions favors neither, if the cluster becomes faster or slower."""
         runs, took_s = Counter[str](), Counter[str]()
         with closing(Clients(self._system, max(IN_FLIGHT))) as clients:
-            clients.loop(Load("timed", "call"), max(IN_FLIGHT), 1)
+            for function in dict.fromkeys(functions):  # a client's first call of each function is slow
+                clients.send(Load(function, "call"), [0] * max(IN_FLIGHT))
             for count in IN_FLIGHT:
                 for function in functions:
                     row, load, began_s = f"{function}_{count}_per_s", Load(function, "call"), time.monotonic()
