@@ -37,9 +37,9 @@ from tiflow.sched.actions.lookup import call_with_fence
 from tiflow.sched.actions.recovery import unarchiving
 from tiflow.sched.actions.recovery.code import Rows
 from tiflow.sched.leader import Action, SchedulerLeader
-from tiflow.sched.plan.planner import Planner
 from tiflow.sched.machine import Applied, Machine
 from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.plan.planner import Planner
 from tiflow.sched.state import state as sched_state
 from tiflow.sched.state.calls import Call, Code
 from tiflow.sched.state.cluster import Bounds, Executor
