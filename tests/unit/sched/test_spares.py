@@ -104,6 +104,20 @@ def test_pauses_drains_and_selectors_apply(site: Site):
     assert site.executor_of(run.uid) == "e0"
 
 
+def test_the_end_of_a_pause_or_of_a_drain_frees_the_spare_process_at_once(site: Site):
+    first, second = listening(site), listening(site)
+    site.run(templates.set_paused, "app", is_paused=True)
+    wake_without_slot(site, first, second)
+
+    site.run(templates.set_paused, "app", is_paused=False)
+    assert in_spares(site) == [first.uid]
+
+    site.run(executors.drain, "e0")
+    site.report(first.uid)
+    site.run(executors.undrain, "e0")
+    assert in_spares(site) == [second.uid]
+
+
 def test_a_workflow_with_resources_waits_for_a_slot_and_blocks_no_other(site: Site):
     large, plain = listening(site, resources=cpu(1)), listening(site)
 
