@@ -16,6 +16,7 @@ from tiflow.python import progress
 from tiflow.python.exiting import exit_process
 from tiflow.python.scheduled import with_scheduled
 from tiflow.spec.model import Attachment, Packages, Python, TaskSpec
+from tiflow.spec.steps import StepSpec
 
 _GENERATORS = frozenset({GeneratorType, AsyncGeneratorType})  #: types of values that are not results
 
@@ -64,9 +65,15 @@ class WorkflowHost(Protocol):
     def mark_step(self, number: int) -> None:
         """Blame this step if the process dies from now on. With 0, blame the workflow itself."""
 
-    def end_leftovers(self) -> None:
-        """Exit if the marked step, which has failed, has left threads or processes running. The step then counts as
-        crashed, and is retried when all of them are gone."""
+    def clock_step(self, spec: StepSpec | None, timeout_ms: int = 0) -> None:
+        """Start the clock of the marked step, or stop the clock with None, which must precede recording the step.
+
+        The executor shows a step that lasts as running, and stops this process after `timeout_ms`, unless that is 0.
+        """
+
+    def end_leftovers(self, error: str = "", retry_after_ms: int = 0) -> None:
+        """Exit if the marked step, which has failed, has left threads or processes running. The workflow is
+        replayed when all of them are gone. Pass the `error` of a step that will be retried, and is not recorded."""
 
     def is_success(self, error: SystemExit) -> bool:
         """Whether a function that has called `sys.exit` has succeeded, with the result None."""

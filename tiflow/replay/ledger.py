@@ -92,9 +92,11 @@ class Ledger:
         self._counts: dict[tuple[str, str], int] = {}  #: like `count`, by kind and name
         self._process = process
         self._order = 0
+        self.is_spare = False  #: see `StepReply`
         self._renewals: tuple[Renewal, ...] = ()
         self._unconfirmed: tuple[FinishedStep, ...] = ()  #: the newest step, if it may not be durable yet
         self.crash: Crash | None = None  #: see `StepReply`
+        self.is_turn_over = False  #: see `StepReply`
         self.losses = self.attempt_floor = 0  #: see `StepReply`
         self.cancel_order = 0  #: see `StepReply`. It never changes, because canceling a job stops its process
         self.has_raised = False  #: whether the function has received `Canceled`
@@ -118,6 +120,8 @@ class Ledger:
     @property
     def linger_ms(self) -> Millis:
         """How long to wait for a step before suspending the job: roughly what it would cost to resume the job."""
+        if self.is_turn_over:
+            return 0
         return min(max(LINGER_MS_MIN, int(2_000 * self._replay_s)), LINGER_MS_MAX)
 
     def check_caller(self) -> None:
@@ -264,6 +268,11 @@ class Ledger:
         if self._unconfirmed:
             self.send()
 
+    def wait_for_slot(self, number: int) -> None:
+        """Leave a spare process before the step with this number, unless only its crash remains to be recorded."""
+        while self.is_spare and (self.crash is None or self.crash.step != number):
+            self.send(needs_slot=True)
+
     def send(self, *finished: FinishedStep, **fields: Any) -> str:
         """Send a `StepRequest`, and read all changes. Return the error if the id of a child is taken, or else ""."""
         unconfirmed = self._unconfirmed
@@ -288,8 +297,10 @@ class Ledger:
 
     def _take(self, reply: StepReply) -> None:
         self.crash, self.losses, self.attempt_floor = reply.crash, reply.losses, reply.attempt_floor
+        self.is_turn_over = reply.is_turn_over
         self._renewals = reply.renewals or self._renewals
         self.cancel_order = reply.cancel_order
+        self.is_spare = reply.is_spare
         for step in reply.steps:
             self.steps[step.spec.number], self._order = step, step.order
             if step.outcome is None:

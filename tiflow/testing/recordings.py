@@ -21,7 +21,7 @@ from tiflow.replay.entry import check_job
 from tiflow.rpc import api
 from tiflow.spec import names
 from tiflow.spec.model import Blob, Python, TaskSpec
-from tiflow.spec.steps import END, JOB_CANCELED, Data, RecordedStep, RunInput, Verdict
+from tiflow.spec.steps import END, JOB_CANCELED, Data, RecordedStep, RunInput, StepSpec, Verdict
 from tiflow.testing.eager_calls import MemoryStore, as_attempt, attempt_variables
 from tiflow.testing.eager_stack import Stack
 
@@ -65,7 +65,10 @@ class _LocalProcess:
     def mark_step(self, number: int) -> None:
         """Do nothing: a check runs no steps."""
 
-    def end_leftovers(self) -> None:
+    def clock_step(self, spec: StepSpec | None, timeout_ms: int = 0) -> None:
+        """Do nothing: a check runs no steps."""
+
+    def end_leftovers(self, error: str = "", retry_after_ms: int = 0) -> None:
         """Do nothing: a check runs no steps."""
 
     def is_success(self, error: SystemExit) -> bool:

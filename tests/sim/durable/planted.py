@@ -6,6 +6,7 @@ from tiflow.master.work import published as batches
 from tiflow.replay import perform
 from tiflow.replay.awaits import Awaits
 from tiflow.replay.check import CheckLedger
+from tiflow.replay.clock import Clock
 from tiflow.replay.futures import Waiter
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.loop import EventLoop
@@ -125,10 +126,10 @@ PLANTS = {
         _ASYNC | {"async_last": _joined("as_completed")},
     ),
     "clock-depends-on-the-replay": _plant(
-        Awaits,
-        "_count_wait",
-        "= step.ended_at_ms -",
-        "= max(one.ended_at_ms for one in self._ledger.steps.values()) -",
+        Clock,
+        "read",
+        "= ledger.steps[number].ended_at_ms -",
+        "= max(one.ended_at_ms for one in ledger.steps.values()) -",
         _ASYNC,
     ),
     "cancel-hides-successes": _plant(

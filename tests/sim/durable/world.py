@@ -39,6 +39,7 @@ from tiflow.sched.actions.recovery.code import Rows
 from tiflow.sched.leader import Action, SchedulerLeader
 from tiflow.sched.machine import Applied, Machine
 from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.plan.planner import Planner
 from tiflow.sched.state import state as sched_state
 from tiflow.sched.state.calls import Call, Code
 from tiflow.sched.state.cluster import Bounds, Executor
@@ -250,6 +251,10 @@ class World:
             process = Process(self.model, calls, seat, assignment)
             process.parked = self.parked
         self.processes.append(process)
+
+    @property
+    def planner(self) -> Planner:
+        return self._leader.planner
 
     def enqueue(self, action: Action, *, is_urgent: bool = True) -> asyncio.Future[Any]:
         self.proposed.append((action, future := self.loop.create_future()))

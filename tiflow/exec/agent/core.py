@@ -25,13 +25,16 @@ A claim counts like a running batch, so nothing can keep a member from starting 
 A workflow *yields* its slot while its step is committed, so that another task can use the slot meanwhile. It receives
 the leader's reply only when it has a slot again.
 
+One *spare* batch may run beside the slots. The leader uses it for woken workflows, and limits their time there.
+
 A task whose result must be durable leaves its slot, but is reported only when that result is on two machines.
 
 A task that the agent has decided to stop has the outcome of that stop, whatever it returns or raises afterwards. Only
 the tasks that had ended before the decision keep their own outcomes; see `_Batch.stopped_from`.
 
 Invariants: all slots are empty once the lease has expired; at most `slots` batches run, plus one for each batch whose
-task is blocked, waiting for other jobs, or has yielded; each task of a placement is reported as ended once.
+task is blocked, waiting for other jobs, or has yielded, plus the spare batch; each task of a placement is reported as
+ended once.
 
 `now` is in seconds of a monotonic clock that includes the time during which the machine was suspended.
 
@@ -66,6 +69,7 @@ from tiflow.exec.agent.actions import (
 )
 from tiflow.exec.agent.batch_size import Key, Paces
 from tiflow.exec.agent.devices import DeviceHolder, Share, Warm, choose
+from tiflow.exec.agent.local_steps import STEP_CHECK_S, STEP_GRACE_S, TimedStep
 from tiflow.exec.agent.outbox import Outbox, Used
 from tiflow.exec.agent.shared import (
     LOAD_S_MAX,
@@ -111,6 +115,7 @@ class _Unreported(Struct):
     final: bool = False
     retry_after_ms: int = 0
     log_ends: Sequence[LogEnd] = ()
+    step: int = 0
 
 
 class _Placement(Struct):
@@ -154,6 +159,8 @@ class _Batch(Struct):
     reason: str = ""  #: why it is being stopped: timeout, or the `ending` of its placement; "": not being stopped
     timed_out: int = -1  #: the task that has exceeded its time limit
     timeout_error: str = ""
+    timed_out_step: int = 0  #: the step of its workflow that has exceeded its time limit
+    step_check_at: float | None = None  #: when to look for such a step; None before the first tick, and for a task
     #: The first task that had not ended when the agent decided to stop the batch; infinite without a stop. A signal
     #: reaches whichever task runs when it arrives, and that task may handle the signal and return half a result. So
     #: the outcomes of this task and all later ones do not count. Earlier tasks cannot have noticed the stop, and
@@ -206,6 +213,8 @@ class Agent:
         self.hold_followers: Callable[[int], int] = lambda _slot: 0
         #: Asks when the tasks in a slot have last shown that they are alive. It is used once a task seems silent.
         self.read_beats: Callable[[int], Beats] = lambda _slot: {}
+        #: Asks which step with a timeout the workflow in a slot is running.
+        self.read_step: Callable[[int], TimedStep | None] = lambda _slot: None
         #: Asks for the end of the log of a task that has failed or was canceled. There is none without output.
         self.read_log_end: Callable[[Assignment, int], Sequence[LogEnd]] = lambda _task, _index: ()
         self.slots = slots
@@ -217,6 +226,9 @@ class Agent:
         self._answered: dict[int, float] = {}  #: by yielded slot, when its reply has arrived; oldest first
         self._blocked: dict[int, set[int]] = {}  #: placement → tasks that wait for other jobs
         self._placements: dict[int, _Placement] = {}
+        #: The placements for the spare process. Only the first one runs; the leader sends the next one when it has
+        #: suspended a workflow, whose process may still be leaving.
+        self._spares: deque[_Placement] = deque()
         #: The devices claimed for each waiting member of a gang, by placement. `_fill` removes obsolete claims.
         self._claims: dict[int, list[tuple[str, ...]]] = {}
         self._paces = Paces()
@@ -243,6 +255,8 @@ class Agent:
                 waiting = deque(_left(assignment) if assignment.left else [(assignment.start, assignment.stop)])
                 if waiting:
                     placement = self._placements[assignment.placement] = _Placement(assignment, waiting, now)
+                    if assignment.is_spare:
+                        self._spares.append(placement)
                     if self.draining or self.unhealthy:  # the leader did not know this yet when it placed the tasks
                         self._end_waiting(placement, "released")
         return actions + self._fill(now)
@@ -363,6 +377,7 @@ class Agent:
         self.lapsed = True
         self.lease_until = float("-inf")
         self._placements.clear()
+        self._spares.clear()
         self._claims.clear()
         self._shared.clear()
         self._yielded.clear()
@@ -439,16 +454,17 @@ class Agent:
         exception: Result | None = None,
         exit_code: int = 0,
         retry_after_ms: int = 0,
+        step: int = 0,
         **used: Unpack[Used],
     ) -> list[Action]:
-        """Record that the next task of the batch failed. `exception` is the exception that it raised."""
+        """Record that the next task of the batch failed. `exception` is what the task, or its `step`, raised."""
         actions = self._check_lease(now)
         batch = self._batch_in(slot, number)
         if batch is None:
             return actions
         if batch.next >= batch.stopped_from:
             return actions + self.stopped(slot, number, run_us, now, **used)
-        failure = _Unreported(run_us, used, error, final, retry_after_ms)
+        failure = _Unreported(run_us, used, error, final, retry_after_ms, step=step)
         actions += self._report_failure(batch, failure, exception, exit_code)
         self._record(batch, 1, "failed", run_us, used, error)
         self._advance(batch, 1, run_us, now)
@@ -506,7 +522,8 @@ class Agent:
         batch = self._batches[slot]
         if batch is None or batch.number != number or batch.reason or batch.slow_index == batch.current:
             return []
-        if batch.placement.assignment.seat or batch.placement.assignment.spec.resources:
+        assignment = batch.placement.assignment
+        if assignment.seat or assignment.spec.resources or assignment.is_spare:
             return []
         self._yielded[slot] = now
         return self._fill(now) if len(self._placements) > 1 else []
@@ -838,6 +855,8 @@ class Agent:
                     times.append(batch.timeout_at)
                 if batch.placement.assignment.spec.heartbeat_ms:
                     times.append(batch.silent_at)
+                if batch.step_check_at is not None and not batch.reason:
+                    times.append(batch.step_check_at)
                 if batch.kill_at is not None:
                     times.append(batch.kill_at)
                 if batch.truncate_at is not None and batch.current + 1 < batch.stop:
@@ -967,11 +986,15 @@ class Agent:
             return actions
         if self._claims:
             actions += self._start_members(now)
+        if self._spares:
+            actions += self._fill_spare(now)
         free: int | None = None
         oldest: _Placement | None = None  # the oldest placement that is left without a slot
         behind_long_tasks: list[_Placement] = []
         for placement in self._placements.values():
             if not (placement.waiting and (placement.assignment.is_ready or placement.assignment.spec.gang)):
+                continue
+            if placement.assignment.is_spare:
                 continue
             if free is None:
                 yielded_max = min(YIELDED_PER_SLOT * self.slots, YIELDED_MAX)
@@ -1020,6 +1043,17 @@ class Agent:
         if oldest is not None and not actions:
             self._release_backlog(oldest, now)
         return actions
+
+    def _fill_spare(self, now: float) -> list[Action]:
+        while self._spares and not self._spares[0].batches:
+            placement = self._spares[0]
+            if not placement.waiting or placement.assignment.placement not in self._placements:
+                self._spares.popleft()
+            elif placement.assignment.is_ready:
+                return [self._start(placement, (), now)]
+            else:
+                break
+        return []
 
     def _claim(self, placement: _Placement, free_slots: int) -> None:
         """Claim slots and devices for all waiting members of a placement, or for none of them."""
@@ -1074,6 +1108,8 @@ class Agent:
         if self._blocked:
             others = (batch for slot, batch in enumerate(self._batches) if slot not in self._yielded)
             batches -= sum(map(self._is_blocked, filter(None, others)))
+        if self._spares and not self._blocked.get(self._spares[0].assignment.placement):
+            batches -= self._spares[0].batches
         claims = sum(map(len, self._claims.values()))
         return self.slots - batches - claims - sum(map(self._has_slot, self._shared.values()))
 
@@ -1083,7 +1119,7 @@ class Agent:
             for placement in [one for one in self._placements.values() if one.assignment.attempt == 1]:
                 if not placement.assignment.spec.gang:  # a gang is only waiting for its peers
                     self._end_waiting(placement, "released")
-        elif all(batch is None or batch.slow_index == batch.current for batch in self._batches):
+        elif all(map(_frees_no_slot_soon, self._batches)):
             for placement in [one for one in self._placements.values() if one.assignment.tentative]:
                 self._end_waiting(placement, "released")
 
@@ -1249,6 +1285,8 @@ class Agent:
             return []  # already being stopped
         if grace_s <= 0:
             return [Skip(slot, batch.number), Kill(slot)]
+        if batch.placement.assignment.spec.is_workflow and self.read_step(slot) is not None:
+            grace_s = min(grace_s, STEP_GRACE_S)  # a step that hangs must not use up the time for the cleanup
         batch.kill_at = now + grace_s
         return [Skip(slot, batch.number), Terminate(slot, why)]
 
@@ -1292,7 +1330,23 @@ class Agent:
             return self._stop_slot(slot, batch, "timeout", spec.grace_ms / 1_000, now, "timeout")
         if batch.slow_index == batch.current and batch.current + 1 < batch.stop:
             return self._truncate(slot, batch, now)
+        if spec.is_workflow:
+            return self._check_step(slot, batch, now)
         return []
+
+    def _check_step(self, slot: int, batch: _Batch, now: float) -> list[Action]:
+        """Stop a workflow whose step has exceeded its time limit; see `local_steps`."""
+        batch.step_check_at = now + STEP_CHECK_S
+        step = self.read_step(slot)
+        if step is None:
+            return []
+        timeout_at = step.timeout_at(batch.resumed_at)
+        if now < timeout_at:
+            batch.step_check_at = min(batch.step_check_at, timeout_at)
+            return []
+        batch.timed_out, batch.timed_out_step = batch.current, step.number
+        batch.timeout_error = f"timed out after {step.timeout_s:g} s"
+        return self._stop_slot(slot, batch, "timeout", STEP_GRACE_S, now, "timeout")
 
     def _is_silent(self, slot: int, batch: _Batch, now: float) -> bool:
         if now >= batch.silent_at:
@@ -1350,6 +1404,7 @@ class Agent:
             final=task.final,
             retry_after_ms=task.retry_after_ms,
             exception=exception,
+            step=task.step,
             run_us=task.run_us,
             **task.used,
         )
@@ -1372,7 +1427,7 @@ class Agent:
         **used: Unpack[Used],
     ) -> None:
         if kind == "failed" and batch.reason == "timeout":
-            exit_code = TIMED_OUT
+            exit_code, step = TIMED_OUT, batch.timed_out_step
         log_ends: Sequence[LogEnd] = ()
         if kind in ("failed", "canceled"):
             log_ends = self.read_log_end(batch.placement.assignment, start)
@@ -1402,6 +1457,10 @@ def pace_key(assignment: Assignment) -> Key:
     if work.attached:
         return assignment.job_uid, work.functions or work.function
     return assignment.job_uid, work.runs_as  # the function of a workflow says nothing about its steps
+
+
+def _frees_no_slot_soon(batch: _Batch | None) -> bool:
+    return batch is None or batch.slow_index == batch.current or batch.placement.assignment.is_spare
 
 
 def _may_lead(run: Run) -> bool:

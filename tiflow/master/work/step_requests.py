@@ -96,7 +96,7 @@ class CheckedSteps(Struct, frozen=True):
     def has_changes(self) -> bool:
         request = self.request
         has_steps = request.finished or request.calls or request.begin
-        return bool(has_steps or request.report or request.abandons or self.releases_steps)
+        return bool(has_steps or request.report or request.needs_slot or request.abandons or self.releases_steps)
 
 
 def decode(data: bytes) -> StepRequest:
@@ -126,7 +126,9 @@ def admit_steps(state: State, call: Call, request: StepRequest) -> CheckedSteps:
     holder = LeaseHolder(call.uid, call.lease.fence)
     if request.resumes and not history.may_resume(state, call.uid, request.resumes):
         return CheckedSteps(LeaseHolder(call.uid, 0), StepRequest())  # like any process without a lease, it must exit
-    takes_steps = bool(request.finished or request.calls or request.begin or request.awaits or request.abandons)
+    takes_steps = bool(
+        request.finished or request.calls or request.begin or request.awaits or request.running or request.abandons
+    )
     # a workflow that has steps is no check, and this test is cheaper
     is_function = call.kind is Kind.WORKFLOW and (
         state.workflows.get(call.uid, _NEW).order > 0 or payloads.task_spec_of(state, call).checks is None
@@ -167,6 +169,8 @@ def _is_inline(outcome: StepOutcome) -> bool:
 
 def _has_matching_kinds(request: StepRequest) -> bool:
     if request.confirms and not request.finished:
+        return False
+    if request.running is not None and request.running.spec.kind != CALL:
         return False
     for finished in request.finished:
         if finished.spec.kind not in _FINISHED_KINDS or finished.spec.wait_ms is not None:
@@ -272,6 +276,8 @@ def take_steps(state: State, admitted: CheckedSteps) -> None:
     progress = state.workflows.get(holder.uid)
     if progress is None or request.after > progress.order:
         return  # the process has outlived a restore that has lost some of its steps
+    if request.running is not None:
+        workflows.show_step(state, holder, request.running.spec, request.running.run_us)
     for finished in request.finished:
         spec, outcome = finished.spec, steps.stored(finished.outcome)
         if spec.kind == CONTINUE:
@@ -291,8 +297,10 @@ def take_steps(state: State, admitted: CheckedSteps) -> None:
         workflows.abandon_steps(state, holder, request.abandons, request.abandoned_at)
     if admitted.releases_steps:
         workflows.release_steps(state, holder)
-    if request.awaits and not may_linger(state, request):
+    if request.awaits and not may_linger(state, admitted):
         suspend_if_waiting(state, admitted)
+    if request.needs_slot and not request.resumes:  # a parked process repeats its request once it has a slot
+        workflows.wait_for_slot(state, admitted.holder)
 
 
 def _report(state: State, holder: LeaseHolder, reported: StepOutcome) -> None:
@@ -424,9 +432,12 @@ def _sources_of(state: State, uid: int, spec: StepSpec) -> list[InputSource]:
     return sources
 
 
-def may_linger(state: State, request: StepRequest) -> bool:
+def may_linger(state: State, admitted: CheckedSteps) -> bool:
     """Whether a process may keep its slot for a moment while it waits. If workflows filled all slots in this way,
     their steps could not start, and a short replay costs less than that delay."""
+    request, call = admitted.request, state.calls.get(admitted.holder.uid)
+    if call is None or call.lease is None or call.lease.seat.is_spare:
+        return False
     if request.linger_ms > LINGER_MS_MIN:
         return True
     return request.linger_ms > 0 and bool(state.index.free or not state.index.lanes)
@@ -473,7 +484,7 @@ def reply(state: State, admitted: CheckedSteps) -> StepReply:
         return EXIT  # it is granted again when there is room
     crash = None
     if update.crash is not None:
-        crash = Crash(update.crashed_step, outcomes.code_text(update.crash))
+        crash = Crash(update.crashed_step, outcomes.code_text(update.crash), update.crash.code is Code.RAISED)
     return StepReply(
         tuple(map(partial(steps.step_of, state), update.steps)),
         update.has_more,
@@ -483,6 +494,7 @@ def reply(state: State, admitted: CheckedSteps) -> StepReply:
         attempt_floor=update.attempt_floor,
         cancel_order=update.cancel_order,
         renewals=update.renewals,
+        is_spare=call.lease is not None and call.lease.seat.is_spare,
     )
 
 

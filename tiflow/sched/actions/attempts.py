@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from tiflow.base import bitsets
 from tiflow.errors import InvalidArgument, ResourceExhausted
-from tiflow.sched.actions import calls, faults, limits
+from tiflow.sched.actions import calls, faults, limits, spare_turns
 from tiflow.sched.actions.lookup import leased_call, options_of
 from tiflow.sched.actions.quotas import is_short_of_memory
 from tiflow.sched.state import sizes
@@ -28,6 +28,7 @@ from tiflow.sched.state.parts import Chore, Work
 from tiflow.sched.state.state import State
 from tiflow.spec.model import ERROR_CHARS_MAX, UNLIMITED_RETRIES, Millis
 from tiflow.spec.record import Record
+from tiflow.spec.steps import SHOWN_AFTER_MS
 
 ATTEMPTS_KEPT = 10
 AVOID_MS = 10_000  #: how long a lost call waits for an executor other than those that it was lost on
@@ -54,7 +55,7 @@ class Report(Record, frozen=True):
     run_us: int = 0  #: of each item
     cpu_us: int = 0  #: of all items together
     memory_bytes: int = 0
-    step: int = 0  #: the step that the process of a workflow was running when it died
+    step: int = 0  #: the step that the process of a workflow was running when it died or was stopped for a timeout
 
 
 def record(state: State, executor: str, report: Report) -> bool:
@@ -93,6 +94,8 @@ def _record_beginning(state: State, call: Call, lease: Lease, items: int) -> Non
         return
     if lease.is_first_holder:
         limits.count_start(state, call)
+    if lease.turn_ends_at_ms:
+        lease = replace(lease, turn_ends_at_ms=state.clock.now_ms + spare_turns.TURN_MS)
     begun_at_ms = lease.begun_at_ms or state.clock.wall_ms
     state.calls.put(replace(call, lease=replace(lease, begun=lease.begun | items, begun_at_ms=begun_at_ms)))
 
@@ -176,6 +179,8 @@ def _share_of(outcome: Outcome, items: int, start: int, stop: int) -> Outcome:
 
 
 def _end_attempt(state: State, call: Call, lease: Lease, report: Report, outcome: Outcome) -> None:
+    if report.step and call.kind is Kind.WORKFLOW:
+        outcome = _blame_step(state, call, lease, report, outcome)
     if outcome.code is Code.STOPPED and outcome.values and _fails_with_its_cleanup(state, call):
         outcome = replace(outcome, code=Code.RAISED, caused_by=Code.CANCELED)
         call = replace(call, stop=outcome)
@@ -193,14 +198,28 @@ def _end_attempt(state: State, call: Call, lease: Lease, report: Report, outcome
             call = replace(call, stop=Outcome(Code.CANCELED))
     else:
         call = without_lease(state, call, _attempt_of(state, call, lease, report, outcome))
-    if report.step and call.kind is Kind.WORKFLOW:
-        state.workflows.put(replace(state.workflows[call.uid], crashed_step=report.step, crash=outcome))
 
     if call.kind is Kind.ITEMS and state.maps[call.owner].gang is not None:
         state.calls.put(replace(call, phase=Phase.AWAITING_PEERS, gang_outcome=outcome))
         _tell_gang(state, call, outcome)
     else:
         retry_or_close(state, call, outcome)
+
+
+def _blame_step(state: State, workflow: Call, lease: Lease, report: Report, outcome: Outcome) -> Outcome:
+    """Keep the failure of the step that has ended a workflow's process, so that the next replay can record or retry
+    that step. Return the outcome of the workflow's own attempt, which has failed only if the process has crashed."""
+    progress, wall_ms = state.workflows[workflow.uid], state.clock.wall_ms
+    run_ms = min(report.run_us // 1_000, SHOWN_AFTER_MS)
+    if progress.local_step is not None and progress.local_step.fence == lease.fence:
+        run_ms = max(0, wall_ms - progress.local_step.began_at_ms)
+    attempt = _attempt_of(state, workflow, lease, report, outcome)
+    attempt = replace(attempt, granted_at_ms=wall_ms - run_ms, run_us=1_000 * run_ms, cpu_us=0)
+    progress = replace(progress, crashed_step=report.step, crash=outcome, crashed_attempt=attempt, local_step=None)
+    state.workflows.put(progress)
+    if outcome.code in (Code.TIMED_OUT, Code.RAISED):
+        return Outcome(Code.STOPPED, message=f"step {report.step}: {outcome.message}"[:ERROR_CHARS_MAX])
+    return outcome
 
 
 def _fails_with_its_cleanup(state: State, call: Call) -> bool:

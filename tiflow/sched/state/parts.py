@@ -132,6 +132,21 @@ class Rewind(Record, frozen=True):
     is_upgrade: bool = False  #: whether only the calls that still wait are repeated
 
 
+class LocalStep(Record, frozen=True):
+    """A step that has been running in the workflow's process for a while. Users see it, but replays do not."""
+
+    spec: StepSpec
+    fence: int  #: the step runs only as long as this lease lasts
+    began_at_ms: Millis
+
+
+class Grace(Record, frozen=True):
+    """The time that a canceled workflow has for its cleanup; see `actions.grace`."""
+
+    left_ms: Millis
+    since_ms: Millis | None = None  #: the measured time from which `left_ms` counts; None while the period is paused
+
+
 class WorkflowRow(Record, frozen=True):
     """What a workflow has in addition to its call and its steps."""
 
@@ -159,6 +174,12 @@ class WorkflowRow(Record, frozen=True):
     #: The losses that checkpoints have removed from `Call.lost_on` since the last step was added. They still count as
     #: attempts of the step that runs in the process of the workflow.
     forgiven_losses: int = 0
+    local_step: Annotated[LocalStep | None, Since(2)] = None
+    #: the attempt of `crashed_step`, with the number of the workflow's attempt, until a step is added
+    crashed_attempt: Annotated[PastAttempt | None, Since(2)] = None
+    grace: Annotated[Grace | None, Since(2)] = None  #: of the newest cancellation
+    #: The number of an attempt that could not get any further in a spare process, so that the next one needs a slot.
+    needs_slot_after: Annotated[int, Since(2)] = 0
     #: Set from a cancellation until the function next waits. Meanwhile, the earlier steps of an async function do not
     #: start, because the function has yet to say which of them are shielded.
     holds_steps: Annotated[bool, Since(2)] = False

@@ -31,9 +31,11 @@ from tiflow.sched.actions.workflows.process import (
     record_step,
     release_steps,
     reply,
+    show_step,
     signal_job,
     start_job,
     suspend,
+    wait_for_slot,
 )
 from tiflow.sched.actions.workflows.rewinding import rewind_slice
 from tiflow.sched.actions.workflows.rounds import next_round_slice
@@ -64,7 +66,9 @@ __all__ = [
     "reply",
     "rewind_slice",
     "send_signal",
+    "show_step",
     "signal_job",
     "start_job",
     "suspend",
+    "wait_for_slot",
 ]
