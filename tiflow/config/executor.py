@@ -17,6 +17,7 @@ from tiflow.base.values import (
     show,
     split_commas,
 )
+from tiflow.config.dedication import DedicatedConfig, parse_dedication
 from tiflow.config.executor_groups import SLOTS_MAX
 from tiflow.config.images import ImagesConfig, check_images
 from tiflow.config.packages import PackagesConfig, check_packages
@@ -59,6 +60,8 @@ _OVERRIDES = SHARED_OVERRIDES | {
     "join": "join",
     "slots": "slots",
     "labels": "labels",
+    "dedicated_projects": "dedicated.projects",
+    "dedicated_label": "dedicated.label",
     "resources": "resources",
     "gpus": "gpus.devices",
 }
@@ -145,6 +148,7 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     result_size_max: Annotated[Size, SettingRange("1KiB", "1TiB")] = Size("256MiB")  #: maximum size of one result
     pass_env: tuple[str, ...] = PASS_ENV  #: environment variables that tasks inherit from the executor; ["*"]: all
     env: dict[str, str] = {}  #: additional environment variables of tasks
+    dedicated: DedicatedConfig = DedicatedConfig()
     worker: WorkerConfig = WorkerConfig()
     packages: PackagesConfig = PackagesConfig()
     images: ImagesConfig = ImagesConfig()
@@ -185,12 +189,17 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
 def load_executor(path: str | None, **overrides: Any) -> ExecutorConfig:
     """Read the settings of an executor; see `load_master`. Overrides: name, join, addr, advertise_addr, data_dir,
     slots, labels and resources (`k=v`), log_level, log_file, insecure, ca_path, cert_path, key_path,
-    token_file, sandbox, sandbox_user, sandbox_hide, http_addr, gpus."""
+    token_file, sandbox, sandbox_user, sandbox_hide, http_addr, gpus, dedicated_projects, dedicated_label."""
     if overrides.get("labels"):
         overrides["labels"] = parse_labels(split_commas(overrides["labels"]), "--labels")
     if overrides.get("resources"):
         overrides["resources"] = parse_pairs(split_commas(overrides["resources"]), "--resources", "gpu=2")
     config, where = load_settings(path, ExecutorConfig, overrides, _OVERRIDES)
+    # An unset variable in a start script must not open the executor to all work.
+    if overrides.get("dedicated_projects") and not config.dedicated.projects:
+        raise InvalidArgument("--dedicated-projects is empty; name a project, or remove the option")
+    if overrides.get("dedicated_label") == "":
+        raise InvalidArgument("--dedicated-label is empty; name a label, or remove the option")
     return check_executor(config, where)
 
 
@@ -218,6 +227,7 @@ def check_executor(config: ExecutorConfig, where: Where = str) -> ExecutorConfig
         raise InvalidArgument(f"{where('name')} = {show(name)}: must be {ID_WORDS}")
     for label, text in config.labels.items():
         check_label(label, text, where("labels"))
+    parse_dedication(config.dedicated, config.labels, where)
     _check_tasks(config, where)
     _check_gpus(config, where)
     check_packages(config.packages, where)

@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from tiflow.base.toml import Where, check_keys
 from tiflow.base.values import show
+from tiflow.config.dedication import DedicatedConfig, parse_dedication
 from tiflow.config.settings import convert_settings
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import GROUP_LABEL, ExecutorGroup
@@ -23,6 +24,7 @@ class _Table(Struct, frozen=True, forbid_unknown_fields=True):
     slots: Annotated[int, Between(1, SLOTS_MAX)] = 0  #: per executor
     labels: dict[str, str] = {}
     resources: dict[str, Any] = {}
+    dedicated: DedicatedConfig = DedicatedConfig()
 
 
 def parse_executor_groups(tables: Mapping[str, Any], where: Where = str) -> tuple[ExecutorGroup, ...]:
@@ -48,4 +50,6 @@ def _parse(name: str, tree: dict[str, Any], key: str) -> ExecutorGroup:
         raise InvalidArgument(f"{key}.labels.{GROUP_LABEL} = {show(own)}: must be the name of the group; remove it")
     capacity = parse_resources(table.resources, f"{key}.resources")
     check_resources(capacity, f"{key}.resources")
-    return ExecutorGroup(name, table.slots, table.labels | {GROUP_LABEL: name}, capacity)
+    labels = table.labels | {GROUP_LABEL: name}
+    dedication = parse_dedication(table.dedicated, labels, lambda inner: f"{key}.{inner}")
+    return ExecutorGroup(name, table.slots, labels, capacity, dedication)

@@ -42,7 +42,7 @@ SHARED_OVERRIDES = {
 #: the files in a data directory that determine which callers are trusted, or which code runs
 _SENSITIVE = ("admin-token", "join-token", "*.json", "tls", "tls/*", "secret-keys", "secret-keys/*", "raft", "public")
 TEMPORARY_WARNING = "a reboot may empty /tmp; for more than a demonstration, use a directory such as /var/lib/tiflow"
-_LISTS = ("join", "raft.peers")
+_LISTS = ("join", "raft.peers", "dedicated.projects")
 
 Config = TypeVar("Config", bound=Struct)
 

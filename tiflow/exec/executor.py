@@ -325,6 +325,8 @@ def _identity(startup: Startup) -> pb.Hello:
         address=config.advertise_addr or config.addr,
         slots=startup.slots,
         labels=labels | config.labels,
+        dedicated_projects=config.dedicated.projects,
+        dedicated_label=config.dedicated.label,
         capacity=startup.resources,
         version=__version__,
         location=location(startup.settings.data_dir),

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from tiflow.base.annotations import annotations_of, signature_of
 from tiflow.python.runner import Function, layers, plain_parameter
+from tiflow.python.scheduled import SCHEDULED
 from tiflow.spec.deployed.call_options import argument_keys
 from tiflow.spec.deployed.json_arguments import SCALARS, Constructors, convert_arguments, json_text, parse_arguments
 from tiflow.spec.deployed.signatures import (
@@ -81,7 +82,8 @@ def _describe(function: Callable[..., Any]) -> tuple[tuple[Parameter, ...], Cons
             hint = Hint("union", parts=(hint, Hint("none")))
         (keys,) = argument_keys([[one.default]])
         default_key = keys[0] if keys else None
-        parameters.append(replace(plain_parameter(one), hint=hint, records=hints.records, default_key=default_key))
+        parameter = replace(plain_parameter(one), hint=hint, records=hints.records, default_key=default_key)
+        parameters.append(replace(parameter, is_scheduled=one.default is SCHEDULED))
         unchecked += [f"{name} in the type hint of {one.name}" for name in dict.fromkeys(hints.unchecked)]
     return tuple(parameters), constructors, unchecked
 

@@ -235,6 +235,13 @@ def is_automatic(label: str) -> bool:
     return label in ("python", "sandbox", "sandbox.kernel", CONTAINERS_LABEL, IMAGES_LABEL)
 
 
+class Dedication(Record, frozen=True):
+    """Restricts the work that an executor receives. A call must meet both conditions."""
+
+    projects: tuple[str, ...] = ()  #: the only projects whose calls may run there; if empty, all projects
+    label: str = ""  #: the name of a label that a call must select; "" if it needs no selector
+
+
 class ExecutorGroup(NamedTuple):
     """Identical executors that an autoscaler starts and stops. The fields describe a single executor."""
 
@@ -242,6 +249,7 @@ class ExecutorGroup(NamedTuple):
     slots: int
     labels: dict[str, str]  #: including GROUP_LABEL
     capacity: dict[str, int]  #: in the units of `TaskSpec.resources`; cpu and memory are unlimited if missing
+    dedication: Dedication | None = None
 
 
 class RetryPolicy(Record, frozen=True):

@@ -115,7 +115,7 @@ class Options(TypedDict, total=False):
     #: these amounts free. By default, no custom resources are reserved.
     resources: Mapping[str, float | str] | None
     #: Conditions on executor labels, such as ``["zone=eu", "gpu"]``. A call runs only on an executor that meets all
-    #: of the conditions. By default, any executor can run it.
+    #: of the conditions. By default, any executor that is not dedicated to other work can run it.
     selectors: Sequence[str] | None
     #: How calls are distributed across executors. ``strategy`` is ``"spread"`` (the default), which distributes calls
     #: evenly, or ``"binpack"``, which fills the fullest executors first. ``spread_over`` is a label, such as

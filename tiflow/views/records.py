@@ -82,7 +82,8 @@ class Acknowledged(Struct, frozen=True):
 class Filter(Struct, frozen=True):
     """A condition that an executor has to meet to run a task."""
 
-    name: str  #: disk, connected, drain, selector, capacity, slots, resource, max-per-executor or lost
+    #: disk, connected, drain, selector, capacity, project, dedicated, slots, resource, max-per-executor or lost
+    name: str
     wants: str  #: required value, as in a job file, for example "gpu=1"
     removes: int  #: number of executors that do not meet this condition
     leaves: int  #: number of executors that meet this condition and all previous ones
@@ -512,6 +513,10 @@ class ExecutorInfo(Struct, frozen=True):
     gpus: tuple[GpuUsage, ...] | None = None  #: usage of each of the executor's GPUs; None if unknown
     #: capacity reserved for waiting tasks, most urgent first; None if unknown
     reservations: tuple[ReservedRoom, ...] | None = None
+    #: the only projects whose tasks the executor runs; if empty, all. "(others)" stands for projects that you may not
+    #: see
+    dedicated_projects: tuple[str, ...] = ()
+    dedicated_label: str = ""  #: name of the label that a task must select to run on the executor; "" if none
 
 
 class PeerInfo(Struct, frozen=True):

@@ -3,7 +3,7 @@
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.options import CallOptions, overridden
 from tiflow.spec.limits import LimitSpec, Rate
-from tiflow.spec.model import Selector
+from tiflow.spec.model import Dedication, Selector
 
 PROJECTS = ("default", "team")
 APP = "app"  #: belongs to the first project
@@ -16,6 +16,12 @@ MACHINES = {
     "e0": ({"zone": "a", "disk": "ssd"}, {"cpu": 4_000, "gpu": 2_000, "license": 1}),
     "e1": ({"zone": "b", "disk": "ssd"}, {"cpu": 2_000, "gpu": 1_000}),
     "e2": ({"zone": "b"}, {}),
+}
+#: by machine, the dedications that it goes through as it restarts
+DEDICATIONS = {
+    "e0": (None,),
+    "e1": (Dedication(label="disk"), None, Dedication(("default",), "disk")),
+    "e2": (Dedication(("team",)), Dedication(("default",)), None),
 }
 
 

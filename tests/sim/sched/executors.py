@@ -66,6 +66,8 @@ class Executor:
         self._outbox = {}  #: by number, the messages without a reply, and the receivers of the replies
         self._sent = 0
         self._successes = {}  #: by fence, the attempts and the values that will share a report
+        dedications = catalog.DEDICATIONS[self.uid] if self.world.weather.has_dedications else (None,)
+        self.dedication = dedications[self._boot % len(dedications)]
         self._boot += 1
         self._begin_outage()
 
@@ -96,7 +98,16 @@ class Executor:
         if self.world.now_ms < self.unreachable_until_ms:
             return
         boot_id = str(self._boot)
-        row = cluster.Executor(self.uid, self.uid, f"{self.uid}:1", self.slots, boot_id, self.labels, self.capacity)
+        row = cluster.Executor(
+            self.uid,
+            self.uid,
+            f"{self.uid}:1",
+            self.slots,
+            boot_id,
+            self.labels,
+            self.capacity,
+            dedication=self.dedication,
+        )
         message = Message(partial(executors.register, executor=row), lambda _: self.masters.expect(self.uid))
         self.masters.receive(message, lambda _: self._resume(outage))
 

@@ -258,6 +258,12 @@ class Oracle:
             require(amount <= capacity.get(name, 0), attempt, f"its executor uses {amount} of the resource {name}")
         for selector in options.selectors:
             require(executor.labels.get(selector.key) in selector.values, attempt, "its selector does not match")
+        if executor.dedication is not None:
+            self.world.note("dedicated attempts", attempt)
+            projects = executor.dedication.projects or catalog.PROJECTS
+            require(attempt.grant.work.request.project in projects, attempt, "its executor serves other projects")
+            selected = ("", *(selector.key for selector in options.selectors))
+            require(executor.dedication.label in selected, attempt, "does not select its dedicated executor")
 
     def _check_gang(self, attempt):
         gang = attempt.grant.gang

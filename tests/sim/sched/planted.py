@@ -141,6 +141,10 @@ PLANTS = {
         (Edit(fit, "bucket_obstacle", " - index.unbegun[bucket]", ""),),
         changes=_CALLS | {"functions": ("rated",)},
     ),
+    "plain-call-ignores-dedication": Plant(
+        (Edit(fit, "mismatch", " and executor.dedication is None", ""),),
+        changes=_CALLS | {"functions": ("plain",), "has_dedications": True},
+    ),
     "fraction-spans-devices": Plant(
         (Edit(gpus, "choose", " if free[device] >= share", " if free[device]"),),
         changes=_CALLS | {"functions": ("fraction",)},

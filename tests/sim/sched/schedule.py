@@ -34,6 +34,7 @@ from tiflow.spec.model import DAY_MS
 STEP_MS = 10
 SETTLE_ROUNDS = 150
 CROWDED_EVERY = 6  #: one of this many seeds has hardly any free slots
+DEDICATED_EVERY = 5  #: one of this many seeds has dedicated executors
 #: by module, the sizes that a schedule would otherwise never reach
 SMALL_SIZES = {
     entries: {"SLICE_BYTES": 500, "_SLICE_ROWS": 3},
@@ -57,6 +58,8 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
     weather = draw(rng)
     if (seed + 1) % CROWDED_EVERY == 0:
         weather = crowded(weather)
+    if not changes and (seed + 1) % DEDICATED_EVERY == 0:
+        weather = replace(weather, has_dedications=True)
     weather = replace(weather, **changes)
     with ExitStack() as patches:
         for module, values in (SMALL_SIZES | (TINY_ENTRIES if weather.has_tiny_entries else {})).items():

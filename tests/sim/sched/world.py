@@ -68,6 +68,7 @@ class Weather(Struct, frozen=True):
     commit_ms_max: int
     has_tiny_entries: bool
     bounds: Bounds
+    has_dedications: bool = False
     is_crowded: bool = False  #: whether long tasks keep the slots busy for longer than a grace period
 
 

@@ -17,12 +17,14 @@ from tests.system.deploy.api_server import api_server
 from tests.system.deploy.manifests import Manifests
 from tests.system.deploy.tools import ENGINE, run, tool
 from tiflow import chaos
+from tiflow.config.dedication import parse_dedication
 from tiflow.config.executor import PASS_ENV, ExecutorConfig, load_executor
 from tiflow.config.executor_groups import parse_executor_groups
 from tiflow.config.master import MasterConfig, load_master
 from tiflow.master.auth.identity import MasterIdentity
 from tiflow.security import tokens
 from tiflow.security.principal import MASTER_HOST
+from tiflow.spec.model import Dedication
 
 CHART = str(ENGINE / "helm" / "tiflow")
 HELMS = ("helm3", "helm4")
@@ -80,6 +82,8 @@ INVALID = {
     "executor.containerSecurityContext.runAsUser=1000": 'set executor.taskUser: ""',
     f"{GROUP}.podSecurityContext.runAsNonRoot=true": f'set {GROUP}.taskUser: ""',
     f"{ACCOUNT},{GROUP}.serviceAccount.annotations.role=other": "give each component its own serviceAccount.name",
+    f"{GROUP}.dedicated.label=gpu": f"the name of a label in {GROUP}.labels",
+    "executor.config=[dedicated]": "use the value executor.dedicated",
     f"{GROUP}.replica=1": "replica",
     f"{GROUP}.env[0].name=A": f"use {GROUP}.extraEnv",
     f"{GROUP}.labels.group=h": "this label is reserved for the group name",
@@ -142,8 +146,10 @@ def executor_settings(manifests: Manifests, name: str, directory: Path) -> Execu
     args = manifests.pod("StatefulSet", name)["containers"][0]["args"]
     options: dict[str, Any] = {
         key: [one.removeprefix(f"--{key}=") for one in args if one.startswith(f"--{key}=")]
-        for key in ("labels", "resources", "join")
+        for key in ("labels", "resources", "join", "dedicated-projects", "dedicated-label")
     }
+    options["dedicated_projects"] = options.pop("dedicated-projects")
+    options["dedicated_label"] = next(iter(options.pop("dedicated-label")), None)
     return load_executor(str(directory / "executor.toml"), addr="0.0.0.0:10241", advertise_addr="e0:10241", **options)
 
 
@@ -440,10 +446,12 @@ def test_masters_know_what_executors_of_autoscaled_groups_offer(installed: Manif
     groups = parse_executor_groups(masters.executor_groups)
 
     assert [group.name for group in groups] == ["gpu", "hpa", "prometheus"]
+    assert groups[0].dedication == Dedication(("ml", "research"), "group")
     for group in groups:
         name = f"test-executor-{group.name}"
         config, spec = executor_settings(installed, name, tmp_path), installed.objects["StatefulSet", name]["spec"]
         assert (group.slots, group.labels, group.capacity) == (config.slots, config.labels, config.capacity)
+        assert group.dedication == parse_dedication(config.dedicated, config.labels)
         assert config.results.store == masters.results.store == "file:///results"
         assert "replicas" not in spec
         assert (

@@ -63,6 +63,7 @@ executorGroups:
     slots: 0
     taskUser: ""
     labels: {model: a100}
+    dedicated: {projects: [research, ml], label: group}
     resources: {limits: {cpu: 2500m, memory: 8Gi, nvidia.com/gpu: 2}}
     autoscaling: {enabled: true, minReplicas: 0, maxReplicas: 20, behavior: {scaleDown: {stabilizationWindowSeconds: 60}}}
   hpa:

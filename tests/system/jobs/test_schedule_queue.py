@@ -138,3 +138,43 @@ def test_a_run_can_start_its_own_function_but_cannot_wait_for_it(cluster: Cluste
     waiting = again.start("wait")
     assert waiting.wait(60).state == "failed"
     assert f"cannot start until this run of schedule {kind}.again has ended" in waiting.info().error
+
+
+FREQUENT = """
+from tiflow import SCHEDULED as DUE
+import time
+
+@tiflow.task(cron="* * * * * *")
+def plain(seconds=0):
+    time.sleep(seconds)
+
+@tiflow.task(cron="* * * * * *")
+def timed(seconds=0, due=DUE):
+    time.sleep(seconds)
+
+@tiflow.workflow(cron="* * * * * *")
+def flow(seconds=0):
+    tiflow.sleep(seconds)
+    timed()
+"""
+
+
+def test_only_functions_that_may_receive_their_time_keep_all_postponed_runs(cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+    client.apps.deploy(write_app(tmp_path, FREQUENT, app="often"))
+    calls = {"plain": [600], "timed": [600, None], "flow": [600]}
+    manual = {name: client.function(f"often/{name}").start(*arguments) for name, arguments in calls.items()}
+
+    def outcome_behind_manual_run(name: str) -> str:
+        schedules = client.schedules
+        eventually(lambda: manual[name].id in schedules.get(f"often.{name}").note)
+        first_ms = schedules.get(f"often.{name}").last_at_ms
+        eventually(lambda: schedules.get(f"often.{name}").last_at_ms > first_ms)
+        return schedules.get(f"often.{name}").outcome
+
+    try:
+        assert list(map(outcome_behind_manual_run, calls)) == ["skipped", "postponed", "postponed"]
+    finally:
+        for name, job in manual.items():
+            client.schedules.pause(f"often.{name}")
+            job.cancel()

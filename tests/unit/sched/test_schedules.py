@@ -144,6 +144,59 @@ def test_slow_runs_catch_up_after_a_manual_run() -> None:
     assert not cluster.state.index.waiting_runs.size
 
 
+def run_for(cluster: Scheduled, durations_s: list[int]) -> list[str]:
+    """Let the next runs take these durations, and return their times."""
+    finished = []
+    for duration_s in durations_s:
+        while not cluster.running():
+            cluster.advance(cluster.schedule.next_at_ms - cluster.clock.wall_ms)
+        (run,) = cluster.running()
+        cluster.advance(duration_s * 1_000)
+        cluster.report(run)
+        finished.append(run)
+    return times(finished)
+
+
+@pytest.mark.parametrize("overlap", ["skip", "replace"])
+def test_a_backfill_leaves_no_gap_in_a_schedule_that_can_catch_up(overlap: str) -> None:
+    cluster = Scheduled(overlap, checks=False)
+    cluster.backfill("07:00", "07:09")
+
+    assert run_for(cluster, [31] * 24)[10:] == [f"08:{minute:02}" for minute in range(1, 15)]
+    assert not cluster.running()
+
+
+def test_one_slow_run_does_not_end_the_catching_up() -> None:
+    cluster = Scheduled(checks=False)
+    cluster.trigger()
+
+    finished = run_for(cluster, [601, 125, *[31] * 24])
+
+    assert finished[1:] == [f"08:{minute:02}" for minute in range(1, 27) if minute != 12]
+
+
+@pytest.mark.parametrize("duration_s", [70, 90, 200])
+def test_runs_that_outlast_their_interval_do_not_stay_behind(duration_s: int) -> None:
+    cluster = Scheduled(checks=False)
+    cluster.trigger()
+
+    run_for(cluster, [181, *[duration_s] * 25])
+
+    assert not cluster.running()
+
+
+@pytest.mark.parametrize("overlap", ["skip", "replace"])
+def test_a_function_that_ignores_its_time_keeps_one_postponed_run(overlap: str) -> None:
+    cluster = Scheduled(checks=False)
+    cluster.deploy("v1", Template("app/sync", "v1", ignores_time=True))
+    cluster.put(overlap=overlap, request=CallRequest("app/sync"))
+    cluster.trigger()
+    cluster.advance(15 * MINUTE_MS)
+
+    assert cluster.schedule.last_firing.refusal.code is Code.OVERLAPPED  # which is not reported as a failure
+    assert cluster.one_by_one() == ["manual", "08:01"]
+
+
 def test_failed_days_are_retried_in_turn_unless_another_run_has_done_their_work() -> None:
     cluster = Scheduled()
     cluster.backfill("07:00", "07:03")

@@ -55,7 +55,8 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
 
     CPU (in cores) and MEMORY are the executor's capacity. The USED columns show what its tasks and warm worker
     processes currently use, and the REQ columns show what its tasks have requested. The GPU columns appear only if an
-    executor has GPUs, and RESERVED only if an executor is reserving capacity for a job.
+    executor has GPUs, RESERVED only if an executor is reserving capacity for a job, and DEDICATED only if an executor
+    is dedicated to projects or to a label.
 
     -o wide adds addresses, all resources, the size of stored data, and the labels that executors set automatically.
 
@@ -70,6 +71,7 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
     wide = ("ADDRESS", "RESOURCES", "DATA", "REGISTERED")
     gpus = ("GPU", "GPU-USED", "GPU-REQ") if any("gpu" in one.capacity for one in executors) else ()
     reserved = ("RESERVED",) if any(one.reservations for one in executors) else ()
+    dedicated = ("DEDICATED",) if any(map(_dedication, executors)) else ()
     rows = [
         (
             one.name,
@@ -80,6 +82,7 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
             *_resource_cells(one, "memory"),
             *(_resource_cells(one, "gpu") if gpus else ()),
             *(",".join(map(_owner, one.reservations or ())) or "-" for _ in reserved),
+            *(_dedication(one) or "-" for _ in dedicated),
             one.version,
             one.address,
             _other_resources(one),
@@ -89,7 +92,7 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
         )
         for one in executors
     ]
-    resources = ("CPU", "CPU-USED", "CPU-REQ", "MEMORY", "MEM-USED", "MEM-REQ", *gpus, *reserved)
+    resources = ("CPU", "CPU-USED", "CPU-REQ", "MEMORY", "MEM-USED", "MEM-REQ", *gpus, *reserved, *dedicated)
     print_table(("NAME", "STATE", "SLOTS", "TASKS", *resources, "VERSION", *wide, "LABELS"), rows, wide)
     troubled = [one for one in executors if _conditions(one).keys() - {"drained", "health-unknown"}]
     for one in troubled[:REASONS_MAX]:
@@ -230,6 +233,7 @@ def _fields(info: ExecutorInfo) -> list[tuple[str, object]]:
         ("lease", lease),
         ("clock", clock),
         ("labels", "\n".join(f"{key}={value}" for key, value in info.labels.items())),
+        ("dedicated to", _dedication(info)),
         ("registered", when(info.registered_at_ms)),
         ("version", info.version),
         ("uid", info.uid),
@@ -286,6 +290,13 @@ def _amount(name: str, amount: int | None) -> str:
 def _other_resources(info: ExecutorInfo) -> str:
     names = [name for name in info.capacity if name not in ("cpu", "memory")]
     return ",".join(f"{name}={_amount(name, info.capacity[name])}" for name in names) or "-"
+
+
+def _dedication(info: ExecutorInfo) -> str:
+    parts = list(info.dedicated_projects)
+    if info.dedicated_label:
+        parts.append(f"{info.dedicated_label}={info.labels[info.dedicated_label]}")
+    return ",".join(parts)
 
 
 def _labels(info: ExecutorInfo) -> str:

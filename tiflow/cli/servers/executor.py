@@ -18,6 +18,21 @@ from tiflow.cli.common.no_pickles import refuse_pickles
 @click.option("--name", help="Unique name. Default: from its token, certificate or address.")
 @click.option("--data-dir", metavar="DIR", help="Directory for results and logs. Default: ./data/executor.")
 @click.option("--labels", metavar="K=V,...", multiple=True, help="Labels that jobs can select, for example zone=eu.")
+@click.option(
+    "--dedicated-projects",
+    metavar="NAME,...",
+    multiple=True,
+    envvar="TIFLOW_DEDICATED_PROJECTS",
+    show_envvar=True,
+    help="Run only the tasks of these projects.",
+)
+@click.option(
+    "--dedicated-label",
+    metavar="NAME",
+    envvar="TIFLOW_DEDICATED_LABEL",
+    show_envvar=True,
+    help="Run only tasks that select the label with this name.",
+)
 @click.option("--resources", metavar="R=N,...", multiple=True, help="Resources, for example cpu=4,memory=8GiB,gpu=2.")
 @click.option("--gpus", metavar="ID,...", help="GPUs for tasks, for example 0,1, or none. Default: all.")
 @click.option(

@@ -37,6 +37,7 @@ def describe(
     _check_executors(client, app, version)
     job = _start(client, app, project, version, args, timeout_ms)
     try:
+        _check_not_kept_out(app, job)
         job.wait(timeout_ms / 1_000)
         description = _read_description(job)
     except TimeoutError:
@@ -65,6 +66,22 @@ def _check_executors(client: Connection, app: str, version: AppVersion) -> None:
         f"app {app} was not deployed: a new version must be imported on an executor first, and {reason}; start one "
         "with `tiflow executor`"
     )
+
+
+def _check_not_kept_out(app: str, job: Job[bytes]) -> None:
+    """Fail at once if the leader says that all matching executors are dedicated to other work."""
+    for explanation in job.info().explanations:
+        refusing = {one.name: one for one in explanation.filters if one.removes}
+        last = refusing.get("dedicated") or refusing.get("project")
+        if last is None or last.leaves or "connected" in refusing:  # a suitable executor may be reconnecting
+            continue
+        remedy = "start an executor for this project, or deploy to another project"
+        if last.name == "dedicated":
+            remedy = "add such a selector to `selectors` in [tool.tiflow], or start an executor that is not dedicated"
+        raise FailedPrecondition(
+            f"app {app} was not deployed: a new version must be imported on an executor first, and no executor "
+            f"accepts it ({explanation.reason}); {remedy}"
+        )
 
 
 def _start(

@@ -41,7 +41,9 @@ class ExecutorService:
             ages_ms, census, reserved = {}, None, {}
         return [
             replace(
-                _with_blobs(executor_info(state, executor, sessions.get(executor.uid), now_ms), leader),
+                _with_blobs(
+                    executor_info(state, executor, sessions.get(executor.uid), now_ms, caller.principal), leader
+                ),
                 lease_age_ms=ages_ms.get(executor.uid),
                 failed_last_hour=failed[executor.uid],
                 data_bytes=census.holder_bytes(executor.uid) if census and executor.uid in sessions else None,
@@ -81,18 +83,20 @@ class ExecutorService:
         if request.deadline_ms is not None:
             Between(0, TIMEOUT_MS_MAX).check("deadline_ms", request.deadline_ms)
         await self._proposer.propose(executors.drain, request.name, request.deadline_ms)
-        return self._info(leader, request.name)
+        return self._info(leader, request.name, caller)
 
     async def undrain_executor(self, request: api.UndrainExecutor, caller: Caller) -> ExecutorInfo:
         leader = self._context.leader
         await self._proposer.propose(executors.undrain, request.name)
-        return self._info(leader, request.name)
+        return self._info(leader, request.name, caller)
 
-    def _info(self, leader: Leader, name: str) -> ExecutorInfo:
+    def _info(self, leader: Leader, name: str, caller: Caller) -> ExecutorInfo:
         """Describe the current or most recent executor with this name."""
         state = self._context.state
         executor = executors.find_executor(state, name)
-        info = executor_info(state, executor, leader.sessions.get(executor.uid), self._proposer.now_ms())
+        info = executor_info(
+            state, executor, leader.sessions.get(executor.uid), self._proposer.now_ms(), caller.principal
+        )
         return _with_blobs(info, leader)
 
 

@@ -87,7 +87,7 @@ class GpuDeadlocks:
         idle_room = room = 0
         for uid in state.index.executors.values():
             executor = state.executors[uid]
-            if fit.unsuitable(executor.labels, executor.capacity, options) is not None:
+            if fit.unsuitable(executor, call.request.project, options) is not None:
                 continue
             load = Load(executor, executor.slots)
             idle_room += _room(load, demand)

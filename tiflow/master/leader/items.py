@@ -15,12 +15,13 @@ from tiflow.master.work import payloads
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.to_peers import Channels
 from tiflow.sched.actions.schedules.runs import Items
+from tiflow.sched.plan.fit import unsuitable
+from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.schedules import Schedule
 from tiflow.spec import validate
 from tiflow.spec.arguments import Arguments, encode_arguments
 from tiflow.spec.data.items import are_distinct, check_items, items_count
 from tiflow.spec.model import SPEC_BYTES_MAX, JobSpec, TaskSpec
-from tiflow.spec.selectors import matches
 
 READ_TIMEOUT_S = 10.0
 EXECUTORS_MAX = 3  #: maximum number of executors that are asked for the items of a run
@@ -62,7 +63,9 @@ class ItemReader:
 
     async def _ask(self, schedule: Schedule, task: TaskSpec) -> pb.ReadItemsReply:
         executors = (self._term.state.executors.get(uid) for uid in self._term.sessions)
-        fitting = [one for one in executors if one and one.is_alive and matches(task.selectors, one.labels)]
+        alive = [one for one in executors if one and one.is_alive]
+        options = CallOptions(selectors=task.selectors)  # reading needs none of the job's resources
+        fitting = [one for one in alive if unsuitable(one, schedule.project, options) is None]
         source = schedule.items_glob or schedule.items_file
         reason = f"cannot read {source}: no executor that the job may run on is connected"
         request = pb.ReadItemsRequest(glob=schedule.items_glob, file=schedule.items_file)

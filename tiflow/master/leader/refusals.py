@@ -6,10 +6,12 @@ from collections.abc import Callable
 from tiflow.master.leader.term import Term
 from tiflow.master.leader.waits import Waits
 from tiflow.master.work.locations import location_of
-from tiflow.sched.actions.lookup import options_of
+from tiflow.sched.actions.lookup import options_of, template_of
 from tiflow.sched.plan import fit
-from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.plan.fit import Conditions, Demand
 from tiflow.sched.state.calls import Call, Kind
+from tiflow.sched.state.cluster import Template
+from tiflow.sched.state.queues import lane_of
 from tiflow.spec.model import DEFAULT_PROJECT, ERROR_CHARS_MAX
 
 AVOIDED_S = 30.0
@@ -43,9 +45,10 @@ class Refusals:
         refused = self._refused.setdefault(job.uid, {})
         refused[lease.seat.executor] = now_s
 
-        options = options_of(state, call)
+        template = template_of(state, call) or Template(call.request.function)
+        demand = Demand(lane_of(call), call, template, options_of(state, call))
         for uid in state.index.executors.values():
-            if uid not in refused and fit.mismatch(state, self._conditions, state.executors[uid], options) is None:
+            if uid not in refused and fit.mismatch(state, self._conditions, state.executors[uid], demand) is None:
                 self._avoided_until_s[call.request.function, lease.seat.executor] = now_s + AVOIDED_S
                 self.update()
                 return True

@@ -51,7 +51,7 @@ def _may_run(state: State, secrets: SecretStore, session: Session, template: Tem
     if executor is None or not executor.is_alive or executor.name in state.drains:
         return False
     app = state.apps.get(template.app)
-    if app is None or app.is_paused or unsuitable(executor.labels, executor.capacity, template.options) is not None:
+    if app is None or app.is_paused or unsuitable(executor, template.project, template.options) is not None:
         return False
     return all(is_usable(state, secrets.key_ids, name) for name in template.options.secrets)
 

@@ -13,7 +13,7 @@ INTERVAL_S: Final = 10.0
 LANES_MAX: Final = 10_000  #: lanes among which one is chosen
 FILTERS: Final = (
     *("disk", "connected", "drain", "selector", "capacity", "slots", "resource", "max-per-executor", "lost"),
-    *("reserved", "gang-size", "gang", "quota", "limit", "secret", "backoff", "none"),
+    *("project", "dedicated", "reserved", "gang-size", "gang", "quota", "limit", "secret", "backoff", "none"),
 )
 
 

@@ -9,11 +9,14 @@ from tiflow.master.work.outcomes import ENDINGS
 from tiflow.sched.actions.faults import UNSTARTED_FUNCTIONS
 from tiflow.sched.state.cluster import Executor, Faults
 from tiflow.sched.state.state import State
-from tiflow.spec.model import Millis
+from tiflow.security.principal import Principal
+from tiflow.spec.model import Dedication, Millis
 from tiflow.views.records import ExecutorInfo
 
 
-def executor_info(state: State, executor: Executor, session: Session | None, now_ms: Millis) -> ExecutorInfo:
+def executor_info(
+    state: State, executor: Executor, session: Session | None, now_ms: Millis, viewer: Principal
+) -> ExecutorInfo:
     """Return the view of an executor. `now_ms` is log time."""
     drain = state.drains.get(executor.name)
     drain_left_ms = None
@@ -21,6 +24,10 @@ def executor_info(state: State, executor: Executor, session: Session | None, now
         drain_left_ms = max(0, drain.deadline_at_ms - now_ms)
 
     requested = requested_of(state, executor.uid)
+    dedication = executor.dedication or Dedication()
+    projects = tuple(filter(viewer.sees, dedication.projects))
+    if projects != dedication.projects:
+        projects += ("(others)",)
     info = ExecutorInfo(
         uid=executor.uid,
         name=executor.name,
@@ -30,6 +37,8 @@ def executor_info(state: State, executor: Executor, session: Session | None, now
         slots=executor.slots,
         running=placed_count(state, executor.uid),
         labels=dict(sorted(executor.labels.items())),
+        dedicated_projects=projects,
+        dedicated_label=dedication.label,
         incarnation=executor.incarnation,
         registered_at_ms=executor.registered_at_ms,
         version=executor.version,

@@ -36,11 +36,12 @@ from tiflow.spec.steps import ANY, SIGNAL
 from tiflow.views.alerts import CLUSTER_IS_PAUSED
 from tiflow.views.records import Explanation, Filter
 
-NAMES_MAX = 5  #: reserved executors that an explanation lists by name
+NAMES_MAX = 5  #: reserved executors, or labels, that an explanation lists by name
 ROWS_MAX = 200  #: calls or steps of a job that are searched for one that waits
 STEP_CALLS_MAX = 10  #: steps of a workflow that are explained
 
 _STUCK_PHASES = (Phase.QUEUED, Phase.BACKING_OFF, Phase.AWAITING_EARLIER)
+_NOT_DEDICATED = "not dedicated to "
 _NOT_RESERVED = "room that is not reserved for "
 
 
@@ -453,6 +454,11 @@ def _conditions(
         yield "selector", show(selector), Reason.SELECTOR, selector
     for name, amount in options.resources:
         yield "capacity", f"{name}={amount_text(name, amount)}", Reason.CAPACITY, name
+    if Reason.DEDICATED_PROJECTS in obstacles:
+        yield "project", f"open to project {call.request.project}", Reason.DEDICATED_PROJECTS, None
+    if Reason.DEDICATED_LABEL in obstacles:
+        labels = sorted(one.subject for one in found.executors if one.reason is Reason.DEDICATED_LABEL)
+        yield "dedicated", _NOT_DEDICATED + " or ".join(labels[:NAMES_MAX]), Reason.DEDICATED_LABEL, None
     if Reason.DISK in obstacles:
         wants = f"room for more results, output files and logs of project {call.request.project}"
         yield "disk", wants, Reason.DISK, None
@@ -481,7 +487,7 @@ def _gang_filters(
     demand = Demand(lane_of(call), call, template, options)
     at_best = 0
     for executor in alive:
-        if fit.unsuitable(executor.labels, executor.capacity, options) is None:
+        if fit.unsuitable(executor, call.request.project, options) is None:
             room = fit.free_room(Load(executor, executor.slots), demand)
             at_best += room if isinstance(room, int) else 0
 
@@ -534,6 +540,8 @@ def _missing(filters: tuple[Filter, ...], alive: int) -> str:
     for one in filters:
         if one.removes and one.name in ("slots", "resource", "reserved"):
             return one.wants
+    if any(one.name in ("project", "dedicated") and not one.leaves for one in filters):
+        return "an executor that is not dedicated to other work"
     return ""
 
 
@@ -551,6 +559,11 @@ def _sentence(one: Filter, alive: int) -> str:
             return f"{one.removes} of {alive} are not connected to the leader, are stopping, or keep failing"
         case "drain":
             return f"{one.removes} of {alive} are draining"
+        case "project":
+            return f"{one.removes} of {alive} are dedicated to other projects"
+        case "dedicated":
+            labels = one.wants.removeprefix(_NOT_DEDICATED)
+            return f"{one.removes} of {alive} are dedicated to tasks with the selector {labels}"
         case "disk":
             return (
                 f"{one.removes} of {alive} have no {one.wants}; delete ended jobs of this project, or add disk space"

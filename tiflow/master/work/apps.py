@@ -63,7 +63,8 @@ def admit_version(app: str, version: AppVersion, wall_ms: Millis) -> AdmittedVer
     _check_version(app, version)
 
     follow_ups: list[Template] = []
-    templates = tuple(_template_of(app, version, name, follow_ups) for name in functions)
+    timed = _time_receivers(functions)
+    templates = tuple(_template_of(app, version, name, follow_ups, timed) for name in functions)
     payload = _encode(replace(version, functions={}))
     release = Release(app, version.id, (), payload, admission.blobs_of(version.code.attachments), project=project)
     return AdmittedVersion(version, release, templates, tuple(follow_ups))
@@ -130,7 +131,7 @@ def _with_defaults(function: AppFunction, project: str, wall_ms: Millis) -> AppF
     return replace(function, job=changed(function.job, complete), timing=timing)
 
 
-def _template_of(app: str, version: AppVersion, name: str, follow_ups: list[Template]) -> Template:
+def _template_of(app: str, version: AppVersion, name: str, follow_ups: list[Template], timed: set[str]) -> Template:
     function, key = version.functions[name], f"{app}/{name}"
     job = function.job
     values = options.job_options(job) | admission.follow_up_options(job, key, follow_ups)
@@ -154,7 +155,19 @@ def _template_of(app: str, version: AppVersion, name: str, follow_ups: list[Temp
         is_workflow=function.is_workflow,
         timing=function.timing,
         project=job.project,
+        ignores_time=name not in timed,
     )
+
+
+def _time_receivers(functions: dict[str, AppFunction]) -> set[str]:
+    """Return the names of the functions that may use their scheduled time.
+
+    The steps of a workflow receive its time too, and any function of the app may be among them.
+    """
+    found = {name for name, function in functions.items() if any(one.is_scheduled for one in function.parameters)}
+    if found:
+        found.update(name for name, function in functions.items() if function.is_workflow)
+    return found
 
 
 # ---- checks

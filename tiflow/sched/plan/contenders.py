@@ -53,7 +53,7 @@ class Contenders:
                 continue
             if lane.project != demand.lane.project and fit.project_obstacle(state, conditions, other) is not None:
                 continue
-            if fit.mismatch(state, conditions, executor, other.options) is None:
+            if fit.mismatch(state, conditions, executor, other) is None:
                 return True
         return len(lanes) == LANES_MAX  # one of the lanes that were left out may want the slot
 
@@ -84,7 +84,7 @@ class Contenders:
         if fit.project_obstacle(state, conditions, demand) is not None:
             return demand.lane.project == project
         load = state.index.loads[seat.executor]
-        if load.executor is None or fit.mismatch(state, conditions, load.executor, demand.options) is not None:
+        if load.executor is None or fit.mismatch(state, conditions, load.executor, demand) is not None:
             return False
         if demand.seats > 1 and demand.lane not in conditions.reservations.by_lane:
             return False  # without a reservation, other calls would take the slots as they become free

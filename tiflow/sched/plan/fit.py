@@ -24,7 +24,7 @@ from tiflow.sched.state.loads import SUSPECT_LOSSES, Load
 from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.queues import Lane
 from tiflow.sched.state.state import State
-from tiflow.spec.model import Millis
+from tiflow.spec.model import ExecutorGroup, Millis
 from tiflow.spec.selectors import selects
 
 ROUNDS_MIN = 4  #: see `Conditions.is_entry_late`
@@ -52,6 +52,8 @@ class Reason(Enum):
     DRAINED = auto()
     SELECTOR = auto()  #: the selector
     CAPACITY = auto()  #: the name of the resource
+    DEDICATED_PROJECTS = auto()  #: the executor is dedicated to other projects
+    DEDICATED_LABEL = auto()  #: the label that the call would have to select, as NAME=VALUE
 
     # These reasons hold until other calls end.
     SLOTS = auto()
@@ -256,25 +258,39 @@ def project_obstacle(state: State, conditions: Conditions, demand: Demand) -> Ob
     return None
 
 
-def mismatch(state: State, conditions: Conditions, executor: Executor, options: CallOptions) -> Obstacle | None:
+def mismatch(state: State, conditions: Conditions, executor: Executor, demand: Demand) -> Obstacle | None:
     """Return why an executor could not run a call even if it were idle."""
     if executor.uid not in conditions.connected:
         return Obstacle(Reason.OFFLINE)
     if executor.name in state.drains:
         return Obstacle(Reason.DRAINED)
-    if not options.selectors and not options.resources:
+    options = demand.options
+    if not options.selectors and not options.resources and executor.dedication is None:
         return None
-    return unsuitable(executor.labels, executor.capacity, options)
+    return unsuitable(executor, demand.lane.project, options)
 
 
-def unsuitable(labels: Mapping[str, str], capacity: Mapping[str, int], options: CallOptions) -> Obstacle | None:
-    """Return why a machine cannot run a call. The machine need not exist yet, so autoscaling can ask too."""
+def unsuitable(machine: Executor | ExecutorGroup, project: str, options: CallOptions) -> Obstacle | None:
+    """Return why a machine cannot run a call. The machine need not exist yet, so autoscaling can ask too.
+
+    Everything that makes an executor act for a project must ask this function first, even if it needs no lease.
+    """
     for selector in options.selectors:
-        if not selects(selector, labels.get(selector.key)):
+        if not selects(selector, machine.labels.get(selector.key)):
             return Obstacle(Reason.SELECTOR, selector)
     for name, amount in options.resources:
-        if amount > capacity_of(capacity, name):
+        if amount > capacity_of(machine.capacity, name):
             return Obstacle(Reason.CAPACITY, name)
+
+    dedication = machine.dedication
+    if dedication is None:
+        return None
+    if dedication.projects and project not in dedication.projects:
+        return Obstacle(Reason.DEDICATED_PROJECTS)
+    label = dedication.label
+    # A selector with != only avoids other executors, so it does not ask for this one.
+    if label and not any(selector.key == label and selector.op != "neq" for selector in options.selectors):
+        return Obstacle(Reason.DEDICATED_LABEL, f"{label}={machine.labels[label]}")
     return None
 
 
@@ -291,7 +307,7 @@ def room_on(
     """Return how many new seats for this call fit on a live executor, or why none fits."""
     executor = load.executor
     assert executor is not None
-    obstacle = mismatch(state, conditions, executor, demand.options)
+    obstacle = mismatch(state, conditions, executor, demand)
     if obstacle is not None:
         return obstacle
     if executor.uid in shunned:
@@ -334,7 +350,7 @@ def free_room(load: Load, demand: Demand) -> int | Obstacle:
 
 def idle_room(state: State, conditions: Conditions, executor: Executor, demand: Demand) -> int:
     """Return how many seats for this call would fit on an executor if it were idle."""
-    if mismatch(state, conditions, executor, demand.options) is not None:
+    if mismatch(state, conditions, executor, demand) is not None:
         return 0
     room = free_room(Load(executor, executor.slots), demand)
     return room if isinstance(room, int) else 0

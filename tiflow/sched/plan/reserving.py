@@ -220,7 +220,7 @@ class _VacancySearch:
                 continue
             if not conditions.reservations.may_reserve(demand.lane, uid):
                 continue
-            if fit.mismatch(state, conditions, load.executor, demand.options) is None:
+            if fit.mismatch(state, conditions, load.executor, demand) is None:
                 found[uid] = load
         return found
 

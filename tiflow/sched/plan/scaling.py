@@ -104,7 +104,7 @@ class _Backlog:
     def _add(self, demand: Demand, keys: tuple[str, ...], items: int, weight: float) -> None:
         """Add the items of a queue, as far as their limits and their project's quota would let them start."""
         state, lane, options = self._state, demand.lane, demand.options
-        group = _best_group(self._groups, options)
+        group = _best_group(self._groups, lane.project, options)
         obstacle = fit.lane_obstacle(state, self._conditions, demand)
         if group is None or (obstacle is not None and obstacle.reason not in fit.LIMIT_REASONS):
             return
@@ -134,18 +134,18 @@ class _Backlog:
         return calls
 
 
-def _best_group(groups: Sequence[ExecutorGroup], options: CallOptions) -> ExecutorGroup | None:
+def _best_group(groups: Sequence[ExecutorGroup], project: str, options: CallOptions) -> ExecutorGroup | None:
     """Return the group that should grow for a call; None if no group suits the call.
 
     Only a running executor can tell its automatic labels, so a group that is known to match is preferred. Next comes
-    a group without special resources that the call would not use.
+    a group without special resources that the call would not use, and then a dedicated group.
     """
     ranked = []
     for position, group in enumerate(groups):
         known = tuple(one for one in options.selectors if one.key in group.labels or not is_automatic(one.key))
-        if fit.unsuitable(group.labels, group.capacity, replace(options, selectors=known)) is None:
+        if fit.unsuitable(group, project, replace(options, selectors=known)) is None:
             unused = group.capacity.keys() - dict(options.resources).keys() - {"cpu", "memory"}
-            ranked.append((-len(known), len(unused), position))
+            ranked.append((-len(known), len(unused), group.dedication is None, position))
     if not ranked:
         return None
     return groups[min(ranked)[-1]]

@@ -166,7 +166,7 @@ def shared_seat(
             continue
         if load.executor is None or load.executor.incarnation != seat.incarnation:
             continue
-        if fit.mismatch(state, conditions, load.executor, demand.options) is not None:
+        if fit.mismatch(state, conditions, load.executor, demand) is not None:
             continue
         reservation = conditions.reservations.binding_on(state, seat.executor, demand.lane)
         if reservation is not None and seat.is_preemptible and not reservation.lends_to_preemptible:

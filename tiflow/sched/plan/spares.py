@@ -156,6 +156,6 @@ def _choose(state: State, conditions: Conditions, demand: Demand, free: dict[str
     shunned = fit.shunned_executors(state, conditions, demand)
     previous = [attempt.executor for attempt in demand.call.attempts[-1:]]
     for uid in (*previous, *free):
-        if uid in free and uid not in shunned and fit.mismatch(state, conditions, free[uid], demand.options) is None:
+        if uid in free and uid not in shunned and fit.mismatch(state, conditions, free[uid], demand) is None:
             return free[uid]
     return None

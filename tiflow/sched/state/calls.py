@@ -289,7 +289,7 @@ class Role(IntEnum):
 
     MANUAL = 0  #: a user has started, triggered or retried it
     REGULAR = 1  #: `overlap` can cancel it, or skip later runs because of it
-    POSTPONED = 2  #: a regular run that became due behind a manual run or a backfill; `overlap` ignores it
+    POSTPONED = 2  #: a regular run that became due behind a run of another role; `overlap` does not cancel it
     BACKFILL = 3
 
 

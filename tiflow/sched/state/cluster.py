@@ -11,7 +11,7 @@ from msgspec import Struct
 from tiflow.sched.state.options import CallOptions
 from tiflow.spec.deployed.apps import Commit, Timing
 from tiflow.spec.limits import LimitSpec, Rate
-from tiflow.spec.model import DEFAULT_PROJECT, Blob, Millis
+from tiflow.spec.model import DEFAULT_PROJECT, Blob, Dedication, Millis
 from tiflow.spec.names import project_in
 from tiflow.spec.record import Record, Since
 
@@ -113,6 +113,8 @@ class Template(Record, frozen=True):
     #: The app whose pause holds its calls back; "" if there is none. It is also set for the steps and the jobs of the
     #: app's workflows, but not for the calls that a task submits, because that task could never end without them.
     app: str = ""
+    #: Whether it is a deployed function that does not ask for its scheduled time, so that all its runs are alike.
+    ignores_time: Annotated[bool, Since(2)] = False
 
 
 class Release(Record, frozen=True):
@@ -266,6 +268,7 @@ class Executor(Record, frozen=True):
     ended_before: int = 0  #: once it has ended, the lowest number that a later incarnation of any executor can have
     ending: Ending | None = None  #: None while it is alive
     ended_revision: int = 0  #: see `Acknowledgement`
+    dedication: Annotated[Dedication | None, Since(2)] = None  #: None if it takes all work
 
 
 class Drain(Record, frozen=True):

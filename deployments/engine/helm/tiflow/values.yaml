@@ -129,6 +129,11 @@ executor:
   # Labels that jobs use to select executors. Values are strings without commas; quote numbers.
   # The chart adds group=NAME.
   labels: {}
+  # Keeps other work away from these executors. With `projects`, they run only the tasks of those projects. With the
+  # name of a label, such as group, they run only tasks that select that label.
+  dedicated:
+    projects: []
+    label: ""
   # What an executor offers to tasks, for example {gpu: 2, memory: 6GiB}. Default: the limits of the container;
   # nvidia.com/gpu becomes gpu.
   taskResources: {}

@@ -4,6 +4,7 @@ import asyncio
 
 import structlog
 
+from tiflow.config.dedication import DedicatedConfig, parse_dedication
 from tiflow.errors import (
     AlreadyExists,
     FailedPrecondition,
@@ -116,6 +117,7 @@ class Registration:
 
     async def _register(self, hello: pb.Hello, caller: Caller) -> Executor:
         state = self._machine.state
+        dedicated = DedicatedConfig(projects=tuple(hello.dedicated_projects), label=hello.dedicated_label)
         executor = Executor(
             uid=hello.uid,
             boot_id=hello.boot_id,
@@ -127,6 +129,7 @@ class Registration:
             capacity=dict(sorted(hello.capacity.items())),
             location=hello.location,
             key_id=caller.principal.key_id,
+            dedication=parse_dedication(dedicated, hello.labels),
         )
         _check_executor(executor)
         old = state.executors.get(hello.uid)

@@ -7,7 +7,7 @@ from tiflow.sched.actions import follow_ups, jobs
 from tiflow.sched.actions.schedules import backfills, history, runs
 from tiflow.sched.actions.schedules.definitions import find_schedule, planned
 from tiflow.sched.actions.schedules.runs import Items
-from tiflow.sched.state.calls import Call, CallRequest, Cause, Code, Outcome, Role
+from tiflow.sched.state.calls import Call, CallRequest, Cause, Code, Outcome, Phase, Role
 from tiflow.sched.state.cluster import Receipt
 from tiflow.sched.state.options import CallOptions, overridden
 from tiflow.sched.state.parts import Chore, Work
@@ -67,8 +67,6 @@ def _handle_time(
 
 
 def _role_of_new_run(state: State, schedule: Schedule) -> Role:
-    """Postponed runs do not postpone later runs. Otherwise, a schedule whose runs take longer than its interval
-    would never catch up after one manual run."""
     if schedule.timing.overlap == "allow":
         return Role.REGULAR
     backfill = state.backfills.get(schedule.name)
@@ -76,13 +74,52 @@ def _role_of_new_run(state: State, schedule: Schedule) -> Role:
         return Role.POSTPONED
     if any(runs.with_role(state, schedule.name, role, 1) for role in (Role.MANUAL, Role.BACKFILL)):
         return Role.POSTPONED
+    if _is_catching_up(state, schedule):
+        return Role.POSTPONED
     return Role.REGULAR
 
 
-def _refusal_by_queue(state: State, schedule: Schedule) -> Outcome | None:
+def _is_catching_up(state: State, schedule: Schedule) -> bool:
+    """Whether a schedule is working off its postponed runs fast enough to accept one more.
+
+    A postponed run postpones at most one further time, so the queue cannot grow. The run after a slow run postpones
+    none, so the queue also shrinks if the runs take longer than the interval.
+    """
+    active = _active_postponed_run(state, schedule)
+    if active is None or schedule.was_slow or _ignores_time(state, schedule):
+        return False
+    return schedule.last_firing.blocker != active.request.id
+
+
+def _active_postponed_run(state: State, schedule: Schedule) -> Call | None:
+    active = runs.first_active(state, schedule.name)
+    if active is None or active.role is not Role.POSTPONED:
+        return None
+    return active
+
+
+def _ignores_time(state: State, schedule: Schedule) -> bool:
+    template = state.index.current.get(schedule.request.function)
+    return template is not None and template.ignores_time
+
+
+def _is_skipped(state: State, schedule: Schedule, role: Role) -> bool:
+    """Whether earlier runs make a new run with this role unwanted."""
     if schedule.timing.overlap == "skip" and _overlapping_runs(state, schedule):
-        return Outcome(Code.OVERLAPPED)
+        return True
+    if role is Role.REGULAR:
+        # At the end of a long queue, a regular run would make the schedule skip all times until its turn.
+        return schedule.timing.overlap == "skip" and _active_postponed_run(state, schedule) is not None
+    if not _ignores_time(state, schedule):
+        return False
+    postponed = runs.with_role(state, schedule.name, Role.POSTPONED, state.bounds.schedule_runs_max)
+    return any(run.phase is Phase.AWAITING_TURN for run in postponed)
+
+
+def _refusal_by_queue(state: State, schedule: Schedule) -> Outcome | None:
     role = _role_of_new_run(state, schedule)
+    if _is_skipped(state, schedule, role):
+        return Outcome(Code.OVERLAPPED)
     most = state.bounds.postponed_runs_max if role is Role.POSTPONED else state.bounds.schedule_runs_max
     if len(runs.with_role(state, schedule.name, role, most)) == most:
         return Outcome(Code.TOO_MANY_RUNS)
@@ -134,7 +171,7 @@ def _firing_of(state: State, schedule: Schedule, time: ScheduledTime, refusal: O
     if previous.blocker == blocker.request.id:
         times += previous.times_blocked
     is_stuck = times >= STUCK_TIMES or times * (time.until_ms - time.at_ms) >= STUCK_MS
-    if times == 1 and refusal != Outcome(Code.OVERLAPPED):
+    if times == 1 and (refusal != Outcome(Code.OVERLAPPED) or blocker.role is not Role.REGULAR):
         is_stuck = False  # the blocker is not the previous regular run, so it may have only just begun
     elif times > 1 and previous.is_stuck:
         is_stuck = True  # the intervals of a cron line may differ

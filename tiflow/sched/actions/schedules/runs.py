@@ -213,8 +213,11 @@ def settle(state: State, run: Call) -> None:
     if schedule is not None and cron.schedule_of(run.request.id) == name:  # `forget` finds the schedule by the id
         schedule = state.schedules.put(history.with_ended_run(schedule, run))
     if schedule is not None and schedule.last_firing.blocker == run.request.id:
+        was_slow = run.role is Role.POSTPONED and schedule.last_firing.times_blocked > 1
         firing = replace(schedule.last_firing, times_blocked=0, is_stuck=False)
-        state.schedules.put(replace(schedule, last_firing=firing))
+        state.schedules.put(replace(schedule, last_firing=firing, was_slow=was_slow))
+    elif schedule is not None and schedule.was_slow:
+        state.schedules.put(replace(schedule, was_slow=False))
 
     backfill = state.backfills.get(name)
     is_failed_backfill = run.role is Role.BACKFILL and not has_succeeded

@@ -7,7 +7,7 @@ import { absolute, bytes, capital, duration, number, plural } from "../format.js
 import { href, taskHref, withQuery } from "../route.js";
 import { Output, Terminal } from "../terminal.js";
 import { Command, Empty, Heading, Icon, Name, Section, Stat, State, Table, Time, loaded, useStyle } from "../ui.js";
-import { Gauge, GaugeLegend, Load, amount, isOver, labelsOf, stateOf, usedOf, usedSlots } from "./executors.js";
+import { Gauge, GaugeLegend, Load, amount, dedicationOf, isOver, labelsOf, stateOf, usedOf, usedSlots } from "./executors.js";
 
 const RESOURCE_NAMES = new Map([
   ["cpu", "CPU cores"],
@@ -165,6 +165,7 @@ function Details({ one, query }) {
       <span>${one.address}</span>
       <span>version ${one.version}</span>
       <span>registered ${absolute(one.registered_at_ms)}</span>
+      ${dedicationOf(one) && html`<span>${dedicationOf(one)}</span>`}
       ${labelsOf(one).map((label) => html`<a class="tag" href=${href("executors", "", { q: label })}>${label}</a>`)}
     </p>
     ${trouble && html`<div class="banner warn"><${Icon} name="warn" /><p>${capital(trouble)}</p></div>`}

@@ -20,6 +20,14 @@ export const usedSlots = (one) => Math.min(one.slots, one.running);
 const usedShare = (one, resource) => usedOf(one, resource) / one.capacity[resource] || 0;
 export const labelsOf = (one) => Object.entries(one.labels).map((pair) => pair.join("="));
 
+export function dedicationOf({ dedicated_projects: projects, dedicated_label: label, labels }) {
+  if (!projects.length && !label) return "";
+  let text = "Dedicated to tasks";
+  if (projects.length) text += ` of ${projects.join(", ")}`;
+  if (label) text += ` that select ${label}=${labels[label]}`;
+  return text;
+}
+
 async function read(response) {
   const pages = [await response.json()];
   while (pages.at(-1).next_page_token) {
@@ -148,7 +156,7 @@ const failedCell = (one) =>
 function nameCell(one) {
   const trouble = one.state === "gone" ? one.failure : one.trouble;
   const owners = one.reservations?.map((room) => room.job_id || "another project").join(", ");
-  const text = trouble || (owners ? `Reserved for ${owners}` : labelsOf(one).join(" "));
+  const text = trouble || (owners ? `Reserved for ${owners}` : dedicationOf(one) || labelsOf(one).join(" "));
   return html`<${Name} href=${href("executors", one.name)} text=${one.name} />
     <div class="one-line ${trouble || owners ? "" : "muted"}" title=${text}>${text}</div>`;
 }

@@ -31,6 +31,11 @@ slots = {{ int .slots }}
 {{- range $key, $value := omit .labels "group" }}
 labels.{{ quote $key }} = {{ quote $value }}
 {{- end }}
+{{- range $key, $value := .dedicated }}
+{{- if $value }}
+dedicated.{{ $key }} = {{ toJson $value }}
+{{- end }}
+{{- end }}
 {{- range $key, $value := .offered }}
 resources.{{ quote $key }} = {{ toJson $value }}
 {{- end }}

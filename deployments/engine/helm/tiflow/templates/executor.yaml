@@ -53,6 +53,12 @@ container:
     - {{ printf "--resources=%s=%s" $key (toJson $value | trimAll `"`) | quote }}
     {{- end }}
     {{- end }}
+    {{- with ($group.dedicated).projects }}
+    - --dedicated-projects={{ join "," . }}
+    {{- end }}
+    {{- with ($group.dedicated).label }}
+    - --dedicated-label={{ . }}
+    {{- end }}
     {{- with $group.taskUser }}
     - --sandbox-user={{ . }}
     {{- end }}

@@ -98,6 +98,12 @@
 {{- if and (include "tiflow.configures" (list . "labels")) (or (ne .group "default") .autoscaling.enabled) }}
 {{- fail (printf "%s.config: [labels] would hide the label of the group; move the labels to %[1]s.labels" .key) }}
 {{- end }}
+{{- if include "tiflow.configures" (list . "dedicated") }}
+{{- fail (printf "%s.config: the chart sets [dedicated]; use the value %[1]s.dedicated" .key) }}
+{{- end }}
+{{- if and (.dedicated).label (not (hasKey .labels (.dedicated).label)) }}
+{{- fail (printf "%s.dedicated.label = %s: must be group, or the name of a label in %[1]s.labels" .key .dedicated.label) }}
+{{- end }}
 {{- if and (include "tiflow.configures" (list . "resources")) (or .taskResources .autoscaling.enabled) }}
 {{- fail (printf "%s.config: [resources] does not work with taskResources or autoscaling; move it to %[1]s.taskResources" .key) }}
 {{- end }}
