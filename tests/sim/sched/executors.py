@@ -47,6 +47,8 @@ class Executor:
     def __init__(self, world, masters, uid, slots):
         self.world, self.masters, self.oracle = world, masters, masters.oracle
         self.uid, self.slots = uid, slots
+        if world.weather.has_dedications and not any(catalog.DEDICATIONS[uid]):
+            self.slots = catalog.GANG_MAX  # a gang may have no other machine
         self.labels, self.capacity = catalog.MACHINES[uid]
         self.session = None
         self.unreachable_until_ms = 0

@@ -43,6 +43,13 @@ def test_workflows_react_and_clean_up_without_free_slots():
         assert counts[what], counts
 
 
+@pytest.mark.tier(2)
+def test_dedicated_executors_run_only_their_own_work():
+    counts = run(7, changes=_EVERYTHING | {"has_dedications": True}, steps=SHORT_STEPS)
+
+    assert counts["dedicated attempts"], counts
+
+
 @pytest.mark.tier(3)
 @pytest.mark.parametrize("name", PLANTS)
 def test_a_planted_bug_is_found(name):

@@ -7,7 +7,18 @@ import { absolute, bytes, capital, duration, number, plural } from "../format.js
 import { href, taskHref, withQuery } from "../route.js";
 import { Output, Terminal } from "../terminal.js";
 import { Command, Empty, Heading, Icon, Name, Section, Stat, State, Table, Time, loaded, useStyle } from "../ui.js";
-import { Gauge, GaugeLegend, Load, amount, dedicationOf, isOver, labelsOf, stateOf, usedOf, usedSlots } from "./executors.js";
+import {
+  Gauge,
+  GaugeLegend,
+  Load,
+  amount,
+  dedicationOf,
+  isOver,
+  labelsOf,
+  stateOf,
+  usedOf,
+  usedSlots,
+} from "./executors.js";
 
 const RESOURCE_NAMES = new Map([
   ["cpu", "CPU cores"],
