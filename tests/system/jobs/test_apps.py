@@ -500,7 +500,11 @@ def own(size: Annotated[int, range(9)] = 0): return seen()
 def submitting(): return plain.submit().result(), own.submit().result()
 
 @tiflow.workflow
-def stepping(): return plain(), own.submit().result()
+def stepping():
+    from tiflow.replay.specs import traits_of
+    local = traits_of(plain)  # a step in the workflow's process has no spec of its own
+    assert (local.timeout_ms, local.retry.attempts) == (300_000, 4)
+    return plain.submit().result(), own.submit().result()
 
 import time, warnings
 warnings.filterwarnings("ignore", "workflow timing calls time.sleep")
