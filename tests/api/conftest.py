@@ -17,6 +17,7 @@ import pytest
 import tiflow
 from tests.support.calls import spec_of, start_command
 from tests.support.cluster import Cluster, eventually
+from tiflow.testing import eager
 
 RESIDENT = "resident"  #: the name of the project and of the schedule that belong to no test
 TENANT = "tenant"
@@ -58,6 +59,17 @@ def cluster(
     for project in client.projects.list():
         if project.name not in (RESIDENT, TENANT, "default"):
             client.projects.delete(project.name)
+
+
+@pytest.fixture
+def client(request: pytest.FixtureRequest) -> Iterator[tiflow.Client]:
+    """The current client. It is connected to the cluster, unless the parameter of the fixture is "eager"."""
+    if getattr(request, "param", "cluster") == "eager":
+        connection = eager()
+    else:
+        connection = tiflow.connect(request.getfixturevalue("cluster").master_addrs)
+    with connection as connected:
+        yield connected
 
 
 @pytest.fixture

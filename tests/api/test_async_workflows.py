@@ -7,7 +7,6 @@ import gc
 import os
 import threading
 import warnings
-from collections.abc import Iterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -16,7 +15,7 @@ import pytest
 
 import tiflow
 from tests.support.calls import steps_of
-from tests.support.cluster import SLOWDOWN, Cluster, eventually
+from tests.support.cluster import SLOWDOWN, eventually
 from tests.support.work.durable import fail_unless, note, same, wait_for
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.replay.futures import Waiter
@@ -44,12 +43,6 @@ async def branches(*numbers):
 @tiflow.workflow
 def plain():
     return same("plain")
-
-
-@pytest.fixture
-def client(cluster: Cluster) -> Iterator[tiflow.Client]:
-    with tiflow.connect(cluster.master_addrs) as connected:
-        yield connected
 
 
 @pytest.fixture

@@ -1,6 +1,5 @@
 """Commands are tasks: on a cluster, in eager mode, and when they are called directly."""
 
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -25,13 +24,8 @@ leave = tiflow.command(["sh", "-c", 'exit "$1"', "sh", "{item}"])
 
 
 @pytest.fixture(params=["eager", CLUSTER])
-def client(request: pytest.FixtureRequest) -> Iterator[tiflow.Client]:
-    if request.param == "eager":
-        connection = eager()
-    else:
-        connection = tiflow.connect(request.getfixturevalue("cluster").master_addrs)
-    with connection as connected:
-        yield connected
+def client(client: tiflow.Client) -> tiflow.Client:
+    return client
 
 
 def test_a_direct_call_runs_the_program_here(tmp_path: Path):

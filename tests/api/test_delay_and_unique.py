@@ -4,7 +4,6 @@ import operator
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -18,12 +17,6 @@ from tests.support.rest import Http
 from tiflow.errors import InvalidArgument
 
 pytestmark = pytest.mark.tier(2)
-
-
-@pytest.fixture
-def client(cluster: Cluster) -> Iterator[tiflow.Client]:
-    with tiflow.connect(cluster.master_addrs) as connected:
-        yield connected
 
 
 def test_a_task_and_a_workflow_start_after_their_delay(client: tiflow.Client):

@@ -11,7 +11,6 @@ import subprocess
 import sys
 import time
 import urllib.error
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -24,13 +23,9 @@ from tests.support.work import durable
 from tests.support.work.durable import Basket, crash_once, fail_unless, fill, flaky, note, replay, run, same, wait_for
 from tiflow.spec.steps import PARKED_STEPS_MIN
 
+pytestmark = pytest.mark.usefixtures("client")
+
 LONG_S = 60 * SLOWDOWN
-
-
-@pytest.fixture(autouse=True)
-def client(cluster: Cluster) -> Iterator[tiflow.Client]:
-    with tiflow.connect(cluster.master_addrs) as connected:
-        yield connected
 
 
 @pytest.fixture

@@ -28,10 +28,9 @@ gate = tiflow.workflow(lambda: tiflow.signal("open").result())
 
 
 @pytest.fixture
-def client(cluster: Cluster) -> Iterator[tiflow.Client]:
-    with tiflow.connect(cluster.master_addrs) as client:
-        yield client
-        client.close(cancel=True)
+def client(client: tiflow.Client) -> Iterator[tiflow.Client]:
+    yield client
+    client.close(cancel=True)
 
 
 def dependents_of(job: Any) -> list[Any]:

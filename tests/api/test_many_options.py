@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import tiflow
-from tests.support.cluster import SLOWDOWN, Cluster, eventually
+from tests.support.cluster import SLOWDOWN, eventually
 from tiflow.client.calls import link, queue, runner
 from tiflow.rpc import api
 
@@ -19,10 +19,9 @@ absolute = tiflow.task("builtins:abs")
 
 
 @pytest.fixture
-def client(cluster: Cluster) -> Iterator[tiflow.Client]:
-    with tiflow.connect(cluster.master_addrs) as client:
-        yield client
-        client.close(cancel=True)
+def client(client: tiflow.Client) -> Iterator[tiflow.Client]:
+    yield client
+    client.close(cancel=True)
 
 
 def variable() -> str:

@@ -3,7 +3,6 @@
 import sys
 import threading
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -14,13 +13,7 @@ from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.rest import Http
 from tiflow.types import Progress
 
-pytestmark = pytest.mark.tier(2)
-
-
-@pytest.fixture(autouse=True)
-def client(cluster: Cluster) -> Iterator[tiflow.Client]:
-    with tiflow.connect(cluster.master_addrs) as connected:
-        yield connected
+pytestmark = [pytest.mark.tier(2), pytest.mark.usefixtures("client")]
 
 
 def wait_for(path: Path) -> None:

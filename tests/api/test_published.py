@@ -17,18 +17,12 @@ from msgspec.structs import replace
 
 import tiflow
 import tiflow.testing
-from tests.support.cluster import Cluster, eventually, leader_overview
+from tests.support.cluster import eventually, leader_overview
 from tiflow.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from tiflow.testing import eager_scheduler
 
 pytestmark = pytest.mark.tier(2)
 WAIT_S = 60
-
-
-@pytest.fixture
-def client(cluster: Cluster) -> Iterator[tiflow.Client]:
-    with tiflow.connect(cluster.master_addrs) as connected:
-        yield connected
 
 
 @pytest.fixture(params=[pytest.param("eager", marks=pytest.mark.tier(1)), "cluster"])

@@ -6,7 +6,6 @@ import os
 import threading
 import traceback
 import uuid
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,19 +13,13 @@ from types import SimpleNamespace
 import pytest
 
 import tiflow
-from tests.support.cluster import SLOWDOWN, Cluster, eventually
+from tests.support.cluster import SLOWDOWN, eventually
 from tests.support.work.durable import Basket, Invoice, fill, note, replay, run, same, wait_for
 from tiflow.errors import FailedPrecondition
 
 LONG_S = 60 * SLOWDOWN
 
-pytestmark = pytest.mark.tier(2)
-
-
-@pytest.fixture(autouse=True)
-def client(cluster: Cluster) -> Iterator[tiflow.Client]:
-    with tiflow.connect(cluster.master_addrs) as connected:
-        yield connected
+pytestmark = [pytest.mark.tier(2), pytest.mark.usefixtures("client")]
 
 
 def on_cluster(function):

@@ -9,7 +9,6 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -21,13 +20,7 @@ from tests.support.cluster import Cluster, eventually
 from tests.support.rest import Http
 from tiflow.errors import FailedPrecondition, NotFound, PermissionDenied
 
-pytestmark = pytest.mark.tier(2)
-
-
-@pytest.fixture(autouse=True)
-def client(cluster: Cluster) -> Iterator[tiflow.Client]:
-    with tiflow.connect(cluster.master_addrs) as connected:
-        yield connected
+pytestmark = [pytest.mark.tier(2), pytest.mark.usefixtures("client")]
 
 
 def wait_until_running(job: tiflow.Job[Any], *marks: Path) -> None:

@@ -1,6 +1,5 @@
 """The `inputs` and `outputs` in the decorator of a step are never dropped silently."""
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -10,7 +9,6 @@ from tests.support.cluster import SLOWDOWN, Cluster
 from tiflow.client.workflows import submission
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import RULES_0_1
-from tiflow.testing import eager
 
 LONG_S = 60 * SLOWDOWN
 
@@ -37,13 +35,8 @@ def nightly():
 
 
 @pytest.fixture(params=["eager", pytest.param("cluster", marks=pytest.mark.tier(2))])
-def client(request: pytest.FixtureRequest) -> Iterator[tiflow.Client]:
-    if request.param == "eager":
-        connection = eager()
-    else:
-        connection = tiflow.connect(request.getfixturevalue("cluster").master_addrs)
-    with connection as connected:
-        yield connected
+def client(client: tiflow.Client) -> tiflow.Client:
+    return client
 
 
 def test_a_step_fails_instead_of_losing_files(client: tiflow.Client, tmp_path: Path, monkeypatch):

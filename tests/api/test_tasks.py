@@ -31,12 +31,6 @@ LONG_S = 60 * SLOWDOWN
 sleep = tiflow.task(time.sleep)
 
 
-@pytest.fixture
-def connected(cluster: Cluster) -> Iterator[tiflow.Client]:
-    with tiflow.connect(cluster.master_addrs) as connected:
-        yield connected
-
-
 @pytest.mark.parametrize("expression", ["SCHEDULED - day", "SCHEDULED + day", "day + SCHEDULED"])
 def test_arithmetic_with_the_placeholder_for_the_scheduled_time_names_the_remedy(expression: str):
     with pytest.raises(TypeError, match="inside the function"):
@@ -72,12 +66,12 @@ def test_a_wrong_option_is_reported_where_it_is_written(options: dict, message: 
         add.options(**options)
 
 
-def test_futures_and_handles_pass_between_functions_with_different_options(connected: tiflow.Client):
+def test_futures_and_handles_pass_between_functions_with_different_options(client: tiflow.Client):
     firsts = add.map([1, 2], range(10, 12), more=tiflow.put(100))
     last = tiflow.task(sum, priority=90, cpu=0.1).submit(firsts)
 
     assert last.result(LONG_S) == 224
-    specs = [spec_of(connected.job(future.job.id)) for future in (firsts[0], last)]
+    specs = [spec_of(client.job(future.job.id)) for future in (firsts[0], last)]
     assert [(spec.labels["function"], spec.priority) for spec in specs] == [("add", 50), ("sum", 90)]
     assert add_inside.submit([1, 2]).result(LONG_S) == [2, 3]
     with pytest.raises(ValueError, match="shorter"):
@@ -85,7 +79,7 @@ def test_futures_and_handles_pass_between_functions_with_different_options(conne
 
 
 @pytest.mark.tier(2)
-def test_call_options_share_a_job_and_travel_with_their_task(connected: tiflow.Client):
+def test_call_options_share_a_job_and_travel_with_their_task(client: tiflow.Client):
     futures = [add.options(timeout=600 - number).submit(number) for number in range(20)]
     refused = add.options(secrets={"A": "default/missing"}).submit(1)
     assert tiflow.gather(futures, "1m") == list(range(20))
@@ -94,7 +88,7 @@ def test_call_options_share_a_job_and_travel_with_their_task(connected: tiflow.C
     assert add.submit(2).result("1m") == 2
 
     color = tiflow.task(os.getenv, env={"COLOR": "red"})
-    with connected.executor() as executor:
+    with client.executor() as executor:
         assert executor.submit(functools.partial(color, "COLOR")).result(LONG_S) == "red"
         assert list(executor.map(tiflow.task(color), ["COLOR"])) == ["red"]
     names = {"function": 1, "fn": 2, "self": 3, "args": 4}
@@ -102,7 +96,7 @@ def test_call_options_share_a_job_and_travel_with_their_task(connected: tiflow.C
 
 
 @pytest.mark.tier(2)
-def test_a_name_does_not_bypass_the_decorator_of_a_function(connected: tiflow.Client, tmp_path: Path, monkeypatch):
+def test_a_name_does_not_bypass_the_decorator_of_a_function(client: tiflow.Client, tmp_path: Path, monkeypatch):
     (tmp_path / "only_named.py").write_text(
         "import tiflow\ndouble = tiflow.task(lambda x: 2 * x, timeout=60)\nflow = tiflow.workflow(lambda x: x)\n"
     )
@@ -111,7 +105,7 @@ def test_a_name_does_not_bypass_the_decorator_of_a_function(connected: tiflow.Cl
     def ways(name: str, **options: int) -> list:
         job_file = {"function": name, "items": [1], "path": [str(tmp_path)], **options}
         named = tiflow.task(name, **options)
-        return [named.submit(1), named.start(1), connected.start(job_file)]
+        return [named.submit(1), named.start(1), client.start(job_file)]
 
     for name, reason in (("only_named:double", "its decorator has timeout=60"), ("only_named:flow", "is a workflow")):
         for call in ways(name):
@@ -123,7 +117,7 @@ def test_a_name_does_not_bypass_the_decorator_of_a_function(connected: tiflow.Cl
 
 
 @pytest.mark.tier(2)
-def test_futures_and_jobs_stand_for_what_their_tasks_returned(connected: tiflow.Client):
+def test_futures_and_jobs_stand_for_what_their_tasks_returned(client: tiflow.Client):
     rows = tiflow.task(lambda: [1, 2, 3]).submit()
     rows.result(LONG_S).clear()
     job = add.start(4)
@@ -133,29 +127,29 @@ def test_futures_and_jobs_stand_for_what_their_tasks_returned(connected: tiflow.
 
 
 @pytest.mark.tier(2)
-def test_no_failure_is_dropped_to_make_room(connected: tiflow.Client):
-    with connected.executor(max_workers=1) as executor:  # sends each call in a message of its own
+def test_no_failure_is_dropped_to_make_room(client: tiflow.Client):
+    with client.executor(max_workers=1) as executor:  # sends each call in a message of its own
         futures = [executor.submit(divmod, 1, divisor) for divisor in [0, 1] * 4]
         tiflow.gather(futures, LONG_S, return_exceptions=True)
 
-    job = connected.job(executor.id)
+    job = client.job(executor.id)
     assert job.id.partition("-")[0] == "divmod"
     assert [task.index for task in job.tasks(state="failed")] == [0, 2, 4, 6]
 
 
 @pytest.mark.tier(2)
-def test_the_threads_do_not_depend_on_the_functions_and_options(connected: tiflow.Client, capsys):
+def test_the_threads_do_not_depend_on_the_functions_and_options(client: tiflow.Client, capsys):
     before = set(threading.enumerate())
     futures = [tiflow.task(print, priority=number).submit(f"line {number}") for number in range(30)]
 
     assert tiflow.gather(futures, LONG_S) == [None] * 30
     assert len(set(threading.enumerate()) - before) < 12
-    connected.close()
+    client.close()
     assert sorted(capsys.readouterr().out.splitlines()) == sorted(f"print[0] line {number}" for number in range(30))
 
 
 @pytest.mark.parametrize("size", [1, 5 << 20])  # another thread fetches the large result
-def test_a_callback_that_would_wait_for_its_own_thread_is_refused(connected: tiflow.Client, size: int):
+def test_a_callback_that_would_wait_for_its_own_thread_is_refused(client: tiflow.Client, size: int):
     gate, seen = Future[int](), Future[int]()
     first, later = tiflow.task(os.urandom).submit(gate), add.submit(seen)
     waits = [later.result, lambda: tiflow.gather([later]), lambda: tiflow.wait([later])]
@@ -174,18 +168,18 @@ def test_a_callback_that_would_wait_for_its_own_thread_is_refused(connected: tif
         seen.cancel()
 
 
-def test_the_stream_is_not_reopened_for_jobs_that_have_ended(connected: tiflow.Client, monkeypatch):
-    requests, open_duplex = [], connected._masters.open_duplex
+def test_the_stream_is_not_reopened_for_jobs_that_have_ended(client: tiflow.Client, monkeypatch):
+    requests, open_duplex = [], client._masters.open_duplex
 
     def noting(request, **options):
         requests.append(request)
         return open_duplex(request, **options)
 
-    monkeypatch.setattr(connected._masters, "open_duplex", noting)
+    monkeypatch.setattr(client._masters, "open_duplex", noting)
     ended, stays = tiflow.task(abs).submit(1), add.submit(1)
     tiflow.gather([ended, stays], LONG_S)
 
-    connected.job(ended.job.id).cancel()
+    client.job(ended.job.id).cancel()
 
     eventually(lambda: ended.job.last_error)
     requests.clear()
@@ -221,7 +215,7 @@ def test_submit_does_not_wait_for_a_cluster_that_does_not_answer():
     )
 
 
-def test_map_sends_each_item_of_an_iterator_as_it_was_then(connected: tiflow.Client):
+def test_map_sends_each_item_of_an_iterator_as_it_was_then(client: tiflow.Client):
     def growing() -> Iterator[list[int]]:
         numbers = []
         for number in range(3):
@@ -240,13 +234,13 @@ def test_map_sends_each_item_of_an_iterator_as_it_was_then(connected: tiflow.Cli
         ([KeyError()], 1, KeyError),
     ],
 )
-def test_chosen_exceptions_and_crashes_share_the_retries(connected, tmp_path: Path, errors, runs: int, raised):
+def test_chosen_exceptions_and_crashes_share_the_retries(client, tmp_path: Path, errors, runs: int, raised):
     error = fail.submit(log := tmp_path / "log", errors).exception(LONG_S)
 
     assert (error and type(error), log.stat().st_size) == (raised, runs)
 
 
-def test_futures_can_be_awaited(connected: tiflow.Client):
+def test_futures_can_be_awaited(client: tiflow.Client):
     async def main() -> None:
         assert await asyncio.gather(*add.map([1, 2])) == [1, 2]
         assert [len(part) for part in await asyncio.wait(sleep.map([0.1]), timeout=LONG_S)] == [1, 0]
@@ -260,7 +254,7 @@ def test_futures_can_be_awaited(connected: tiflow.Client):
         assert waiting.cancelled()
 
     asyncio.run(main())
-    connected.close(cancel=True)
+    client.close(cancel=True)
 
 
 def test_an_exception_in_the_block_stops_the_calls_and_a_normal_end_waits(cluster: Cluster):
@@ -275,49 +269,49 @@ def test_an_exception_in_the_block_stops_the_calls_and_a_normal_end_waits(cluste
     assert last.result(0) == 2
 
 
-def test_the_end_warns_of_errors_that_nothing_has_read(connected: tiflow.Client, capsys: pytest.CaptureFixture[str]):
+def test_the_end_warns_of_errors_that_nothing_has_read(client: tiflow.Client, capsys: pytest.CaptureFixture[str]):
     number = tiflow.task(lambda text: int(text))
     read = tiflow.gather([number.submit(None), number.submit("1")], LONG_S, return_exceptions=True)
     assert [type(one) for one in read] == [TypeError, int]
     tiflow.wait([passed_on := number.submit(None)])
     assert isinstance(add.submit(passed_on).exception(LONG_S), TypeError)
     number.map(["a", "1", "b"])
-    connected.close()
+    client.close()
 
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith("tiflow: 2 task exceptions were never retrieved; for example ValueError: invalid")
 
 
 def test_a_call_that_no_executor_can_run_says_why(
-    connected: tiflow.Client, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    client: tiflow.Client, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr("tiflow.client.calls.runner.CLIENT_TTL_S", 4)
-    pool = connected.executor(resources={"gpu": 1})
+    pool = client.executor(resources={"gpu": 1})
     pool.submit(abs, 1)
     try:
         eventually(lambda: "gpu=1" in capsys.readouterr().err)
     finally:
-        connected.close(cancel=True)
+        client.close(cancel=True)
 
 
-def test_the_end_waits_for_calls_that_callbacks_submit(connected: tiflow.Client):
+def test_the_end_waits_for_calls_that_callbacks_submit(client: tiflow.Client):
     later = []
     sleep.submit(0.2).add_done_callback(lambda _: later.append(sleep.submit(0)))
-    connected.close()
+    client.close()
 
     assert later[0].result(0) is None
 
 
-def test_a_large_result_that_only_tasks_have_read_survives_an_exception(connected: tiflow.Client):
+def test_a_large_result_that_only_tasks_have_read_survives_an_exception(client: tiflow.Client):
     large = tiflow.task(lambda _: bytes(5 << 20)).submit(sleep.submit(0.2))
     assert tiflow.task(len).submit(large).result(LONG_S) == 5 << 20
-    connected.close(cancel=True)
+    client.close(cancel=True)
 
     assert not isinstance(large.outcome, Ref)
     assert len(large.result(0)) == 5 << 20
 
 
-def test_calls_start_in_the_current_directory(connected, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_calls_start_in_the_current_directory(client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     where = tiflow.task(os.getcwd)
     where.submit().result(LONG_S)
     monkeypatch.chdir(tmp_path)
@@ -325,13 +319,13 @@ def test_calls_start_in_the_current_directory(connected, tmp_path: Path, monkeyp
     assert where.submit().result(LONG_S) == str(tmp_path)
 
 
-def test_another_thread_inherits_the_cluster_but_has_its_own_connection(connected: tiflow.Client):
+def test_another_thread_inherits_the_cluster_but_has_its_own_connection(client: tiflow.Client):
     others = []
     thread = threading.Thread(target=lambda: others.append(tiflow.connect()))
     thread.start()
     thread.join()
     future = sleep.submit(0.2)
-    assert repr(others[0]) == repr(connected)
+    assert repr(others[0]) == repr(client)
     others[0].close(cancel=True)
 
     assert future.result(LONG_S) is None
@@ -378,7 +372,7 @@ with tiflow.connect(), tiflow.connect() as client, client.executor() as pool:
 
 
 @pytest.mark.tier(2)
-def test_joblib_runs_its_calls_on_the_cluster(connected: tiflow.Client):
+def test_joblib_runs_its_calls_on_the_cluster(client: tiflow.Client):
     with joblib.parallel_config(backend="tiflow", priority=70), joblib.Parallel() as parallel:
         with pytest.raises(ZeroDivisionError):
             parallel(joblib.delayed(divmod)(1, n) for n in range(3))
@@ -390,7 +384,7 @@ def test_joblib_runs_its_calls_on_the_cluster(connected: tiflow.Client):
 
 
 @pytest.mark.tier(2)
-def test_joblib_sends_no_call_that_shows_the_results_of_a_hidden_function(connected: tiflow.Client, monkeypatch):
+def test_joblib_sends_no_call_that_shows_the_results_of_a_hidden_function(client: tiflow.Client, monkeypatch):
     sent, original = [], Part.message
 
     def message(part: Part, job_uid: int) -> object:
@@ -405,15 +399,15 @@ def test_joblib_sends_no_call_that_shows_the_results_of_a_hidden_function(connec
 
 
 @pytest.mark.tier(2)
-def test_the_calls_of_a_chunk_have_keys_of_their_own_and_are_not_retried_together(connected: tiflow.Client):
-    with connected.executor() as executor:
+def test_the_calls_of_a_chunk_have_keys_of_their_own_and_are_not_retried_together(client: tiflow.Client):
+    with client.executor() as executor:
         assert len(set(executor.map(lambda _: tiflow.current().key, range(6), chunksize=3))) == 6
     with pytest.raises(tiflow.errors.InvalidArgument, match="chunksize = 3"):
-        connected.executor(retries=2).map(abs, range(6), chunksize=3)
+        client.executor(retries=2).map(abs, range(6), chunksize=3)
 
 
 @pytest.mark.tier(2)
-def test_a_parallel_of_joblib_outlives_another_but_not_the_connection(connected: tiflow.Client):
+def test_a_parallel_of_joblib_outlives_another_but_not_the_connection(client: tiflow.Client):
     def begin(count: int) -> Iterator[None]:
         return joblib.Parallel(2, return_as="generator")(joblib.delayed(time.sleep)(0.3) for _ in range(count))
 
@@ -423,7 +417,7 @@ def test_a_parallel_of_joblib_outlives_another_but_not_the_connection(connected:
             joblib.Parallel(2)([joblib.delayed(divmod)(1, 0)])
         assert list(results) == [None] * 6
         results = begin(1_000)
-    connected.close()
+    client.close()
 
     with pytest.raises(tiflow.TiflowError, match="is closed"):
         list(results)
@@ -495,7 +489,7 @@ def export():
 
 
 @pytest.mark.tier(2)
-def test_a_decorator_above_a_task_is_never_skipped(connected: tiflow.Client):
+def test_a_decorator_above_a_task_is_never_skipped(client: tiflow.Client):
     for method in ("submit", "start"):
         assert not hasattr(export, method)
         with pytest.raises(TypeError, match="has a decorator above"):
@@ -503,18 +497,18 @@ def test_a_decorator_above_a_task_is_never_skipped(connected: tiflow.Client):
 
 
 @pytest.mark.tier(2)
-def test_keyword_arguments_may_have_the_names_of_our_own_parameters(connected: tiflow.Client):
+def test_keyword_arguments_may_have_the_names_of_our_own_parameters(client: tiflow.Client):
     named = {"function": 1, "self": 2, "fn": 3, "timeout": 4}
     echo = tiflow.task(lambda **kwargs: kwargs)
     steps = tiflow.workflow(lambda **kwargs: echo.submit(**echo(**kwargs)).result())
 
-    with connected.executor() as pool:
+    with client.executor() as pool:
         calls = [echo.submit(**named), echo.start(**named), steps.start(**named), pool.submit(echo, **named)]
         assert tiflow.gather(calls, LONG_S) == [named] * 4
 
 
 @pytest.mark.parametrize("method", ["submit", "start", "map", "start_map"])
-def test_wrong_arguments_fail_in_the_caller(connected: tiflow.Client, method: str):
+def test_wrong_arguments_fail_in_the_caller(client: tiflow.Client, method: str):
     def pair(first, second=0, *, mode): ...
 
     @functools.wraps(pair)

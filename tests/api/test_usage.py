@@ -5,7 +5,6 @@ import json
 import os
 import sys
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -16,7 +15,7 @@ from tests.support.cluster import Cluster, eventually
 from tests.support.metrics import samples
 from tests.support.rest import Http
 
-pytestmark = pytest.mark.tier(2)
+pytestmark = [pytest.mark.tier(2), pytest.mark.usefixtures("client")]
 
 MIB = 1 << 20
 #: The work is done by a daemon that has left its session and its parent. Its two children share its memory.
@@ -32,12 +31,6 @@ if os.fork() == 0:
             pass
 time.sleep(600)
 """
-
-
-@pytest.fixture(autouse=True)
-def client(cluster: Cluster) -> Iterator[tiflow.Client]:
-    with tiflow.connect(cluster.master_addrs) as connected:
-        yield connected
 
 
 def test_all_descendants_of_a_command_count_once_and_are_shown_everywhere(client: tiflow.Client, cluster: Cluster):

@@ -3,7 +3,6 @@
 import os
 import signal
 import time
-from collections.abc import Iterator
 from concurrent.futures import CancelledError
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -16,7 +15,7 @@ from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.rest import Http
 from tests.support.work.durable import Basket, note, run, same, wait_for
 from tiflow.errors import FailedPrecondition
-from tiflow.testing import EagerClient, eager
+from tiflow.testing import EagerClient
 
 LONG_S = 60 * SLOWDOWN
 CLUSTER = pytest.param("cluster", marks=pytest.mark.tier(2))
@@ -24,13 +23,8 @@ only_on_a_cluster = pytest.mark.parametrize("client", [CLUSTER], indirect=True)
 
 
 @pytest.fixture(params=["eager", CLUSTER], autouse=True)
-def client(request: pytest.FixtureRequest) -> Iterator[tiflow.Client]:
-    if request.param == "eager":
-        connection = eager()
-    else:
-        connection = tiflow.connect(request.getfixturevalue("cluster").master_addrs)
-    with connection as connected:
-        yield connected
+def client(client: tiflow.Client) -> tiflow.Client:
+    return client
 
 
 @pytest.fixture

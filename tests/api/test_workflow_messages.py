@@ -1,7 +1,6 @@
 """Requests, the option `signal`, and signals between workflows, on a cluster and in eager mode."""
 
 import asyncio
-from collections.abc import Iterator
 from datetime import date
 from uuid import uuid4
 
@@ -14,20 +13,14 @@ from tests.support.rest import Http
 from tests.support.work.durable import run, same
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.master.auth.rate_limits import CALLS_MAX
-from tiflow.testing import eager
 
 LONG_S = 60 * SLOWDOWN
 CLUSTER = pytest.param("cluster", marks=pytest.mark.tier(2))
 
 
 @pytest.fixture(params=["eager", CLUSTER], autouse=True)
-def client(request: pytest.FixtureRequest) -> Iterator[tiflow.Client]:
-    if request.param == "eager":
-        connection = eager()
-    else:
-        connection = tiflow.connect(request.getfixturevalue("cluster").master_addrs)
-    with connection as connected:
-        yield connected
+def client(client: tiflow.Client) -> tiflow.Client:
+    return client
 
 
 @pytest.fixture
