@@ -12,6 +12,7 @@ PIP := $(PY) -m pip --disable-pip-version-check --quiet install --require-hashes
 PROTOS := $(wildcard tiflow/v1/*.proto tiflow/rpc/*.proto tiflow/raft/wire/*.proto)
 INTEGRATIONS := .tools/integrations
 N ?= 2000
+COMPILE = --compile-bytecode
 
 ##@ Run
 
@@ -76,7 +77,8 @@ clean:  ## Remove all generated files, including .venv
 .PHONY: engine_unit_test
 engine_unit_test:  ## Install, check, and run the first tier of tests; .ci/run adds the second
 	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || scripts/test-setup.sh 1
-	scripts/test-setup.sh 1 & beside=$$!; $(MAKE) --no-print-directory dev-setup && wait $$beside
+	@# the first tier imports only a small part of the libraries, and caches the bytecode of that part itself
+	scripts/test-setup.sh 1 & beside=$$!; $(MAKE) --no-print-directory dev-setup COMPILE= && wait $$beside
 	@scripts/test-tier-1.sh $(ARGS)
 
 .PHONY: test-all
@@ -164,7 +166,7 @@ always:
 # uv is much faster than pip. Fall back to pip, which supports more package sources.
 .venv/.dev: requirements-dev.lock .venv/.created
 	sed -n '/^uv==/,/[^\\]$$/p' requirements-dev.lock >.venv/uv.lock
-	{ $(PIP) -r .venv/uv.lock && .venv/bin/uv pip install --quiet --compile-bytecode --require-hashes --python $(PY) \
+	{ $(PIP) -r .venv/uv.lock && .venv/bin/uv pip install --quiet $(COMPILE) --require-hashes --python $(PY) \
 	    -r requirements-dev.lock; } || $(PIP) -r requirements-dev.lock
 	touch $@ .venv/.engine
 
