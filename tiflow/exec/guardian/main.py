@@ -59,6 +59,9 @@ def main() -> None:
     executor = [os.getppid(), os.getpid()]
     _fork_reaper(agent, lock, path)
     executor.append(os.getpid())
+    # Collections would slow the imports down, and later copy pages that are shared with worker processes. The main
+    # loop creates no cycles.
+    gc.disable()
     from tiflow.exec.guardian.server import Guardian, salvage_file
     from tiflow.exec.linux.task_user import TaskUser
     from tiflow.exec.sandbox.entry import Sandbox
@@ -71,7 +74,6 @@ def main() -> None:
     for _ in range(WARM_UPS):
         worker.warm_up()
     gc.collect()
-    gc.disable()  # a collection would copy pages shared with worker processes; the main loop creates no cycles
     gc.freeze()
     found = None
     if path:
