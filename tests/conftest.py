@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+import tiflow.daemon.log  # noqa: F401  first, or structlog would draw each logged traceback with rich, which is slow
 from tests.support.cluster import Cluster
 from tests.support.mysql import Server, new_server, require_server
 from tiflow.client import connect, connection

@@ -7,6 +7,11 @@ from tiflow.daemon.eventloop import GRPC_EXPERIMENTS
 # in the real processes, too, these variables are set before gRPC is imported
 _QUIET = "import os; os.environ.setdefault('GRPC_VERBOSITY', 'NONE')"
 _POLLING = f"import os; os.environ.setdefault('GRPC_EXPERIMENTS', {GRPC_EXPERIMENTS!r})"
+#: otherwise each process evaluates the annotations of the messages that it receives
+_DECODERS = """from tiflow.base.decoders import decoder
+from tiflow.rpc import api
+for kind in api.METHODS.values():
+    decoder(kind), decoder(api.reply_type(kind))"""
 
 #: for masters with an early patch, which must import tiflow themselves
 LIBRARIES = f"""{_QUIET}; {_POLLING}
@@ -21,6 +26,7 @@ import tiflow.exec.boxes.confinement, tiflow.master.archive.database, uvicorn.li
 from tiflow.sched.state import state
 from tiflow.web import router
 state.State(None), router.api_routes(None, None)  # this caches their decoders and regular expressions
+{_DECODERS}
 QUICK_EXIT = True  # to free all modules takes as long as the start; masters with an early patch still do it
 """
 #: an executor without its command line
@@ -31,10 +37,13 @@ import importlib.metadata, tiflow.exec.executor
 """
 EXECUTOR = f"""{_QUIET}; {AGENT}
 import ctypes.util, pynvml, tiflow.base.grpc_channel, tiflow.cli.main, tiflow.cli.servers.executor
+QUICK_EXIT = True  # the executors in tests/unit/exec still free their modules
 """
 CLIENT = f"""{_QUIET}
 import grpc._channel, tiflow.client.submission, tiflow.rpc.tiflow_pb2_grpc
 import tiflow.cli.main, tiflow.cli.admin.cluster, tiflow.cli.job, tiflow.client.client, tiflow.spec.job_file
+import encodings.idna
+{_DECODERS}
 """
 
 

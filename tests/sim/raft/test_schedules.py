@@ -36,26 +36,22 @@ def _findings(pool, tasks):
     return [(task, what) for task, what in pool.imap_unordered(attempt, tasks, chunksize=8) if what is not None]
 
 
-@pytest.mark.parametrize(
-    "seeds",
-    [
-        pytest.param([*range(20), *REGRESSIONS], id="first seeds"),
-        pytest.param(range(20, 120), id="more seeds", marks=pytest.mark.tier(3)),
-    ],
-)
-def test_no_schedule_violates_an_invariant(pool, seeds):
-    assert _findings(pool, [Task(seed) for seed in seeds]) == []
-
-
-@pytest.mark.tier(2)
-def test_schedules_make_progress(pool):
+def test_schedules_make_progress_and_violate_no_invariant():
     """A schedule in which no request succeeds would prove nothing."""
-    outcomes = pool.map(run, range(20))
+    outcomes = []
+    for seed in (*range(20), *REGRESSIONS):
+        print(f"seed {seed}")
+        outcomes.append(run(seed))
 
     assert sum(outcome.acknowledged for outcome in outcomes) > 100
     assert sum(outcome.reads for outcome in outcomes) > 20
     assert sum(outcome.renewals for outcome in outcomes) > 20
     assert sum(outcome.terms for outcome in outcomes) > 2 * len(outcomes)
+
+
+@pytest.mark.tier(3)
+def test_no_further_schedule_violates_an_invariant(pool):
+    assert _findings(pool, [Task(seed) for seed in range(20, 120)]) == []
 
 
 @pytest.mark.tier(3)

@@ -35,6 +35,7 @@ class Cluster:
     def __init__(self, *, checks: bool = True, **bounds: Any) -> None:
         self.machine = Machine(Bounds(**bounds))
         self.follower = Machine()
+        self._restored = Machine()
         self.connected: set[str] = set()
         self.conditions = Conditions(self.connected)
         self.leader = SchedulerLeader(self.state, self.conditions)
@@ -76,11 +77,12 @@ class Cluster:
         if not self._checks:
             return
         self.follower.apply(entry)
-        restored = Machine()
-        restored.restore(b"".join(self.machine.snapshot()))
-        for other in (self.follower, restored):
-            assert invariants.rows_of(other.state) == invariants.rows_of(self.state)
-            assert invariants.index_of(other.state.index) == invariants.index_of(self.state.index)
+        self._restored.restore(b"".join(self.machine.snapshot()))
+        rows = invariants.rows_of(self.state)
+        index = invariants.index_of(self.state.index)
+        for other in (self.follower, self._restored):
+            assert invariants.rows_of(other.state) == rows
+            assert invariants.index_of(other.state.index) == index
         invariants.check(self.state)
 
     def settle(self) -> None:
