@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import time
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,7 +13,6 @@ from tests.support.calls import steps_of
 from tests.support.cluster import SLOWDOWN, eventually
 from tests.support.work.durable import note, same, wait_for
 from tiflow.python.middleware import LOGGER
-from tiflow.testing import eager
 
 LONG_S = 60 * SLOWDOWN
 CLUSTER = pytest.param("cluster", marks=pytest.mark.tier(2))
@@ -22,14 +20,10 @@ only_on_a_cluster = pytest.mark.parametrize("client", [CLUSTER], indirect=True)
 in_both_modes = pytest.mark.parametrize("client", ["eager", CLUSTER], indirect=True)
 
 
-@pytest.fixture(autouse=True)
-def client(request: pytest.FixtureRequest) -> Iterator[tiflow.Client]:
-    if getattr(request, "param", "eager") == "eager":
-        connection = eager()
-    else:
-        connection = tiflow.connect(request.getfixturevalue("cluster").master_addrs)
-    with connection as connected:
-        yield connected
+@pytest.fixture(params=["eager"], autouse=True)
+def client(client: tiflow.Client) -> tiflow.Client:
+    """Pass each parameter to the fixture in conftest.py."""
+    return client
 
 
 @pytest.fixture

@@ -25,6 +25,7 @@ leave = tiflow.command(["sh", "-c", 'exit "$1"', "sh", "{item}"])
 
 @pytest.fixture(params=["eager", CLUSTER])
 def client(client: tiflow.Client) -> tiflow.Client:
+    """Pass each parameter to the fixture in conftest.py."""
     return client
 
 

@@ -36,6 +36,7 @@ def nightly():
 
 @pytest.fixture(params=["eager", pytest.param("cluster", marks=pytest.mark.tier(2))])
 def client(client: tiflow.Client) -> tiflow.Client:
+    """Pass each parameter to the fixture in conftest.py."""
     return client
 
 

@@ -3,7 +3,6 @@
 import asyncio
 import os
 import time
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,15 +13,9 @@ from tests.support.calls import steps_of
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.work.durable import note, run, same, wait_for
 
-pytestmark = pytest.mark.tier(2)
+pytestmark = [pytest.mark.tier(2), pytest.mark.usefixtures("client")]
 
 LONG_S = 60 * SLOWDOWN
-
-
-@pytest.fixture(autouse=True)
-def client(cluster: Cluster) -> Iterator[tiflow.Client]:
-    with tiflow.connect(cluster.master_addrs) as connected:
-        yield connected
 
 
 @tiflow.task(timeout=0.5 * SLOWDOWN)

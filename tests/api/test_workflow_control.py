@@ -24,6 +24,7 @@ only_on_a_cluster = pytest.mark.parametrize("client", [CLUSTER], indirect=True)
 
 @pytest.fixture(params=["eager", CLUSTER], autouse=True)
 def client(client: tiflow.Client) -> tiflow.Client:
+    """Pass each parameter to the fixture in conftest.py."""
     return client
 
 

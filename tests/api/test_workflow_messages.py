@@ -20,6 +20,7 @@ CLUSTER = pytest.param("cluster", marks=pytest.mark.tier(2))
 
 @pytest.fixture(params=["eager", CLUSTER], autouse=True)
 def client(client: tiflow.Client) -> tiflow.Client:
+    """Pass each parameter to the fixture in conftest.py."""
     return client
 
 
