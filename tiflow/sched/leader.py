@@ -13,6 +13,7 @@ from tiflow.sched.actions.quotas import QuotaExceeded
 from tiflow.sched.actions.schedules import firing
 from tiflow.sched.actions.workflows import deadlocks
 from tiflow.sched.entries import UnfitForLog
+from tiflow.sched.plan import succession
 from tiflow.sched.plan.fit import ROUNDS_MIN, Conditions
 from tiflow.sched.plan.planner import Planner
 from tiflow.sched.state.index import Alarm
@@ -128,6 +129,8 @@ class SchedulerLeader:
             needs_plan = state.index.lanes or not self.planner.is_idle
             if needs_plan and self.is_granting and _PLANNER not in self._paused_until_ms:
                 self._plan(transaction)
+            if state.index.prefetched:
+                transaction.run(succession.follow_writes)
             if state.index.cleanups:
                 transaction.run(grace.follow_writes)
             is_measuring = state.starts or state.index.cleanups

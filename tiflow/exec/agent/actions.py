@@ -73,6 +73,7 @@ class Assignment(Struct, frozen=True):
     is_whole_job: bool = False  #: whether no other task of its job follows, except for another attempt
     headers: str = ""  #: the option `headers` as a JSON object; "": there are none
     is_spare: bool = False  #: whether it runs in the spare process for woken workflows, and takes no slot
+    expires_in_s: float = 0.0  #: how long it may wait for a slot; 0: no limit. See `expiries`
 
     def mask(self) -> Mask:
         return Mask(self.spec.secrets, self.secrets)

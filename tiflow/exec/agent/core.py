@@ -69,6 +69,7 @@ from tiflow.exec.agent.actions import (
 )
 from tiflow.exec.agent.batch_size import Key, Paces
 from tiflow.exec.agent.devices import DeviceHolder, Share, Warm, choose
+from tiflow.exec.agent.expiries import Expiries
 from tiflow.exec.agent.local_steps import STEP_CHECK_S, STEP_GRACE_S, TimedStep
 from tiflow.exec.agent.outbox import Outbox, Used
 from tiflow.exec.agent.shared import (
@@ -126,7 +127,7 @@ class _Placement(Struct):
     stop_reason: str = ""  #: the reason for `ending` that its tasks are told; see `Terminate`
     revoked: frozenset[int] = frozenset()  #: individually canceled tasks; the others continue
     unreported: "_Unreported | None" = None  #: the task whose result or exception is being replicated
-    is_outdated: bool = False  #: whether its app has a new version, so that only its running tasks stay here
+    is_outdated: bool = False  #: whether it was recalled or has expired, so that only its running tasks stay here
     calls: int = 0  #: number of its tasks that run in shared processes
     batches: int = 0  #: number of its batches in slots
 
@@ -232,6 +233,7 @@ class Agent:
         #: The devices claimed for each waiting member of a gang, by placement. `_fill` removes obsolete claims.
         self._claims: dict[int, list[tuple[str, ...]]] = {}
         self._paces = Paces()
+        self._expiries = Expiries()
         self._deaths: dict[int, int] = {}  #: placement → worker processes that died in a row while no task ran
         self._number = 0
 
@@ -255,6 +257,8 @@ class Agent:
                 waiting = deque(_left(assignment) if assignment.left else [(assignment.start, assignment.stop)])
                 if waiting:
                     placement = self._placements[assignment.placement] = _Placement(assignment, waiting, now)
+                    if assignment.expires_in_s and (assignment.is_ready or assignment.tentative):
+                        self._expiries.add(assignment.placement, now + assignment.expires_in_s)
                     if assignment.is_spare:
                         self._spares.append(placement)
                     if self.draining or self.unhealthy:  # the leader did not know this yet when it placed the tasks
@@ -281,14 +285,20 @@ class Agent:
 
     def release_outdated(self, placement_ids: Iterable[int], now: float) -> list[Action]:
         """Release the tasks that have not started, so that they run the new version of their app."""
-        actions = self._check_lease(now)
+        return self._check_lease(now) + self._release_unstarted(placement_ids) + self._fill(now)
+
+    def _release_unstarted(self, placement_ids: Iterable[int], *, keeps_slots: bool = False) -> list[Action]:
+        """With `keeps_slots`, a task that has its slot begins, even if its process is still starting."""
+        actions: list[Action] = []
         for placement_id in placement_ids:
             placement = self._placements.get(placement_id)
             if placement is not None:
                 placement.is_outdated = True
                 self._end_waiting(placement, "released")
-                actions += [Skip(slot, batch.number) for slot, batch in self._isolate(placement)]
-        return actions + self._fill(now)
+                in_slots = self._isolate(placement)
+                if not keeps_slots:
+                    actions += [Skip(slot, batch.number) for slot, batch in in_slots]
+        return actions
 
     def revoke_tasks(
         self, placement_id: int, indexes: Iterable[int], now: float, why: str = "canceled"
@@ -384,6 +394,7 @@ class Agent:
         self._answered.clear()
         self._blocked.clear()
         self._deaths.clear()
+        self._expiries = Expiries()
         self.outbox.clear()
         self._batches = [None] * len(self._batches)
         if self._killing:
@@ -408,6 +419,8 @@ class Agent:
         placement = self._placements.get(assignment.placement)
         if placement is not None:
             placement.assignment, placement.assigned_at = assignment, now
+            if assignment.expires_in_s and not assignment.tentative:  # it has had its slot during the preparation
+                self._expiries.add(assignment.placement, now + assignment.expires_in_s)
         return actions + self._fill(now)
 
     def not_prepared(self, placement_id: int, error: str, *, final: bool) -> None:
@@ -488,6 +501,7 @@ class Agent:
         actions = self._check_lease(now)
         batch = self._batch_in(slot, number)
         if batch is not None:
+            run_us = max(1, run_us)  # as in `worker_died`
             if leaves and not batch.reason:
                 kind, error = "released", ""
             else:
@@ -599,7 +613,7 @@ class Agent:
             if running is not None and running == batch.next < batch.stop:
                 kind, text = _outcome(batch, error)
                 ran_s = now - batch.since if batch.seen and batch.current == batch.next else 0.0
-                run_us = int(ran_s * 1e6)
+                run_us = max(1, int(ran_s * 1e6))  # the leader takes 0 to mean that the task has not begun
                 self._record(batch, 1, kind, run_us, used, text)
                 self._report(
                     batch,
@@ -844,6 +858,8 @@ class Agent:
         times = []
         if self._shared:
             times = [self.lease_until, *(process.tick_at for process in self._shared.values())]
+        if self._expiries.times:
+            times.append(self._expiries.next_at)
         if self._answered:
             times.append(min(self._answered.values()) + RESUME_S_MAX)
         for batch in self._batches:
@@ -979,6 +995,8 @@ class Agent:
         return self.expire() if now >= self.lease_until and self.busy_slots else []
 
     def _fill(self, now: float) -> list[Action]:
+        if now >= self._expiries.next_at:
+            self._release_unstarted(self._expiries.take_due(now), keeps_slots=True)
         if self._killing or now >= self.lease_until:
             return []
         actions = self._resume(now) if self._answered else []
@@ -1163,6 +1181,8 @@ class Agent:
             if len(runs) == most:
                 break
             call = placement.assignment
+            if call.expires_in_s and self._expiries.is_near(call.placement, now):
+                continue
             if placement.waiting and call.template is template and _may_follow(call, first):
                 start, stop = placement.waiting.popleft()
                 runs.append(self._run(run.slot, call, start, stop, ()))
@@ -1256,6 +1276,7 @@ class Agent:
         if placement is None or placement.waiting or placement.unreported or placement.calls or placement.batches:
             return
         del self._placements[placement_id]
+        self._expiries.times.pop(placement_id, None)
         self._deaths.pop(placement_id, None)
 
     def _end_waiting(self, placement: _Placement, kind: str) -> None:

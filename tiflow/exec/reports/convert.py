@@ -71,6 +71,7 @@ def assignment(
         is_whole_job=message.is_whole_job,
         is_spare=message.is_spare,
         headers=message.headers,
+        expires_in_s=message.expires_in_ms / 1_000,
     )
 
 

@@ -89,7 +89,13 @@ class EventLog:
                 found.append(("submitted", history.submitted_text(job), history.submitter_of(job)))
             if job.notes and (old is None or old.notes is not job.notes):
                 found += _new_notes(old, job, wall_ms)
-            if job.started_at_ms == wall_ms and (old is None or not old.started_at_ms):
+            if job.lease is not None and job.lease.prefetched:
+                is_start = False
+            elif old is not None and old.lease is not None and old.lease.prefetched:
+                is_start = old.attempt == 1 and job.started_at_ms != 0
+            else:
+                is_start = job.started_at_ms == wall_ms and (old is None or not old.started_at_ms)
+            if is_start:
                 found.append(("started", "", ""))
             if job.ended_at_ms == wall_ms and (old is None or old.outcome is not job.outcome):
                 is_success = is_plain and job.phase is Phase.SUCCEEDED

@@ -165,6 +165,11 @@ class Dispatcher:
         if predates_restore(state, call):
             return None
         assignment, task = assignment_of(state, call)
+        if call.lease is not None and call.lease.expires_at_ms:
+            left_ms = call.lease.expires_at_ms - self._term.proposer.now_ms()
+            if left_ms <= 0:
+                return None
+            assignment.expires_in_ms = left_ms
         if task.spec.secrets:
             if not all(is_usable(state, self._secrets.key_ids, name) for name in options_of(state, call).secrets):
                 return None

@@ -17,7 +17,7 @@ from tiflow.raft.node import RaftNode
 from tiflow.sched.plan import fit
 from tiflow.sched.plan.fit import Conditions
 from tiflow.sched.plan.scaling import group_loads
-from tiflow.sched.state.calls import Phase
+from tiflow.sched.state.calls import Kind, Phase
 from tiflow.sched.state.queues import Lane
 from tiflow.sched.state.state import State
 from tiflow.spec.limits import JOB_PREFIX
@@ -116,6 +116,10 @@ def _queued_jobs(state: State) -> int:
     for lane, items in islice(state.index.lane_items.items(), LANES_MAX):
         if lane.map:
             maps.add(lane.map)
+            queued -= items
+    for owner, items in state.index.owned_prefetched.items():
+        if owner in state.calls and state.calls[owner].kind is Kind.MAP:
+            maps.add(owner)
             queued -= items
     return queued + len(maps)
 

@@ -117,6 +117,8 @@ class WorkMetrics:
 
         ended: list[tuple[str, PastAttempt, int]] = []  #: with the function and the number of tasks
         for _, old, call in changes.get("calls", ()):
+            if old is not None and old.lease is not None and old.lease.prefetched and (is_leader or state.apps):
+                self._count_prefetched(state, old, call)
             if call is None:
                 continue
             request, lease = call.request, call.lease
@@ -131,11 +133,13 @@ class WorkMetrics:
             if not is_leader and "/" not in function:
                 continue
 
-            if lease is not None and (old is None or old.lease is None or old.lease.fence != lease.fence):
+            known_fence = 0 if old is None or old.lease is None else old.lease.fence
+            if lease is not None and lease.fence != known_fence and lease.prefetched != lease.left:
                 is_new = old is None and call.kind is not Kind.ITEMS
                 wait_ms = 0 if is_new else _wait_ms(state, old, call)
                 is_replay = call.kind is Kind.WORKFLOW and call.attempt > 1
-                tally.grants[request.project, "" if is_replay else function, wait_ms] += call.count
+                placed = call.count - lease.prefetched.bit_count()
+                tally.grants[request.project, "" if is_replay else function, wait_ms] += placed
             has_ended = call.ended_at_ms == wall_ms and (old is None or old.outcome is not call.outcome)
             if has_ended and request.id:
                 tally.jobs[request.project, call.phase] += 1
@@ -160,6 +164,31 @@ class WorkMetrics:
             self._count_items(state, changes["maps"])
         if is_leader and ("executors" in changes or "schedules" in changes):
             self._count_cluster(state, changes)
+
+    def _count_prefetched(self, state: State, old: Call, new: Call | None) -> None:
+        """Count the end of the wait of the prefetched items that have got a slot or have run."""
+        lease, tally = old.lease, self._tally
+        assert lease is not None
+        items, run_ms = lease.prefetched, 0
+        if new is not None and new.lease is not None and new.lease.fence == lease.fence:
+            items &= ~new.lease.prefetched
+        elif new is not None and new.attempts and new.attempts[-1].number == old.attempt:
+            run_ms = new.attempts[-1].run_us // 1_000
+        elif new is not None or lease.stop is not None:
+            return  # it was given back
+        if not items:
+            return
+        function: str | None = old.request.function
+        if old.kind is Kind.WORKFLOW and old.attempt > 1:
+            function = ""
+        elif old.owner in state.calls and state.apps:
+            function = tally.functions.get((old.owner, old.request.function))
+        if function is None:
+            function = tally.learn_function(state, old.owner, old)
+        wait_ms = _wait_ms(state, None, old)
+        if wait_ms is not None:
+            wait_ms = max(0, wait_ms - run_ms)
+        tally.grants[old.request.project, function, wait_ms] += items.bit_count()
 
     def _count_job(self, state: State, job: Call) -> None:
         """Count the end of a job that is not a plain success. The items of a map are counted one by one."""
@@ -355,7 +384,7 @@ def _attempts_in_pages(state: State, changes: list[Change]) -> list[tuple[str, P
 
 def _wait_ms(state: State, old: Call | None, call: Call) -> Millis | None:
     """Return how long a call was ready before this entry granted it; None if the rows do not tell."""
-    if old is not None and old.phase is not Phase.QUEUED:
+    if old is not None and old.phase is not Phase.QUEUED and not old.is_prefetched:
         return 0  # it has become ready in the same entry
     ready_at_ms = call.submitted_at_ms
     if call.attempts:
@@ -363,8 +392,9 @@ def _wait_ms(state: State, old: Call | None, call: Call) -> Millis | None:
             return None  # no row has the time at which its step or its backoff has ended
         ready_at_ms = call.attempts[-1].ended_at_ms
 
-    job = state.calls[call.owner] if call.kind is Kind.ITEMS else call
-    ready_at_ms = max(ready_at_ms, end_of_delay(job))
+    job = state.calls.get(call.owner, call) if call.kind is Kind.ITEMS else call
+    if job.request.delay_ms or job.request.start_at_ms:
+        ready_at_ms = max(ready_at_ms, end_of_delay(job))
     for note in job.notes:
         if note.event in (Event.RESUMED, Event.RETRIED):
             ready_at_ms = max(ready_at_ms, note.at_ms)

@@ -68,11 +68,15 @@ def executor_info(
 
 
 def placed_count(state: State, uid: str) -> int:
-    """Return the number of tasks that are placed on an executor."""
+    """Return the number of tasks that have a slot of an executor. It is 0 only if the executor has no lease."""
     load = state.index.loads.get(uid)
     if load is None or not load.seats:
         return 0
-    return sum([use.items for use in load.seats.values()])
+    count = 0
+    for seat_id, use in load.seats.items():
+        prefetched = sum(state.index.prefetched.get(seat_id, {}).values())
+        count += max(1, use.items - prefetched)
+    return count
 
 
 def requested_of(state: State, uid: str) -> dict[str, int]:

@@ -131,7 +131,9 @@ def _waiting_call(state: State, call: Call) -> Call | None:
         row: Call | None = state.calls[uid]
         if row is not None and row.phase is Phase.OPEN:
             row = _waiting_call(state, row)
-        if row is None or row.lease is not None or row.outcome is not None or row.phase is Phase.AWAITING_PEERS:
+        if row is None or row.outcome is not None or row.phase is Phase.AWAITING_PEERS:
+            continue
+        if row.lease is not None and not row.is_prefetched:
             continue
         if row.phase is Phase.QUEUED:
             return row
@@ -143,7 +145,7 @@ def _waiting_call(state: State, call: Call) -> Call | None:
 def _explain_call(
     state: State, conditions: Conditions, call: Call, subject: _Subject, clock: Clock
 ) -> Iterator[Explanation]:
-    if call.phase is Phase.QUEUED:
+    if call.phase is Phase.QUEUED or call.is_prefetched:
         found = explain.explain(state, conditions, call)
         if found is not None:
             yield _explain_queued(state, call, found, subject, clock)
@@ -234,7 +236,7 @@ def _explain_workflow(
     owned = (state.calls[uid] for _, _, uid in state.index.owned.with_prefix((job.uid,), ROWS_MAX))
     by_function: dict[str, list[Call]] = {}
     for call in owned:
-        if call.phase in _STUCK_PHASES and not call.request.id:
+        if (call.phase in _STUCK_PHASES or call.is_prefetched) and not call.request.id:
             by_function.setdefault(call.request.function, []).append(call)
     for call, *others in islice(by_function.values(), STEP_CALLS_MAX):
         step, count = state.steps.get((job.uid, call.position)), 1 + len(others)

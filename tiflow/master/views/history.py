@@ -81,7 +81,7 @@ def _events_of(state: State, job: Call) -> Iterator[JobEvent]:
         yield JobEvent(0, job.submitted_at_ms, "warning", no_items_warning(state, job))
     for note in job.notes:
         yield JobEvent(0, note.at_ms, *note_text(note), note.by)
-    if job.started_at_ms:
+    if job.has_started:
         yield JobEvent(0, job.started_at_ms, "started", "")
     if job.kind is Kind.WORKFLOW:
         yield from _warnings_of_workflow(state, job)
@@ -273,7 +273,7 @@ def _add_lease(state: State, log: AttemptLog, call: Call, start: int, only: int 
     name = executor_name(state, lease.seat.executor)
     for tasks, outcome, started_at_ms in (
         (lease.begun, "running", lease.begun_at_ms),
-        (~lease.begun, "placed", None),
+        (~(lease.begun | lease.prefetched), "placed", None),
     ):
         for first, stop in bitsets.runs(tasks & wanted, start):
             log.attempts.append(

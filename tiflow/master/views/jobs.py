@@ -56,7 +56,7 @@ def job_info(state: State, job: Call) -> JobInfo:
         version = _version_of_map(state, job, progress)
         failed_revision = max(failed_revision, progress.failed_revision)
     if job.kind is Kind.WORKFLOW:
-        changes = (state.workflows[job.uid].order, state.index.owned_running.get(job.uid, 0))
+        changes = (state.workflows[job.uid].order, running_items(state, job.uid))
         warnings = warnings_of(state, job) + version_warnings(state, job)
         if job.cleanup_from:
             warnings += cleanup_warnings(state, job)
@@ -65,6 +65,9 @@ def job_info(state: State, job: Call) -> JobInfo:
     if (job.outcome or job.stop) and not (job.started_at_ms or job.missing_inputs):
         failed_input, failed_input_task, failed_input_exit_code = _failed_input(state, job)
 
+    started_at_ms = job.started_at_ms or None
+    if job.lease is not None and not job.has_started:
+        started_at_ms = None
     begun = job.lease.begun if job.lease is not None else 0
     is_withdrawn = job.lease is not None and job.lease.withdrawal is not None
     noted_at_ms = job.notes[-1].at_ms if job.notes else 0
@@ -88,7 +91,7 @@ def job_info(state: State, job: Call) -> JobInfo:
         project=request.project,
         tasks=counts,
         submitted_at_ms=job.submitted_at_ms,
-        started_at_ms=job.started_at_ms or None,
+        started_at_ms=started_at_ms,
         ended_at_ms=job.ended_at_ms or None,
         error=early_error(state, job) if job.stop or job.failed_revision else "",
         revision=hash((of_row, of_counts, changes)) & _REVISION_MASK,
@@ -142,7 +145,7 @@ def job_state(state: State, job: Call) -> str:
         return "paused"
     if job.phase is Phase.SUSPENDED and not (state.index.owned_calls[job.uid] or state.index.open_children[job.uid]):
         return "waiting"  # for a signal, a timer or another job, while none of its own steps is at work
-    if job.started_at_ms:
+    if job.has_started:
         return "running"
     return "waiting"
 
@@ -179,13 +182,18 @@ def task_counts(state: State, job: Call) -> TaskCounts:
     return _counts_of_call(job)
 
 
+def running_items(state: State, owner: int) -> int:
+    """Return how many calls and items of an owner have a slot."""
+    return state.index.owned_running.get(owner, 0) - state.index.owned_prefetched.get(owner, 0)
+
+
 def _counts_of_call(job: Call) -> TaskCounts:
     """The calls of a workflow's steps are not counted."""
     succeeded = failed = canceled = running = waiting = 0
     outcome = job.outcome
     if outcome is None and job.phase is Phase.CLOSING:
         outcome = job.stop
-    if job.lease is not None:
+    if job.lease is not None and not job.lease.prefetched:
         running = 1
     elif outcome is None:
         waiting = 1
@@ -204,12 +212,11 @@ def _counts_of_call(job: Call) -> TaskCounts:
 
 
 def _counts_of_map(state: State, job: Call, progress: Map) -> TaskCounts:
-    owned_running = state.index.owned_running
-    running = owned_running.get(job.uid, 0)
+    running = running_items(state, job.uid)
     if job.kind is Kind.SUBMISSIONS:  # the items of a submitted map are counted under that map
-        for owner, items in owned_running.items():
+        for owner in state.index.owned_running:
             if owner in state.calls and state.calls[owner].owner == job.uid:
-                running += items
+                running += running_items(state, owner)
     return TaskCounts(
         total=progress.count,
         succeeded=progress.succeeded,

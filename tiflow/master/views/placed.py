@@ -35,7 +35,7 @@ def _tasks_of(state: State, session: Session | None, call: Call) -> Iterator[Pla
     assert lease is not None
     work = work_text(spec.work)
     gang_size = state.maps[call.owner].count if spec.gang and call.kind is Kind.ITEMS else int(spec.gang)
-    for start, stop in bitsets.runs(lease.left, location.index):
+    for start, stop in bitsets.runs(lease.left & ~lease.prefetched, location.index):
         for index in range(start, stop):
             yield PlacedTask(
                 job_id=location.job.request.id,

@@ -72,7 +72,7 @@ def all_steps(captured: Captured) -> tuple[list[RecordedStep], dict[int, tuple[s
         steps.append(replace(step, arrival=captured.arrivals.get(row.signal, 0)))
         if row.outcome is not None:
             continue
-        if call is not None and call.lease is not None and not row.job_id:
+        if call is not None and call.lease is not None and not (row.job_id or call.is_prefetched):
             pending[row.number] = "running", step.attempt
         elif job.stop is not None or job.outcome is not None:
             pending[row.number] = "canceled", step.attempt

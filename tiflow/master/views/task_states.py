@@ -144,14 +144,21 @@ def _add_row(row: Call, first: int, offset: int, cells: dict[Cell, int]) -> None
         cells[_cell_of_call(row)] |= items_in_chunk(start, start + row.count, first)
         return
     cells[Cell.RUNNING] |= _shifted(lease.begun, start - first)
-    cells[Cell.PLACED] |= _shifted(lease.left, start - first)
+    cells[Cell.PLACED] |= _shifted(lease.left & ~lease.prefetched, start - first)
+    cells[_cell_of_prefetched(row)] |= _shifted(lease.prefetched, start - first)
 
 
 def _shifted(items: int, distance: int) -> int:
     return items << distance if distance >= 0 else items >> -distance
 
 
+def _cell_of_prefetched(call: Call) -> Cell:
+    return Cell.RETRY if call.attempt > 1 else Cell.WAITING
+
+
 def _cell_of_call(call: Call) -> Cell:
+    if call.is_prefetched:
+        return _cell_of_prefetched(call)
     if call.lease is not None:
         return Cell.RUNNING if call.lease.begun else Cell.PLACED
     outcome = call.stop if call.phase is Phase.CLOSING else call.outcome

@@ -84,6 +84,8 @@ def task_info(state: State, job: Call, task: KnownTask, values: TaskValues) -> T
 def _with_call(state: State, info: TaskInfo, call: Call) -> TaskInfo:
     if call.phase is Phase.AWAITING_PEERS and call.attempts:
         uid = call.attempts[-1].executor
+    elif call.is_prefetched and info.state == STATE_NAMES[Cell.WAITING]:
+        return replace(info, attempt=call.attempt)
     elif call.lease is not None:
         uid = call.lease.seat.executor
     elif call.phase is Phase.SUSPENDED:

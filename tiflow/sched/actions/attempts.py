@@ -42,6 +42,7 @@ RUN_US_MIN, RUN_US_MAX = 100, 200_000
 
 _FAULTS = frozenset({Code.NOT_STARTED, Code.EXECUTOR_FAULT})
 _FAILURES = _FAULTS | {Code.RAISED, Code.CRASHED, Code.TIMED_OUT}
+_BEGUN = frozenset({Code.SUCCEEDED, Code.RAISED, Code.CRASHED, Code.TIMED_OUT})
 _REPORTABLE = _FAILURES | {Code.SUCCEEDED, Code.GIVEN_BACK, Code.RUN_ALONE, Code.STOPPED}
 
 
@@ -97,7 +98,21 @@ def _record_beginning(state: State, call: Call, lease: Lease, items: int) -> Non
     if lease.turn_ends_at_ms:
         lease = replace(lease, turn_ends_at_ms=state.clock.now_ms + spare_turns.TURN_MS)
     begun_at_ms = lease.begun_at_ms or state.clock.wall_ms
-    state.calls.put(replace(call, lease=replace(lease, begun=lease.begun | items, begun_at_ms=begun_at_ms)))
+    call = replace(call, lease=replace(lease, begun=lease.begun | items, begun_at_ms=begun_at_ms, expires_at_ms=0))
+    if items & lease.prefetched:
+        call = with_slot(call, items, state.clock.wall_ms)
+    state.calls.put(call)
+
+
+def with_slot(call: Call, items: int, wall_ms: Millis) -> Call:
+    """Return a call after some of its prefetched items have got a slot. The time before that counts as waiting."""
+    lease = call.lease
+    assert lease is not None
+    if call.count == 1:
+        lease = replace(lease, granted_at_ms=wall_ms)
+    if call.attempt == 1:
+        call = replace(call, started_at_ms=wall_ms)
+    return replace(call, lease=replace(lease, prefetched=lease.prefetched & ~items))
 
 
 def set_blocked(state: State, uid: int, fence: int, items: int, is_stalled: bool = False) -> None:
@@ -150,6 +165,8 @@ def end_items(state: State, call: Call, report: Report) -> None:
     lease, outcome = call.lease, report.outcome
     assert lease is not None
     assert outcome is not None
+    if outcome.code is Code.STOPPED and not report.run_us and not report.items & ~lease.prefetched:
+        outcome = Outcome(Code.GIVEN_BACK)  # the stop has reached the items while they were waiting
     if call.count == 1:
         _end_attempt(state, call, lease, report, outcome)
         return
@@ -158,14 +175,18 @@ def end_items(state: State, call: Call, report: Report) -> None:
     if left:
         begun, blocked, canceled = lease.begun & left, lease.blocked & left, lease.canceled & left
         rest = replace(lease, left=left, begun=begun, blocked=blocked, canceled=canceled)
+        rest = replace(rest, prefetched=lease.prefetched & left, withdrawn=lease.withdrawn & left)
         state.calls.put(replace(call, lease=rest))
     else:
         state.calls.delete(call.uid)
     ended = report.items & lease.left
-    for items in (ended & lease.canceled, ended & ~lease.canceled):
+    unwanted = lease.canceled
+    if outcome.code is Code.GIVEN_BACK:
+        unwanted |= lease.withdrawn & ~lease.begun
+    for items in (ended & unwanted, ended & ~unwanted):
         for start, stop in bitsets.runs(items, 0):
             part = replace(call, uid=state.new_uid(), position=call.position + start, count=stop - start)
-            if items & lease.canceled:
+            if items & unwanted:
                 part = replace(part, stop=call.stop or Outcome(Code.CANCELED))
             _end_attempt(state, part, lease, report, _share_of(outcome, report.items, start, stop))
 
@@ -191,12 +212,21 @@ def _end_attempt(state: State, call: Call, lease: Lease, report: Report, outcome
     # A workflow may leave between two steps before its start is reported. Its next attempt must not be number 1
     # again, because a first attempt does not read the recorded steps.
     has_steps = call.kind is Kind.WORKFLOW and state.workflows[call.uid].order > 0
+    if lease.prefetched and call.attempt > 1:
+        has_steps = False  # the steps are those of earlier attempts
+    if lease.expires_at_ms and outcome.code not in _BEGUN and not (report.run_us or has_steps):
+        call = _with_expiry(call, lease)
     if outcome.code is Code.GIVEN_BACK and not (lease.begun & report.items or has_steps):
         call = _as_if_never_granted(call, lease)
         if lease.withdrawal is not None and call.stop is None:
             call = calls.with_note(state, call, Event.CANCELED, *lease.withdrawal)
             call = replace(call, stop=Outcome(Code.CANCELED))
+        elif call.cleanup_from and lease.prefetched and not call.attempt:  # there is nothing to clean up
+            call = replace(call, stop=call.stop or Outcome(Code.CANCELED))
     else:
+        if lease.prefetched and call.attempt == 1:
+            began_at_ms = state.clock.wall_ms - report.run_us // 1_000
+            call = replace(call, started_at_ms=max(lease.granted_at_ms, began_at_ms))
         call = without_lease(state, call, _attempt_of(state, call, lease, report, outcome))
 
     if call.kind is Kind.ITEMS and state.maps[call.owner].gang is not None:
@@ -246,10 +276,19 @@ def _attempt_of(state: State, call: Call, lease: Lease, report: Report, outcome:
     )
 
 
+def _with_expiry(call: Call, lease: Lease) -> Call:
+    """Let `expires` apply again. A lost call may have begun unreported, but even then it must not begin late."""
+    if call.stop is not None or call.cleanup_from:
+        return call
+    return replace(call, expires_at_ms=lease.expires_at_ms)
+
+
 def _as_if_never_granted(call: Call, lease: Lease) -> Call:
     holds = call.holds
     if lease.is_first_holder:
         holds = ()
+    if call.attempt == 1:
+        call = replace(call, started_at_ms=0)
     return replace(call, lease=None, attempt=call.attempt - 1, holds=holds)
 
 

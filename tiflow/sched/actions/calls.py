@@ -107,6 +107,18 @@ def interrupt(state: State, call: Call, reason: Code) -> None:
         state.calls.put(replace(call, lease=replace(lease, stop=reason)))
 
 
+def withdraw_prefetched(state: State, call: Call, items: int = 1) -> None:
+    """Cancel the prefetched ones among these items, if their executor confirms that they have not begun."""
+    lease = call.lease
+    if lease is None or call.attempt > 1 or not items & lease.prefetched:
+        return
+    if call.count == 1:
+        lease = replace(lease, withdrawal=("", ""))
+    else:
+        lease = replace(lease, withdrawn=lease.withdrawn | items & lease.prefetched)
+    interrupt(state, state.calls.put(replace(call, lease=lease)), Code.GIVEN_BACK)
+
+
 def stop(state: State, call: Call, outcome: Outcome) -> None:
     """End a call with this outcome as soon as nothing of it runs. The first decision counts."""
     if call.phase in ENDED or call.stop is not None:

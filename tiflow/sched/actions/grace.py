@@ -1,6 +1,6 @@
 """The grace period of a canceled workflow, which counts only the time in which the cleanup can work.
 
-The period is **paused** while the workflow, a step or a child waits in a queue, and none of them has a lease. It does
+The period is **paused** while the workflow, a step or a child is queued or prefetched, and none of them runs. It does
 not matter why the queue stands still: slots, limits and paused apps all have the same effect. The period follows
 `Clock.measured_ms`, which leaves out the time without a leader, so outages do not count either. Sleeps, backoffs and
 waits for signals do count, because the cleanup has chosen them.
@@ -81,16 +81,16 @@ def _review(state: State, job: Call) -> None:
 
 
 def _is_held_up(state: State, job: Call) -> bool:
-    """Whether a workflow or one of its descendants waits in a queue, while none of them has a lease."""
-    if job.lease is not None:
+    """Whether a workflow or one of its descendants is queued or prefetched, while none of them runs."""
+    if job.lease is not None and not job.is_prefetched:
         return False
     index = state.index
-    is_waiting = job.phase in IN_LINE
+    is_waiting = job.phase in IN_LINE or job.is_prefetched
     family = [job.uid]
     for uid in family:  # the list grows by the children of each workflow
-        if uid in index.owned_running:
+        if index.owned_running[uid] > index.owned_prefetched[uid]:
             return False
-        is_waiting = is_waiting or uid in index.owned_in_line
+        is_waiting = is_waiting or uid in index.owned_in_line or uid in index.owned_prefetched
         if uid in index.open_children:
             family += [child for _, child in index.children.with_prefix((uid,), FAMILY_MAX - len(family))]
     return is_waiting

@@ -125,7 +125,20 @@ def grant(state: State, call: Call, count: int, seat: Seat, template: Template, 
             limits.note_hidden_keys(state, options)
     if call.owner in state.maps:
         _mark_started(state, call.owner)
-    lease = Lease(state.new_uid(), seat, wall_ms, left=(1 << count) - 1, is_first_holder=is_first_holder)
+    left = prefetched = (1 << count) - 1
+    if options.calls_per_worker > 1:
+        prefetched = 0
+    elif seat.id not in state.index.loads[seat.executor].seats:
+        prefetched &= ~1  # the first item of a new seat has the slot
+    lease = Lease(
+        state.new_uid(),
+        seat,
+        wall_ms,
+        left=left,
+        is_first_holder=is_first_holder,
+        prefetched=prefetched,
+        expires_at_ms=call.expires_at_ms,
+    )
     if seat.is_spare:
         lease = replace(lease, turn_ends_at_ms=state.clock.now_ms + spare_turns.LOAD_MS_MAX)
     granted = replace(

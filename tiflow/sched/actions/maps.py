@@ -149,6 +149,8 @@ def cancel_items(state: State, uid: int, start: int, stop: int, *, stops_running
         elif stops_running:
             canceled = bitsets.mask(first, last, call.position) & call.lease.left
             state.calls.put(replace(call, lease=replace(call.lease, canceled=call.lease.canceled | canceled)))
+        else:
+            calls.withdraw_prefetched(state, call, bitsets.mask(first, last, call.position))
     return stop
 
 

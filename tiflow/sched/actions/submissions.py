@@ -84,6 +84,8 @@ def cancel(state: State, uid: int, position: int, *, stops_running: bool) -> boo
     is_running = call.lease is not None or call.uid in state.index.owned_running
     if stops_running or not is_running:
         jobs.cancel_call(state, call, Outcome(Code.CANCELED))
+    else:
+        calls.withdraw_prefetched(state, call)
     return not call.started_at_ms
 
 

@@ -1,4 +1,4 @@
-"""Explains why a queued call has not started, with the same checks that the planner makes."""
+"""Explains why a queued or prefetched call has not started, with the same checks that the planner makes."""
 
 from collections import Counter
 
@@ -28,7 +28,7 @@ class WaitAnalysis(Struct, frozen=True):
 def explain(state: State, conditions: Conditions, call: Call) -> WaitAnalysis | None:
     """Return why a call waits; None if its phase says why, or if the planner is about to end it."""
     template, options = template_of(state, call), options_of(state, call)
-    if call.phase is not Phase.QUEUED or template is None:
+    if not (call.phase is Phase.QUEUED or call.is_prefetched) or template is None:
         return None
     lane = lane_of(call)
     keys = limits.keys_of(state, call, template, options)  # a deploy may have changed them

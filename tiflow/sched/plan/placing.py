@@ -4,6 +4,7 @@ from collections import Counter
 from operator import attrgetter
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from tiflow.sched.actions import gangs, grants
 from tiflow.sched.actions.lookup import options_of, template_of
@@ -128,6 +129,8 @@ def _fill(state: State, conditions: Conditions, demand: Demand, seat: Seat, coun
         if rounds >= fit.ROUNDS_MIN and conditions.is_entry_late():
             return
         call = state.calls[state.index.lanes[lane][first.keys].head]
+        if (call.request.unique or call.lost_on) and seats.capacity(state, replace(demand, call=call)) == 1:
+            return
         if call.kind is not first.kind or grants.move_if_misplaced(state, call, template, options):
             return
 

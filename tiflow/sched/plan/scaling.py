@@ -60,7 +60,11 @@ def group_loads(
             backlog.add_lane(lane, weight=max(1.0, len(lanes) / SAMPLE_MAX))
     for at_ms, timer, uid in islice(state.index.timers, TIMERS_MAX):
         if timer is Timer.RETRY and at_ms <= now_ms + RETRY_LEAD_MS:
-            backlog.add_retry(state.calls[uid])
+            backlog.add_call(state.calls[uid], state.calls[uid].count)
+    for leases in state.index.prefetched.values():
+        call = state.calls[state.index.fences[min(leases)]]
+        if call.lease is not None and call.lease.seat.executor not in state.index.free:
+            backlog.add_call(call, 1)  # a seat has many prefetched calls only if one further slot could run them all
 
     members: defaultdict[str, list[Load]] = defaultdict(list)
     for load in state.index.loads.values():
@@ -95,11 +99,11 @@ class _Backlog:
         for keys, queue in islice(queues.items(), SAMPLE_MAX):
             self._add(demand, keys, queue.items, weight)
 
-    def add_retry(self, call: Call) -> None:
+    def add_call(self, call: Call, items: int) -> None:
         template, options = template_of(self._state, call), options_of(self._state, call)
         if template is not None and not call.is_paused:
             keys = limits.keys_of(self._state, call, template, options) or ()
-            self._add(Demand(lane_of(call), call, template, options), keys, call.count, 1.0)
+            self._add(Demand(lane_of(call), call, template, options), keys, items, 1.0)
 
     def _add(self, demand: Demand, keys: tuple[str, ...], items: int, weight: float) -> None:
         """Add the items of a queue, as far as their limits and their project's quota would let them start."""

@@ -33,13 +33,16 @@ def capacity(state: State, demand: Demand) -> int:
     """Return how many calls like this one share a seat.
 
     Async calls run at the same time. Other calls run one after another, which only calls that are known to be short
-    may do. A call with limits would hold them while it waits behind other calls.
+    may do. A call with limits would hold them while it waits behind other calls. A start must know at once whether
+    the job with its `unique` key has begun, and no call may fail for having been lost too often while it only waited.
     """
     options, lane = demand.options, demand.lane
     if lane.is_alone or len(lane.avoided) >= SUSPECT_LOSSES or options.gang or options.max_per_executor:
         return 1
     if options.calls_per_worker > 1:
         return options.calls_per_worker
+    if demand.call.request.unique or len(demand.call.lost_on) >= SUSPECT_LOSSES:
+        return 1
     known = state.run_times.get(lane.function)
     if known is None or (options.limits and not lane.has_limits_already):
         return 1

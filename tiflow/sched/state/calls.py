@@ -237,6 +237,13 @@ class Lease(Record, frozen=True):
     #: the job is canceled. Otherwise the request has no effect, and disappears with the lease.
     withdrawal: tuple[str, str] | None = None
     turn_ends_at_ms: Annotated[Millis, Since(2)] = 0  #: in a spare process, the log time at which it is stopped
+    #: The items that wait behind another item of the seat, as far as the leader knows. Users see them as waiting. They
+    #: may have begun a moment ago, so only their executor can promise that they never run. See `plan.succession`.
+    prefetched: Annotated[int, Since(2)] = 0
+    withdrawn: Annotated[int, Since(2)] = 0  #: the items that are canceled if they are given back; see `withdrawal`
+    #: Takes over from `Call.expires_at_ms` until the call is known to have begun. It has no timer, because the
+    #: executor gives the call back at that time.
+    expires_at_ms: Annotated[Millis, Since(2)] = 0
 
 
 class PastAttempt(Record, frozen=True):
@@ -355,7 +362,9 @@ class Call(Record, frozen=True):
     cleanup_from: int = 0
     gang_outcome: Outcome | None = None  #: in AWAITING_PEERS, how the member's own attempt has ended
     outcome: Outcome | None = None  #: set exactly if the phase is one of ENDED
-    started_at_ms: Millis = 0  #: wall clock of the first grant
+    #: The wall clock at which the first attempt got its slot. While that attempt is prefetched, this is the time of
+    #: its grant, so 0 always means that the call has certainly not begun. Views use `has_started`.
+    started_at_ms: Millis = 0
     ended_at_ms: Millis = 0  #: wall clock
     failed_revision: int = 0  #: the revision at which the call last failed; see `Acknowledgement`
     archive_at_ms: Millis = 0  #: wall clock; set for a job that has ended
@@ -366,6 +375,18 @@ class Call(Record, frozen=True):
     repeats: int = 0  #: how often a workflow was retried after a success, which is a part of the key of `on_success`
     #: While a workflow is queued, the log time from which it may use a spare process; 0 if it must wait for a slot.
     spare_at_ms: Annotated[Millis, Since(2)] = 0
+
+    @property
+    def is_prefetched(self) -> bool:
+        """Whether some items of the call have a lease, but still wait for the slot."""
+        return self.lease is not None and self.lease.prefetched != 0
+
+    @property
+    def has_started(self) -> bool:
+        """Whether users see the call as started."""
+        if self.lease is not None and self.lease.prefetched and self.attempt == 1:
+            return False
+        return self.started_at_ms != 0
 
     @property
     def scheduled_time(self) -> ScheduledTime | None:

@@ -128,7 +128,7 @@ class Index:
         self.unique: SortedSet[tuple[str, str, int]] = SortedSet()
         self.clients: SortedSet[tuple[str, int]] = SortedSet()  #: client and uid of the submissions that are open
         self.ended: SortedSet[tuple[Millis, int]] = SortedSet()  #: `archive_at_ms` and uid of the ended jobs
-        self.counts = Counter[tuple[str, Phase]]()  #: calls and items by function and phase
+        self.counts = Counter[tuple[str, Phase]]()  #: calls and items by function and phase; prefetched is QUEUED
         self.usage: defaultdict[str, ProjectUsage] = defaultdict(ProjectUsage)  #: by project
         self.memory_bytes = 0  #: of all projects
         self.grown_bytes = 0  #: only increases; the leader estimates the size of a log entry from it
@@ -150,6 +150,7 @@ class Index:
         self.cleanups: dict[int, None] = {}  #: the uids of the canceled workflows that may still clean up
         self.owned_in_line = Counter[int]()  #: by workflow, the number of its steps and children that are IN_LINE
         self.owned_running = Counter[int]()  #: by owner, the number of its items that have a lease
+        self.owned_prefetched = Counter[int]()  #: the part of `owned_running` that still waits for a slot
         self.parts: SortedSet[tuple[int, str, Any]] = SortedSet()  #: uid of the call, table, key; without steps
         #: The keys of all steps. They are shared with the table, so a step takes less memory here than in `parts`.
         self.steps: SortedSet[tuple[int, int]] = SortedSet()
@@ -176,6 +177,7 @@ class Index:
             SortedSet()
         )  #: priority, uid of the executor and of the call
         self.shared_seats: dict[bytes, dict[int, SeatUse]] = {}  #: by `sharing_key` and id
+        self.prefetched: dict[int, dict[int, int]] = {}  #: by the id of the seat and by fence, the number of items
 
         self.held = Counter[Bucket]()  #: what counts against the concurrency
         self.held_by_limit = Counter[str]()
@@ -288,6 +290,8 @@ class Index:
         else:
             items = sign * lease.left.bit_count()
             self._count_lease(call, lease, items, sign)
+            if lease.prefetched:
+                items -= self._count_prefetched(call, lease, sign)
         if call.kind not in OWNER_KINDS:
             key = (request.function, phase)
             total = self.counts.pop(key, 0) + items
@@ -414,6 +418,26 @@ class Index:
         if seats or slots:
             self.usage[call.request.project].slots += slots
             self._list_seat(seat, load)
+
+    def _count_prefetched(self, call: Call, lease: Lease, sign: int) -> int:
+        """Count the prefetched items of a lease as waiting. Return their number, multiplied by `sign`."""
+        items, seat_id = sign * lease.prefetched.bit_count(), lease.seat.id
+        self.usage[call.request.project].waiting += items
+        key = (call.request.function, Phase.QUEUED)
+        total = self.counts.pop(key, 0) + items
+        if total:
+            self.counts[key] = total
+        if call.owner:
+            total = self.owned_prefetched.pop(call.owner, 0) + items
+            if total:
+                self.owned_prefetched[call.owner] = total
+        if sign > 0:
+            self.prefetched.setdefault(seat_id, {})[lease.fence] = items
+        elif len(self.prefetched[seat_id]) > 1:
+            del self.prefetched[seat_id][lease.fence]
+        else:
+            del self.prefetched[seat_id]
+        return items
 
     def _list_seat(self, seat: Seat, load: Load) -> None:
         """Update where the planner finds room, after a seat has come or gone, or has taken or given up its slot."""

@@ -7,6 +7,7 @@ from typing import Annotated
 from msgspec import Meta, msgpack
 from msgspec.structs import replace
 
+from tiflow.base import bitsets
 from tiflow.master.views.jobs import job_state
 from tiflow.master.views.results import ended_of, results_from
 from tiflow.master.work.outcomes import error_text
@@ -50,7 +51,7 @@ class Feed:
             room_bytes -= job.news_bytes
             if news.state:
                 del self.jobs[job.uid]
-            if news.rows or news.ended or news.started or news.state:
+            if news.rows or news.ended or news.started or news.executors or news.state:
                 found.append(news)
             if job.is_behind:
                 self.due[job.uid] = job
@@ -93,12 +94,24 @@ class FollowedJob:
         self.feed.wake(True)
 
     def note_grant(self, call: Call, first: int) -> None:
-        """Note the new lease of a call, or of some items of the map at the position `first`."""
+        """Note the lease of a call, or of some items of the map at the position `first`. Prefetched items have not
+        started, so the lease is noted again when they get the slot."""
         assert call.lease is not None
         if len(self._started) < STARTED_MAX:
-            self._started.append((first + call.position, first + call.position + call.count))
+            start = first + call.position
+            if not call.lease.prefetched or call.attempt > 1:
+                self._started.append((start, start + call.count))
+            elif call.count > 1:
+                self._started += bitsets.runs(call.lease.left & ~call.lease.prefetched, start)
         self._executors[call.lease.seat.executor] = None
         self.feed.due[self.uid], self.feed.newest_grant = self, call
+        self.feed.wake(False)
+
+    def note_retry(self, call: Call, first: int) -> None:
+        """Note that a call waits for another attempt. The previous attempt may have ended while it was prefetched."""
+        if len(self._started) < STARTED_MAX:
+            self._started.append((first + call.position, first + call.position + call.count))
+        self.feed.due[self.uid] = self
         self.feed.wake(False)
 
     def note_early_success(self, call: Call, results: bytes) -> bool:

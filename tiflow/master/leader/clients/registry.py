@@ -157,8 +157,11 @@ class Clients:
         if new is None:
             job.next_rows.pop(call.uid, None)
         elif new.lease is not None:
-            if old is None or old.lease is None or old.lease.fence != new.lease.fence:
+            known = None if old is None else old.lease
+            if known is None or known.fence != new.lease.fence or known.prefetched != new.lease.prefetched:
                 job.note_grant(new, first)
+        elif new.outcome is None and new.attempt:
+            job.note_retry(new, first)
         elif new.outcome is not None and new.kind is not Kind.ITEMS:
             job.note_change(new.uid)
 
