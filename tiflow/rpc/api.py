@@ -641,8 +641,8 @@ class CallsOfJob(Struct, frozen=True, array_like=True):
     uid: int
     rows: tuple[EndedTasks, ...] = ()  #: the outcomes of calls, which may also be "canceled"
     ended: tuple[int, ...] = ()  #: the positions of the parts that the client can release
-    started: tuple[tuple[int, int], ...] = ()  #: ranges [start, stop) of calls that have a lease
-    executors: tuple[str, ...] = ()  #: the addresses of the executors of these calls
+    started: tuple[tuple[int, int], ...] = ()  #: ranges [start, stop) of calls that have got a slot
+    executors: tuple[str, ...] = ()  #: the addresses of the executors of new leases
     state: str = ""  #: set in the last news of a job, after its end
     error: str = ""
 

@@ -231,7 +231,7 @@ class Options(TypedDict, total=False):
     #: job fails if it has not ended by then. By default, there is no limit.
     deadline: Duration | None
     #: How long the job may wait to start, as a duration counted from its submission or from the end of its `delay`.
-    #: The job fails if none of its tasks has been placed on an executor by then. By default, there is no limit.
+    #: The job fails if none of its tasks has got a slot by then. By default, there is no limit.
     expires: Duration | None
     #: The job fails as soon as this many calls have failed their last attempt. The default is 0, which lets all calls
     #: run regardless of failures.

@@ -57,7 +57,7 @@ class Cleanups:
 
 
 def _phases_of_family(state, owner):
-    yield owner.phase
+    yield Phase.QUEUED if owner.is_prefetched else owner.phase
     for call in state.calls.values():
         if call.owner == owner.uid and call.outcome is None:
             yield from _phases_of_family(state, call)

@@ -34,6 +34,10 @@ class Attempt:
         self.uid, self.fence, self.seat = call.uid, call.lease.fence, call.lease.seat
         self.bit = 1 << offset
         self.index = call.position + offset if call.kind is Kind.ITEMS else 0
+        self.transit_ms = executor.world.now_ms - dispatch.sent_at_ms
+        self.expires_at_ms = float("inf")
+        if dispatch.expires_in_ms is not None:
+            self.expires_at_ms = executor.world.now_ms + dispatch.expires_in_ms
         self.process = None
         self.began_at_ms = None
         self.is_waiting = False  #: for a change of its lease
@@ -173,11 +177,14 @@ class Executor:
         return [attempt for attempt in self.attempts if attempt.seat.id == seat.id]
 
     def _fill_seat(self, seat):
+        waiting = [attempt for attempt in self._in_seat(seat) if attempt.process is None]
+        self._give_back([attempt for attempt in waiting if attempt.expires_at_ms <= self.world.now_ms])
         sharing = self._in_seat(seat)
         if sharing and sharing[0].grant.options.calls_per_worker == 1:
             del sharing[1:]
         for attempt in sharing:
             if attempt.process is None:
+                self.masters.expiries.check_slot(attempt)
                 attempt.process = self._run(attempt)
                 self.world.after(0, self._continue, attempt, None)
 

@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from tests.sim.sched import liveness
 from tests.sim.sched.cleanups import Cleanups
+from tests.sim.sched.expiries import Expiries
 from tests.sim.sched.oracle import Violation, require
 from tests.sim.sched.timing import Timing
 from tests.sim.sched.world import Stream
@@ -48,6 +49,8 @@ class Dispatch(Struct, frozen=True):
     key: str
     inputs: tuple[Outcome, ...]
     is_gang_ready: bool
+    expires_in_ms: int | None
+    sent_at_ms: int  #: true time, which only the oracle may read
 
 
 class Master:
@@ -78,6 +81,7 @@ class Masters:
         self.members = [Master(world.weather.bounds) for _ in NAMES]
         self.cleanups = Cleanups(world)
         self.timing = Timing(world)
+        self.expiries = Expiries(world, self.timing)
         self.leading = self.members[0]  #: during an election, the next leader
         self.leader = None
         self.sessions = {}  #: by the uid of the executor
@@ -208,6 +212,7 @@ class Masters:
                 message.on_commit(reply.value)
         self.oracle.observe(self.state, applied)
         self.timing.observe(self.state, applied)
+        self.expiries.observe(applied)
         self.cleanups.observe(self.state, self.timing.entry_at_ms)
         if self.world.chance(0.2):
             invariants.check(self.state)
@@ -270,6 +275,7 @@ class Masters:
             gap = outages.measure_gap(self.state, self._readings(last.now_ms))
         self._time = LogTime(last, gap.confirmed_ms, self._wall_ms(), self._monotonic_s())
         self.cleanups.begin_term()
+        self.expiries.begin_term()
         self.timing.begin_term(is_second_dispute=bool(gap.dispute and self.state.cluster_row.disputed_outage))
         self.leader = SchedulerLeader(self.state, self.conditions)
         self.receive(Message(partial(outages.begin_term, gap=gap, readings=self._readings(self.clock.now_ms))))
@@ -329,5 +335,9 @@ class Masters:
             whole, gang = state.calls[call.owner], state.maps[call.owner].gang
         outcomes = tuple(row.outcome for row in inputs.inputs_of(state, whole.uid))
         is_gang_ready = gang is not None and not gang.unready
-        dispatch = Dispatch(call, whole.request, key_of(state, whole), outcomes, is_gang_ready)
+        expires_in_ms = None
+        if call.lease.expires_at_ms:
+            expires_in_ms = call.lease.expires_at_ms - self.clock.now_ms
+        key = key_of(state, whole)
+        dispatch = Dispatch(call, whole.request, key, outcomes, is_gang_ready, expires_in_ms, self.world.now_ms)
         session.down.send(session.executor.receive, dispatch)

@@ -31,6 +31,7 @@ CROWDED = {
     "activity_rate": 0.05,
     "is_crowded": True,
 }
+EXPIRING = {"activities": ("start_call",), "functions": ("short",), "activity_rate": 0.2, "is_crowded": True}
 PLANTS = {
     # requests and reports
     "receipt-ignored": Plant(
@@ -155,6 +156,10 @@ PLANTS = {
         changes=_CALLS | {"functions": ("keyed", "capped")},
     ),
     # time
+    "expiry-lost-with-the-lease": Plant(
+        (Edit(attempts, "_with_expiry", "expires_at_ms=lease.expires_at_ms", "expires_at_ms=0"),),
+        changes=EXPIRING,
+    ),
     "outage-counted-in-part": Plant(
         (Edit(outages, "measure_gap", "Gap(confirmed_ms)", "Gap(min(confirmed_ms, 60_000))"),),
         changes=_OUTAGES,

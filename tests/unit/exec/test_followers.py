@@ -42,6 +42,19 @@ def succeed(agent, run, *, moves_on):
 # ---- the decisions of the agent
 
 
+@pytest.mark.parametrize(("expires_in_s", "sent"), [(0.5, [1]), (3.0, [1, 2])])
+def test_a_waiting_call_is_given_back_when_it_expires_but_a_running_call_continues(expires_in_s, sent):
+    agent = leased()
+    (run,) = agent.assign([replace(call, expires_in_s=expires_in_s) for call in calls(2)], 0.0)
+    assert placements(run) == sent
+
+    agent.tick({}, expires_in_s - 0.01)
+    assert (reports(agent), agent.next_tick()) == ([], expires_in_s)
+
+    assert agent.tick({}, expires_in_s) == []
+    assert reports(agent) == [("released", 2, 0, 1)]
+
+
 @pytest.mark.parametrize(("seat", "expected"), [(0, [[1, 2, 3], [4, 5, 6]]), (7, [[1, 2, 3, 4, 5, 6]])])
 def test_calls_are_divided_among_the_free_slots_unless_they_share_a_seat(seat, expected):
     runs = leased(slots=2).assign([replace(call, seat=seat) for call in calls(6)], 0.0)

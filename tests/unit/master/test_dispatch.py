@@ -56,6 +56,17 @@ async def test_a_free_slot_is_filled_in_the_entry_of_the_report(stage: Stage):
     assert len(stage.assignments("k")) == len(stage.raft.entries) - entries == 1
 
 
+async def test_an_executor_is_told_how_much_of_expires_is_left(stage: Stage):
+    await stage.start("k")
+    (waiting,) = [call for call in stage.state.calls.values() if call.phase is Phase.QUEUED]
+    waiting = replace(waiting, expires_at_ms=stage.proposer.now_ms() + 600_000)
+    await stage.proposer.propose(lambda state: state.calls.put(waiting))
+
+    await stage.report(stage.event(0))
+
+    assert 0 < stage.assignments("k")[0].expires_in_ms <= 600_000
+
+
 async def test_executors_learn_of_cancellations_drains_and_ends(stage: Stage):
     await stage.proposer.propose(maps.cancel_items, stage.job.uid, 0, 1, stops_running=True)
     await stage.proposer.propose(executors.drain, "e1", 0)

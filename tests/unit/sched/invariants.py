@@ -78,7 +78,9 @@ def _check_call(state: State, call: Call) -> None:
         assert lease is not None or not call.holds, call
     if lease is not None:
         assert 0 < lease.left < 1 << call.count
-        assert not (lease.begun | lease.blocked | lease.canceled) & ~lease.left
+        assert not (lease.begun | lease.blocked | lease.canceled | lease.prefetched | lease.withdrawn) & ~lease.left
+        assert not lease.begun & lease.prefetched
+        assert not (lease.prefetched and call.request.unique and call.kind is not Kind.ITEMS), call
         assert call.stop is None or lease.stop is not None, call
 
     # Each phase has something that ends it.

@@ -285,20 +285,20 @@ class Agent:
 
     def release_outdated(self, placement_ids: Iterable[int], now: float) -> list[Action]:
         """Release the tasks that have not started, so that they run the new version of their app."""
-        return self._check_lease(now) + self._release_unstarted(placement_ids) + self._fill(now)
+        actions = self._check_lease(now)
+        actions += [Skip(slot, batch.number) for slot, batch in self._release_slotless(placement_ids)]
+        return actions + self._fill(now)
 
-    def _release_unstarted(self, placement_ids: Iterable[int], *, keeps_slots: bool = False) -> list[Action]:
-        """With `keeps_slots`, a task that has its slot begins, even if its process is still starting."""
-        actions: list[Action] = []
+    def _release_slotless(self, placement_ids: Iterable[int]) -> list[tuple[int, _Batch]]:
+        """Release the tasks that have no slot, now or later. Return the slots and the batches of the others."""
+        in_slots = []
         for placement_id in placement_ids:
             placement = self._placements.get(placement_id)
             if placement is not None:
                 placement.is_outdated = True
                 self._end_waiting(placement, "released")
-                in_slots = self._isolate(placement)
-                if not keeps_slots:
-                    actions += [Skip(slot, batch.number) for slot, batch in in_slots]
-        return actions
+                in_slots += self._isolate(placement)
+        return in_slots
 
     def revoke_tasks(
         self, placement_id: int, indexes: Iterable[int], now: float, why: str = "canceled"
@@ -996,7 +996,7 @@ class Agent:
 
     def _fill(self, now: float) -> list[Action]:
         if now >= self._expiries.next_at:
-            self._release_unstarted(self._expiries.take_due(now), keeps_slots=True)
+            self._release_slotless(self._expiries.take_due(now))
         if self._killing or now >= self.lease_until:
             return []
         actions = self._resume(now) if self._answered else []

@@ -271,13 +271,14 @@ def _add_lease(state: State, log: AttemptLog, call: Call, start: int, only: int 
         return
     wanted = lease.left if only is None else 1 << only - start
     name = executor_name(state, lease.seat.executor)
+    placed_at_ms = lease.slot_at_ms or lease.granted_at_ms
     for tasks, outcome, started_at_ms in (
         (lease.begun, "running", lease.begun_at_ms),
         (~(lease.begun | lease.prefetched), "placed", None),
     ):
         for first, stop in bitsets.runs(tasks & wanted, start):
             log.attempts.append(
-                Attempt(name, first, stop - first, call.attempt, outcome, lease.granted_at_ms, started_at_ms)
+                Attempt(name, first, stop - first, call.attempt, outcome, placed_at_ms, started_at_ms)
             )
 
 

@@ -109,7 +109,7 @@ def with_slot(call: Call, items: int, wall_ms: Millis) -> Call:
     lease = call.lease
     assert lease is not None
     if call.count == 1:
-        lease = replace(lease, granted_at_ms=wall_ms)
+        lease = replace(lease, slot_at_ms=wall_ms)
     if call.attempt == 1:
         call = replace(call, started_at_ms=wall_ms)
     return replace(call, lease=replace(lease, prefetched=lease.prefetched & ~items))
@@ -265,7 +265,7 @@ def _attempt_of(state: State, call: Call, lease: Lease, report: Report, outcome:
         outcome.code,
         lease.seat.executor,
         lease.seat.incarnation,
-        lease.granted_at_ms,
+        lease.slot_at_ms or lease.granted_at_ms,
         state.clock.wall_ms,
         report.run_us,
         report.cpu_us * call.count // report.items.bit_count(),

@@ -17,6 +17,8 @@ calls of a lower priority, and makes the `reservations` that keep small calls fr
 
 Finally, `spares` gives the spare process of each executor to a woken workflow that has found no slot.
 
+After the plan, `succession` notes which prefetched call has taken over the slot of a call that has ended.
+
 Two modules only read: `explain` shows users the obstacles of a call, and `scaling` tells an autoscaler how many
 executors the queues need.
 """

@@ -240,6 +240,7 @@ class Lease(Record, frozen=True):
     #: The items that wait behind another item of the seat, as far as the leader knows. Users see them as waiting. They
     #: may have begun a moment ago, so only their executor can promise that they never run. See `plan.succession`.
     prefetched: Annotated[int, Since(2)] = 0
+    slot_at_ms: Annotated[Millis, Since(2)] = 0  #: the wall clock at which a prefetched call has got its slot
     withdrawn: Annotated[int, Since(2)] = 0  #: the items that are canceled if they are given back; see `withdrawal`
     #: Takes over from `Call.expires_at_ms` until the call is known to have begun. It has no timer, because the
     #: executor gives the call back at that time.

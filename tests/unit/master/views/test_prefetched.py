@@ -1,0 +1,162 @@
+"""A prefetched call is a waiting call, wherever users can look."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from tests.unit.master.views.support import Viewed
+from tests.unit.sched.support import own
+from tiflow.master.monitoring.durations import percentile
+from tiflow.master.monitoring.stats import total
+from tiflow.master.monitoring.work import WorkMetrics
+from tiflow.master.views.executors import placed_count
+from tiflow.master.views.job_index import JobIndex
+from tiflow.sched.actions import grace, jobs, maps, submissions, workflows
+from tiflow.sched.plan.scaling import group_loads
+from tiflow.sched.state.calls import CallRequest, Code, Phase
+from tiflow.sched.state.cluster import Template
+from tiflow.spec.model import ExecutorGroup
+
+
+@pytest.fixture
+def cluster() -> Viewed:
+    """One slot, and a function that is known to be short."""
+    cluster = Viewed()
+    cluster.join(labels={"group": "all"})
+    cluster.function()
+    cluster.report(cluster.start(), run_us=1_000)
+    return cluster
+
+
+def prefetch(cluster: Viewed, function: str = "f", **fields) -> tuple[int, int]:
+    """Return a job that has the slot, and a job behind it."""
+    first, second = cluster.start(function), cluster.start(function, **fields)
+    assert cluster[second].lease.seat == cluster[first].lease.seat
+    return first, second
+
+
+def test_a_job_waits_until_the_entry_that_ends_the_job_ahead(cluster: Viewed):
+    index = JobIndex(cluster.machine)
+    first, second = prefetch(cluster)
+    cluster.start()
+
+    info, (task,) = cluster.info(second), cluster.tasks(second)
+    assert (info.state, info.started_at_ms, info.tasks.running, info.tasks.waiting) == ("waiting", None, 0, 1)
+    assert (task.state, task.attempt, task.executor) == ("waiting", 1, "")
+    assert [reason.cause for reason in cluster.reasons(second)] == ["executors"]
+    assert index.counts() == {"succeeded": 1, "running": 1, "waiting": 2}
+    assert (index.tasks_due(), placed_count(cluster.state, "e0")) == ({"default": 2}, 1)
+
+    cluster.advance(30)
+    revision = cluster.state.revision
+    cluster.report(first, run_us=1_000)
+
+    assert cluster.state.revision == revision + 1
+    assert cluster.info(second).started_at_ms == cluster.clock.wall_ms
+    assert index.counts() == {"succeeded": 2, "running": 1, "waiting": 1}
+
+
+def test_one_item_of_a_map_runs_in_each_slot(cluster: Viewed):
+    uid = cluster.start(items=3)
+    cluster.report(cluster.running()[0], items=0b001)
+
+    assert [task.state for task in cluster.tasks(uid, start=1)] == ["placed", "waiting"]
+    assert (cluster.info(uid).tasks.running, cluster.info(uid).tasks.waiting) == (1, 1)
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_expires_outlives_a_lease_unless_the_call_has_begun(cluster: Viewed, is_lost: bool, has_begun: bool):
+    _, uid = prefetch(cluster, overrides=own(expires_ms=100))
+    cluster.advance(200)
+    assert cluster[uid].stop is None  # only the executor knows
+    if has_begun:
+        cluster.report(uid, None)
+
+    if is_lost:
+        cluster.lose()
+    else:
+        cluster.report(uid, Code.GIVEN_BACK)
+
+    assert cluster.info(uid).error.endswith("(expires)") != has_begun
+
+
+@pytest.mark.parametrize("is_workflow", [False, True])
+def test_a_canceled_job_has_had_no_attempt_and_needs_no_cleanup(cluster: Viewed, is_workflow: bool):
+    cluster.function("g", is_workflow=is_workflow)
+    cluster.report(cluster.start("g"), run_us=1_000)
+    _, uid = prefetch(cluster, "g")
+
+    cluster.run(jobs.cancel, cluster.id_of(uid))
+    cluster.report(uid, Code.STOPPED)
+
+    job = cluster[uid]
+    assert (job.phase, job.attempt, job.attempts, job.started_at_ms) == (Phase.CANCELED, 0, (), 0)
+
+
+@pytest.mark.parametrize(("answer", "phase"), [(Code.GIVEN_BACK, Phase.CANCELED), (Code.SUCCEEDED, Phase.SUCCEEDED)])
+def test_the_executor_decides_whether_a_future_is_canceled(cluster: Viewed, answer: Code, phase: Phase):
+    job = cluster.start(client="laptop")
+    first, second = (cluster.run(submissions.submit, job, position, CallRequest("f"), ()) for position in (0, 1))
+
+    cluster.run(submissions.cancel, job, 1, stops_running=False)
+    cluster.report(first)
+    assert cluster[second].is_prefetched  # or the client would be told that the call has started
+    cluster.report(second, answer)
+
+    assert cluster[second].phase is phase
+
+
+def test_only_the_withdrawn_items_of_a_lease_are_canceled(cluster: Viewed):
+    uid = cluster.start(items=4)
+
+    cluster.run(maps.cancel_items, uid, 0, 2, stops_running=False)
+    cluster.report(cluster.running()[0], Code.GIVEN_BACK, items=0b1110)
+    cluster.drain_work()
+
+    assert (cluster.info(uid).tasks.succeeded, cluster.info(uid).tasks.canceled) == (3, 1)
+
+
+def test_a_call_with_a_unique_key_is_not_prefetched(cluster: Viewed):
+    cluster.commit(cluster.starting(), cluster.starting(), cluster.starting(unique="key"))
+    cluster.settle()
+
+    assert [call.request.unique for call in cluster.running()] == ["", ""]
+    assert len(cluster.drain_work()) == 3
+
+
+def test_a_prefetched_step_pauses_the_grace_period(cluster: Viewed):
+    ahead = cluster.start()
+    cluster.join("e1")
+    uid = cluster.start(cluster.function("flow", is_workflow=True))
+    cluster.run(jobs.cancel, cluster.id_of(uid))
+    cluster.report(uid, Code.STOPPED)
+    cluster.begin_step(cluster[uid], 1)
+    cluster.run(workflows.suspend, workflows.LeaseHolder(uid, cluster[uid].lease.fence), 1)
+    assert len(cluster.running("e0")) == 2
+
+    assert grace.is_paused(cluster.state, cluster[uid])
+    cluster.report(ahead)
+    assert not grace.is_paused(cluster.state, cluster[uid])
+
+
+def test_an_autoscaler_sees_the_waiting_call(cluster: Viewed):
+    prefetch(cluster)
+
+    loads = group_loads(cluster.state, cluster.conditions, [], [ExecutorGroup("all", 1, {"group": "all"}, {})], 1)
+
+    assert (loads["all"].waiting_slots, loads["all"].wanted_executors) == (1, 2)
+
+
+def test_the_time_behind_another_call_counts_once_as_waiting(cluster: Viewed):
+    cluster.deploy("v1", Template("app/f"))
+    cluster.report(cluster.start("app/f"), run_us=1_000)
+    stats = WorkMetrics(cluster.machine, SimpleNamespace(is_leader=True)).stats
+    prefetch(cluster, "app/f")
+
+    cluster.advance(5_000)
+    cluster.drain_work(run_us=1_000)
+
+    waits_ms = total(stats.periods(cluster.state, "app/f", "hour", cluster.clock.wall_ms), 0).waits_ms
+    assert sum(waits_ms) == 2
+    assert percentile(waits_ms, 0.99) > 3_000
