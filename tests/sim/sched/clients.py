@@ -238,7 +238,7 @@ class Clients:
         cancel = partial(submissions.cancel, uid=owner.uid, position=position, stops_running=self.world.chance(0.5))
         reply = yield Message(cancel)
         if reply.value:
-            require(not any(item.grants for item in work.items), work, "was granted, but is said never to begin")
+            require(not any(item.fence for item in work.items), work, "has begun, but is said never to begin")
             work.is_halted = True
 
     # ---- what users do with jobs

@@ -159,6 +159,7 @@ PLANTS = {
     "expiry-lost-with-the-lease": Plant(
         (Edit(attempts, "_with_expiry", "expires_at_ms=lease.expires_at_ms", "expires_at_ms=0"),),
         changes=EXPIRING,
+        seeds=(9,),
     ),
     "outage-counted-in-part": Plant(
         (Edit(outages, "measure_gap", "Gap(confirmed_ms)", "Gap(min(confirmed_ms, 60_000))"),),

@@ -237,10 +237,10 @@ class Lease(Record, frozen=True):
     #: the job is canceled. Otherwise the request has no effect, and disappears with the lease.
     withdrawal: tuple[str, str] | None = None
     turn_ends_at_ms: Annotated[Millis, Since(2)] = 0  #: in a spare process, the log time at which it is stopped
-    #: The items that wait behind another item of the seat, as far as the leader knows. Users see them as waiting. They
+    #: The items that wait behind another item of the seat, as far as the leader knows. Users see them waiting. They
     #: may have begun a moment ago, so only their executor can promise that they never run. See `plan.succession`.
     prefetched: Annotated[int, Since(2)] = 0
-    slot_at_ms: Annotated[Millis, Since(2)] = 0  #: the wall clock at which a prefetched call has got its slot
+    slot_at_ms: Annotated[Millis, Since(2)] = 0  #: wall clock at which a prefetched call got its slot
     withdrawn: Annotated[int, Since(2)] = 0  #: the items that are canceled if they are given back; see `withdrawal`
     #: Takes over from `Call.expires_at_ms` until the call is known to have begun. It has no timer, because the
     #: executor gives the call back at that time.
