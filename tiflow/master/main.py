@@ -17,8 +17,8 @@ from tiflow.daemon import log as logging_setup
 from tiflow.daemon.tasks import Scope, first
 from tiflow.errors import FailedPrecondition
 from tiflow.master.api.access.open_join import OpenJoinService
+from tiflow.master.api.cluster.storage import StorageService
 from tiflow.master.api.handlers import Services
-from tiflow.master.api.storage import StorageService
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.peers import Peers
 from tiflow.master.auth import founding

@@ -11,8 +11,8 @@ from tests.unit.master.views.support import Viewed
 from tiflow.base.masking import masked, masked_text
 from tiflow.client.doctor.connection import client_alerts
 from tiflow.client.doctor.facts import Contact, Facts
-from tiflow.master.api.hosts import HostService
-from tiflow.master.api.masters import MasterService
+from tiflow.master.api.cluster.hosts import HostService
+from tiflow.master.api.cluster.masters import MasterService
 from tiflow.rpc import api
 from tiflow.views.health import master_warnings, role_of
 from tiflow.views.hosts import HostInfo
@@ -116,7 +116,7 @@ async def test_a_large_cluster_is_asked_in_pages_and_not_again_at_once(monkeypat
         return HostInfo(executor.uid)
 
     monkeypatch.setattr(service, "_ask_executor", answer)
-    monkeypatch.setattr("tiflow.master.api.hosts.REUSE_S", float("inf"))
+    monkeypatch.setattr("tiflow.master.api.cluster.hosts.REUSE_S", float("inf"))
     for _ in range(2):
         names = [""]
         while page := await service.inspect_executors(api.InspectExecutors(names[-1]), None):

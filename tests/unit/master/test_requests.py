@@ -11,8 +11,8 @@ from tests.support.replica import context_of, lone_replica
 from tests.unit.sched.support import Cluster
 from tiflow.errors import InvalidArgument
 from tiflow.master.api.access.open_join import OpenJoinService
+from tiflow.master.api.cluster.storage import StorageService
 from tiflow.master.api.handlers import Services
-from tiflow.master.api.storage import StorageService
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.server.requests import RequestRouter
 from tiflow.rpc.api import METHODS, REQUEST_BYTES_MAX, CallingTask, GetJob, Request, SubmitJob, decode_request

@@ -12,11 +12,12 @@ from tiflow.master.api.apps import AppService
 from tiflow.master.api.attempts import AttemptService
 from tiflow.master.api.blobs import BlobService
 from tiflow.master.api.call_streams import SubmissionService
+from tiflow.master.api.cluster.hosts import HostService
+from tiflow.master.api.cluster.masters import MasterService
+from tiflow.master.api.cluster.storage import StorageService
 from tiflow.master.api.executors import ExecutorService
-from tiflow.master.api.hosts import HostService
 from tiflow.master.api.jobs import JobService
 from tiflow.master.api.limits import LimitService
-from tiflow.master.api.masters import MasterService
 from tiflow.master.api.overview import OverviewService
 from tiflow.master.api.projects import ProjectService
 from tiflow.master.api.published import ValueService
@@ -24,7 +25,6 @@ from tiflow.master.api.read_relay import ReadRelay
 from tiflow.master.api.repairs import RepairService
 from tiflow.master.api.schedules import ScheduleService
 from tiflow.master.api.status import StatusService
-from tiflow.master.api.storage import StorageService
 from tiflow.master.context import Context
 from tiflow.master.events.event_log import EventLog
 from tiflow.master.monitoring.activity import Activity

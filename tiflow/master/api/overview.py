@@ -12,9 +12,9 @@ from tiflow.base import terminal
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.master.api.access.open_join import OpenJoinService
+from tiflow.master.api.cluster.storage import StorageService
 from tiflow.master.api.job_list import job_counts, list_jobs
 from tiflow.master.api.jobs import JobService
-from tiflow.master.api.storage import StorageService
 from tiflow.master.blobs.census import RISKS, Risk
 from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader

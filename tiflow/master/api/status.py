@@ -6,7 +6,7 @@ from contextlib import suppress
 import grpc
 from msgspec.structs import asdict
 
-from tiflow.master.api.masters import MasterService
+from tiflow.master.api.cluster.masters import MasterService
 from tiflow.master.api.overview import OverviewService
 from tiflow.master.auth.forwarding import on_behalf
 from tiflow.master.context import Context, reads_stale

@@ -17,5 +17,5 @@ archive and the needed blobs, which `backup_blobs` reads from their holders. `sc
 `backup_download` deliver the file, and `backup_check` names the jobs that could not continue after its restore.
 `takeover` rebuilds the unfinished jobs from the mirror, and `rebuild_report` lists what that has lost.
 
-`tiflow.master.api.storage` builds these parts and runs their loops.
+`tiflow.master.api.cluster.storage` builds these parts and runs their loops.
 """

@@ -16,9 +16,9 @@ from tiflow.daemon.eventloop import next_round
 from tiflow.daemon.log import dropped_lines
 from tiflow.daemon.metrics import MetricsPage, ProcessMetrics
 from tiflow.errors import NotLeader, TiflowError
+from tiflow.master.api.cluster.masters import CLOCKS_SHOWN_MAX
+from tiflow.master.api.cluster.storage import StorageService
 from tiflow.master.api.job_list import job_counts
-from tiflow.master.api.masters import CLOCKS_SHOWN_MAX
-from tiflow.master.api.storage import StorageService
 from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
 from tiflow.master.monitoring import gauges, refusals

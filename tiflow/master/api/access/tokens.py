@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
-from tiflow.master.api.masters import MasterService
+from tiflow.master.api.cluster.masters import MasterService
 from tiflow.master.auth.authentication import wrong_token
 from tiflow.master.context import Context
 from tiflow.master.replica.ending import ends_work

@@ -5,7 +5,7 @@ import os
 from tiflow import __version__
 from tiflow.base.values import normal_address
 from tiflow.errors import FailedPrecondition, InvalidArgument, redact
-from tiflow.master.api.storage import StorageService
+from tiflow.master.api.cluster.storage import StorageService
 from tiflow.master.archive.rebuild_report import rebuild_report
 from tiflow.master.context import Context
 from tiflow.master.replica.upgrade import Upgrade, UpgradeTimer

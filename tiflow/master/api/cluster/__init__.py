@@ -1,0 +1,1 @@
+"""The handlers for the cluster itself: its masters, the hosts of its processes, and its storage."""
