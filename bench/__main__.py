@@ -13,6 +13,7 @@ BENCHMARKS = {
     "failover": "how long a killed leader or executor delays tasks",
     "scale": "masters with up to a million jobs and 1,000 executors",
     "backlog": "200,000 waiting calls: memory, idle CPU, deploys, draining, restarts, and a starved leader",
+    "bulk": "canceling 100,000 jobs, compared with starting them from ten processes",
     "raft": "consensus compared with etcd: commits, failover, large snapshots",
     "access": "the cost of authentication and authorization per call",
     "web": "the REST API, metrics and the dashboard",

@@ -29,6 +29,7 @@ from tiflow.views.apps import (
     VersionInfo,
 )
 from tiflow.views.attempts import Attempt, ErrorGroup, JobDetails, JobErrors, JobHistory, PlacedTask, TaskStack
+from tiflow.views.bulk import BulkResult, ChangedJob, RefusedJob
 from tiflow.views.events import ClusterEvent
 from tiflow.views.overview import Alert, ClusterOverview, Dashboard, Diagnosis, Health, Problem, SimilarFailures
 from tiflow.views.records import (
@@ -68,8 +69,10 @@ __all__ = [
     "Attempt",
     "AttemptEvent",
     "BackfillInfo",
+    "BulkResult",
     "CallStats",
     "Change",
+    "ChangedJob",
     "ClusterEvent",
     "ClusterOverview",
     "Commit",
@@ -117,6 +120,7 @@ __all__ = [
     "ProjectInfo",
     "PublishedValue",
     "ReceivedRequest",
+    "RefusedJob",
     "Repair",
     "ReservedRoom",
     "Result",

@@ -49,8 +49,7 @@ def measure() -> Iterator[tuple[str, float, float]]:
             slowest_ms = max(_load_ms(http, paths) for _ in range(ROUNDS))
             yield f"{name}: ms, slowest of {ROUNDS}", slowest_ms, 1_000
         began_s = time.monotonic()
-        body = {"action": "retry", "filter": {"state": ["failed"], **_night(1)}}
-        count = len(http("POST", "jobs/bulk?dry_run=true", body)["ids"])
+        count = len(client.retry_jobs(dry_run=True, **_night(1)).jobs)
         yield (
             f"counting the {count:,} failures of a night for a retry: ms",
             (time.monotonic() - began_s) * 1_000,

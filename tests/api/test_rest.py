@@ -129,7 +129,7 @@ def test_a_repeated_trigger_starts_one_run_which_a_changed_schedule_keeps(http: 
     assert time.gmtime(changed["next_at_ms"] / 1_000).tm_yday == 1
 
 
-def test_a_dry_run_and_an_unexpected_number_of_jobs_change_nothing(http: Http):
+def test_a_dry_run_and_a_request_without_a_cutoff_change_nothing(http: Http):
     job, bulk = (
         WAITS | {"labels": {"team": "x"}},
         {"action": "cancel", "filter": {"label": ["team=x"]}, "reason": "why"},
@@ -138,12 +138,13 @@ def test_a_dry_run_and_an_unexpected_number_of_jobs_change_nothing(http: Http):
     for id in ("other", "bulk"):
         http("POST", "jobs", job | {"id": id})
     assert http.send("POST", "jobs?dry_run=true", job | {"id": "bulk"})[0] == 409
-    assert http("POST", "jobs/bulk?dry_run=true", bulk)["ids"] == ["other", "bulk"]
-    assert [http.send("POST", "jobs/bulk", bulk | more)[0] for more in ({}, {"expect": 1})] == [400, 409]
+    assert http.change_matching(bulk, "?dry_run=true") == ["other", "bulk"]
+    assert http("POST", "jobs/matching", bulk)["jobs"] == []
+    assert http.send("POST", "jobs/bulk", bulk | {"expect": 2})[0] == 400, "this was a request of 0.1.0"
     assert http.send("POST", "jobs/bulk", {"action": "retry", "ids": ["x-20260101T1Z_" + "1" * 5_000]})[0] == 400
     assert http("GET", "jobs/bulk")["state"] == "waiting"
 
-    assert http("POST", "jobs/bulk", bulk | {"expect": 2})["errors"] == {}
+    assert http.change_matching(bulk) == ["bulk", "other"]
 
     assert "canceling/why" in http.all("jobs/bulk/events?", "events", "kind", "message")
     replaced = {"action": "delete", "ids": ["bulk"], "uids": [http("GET", "jobs/bulk")["uid"] + 1]}
@@ -202,14 +203,20 @@ def test_the_requests_of_the_clients_of_the_engine_work(http: Http, target_tick:
         ("POST", "jobs", b'{"items": ' + b"[" * 9_000, 400, "more than 100 levels deep"),
         ("POST", "jobs", b'{"items": [', 400, "must be a JSON object"),
         ("POST", "jobs", b"," * 60_000, 413, "at most 50000 values"),
-        ("POST", "jobs/bulk", {"action": "delete", "filter": {"q": ""}, "expect": 0}, 400, "would match all jobs"),
+        ("POST", "jobs/matching", {"action": "delete", "filter": {"q": ""}}, 400, "would match all jobs"),
         ("POST", "jobs", {"type": "FakeJob", "config": "LCws" * 20_000}, 400, "at most 50000 values"),
         ("POST", "jobs", {"type": "FakeJob", "config": "YSA9IDE="}, 400, "unknown field `a`; a FakeJob takes"),
         ("POST", "jobs", {"type": "DM", "config": ""}, 400, "type"),
         ("GET", "jobs?type=FakeJob&type=command", None, 400, "conflicts with other types"),
         ("GET", "jobs?page_size=x", None, 400, "page_size = 'x': expected `int`"),
         ("GET", "jobs/j/tasks?state=Failed", None, 400, "'Failed': must be one of waiting, placed"),
-        ("POST", "jobs/bulk", {"action": "pause", "filter": {"state": ["x"]}}, 400, "'x': must be one of waiting"),
+        (
+            "POST",
+            "jobs/matching",
+            {"action": "pause", "filter": {"state": ["x"]}},
+            400,
+            "'x': must be one of waiting",
+        ),
         ("GET", "jobs?stat=failed", None, 400, "did you mean state?"),
         ("GET", "jobs/j/cancel", None, 405, "use POST"),
         ("GET", "nothing", None, 404, "/openapi.json"),

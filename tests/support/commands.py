@@ -14,6 +14,7 @@ from tiflow.errors import TiflowError
 from tiflow.security.tokens import TokenInfo
 from tiflow.views import attempts, overview, records
 from tiflow.views.apps import AppInfo, Deployment
+from tiflow.views.bulk import BulkResult
 from tiflow.views.events import ClusterEvent
 
 FILES = {
@@ -78,6 +79,7 @@ LINES = (
     Line("events --tail 20", list[ClusterEvent]),
     Line("ui --no-browser", overview.Dashboard),
     Line("job cancel --all --search stuck --dry-run", list[_Job]),
+    Line("job pause --all --search stuck --yes", BulkResult),
     Line("job cancel stuck long", list[_Job]),
     Line("job delete copy", records.DeletedJob),
     Line("deploy job.toml --id nightly --cron @daily", _Schedule),

@@ -34,6 +34,7 @@ PLAIN = re.compile(
     r"|last|version|replaces|concurrency|arguments|options|filter|holder|blobs|client)"
     r"|(SendSignal|WatchValues|SetLimit|ListLimits|\w+Executor(Tasks)?)\.name|SendSignal\.data|StartCall\.target"
     r"|RetryJob\.(tasks|from_step|confirm)|WatchJob\.from_row|RerunLost\.others_from|ListJobs\.before_uid"
+    r"|ChangeJobs\.(action|cutoff|cursor)"
     r"|CreateSchedule\.(cron|timezone|overlap|missed|paused)|GetSchedule\w*\.(times|columns)|StartBackfill\.(end|only)"
     r"|DeployApp\.(commit|files)|GetApp\.(deploy|against)|GetFunction\.function|SetProject\.weight"
     r"|SetLimit\.(rate|paused)|ReadExecutor\.(uid|method)|RaftTransfer\.to|HoldCluster\.new_masters|WatchEvents\.tail"
@@ -145,6 +146,10 @@ def _indirect_attacks(scene: Scene) -> Iterator[Attack]:
     yield Attack("job", api.WatchEvents(tail=100, job=scene.id), HIDDEN)
     yield Attack("JobFilter.project", api.ListJobs(filter=JobFilter(project=("red",))), HIDDEN)
     yield Attack("JobFilter.schedule", api.ListJobs(filter=JobFilter(schedule="red:theirs")), HIDDEN)
+    cancel = api.ChangeJobs("cancel", JobFilter(q="theirs"), cutoff=scene.uid + 1, cursor="all:0")
+    yield Attack("", cancel, HIDDEN)
+    yield Attack("", replace(cancel, dry_run=True), HIDDEN)
+    yield Attack("", replace(cancel, filter=JobFilter(project=("red",))))
     yield Attack("renew", api.RenewLeases(renew=("lease",)), "^reply .'lease'")
     yield Attack("end", api.RenewLeases(end=("lease",)), HIDDEN)
     yield Attack("lease", api.KeepBlobs("lease", scene.home, ()), "in use for other data")
@@ -187,6 +192,7 @@ def own_request(kind: Any, scene: Scene) -> Any:
         "timezone": "UTC",
         "overlap": "skip",
         "missed": "skip",
+        "action": "cancel",
         "lease": "other",
         "blobs": (),
         "parts": (),

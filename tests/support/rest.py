@@ -47,6 +47,17 @@ class Http:
         assert status == 200, answer
         return answer
 
+    def change_matching(self, body: dict[str, Any], query: str = "") -> list[str]:
+        """Send all slices of a bulk action, which must refuse no job, and return the ids of the jobs."""
+        ids = []
+        while True:
+            answer = self("POST", f"jobs/matching{query}", body)
+            assert not answer["errors"]
+            ids += [job["id"] for job in answer["jobs"]]
+            if not answer["cursor"]:
+                return ids
+            body = body | {"cutoff": answer["cutoff"], "cursor": answer["cursor"]}
+
     def all(self, path: str, key: str, *fields: str) -> list[Any]:
         """Return fields of the entries of all pages."""
         pages = [self("GET", path)]

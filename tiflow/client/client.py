@@ -14,22 +14,24 @@ from tiflow.client.admin.tokens import Tokens
 from tiflow.client.apps.manager import Apps
 from tiflow.client.connection import Connection
 from tiflow.client.job import Job
-from tiflow.client.job_list import JobList, find_jobs, several
+from tiflow.client.job_list import Filters, JobList, find_jobs, job_filter
 from tiflow.client.schedules import Schedules
 from tiflow.python.runner import refuse_in_workflow
 from tiflow.rpc import api
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import Options
-from tiflow.views.job_filter import JobFilter, parse_states
+from tiflow.views.bulk import BulkResult
 from tiflow.views.records import JobInfo
 
 if TYPE_CHECKING:
     from tiflow.client import starting
+    from tiflow.client.admin import bulk
     from tiflow.client.by_name import NamedFunction
     from tiflow.client.calls.executor import ClusterExecutor
     from tiflow.client.calls.runner import ClusterRunner
     from tiflow.client.shipping.refs import Ref
-else:  # most commands do not need it
+else:  # most commands do not need them
+    bulk = Deferred("tiflow.client.admin.bulk")
     starting = Deferred("tiflow.client.starting")
 
 T = TypeVar("T")
@@ -202,20 +204,95 @@ class Client(Connection):
             before_uid: To get the next page, pass the `next` attribute of the previous page.
         """
         check_type("limit", limit, int)
-        wanted = JobFilter(
-            state=parse_states(several(state), "state"),
-            project=several(project),
-            type=several(type),
-            label=tuple(f"{key}={value}" for key, value in (labels or {}).items()),
+        wanted = job_filter(
+            state=state,
+            project=project,
+            type=type,
+            labels=labels,
             function=function,
             schedule=schedule,
-            q=search,
+            search=search,
             error=error,
             signature=signature,
             submitted_after_ms=submitted_after_ms,
             submitted_before_ms=submitted_before_ms,
         )
         return find_jobs(self._masters, wanted, limit or 100, before_uid)
+
+    def cancel_jobs(
+        self,
+        *,
+        reason: str = "",
+        force: bool = False,
+        running: bool = True,
+        dry_run: bool = False,
+        cutoff: int = 0,
+        progress: bool = False,
+        **filters: Unpack[Filters],
+    ) -> BulkResult:
+        """Cancel all jobs that match the filters, the waiting jobs first. This does not wait for tasks to stop.
+
+        The action is not atomic. It leaves out the jobs that are submitted after it has begun. Jobs that cannot be
+        changed are listed in `BulkResult.errors`, and do not stop the action.
+
+        Example::
+
+            client.cancel_jobs(function="shop/mail", reason="wrong template", progress=True)
+
+        Args:
+            reason: Text for the history of each job.
+            force: Stop workflows without cleanup.
+            running: Whether to also cancel the jobs that have begun.
+            dry_run: Only return the jobs that match.
+            cutoff: The `BulkResult.cutoff` of a dry run, or the number in the error of an interrupted action.
+                Default: now.
+            progress: Show a progress bar on stderr, if that is a terminal.
+            filters: At least one filter of `jobs`. Here, `project` defaults to the client's project if the client
+                has one, and "*" means all projects.
+
+        Raises:
+            InvalidArgument: There is no filter, or a filter is empty or invalid.
+            PermissionDenied: The caller may not change the jobs of a project that the filters name.
+            Unavailable, OutcomeUnknown: The cluster has stopped answering. The message says how to continue.
+        """
+        request = api.ChangeJobs(
+            "cancel", cutoff=cutoff, dry_run=dry_run, reason=reason, force=force, running=running
+        )
+        return bulk.change_jobs(self, request, filters, progress)
+
+    def retry_jobs(
+        self,
+        *,
+        same_version: bool = False,
+        dry_run: bool = False,
+        cutoff: int = 0,
+        progress: bool = False,
+        **filters: Unpack[Filters],
+    ) -> BulkResult:
+        """Retry all failed jobs that match the filters. Canceled jobs are included only if `state` names them.
+
+        A job that fails again is not retried a second time, even if you repeat the call with the same `cutoff`. See
+        `Job.retry` for `same_version`, and `cancel_jobs` for the other arguments and the errors.
+
+        Example::
+
+            client.retry_jobs(function="shop/mail", error="connection refused")
+        """
+        request = api.ChangeJobs("retry", cutoff=cutoff, dry_run=dry_run, same_version=same_version)
+        return bulk.change_jobs(self, request, filters, progress)
+
+    def delete_jobs(
+        self, *, dry_run: bool = False, cutoff: int = 0, progress: bool = False, **filters: Unpack[Filters]
+    ) -> BulkResult:
+        """Delete all ended jobs that match the filters, with their results, logs and files.
+
+        Jobs that end after the action has begun are kept. See `cancel_jobs` for the arguments and the errors.
+
+        Example::
+
+            client.delete_jobs(function="shop/mail", state="canceled")
+        """
+        return bulk.change_jobs(self, api.ChangeJobs("delete", cutoff=cutoff, dry_run=dry_run), filters, progress)
 
     @overload
     def start(

@@ -1,11 +1,11 @@
 """Lists of jobs."""
 
-from collections.abc import Iterable
-from typing import Self
+from collections.abc import Iterable, Mapping
+from typing import Self, TypedDict, Unpack
 
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
-from tiflow.views.job_filter import JobFilter
+from tiflow.views.job_filter import JobFilter, parse_states
 from tiflow.views.records import JobInfo, JobPage
 
 LIST_MAX = 1_000
@@ -23,6 +23,40 @@ class JobList(tuple[JobInfo, ...]):
         listed = cls(page.jobs)
         listed.next, listed.warning = page.next, page.warning
         return listed
+
+
+class Filters(TypedDict, total=False):
+    """The filters of `Client.jobs`."""
+
+    state: str | Iterable[str]
+    project: str | Iterable[str]
+    type: str | Iterable[str]
+    labels: Mapping[str, str] | None
+    function: str
+    schedule: str
+    search: str
+    error: str
+    signature: str
+    submitted_after_ms: int
+    submitted_before_ms: int
+
+
+def job_filter(**filters: Unpack[Filters]) -> JobFilter:
+    """Convert the filters for a request. Raises InvalidArgument."""
+    labels = filters.get("labels") or {}
+    return JobFilter(
+        state=parse_states(several(filters.get("state", "")), "state"),
+        project=several(filters.get("project", "")),
+        type=several(filters.get("type", "")),
+        label=tuple(f"{key}={value}" for key, value in labels.items()),
+        function=filters.get("function", ""),
+        schedule=filters.get("schedule", ""),
+        q=filters.get("search", ""),
+        error=filters.get("error", ""),
+        signature=filters.get("signature", ""),
+        submitted_after_ms=filters.get("submitted_after_ms", 0),
+        submitted_before_ms=filters.get("submitted_before_ms", 0),
+    )
 
 
 def find_jobs(masters: MasterChannel, wanted: JobFilter, limit: int, before_uid: int) -> JobList:

@@ -204,6 +204,11 @@ class StartStreams:
         if idle is not None:
             self._keep(-id(idle.stream), idle)
 
+    def forget_all(self) -> None:
+        """Like `forget`, for a change of jobs whose uids are not known."""
+        for uid in list(self._idle):
+            self.forget(uid)
+
     def close(self) -> None:
         self.templates.clear()
         with suppress(KeyError):

@@ -56,6 +56,27 @@ class MirrorReader:
         rows = self._select(names(JOB_COLUMNS), conditions, NEWEST_FIRST, min(limit, LIMIT_MAX))
         return list(map(job_row, rows))
 
+    def following(
+        self, *, state: str, like: JobFilter, after_uid: int, last_uid: int, searched_max: int, limit: int = 250
+    ) -> tuple[list[JobRow], int]:
+        """Like `list_jobs`, but oldest first. Also return the uid up to which the search is complete."""
+        is_after: Condition = ("uid > ?", [after_uid])
+        in_range = [*_is_listed(state, last_uid + 1), is_after]
+        bound = self._select("uid", in_range, "ORDER BY uid LIMIT ? OFFSET ?", 1, searched_max - 1)
+        if bound:
+            last_uid = bound[0][0]
+        conditions = [*self._is_shown, ("info IS NOT NULL", ()), *_is_listed(state, last_uid + 1), is_after]
+        rows = self._select(names(JOB_COLUMNS), [*conditions, *_conditions(like)], "ORDER BY uid LIMIT ?", limit)
+        jobs = list(map(job_row, rows))
+        if len(jobs) == limit:
+            last_uid = jobs[-1].uid
+        return jobs, last_uid
+
+    def runs_like(self, like: JobFilter, states: Sequence[str]) -> dict[str, int]:
+        """Return the uids, by id, of the jobs that may be runs of schedules and may match a filter."""
+        conditions = [*self._is_shown, _is_one_of("state", states), ("id LIKE ?", ["%-________T%Z%"])]
+        return dict(self._select("id, uid", [*conditions, *_conditions(like)], ""))
+
     def nth_uid(self, count: int, *, state: str, before_uid: int) -> int:
         """Return the lowest uid among the first `count` jobs of `list_jobs`; 0 if there are fewer."""
         rows = self._select("uid", _is_listed(state, before_uid), f"{NEWEST_FIRST} OFFSET ?", 1, count - 1)

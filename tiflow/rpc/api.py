@@ -54,6 +54,7 @@ from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.steps import StepFilter, StepPage
 from tiflow.views.apps import AppInfo, Deployment, FunctionDetails, Last
 from tiflow.views.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, TaskStack, Timeline
+from tiflow.views.bulk import BulkAction, BulkSlice
 from tiflow.views.events import EventBatch
 from tiflow.views.hosts import HostInfo
 from tiflow.views.job_filter import JobFilter
@@ -371,6 +372,22 @@ class RetryJob(Request[JobInfo], frozen=True):
     #: required with `from_step`: the `digest` of the `repair` that a dry run has returned, or true for any plan
     confirm: bool | Text = False
     returns_check: bool = False  #: see `UpgradeJob`
+
+
+class ChangeJobs(Request[BulkSlice], frozen=True):
+    """Change one slice of the jobs that match a filter. Without `cutoff`, only return a cut-off and a cursor."""
+
+    right = Right(SUBMITTER, is_filtered=True, repeats=True)  # each changed job has an audit record of its own
+    if_unanswered = "to continue safely, repeat it with the cut-off {cutoff} (the argument `cutoff`, or `--cutoff`)"
+    action: BulkAction
+    filter: JobFilter = JobFilter()
+    cutoff: Count = 0  #: jobs that were submitted or have ended after this moment are left alone
+    cursor: Text = ""  #: from the previous answer; "": the first slice
+    dry_run: bool = False  #: whether to only list the jobs
+    reason: Text = ""  #: for the history of each job
+    force: bool = False  #: see `CancelJob`
+    running: bool = True  #: see `CancelJob`
+    same_version: bool = False  #: see `RetryJob`
 
 
 class UpgradeJob(Request[JobInfo], frozen=True):

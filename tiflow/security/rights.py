@@ -105,6 +105,7 @@ RIGHTS: Final = {
     # ---- REST. These routes call the methods of `rpc.api`, whose rights check projects and are audited
     "GET /api/v1/jobs": _VIEW,
     "POST /api/v1/jobs": _SUBMIT,
+    "POST /api/v1/jobs/matching": _SUBMIT,
     "POST /api/v1/jobs/bulk": _SUBMIT,
     "GET /api/v1/jobs/{id}": _VIEW,
     "DELETE /api/v1/jobs/{id}": _SUBMIT,

@@ -106,10 +106,11 @@ def runs_by_time(job_ids: Iterable[str]) -> list[str]:
     Retry these jobs one after another, because the first run that is retried starts at once. Only one run
     for each time can be retried, so the newest of these runs comes first.
     """
-    return sorted(filter(schedule_of, job_ids), key=_rank_of_id)
+    return sorted(filter(schedule_of, job_ids), key=rank_of_run)
 
 
-def _rank_of_id(job_id: str) -> tuple[str, int]:
+def rank_of_run(job_id: str) -> tuple[str, int]:
+    """Return the key by which `runs_by_time` sorts the id of a run."""
     plain_id, _, number = job_id.rpartition("Z")
     return plain_id, -int(number.removeprefix("_") or 1)
 

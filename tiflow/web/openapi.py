@@ -20,6 +20,7 @@ _EXAMPLES = {
     "NewSchedule": {"name": "nightly", "cron": "30 1 * * *", "job": _JOB},
     "ScheduleSettings": {"cron": "30 1 * * *", "job": _JOB},
     "Bulk": {"action": "pause", "ids": ["example"]},
+    "Matching": {"action": "cancel", "filter": {"function": "shop/mail"}},
     "Start": {"args": ["ada", 7], "options": {"retries": 3}},
     "NewSignal": {"name": "approved", "value": True},
     "SecretValue": {"value": "example"},

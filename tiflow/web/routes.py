@@ -11,6 +11,7 @@ from tiflow.base.clock import SystemClock
 from tiflow.rpc import api
 from tiflow.spec.job_file import JobFile
 from tiflow.views.attempts import TaskAttempts
+from tiflow.views.bulk import BulkSlice
 from tiflow.views.records import ExecutorInfo, JobInfo, MasterInfo, ProjectInfo, ScheduleInfo, SecretInfo
 from tiflow.web import engine
 from tiflow.web.handlers import (
@@ -90,8 +91,10 @@ ROUTES = (
     RestRoute("POST", "jobs", "Submit a job", jobs.submit_job, engine.JobResponse, jobs.DryRun,
               (JobFile, engine.EngineJob), errors=(404, 409, 429), takes_key=True, converts_body=True,
               ignored=engine.TENANT_FIELDS),
-    RestRoute("POST", "jobs/bulk", "Cancel, pause, resume, retry, upgrade or delete many jobs",
-              bulk.change_jobs, bulk.BulkResult, jobs.DryRun, bulk.Bulk, (409,)),
+    RestRoute("POST", "jobs/bulk", "Cancel, pause, resume, retry, upgrade or delete jobs by id",
+              bulk.change_jobs, bulk.BulkResponse, jobs.DryRun, bulk.Bulk),
+    RestRoute("POST", "jobs/matching", "Cancel, pause, resume, retry or delete a slice of the matching jobs",
+              bulk.change_matching, BulkSlice, jobs.DryRun, bulk.Matching),
     RestRoute("GET", "jobs/{id}", "Get a job, or wait for it", jobs.get_job, engine.JobResponse, jobs.JobQuery,
               ignored=engine.TENANT_FIELDS),
     RestRoute("DELETE", "jobs/{id}", "Delete a job that has ended", jobs.delete_job, Empty, jobs.DeleteQuery,

@@ -13,6 +13,11 @@ def send(customer: str, order: int) -> None:
     pass
 
 
+@tiflow.task(selectors=POOL, retries=3)
+def mail(customer: str, order: int) -> None:
+    time.sleep(0.1)
+
+
 @tiflow.task(selectors=POOL, retries=3, backoff="12h")
 def fail(customer: str, order: int) -> None:
     raise ConnectionError("the mail service is down")

@@ -91,9 +91,11 @@ def test_loading_and_progress_are_shown_while_all_pages_are_canceled(person: Per
 
     person.chooses("Cancel all…")
     person.sees("Cancel 101 jobs?")
-    person.page.route(re.compile(r"/bulk(?!\?dry_run)"), lambda route: held.append(route))
+    person.page.route(re.compile(r"/matching(?!\?dry_run)"), lambda route: held.append(route))
     person.chooses("Cancel jobs")
     release()
-    person.sees("100 of 101 jobs")
+    person.sees("101 of 101 jobs")
+    eventually(lambda: person.page.evaluate("1") and held)
+    held.pop().abort()  # as in a change of leader
     release()
     person.sees("Canceled 101 jobs", "No matching jobs")

@@ -12,7 +12,6 @@ import pytest
 from tests.support.apps import write_app
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import Http
-from tiflow.cli.job.selection import SHOWN_MAX
 
 DAYS = """
 import datetime, pathlib
@@ -67,7 +66,7 @@ def deploy_days(cluster: Cluster, folder: Path, app: str) -> str:
     return f"{app}.nightly"
 
 
-@pytest.mark.parametrize(("way", "days"), [("cli", 3), ("cli", SHOWN_MAX + 1), ("rest", 5)])
+@pytest.mark.parametrize(("way", "days"), [("cli", 3), ("rest", 5)])
 def test_failed_days_are_retried_oldest_first(cluster: Cluster, tmp_path: Path, way: str, days: int):
     client, name = cluster.client(), deploy_days(cluster, tmp_path, f"{way}{days}")
     for first, last in (3, days), (1, 2):  # the oldest days do not have the oldest jobs
@@ -79,8 +78,8 @@ def test_failed_days_are_retried_oldest_first(cluster: Cluster, tmp_path: Path, 
     if way == "cli":
         cluster.cli("job", "retry", "--all", "--schedule", name, "--yes", check=True)
     else:
-        body = {"action": "retry", "filter": {"schedule": name}, "expect": days}
-        assert Http.of(cluster)("POST", "jobs/bulk", body)["errors"] == {}
+        body = {"action": "retry", "filter": {"schedule": name}}
+        assert len(Http.of(cluster).change_matching(body)) == days
 
     assert [client.job(job.id).wait().state for job in failed] == ["succeeded"] * days
     assert (tmp_path / "log").read_text().split() == [f"2025-03-{day + 1:02}" for day in range(days)]

@@ -195,7 +195,9 @@ def test_no_route_reaches_or_shows_an_object_of_another_project(web: Web):
         assert web.send(blue, row, {})[0] == 403, row
     apps = web.matching(r"\w+ /api/v1/apps/(?!.*rollback).*")
     assert set(web.walk(blue, sorted(apps), "red:hidden").values()) == {403}
-    lists = [("POST /api/v1/jobs/bulk?dry_run=true", {"action": "cancel", "filter": {"q": "hid"}})]
+    lists = [
+        ("POST /api/v1/jobs/matching?dry_run=true", {"action": "cancel", "filter": {"q": "hid"}, "cutoff": uid + 1})
+    ]
     for path in ("jobs?page_size=9", "schedules?", "overview?", "search?q=hid"):
         lists += [(f"GET /api/v1/{path}&consistency={one}", None) for one in ("strong", "stale")]
     for request in lists:

@@ -48,7 +48,7 @@ ALLOWED = {
     "|ListLimits|WaitJobs|GetResults|WatchValues|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
     "submitter": ".*(Job|Schedule|Backfill)"
     "|Acknowledge(All)?|GetStack|Publish|GetCheckpoint"
-    "|RerunLost|OpenCalls|SubmitCalls|StartJobs|IsHolderDown"
+    "|RerunLost|OpenCalls|SubmitCalls|StartJobs|ChangeJobs|IsHolderDown"
     "|(Deploy|Rollback|Pause|Resume|Delete)App"
     "|(Keep|Find|Read|Write)Blobs|GetArguments|RenewLeases|SendSignal|WatchReply|UpgradeJob|SetLimit|StartCall",
     "operator": "SetProject|(Drain|Undrain|Acknowledge)Executor|RaftTransfer|HoldCluster",

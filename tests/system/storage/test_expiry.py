@@ -69,8 +69,8 @@ def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_clu
         with pytest.raises(tiflow.errors.FailedPrecondition, match="has expired on the masters"):
             needs_masters()
     assert start_command(client, ["true"], id="failed").wait(timeout=30).state == "succeeded"
-    only_failed = {"action": "delete", "filter": {"state": ["failed"]}, "expect": 1}
-    assert not Http.of(cluster, "m1")("POST", "jobs/bulk", only_failed)["errors"]
+    only_failed = {"action": "delete", "filter": {"state": ["failed"]}}
+    assert Http.of(cluster, "m1").change_matching(only_failed) == ["failed"]
     assert [job.state for job in client.jobs() if job.id == "failed"] == ["succeeded"], "only the older job matches"
     newer = start_command(client, ["true"], id="large")
     newer.wait(timeout=30)

@@ -33,6 +33,7 @@ WRITES = {
     "SetLimit",
     "Publish",
     "CancelJob",
+    "ChangeJobs",
     "CloneJob",
     "CreateSchedule",
     "CreateToken",

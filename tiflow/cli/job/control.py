@@ -17,24 +17,31 @@ from tiflow.cli.common.options import given, timeout_option
 from tiflow.cli.common.output import echo, note, plural
 from tiflow.cli.common.several import for_each
 from tiflow.cli.common.tasks import TASK
+from tiflow.cli.job.bulk import change_all, is_bulk, print_errors, print_result
 from tiflow.cli.job.selection import Action, JobSelection, ask, can_ask, read_ids, select, selection_options
 from tiflow.cli.job.text import input_verdict, verdict
 from tiflow.client.job import Job
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError
+from tiflow.rpc.api import ChangeJobs
+from tiflow.views.bulk import STATES_BY_ACTION
 from tiflow.views.records import JobInfo
 
-CANCEL = Action("cancel", ("waiting", "running", "pausing", "paused"))
+CANCEL = Action("cancel", STATES_BY_ACTION["cancel"])
 FORCED_CANCEL = Action("cancel", (*CANCEL.states, "canceling"))
-PAUSE = Action("pause", ("waiting", "running"))
-RESUME = Action("resume", ("pausing", "paused"))
-RETRY = Action("retry", ("failed", "canceled"), default_states=("failed",))
-DELETE = Action("delete", ("succeeded", "failed", "canceled"))
+PAUSE = Action("pause", STATES_BY_ACTION["pause"])
+RESUME = Action("resume", STATES_BY_ACTION["resume"])
+RETRY = Action("retry", STATES_BY_ACTION["retry"], default_states=("failed",))
+DELETE = Action("delete", STATES_BY_ACTION["delete"])
 
+cutoff_option = click.option(
+    "--cutoff", type=int, default=0, metavar="NUMBER", help="Continue the interrupted --all that printed this number."
+)
 reason_option = click.option("--reason", default="", help="Reason to record in the job history.")
 
 
 @command()
 @selection_options
+@cutoff_option
 @reason_option
 @click.option("--force", is_flag=True, help="Stop workflows without cleanup, even if they are already cleaning up.")
 @click.option("--running/--no-running", default=True, help="Also cancel jobs that have begun. Default: yes.")
@@ -45,10 +52,13 @@ def cancel(reason: str, force: bool, running: bool, **options: Any) -> int:
     raised, so that its `except` and `finally` blocks can run cleanup steps. A workflow that waits for a signal or
     a timer is in the state waiting, although it has begun.
 
+    --all cancels waiting jobs before running jobs, and leaves out the jobs that are submitted in the meantime.
+
     \b
     Examples:
       tiflow job cancel nightly train-9 --reason "wrong input"
       tiflow job cancel order-7 --force
+      tiflow job cancel --all --function shop/mail --yes --json
       tiflow job cancel --all --state waiting --no-running
       tiflow job cancel --all --project research --state paused
       tiflow job list --search test- -q | tiflow job cancel -
@@ -62,6 +72,9 @@ def cancel(reason: str, force: bool, running: bool, **options: Any) -> int:
         return _state(job)
 
     action = FORCED_CANCEL if force else CANCEL
+    if is_bulk(options):
+        request = ChangeJobs("cancel", reason=reason, force=force, running=running)
+        return print_result(change_all(action, request, **options))
     return select(action, **options).apply(
         lambda job: job.cancel(reason=reason, force=force, running=running), outcome
     )
@@ -69,6 +82,7 @@ def cancel(reason: str, force: bool, running: bool, **options: Any) -> int:
 
 @command()
 @selection_options
+@cutoff_option
 @reason_option
 def pause(reason: str, **options: Any) -> int:
     """Pause jobs: start no new tasks. Running tasks finish.
@@ -80,11 +94,14 @@ def pause(reason: str, **options: Any) -> int:
       tiflow job pause nightly
       tiflow job pause --all --label db=orders --reason "database maintenance"
     """
+    if is_bulk(options):
+        return print_result(change_all(PAUSE, ChangeJobs("pause", reason=reason), **options))
     return select(PAUSE, **options).apply(lambda job: job.pause(reason=reason), _state)
 
 
 @command()
 @selection_options
+@cutoff_option
 @reason_option
 def resume(reason: str, **options: Any) -> int:
     """Resume paused jobs.
@@ -103,11 +120,14 @@ def resume(reason: str, **options: Any) -> int:
             )
         return info
 
+    if is_bulk(options):
+        return print_result(change_all(RESUME, ChangeJobs("resume", reason=reason), **options))
     return select(RESUME, **options).apply(change, _state)
 
 
 @command()
 @selection_options
+@cutoff_option
 @click.option("--task", "tasks", multiple=True, type=TASK, metavar="INDEX", help="Only this task; may be repeated.")
 @click.option("--same-version", is_flag=True, help="Continue workflows with the version that they ran before.")
 @click.option("--from", "from_step", metavar="STEP", help="Rerun workflows from this step: a number, a name, or 2.3.")
@@ -131,8 +151,11 @@ def retry(tasks: tuple[int, ...], same_version: bool, from_step: str | None, wai
       tiflow job retry nightly
       tiflow job retry nightly --task 3 --task 7 --wait
       tiflow job retry --all --function shop/send_invoice --since 2h
+      tiflow job retry --all --error "connection refused" --yes --json
       tiflow job retry order-42 --from charge --same-version
     """
+    if is_bulk(options) and not tasks and from_step is None:
+        return _retry_all(same_version, waits, options)
     retry_job = partial(Job.retry, tasks=tasks, same_version=same_version, from_step=from_step)
 
     def check(job: JobInfo) -> None:
@@ -163,6 +186,15 @@ def retry(tasks: tuple[int, ...], same_version: bool, from_step: str | None, wai
     with redirect_stdout(io.StringIO()):  # only the final states are printed
         code = selection.apply(change, _state)
     wait_code = _wait(retried, selection.is_list, None) if retried or selection.is_list else 0
+    return code or wait_code
+
+
+def _retry_all(same_version: bool, waits: bool, options: dict[str, Any]) -> int:
+    result = change_all(RETRY, ChangeJobs("retry", same_version=same_version), **options)
+    if not waits:
+        return print_result(result)
+    code = print_errors(result)
+    wait_code = _wait([connect().job(job.id, uid=job.uid) for job in result.jobs], True, None)
     return code or wait_code
 
 
@@ -238,12 +270,14 @@ def upgrade(**options: Any) -> int:
 
 @command()
 @selection_options
+@cutoff_option
 def delete(**options: Any) -> int:
     """Delete jobs that have ended, with their results, logs and files. Their ids can be used again.
 
     \b
     Examples:
       tiflow job delete nightly
+      tiflow job delete --all --function shop/mail --state canceled --yes
       tiflow job delete --all --state succeeded --until 30d --dry-run
     """
     from tiflow.views.records import DeletedJob
@@ -252,6 +286,8 @@ def delete(**options: Any) -> int:
         job.delete()
         return DeletedJob(job.id)
 
+    if is_bulk(options):
+        return print_result(change_all(DELETE, ChangeJobs("delete"), **options))
     return select(DELETE, **options).apply(change, lambda job: f"deleted job {job.id}")
 
 

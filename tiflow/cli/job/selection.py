@@ -14,7 +14,7 @@ from tiflow.cli.common.names import JOB
 from tiflow.cli.common.options import dry_run_option, given
 from tiflow.cli.common.output import echo, note, plural, print_data, print_error
 from tiflow.cli.common.several import for_each
-from tiflow.cli.job.filters import F, filter_options, list_arguments, scope
+from tiflow.cli.job.filters import ALL_PROJECTS, F, filter_options, list_arguments, scope
 from tiflow.cli.job.listing import print_jobs
 from tiflow.client.job import Job
 from tiflow.errors import (
@@ -45,18 +45,44 @@ class Action(NamedTuple):
     check: Callable[[JobInfo], None] = lambda job: None
 
 
+class Extent(NamedTuple):
+    """How much work a change affects. See `BulkResult` for the counts."""
+
+    jobs: int
+    tasks: int
+    running: int
+    begun: int
+    have_ended: bool
+
+    @classmethod
+    def of(cls, jobs: Sequence[JobInfo]) -> "Extent":
+        tasks, running = sum(job.total for job in jobs), sum(job.running for job in jobs)
+        begun = sum(job.state == "waiting" and bool(job.started_at_ms) for job in jobs)
+        return cls(len(jobs), tasks, running, begun, all(job.ended for job in jobs))
+
+    def __str__(self) -> str:
+        text = f"{plural(self.jobs, 'job')} with {plural(self.tasks, 'task')}"
+        if self.have_ended:
+            return text
+        text += f", {self.running:,} running"
+        if self.begun:
+            text += f", and {plural(self.begun, 'waiting workflow')} in progress"
+        return text
+
+
 class JobSelection(NamedTuple):
     """The jobs to change."""
 
     uids: dict[str, int]  #: maps job ids to uids; 0 matches any job with that id
     is_list: bool  #: whether data is printed as a list
-    in_order: tuple[str, ...] = ()  #: the ids that are changed first, one after another
+    is_ordered: bool = False  #: whether the jobs must be changed one after another
 
     def with_runs_in_order(self) -> "JobSelection":
         """Return a selection that changes the runs of each schedule in the order of their scheduled times."""
         from tiflow.spec.cron import runs_by_time  # slow to import
 
-        return self._replace(in_order=tuple(runs_by_time(self.uids)))
+        runs = {id: self.uids[id] for id in runs_by_time(self.uids)}
+        return self._replace(uids=runs | self.uids, is_ordered=bool(runs))
 
     @property
     def shows_progress(self) -> bool:
@@ -69,13 +95,15 @@ class JobSelection(NamedTuple):
         def change_one(id: str) -> Any:
             return change(connect().job(id, uid=self.uids[id]))
 
-        if len(self.uids) > SHOWN_MAX and all(self.uids.values()):
+        if len(self.uids) > SHOWN_MAX and all(self.uids.values()) and not self.is_ordered:
             return self._apply_concurrently(change, summary)
-        ids = dict.fromkeys((*self.in_order, *self.uids))
-        return for_each(ids, change_one, lambda value: echo(text(value)), as_list=self.is_list)
+        return for_each(self.uids, change_one, lambda value: echo(text(value)), as_list=self.is_list)
 
     def _apply_concurrently(self, change: Callable[[Job[Any]], Any], summary: str) -> int:
-        """Change many jobs, the oldest first, and print a count instead of a line for each."""
+        """Change many jobs, the oldest first, and print a count instead of a line for each.
+
+        This is for upgrades, and for retries of chosen steps or tasks. `bulk.py` makes all other changes.
+        """
         from concurrent.futures import ThreadPoolExecutor
 
         from tiflow.client.display.progress_bar import ProgressBar, hidden
@@ -83,12 +111,9 @@ class JobSelection(NamedTuple):
         client, total = connect(), len(self.uids)
         values, code, outage = [], 0, None
         threads = ThreadPoolExecutor(AT_ONCE)
-        one_thread = ThreadPoolExecutor(1)
-        others = self.uids.copy()
         try:
             with ProgressBar(quiet=given().quiet) as bar:
-                futures = [one_thread.submit(change, client.job(id, uid=others.pop(id))) for id in self.in_order]
-                futures += [threads.submit(change, client.job(id, uid=uid)) for id, uid in reversed(others.items())]
+                futures = [threads.submit(change, client.job(id, uid=uid)) for id, uid in reversed(self.uids.items())]
                 for done, future in enumerate(futures, 1):
                     try:
                         if not future.cancelled():
@@ -100,16 +125,13 @@ class JobSelection(NamedTuple):
                             with hidden():
                                 print_error(error)
                         threads.shutdown(wait=False, cancel_futures=True)
-                        one_thread.shutdown(wait=False, cancel_futures=True)
                     except TiflowError as error:
                         with hidden():
                             print_error(error)
                         code = code or error.exit_code
                     bar.show(done, total, f"{done:,} of {total:,} jobs")
         finally:
-            one_thread.shutdown(wait=False, cancel_futures=True)
             threads.shutdown(cancel_futures=True)
-            one_thread.shutdown()
         if not print_data(values):
             echo(f"{summary} {len(values):,} of {plural(total, 'job')}")
         if outage is not None:
@@ -138,9 +160,39 @@ def selection_options(function: F) -> F:
 
 
 def select(
-    action: Action, ids: tuple[str, ...], by_filter: bool, yes: bool, dry_run: bool, **filters: Any
+    action: Action, ids: tuple[str, ...], by_filter: bool, yes: bool, dry_run: bool, cutoff: int = 0, **filters: Any
 ) -> JobSelection:
     """Return the jobs to change. A dry run prints them, and ends the command."""
+    check_usage(action, ids, by_filter, yes, dry_run, filters)
+    if cutoff:
+        raise click.UsageError("--cutoff: needs --all, and conflicts with --dry-run, --task and --from")
+    if ids:
+        selection = JobSelection(dict.fromkeys(read_ids(ids), 0), ids == ("-",) or len(ids) > 1)
+        if not selection.uids:
+            note(f"no ids on stdin; nothing to {action.verb}")
+        if dry_run and not action.has_dry_run:
+            raise click.exceptions.Exit(selection.apply(partial(_check, action), partial(_prediction, action)))
+        return selection
+    jobs = _find(action, filters)
+    if not jobs:
+        note(f"no jobs to {action.verb}{scope(filters)}")
+    if dry_run and not action.has_dry_run:
+        raise click.exceptions.Exit(_list_dry_run(action, jobs))
+    if jobs and not (yes or dry_run):
+        confirm(action, jobs[:SHOWN_MAX], Extent.of(jobs))
+        # confirmation may have taken minutes, during which a failed job may have been retried and succeeded
+        matching = {job.uid for job in _find(action, filters)}
+        changed = [job.id for job in jobs if job.uid not in matching]
+        if changed:
+            echo(f"warning: skipping jobs that no longer match: {', '.join(changed)}", err=True)
+        jobs = tuple(job for job in jobs if job.uid in matching)
+    return JobSelection({job.id: job.uid for job in jobs}, True)
+
+
+def check_usage(
+    action: Action, ids: tuple[str, ...], by_filter: bool, yes: bool, dry_run: bool, filters: dict[str, Any]
+) -> None:
+    """Raise UsageError unless the values of `selection_options` fit together."""
     named = [f"--{name}" for name, value in filters.items() if value]
     if "--project" in named and not by_filter:
         raise click.UsageError(f"--project: needs --all, and no ids; {PROJECT_HINT}")
@@ -149,32 +201,13 @@ def select(
     if bool(ids) == by_filter:
         raise click.UsageError("specify either job ids, or --all with filters")
     if ids:
-        selection = JobSelection(dict.fromkeys(read_ids(ids), 0), ids == ("-",) or len(ids) > 1)
-        if not selection.uids:
-            note(f"no ids on stdin; nothing to {action.verb}")
-        if dry_run and not action.has_dry_run:
-            raise click.exceptions.Exit(selection.apply(partial(_check, action), partial(_prediction, action)))
-        return selection
+        return
     if yes and not (named or dry_run):
         raise click.UsageError("--all --yes: needs a filter; add --project '*' if you mean the jobs of all projects")
     if not (yes or dry_run or can_ask()):
         raise click.UsageError(
             "--all: cannot ask for confirmation without a terminal; check with --dry-run, then add --yes"
         )
-    jobs = _find(action, filters)
-    if not jobs:
-        note(f"no jobs to {action.verb}{scope(filters)}")
-    if dry_run and not action.has_dry_run:
-        raise click.exceptions.Exit(_list_dry_run(action, jobs))
-    if jobs and not (yes or dry_run):
-        _confirm(action, jobs)
-        # confirmation may have taken minutes, during which a failed job may have been retried and succeeded
-        matching = {job.uid for job in _find(action, filters)}
-        changed = [job.id for job in jobs if job.uid not in matching]
-        if changed:
-            echo(f"warning: skipping jobs that no longer match: {', '.join(changed)}", err=True)
-        jobs = tuple(job for job in jobs if job.uid in matching)
-    return JobSelection({job.id: job.uid for job in jobs}, True)
 
 
 def _list_dry_run(action: Action, jobs: Sequence[JobInfo]) -> int:
@@ -189,7 +222,7 @@ def _list_dry_run(action: Action, jobs: Sequence[JobInfo]) -> int:
             code = code or error.exit_code
     if not print_data(passed) and passed:
         print_jobs(passed, with_project=True)
-        echo(f"would {action.verb} {_extent(passed)}")
+        echo(f"would {action.verb} {Extent.of(passed)}")
     return code
 
 
@@ -206,41 +239,50 @@ def read_ids(arguments: Sequence[str]) -> list[str]:
     return ids
 
 
-def _find(action: Action, filters: dict[str, Any]) -> tuple[JobInfo, ...]:
+def wanted_jobs(action: Action, filters: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments of `Client.jobs` for the jobs that an action applies to."""
     wanted = list_arguments(filters)
     for state in wanted["state"]:
         if state not in action.states:
             raise InvalidArgument(f"--state {state}: cannot {action.verb} such jobs; use {', '.join(action.states)}")
     wanted["state"] = wanted["state"] or action.default_states or action.states
-    jobs = connect().jobs(limit=sys.maxsize, **wanted)
+    return wanted
+
+
+def _find(action: Action, filters: dict[str, Any]) -> tuple[JobInfo, ...]:
+    jobs = connect().jobs(limit=sys.maxsize, **wanted_jobs(action, filters))
     if jobs.warning:
         raise Unavailable(f"{jobs.warning}; nothing has changed; retry later, or specify ids")
-    if not jobs and filters["project"]:
-        _check_projects(wanted["project"])
+    if not jobs:
+        check_projects(filters)
     newest: dict[str, JobInfo] = {}
     for job in jobs:  # an archive may have older jobs with the same id
         newest.setdefault(job.id, job)
     return tuple(filter(action.applies, newest.values()))
 
 
-def _check_projects(names: Sequence[str]) -> None:
+def check_projects(filters: dict[str, Any]) -> None:
     """A misspelled name must not look like a project without jobs."""
+    names = filters["project"]
+    if not names or ALL_PROJECTS in names:
+        return
     known = [one.name for one in connect().projects.list()]
     unknown = [name for name in names if name not in known]
     if unknown:
         raise NotFound(f"--project {unknown[0]}: not found; the projects are {', '.join(known)}")
 
 
-def _confirm(action: Action, jobs: Sequence[JobInfo]) -> None:
+def confirm(action: Action, examples: Sequence[JobInfo], extent: Extent) -> None:
+    """Show some of the jobs, and end the command unless the user agrees to change all of them."""
     with redirect_stdout(sys.stderr):  # stdout may be a file
-        print_jobs(jobs[:SHOWN_MAX], with_project=True)
-    if len(jobs) > SHOWN_MAX:
-        echo(f"… and {len(jobs) - SHOWN_MAX:,} more; --dry-run lists all", err=True)
-    running = sum(job.running for job in jobs)
+        print_jobs(examples, with_project=True)
+    if extent.jobs > len(examples):
+        echo(f"… and {extent.jobs - len(examples):,} more; --dry-run lists all", err=True)
+    running = extent.running
     hint, answers = "[y/N]", ("y", "yes")
     if running > TYPED_ABOVE:
         hint, answers = f"Type {running} to confirm:", (str(running), f"{running:,}")
-    ask(f"{action.verb.capitalize()} {_extent(jobs)}? {hint}", answers)
+    ask(f"{action.verb.capitalize()} {extent}? {hint}", answers)
 
 
 def can_ask() -> bool:
@@ -252,17 +294,6 @@ def ask(question: str, answers: Sequence[str] = ("y", "yes")) -> None:
     print(f"{question} ", end="", file=sys.stderr, flush=True)
     if sys.stdin.readline().strip().lower() not in answers:
         raise click.ClickException("not confirmed; nothing has changed")
-
-
-def _extent(jobs: Sequence[JobInfo]) -> str:
-    tasks, running = sum(job.total for job in jobs), sum(job.running for job in jobs)
-    text = f"{plural(len(jobs), 'job')} with {plural(tasks, 'task')}"
-    if all(job.ended for job in jobs):
-        return text
-    text += f", {running:,} running"
-    if begun := sum(job.state == "waiting" and bool(job.started_at_ms) for job in jobs):
-        text += f", and {plural(begun, 'waiting workflow')} in progress"
-    return text
 
 
 def _check(action: Action, found: Job[Any]) -> JobInfo:

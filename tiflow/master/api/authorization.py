@@ -6,6 +6,7 @@ from operator import attrgetter
 from typing import Any
 
 from google.protobuf.message import DecodeError
+from msgspec import json
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument, NotFound, PermissionDenied
@@ -93,6 +94,8 @@ def subject_of(state: State, right: Right, request: Any) -> tuple[str, str]:
             if uid := _relayed_uid(request):
                 return _job_subject(state, "", uid)
         return request.uid, ""
+    if type(request) is api.ChangeJobs:
+        return f"{request.action} {json.encode(request.filter).decode()}", ",".join(request.filter.project)
     if right.job or right.uid:
         return _job_subject(state, field(request, right.job, ""), field(request, right.uid, 0))
     if right.project:

@@ -11,6 +11,7 @@ from tiflow.master.api.access.tokens import TokenService
 from tiflow.master.api.apps import AppService
 from tiflow.master.api.attempts import AttemptService
 from tiflow.master.api.blobs import BlobService
+from tiflow.master.api.bulk.service import BulkService
 from tiflow.master.api.call_streams import SubmissionService
 from tiflow.master.api.cluster.hosts import HostService
 from tiflow.master.api.cluster.masters import MasterService
@@ -58,6 +59,7 @@ class Services:
         self.submissions = SubmissionService(context, self.jobs)
         self.values = ValueService(context)
         self.repairs = RepairService(context, self.jobs)
+        self.bulk = BulkService(context, self.jobs, self.repairs)
         self.apps = AppService(context, self.jobs, stats)
         self.schedules = ScheduleService(context, self.jobs)
         self.projects = ProjectService(context)
@@ -96,6 +98,7 @@ class Services:
             api.RetryJob: self.repairs.retry_job,
             api.UpgradeJob: self.repairs.upgrade_job,
             api.DeleteJob: self.jobs.delete_job,
+            api.ChangeJobs: self.bulk.change_jobs,
             api.RerunLost: self.jobs.rerun_lost,
             api.GetGrid: self.jobs.get_grid,
             api.SendSignal: self.jobs.send_signal,

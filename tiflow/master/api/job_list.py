@@ -21,6 +21,8 @@ from tiflow.meta.queries import MirrorReader
 from tiflow.meta.records import JobRow
 from tiflow.rpc import api
 from tiflow.sched.actions.lookup import options_of
+from tiflow.sched.state.calls import Call
+from tiflow.sched.state.state import State
 from tiflow.spec.model import NOTIFICATION
 from tiflow.views.job_filter import STATES, JobFilter
 from tiflow.views.records import ENDED, JobInfo, JobPage
@@ -73,12 +75,38 @@ def job_counts(context: Context, projects: tuple[str, ...] = ()) -> dict[str, in
     return {name: count for name, count in sorted(counts.items()) if count and name not in left_out}
 
 
+class JobMatcher:
+    """Checks all fields of a filter except `state`. Lists and bulk actions share it, so they find the same jobs."""
+
+    def __init__(self, wanted: JobFilter) -> None:
+        self._matches = wanted.matcher()
+        self._error = wanted.error.lower()
+        self._signature = wanted.signature
+
+    def matches(self, state: State, job: Call) -> bool:
+        request, task, labels = job.request, payloads.task_spec_of(state, job), dict(options_of(state, job).labels)
+        function = job_function(job, task, labels)
+        if not self._matches(request.id, job_type(job, task), request.project, labels, job.submitted_at_ms, function):
+            return False
+        if not (self._error or self._signature):
+            return True
+        return self._has_wanted_error(listed_info(state, job, job_info(state, job)))
+
+    def matches_info(self, job: JobInfo) -> bool:
+        matches = self._matches(job.id, job.type, job.project, job.labels, job.submitted_at_ms, job.function)
+        return matches and self._has_wanted_error(job)
+
+    def _has_wanted_error(self, job: JobInfo) -> bool:
+        if self._signature and (job.state != "failed" or similar_to(job).signature != self._signature):
+            return False
+        return self._error in job.error.lower()
+
+
 class _JobSearch:
     def __init__(self, context: Context, wanted: JobFilter, limit: int) -> None:
         self._context, self._wanted, self._limit = context, wanted, limit
-        self._matches, self._states = wanted.matcher(), set(wanted.state or STATES)
-        self._error = wanted.error.lower()
-        if self._error:
+        self._matcher, self._states = JobMatcher(wanted), set(wanted.state or STATES)
+        if wanted.error:
             self._states.discard("succeeded")  # the other states have far fewer jobs to search
         if wanted.signature:
             self._states &= {"failed"}
@@ -150,23 +178,12 @@ class _JobSearch:
     def _current(self, uid: int) -> JobInfo | None:
         state = self._context.state
         job = state.calls.get(uid)
-        if job is None or job_state(state, job) not in self._states:
+        if job is None or job_state(state, job) not in self._states or not self._matcher.matches(state, job):
             return None
-        request, task, labels = job.request, payloads.task_spec_of(state, job), dict(options_of(state, job).labels)
-        function = job_function(job, task, labels)
-        if not self._matches(request.id, job_type(job, task), request.project, labels, job.submitted_at_ms, function):
-            return None
-        info = listed_info(state, job, job_info(state, job))
-        return info if self._has_wanted_error(info) else None
+        return listed_info(state, job, job_info(state, job))
 
     def _archived(self, row: JobRow) -> JobInfo | None:
         if row.uid in self._context.state.calls:
             return self._current(row.uid)
         job = archived_info(row)
-        matches = self._matches(job.id, job.type, job.project, job.labels, job.submitted_at_ms, job.function)
-        return job if matches and self._has_wanted_error(job) else None
-
-    def _has_wanted_error(self, job: JobInfo) -> bool:
-        if self._wanted.signature and similar_to(job).signature != self._wanted.signature:
-            return False
-        return self._error in job.error.lower()
+        return job if self._matcher.matches_info(job) else None

@@ -98,6 +98,10 @@ class RepairService:
     async def retry_job(self, request: api.RetryJob, caller: Caller) -> JobInfo:
         """Continue a workflow, or retry the tasks of any other job."""
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
+        return await self.retry_found(state, job, request, caller)
+
+    async def retry_found(self, state: State, job: Call, request: api.RetryJob, caller: Caller) -> JobInfo:
+        """Like `retry_job`. `state` is where the job was found."""
         job_id = job.request.id
         if job.kind is not Kind.WORKFLOW:
             if request.same_version or request.from_step is not None:

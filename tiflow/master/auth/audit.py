@@ -1,6 +1,6 @@
 """The audit log: a record in the master's own log for each write, each refusal, and each read of sensitive data.
 
-Calls never wait for it. Records are queued, and wait in the queue while the master's log is busy.
+Only bulk actions slow down for it. Records are queued, and wait in the queue while the master's log is busy.
 """
 
 import asyncio
@@ -85,6 +85,12 @@ class AuditLog:
         if has_failed or (repeats and len(self._repeats) < KINDS_MAX):
             self._repeats[entry] = 0
         self._add(entry)
+
+    async def let_catch_up(self) -> None:
+        """Pause briefly if the queue is filling up. Otherwise, a bulk action could add records faster than they are
+        written, and the records of other callers would be lost."""
+        if len(self._queue) > QUEUE_MAX // 2:
+            await asyncio.sleep(GATHER_S)
 
     async def run(self) -> None:
         """Write until canceled."""

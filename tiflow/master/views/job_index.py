@@ -199,6 +199,11 @@ class JobIndex:
         descending = [_descending(uids, before_uid or 1 << 63) for _, uids in sets]
         return list(islice(merge(*descending, reverse=True), most))
 
+    def following(self, projects: Collection[str], states: Collection[str], after_uid: int, most: int) -> list[int]:
+        """Like `newest`, but return the lowest uids above `after_uid`."""
+        sets = self._sets(projects, {"paused" if name == "pausing" else name for name in states})
+        return list(islice(merge(*(uids.starting_at(after_uid + 1, most) for _, uids in sets)), most))
+
     def oldest(self, projects: Collection[str], name: str, most: int, *, is_awake: bool = False) -> list[int]:
         """Return the lowest uids of the jobs in a state. `is_awake` leaves out delayed and suspended jobs."""
         sets = [uids for is_asleep, uids in self._sets(projects, {name}) if not (is_awake and is_asleep)]

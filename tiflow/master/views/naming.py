@@ -18,6 +18,7 @@ from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.steps import RecordedStep, StepPage
 from tiflow.views.apps import AppInfo, Deployment, FunctionDetails, FunctionError
 from tiflow.views.attempts import PlacedTask
+from tiflow.views.bulk import BulkSlice, ChangedJob, RefusedJob
 from tiflow.views.events import ClusterEvent, EventBatch
 from tiflow.views.overview import Overview, Problem
 from tiflow.views.records import (
@@ -39,6 +40,9 @@ T = TypeVar("T")
 #: the fields that are keys, or that contain keys
 _FIELDS: dict[type, tuple[str, ...]] = {
     AppInfo: ("name",),
+    BulkSlice: ("jobs", "errors", "waits_for"),
+    ChangedJob: ("id",),
+    RefusedJob: ("id",),
     Deployment: ("name",),
     ClusterEvent: ("name",),
     EventBatch: ("events",),
@@ -74,7 +78,7 @@ def with_keys(request: Any, caller: Caller) -> Any:
         return _with(request, right.project, _own_project(caller.principal, attrgetter(right.project)(request)))
     if type(request) is api.WatchEvents:
         return _with(request, "job", names.resolve(request.job, current))
-    if type(request) is api.ListJobs:
+    if type(request) in (api.ListJobs, api.ChangeJobs):
         if len(request.filter.project) == 1:
             (current,) = request.filter.project
         return _with(request, "filter.schedule", names.resolve(request.filter.schedule, current))

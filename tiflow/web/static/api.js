@@ -52,14 +52,21 @@ const sources = new Set();
 
 /** Change something. `body` may be JSON text. A repeated request with the same `key` has no further effect. */
 export async function send(method, path, body = {}, key = "") {
+  const answer = await sendOnly(method, path, body, key);
+  if (method !== "DELETE") reload();
+  return answer;
+}
+
+/** Like `send`, but without reading the data of the page again. */
+export async function sendOnly(method, path, body, key = "") {
   const headers = { "content-type": "application/json", "idempotency-key": key };
   const text = typeof body === "string" ? body : JSON.stringify(body);
   const options = { method, headers, body: text, signal: AbortSignal.timeout(5 * TIMEOUT_MS) };
-  const answer = await (await request(`api/v1/${path}`, options)).json();
-  if (method !== "DELETE") {
-    for (const source of sources) if (source.options.everyMs) source.load();
-  }
-  return answer;
+  return (await request(`api/v1/${path}`, options)).json();
+}
+
+export function reload() {
+  for (const source of sources) if (source.options.everyMs) source.load();
 }
 
 /**

@@ -1,13 +1,15 @@
 // The changes of jobs.
 import { html, signal } from "../vendor/preact.js";
-import { get, pathOf, send } from "../api.js";
+import { get, isFinal, pathOf, reload, send, sendOnly } from "../api.js";
 import { Action, TYPED_FROM, confirm, inform } from "../confirm.js";
 import { capital, number, plural, sum } from "../format.js";
 import { href, route, setQuery } from "../route.js";
-import { Loading, Meter, dialog, isWorkflow, toast } from "../ui.js";
+import { Meter, dialog, isWorkflow, toast } from "../ui.js";
 
 const NAMES_MAX = 10;
-const BATCH = 100;
+const REFUSALS_MAX = 100;
+const RECOUNT_MS = 30_000; // after this time, the running tasks are counted again before they are canceled
+const REPEATS_MAX = 15; // of one slice, a second apart, which outlasts a change of leader
 export const RETRY = {
   verb: "Retry",
   done: "Retried",
@@ -20,16 +22,17 @@ const CANCEL = {
   states: ["waiting", "running", "paused", "pausing"],
   effect: "Running tasks will be stopped, and waiting tasks will not start. Workflows that have begun end too.",
 };
-const ORDERS = [
-  { verb: "Pause", done: "Paused", states: ["waiting", "running"], effect: "No new tasks will start." },
-  { verb: "Resume", done: "Resumed", states: ["paused", "pausing"], effect: "Waiting tasks may start again." },
-  CANCEL,
-  {
+const DELETE = {
     verb: "Delete",
     done: "Deleted",
     states: ["succeeded", "failed", "canceled"],
     effect: "Results, logs and history are removed. This cannot be undone.",
-  },
+  };
+const ORDERS = [
+  { verb: "Pause", done: "Paused", states: ["waiting", "running"], effect: "No new tasks will start." },
+  { verb: "Resume", done: "Resumed", states: ["paused", "pausing"], effect: "Waiting tasks may start again." },
+  CANCEL,
+  DELETE,
 ];
 
 /** Read jobs again, because a dialog may have been open for hours. Return those that still fit its question. */
@@ -50,115 +53,157 @@ function listNames(ids) {
 
 const Refusal = ({ id, message }) => html`<li><a href=${href("jobs", id)}>${id}</a>: ${message}</li>`;
 
+function showRefusals({ done }, count, refusals) {
+  if (!refusals.length) return;
+  inform(
+    `${done} ${plural(count, "job")}`,
+    html`<p>${plural(refusals.length, "job")} could not be ${done.toLowerCase()}:</p>
+      <ul class="refusals">${refusals.slice(0, REFUSALS_MAX).map((one) => html`<${Refusal} ...${one} />`)}</ul>`,
+  );
+}
+
 /**
- * Change jobs in their order, until all are done or the user closes the dialog. List those that were refused.
+ * Change up to 1,000 jobs in their order. List those that were refused.
  * @param {{verb: string, done: string}} order
  * @param {{id: string, uid?: number}[]} jobs
  * @returns {Promise<number>} The number of jobs that were changed.
  */
-export async function changeJobs({ verb, done }, jobs, reason = "", progress = signal(0)) {
-  const [own, refusals] = [dialog.value, []];
-  let sent = 0;
-  let outage = "";
-  while (sent < jobs.length && dialog.value === own && !outage) {
-    const batch = jobs.slice(sent, sent + BATCH);
-    const [ids, uids] = [batch.map((job) => job.id), batch.map((job) => job.uid ?? 0)];
-    try {
-      const { errors } = await send("POST", "jobs/bulk", { action: verb.toLowerCase(), ids, uids, reason });
-      refusals.push(...Object.entries(errors).map(([id, { message }]) => ({ id, message })));
-      progress.value = sent += batch.length;
-    } catch (error) {
-      if (!sent) throw error;
-      outage = `Stopped with ${plural(jobs.length - sent, "job")} left: ${error.message}.`;
-    }
-  }
+export async function changeJobs(order, jobs, reason = "") {
+  const [ids, uids] = [jobs.map((job) => job.id), jobs.map((job) => job.uid ?? 0)];
+  const { errors } = await send("POST", "jobs/bulk", { action: order.verb.toLowerCase(), ids, uids, reason });
+  const refusals = Object.entries(errors).map(([id, { message }]) => ({ id, message }));
   if (jobs.length === 1 && refusals.length) throw new Error(refusals[0].message);
-  const count = sent - refusals.length;
-  if (refusals.length || outage) {
-    const refused = refusals.length > 0 && `${plural(refusals.length, "job")} could not be ${done.toLowerCase()}:`;
-    inform(
-      `${done} ${plural(count, "job")}`,
-      html`<p>${outage} ${refused}</p>
-        <ul class="refusals">${refusals.map((one) => html`<${Refusal} ...${one} />`)}</ul>`,
-    );
-  }
+  const count = jobs.length - refusals.length;
+  showRefusals(order, count, refusals);
   return count;
 }
 
-/** `find` returns the jobs that fit the question now. A job that the user has not confirmed is left out. */
-function ask(order, { jobs, running }, details, find, isList = true) {
-  const { verb, done, effect } = order;
-  const what = jobs.length > 1 ? plural(jobs.length, "job") : jobs[0].id;
-  const progress = signal(null);
+const nameOf = (jobs) => (jobs.length > 1 ? plural(jobs.length, "job") : jobs[0].id);
+
+function ask({ verb, effect }, { jobs, running }, details, run, form = undefined) {
   confirm({
-    title: `${verb} ${what}?`,
+    title: `${verb} ${nameOf(jobs)}?`,
     text: `${details} ${effect}`,
     verb: `${verb} ${jobs.length > 1 ? "jobs" : "job"}`,
     isDangerous: verb === "Cancel" || verb === "Delete",
     stops: () => (verb === "Cancel" ? running : 0),
     fields:
       verb === "Delete" || verb === "Retry" ? [] : [{ label: "Reason (optional)", name: "reason", maxlength: 200 }],
-    form: () =>
-      progress.value !== null &&
-      html`<${Meter} parts=${{ run: progress.value }} total=${jobs.length}>${number(progress.value)} of ${what}<//>`,
-    async run({ reason }) {
-      const own = dialog.value;
-      if (jobs.length > 1) progress.value = 0;
-      const now = await find();
-      if (dialog.value !== own) return "Nothing was changed";
-      if (verb === "Cancel" && now.running > (running > TYPED_FROM ? 2 * running : TYPED_FROM)) {
-        throw new Error(
-          `nothing was done: ${number(now.running)} tasks are now running; close this dialog and try again`,
-        );
-      }
-      if (verb === "Delete" && !isList) {
-        await send("DELETE", pathOf("jobs", what));
-        location.hash = href("jobs");
-        return `${done} ${what}`;
-      }
-      const confirmed = new Set(jobs.map((job) => job.uid));
-      const left = now.jobs.filter((job) => confirmed.has(job.uid));
-      const count = await changeJobs(order, left, reason, progress);
-      setQuery(noSelection(route.value.query));
-      if (count === jobs.length) return `${done} ${what}`;
-      const skipped =
-        left.length < jobs.length ? `; ${number(jobs.length - left.length)} changed in the meantime` : "";
-      return `${done} ${number(count)} of ${plural(jobs.length, "job")}${skipped}`;
-    },
+    form,
+    run,
   });
 }
 
-function askForSelected(order, jobs, isList) {
-  const oldestFirst = (some) => ({ jobs: some.toReversed(), running: sum(some, (job) => job.tasks.running) });
-  const found = oldestFirst(jobs);
-  const tasks = `${plural(
-    sum(jobs, (job) => job.tasks.total),
-    "task",
-  )}, ${number(found.running)} running`;
-  const find = async () => oldestFirst(await unchanged(jobs, order.states));
-  ask(order, found, `${listNames(jobs.map((job) => job.id))}: ${tasks}.`, find, isList);
+/** Refuse a cancellation that would stop far more tasks than the user has confirmed. */
+function checkRunning(confirmed, now) {
+  if (now > (confirmed > TYPED_FROM ? 2 * confirmed : TYPED_FROM)) {
+    throw new Error(`nothing was done: ${number(now)} tasks are now running; close this dialog and try again`);
+  }
 }
 
-/** The masters find the jobs, and put them in the order in which they must be changed. */
+function summary({ done }, jobs, count, skipped) {
+  if (count === jobs.length) return `${done} ${nameOf(jobs)}`;
+  const text = `${done} ${number(count)} of ${plural(jobs.length, "job")}`;
+  return skipped > 0 ? `${text}; ${number(skipped)} changed in the meantime` : text;
+}
+
+function askForSelected(order, jobs, isList) {
+  const runningIn = (some) => sum(some, (job) => job.tasks.running);
+  const [total, running] = [sum(jobs, (job) => job.tasks.total), runningIn(jobs)];
+  const details = `${listNames(jobs.map((job) => job.id))}: ${plural(total, "task")}, ${number(running)} running.`;
+  ask(order, { jobs, running }, details, async ({ reason }) => {
+    const own = dialog.value;
+    const left = await unchanged(jobs, order.states);
+    if (dialog.value !== own) return "Nothing was changed";
+    if (order === CANCEL) checkRunning(running, runningIn(left));
+    if (order === DELETE && !isList) {
+      await send("DELETE", pathOf("jobs", jobs[0].id));
+      location.hash = href("jobs");
+      return summary(order, jobs, 1, 0);
+    }
+    const count = await changeJobs(order, left.toReversed(), reason);
+    setQuery(noSelection(route.value.query));
+    return summary(order, jobs, count, jobs.length - left.length);
+  });
+}
+
+async function sendSlice(query, body, isWanted) {
+  for (let repeats = 0; ; repeats++) {
+    try {
+      return await sendOnly("POST", `jobs/matching${query}`, body);
+    } catch (error) {
+      if (isFinal(error) || repeats === REPEATS_MAX) throw error;
+      await new Promise((resolve) => setTimeout(resolve, 1000));
+      if (!isWanted()) throw error;
+    }
+  }
+}
+
+const noSlices = (cutoff = 0) => signal({ cutoff, cursor: "", jobs: [], errors: [], running: 0, waits_for: "" });
+
+/** Add slices to `progress` until none is left or the user closes the dialog. After an error, a new call continues. */
+async function sendSlices(query, body, progress) {
+  const own = dialog.value;
+  const isWanted = () => dialog.value === own;
+  do {
+    const { cutoff, cursor, jobs, errors, running } = progress.value;
+    const slice = await sendSlice(query, { ...body, cutoff, cursor }, isWanted);
+    progress.value = {
+      ...slice,
+      jobs: jobs.concat(slice.jobs),
+      errors: errors.concat(slice.errors),
+      running: running + slice.running,
+    };
+  } while (progress.value.cursor && isWanted());
+  return progress.value;
+}
+
+const Counting = ({ progress }) => html`<p>Counting… ${plural(progress.value.jobs.length, "job")} so far</p>`;
+
+function Changing({ progress, total }) {
+  const { jobs, errors, cursor, waits_for } = progress.value;
+  if (!cursor) return null;
+  const done = jobs.length + errors.length;
+  return html`<${Meter} parts=${{ run: done }} total=${total}>${number(done)} of ${plural(total, "job")}<//>
+    <p>
+      ${waits_for && `Waiting for job ${waits_for}, which checks a workflow. `}Closing this dialog stops the action.
+    </p>`;
+}
+
+/** The change uses the cut-off of the count, so it leaves out the jobs that arrive while the dialog is open. */
 async function askForMatching(order, filter) {
-  const find = async () => {
-    const body = { action: order.verb.toLowerCase(), filter };
-    const { ids, uids, running } = await send("POST", "jobs/bulk?dry_run=true", body);
-    if (!ids.length) throw new Error("no jobs match any longer");
-    return { jobs: ids.map((id, at) => ({ id, uid: uids[at] })), running };
-  };
+  const body = { action: order.verb.toLowerCase(), filter };
   const title = `${order.verb} all matching jobs`;
-  const own = inform(title, html`<${Loading} />`);
-  const found = await find().catch((error) => error);
-  if (dialog.value !== own) return;
+  const counted = noSlices();
+  const counting = inform(title, html`<${Counting} progress=${counted} />`);
+  const found = await sendSlices("?dry_run=true", body, counted).catch((error) => error);
+  if (dialog.value !== counting) return;
   if (found instanceof Error) return inform(title, html`<p class="error">${capital(found.message)}</p>`);
+  if (!found.jobs.length) return inform(title, html`<p class="error">No jobs match any longer</p>`);
+
+  const [progress, total, countedAtMs] = [noSlices(found.cutoff), found.jobs.length, Date.now()];
+  const run = async ({ reason }) => {
+    const own = dialog.value;
+    if (order === CANCEL && !progress.value.cursor && Date.now() > countedAtMs + RECOUNT_MS) {
+      checkRunning(found.running, (await sendSlices("?dry_run=true", body, noSlices(found.cutoff))).running);
+      if (dialog.value !== own) return "Nothing was changed";
+    }
+    const { jobs, errors, cursor } = await sendSlices("", { ...body, reason }, progress);
+    reload();
+    showRefusals(order, jobs.length, errors);
+    if (cursor) return `Stopped. ${summary(order, found.jobs, jobs.length, 0)}`;
+    setQuery(noSelection(route.value.query));
+    return summary(order, found.jobs, jobs.length, total - jobs.length - errors.length);
+  };
   const names = listNames(found.jobs.map((job) => job.id));
-  ask(order, found, `All ${filter.state.join(", ")} jobs that match the filters, on all pages: ${names}.`, find);
+  const details = `All ${filter.state.join(", ")} jobs that match the filters, on all pages: ${names}.`;
+  ask(order, found, details, run, () => html`<${Changing} progress=${progress} total=${total} />`);
 }
 
 /** Buttons for all jobs that match a filter. As in `tiflow job retry --all`, canceled jobs must be asked for. */
 export const OrdersForAll = ({ filter, jobs }) =>
-  [RETRY, CANCEL].map((one) => {
+  [RETRY, CANCEL, DELETE].map((one) => {
+    if (one === DELETE && !filter.state) return null; // two clicks must not erase the whole history
     const usual = one === RETRY ? ["failed"] : one.states;
     const state = filter.state?.filter((name) => one.states.includes(name)) ?? usual;
     const onClick = () => askForMatching(one, { ...filter, state });

@@ -1,0 +1,72 @@
+"""Changes all jobs that match a filter, one slice after another."""
+
+from collections.abc import Generator, Sequence
+
+from msgspec.structs import replace
+
+from tiflow.client.connection import Connection
+from tiflow.client.display.progress_bar import ProgressBar
+from tiflow.client.job_list import Filters, job_filter, several
+from tiflow.errors import InvalidArgument, Unavailable
+from tiflow.rpc import api
+from tiflow.views.bulk import BulkResult, BulkSlice, selected_states
+
+
+def change_jobs(client: Connection, request: api.ChangeJobs, filters: Filters, progress: bool) -> BulkResult:
+    """Run an action with the filters that a user has passed to a method of the client."""
+    if not filters:
+        raise InvalidArgument(f'{request.action}_jobs: needs a filter; pass project="*" if you mean all jobs')
+    for name in filters:
+        if name not in Filters.__annotations__:
+            raise InvalidArgument(f"{name}: is not a filter; use {', '.join(Filters.__annotations__)}")
+    wanted = job_filter(**filters)
+    for name in filters:  # an unset variable must not select all jobs
+        if not getattr(wanted, {"search": "q", "labels": "label"}.get(name, name)):
+            raise InvalidArgument(f"{name}: is empty, and would match all jobs; give it a value, or remove it")
+    projects = wanted.project or several(client.project)
+    if "*" in projects:
+        projects = ()
+    states = selected_states(request.action, wanted.state, force=request.force)
+    request = replace(request, filter=replace(wanted, project=projects, state=states))
+    return combined(list(slices(client, request, progress=progress)))
+
+
+def slices(
+    client: Connection, request: api.ChangeJobs, *, progress: bool, total: int = 0
+) -> Generator[BulkSlice, None, None]:
+    """Send the requests of an action, and yield their answers. `total` is the expected number of jobs, if known."""
+    if request.action in ("retry", "delete") and client._starts is not None:
+        client._starts.forget_all()
+    done, check = 0, ""
+    verb = "found" if request.dry_run else "changed"
+    with ProgressBar(quiet=not progress) as bar:
+        while True:
+            try:
+                answer = client._masters.call(request)
+            except Unavailable as error:
+                if done and not request.dry_run:
+                    error.args = (f"{error}; {done:,} jobs were changed; {request.advice()}",)
+                raise
+            yield answer
+            if not answer.cursor:
+                return
+            done += len(answer.jobs)
+            text = f"{verb} {done:,} jobs"
+            if answer.waits_for:
+                text += f"; waiting for job {answer.waits_for}, which checks a workflow"
+            if progress and not bar.is_drawn and answer.waits_for not in ("", check):
+                bar.say(text)  # a check can wait for an executor for a long time
+            bar.show(done, total, text)
+            check = answer.waits_for
+            request = replace(request, cutoff=answer.cutoff, cursor=answer.cursor)
+
+
+def combined(answers: Sequence[BulkSlice]) -> BulkResult:
+    return BulkResult(
+        answers[0].cutoff,
+        tuple(job for answer in answers for job in answer.jobs),
+        tuple(error for answer in answers for error in answer.errors),
+        sum(answer.tasks for answer in answers),
+        sum(answer.running for answer in answers),
+        sum(answer.begun for answer in answers),
+    )

@@ -1,0 +1,60 @@
+"""Decides which jobs belong to a bulk action."""
+
+from tiflow.master.api.job_list import JobMatcher
+from tiflow.master.views.jobs import job_state
+from tiflow.rpc import api
+from tiflow.sched.state.calls import Call, Kind
+from tiflow.sched.state.state import State
+from tiflow.spec.keys import first_fence
+from tiflow.spec.model import Millis
+from tiflow.views.bulk import selected_states
+from tiflow.views.records import JobInfo
+
+
+class Selection:
+    """The filter and the cut-off of a request.
+
+    The cut-off is `State.next_uid` at the beginning of the action. That counter keeps up with the wall clock and
+    never goes back, so an event before the cut-off never looks later, even if the clock has been set back since.
+
+    Attributes:
+        states: The states in which a selected job can be now.
+    """
+
+    def __init__(self, request: api.ChangeJobs) -> None:
+        self.filter = request.filter
+        self.cutoff = request.cutoff
+        self._matcher = JobMatcher(request.filter)
+        self._named = selected_states(request.action, request.filter.state, force=request.force)
+        self.states = set(self._named)
+        if "waiting" in self._named:
+            self.states.add("running")
+
+    def includes(self, state: State, job: Call) -> bool:
+        return self._matcher.matches(state, job) and self.has_state(state, job)
+
+    def includes_archived(self, job: JobInfo) -> bool:
+        return self._matcher.matches_info(job) and not self._is_late(job.ended_at_ms or 0)
+
+    def has_state(self, state: State, job: Call) -> bool:
+        """Check the part of `includes` that can change between the search and the log entry."""
+        name = job_state(state, job)
+        if name in self._named:
+            return not self._is_late(job.ended_at_ms)
+        # A job that was waiting at the cut-off must not escape by beginning before its slice.
+        return name in self.states and self._is_late(job.started_at_ms)
+
+    def includes_waiting(self, state: State, job: Call) -> bool:
+        """Whether a cancellation takes a job in its first pass, which frees no slots for other selected jobs."""
+        has_no_lease = job.kind is Kind.CALL and job.lease is None
+        if not has_no_lease and job_state(state, job) not in ("waiting", "paused"):
+            return False
+        parent = state.calls.get(job.owner)
+        while parent is not None:
+            if self.includes(state, parent):
+                return False  # the workflow would react to the end of its child, so it is canceled first
+            parent = state.calls.get(parent.owner)
+        return self.includes(state, job)
+
+    def _is_late(self, wall_ms: Millis) -> bool:
+        return first_fence(wall_ms) > self.cutoff

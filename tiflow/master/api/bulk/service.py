@@ -1,0 +1,213 @@
+"""Changes the jobs of one slice of a bulk action."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from time import monotonic
+from typing import TypeAlias
+
+from msgspec.structs import replace
+
+from tiflow.errors import InvalidArgument, NotFound, OutcomeUnknown, Rejected, TiflowError
+from tiflow.master.api.bulk.search import RUNS, Found, Match, Search, first_cursor
+from tiflow.master.api.bulk.selection import Selection
+from tiflow.master.api.jobs import JobService
+from tiflow.master.api.repairs import RepairService
+from tiflow.master.auth.audit import UNKNOWN
+from tiflow.master.context import Context
+from tiflow.rpc import api
+from tiflow.sched.actions import archive as archiving
+from tiflow.sched.actions import jobs
+from tiflow.sched.leader import REQUEST_WRITES_MAX
+from tiflow.sched.state.state import State
+from tiflow.security.principal import Caller
+from tiflow.spec import names
+from tiflow.views.bulk import BulkSlice, ChangedJob, RefusedJob
+from tiflow.views.job_filter import JobFilter
+from tiflow.views.records import JobInfo
+
+SLICE_S = 0.5  #: after this time, a slice begins no more changes, so that it is answered before the client repeats it
+CHECKS_WAIT_MS = 500
+#: Jobs that are changed together. They fill about one log entry, so other requests never wait behind a whole slice.
+GROUP_JOBS = REQUEST_WRITES_MAX
+ENDED_GROUP_JOBS = 50  #: the same for retries and deletions, which may have to read each job from the archive
+
+#: whether a job was changed, or the check for which its retry waits, or an error
+_Outcome: TypeAlias = bool | JobInfo | BaseException
+
+
+class BulkService:
+    def __init__(self, context: Context, jobs: JobService, repairs: RepairService) -> None:
+        self.context = context
+        self.jobs = jobs
+        self.repairs = repairs
+
+    async def change_jobs(self, request: api.ChangeJobs, caller: Caller) -> BulkSlice:
+        _check_options(request)
+        request = _within_projects(request, caller)
+        selection = Selection(request)
+        state = await self.context.read()
+        if not request.cutoff:  # a repeat would get a later cut-off, so this request must change nothing
+            return BulkSlice(state.next_uid, cursor=first_cursor(replace(request, cutoff=state.next_uid)))
+        if request.cutoff > state.next_uid:
+            raise InvalidArgument(
+                f"cutoff = {request.cutoff}: is in the future; pass the cutoff of an earlier answer"
+            )
+
+        cursor = request.cursor or first_cursor(request)
+        found = await Search(self.context, request, selection).find(cursor)
+        if not request.dry_run:
+            return await _Slice(self, request, selection, caller).change(found, cursor)
+        return BulkSlice(
+            request.cutoff,
+            tuple(ChangedJob(job.id, job.uid) for job in found.jobs),
+            tasks=sum(job.tasks for job in found.jobs),
+            running=sum(job.running for job in found.jobs),
+            begun=sum(job.begun for job in found.jobs),
+            cursor=found.next_cursor,
+        )
+
+
+def _check_options(request: api.ChangeJobs) -> None:
+    for name, is_given, actions in (
+        ("reason", bool(request.reason), ("cancel", "pause", "resume")),
+        ("force", request.force, ("cancel",)),
+        ("running", not request.running, ("cancel",)),
+        ("same_version", request.same_version, ("retry",)),
+    ):
+        if is_given and request.action not in actions:
+            raise InvalidArgument(f"{name}: does not apply to the action {request.action}; remove it")
+    if request.filter == JobFilter():
+        raise InvalidArgument(
+            "filter: is empty, and would match all jobs; list their states if that is what you want"
+        )
+    if request.cursor and not request.cutoff:
+        raise InvalidArgument("cutoff: is missing; pass the cutoff of the previous answer together with its cursor")
+
+
+def _within_projects(request: api.ChangeJobs, caller: Caller) -> api.ChangeJobs:
+    """Limit the filter to the caller's projects. Raises PermissionDenied."""
+    for project in request.filter.project:
+        caller.principal.check_sees(project, f"project = {project[:128]}")
+    projects = request.filter.project or caller.principal.projects
+    return replace(request, filter=replace(request.filter, project=projects))
+
+
+def _action_of(request: api.ChangeJobs, by: str) -> Callable[..., None]:
+    """Return the action for a job in the state. A retry takes several steps instead."""
+    if request.action == "delete":
+        return archiving.delete_job
+    if request.action == "cancel":
+        return partial(jobs.cancellation(force=request.force, running=request.running), by=by, reason=request.reason)
+    return partial(jobs.set_paused, is_paused=request.action == "pause", by=by, reason=request.reason)
+
+
+class _Slice:
+    """The changes of one request."""
+
+    def __init__(self, service: BulkService, request: api.ChangeJobs, selection: Selection, caller: Caller) -> None:
+        self._service = service
+        self._context = service.context
+        self._request = request
+        self._selection = selection
+        self._caller = caller
+        self._action = _action_of(request, caller.name)
+        self._changed: list[ChangedJob] = []
+        self._errors: list[RefusedJob] = []
+
+    async def change(self, found: Found, cursor: str) -> BulkSlice:
+        """Change jobs until the time is up or a job has to wait. The cursor never passes such a job."""
+        size = GROUP_JOBS
+        if self._request.action in ("retry", "delete"):
+            size = ENDED_GROUP_JOBS
+        if found.pass_name == RUNS:
+            size = 1
+        until_s = monotonic() + SLICE_S
+        for start in range(0, len(found.jobs), size):
+            if start and monotonic() > until_s:
+                return self._reply(cursor)
+            group = found.jobs[start : start + size]
+            outcomes = await self._change_group(group)
+            for job, outcome in zip(group, outcomes, strict=True):
+                if isinstance(outcome, JobInfo):
+                    checks = tuple(check.uid for check in outcomes if isinstance(check, JobInfo))
+                    await self._service.jobs.wait_jobs(
+                        api.WaitJobs(checks[-1:], wait_ms=CHECKS_WAIT_MS), self._caller
+                    )
+                    return self._reply(cursor, outcome.id)
+                if isinstance(outcome, Rejected):
+                    self._errors.append(RefusedJob(job.id, outcome.code, str(outcome)))
+                elif isinstance(outcome, TiflowError) and self._changed:
+                    return self._reply(cursor)  # if the outage lasts, the next request reports it
+                elif isinstance(outcome, BaseException):
+                    raise outcome
+                cursor = found.cursor_after(job)
+        return self._reply(found.next_cursor)
+
+    def _reply(self, cursor: str, waits_for: str = "") -> BulkSlice:
+        changed, errors = tuple(self._changed), tuple(self._errors)
+        return BulkSlice(self._request.cutoff, changed, errors, cursor=cursor, waits_for=waits_for)
+
+    async def _change_group(self, group: Sequence[Match]) -> Sequence[_Outcome]:
+        await self._context.audit.let_catch_up()
+        outcomes: Sequence[_Outcome] = [OutcomeUnknown()] * len(group)  # if the caller leaves
+        try:
+            outcomes = await asyncio.gather(*map(self._change_job, group), return_exceptions=True)
+            return outcomes
+        finally:
+            for job, outcome in zip(group, outcomes, strict=True):
+                if outcome is True:
+                    self._changed.append(ChangedJob(job.id, job.uid))
+                    self._audit(job, "OK")
+                elif isinstance(outcome, OutcomeUnknown):
+                    self._audit(job, UNKNOWN)
+                elif isinstance(outcome, Rejected):
+                    self._audit(job, outcome.code)
+
+    def _audit(self, job: Match, outcome: str) -> None:
+        """Write the same record as the request for a single job, so that one search finds both."""
+        caller, method = self._caller, f"{self._request.action.capitalize()}Job"
+        self._context.audit.record(caller.principal, caller.peer, method, outcome, job.id, names.project_in(job.id))
+
+    def _change_job(self, job: Match) -> Awaitable[bool | JobInfo]:
+        if self._request.action == "retry":
+            return self._retry(job)
+        if self._request.action == "delete":
+            return self._delete(job)
+        return self._propose(job)
+
+    def _propose(self, job: Match) -> asyncio.Future[bool]:
+        return self._context.proposer.enqueue(partial(self._change_if_selected, job.uid), self._action)
+
+    def _change_if_selected(self, uid: int, state: State) -> bool:
+        job = state.calls.get(uid)
+        if job is None or not self._selection.has_state(state, job):
+            return False
+        self._action(state, job.request.id, uid)
+        return state.calls.get(uid) is not job
+
+    async def _delete(self, job: Match) -> bool:
+        context, archive = self._context, self._context.archive
+        if job.uid in context.state.calls and await self._propose(job):
+            return True
+        if archive is not None and await archive.delete(job.id, job.uid):
+            return True
+        return await self._propose(job)  # it may have returned from the archive
+
+    async def _retry(self, match: Match) -> bool | JobInfo:
+        try:
+            state, job = await self._context.find(self._context.state, match.id, match.uid)
+        except NotFound:
+            return False
+        # The cut-off recognizes a new failure by its time. The token also works if a new leader's clock is behind,
+        # and if two copies of the request run at once.
+        token = f"cutoff-{self._request.cutoff}"
+        if job.retry_token == token or not self._selection.has_state(state, job):
+            return False
+        request = api.RetryJob(
+            match.id, token, uid=job.uid, same_version=self._request.same_version, returns_check=True
+        )
+        info = await self._service.repairs.retry_found(state, job, request, self._caller)
+        if info.uid != job.uid:
+            return info
+        return True
