@@ -11,6 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
 
 from bench.backlog.shop import Backlog, Shop, open_shop
+from bench.processes import cpu_s
 from tests.support.cluster import eventually
 
 PROCESSES = 10
@@ -22,7 +23,8 @@ PROBE_EVERY_S = 0.1
 def measure(shop: Shop, name: str, work: Callable[[], int]) -> float:
     """Run `work`, which returns a number of jobs, and return the jobs per second. A probe shows stalls."""
     ping, slowest_s = shop.client.function("shop/ping").options(delay="1h"), 0.0
-    began_s = time.perf_counter()
+    masters = [shop.cluster.pid(master) for master in shop.cluster.masters]
+    began_s, cpu_before_s = time.perf_counter(), cpu_s(masters)
     with ThreadPoolExecutor(1) as thread:
         future = thread.submit(work)
         while wait([future], PROBE_EVERY_S).not_done:
@@ -31,7 +33,12 @@ def measure(shop: Shop, name: str, work: Callable[[], int]) -> float:
             slowest_s = max(slowest_s, time.perf_counter() - sent_s)
     jobs, took_s = future.result(), time.perf_counter() - began_s
     rate = jobs / took_s
-    print(f"{name}: {jobs:,} jobs in {took_s:.1f} s, {rate:,.0f}/s; slowest other start: {1e3 * slowest_s:.0f} ms")
+    cpu_ms = 1e3 * (cpu_s(masters) - cpu_before_s) / jobs
+    print(
+        f"{name}: {jobs:,} jobs in {took_s:.1f} s, {rate:,.0f}/s, {cpu_ms:.2f} ms of the masters' CPU for each; "
+        f"the slowest other start took {1e3 * slowest_s:.0f} ms",
+        flush=True,
+    )
     return rate
 
 

@@ -20,13 +20,15 @@ from tiflow.cli.main import main
 PATCH = """
 from tiflow.errors import Unavailable
 from tiflow.master.api import job_list
+from tiflow.master.api.bulk import search
 job_list.WALKED_MAX = job_list.SEARCHED_MAX = job_list.LIST_MAX = 2
-with_archived = job_list._JobSearch.with_archived
+search.JOBS_MAX = 2
+add_archived = search.Search._add_archived
 async def unless_down(search, *args):
-    if search._wanted.label == ("archive=down",):
+    if search._selection.filter.label == ("archive=down",):
         raise Unavailable("the database is down")
-    return await with_archived(search, *args)
-job_list._JobSearch.with_archived = unless_down
+    return await add_archived(search, *args)
+search.Search._add_archived = unless_down
 """
 RUN = "night-20261125T013000Z"
 

@@ -1,0 +1,201 @@
+"""Bulk actions on the jobs in the state, with events between their slices."""
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from msgspec.structs import replace
+
+from tests.support.replica import context_of, lone_replica
+from tests.unit.master.views.support import Viewed
+from tiflow.errors import InvalidArgument, NotLeader, PermissionDenied
+from tiflow.master.api.bulk import search, service
+from tiflow.master.api.jobs import JobService
+from tiflow.master.api.repairs import RepairService
+from tiflow.rpc.api import ChangeJobs
+from tiflow.sched.actions import jobs, retries
+from tiflow.sched.state.calls import CallRequest, Code, Phase
+from tiflow.security.principal import USER, Caller, Principal
+from tiflow.views.bulk import BulkSlice
+from tiflow.views.job_filter import JobFilter
+
+EVERY = JobFilter(project=("default",))
+
+
+class Master(Viewed):
+    """Commits each action at once, a millisecond after the previous action."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.function()
+        self.caller = Caller(Principal(USER, "ada", "submitter"))
+        self.before_action: Callable[[], object] = lambda: None
+        proposer = Mock(propose=self._propose, enqueue=lambda action, _: asyncio.ensure_future(self._propose(action)))
+        self.context = context_of(lone_replica(self.machine, Mock(barrier=AsyncMock()), proposer))
+        self.context.audit = Mock(let_catch_up=AsyncMock())
+        self.context.set_leader(Mock())
+
+    async def _propose(self, action: Any, *arguments: Any, **keywords: Any) -> Any:
+        self.now_ms += 1
+        self.before_action()
+        return self.run(action, *arguments, **keywords)
+
+    async def ask(self, request: ChangeJobs) -> BulkSlice:
+        handlers = JobService(self.context)
+        bulk = service.BulkService(self.context, handlers, RepairService(self.context, handlers))
+        return await bulk.change_jobs(request, self.caller)
+
+    async def begin(self, action: Any, wanted: JobFilter = EVERY, **options: Any) -> ChangeJobs:
+        request = ChangeJobs(action, wanted, **options)
+        answer = await self.ask(request)
+        assert not answer.jobs
+        self.now_ms += 1
+        return replace(request, cutoff=answer.cutoff, cursor=answer.cursor)
+
+    async def finish(self, request: ChangeJobs) -> str:
+        """Send each slice to a new leader. Return the ids of the changed jobs, and of refused jobs with a "!"."""
+        ids = []
+        while request.cursor:
+            self.elect()
+            answer = await self.ask(request)
+            assert len(answer.jobs) <= search.JOBS_MAX
+            ids += [job.id for job in answer.jobs] + [f"{job.id}!" for job in answer.errors]
+            request = replace(request, cursor=answer.cursor)
+        return " ".join(ids)
+
+    def fail(self, id: str, **fields: Any) -> int:
+        uid = self.start(id=id, **fields)
+        self.report(uid, Code.RAISED)
+        return uid
+
+
+@pytest.fixture
+def master(monkeypatch: pytest.MonkeyPatch) -> Master:
+    monkeypatch.setattr(search, "JOBS_MAX", 2)
+    monkeypatch.setattr(search, "RUNS_MAX", 2)
+    master = Master()
+    master.join()
+    return master
+
+
+async def test_waiting_jobs_are_canceled_first_and_newer_jobs_are_spared(master: Master):
+    for id in "abc":
+        master.start(id=id)
+    master.report(master.running()[0])
+    master.start(id="d")
+    master.run(jobs.cancel, "c")
+    master.join("e1")
+    for id in "efg":
+        master.start(id=id)
+    request = await master.begin("cancel")
+    master.start(id="new")
+
+    assert await master.finish(request) == "g f e b d"
+    assert await master.finish(request) == ""
+    records = [call.args[2:] for call in master.context.audit.record.call_args_list]
+    assert records == [("CancelJob", "OK", id, "default") for id in "gfebd"]
+
+
+async def test_a_waiting_job_does_not_escape_by_beginning(master: Master):
+    for id in ("running", "begins", "waits"):
+        master.start(id=id)
+    request = await master.begin("cancel", JobFilter(state=("waiting",)))
+    master.join("e1")
+
+    assert await master.finish(request) == "waits begins"
+
+
+async def test_a_workflow_is_canceled_before_its_waiting_child(master: Master):
+    parent = master.start(master.function("flow", is_workflow=True), id="parent")
+    master._checks = False  # the child has no recorded step
+    master.run(jobs.create, CallRequest("f", id="child"), owner=master[parent])
+
+    assert (await master.finish(await master.begin("cancel"))).split()[0] == "parent"
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "another retry", "a clock that is behind"])
+async def test_a_repeated_retry_spares_a_job_that_has_failed_again(master: Master, meanwhile: str):
+    master.now_ms += 1_000
+    uid = master.fail("a")
+    request = await master.begin("retry")
+    if meanwhile == "a clock that is behind":
+        master.now_ms -= 500
+    assert await master.finish(request) == "a"
+    master.report(uid, Code.RAISED)
+    if meanwhile == "another retry":
+        master.run(retries.retry, "a", uid, "other")
+        master.report(uid, Code.RAISED)
+
+    assert await master.finish(request) == ""
+    assert master[uid].phase is Phase.FAILED
+    assert await master.finish(await master.begin("retry")) == "a"
+
+
+async def test_a_retry_continues_after_a_refusal_and_takes_runs_by_their_times(master: Master):
+    runs = [f"night-2026010{day}T000000Z" for day in (3, 1, 4, 2, 5)]
+    master.fail("a", unique="key")
+    for id in (*runs, "b", "c"):
+        master.fail(id)
+    master.start(id="holder", unique="key")
+
+    assert (await master.finish(await master.begin("retry"))).split() == ["a!", "b", "c", *sorted(runs)]
+
+
+async def test_a_job_that_has_succeeded_since_the_search_is_not_deleted(master: Master):
+    uid = master.fail("a")
+
+    def repair() -> None:
+        master.before_action = lambda: None
+        master.run(retries.retry, "a", uid, "other")
+        master.report(uid)
+
+    master.before_action = repair
+    assert await master.finish(await master.begin("delete")) == ""
+
+
+async def test_the_cursor_stops_before_a_job_that_an_outage_has_left_unchanged(master: Master):
+    for id in "abc":
+        master.fail(id)
+    master.before_action = Mock(side_effect=[NotLeader(None), None, None, None])
+
+    assert await master.finish(await master.begin("delete")) == "b a c"
+
+
+async def test_a_slow_slice_ends_early(master: Master, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(service, "SLICE_S", -1)
+    monkeypatch.setattr(service, "GROUP_JOBS", 1)
+    for id in "abc":
+        master.start(id=id)
+    request = await master.begin("pause")
+
+    first = await master.ask(request)
+
+    assert await master.finish(replace(request, cursor=first.cursor)) == "b c"
+
+
+async def test_a_caller_changes_only_its_own_projects(master: Master):
+    master.start(id="a")
+    master.caller = Caller(Principal(USER, "bob", "submitter", projects=("blue",)))
+
+    assert await master.finish(await master.begin("cancel", JobFilter(q="a"))) == ""
+    with pytest.raises(PermissionDenied):
+        await master.begin("cancel")
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"filter": JobFilter()}, "filter: is empty"),
+        ({"filter": JobFilter(state=("running",))}, "cannot retry such jobs"),
+        ({"force": True}, "force: does not apply"),
+        ({"cutoff": 0}, "cutoff: is missing"),
+        ({"cutoff": 1 << 53}, "is in the future"),
+        ({"cursor": "all:-1"}, "is not valid"),
+        ({"cursor": "runs:Zx"}, "is not valid"),
+    ],
+)
+async def test_invalid_requests(master: Master, fields: dict[str, Any], message: str):
+    with pytest.raises(InvalidArgument, match=message):
+        await master.ask(replace(await master.begin("retry"), **fields))
