@@ -7,6 +7,7 @@ import { href, route, setQuery } from "../route.js";
 import { Meter, dialog, isWorkflow, toast } from "../ui.js";
 
 const NAMES_MAX = 10;
+const EXAMPLES = 3; // the names that stand for a longer list
 const REFUSALS_MAX = 100;
 const RECOUNT_MS = 30_000; // after this time, the running tasks are counted again before they are canceled
 const REPEATS_MAX = 15; // of one slice, a second apart, which outlasts a change of leader
@@ -23,11 +24,11 @@ const CANCEL = {
   effect: "Running tasks will be stopped, and waiting tasks will not start. Workflows that have begun end too.",
 };
 const DELETE = {
-    verb: "Delete",
-    done: "Deleted",
-    states: ["succeeded", "failed", "canceled"],
-    effect: "Results, logs and history are removed. This cannot be undone.",
-  };
+  verb: "Delete",
+  done: "Deleted",
+  states: ["succeeded", "failed", "canceled"],
+  effect: "Results, logs and history are removed. This cannot be undone.",
+};
 const ORDERS = [
   { verb: "Pause", done: "Paused", states: ["waiting", "running"], effect: "No new tasks will start." },
   { verb: "Resume", done: "Resumed", states: ["paused", "pausing"], effect: "Waiting tasks may start again." },
@@ -47,8 +48,8 @@ async function unchanged(jobs, states) {
 }
 
 function listNames(ids) {
-  const names = ids.slice(0, NAMES_MAX).join(", ");
-  return ids.length > NAMES_MAX ? `${names} and ${number(ids.length - NAMES_MAX)} more` : names;
+  if (ids.length <= NAMES_MAX) return ids.join(", ");
+  return `${ids.slice(0, EXAMPLES).join(", ")} and ${number(ids.length - EXAMPLES)} more`;
 }
 
 const Refusal = ({ id, message }) => html`<li><a href=${href("jobs", id)}>${id}</a>: ${message}</li>`;
@@ -141,7 +142,7 @@ async function sendSlice(query, body, isWanted) {
 
 const noSlices = (cutoff = 0) => signal({ cutoff, cursor: "", jobs: [], errors: [], running: 0, waits_for: "" });
 
-/** Add slices to `progress` until none is left or the user closes the dialog. After an error, a new call continues. */
+/** Add slices to `progress` until none is left or the user closes the dialog. A later call continues. */
 async function sendSlices(query, body, progress) {
   const own = dialog.value;
   const isWanted = () => dialog.value === own;
