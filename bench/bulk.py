@@ -2,6 +2,7 @@
 
 Ten processes start the jobs with plain `start`, while the executors are drained. Then the executors work on the queue
 while it is canceled. The cancellation counts until no job is left unfinished, and must be at least twice as fast.
+The masters archive most of the canceled jobs afterwards, which is not counted.
 """
 
 import argparse

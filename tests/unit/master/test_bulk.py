@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -32,7 +32,9 @@ class Master(Viewed):
         self.function()
         self.caller = Caller(Principal(USER, "ada", "submitter"))
         self.before_action: Callable[[], object] = lambda: None
-        proposer = Mock(propose=self._propose, enqueue=lambda action, _: asyncio.ensure_future(self._propose(action)))
+        proposer = MagicMock(
+            propose=self._propose, enqueue=lambda action, _: asyncio.ensure_future(self._propose(action))
+        )
         self.context = context_of(lone_replica(self.machine, Mock(barrier=AsyncMock()), proposer))
         self.context.audit = Mock(let_catch_up=AsyncMock())
         self.context.set_leader(Mock())

@@ -73,6 +73,18 @@ async def test_concurrent_actions_share_an_entry_and_each_caller_gets_its_own_re
     assert len(world.raft.entries) == 1
 
 
+async def test_archiving_is_postponed_unless_memory_is_short(monkeypatch: pytest.MonkeyPatch):
+    async with leading() as world:
+        await world.start("j")
+        with world.proposer.postponing_archiving():
+            assert not world.proposer._may_archive()
+        assert world.proposer._may_archive()
+
+        monkeypatch.setattr(module, "is_short_of_memory", lambda state, project: True)
+        with world.proposer.postponing_archiving():
+            assert world.proposer._may_archive()
+
+
 async def test_an_idle_leader_logs_nothing():
     async with leading() as world:
         await asyncio.sleep(0.05)

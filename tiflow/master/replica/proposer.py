@@ -10,8 +10,8 @@ starved (see `daemon.pacing`), it also rests after each late entry.
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from functools import partial
 from time import perf_counter
@@ -29,6 +29,7 @@ from tiflow.master.replica.ending import is_ending
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.raft.node import RaftNode
 from tiflow.sched import leader
+from tiflow.sched.actions.quotas import is_short_of_memory
 from tiflow.sched.leader import Action
 from tiflow.sched.plan.fit import Conditions
 from tiflow.sched.plan.planner import Planner
@@ -94,6 +95,7 @@ class Proposer:
         self.may_archive: Callable[[], bool] = lambda: True
         self.leases_renewed = asyncio.Event()
         self.leases_renewed.set()
+        self._archive_holds = 0
         self._raft = raft
         self._machine = machine
         self._clocks = clocks
@@ -178,7 +180,7 @@ class Proposer:
     def enqueue(
         self,
         action: Callable[[State], T],
-        wrapped: Callable[..., T] | None = None,
+        wrapped: Callable[..., Any] | None = None,
         *,
         is_urgent: bool = True,
         size_bytes: int = 0,
@@ -253,7 +255,19 @@ class Proposer:
         self._scheduler = leader.SchedulerLeader(state, conditions, self._trusts_wall_clock, self._may_archive)
         self._expected = state, state.revision
 
+    @contextmanager
+    def postponing_archiving(self) -> Iterator[None]:
+        """Archive no jobs within this short block, unless a project needs their memory."""
+        self._archive_holds += 1
+        try:
+            yield
+        finally:
+            self._archive_holds -= 1
+
     def _may_archive(self) -> bool:
+        state = self._machine.state
+        if self._archive_holds and not any(is_short_of_memory(state, project) for project in state.index.usage):
+            return False
         return self.may_archive()
 
     def _trusts_wall_clock(self) -> bool:

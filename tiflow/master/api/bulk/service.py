@@ -54,6 +54,13 @@ class BulkService:
                 f"cutoff = {request.cutoff}: is in the future; pass the cutoff of an earlier answer"
             )
 
+        if request.action != "cancel" or request.dry_run:
+            return await self._handle_slice(request, selection, caller)
+        # Archiving a job costs more than canceling it, and unwanted jobs keep beginning until the queue is empty.
+        with self.context.proposer.postponing_archiving():
+            return await self._handle_slice(request, selection, caller)
+
+    async def _handle_slice(self, request: api.ChangeJobs, selection: Selection, caller: Caller) -> BulkSlice:
         cursor = request.cursor or first_cursor(request)
         found = await Search(self.context, request, selection).find(cursor)
         if not request.dry_run:
