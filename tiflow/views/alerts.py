@@ -26,6 +26,7 @@ STEPS_ARE_LOST = "its steps were lost in a rebuild, so `tiflow job resume` repea
 _PROBLEMS = {
     "gone": ("is gone", "executor get", "executor list"),
     "unhealthy": ("is unhealthy", "executor get", "executor list"),
+    "full": ("is full", "job list --project", "project list"),
     "blocked": ("cannot start", "schedule get", "schedule list"),
     "stopped": ("is paused", "job get", "job list --state paused"),
     "failed": ("failed", "job get", "job list --state failed"),

@@ -24,14 +24,15 @@ class SimilarFailures(Struct, frozen=True):
 
 
 class Problem(Struct, frozen=True):
-    """A job, an executor, a schedule or the data of a project that needs attention."""
+    """A job, an executor, a schedule, a project or its data that needs attention."""
 
-    kind: str  #: one of "job", "executor", "schedule" or "data"
+    kind: str  #: one of "job", "executor", "schedule", "project" or "data"
     name: str  #: id of the job, or name of the executor, the schedule or the project
-    #: One of failed, failing, waiting, unhealthy, gone, stopped, blocked, degraded, lost or undelivered. A job is
-    #: stopped if it is a workflow that has lost its steps in a rebuild. A schedule is blocked if it could not
+    #: One of failed, failing, waiting, unhealthy, gone, stopped, blocked, full, degraded, lost or undelivered. A job
+    #: is stopped if it is a workflow that has lost its steps in a rebuild. A schedule is blocked if it could not
     #: start a run. Data is degraded if it has too few copies, and lost if no copy is left. A job or a schedule is
-    #: undelivered if its notification failed, even while the delivery is still being retried.
+    #: undelivered if its notification failed, even while the delivery is still being retried. A project is full if
+    #: its begun work alone has nearly used up its memory quota.
     state: str
     reason: str  #: description of the problem
     #: when a failed job ended or an executor went away; for other jobs, the time of the submission or of the newest

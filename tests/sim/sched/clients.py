@@ -51,7 +51,7 @@ class Clients:
         weather = self.world.weather
         if not self.world.chance(weather.activity_rate):
             return
-        weights = [ACTIVITIES[name] for name in weather.activities]
+        weights = [ACTIVITIES.get(name, 1) for name in weather.activities]
         for name in self.rng.choices(weather.activities, weights, k=self.rng.choice((1, 1, 1, 4))):
             self.spawn(getattr(self, name)())
 
@@ -113,6 +113,12 @@ class Clients:
     def start_workflow(self, **fields):
         program = draw_program(self.rng, self.world.weather.functions)
         yield from self._start_job(self.rng.choice(("flow", "capped-flow", "app/flow")), program=program, **fields)
+
+    def start_burst(self):
+        """Start more workflows than a project with tight quotas can run at once."""
+        for _ in range(20):
+            self.spawn(self.start_workflow())
+            yield 0
 
     def _start_job(self, function, **fields):
         project = self._some_project()

@@ -9,7 +9,7 @@ from tiflow.sched.actions.spare_turns import SLOT_WAIT_MS
 from tiflow.sched.plan.explain import explain
 from tiflow.sched.plan.fit import Conditions, Obstacle, Reason
 from tiflow.sched.plan.planner import Planner
-from tiflow.sched.state.calls import Kind, Phase
+from tiflow.sched.state.calls import Hold, Kind, Phase
 from tiflow.sched.state.state import State
 
 _LASTING_TABLES = ("cluster", "executors", "projects")
@@ -35,6 +35,8 @@ def check_no_spare_is_missed(state, conditions, oracle, now_ms, idle_ms):
     taken = {lease.seat.executor for lease in leases if lease.seat.is_spare}
     for call in state.calls.values():
         if call.kind is not Kind.WORKFLOW or call.phase is not Phase.QUEUED or not call.attempt:
+            continue
+        if call.hold is Hold.HELD:
             continue
         if (call.uid, call.attempt, call.cleanup_from) in oracle.spare_attempts and not call.spare_at_ms:
             continue

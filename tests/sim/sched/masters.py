@@ -79,6 +79,7 @@ class Masters:
         self.world = world
         self.oracle = oracle
         self.members = [Master(world.weather.bounds) for _ in NAMES]
+        self.observers = []  #: each is called with the state after every entry
         self.cleanups = Cleanups(world)
         self.timing = Timing(world)
         self.expiries = Expiries(world, self.timing)
@@ -214,6 +215,8 @@ class Masters:
         self.timing.observe(self.state, applied)
         self.expiries.observe(applied)
         self.cleanups.observe(self.state, self.timing.entry_at_ms)
+        for observe in self.observers:
+            observe(self.state)
         if self.world.chance(0.2):
             invariants.check(self.state)
         if self.world.chance(0.02):

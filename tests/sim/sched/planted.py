@@ -8,7 +8,9 @@ from tiflow.sched.actions import (
     executors,
     gangs,
     grace,
+    holding,
     jobs,
+    quotas,
     results,
     retries,
     settling,
@@ -32,6 +34,13 @@ CROWDED = {
     "is_crowded": True,
 }
 EXPIRING = {"activities": ("start_call",), "functions": ("short",), "activity_rate": 0.2, "is_crowded": True}
+TIGHT = {
+    "activities": ("start_burst", "signal"),
+    "functions": ("plain",),
+    "activity_rate": 0.005,
+    "faults": (),
+    "has_tight_quotas": True,
+}
 PLANTS = {
     # requests and reports
     "receipt-ignored": Plant(
@@ -154,6 +163,23 @@ PLANTS = {
     "freed-limit-wakes-nothing": Plant(
         (Edit(Planner, "_follow_call", "in old.holds:", "in ():"),),
         changes=_CALLS | {"functions": ("keyed", "capped")},
+    ),
+    # full projects
+    "new-runs-not-held": Plant(
+        (Edit(quotas, "has_room_for_run", "used_bytes <= quota_bytes * Level.BEGIN // 16", "True"),),
+        changes=TIGHT,
+    ),
+    "parents-block-children": Plant(
+        (
+            Edit(jobs, "create", "is_only_call(state, call)", "False"),
+            Edit(quotas, "_with_reserve", "quota + reserve // 2", "quota"),
+        ),
+        changes=TIGHT | {"activities": ("start_workflow",), "activity_rate": 0.05},
+        seeds=(5,),
+    ),
+    "child-held-back": Plant(
+        (Edit(holding, "is_new_run", " or call.owner", ""),),
+        changes=TIGHT,
     ),
     # time
     "expiry-lost-with-the-lease": Plant(

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from tests.sim.raft.schedule import STEPS
 from tests.sim.sched import catalog, liveness
 from tests.sim.sched.clients import Clients, setting_project
+from tests.sim.sched.draining import BURST_AT_MS, Draining, tight
 from tests.sim.sched.executors import Executor
 from tests.sim.sched.faults import Faults
 from tests.sim.sched.masters import Masters, Message
@@ -22,7 +23,7 @@ from tests.sim.sched.oracle import Oracle, Violation, require
 from tests.sim.sched.workflows import SIGNAL_NAME
 from tests.sim.sched.world import Weather, World, crowded, draw
 from tiflow.sched import entries, leader
-from tiflow.sched.actions import archive, maps, results, templates
+from tiflow.sched.actions import archive, maps, quotas, results, templates
 from tiflow.sched.actions.recovery import unarchiving
 from tiflow.sched.actions.schedules import definitions
 from tiflow.sched.plan import planner
@@ -41,6 +42,7 @@ SMALL_SIZES = {
     sorted_set: {"CHUNK_VALUES_MAX": 4},
     results: {"PAGE_BYTES": 200, "CHUNK_ITEMS": 16},
     unarchiving: {"BATCH_ROWS": 3},
+    quotas: {"RESERVE_MIN": 2},
     maps: {"CHUNK_ITEMS": 16},
 }
 #: With these bounds, requests overtake chores, timers and plans, as they do on a busy leader.
@@ -60,6 +62,8 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
         weather = crowded(weather)
     if not changes and (seed + 1) % DEDICATED_EVERY == 0:
         weather = replace(weather, has_dedications=True)
+    if seed % 4 >= 2 and "activities" not in changes:  # half of the seeds, unless a test chooses the work
+        weather = tight(weather)
     weather = replace(weather, **changes)
     with ExitStack() as patches:
         for module, values in (SMALL_SIZES | (TINY_ENTRIES if weather.has_tiny_entries else {})).items():
@@ -72,20 +76,25 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
         clients, faults = Clients(world, masters), Faults(world, masters, executors)
         masters.receive(setting_project(Project(catalog.PROJECTS[1])))
         clients.spawn(clients.deploy())
+        draining = Draining(world, masters)
+        if "start_burst" in weather.activities:
+            world.after(BURST_AT_MS, clients.spawn, clients.start_burst())
         for _ in range(steps):
+            draining.step()
             clients.step()
             faults.step()
             world.advance(STEP_MS)
-        _finish_work(world, masters, clients)
+        _finish_work(world, masters, clients, draining)
         _forget_work(world, masters)
     return world.counts
 
 
-def _finish_work(world, masters, clients):
+def _finish_work(world, masters, clients, draining):
     world.advance(5_000)  # the last copies of old messages arrive
     for _ in range(SETTLE_ROUNDS):
         unfinished = [call for call in masters.state.calls.values() if call.outcome is None]
-        _remove_obstacles(masters, clients)
+        draining.raise_outgrown_quotas()
+        _remove_obstacles(masters, clients, draining)
         if not unfinished and not clients.active and not masters.state.schedules:
             return
         world.advance(4_000)
@@ -95,7 +104,7 @@ def _finish_work(world, masters, clients):
     raise Violation(f"these calls never end: {sorted(unfinished, key=lambda call: call.uid)[:5]}")
 
 
-def _remove_obstacles(masters, clients):
+def _remove_obstacles(masters, clients, draining):
     """Undo what a late copy of an operator's message has done, and send the signals that workflows wait for."""
     state, oracle = masters.state, masters.oracle
     for name in sorted(state.schedules):
@@ -106,8 +115,8 @@ def _remove_obstacles(masters, clients):
         if limit.is_paused or limit.set_concurrency or limit.set_rate:
             masters.receive(clients.setting_limit(catalog.LIMITS[name], 0, is_paused=False))
     for name, project in sorted(state.projects.items()):
-        if project != Project(name):
-            masters.receive(setting_project(Project(name)))
+        if project != draining.project(name):
+            masters.receive(setting_project(draining.project(name)))
     for work in list(oracle.works.values()):
         call = state.calls.get(work.uid)
         if call is None or call.outcome is not None:

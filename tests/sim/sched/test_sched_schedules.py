@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from tests.sim.raft.runner import find_planted_bug
-from tests.sim.sched.planted import CROWDED, PLANTS
+from tests.sim.sched.planted import CROWDED, PLANTS, TIGHT
 from tests.sim.sched.schedule import run
 from tests.sim.sched.world import ACTIVITIES, FAULTS
 from tiflow.sched.entries import UnreadableEntry
@@ -48,6 +48,13 @@ def test_dedicated_executors_run_only_their_own_work():
     counts = run(7, changes=_EVERYTHING | {"has_dedications": True}, steps=SHORT_STEPS)
 
     assert counts["dedicated attempts"], counts
+
+
+@pytest.mark.tier(2)
+def test_accepted_work_ends_under_tight_quotas():
+    counts = sum((run(seed, changes=TIGHT, steps=SHORT_STEPS // 2) for seed in range(3)), Counter())
+
+    assert counts["held runs"], counts
 
 
 @pytest.mark.tier(3)

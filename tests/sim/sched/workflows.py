@@ -10,6 +10,7 @@ from tests.sim.sched.oracle import UNCLAIMED, Violation, step_name
 from tiflow.errors import NotFound, ResourceExhausted, Unavailable
 from tiflow.sched.actions import templates, workflows
 from tiflow.sched.actions.inputs import InputSource
+from tiflow.sched.actions.quotas import Level
 from tiflow.sched.actions.workflows import LeaseHolder, history
 from tiflow.sched.state.calls import Code, Outcome
 from tiflow.spec import steps
@@ -206,7 +207,7 @@ class Replay:
                 action = partial(workflows.record_step, **arguments, outcome=outcome, run_us=1)
         if statement.verb == "child":
             action = partial(_unless_gone, job=work, action=action)
-        yield from self._ask(partial(with_templates, request=work.request, action=action))
+        yield from self._ask(partial(with_templates, request=work.request, action=action, level=Level.ADDED))
 
     def _work_of(self, number):
         return self.oracle.works.get(step_name(self.work, self.steps[number].spec))
@@ -268,12 +269,12 @@ def _await_job(state, find_archived, holder, spec, source):
     workflows.await_job(state, holder, spec, source)
 
 
-def with_templates(state, request, action):
+def with_templates(state, request, action, level=Level.NEW):
     """Store the templates that a request needs, which may have been deleted as unused, and then run an action."""
     functions = [request.function]
     if request.overrides is not None:
         functions.append(catalog.function_in(request.project, "plain"))  # for follow-ups
     for function in functions:
         if function in catalog.SCRIPTS and function not in state.index.current:
-            templates.put_template(state, catalog.SCRIPTS[function])
+            templates.put_template(state, catalog.SCRIPTS[function], level)
     return action(state)

@@ -70,6 +70,7 @@ class Weather(Struct, frozen=True):
     bounds: Bounds
     has_dedications: bool = False
     is_crowded: bool = False  #: whether long tasks keep the slots busy for longer than a grace period
+    has_tight_quotas: bool = False  #: see `draining`
 
 
 def draw(rng):

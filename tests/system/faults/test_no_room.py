@@ -90,8 +90,8 @@ def test_jobs_wait_at_the_quotas_of_their_project_and_continue(new_cluster: NewC
         start(export, "steps", "steps", 60_000, 20): ("--memory-max", 1_200_000),
         start(export, "tiny", "tiny", 60_000): ("it can never fit", 60_000),
         start(export, "values", "values", 100_000): ("--data-max", 100_000),
-        start(parent, "jobs"): ("--jobs N", 1),
     }
+    assert start(parent, "jobs").result() == 1, "a child may exceed the quota of jobs"
     for job, (reason, _) in jobs.items():
         wait_for_reason(client, job.id, reason)
 

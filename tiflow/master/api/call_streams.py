@@ -45,7 +45,7 @@ class SubmissionService:
             admitted = actions.admit_job(request, caller.name)
         at_ms = self._context.proposer.log_time_ms(request.token_at_ms)
         token = admission.token_of(request.token, at_ms, request.spec.id)
-        return await self._jobs.started_info(await self._jobs.start(admitted, token, request.waiter))
+        return await self._jobs.started_info(await self._jobs.start(admitted, token, caller, request.waiter))
 
 
 class CallStream:

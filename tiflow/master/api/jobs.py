@@ -81,7 +81,7 @@ class JobService:
         spec = payloads.spec_of(state, job)
         admitted = await offload(lambda: admission.admit_copy(job, spec, request.new_id, caller.name))
         token = admission.token_of(request.token, self._proposer.log_time_ms(request.token_at_ms), request.new_id)
-        return await self.started_info(await self.start(admitted, token, request.waiter))
+        return await self.started_info(await self.start(admitted, token, caller, request.waiter))
 
     async def check_job(self, request: api.CheckJob, caller: Caller) -> JobInfo:
         admitted = await starts.admit_spec(request.spec, caller)
@@ -101,9 +101,11 @@ class JobService:
 
         return self._proposer.dry_run(start_and_explain)
 
-    async def start(self, admitted: Admitted, token: Token, waiter: api.CallingTask | None = None) -> Receipt:
+    async def start(
+        self, admitted: Admitted, token: Token, caller: Caller, waiter: api.CallingTask | None = None
+    ) -> Receipt:
         """Start a job that another handler has described, such as a copy. See `starts.propose`."""
-        proposal = await starts.propose(self._context, admitted, token, waiter)
+        proposal = await starts.propose(self._context, admitted, token, waiter, caller.principal)
         return await proposal
 
     async def started_info(self, receipt: Receipt) -> JobInfo:

@@ -29,6 +29,7 @@ from tiflow.master.views.problems import (
     ALL_PROJECTS,
     failing_delivery,
     failure_of,
+    full_projects,
     merge_similar,
     subject_of,
     under_its_cause,
@@ -52,7 +53,7 @@ from tiflow.views.job_filter import JobFilter
 from tiflow.views.overview import ExpiringToken, Overview, Problem
 from tiflow.views.records import JobInfo, MetadataInfo
 
-STATES = (*RISKS, "gone", "unhealthy", "blocked", "stopped", "failed", "undelivered", "failing", "waiting")
+STATES = (*RISKS, "gone", "unhealthy", "full", "blocked", "stopped", "failed", "undelivered", "failing", "waiting")
 EACH_MAX = 5  #: maximum number of problems shown per state
 JOBS_MAX = 100  #: maximum number of jobs examined per state
 PAUSED_MAX = 20_000  #: paused jobs that are searched for those that a restore has paused
@@ -87,6 +88,7 @@ class OverviewService:
         principal = caller.principal
         problems, warning = await self._problems(state, now_ms, principal)
         unseen = [one for one in problems if one.acknowledged is None]
+        unseen += (one for one in full_projects(state) if principal.sees(one.name))
         by_state = {name: [one for one in unseen if one.state == name] for name in STATES}
         for name in ("failed", "undelivered"):
             by_state[name] = merge_similar(by_state[name], is_complete=not warning)

@@ -271,5 +271,5 @@ class RepairService:
             admitted = replace(admitted, request=replace(admitted.request, scheduled=job.request.scheduled))
             token = Token(spec.id, context.state.revision, context.proposer.now_ms())  # a deleted check runs again
             with suppress(AlreadyExists):
-                await self._jobs.start(admitted, token)
+                await self._jobs.start(admitted, token, caller)
         return (await context.find(context.state, spec.id))[1]

@@ -18,6 +18,7 @@ from tiflow.master.api.authorization import authorized
 from tiflow.master.api.calls import admit_by_name
 from tiflow.master.auth.audit import UNKNOWN
 from tiflow.master.context import Context
+from tiflow.master.leader.reserve import is_running_task
 from tiflow.master.replica.proposer import log_time_of, request_bytes
 from tiflow.master.views.naming import restore_name, with_keys
 from tiflow.master.work import admission
@@ -28,7 +29,7 @@ from tiflow.sched.actions.jobs import Token
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import Receipt
 from tiflow.sched.state.options import CallOptions, overridden
-from tiflow.security.principal import Caller
+from tiflow.security.principal import TASK, Caller, Principal
 from tiflow.spec import names
 from tiflow.spec.keys import key_was_reused
 from tiflow.spec.model import JobSpec
@@ -104,7 +105,7 @@ class _Batch:
                     admitted = await admit_spec(request.spec, caller)
                 else:
                     admitted = await admit_by_name(context.state, request, caller.name)
-                start.proposal = await propose(context, admitted, token, request.waiter)
+                start.proposal = await propose(context, admitted, token, request.waiter, caller.principal)
                 return
             except Rejected:
                 if self._has_read:
@@ -164,7 +165,7 @@ async def admit_spec(spec: JobSpec, caller: Caller) -> Admitted:
 
 
 async def propose(
-    context: Context, admitted: Admitted, token: Token, waiter: api.CallingTask | None
+    context: Context, admitted: Admitted, token: Token, waiter: api.CallingTask | None, principal: Principal
 ) -> asyncio.Future[Receipt]:
     """Queue the start of a job, and return the future of its receipt. See `admission.start` for the errors.
 
@@ -173,12 +174,25 @@ async def propose(
     """
     if waiter is not None:
         admitted = replace(_with_priority_of(context, waiter, admitted), starter=waiter.job_uid)
+    if waiter is not None or principal.kind == TASK:
+        admitted = _with_reserve(context, principal, waiter, admitted)
     archived = await archived_holder(context, admitted.request.id)
     if admitted.sources:
         uids = [source.uid for source in admitted.sources]
         sources = await find_sources(context.state, context.archived, admitted.request.project, uids)
         admitted = replace(admitted, sources=sources)
     return context.proposer.propose(admission.start, admitted=admitted, token=token, archived=archived)
+
+
+def _with_reserve(
+    context: Context, principal: Principal, waiter: api.CallingTask | None, admitted: Admitted
+) -> Admitted:
+    """Let a job exceed the quotas if a running task starts it."""
+    leader = context.leader
+    claimed = None if waiter is None else leader.waits.caller_of(waiter)
+    if not is_running_task(principal, claimed):
+        return admitted
+    return replace(admitted, level=leader.reserve.count_start(principal, waiter))
 
 
 def _with_priority_of(context: Context, waiter: api.CallingTask, admitted: Admitted) -> Admitted:

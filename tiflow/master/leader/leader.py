@@ -24,6 +24,7 @@ from tiflow.master.leader.executors.session_reader import SessionReader
 from tiflow.master.leader.items import ItemReader
 from tiflow.master.leader.progress import ProgressTracker
 from tiflow.master.leader.refusals import Refusals
+from tiflow.master.leader.reserve import Reserve
 from tiflow.master.leader.schedules import ItemSupplier
 from tiflow.master.leader.steps import StepRequests
 from tiflow.master.leader.term import Term
@@ -68,6 +69,7 @@ class Leader:
         self.leases = ExecutorLeases(term)
         self.clients = Clients(replica.machine.state, now_s)
         self.waits = Waits(term)
+        self.reserve = Reserve()
         self.watchers = Watchers()
         self.blobs = BlobReplicator(replica, term.sessions, archive)
         term.listeners.append(self.blobs.rows.follow)

@@ -19,7 +19,7 @@ from tiflow.master.work.locations import location_of
 from tiflow.master.work.outcomes import limit_text
 from tiflow.sched.actions import grace
 from tiflow.sched.actions.lookup import earlier_call, find_project, options_of, template_of
-from tiflow.sched.actions.quotas import memory_quota
+from tiflow.sched.actions.quotas import memory_quota, memory_remedy
 from tiflow.sched.actions.schedules import runs
 from tiflow.sched.plan import explain, fit, gpus, spares
 from tiflow.sched.plan.fit import Conditions, Demand, Obstacle, Reason
@@ -216,14 +216,21 @@ def _held_by_backoff(state: State, call: Call, clock: Clock) -> _Held:
 
 
 def _memory_is_full(state: State, name: str) -> _Held:
+    remedy = memory_remedy(state, find_project(state, name))
+    text = f"{_memory_use(state, name)}; cancel some of its jobs or wait for them to end, or {remedy}"
+    return _Held("room", text, "room")
+
+
+def _run_is_held(state: State, name: str) -> _Held:
+    remedy = memory_remedy(state, find_project(state, name))
+    text = f"{_memory_use(state, name)}, so new workflows wait until begun ones end; to run more at once, {remedy}"
+    return _Held("quota", text, "project quota (memory)")
+
+
+def _memory_use(state: State, name: str) -> str:
     used_bytes = state.index.usage[name].memory_bytes
     quota_bytes = memory_quota(state, find_project(state, name))
-    text = (
-        f"project {name} uses {size(used_bytes)} of the masters' memory, and its quota is {size(quota_bytes)}; "
-        "cancel some of its jobs or wait for them to end, or raise the quota with "
-        f"`tiflow project set {name} --memory-max SIZE`"
-    )
-    return _Held("room", text, "room")
+    return f"project {name} uses {size(used_bytes)} of the masters' memory, and its quota is {size(quota_bytes)}"
 
 
 # ---- workflows
@@ -355,6 +362,8 @@ def _held_by_obstacle(state: State, obstacle: Obstacle, seats: int, clock: Clock
         return _Held("paused", f"app {name} is paused; `tiflow app resume {name}` resumes it", f"app {name} (paused)")
     if obstacle.reason is Reason.PROJECT_MEMORY:
         return _memory_is_full(state, subject)
+    if obstacle.reason is Reason.RUN_HELD:
+        return _run_is_held(state, subject)
     if obstacle.reason is Reason.PROJECT_STALLED:
         stalled = state.index.usage[subject].stalled
         waiting = f"{stalled} tasks of project {subject} are waiting for room for their values"

@@ -1,13 +1,16 @@
-"""Failures as problems of the overview, and the acknowledgements that hide them."""
+"""Failures and full projects as problems of the overview, and the acknowledgements that hide them."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from hashlib import sha256
 from operator import attrgetter
 
 from msgspec.structs import replace
 
+from tiflow.base.terminal import size
 from tiflow.master.views.error_groups import pattern_of
 from tiflow.master.views.jobs import last_failure
+from tiflow.sched.actions import quotas
+from tiflow.sched.actions.lookup import find_project
 from tiflow.sched.state.cluster import Subject
 from tiflow.sched.state.state import State
 from tiflow.spec import names
@@ -85,6 +88,20 @@ def under_its_cause(problem: Problem, notification: JobInfo) -> Problem:
         return replace(problem, name=names.key_of(project, names.bare(notification.follows)))
     schedule = names.bare(notification.id).rpartition(".on-")[0]
     return replace(problem, kind="schedule", name=names.key_of(project, schedule))
+
+
+def full_projects(state: State) -> Iterator[Problem]:
+    """Yield a problem for each project whose begun work alone leaves too little room to go on."""
+    for name, usage in sorted(state.index.usage.items()):
+        if not usage.jobs or not quotas.is_crowded(state, name):
+            continue
+        project = find_project(state, name)
+        reason = (
+            f"its code and the work that has begun take {size(usage.memory_bytes - usage.backlog_bytes)} of its "
+            f"memory quota of {size(quotas.memory_quota(state, project))}, so its workflows may be unable to "
+            f"finish; cancel some that have begun, or {quotas.memory_remedy(state, project)}"
+        )
+        yield Problem("project", name, "full", reason)
 
 
 def subject_of(problem: Problem) -> Subject:

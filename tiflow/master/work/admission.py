@@ -77,6 +77,7 @@ class Admitted(Struct, frozen=True):
     starter: int = 0  #: the uid of the job whose task makes the request
     cron_target: str = ""  #: the module:qualname of the function, if `CallDetails.has_cron` is set
     signal: StartSignal | None = None  #: for the job that the request starts or joins
+    level: Level = Level.NEW  #: higher if the leader has verified that a running task makes the request
 
 
 def admit(spec: JobSpec, by: str) -> Admitted:
@@ -498,22 +499,22 @@ def store(state: State, admitted: Admitted, level: Level = Level.NEW, version: s
         limits.define(state, project, defined)
     for template in templates:
         put_template(state, template, level)
-        _check_room_for_follow_ups(state, project, template.options)
+        _check_room_for_follow_ups(state, project, template.options, level)
     overrides = admitted.request.overrides
     if overrides is None:
         return
-    _check_room_for_follow_ups(state, project, overrides.values)
+    _check_room_for_follow_ups(state, project, overrides.values, level)
     if admitted.needs_function:
         template = find_template(state, admitted.request, version)
         task = options.with_overrides(payloads.task_spec_of_template(state, template), template.options, overrides)
         validate.check_task_spec(validate.with_any_keys(replace(task, attachments=())))
 
 
-def _check_room_for_follow_ups(state: State, project: str, values: CallOptions) -> None:
+def _check_room_for_follow_ups(state: State, project: str, values: CallOptions, level: Level) -> None:
     """The quota of tasks does not apply when a follow-up starts, so its items must fit now."""
     for follow_up in (values.on_failure, values.on_success):
         if follow_up is not None and follow_up.items:
-            check_quota(state, project, Level.NEW, 0, items=follow_up.items)
+            check_quota(state, project, min(level, Level.ADDED), 0, items=follow_up.items)
 
 
 def start(
@@ -543,13 +544,13 @@ def start(
         return Receipt(token.client, token.number, earlier.uid, earlier.request.id, has_started, 0)
     if admitted.cron_target:
         request = as_run(state, admitted)
-    level = Level.NEW
+    level = admitted.level
     if admitted.checks_deploy and not state.index.unique.with_prefix((request.project, DESCRIBE_APP), 1):
         # A full project can deploy a fix. Anyone can make that claim, so the key admits only one such job at a time.
         request = replace(request, unique=DESCRIBE_APP)
         level = Level.RUNNING
     if admitted.templates or admitted.secrets or admitted.needs_function:
-        store(state, admitted, level)
+        store(state, admitted, min(level, Level.RUNNING))  # code is no backlog, so more of it would stop all calls
     receipt = jobs.start(state, request, token, sources or admitted.sources, level, admitted.starter)
     if admitted.sources and receipt.is_new:
         check_command_has_results(state, state.calls[receipt.uid])

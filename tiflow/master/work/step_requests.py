@@ -24,7 +24,7 @@ from tiflow.sched.actions import attempts, workflows
 from tiflow.sched.actions.attempts import Report
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import key_of, leased_call, options_of
-from tiflow.sched.actions.quotas import Level, QuotaExceeded, check_quota
+from tiflow.sched.actions.quotas import Level, QuotaExceeded, check_quota, has_room_to_run
 from tiflow.sched.actions.workflows import LeaseHolder, history
 from tiflow.sched.actions.workflows.children import has_same_arguments
 from tiflow.sched.state import calls, parts, sizes
@@ -480,7 +480,7 @@ def reply(state: State, admitted: CheckedSteps) -> StepReply:
     if update is None:
         return EXIT
     has_returned = request.finished and request.finished[-1].spec.kind == END  # the end of the job frees its memory
-    if not has_returned and _is_out_of_memory(state, call):
+    if not has_returned and not has_room_to_run(state, call):
         return EXIT  # it is granted again when there is room
     crash = None
     if update.crash is not None:
@@ -496,14 +496,6 @@ def reply(state: State, admitted: CheckedSteps) -> StepReply:
         renewals=update.renewals,
         is_spare=call.lease is not None and call.lease.seat.is_spare,
     )
-
-
-def _is_out_of_memory(state: State, call: Call) -> bool:
-    try:
-        check_quota(state, call.request.project, Level.RUNNING, 1)
-    except QuotaExceeded:
-        return True
-    return False
 
 
 def page_of(all_steps: Iterable[RecordedStep]) -> StepReply:

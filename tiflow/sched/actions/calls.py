@@ -15,7 +15,19 @@ from msgspec.structs import replace
 from tiflow.sched.actions import grace, limits, published, results, spare_turns
 from tiflow.sched.actions.lookup import earlier_call, first_in_lines, on_failure_of, options_of, template_of
 from tiflow.sched.actions.quotas import has_much_code
-from tiflow.sched.state.calls import CANCELLATIONS, ENDED, HELD_BACK, Call, Code, Event, Kind, Note, Outcome, Phase
+from tiflow.sched.state.calls import (
+    CANCELLATIONS,
+    ENDED,
+    HELD_BACK,
+    Call,
+    Code,
+    Event,
+    Hold,
+    Kind,
+    Note,
+    Outcome,
+    Phase,
+)
 from tiflow.sched.state.index import OWNER_KINDS
 from tiflow.sched.state.parts import WHOLE, Chore, ResultRange, Work
 from tiflow.sched.state.sharing import shared_keys
@@ -46,6 +58,8 @@ def wait(state: State, call: Call) -> Call:
         return close(state, call, stop)
     if call.version and not call.is_pinned:
         call = replace(call, version="")
+    if call.hold is Hold.HELD:  # it may have been canceled or adopted, so the planner decides again
+        call = replace(call, hold=Hold.NONE)
 
     if call.start_at_ms:
         phase = Phase.DELAYED
@@ -225,6 +239,8 @@ def _leave_lines(state: State, ended: Call) -> None:
     if place is not None:
         state.places.delete(ended.uid)
     for uid in first_in_lines(state, ended.request, place):
+        if ended.hold is Hold.AWAITED:
+            state.chores.put(Chore(uid, Work.MARK_AWAITED))
         state.chores.put(Chore(uid, Work.PROCEED))
 
 

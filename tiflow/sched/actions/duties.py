@@ -11,6 +11,7 @@ from tiflow.sched.actions import (
     executors,
     faults,
     gangs,
+    holding,
     jobs,
     limits,
     maps,
@@ -57,6 +58,8 @@ def do_chore(state: State, key: ChoreKey) -> None:
             runs.pass_turn(state, state.calls[chore.uid].request.schedule)
         case Work.PROCEED:
             calls.proceed(state, chore.uid)
+        case Work.MARK_AWAITED:
+            holding.mark_awaited(state, chore.uid)
         case Work.REWIND_SCHEDULES:
             firing.rewind_slice(state)
         case Work.COUNT_OUTAGE:

@@ -2,10 +2,9 @@
 
 from msgspec.structs import replace
 
-from tiflow.sched.actions import calls, limits, spare_turns
-from tiflow.sched.actions.lookup import find_project
-from tiflow.sched.actions.quotas import Level, is_short_of_memory, memory_quota
-from tiflow.sched.state.calls import Call, Code, Kind, Lease, Outcome, Phase, Seat
+from tiflow.sched.actions import calls, holding, limits, spare_turns
+from tiflow.sched.actions.quotas import is_crowded, is_short_of_memory
+from tiflow.sched.state.calls import Call, Code, Hold, Kind, Lease, Outcome, Phase, Seat
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.state import State
@@ -35,6 +34,8 @@ def move_if_misplaced(state: State, call: Call, template: Template | None, optio
         return True
     if call.count > 1 and not call.attempt and _must_finish_rows_first(state, call):
         calls.wait(state, replace(call, retry_at_ms=state.clock.now_ms + POSTPONE_MS))
+        return True
+    if call.kind is Kind.WORKFLOW and holding.move_if_held(state, call):
         return True
     if not options.limits and not call.keys:
         return False
@@ -75,7 +76,7 @@ def _must_finish_rows_first(state: State, items: Call) -> bool:
     index, name = state.index, items.request.project
     if index.owned_calls[items.owner] - index.owned_running[items.owner] <= 1:
         return False
-    return index.usage[name].memory_bytes >= memory_quota(state, find_project(state, name)) * Level.ADDED // 8
+    return is_crowded(state, name)
 
 
 def _update_map(state: State, uid: int) -> None:
@@ -117,6 +118,8 @@ def grant(state: State, call: Call, count: int, seat: Seat, template: Template, 
     elif count < call.count:
         rest = calls.wait(state, _without_first(state, call, count))
 
+    if call.hold is Hold.HELD:
+        call = holding.released(state, call)
     holds = call.holds
     is_first_holder = bool(options.limits) and not holds
     if is_first_holder:

@@ -11,12 +11,12 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
 from tiflow.sched.actions import calls, grace, inputs, limits, ordering
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import duplicates_of, find_job, find_template, handlers_above, options_of
-from tiflow.sched.actions.quotas import Level, check_quota
+from tiflow.sched.actions.quotas import Level, check_quota, is_only_call
 from tiflow.sched.state import sizes
 from tiflow.sched.state.calls import ENDED, Call, CallRequest, Code, Event, Kind, Outcome
 from tiflow.sched.state.cluster import Receipt, TakenId, Template
 from tiflow.sched.state.options import DEFAULT_PRIORITY, CallOptions, Overrides, overridden
-from tiflow.sched.state.parts import Map, WorkflowRow
+from tiflow.sched.state.parts import WHOLE, Chore, Map, Work, WorkflowRow
 from tiflow.sched.state.state import State
 from tiflow.spec.gangs import GANG_TASKS_MAX
 from tiflow.spec.keys import derive_key, id_is_taken, key_was_reused
@@ -72,7 +72,7 @@ def start(
             request = replace(request, key=derive_key(state.cluster_row.origin, token.client, token.number))
         job = create(state, request, sources, level)
     elif job.request.id != request.id and not is_generated_id(request.id):
-        _take_id(state, request, job)
+        _take_id(state, request, job, level)
 
     if receipt is None and len(state.receipts) >= state.bounds.receipts_max:
         _drop_oldest_receipt(state)
@@ -99,10 +99,10 @@ def check_not_forgotten(state: State, request: CallRequest, token: Token, receip
         )
 
 
-def _take_id(state: State, request: CallRequest, joined: Call) -> None:
+def _take_id(state: State, request: CallRequest, joined: Call, level: Level) -> None:
     """Remember the id of a call that has joined a job, so that a user can safely start it again after a timeout."""
     if request.id not in state.index.jobs and request.id not in state.taken_ids:
-        check_quota(state, request.project, Level.NEW, sizes.ROW_BYTES)
+        check_quota(state, request.project, min(level, Level.RUNNING), sizes.ROW_BYTES)
         check_at_ms = state.clock.now_ms + state.bounds.repeat_window_ms
         state.taken_ids.put(TakenId(request.id, joined.uid, check_at_ms, request.project))
 
@@ -184,7 +184,7 @@ def create(
     """Create a call, a workflow, a map or a client's submissions, and return its row. See `start` for the errors.
 
     Args:
-        level: How full the project may become. From RUNNING on, the quotas of jobs and tasks do not apply.
+        level: How full the project may become. At RUNNING and DONE, the quotas of jobs and tasks do not apply.
         owner: The workflow or the submissions that the call belongs to. A step keeps the version of its workflow.
     """
     if request.id and (request.id in state.index.jobs or request.id in state.taken_ids):
@@ -226,11 +226,18 @@ def create(
         call = with_inputs(state, call, inputs.link(state, call.uid, request.project, sources))
 
     jobs = items = 0
-    if level < Level.RUNNING and request.id:
+    is_counted = level not in (Level.RUNNING, Level.DONE)
+    if level is Level.ADDED and is_only_call(state, call):
+        is_counted = False
+    if is_counted and request.id:
         jobs = 1
-    if level < Level.RUNNING and call.kind is not Kind.SUBMISSIONS:
+    if is_counted and call.kind is not Kind.SUBMISSIONS:
         items = call.count
-    check_quota(state, request.project, level, sizes.CALL_BYTES + call.request_bytes, jobs, items)
+    is_start = is_counted and owner is None
+    check_quota(state, request.project, level, sizes.CALL_BYTES + call.request_bytes, jobs, items, is_start)
+    is_of_begun_work = owner is not None and level is not Level.NEW
+    if is_of_begun_work and (is_ordered or request.unique or any(source.position == WHOLE for source in sources)):
+        state.chores.put(Chore(call.uid, Work.MARK_AWAITED))
     store = calls.wait if call.kind is Kind.CALL else store_owner
     call = store(state, call)
     if is_ordered:

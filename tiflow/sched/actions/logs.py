@@ -5,8 +5,8 @@ The ends only help to explain failures, so they never crowd out work: an end tha
 
 from operator import attrgetter
 
-from tiflow.sched.actions.lookup import find_project, options_of
-from tiflow.sched.actions.quotas import memory_quota
+from tiflow.sched.actions.lookup import options_of
+from tiflow.sched.actions.quotas import has_room_for_log
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.parts import KeptLog
 from tiflow.sched.state.state import State
@@ -15,17 +15,13 @@ from tiflow.spec.model import UNLIMITED_RETRIES
 
 TASK_LOGS_MAX = 10
 JOB_LOGS_MAX = 100
-#: Ends may fill these parts of a project's memory quota. Calls that wait for a retry may stay in the state for days,
-#: so they leave room for the last attempts of other calls, which soon move to the archive.
-RETRIED_SHARE, LAST_SHARE = 1 / 32, 1 / 16
 
 
 def keep_end(state: State, job: Call, call: Call, end: LogEnd, *, is_final: bool) -> None:
     """Keep the end of a log of the running attempt of `call`. `is_final` says that the failure is not retried."""
     project, retries = job.request.project, options_of(state, call).retries
     is_last = is_final or (retries != UNLIMITED_RETRIES and call.failures >= retries)
-    share = LAST_SHARE if is_last else RETRIED_SHARE
-    if state.index.usage[project].log_bytes >= share * memory_quota(state, find_project(state, project)):
+    if not has_room_for_log(state, project, is_last_attempt=is_last):
         return
     new = KeptLog(job.uid, end.task, call.attempt, end.streams, state.clock.wall_ms, is_last, project)
     if (new.uid, new.task, new.attempt) in state.logs or _make_room(state, job, new):

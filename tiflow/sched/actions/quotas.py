@@ -1,6 +1,16 @@
-"""The quotas of a project, and the one check that all new work must pass. Decision 56 has the reasons.
+"""The quotas of a project, and every threshold of a project that fills. Decisions 56 and 104 have the reasons.
 
-As an account fills, new work is refused first, and outcomes last. Accepted work waits for room, and never fails.
+Work frees its memory only when it ends, and needs more memory to get there. So the further along work is, the more it
+may use. As a project fills:
+
+1. It drops what it does not need: ended jobs, old attempts, unused code and the ends of logs.
+2. It refuses new work from outside.
+3. It holds back top-level workflows that have not begun (`holding`), but lets one begin if no other run progresses.
+4. Begun work waits for room, but only if it fills the quota alone. The **backlog** does not count against begun work,
+   because it may be waiting for that very work. It consists of plain jobs, and of other jobs that have not begun.
+
+A running task cannot wait for room, so its starts may exceed the quotas by a **reserve**. The backlog and begun work
+are each bounded by their highest `Level`. Once the masters' own memory is used up, both count together.
 """
 
 from enum import IntEnum
@@ -10,54 +20,75 @@ from msgspec.structs import replace
 from tiflow.base.terminal import size
 from tiflow.errors import ResourceExhausted
 from tiflow.sched.actions.lookup import find_project
+from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.cluster import Project
 from tiflow.sched.state.state import State
 from tiflow.spec.model import DEFAULT_PROJECT
 
+#: The reserve of jobs and of tasks is as large as their quota, and at least this large.
+RESERVE_MIN = 100
+#: After this many starts of an attempt, or steps of a workflow, the starter counts as a producer. It then gets only
+#: `Level.ADDED`, so that it leaves the rest of the reserve to the jobs that it has started.
+RESERVED_STARTS_MAX = 32
+#: A granted run has yet to record its steps. It counts as this much memory, or as this part of a small quota.
+GRANTED_RUN_BYTES, GRANTED_RUN_SHARE = 64 << 10, 1 / 64
+#: The ends of logs may fill these parts of the quota. Calls that wait for a retry may stay in the state for days, so
+#: they leave room for the last attempts of other calls, which soon move to the archive.
+RETRIED_LOGS_SHARE, LAST_LOGS_SHARE = 1 / 32, 1 / 16
+
 
 class Level(IntEnum):
-    """How many eighths of its memory quota a project may use after a change.
+    """Up to how many sixteenths of its memory quota a project may do something."""
 
-    Work that is further along may use more, so a project that is full of new jobs still has room to finish them.
-    """
-
-    NEW = 6  #: jobs and calls from clients
-    ADDED = 7  #: the steps and the children that a running workflow begins
-    #: signals, the results that inputs receive, and the check of a deploy. Beyond this level, no call is granted
-    RUNNING = 8
-    DONE = 9  #: what has already happened, such as the outcome of a step
+    UNUSED_CODE = 4  #: keep unused templates; only code counts
+    AMPLE = 8  #: keep ended jobs and old attempts
+    NEW = 12  #: accept jobs and calls from outside, and runs of schedules
+    BEGIN = 13  #: begin new runs of workflows
+    CROWDED = 14  #: begin new runs one by one, give further items of a map their rows, and repair jobs
+    # From here on, the backlog counts only against new jobs that would join it.
+    ADDED = 15  #: add steps, children and the submitted calls of tasks, with half the reserve of jobs and tasks
+    RUNNING = 16  #: grant calls, store signals and the results that inputs receive, and check a deploy
+    PLAIN = 17  #: grant plain jobs, which free their memory by running
+    DONE = 18  #: record what has already happened, such as the outcome of a step, and start follow-ups
+    RESERVE = 20  #: accept the jobs that running work starts, with the whole reserve of jobs and tasks
 
 
 class QuotaExceeded(ResourceExhausted):
     """The project has no room now. The same request may succeed after some of its calls have ended."""
 
 
-def check_quota(state: State, name: str, level: Level, memory_bytes: int, jobs: int = 0, items: int = 0) -> None:
+# ---- adding to a project
+
+
+def check_quota(
+    state: State, name: str, level: Level, memory_bytes: int, jobs: int = 0, items: int = 0, is_start: bool = False
+) -> None:
     """Raise QuotaExceeded unless a project has room for more memory, unfinished jobs and waiting items.
+
+    Args:
+        is_start: Whether the memory is for a job that joins the backlog.
 
     Raises:
         NotFound: The project does not exist.
     """
     project = find_project(state, name)
     usage = state.index.usage[name]
-    if jobs and 0 < project.jobs_max < usage.jobs + jobs:
-        unfinished = "1 job has" if usage.jobs == 1 else f"{usage.jobs} jobs have"
-        most = "1 job" if project.jobs_max == 1 else f"{project.jobs_max} jobs"
-        raise QuotaExceeded(
-            f"project {name}: {unfinished} not ended, and its quota is {most}; wait, or raise the quota with "
-            f"`tiflow project set {name} --jobs N`"
-        )
-    if items and 0 < project.tasks_max < usage.waiting + items:
+    if jobs and project.jobs_max:
+        _check_jobs(state, project, level, jobs, is_start)
+    if items and project.tasks_max and usage.waiting + items > _with_reserve(project.tasks_max, level):
         raise QuotaExceeded(
             f"project {name}: {usage.waiting} tasks are waiting, this would add {items}, and its quota is "
             f"{project.tasks_max} tasks; wait, or raise the quota with `tiflow project set {name} --tasks N`"
         )
+    used_bytes = usage.memory_bytes
+    if state.index.memory_bytes >= state.bounds.memory_bytes_max:
+        level = min(level, Level.DONE)
+    elif level >= Level.ADDED and not is_start:
+        used_bytes -= usage.backlog_bytes
     quota_bytes = memory_quota(state, project)
-    allowed_bytes = quota_bytes * level // 8
-    if memory_bytes > 0 and usage.memory_bytes + memory_bytes > allowed_bytes:
-        remedy = f"raise the quota with `tiflow project set {name} --memory-max SIZE`"
-        if memory_quota(state, replace(project, memory_bytes_max=quota_bytes + 1)) == quota_bytes:  # that cannot help
-            remedy = "raise [metadata] memory-max of the masters, which all projects share"
+    allowed_bytes = quota_bytes * level // 16
+    if memory_bytes > 0 and used_bytes + memory_bytes > allowed_bytes:
+        remedy = memory_remedy(state, project)
         if memory_bytes > allowed_bytes:
             remedy = f"it can never fit, so {remedy}"
         else:
@@ -69,11 +100,120 @@ def check_quota(state: State, name: str, level: Level, memory_bytes: int, jobs: 
         )
 
 
+def _check_jobs(state: State, project: Project, level: Level, jobs: int, is_start: bool) -> None:
+    usage = state.index.usage[project.name]
+    counted = usage.jobs
+    if is_start and level is Level.RESERVE:  # children can exceed any number; see `is_only_call`
+        counted -= usage.children
+    if counted + jobs <= _with_reserve(project.jobs_max, level):
+        return
+    unfinished = "1 job has" if usage.jobs == 1 else f"{usage.jobs} jobs have"
+    most = "1 job" if project.jobs_max == 1 else f"{project.jobs_max} jobs"
+    raise QuotaExceeded(
+        f"project {project.name}: {unfinished} not ended, and its quota is {most}; wait, or raise the quota with "
+        f"`tiflow project set {project.name} --jobs N`"
+    )
+
+
+def _with_reserve(quota: int, level: Level) -> int:
+    reserve = max(quota, RESERVE_MIN)
+    if level is Level.RESERVE:
+        return quota + reserve
+    if level is Level.ADDED:
+        return quota + reserve // 2
+    return quota
+
+
+def is_only_call(state: State, call: Call) -> bool:
+    """Whether a new call is the only open step or child of its workflow. The quotas of jobs and tasks always admit
+    such a call, because they could be filled with workflows that each need one."""
+    if call.owner not in state.workflows:
+        return False
+    if call.request.id:
+        return call.owner not in state.index.open_children
+    return call.owner not in state.index.owned_calls
+
+
+def level_of_start(earlier: int) -> Level:
+    """Return the level of a job that running work starts after this many earlier starts or steps."""
+    if earlier < RESERVED_STARTS_MAX:
+        return Level.RESERVE
+    return Level.ADDED
+
+
 def check_code_quota(state: State, name: str, memory_bytes: int) -> None:
     """Raise QuotaExceeded unless a project may deploy more code. A project that is full of calls can deploy a fix."""
-    quota_bytes = memory_quota(state, find_project(state, name))
-    if state.index.usage[name].code_bytes + memory_bytes > quota_bytes // 2:
+    find_project(state, name)
+    if state.index.usage[name].code_bytes + memory_bytes > _bytes_at(state, name, Level.AMPLE):
         check_quota(state, name, Level.DONE, memory_bytes)
+
+
+# ---- running what a project has accepted
+
+
+def has_room_to_run(state: State, call: Call) -> bool:
+    """Whether a call may be granted, and whether a workflow function may go on."""
+    index, name = state.index, call.request.project
+    usage = index.usage[name]
+    quota_bytes = memory_quota(state, state.projects.get(name) or Project(name))
+    begun_bytes = usage.memory_bytes - usage.backlog_bytes
+    if call.kind is Kind.CALL and not call.owner:
+        # Follow-ups count as begun work, so they could otherwise block themselves.
+        return call.request.cause is not None or begun_bytes <= quota_bytes * Level.PLAIN // 16
+    if index.memory_bytes >= state.bounds.memory_bytes_max:
+        return usage.memory_bytes <= quota_bytes
+    return begun_bytes <= quota_bytes
+
+
+def has_room_for_run(state: State, name: str) -> bool:
+    """Whether a new run of a workflow may begin.
+
+    A backlog beyond `Level.NEW` does not count, or else a lowered quota would let only one run at a time drain it.
+    """
+    usage = state.index.usage[name]
+    quota_bytes = _bytes_at(state, name, Level.RUNNING)
+    used_bytes = usage.memory_bytes - max(0, usage.backlog_bytes - quota_bytes * Level.NEW // 16)
+    used_bytes += usage.granted_runs * min(GRANTED_RUN_BYTES, int(quota_bytes * GRANTED_RUN_SHARE))
+    if used_bytes <= quota_bytes * Level.BEGIN // 16:
+        return True
+    if usage.working or usage.sleeps:
+        return False
+    # The begun runs may all be waiting for a signal from a run that is held back.
+    return not is_crowded(state, name)
+
+
+def allows_extra_run(state: State, name: str) -> bool:
+    """Whether a new run may begin without room. Only one such run exists at a time, because further runs would take
+    the memory that the begun runs need once they wake."""
+    usage = state.index.usage[name]
+    return not usage.working and not usage.extra_runs
+
+
+def is_crowded(state: State, name: str) -> bool:
+    """Whether begun work alone has nearly filled the quota."""
+    usage = state.index.usage[name]
+    return usage.memory_bytes - usage.backlog_bytes >= _bytes_at(state, name, Level.CROWDED)
+
+
+# ---- what a project keeps although it could do without
+
+
+def is_short_of_memory(state: State, name: str) -> bool:
+    """Whether a project should keep nothing that it does not need."""
+    return state.index.usage[name].memory_bytes > _bytes_at(state, name, Level.AMPLE)
+
+
+def has_much_code(state: State, name: str) -> bool:
+    """Whether a project should keep no unused templates."""
+    return state.index.usage[name].code_bytes > _bytes_at(state, name, Level.UNUSED_CODE)
+
+
+def has_room_for_log(state: State, name: str, *, is_last_attempt: bool) -> bool:
+    share = LAST_LOGS_SHARE if is_last_attempt else RETRIED_LOGS_SHARE
+    return state.index.usage[name].log_bytes < share * _bytes_at(state, name, Level.RUNNING)
+
+
+# ---- the sizes of the quotas
 
 
 def data_quota(state: State, name: str) -> int:
@@ -84,16 +224,16 @@ def data_quota(state: State, name: str) -> int:
     return project.data_bytes_max
 
 
-def is_short_of_memory(state: State, name: str) -> bool:
-    """Whether a project uses more than half of its quota, and so should keep nothing that it does not need."""
-    project = state.projects.get(name) or Project(name)
-    return state.index.usage[name].memory_bytes > memory_quota(state, project) // 2
+def _bytes_at(state: State, name: str, level: Level) -> int:
+    return memory_quota(state, state.projects.get(name) or Project(name)) * level // 16
 
 
-def has_much_code(state: State, name: str) -> bool:
-    """Whether templates and releases take more than a quarter of a project's quota."""
-    project = state.projects.get(name) or Project(name)
-    return state.index.usage[name].code_bytes > memory_quota(state, project) // 4
+def memory_remedy(state: State, project: Project) -> str:
+    """Return the advice on how to give a project more memory."""
+    quota_bytes = memory_quota(state, project)
+    if memory_quota(state, replace(project, memory_bytes_max=quota_bytes + 1)) == quota_bytes:
+        return "raise [metadata] memory-max of the masters, which all projects share"
+    return f"raise the quota with `tiflow project set {project.name} --memory-max SIZE`"
 
 
 def memory_quota(state: State, project: Project) -> int:

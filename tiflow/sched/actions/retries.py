@@ -164,7 +164,7 @@ def _requeue(state: State, job: Call, ranges: Ranges) -> None:
             rows += (again & ~(again << 1)).bit_count()  # one row for each run of consecutive items
     if not rows:
         raise FailedPrecondition(f"job {job.request.id}: no task to retry, because all selected tasks have succeeded")
-    check_quota(state, job.request.project, Level.ADDED, rows * sizes.CALL_BYTES, items=failed + canceled)
+    check_quota(state, job.request.project, Level.CROWDED, rows * sizes.CALL_BYTES, items=failed + canceled)
     progress = state.maps[job.uid]
     progress = replace(progress, failed=progress.failed - failed, canceled=progress.canceled - canceled)
     if not progress.failed:

@@ -14,11 +14,19 @@ from msgspec.structs import replace
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from tiflow.sched.actions import calls, jobs
 from tiflow.sched.actions.inputs import InputSource
+from tiflow.sched.actions.quotas import Level
 from tiflow.sched.state.calls import CANCELLATIONS, Call, CallRequest, Code, Kind, Outcome
 from tiflow.sched.state.state import State
 
 
-def submit(state: State, uid: int, position: int, request: CallRequest, sources: Sequence[InputSource] = ()) -> int:
+def submit(
+    state: State,
+    uid: int,
+    position: int,
+    request: CallRequest,
+    sources: Sequence[InputSource] = (),
+    level: Level = Level.NEW,
+) -> int:
     """Add a call or a map to a client's submissions. Return its uid, or 0 for a late repeat that needs no answer.
 
     Raises:
@@ -37,7 +45,7 @@ def submit(state: State, uid: int, position: int, request: CallRequest, sources:
         return 0
     if owner.stop is not None or owner.outcome is not None:
         raise FailedPrecondition(f"job {owner.request.id} was stopped, so it takes no more calls; connect again")
-    call = jobs.create(state, request, sources, owner=owner, position=position)
+    call = jobs.create(state, request, sources, level, owner, position)
     progress = state.maps[uid]
     state.maps.put(replace(progress, count=progress.count + call.count))
     return call.uid

@@ -32,6 +32,7 @@ class Awaited(Enum):
 
     ROOM = auto()  #: the end of a lease or of a reservation
     EXECUTOR = auto()  #: an executor that could run the call at all
+    MEMORY = auto()  #: the end of a lease or the removal of a call, either of which may let a held run begin
     OTHER = auto()
 
 
@@ -45,7 +46,9 @@ def blocker_of(state: State, conditions: Conditions, demand: Demand, obstacle: O
         return Awaited.ROOM, obstacle.subject
     if obstacle.reason is Reason.WARM_EXECUTOR:
         return Awaited.ROOM, lane
-    if obstacle.reason is Reason.PROJECT_STALLED:  # it does not hold back every lane of the project
+    if obstacle.reason is Reason.RUN_HELD:
+        return Awaited.MEMORY, lane.project
+    if obstacle.reason in (Reason.PROJECT_MEMORY, Reason.PROJECT_STALLED):  # they spare some lanes of the project
         return Awaited.OTHER, lane
     if obstacle.reason not in fit.ROOM_REASONS:
         return Awaited.OTHER, (obstacle.reason, obstacle.subject)

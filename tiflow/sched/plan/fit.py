@@ -11,9 +11,10 @@ from typing import Any
 
 from msgspec import Struct, field
 
+from tiflow.sched.actions import holding
 from tiflow.sched.actions.limits import buckets_of
-from tiflow.sched.actions.lookup import find_project, options_of, template_of
-from tiflow.sched.actions.quotas import memory_quota
+from tiflow.sched.actions.lookup import options_of, template_of
+from tiflow.sched.actions.quotas import has_room_to_run
 from tiflow.sched.plan import gpus
 from tiflow.sched.plan.claims import Claims
 from tiflow.sched.plan.reservations import Reservations
@@ -39,6 +40,7 @@ class Reason(Enum):
     CLUSTER_PAUSED = auto()
     APP_PAUSED = auto()  #: the app
     PROJECT_MEMORY = auto()  #: the project
+    RUN_HELD = auto()  #: the project, which keeps its remaining memory for the runs that have begun
     PROJECT_STALLED = auto()  #: the project, many of whose tasks wait for room for their values
     PROJECT_SLOTS = auto()  #: the project
     SECRET = auto()  #: the name of a secret that is missing, or whose key the leader lacks
@@ -144,12 +146,14 @@ def lane_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obsta
         return Obstacle(Reason.CLUSTER_PAUSED)
     if demand.template.app in state.index.paused_apps:
         return Obstacle(Reason.APP_PAUSED, demand.template.app)
-    project = find_project(state, demand.lane.project)
-    if state.index.usage[project.name].memory_bytes > memory_quota(state, project):
-        return Obstacle(Reason.PROJECT_MEMORY, project.name, state.clock.now_ms + MEMORY_CHECK_MS)
-    stalled = state.index.usage[project.name].stalled
+    project = demand.lane.project
+    if not has_room_to_run(state, demand.call):
+        return Obstacle(Reason.PROJECT_MEMORY, project, state.clock.now_ms + MEMORY_CHECK_MS)
+    if demand.call.kind is Kind.WORKFLOW and holding.must_wait(state, demand.call):
+        return Obstacle(Reason.RUN_HELD, project, state.clock.now_ms + MEMORY_CHECK_MS)
+    stalled = state.index.usage[project].stalled
     if stalled and stalled >= _stalled_max(state, demand.call):
-        return Obstacle(Reason.PROJECT_STALLED, project.name, state.clock.now_ms + MEMORY_CHECK_MS)
+        return Obstacle(Reason.PROJECT_STALLED, project, state.clock.now_ms + MEMORY_CHECK_MS)
     for name in demand.options.secrets:
         if not conditions.is_secret_usable(name):
             return Obstacle(Reason.SECRET, name)

@@ -256,6 +256,8 @@ class Planner:
             self._leave_queue(old)
         if old.lease is not None and Awaited.ROOM in self._turns.closed:
             self._waker.wake_groups(Awaited.ROOM)
+        if Awaited.MEMORY in self._turns.closed and (old.lease is not None or new is None):
+            self._waker.wake_groups(Awaited.MEMORY)
         for bucket in old.holds:
             self._turns.wake(bucket)
 

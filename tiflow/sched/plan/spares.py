@@ -117,6 +117,8 @@ class Spares:
         if template is None or needs_more_than_a_process(state, call):
             self._unfit.add(lane)
             return False
+        if grants.move_if_misplaced(state, call, template, options):
+            return True
         demand = Demand(lane, call, template, options)
         obstacle = fit.lane_obstacle(state, conditions, demand)
         if obstacle is not None:
@@ -125,8 +127,6 @@ class Spares:
             else:
                 self._unfit.add(lane)
             return False
-        if grants.move_if_misplaced(state, call, template, options):
-            return True
 
         executor = _choose(state, conditions, demand, free)
         if executor is None:

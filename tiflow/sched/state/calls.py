@@ -301,6 +301,15 @@ class Role(IntEnum):
     BACKFILL = 3
 
 
+class Hold(IntEnum):
+    """How a call is treated while its project is short of memory; see `actions.holding`."""
+
+    NONE = 0
+    HELD = 1  #: a new run that waits in a lane of held runs
+    EXTRA = 2  #: a run that has begun without room, because no other run was progressing
+    AWAITED = 3  #: begun work waits for it
+
+
 class Call(Record, frozen=True):
     """A call, a workflow, or a part of a map.
 
@@ -376,6 +385,7 @@ class Call(Record, frozen=True):
     repeats: int = 0  #: how often a workflow was retried after a success, which is a part of the key of `on_success`
     #: While a workflow is queued, the log time from which it may use a spare process; 0 if it must wait for a slot.
     spare_at_ms: Annotated[Millis, Since(2)] = 0
+    hold: Annotated[Hold, Since(2)] = Hold.NONE
 
     @property
     def is_prefetched(self) -> bool:

@@ -18,7 +18,19 @@ from msgspec.structs import astuple
 
 from tiflow.sched.state import sizes
 from tiflow.sched.state.access import Secret
-from tiflow.sched.state.calls import ENDED, HELD_BACK, IN_LINE, Call, CallRequest, Kind, Lease, Phase, Role, Seat
+from tiflow.sched.state.calls import (
+    ENDED,
+    HELD_BACK,
+    IN_LINE,
+    Call,
+    CallRequest,
+    Hold,
+    Kind,
+    Lease,
+    Phase,
+    Role,
+    Seat,
+)
 from tiflow.sched.state.cluster import (
     App,
     Cluster,
@@ -90,12 +102,20 @@ class ProjectUsage(Struct):
     """What a project uses."""
 
     jobs: int = 0  #: jobs that have not ended, without follow-ups
+    children: int = 0  #: the part of `jobs` that workflows own
     waiting: int = 0  #: calls and items
     slots: int = 0
     stalled: int = 0  #: tasks that wait for room for their values
     memory_bytes: int = 0
+    #: The part of `memory_bytes` that the requests of top-level jobs take: of plain jobs until they end, and of other
+    #: jobs until they begin. Follow-ups are left out, because no other bound applies to them.
+    backlog_bytes: int = 0
     code_bytes: int = 0  #: the part of `memory_bytes` that templates, releases and deploys take
     log_bytes: int = 0  #: the part of `memory_bytes` that the ends of logs take
+    granted_runs: int = 0  #: workflows that have a lease
+    working: int = 0  #: workflows and steps that have a lease, and do not wait for other jobs
+    sleeps: int = 0  #: open steps that end at a certain time
+    extra_runs: int = 0  #: runs with `Hold.EXTRA` that have not ended
     apps: int = 0
     limits: int = 0
     follow_ups: int = 0  #: follow-ups that have not ended
@@ -268,6 +288,7 @@ class Index:
             self.count_references(request.overrides.values, number)
         self.counts[request.function, Phase.QUEUED] += number
         self.usage[request.project].jobs += number
+        self.usage[request.project].backlog_bytes += number * sizes.CALL_BYTES + group.request_bytes
         self.usage[request.project].waiting += number
 
     def _count_identity(self, call: Call, sign: int) -> None:
@@ -315,6 +336,11 @@ class Index:
             if call.owner:
                 add_to(self.open_children, call.owner, sign)
                 self.children.update((call.owner, call.uid), sign)
+                usage.children += sign
+            elif request.cause is None and (call.kind is Kind.CALL or not call.started_at_ms):
+                usage.backlog_bytes += sign * (sizes.CALL_BYTES + call.request_bytes)
+            if call.hold is Hold.EXTRA:
+                usage.extra_runs += sign
             if call.cleanup_from and call.stop is None:
                 _set_entry(self.cleanups, call.uid, None, sign)
         if phase in _WAITING:
@@ -396,6 +422,10 @@ class Index:
             seats, slots = load.count_items(seat, items)
         if lease.turn_ends_at_ms:
             self.timers.update((lease.turn_ends_at_ms, Timer.SPARE_TURN, call.uid), sign)
+        if call.kind is Kind.WORKFLOW:
+            self.usage[call.request.project].granted_runs += sign
+        if (call.kind is Kind.WORKFLOW or (call.owner and call.request.key)) and not lease.blocked:
+            self.usage[call.request.project].working += sign
         if lease.is_stalled:
             self.usage[call.request.project].stalled += sign * lease.blocked.bit_count()
         if sign > 0:
@@ -510,6 +540,7 @@ class Index:
         self.open_steps.update(key, sign)
         if step.spec.wait_ms is not None:
             self.wall_timers.update((step.began_at_ms + step.spec.wait_ms, Timer.SLEEP, key), sign)
+            self.usage[step.project].sleeps += sign
         if step.spec.kind == SIGNAL:
             self.listeners.update((step.uid, step.spec.name, step.number), sign)
 

@@ -7,7 +7,7 @@ from typing import Any
 from msgspec import Struct, msgpack
 
 from tiflow.sched.state.callees import callee_of
-from tiflow.sched.state.calls import Call, Kind
+from tiflow.sched.state.calls import Call, Hold, Kind
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.options import placement_of
 from tiflow.sched.state.sorted_set import SortedSet
@@ -31,6 +31,7 @@ class Lane(Struct, frozen=True, cache_hash=True):
     avoided: tuple[str, ...] = ()  #: the uids of the executors on which the calls were recently lost
     is_alone: bool = False
     has_limits_already: bool = False  #: whether the calls are workflows that have acquired their limits earlier
+    is_held: bool = False  #: whether the calls are new runs that wait for memory; see `actions.holding`
 
 
 class Queue(Struct, gc=False):
@@ -89,6 +90,9 @@ def lane_of(call: Call) -> Lane:
         placement = placement_of(request.overrides)
     map_uid = call.owner if call.kind is Kind.ITEMS and not call.is_batch else 0
     avoided = call.lost_on if call.avoid_until_ms else ()
+    is_held = call.hold is Hold.HELD
+    # The event of a follow-up is in the variables of its process, and each held run needs its own check for room.
+    is_alone = call.is_alone or request.cause is not None or is_held
     return Lane(
         call.priority,
         request.project,
@@ -97,8 +101,9 @@ def lane_of(call: Call) -> Lane:
         placement,
         map_uid,
         avoided,
-        call.is_alone or request.cause is not None,  # the event of a follow-up is in the variables of its process
+        is_alone,
         bool(call.holds),
+        is_held,
     )
 
 

@@ -29,7 +29,7 @@ const ICONS = {
 };
 const STATES = {
   ok: "succeeded alive healthy active follower leader",
-  bad: "failed lost unreachable down gone result-lost blocked stopped undelivered",
+  bad: "failed lost unreachable down gone result-lost blocked full stopped undelivered",
   warn: "unhealthy failing stuck degraded unknown retry candidate",
   run: "running placed",
   pause: "paused pausing draining drained",

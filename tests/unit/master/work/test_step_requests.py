@@ -102,14 +102,15 @@ def test_a_step_gets_the_code_of_its_workflow_and_the_large_value_of_its_input()
     assert (page.states, page.counts) == ({2: ("running", 1)}, {"succeeded": 1, "running": 1})
 
 
-def test_a_workflow_keeps_the_calls_that_fit_into_its_quota_and_tries_again_later():
+def test_a_workflow_keeps_the_calls_that_fit_into_its_quota_and_tries_again_later(monkeypatch):
+    monkeypatch.setattr("tiflow.sched.actions.quotas.RESERVE_MIN", 0)  # steps may then exceed the quota by half
     cluster, workflow = start(slots=1)
     cluster.run(set_project, Project("default", tasks_max=2))
 
-    reply = ask(cluster, workflow, calls=tuple(map(remote, (1, 2, 3))))
+    reply = ask(cluster, workflow, calls=tuple(map(remote, (1, 2, 3, 4))))
 
     assert reply.must_exit
-    assert [row.number for row in steps.rows_of(cluster.state, workflow.uid)] == [1, 2]
+    assert [row.number for row in steps.rows_of(cluster.state, workflow.uid)] == [1, 2, 3]
     assert cluster[workflow.uid].phase is Phase.BACKING_OFF
     assert "its quota is 2 tasks" in cluster[workflow.uid].attempts[-1].message
 

@@ -162,7 +162,7 @@ def test_a_project_beyond_its_quota_can_deploy_roll_back_cancel_and_delete_and_d
     )
     assert uid not in cluster.state.calls
 
-    cluster.join()
+    cluster.join(slots=50)  # the full project drains its backlog
     cluster.run(lambda state: state.projects.put(Project("other")))
     cluster.function("other:f", project="other")
     assert cluster[cluster.start("other:f", project="other")].phase is Phase.RUNNING

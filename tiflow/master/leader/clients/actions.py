@@ -7,6 +7,7 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument, PermissionDenied, Rejected, ResourceExhausted, TiflowError
+from tiflow.master.leader.reserve import is_running_task
 from tiflow.master.replica.ending import ends_work
 from tiflow.master.work import admission, named_calls
 from tiflow.master.work.admission import Admitted
@@ -15,6 +16,7 @@ from tiflow.rpc.status import class_name
 from tiflow.sched.actions import calls, jobs, limits, maps, results, retries, submissions
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import options_of
+from tiflow.sched.actions.quotas import Level
 from tiflow.sched.state.calls import Call, Kind, Phase
 from tiflow.sched.state.state import State
 from tiflow.security.principal import SUBMITTER, Principal
@@ -145,11 +147,14 @@ def _add_part(
 ) -> str:
     if not principal.has_role(SUBMITTER):
         raise PermissionDenied(f"{principal} is being stopped, so it cannot submit further calls")
+    level = Level.NEW
+    if is_running_task(principal, task):
+        level = Level.ADDED
     name, template = part.template, found.template
     if isinstance(template, Rejected):
         raise template
     if template is not None:
-        admission.store(state, template)
+        admission.store(state, template, level)
         name = template.request.function
     if not isinstance(name, str):
         return SEND_AGAIN
@@ -165,8 +170,10 @@ def _add_part(
 
     admitted = named_calls.admit_call(state, name, part.arguments, part.options, principal.name)
     if admitted.secrets:
-        admission.store(state, admitted)
-    uid = submissions.submit(state, job.uid, part.position, admitted.request, found.sources or admitted.sources)
+        admission.store(state, admitted, level)
+    uid = submissions.submit(
+        state, job.uid, part.position, admitted.request, found.sources or admitted.sources, level
+    )
     if task is not None and uid:
         _check_not_held(state, task, state.calls[uid], part.arguments)
     return name

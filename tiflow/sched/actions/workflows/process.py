@@ -10,10 +10,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument, NotFound, Rejected
-from tiflow.sched.actions import attempts, calls, inputs, jobs, published, spare_turns
+from tiflow.sched.actions import attempts, calls, holding, inputs, jobs, published, spare_turns
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import handlers_above, key_of, leased_call
-from tiflow.sched.actions.quotas import Level, QuotaExceeded
+from tiflow.sched.actions.quotas import Level, QuotaExceeded, level_of_start
 from tiflow.sched.actions.schedules import runs
 from tiflow.sched.actions.workflows import children, history, signals
 from tiflow.sched.actions.workflows.steps import (
@@ -150,7 +150,8 @@ def start_job(state: State, holder: LeaseHolder, spec: StepSpec, request: CallRe
     if job is None:
         job = jobs.join_or_make_way(state, request, workflow.uid)
     if job is None:
-        job = jobs.create(state, replace(request, is_replayed=True), level=Level.ADDED)
+        level = level_of_start(state.workflows[workflow.uid].order)
+        job = jobs.create(state, replace(request, is_replayed=True), level=level)
     outcome = Outcome()
     if job.request.key != request.key:
         outcome = JOINED
@@ -215,6 +216,7 @@ def await_job(state: State, holder: LeaseHolder, spec: StepSpec, source: InputSo
     runs.check_can_wait(state, workflow, source.uid)
     step = add_step(state, replace(new_step(state, workflow, spec), job_id=job_id), Level.ADDED)
     inputs.link(state, workflow.uid, step.project, [source], spec.number)
+    holding.mark_awaited(state, source.uid)
     outcome = state.inputs[workflow.uid, spec.number, 0].outcome
     if outcome is not None:
         end_step(state, step, outcome)

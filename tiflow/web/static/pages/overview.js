@@ -67,7 +67,8 @@ function Problem(problem) {
   const errorsOf = notification || (state === "failing" && name);
   const answer = useData(errorsOf && pathOf("jobs", errorsOf, "errors"), notification ? {} : { everyMs: 5000 });
   const verb = notification ? "Log" : ({ job: "Explain" }[kind] ?? "Inspect");
-  const target = kind === "data" ? href("projects") : href(`${kind}s`, name, { tab: hasErrors ? "errors" : "" });
+  const isOfProject = kind === "data" || kind === "project";
+  const target = isOfProject ? href("projects") : href(`${kind}s`, name, { tab: hasErrors ? "errors" : "" });
   const button = html`<button class="copy" title="Acknowledge" aria-label="Acknowledge ${titleOf(problem)}, ${state}"
     onClick=${() => acknowledge(problem)}><${Icon} name="ok" /></button>`;
   const log = html`<a href=${href("jobs", name, { tab: "logs" })} aria-label="Log of ${name}">Log</a>`;
@@ -89,7 +90,7 @@ function More({ state }) {
     const all = href("jobs", "", { type: "notification" });
     return html` <a class="tag" href=${all}>More undelivered notifications</a>`;
   }
-  const ofData = { lost: "projects", degraded: "projects" };
+  const ofData = { lost: "projects", degraded: "projects", full: "projects" };
   const page = { gone: "executors", unhealthy: "executors", blocked: "schedules", ...ofData }[state] ?? "jobs";
   const target = href(page, "", { state: { failing: "running", stopped: "paused", blocked: "" }[state] ?? state });
   return html` <a class="tag" href=${target}>More ${state} ${page}</a>`;
