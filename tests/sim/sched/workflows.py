@@ -17,6 +17,7 @@ from tiflow.spec import steps
 from tiflow.spec.steps import StepSpec
 
 SIGNAL_NAME = "go"
+TIGHT_CRASHES_UNTIL_MS = 6_000
 _FAILURE = Outcome(Code.RAISED, is_final=True)
 _KINDS = {
     "local": steps.CALL,
@@ -148,7 +149,9 @@ class Replay:
             round=self.round,
             is_cleanup=self.is_cleanup,
         )
-        if self.world.chance(self.world.weather.failure_rate / 10):
+        # A run that is stuck at a quota is replayed without end, so crashes would fail it and hide the deadlock.
+        may_crash = not self.world.weather.has_tight_quotas or self.world.now_ms < TIGHT_CRASHES_UNTIL_MS
+        if may_crash and self.world.chance(self.world.weather.failure_rate / 10):
             raise _Exit(Outcome(Code.CRASHED))
         if number not in self.steps:
             yield from self._begin(spec, statement)
