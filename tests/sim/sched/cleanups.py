@@ -57,7 +57,10 @@ class Cleanups:
 
 
 def _phases_of_family(state, owner):
-    yield Phase.QUEUED if owner.is_prefetched else owner.phase
+    phase = Phase.QUEUED if owner.is_prefetched else owner.phase
+    yield phase
+    if owner.cleanup_from and phase in _WAITING and state.workflows[owner.uid].holds_steps:
+        return
     for call in state.calls.values():
         if call.owner == owner.uid and call.outcome is None:
             yield from _phases_of_family(state, call)

@@ -5,8 +5,9 @@ from msgspec.structs import replace
 
 from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import own
-from tiflow.sched.actions import grace
-from tiflow.sched.state.calls import Code, Phase
+from tiflow.sched.actions import executors, grace, workflows
+from tiflow.sched.state.calls import CallRequest, Code, Phase
+from tiflow.spec.steps import CALL, StepSpec
 
 GRACE_MS = 30_000
 LONG_MS = 2 * GRACE_MS
@@ -45,6 +46,26 @@ def test_a_step_of_any_descendant_pauses_the_period_while_it_waits_for_a_slot(de
     cluster.report(export)
 
     assert_ends_after(run, GRACE_MS - 4_000)
+
+
+@pytest.mark.parametrize("is_child", [False, True])
+def test_steps_do_not_use_up_the_period_while_the_function_that_would_stop_them_cannot_run(is_child: bool):
+    run = booking = Run.start(cluster_with_workflow(slots=1), overrides=own(grace_ms=GRACE_MS))
+    if is_child:
+        booking = run.child(1)
+        run.suspend(1)
+    booking.ask(workflows.begin_call, StepSpec(1, CALL, "book", is_async=True), CallRequest("f"))
+    booking.suspend(1)
+    run.cluster.run(executors.drain, "e0")
+
+    run.cancel()
+    run.cluster.advance(LONG_MS)
+
+    assert (run.job.phase, booking.job.phase) == (Phase.QUEUED, Phase.QUEUED)
+    assert grace.left_ms(run.cluster.state, run.job) == GRACE_MS
+    run.cluster.run(executors.undrain, "e0")
+    run.cluster.report(booking.steps[1].call)
+    assert_ends_after(run, GRACE_MS)
 
 
 def test_the_period_runs_while_one_step_runs_and_another_waits():

@@ -3,7 +3,8 @@
 The period is **paused** while the workflow, a step or a child is queued or prefetched, and none of them runs. It does
 not matter why the queue stands still: slots, limits and paused apps all have the same effect. The period follows
 `Clock.measured_ms`, which leaves out the time without a leader, so outages do not count either. Sleeps, backoffs and
-waits for signals do count, because the cleanup has chosen them.
+waits for signals do count, because the cleanup has chosen them. Steps do not count while their workflow waits in a
+queue to receive its cancellation.
 
 `WorkflowRow.grace` holds the time that is left. While the period runs, `Call.deadline_at_ms` is its timer. No action
 has to remember to pause the period, because the leader calls `follow_writes` at the end of each log entry.
@@ -88,6 +89,9 @@ def _is_held_up(state: State, job: Call) -> bool:
     is_waiting = job.phase in IN_LINE or job.is_prefetched
     family = [job.uid]
     for uid in family:  # the list grows by the children of each workflow
+        member = state.calls[uid]
+        if (member.phase in IN_LINE or member.is_prefetched) and state.workflows[uid].holds_steps:
+            continue  # its steps are not cleaning up, because its function has had no chance to cancel them
         if index.owned_running[uid] > index.owned_prefetched[uid]:
             return False
         is_waiting = is_waiting or uid in index.owned_in_line or uid in index.owned_prefetched
