@@ -80,6 +80,8 @@ def test_a_run_stays_with_a_warning_until_its_arguments_fit_again(cluster: Clust
         ("workflow\ndef sub", "task\ndef sub", "no longer has the workflow"),
         ("Plan", "Tariff", "tasks:Plan was removed"),
         ("price", "cents", "tasks:Plan has other fields"),
+        ("= 100", "= 100\n    tags: list = dataclasses.field(default_factory=list)", "has other fields"),
+        ("= 100", "= 100\n    vat: int = 0\n    def __post_init__(self): self.vat = 19", "has other fields"),
         ("workflow\ndef sub", "workflow(limit=tiflow.Limit('a', concurrency=1, key='plan'))\ndef sub", "needs a key"),
     ]
 
@@ -90,6 +92,7 @@ def test_a_run_stays_with_a_warning_until_its_arguments_fit_again(cluster: Clust
         assert warning in job.info().warnings[0]
     assert "continue_as_new keeps this run" in cluster.cli("job", "get", job.id).stdout
 
-    client.apps.deploy(write_app(tmp_path, TAXED.replace("plan=None", "plan, country='de'"), app="club"))
+    code = TAXED.replace("= 100", "= 100\n    vat: int = 19").replace("tax=19", "tax=plan.vat")
+    client.apps.deploy(write_app(tmp_path, code.replace("plan=None", "plan, country='de'"), app="club"))
     assert (renew(job, len(changes) + 2), job.info().warnings) == (119, ())
     job.cancel(force=True)

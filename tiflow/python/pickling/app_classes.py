@@ -4,10 +4,11 @@ A pickle contains the name of a class and the state of its objects. It may thus 
 if the class has another name or other fields by then. Changes of methods and of the types of fields are not noticed.
 """
 
+import dataclasses
 import inspect
 import os
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from enum import Enum
 from functools import lru_cache
 from itertools import islice
@@ -35,12 +36,27 @@ def classes_below(directory: str) -> dict[str, int]:
         path = inspect.getattr_static(module, "__file__", None)  # a lazy module must not be loaded
         if isinstance(path, str) and os.path.realpath(path).startswith(directory):
             modules[name] = module
-    classes = {}
+    classes, earlier = {}, {}
     for module_name, module in modules.items():
         for name, value in list(vars(module).items()):
             if issubclass(type(value), type) and value.__module__ in modules:
                 classes[class_key(f"{module_name}:{name}")] = _checksum_of_fields(value)
-    return dict(islice(classes.items(), CLASSES_MAX))
+                for fields in _earlier_checksums(value):
+                    earlier[class_key(f"{module_name}:{name}:{fields}")] = fields
+    return dict(islice((classes | earlier).items(), CLASSES_MAX))
+
+
+def _earlier_checksums(kind: type) -> Iterator[int]:
+    """Yield the checksums of a dataclass without its last fields, if older objects find their defaults in the class.
+
+    Loading a pickle calls neither a `default_factory` nor `__post_init__`, and slots hide the defaults.
+    """
+    if not dataclasses.is_dataclass(kind) or hasattr(kind, "__post_init__"):
+        return
+    fields = list(dataclasses.fields(kind))
+    while fields and inspect.getattr_static(kind, fields[-1].name, None) is fields[-1].default:
+        fields.pop()
+        yield crc32(" ".join(field.name for field in fields).encode())
 
 
 @lru_cache(1_024)

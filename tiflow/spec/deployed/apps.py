@@ -127,6 +127,7 @@ class AppVersion(Record, frozen=True):
     code: TaskSpec
     functions: Annotated[dict[str, AppFunction], Length(0, FUNCTIONS_MAX)] = {}  #: by name, without the app
     #: By the `class_key` of each class in the app's modules, a checksum of its fields. The names would be too large.
+    #: The key of module:QualName:checksum says that the class can also use objects with those earlier fields.
     classes: Annotated[dict[str, int], Length(0, CLASSES_MAX)] = {}
 
     @property
@@ -216,6 +217,8 @@ def class_changes(classes: Iterable[tuple[str, int]], old: AppVersion | None, ne
     """Describe the `Arguments.classes` that a new version has changed. A class that neither version lists belongs to
     a package, or to a module that the app imports later."""
     for name, fields in classes:
+        if class_key(f"{name}:{fields}") in new.classes:
+            continue
         key = class_key(name)
         if new.classes.get(key, fields) != fields:
             yield f"the class {name[:200]} has other fields"
