@@ -3,6 +3,7 @@
 import pytest
 
 from tests.unit.sched.runs import Run, cluster_with_workflow
+from tiflow.errors import FailedPrecondition
 from tiflow.master.views.step_pages import all_steps, capture
 from tiflow.sched.actions import workflows
 from tiflow.sched.plan.contenders import WORKFLOW_TURN_MS
@@ -44,6 +45,20 @@ def test_a_step_is_shown_as_running_until_it_or_its_lease_ends() -> None:
     run.ask(workflows.show_step, StepSpec(2, CALL), 1)
     cluster.report(run.uid, Code.STOPPED)
     assert shown(run) == {}
+
+
+def test_a_retry_is_refused_if_the_first_step_of_a_cleanup_was_cut_short() -> None:
+    run = Run.start(cluster_with_workflow())
+    run.local(1)
+    run.cancel()
+    run.stop_calls()
+    run.ask(workflows.show_step, StepSpec(2, CALL, is_cleanup=True), 1)
+    run.cancel(force=True)
+    run.stop_calls()
+
+    with pytest.raises(FailedPrecondition, match="has begun to undo its work at step 2"):
+        run.retry()
+    run.retry(1)
 
 
 @pytest.mark.parametrize(("priority", "expected"), [(1, (True, True)), (0, (False, True)), (-1, (False, False))])

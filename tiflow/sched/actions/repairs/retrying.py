@@ -145,13 +145,14 @@ def _check_may_continue(state: State, move: Move) -> None:
     uid, job_id, rewind = move.job.uid, move.job.request.id, move.rewind
     if uid in state.index.open_children:
         raise FailedPrecondition(f"job {job_id} has children that are still stopping; retry it after they have ended")
-    cleanup = selection.cleanup_step(selection.last_steps(state, uid))
-    if cleanup is None:
+    # A step that was cut short in the workflow's own process has no row, but may have had its effect.
+    cleanup = selection.cleanup_step(selection.last_steps(state, uid)) or state.workflows[uid].local_step
+    if cleanup is None or not cleanup.spec.is_cleanup:
         return
     first = state.steps.get((uid, rewind.from_step))
     if first is None or first.spec.is_cleanup:
         raise FailedPrecondition(
-            f"job {job_id} was canceled, and has begun to undo its work at step {cleanup.number} "
+            f"job {job_id} was canceled, and has begun to undo its work at step {cleanup.spec.number} "
             f"({cleanup.spec.line}); start a new job, or repeat the first undone step and all later steps with "
             "--from STEP"
         )
@@ -229,6 +230,6 @@ def with_version(state: State, job: Call, version: str, by: str = "") -> Call:
 
 def begin_rewind(state: State, uid: int, rewind: Rewind) -> None:
     progress = state.workflows[uid]
-    progress = replace(progress, cancel_order=0, holds_steps=False)
+    progress = replace(progress, cancel_order=0, holds_steps=False, local_step=None)
     state.workflows.put(replace(progress, rewind=rewind, awaits=0, crashed_step=0, crash=None))
     state.chores.put(Chore(uid, Work.REWIND, cursor=(0,)))
