@@ -100,15 +100,15 @@ class Faults:
 
     def cancel(self) -> None:
         for job in self._job(is_root=True) if self._rng.random() < 0.7 else self._job():
-            self._cancel(job, force=self._rng.random() < 0.3)
+            self.cancel_job(job, force=self._rng.random() < 0.3)
 
     def cancel_during_a_call(self) -> None:
         state = self._world.state
         for call in [state.calls[uid] for name in sorted(state.index.loads) for uid in state.index.leased_on(name)]:
             if call.kind is Kind.CALL:
-                self._cancel(state.calls[call.owner], force=False)
+                self.cancel_job(state.calls[call.owner], force=False)
 
-    def _cancel(self, job: Call, *, force: bool) -> None:
+    def cancel_job(self, job: Call, *, force: bool) -> None:
         self._world.model.jobs[job.uid].was_canceled = True
         self._world.apply(jobs.cancel, job.request.id, force=force)
 

@@ -55,6 +55,7 @@ class KnownJob(Struct):
     effects: dict[tuple[int, int], tuple[int, ...]] = {}  #: by step and fence: its value
     fences: dict[int, int] = {}  #: by step: the highest one that had an effect under a valid lease
     tasks: set[tuple[int, int]] = set()  #: the step and the attempt of each task that had an effect, in any round
+    timed_out: int = 0  #: the last step whose timeout in the workflow's process has reached the leader
     is_retried: bool = False  #: whether the steps that a retry deletes are yet to be checked
     rewind: Rewind | None = None  #: what a user has asked the next retry to repeat
     names: dict[int, str] = {}  #: by step: the name of its effect
@@ -89,6 +90,7 @@ class Model:
         self.counts: Counter[str] = Counter()
         self.failure_rate = 0.0
         self.cleanups_fail = False  #: whether some steps are long, and fail when they are canceled
+        self.timeouts: dict[int, int] = {}  #: by fence: the step for whose timeout that process was stopped
         self._rng, self._state, self._blobs = rng, state, blobs
         # What other systems remember, which no restore takes back. An effect is named by its program.
         self._effects: dict[str, str] = {}  #: by key
@@ -137,6 +139,8 @@ class Model:
         self.require(step.attempt >= 1, "attempts are not counted from 1", process, step)
         lost = [number for number in process.ran if (process.uid, number) not in state.steps]
         self.require(not lost, "a step begins before the previous one is durable", process, step, lost)
+        if step.step == job.timed_out:
+            self.require(not process.is_function and step.attempt > 1, "a timeout is not an attempt", process, step)
         if not process.is_function:
             task = step.step, process.assignment.attempt
             self.require(task not in job.tasks, "two attempts share a log", process)
@@ -240,8 +244,12 @@ class Model:
     # ---- what the state records
 
     def note_change(self, old: Call | None, new: Call | None) -> None:
+        if old and new and old.lease and old.lease.fence in self.timeouts and old.attempts != new.attempts:
+            self._check_timeout(old, new)
         if new is None or (old is not None and old.notes == new.notes and old.phase is new.phase):
             return
+        if old is not None and old.version != new.version:  # new code begins the unfinished steps again
+            self.jobs[new.uid].timed_out = 0
         self.counts["suspended"] += new.phase is Phase.SUSPENDED
         self.counts["refused"] += new.phase is Phase.BACKING_OFF and bool(new.attempts[-1:] and new.request.id)
         self.counts["deadlocks"] += new.outcome is not None and new.outcome.code is Code.DEADLOCK
@@ -251,6 +259,13 @@ class Model:
             was_retried = old.outcome is not None and (new.outcome is None or old.notes != new.notes)
         if was_retried and any(note.event is Event.RETRIED for note in new.notes):
             self.jobs[new.uid].is_retried = True
+
+    def _check_timeout(self, old: Call, new: Call) -> None:
+        if "timed out" not in new.attempts[-1].message:  # the report was lost with its executor
+            return
+        self.require(new.failures <= old.failures, "the timeout of a step counts against its workflow", new)
+        self.jobs[new.uid].timed_out = self.timeouts[old.lease.fence]
+        self.counts["timeouts in canceled jobs" if new.cleanup_from else "timeouts"] += 1
 
     def check_state(self, state: State) -> None:
         for uid in state.index.jobs.values():
@@ -292,6 +307,7 @@ class Model:
         known.values |= set(known.effects.values())
         known.ended, known.history, known.effects, known.fences, known.names = {}, [], {}, {}, {}
         known.round, known.received, known.strays = known.round + 1, known.received_at_end, False
+        known.timed_out = 0
         self.counts["rounds"] += 1
 
     def _check_cancel(self, state: State, job: Call, steps: dict[int, RecordedStep]) -> None:
@@ -394,5 +410,5 @@ class Model:
                 self.require(not (causes and step.outcome.data), "a failure stays, but not its cause", step, causes)
                 is_unseen = has_raised and step.order > known.known_at_end and not step.outcome.is_failed_cleanup
                 self.require(not is_unseen, "a retry keeps a failure that the function has not seen", step)
-        known.history, known.known_at_end = [], 0
+        known.history, known.known_at_end, known.timed_out = [], 0, 0
         self.counts["retries"] += 1

@@ -11,7 +11,7 @@ from tiflow.replay.futures import Waiter
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.loop import EventLoop
 from tiflow.replay.replay import Replay
-from tiflow.sched.actions import calls, jobs, published
+from tiflow.sched.actions import attempts, calls, jobs, published
 from tiflow.sched.actions.recovery import takeover, unarchiving
 from tiflow.sched.actions.repairs import retrying, upgrading
 from tiflow.sched.actions.repairs.selection import Selection
@@ -207,6 +207,9 @@ PLANTS = {
     "start-signal-only-for-new-jobs": _plant(
         admission, "start", "if admitted.signal is not None:", "if admitted.signal and receipt.is_new:", _INBOXES
     ),
+    # timed steps
+    "timeout-fails-the-workflow": _plant(attempts, "_blame_step", "Code.TIMED_OUT, ", "None, ", {"timed": True}),
+    "timeout-is-forgotten": _plant(Replay, "_call_here", " or self._crash_of(spec)", "", {"timed": True}),
     # retries and upgrades
     "switch-after-a-stale-check": _plant(
         retrying, "check_digest", "move.digest != checked", "False", _UPGRADES | {"first": [_CALL, ["sleep", 5]] * 8}

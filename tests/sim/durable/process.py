@@ -18,8 +18,8 @@ from tiflow.replay import entry
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.calls import Seat
 from tiflow.spec.failures import CannotRun
-from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, TaskSpec
-from tiflow.spec.steps import StepSpec
+from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, TIMED_OUT, TaskSpec
+from tiflow.spec.steps import SHOWN_AFTER_MS, RunningStep, StepReply, StepRequest, StepSpec
 
 if TYPE_CHECKING:
     from tests.sim.durable.model import Model
@@ -68,6 +68,8 @@ class Process:
         self.is_unconfirmed = False  #: whether its newest step may be lost
         self.unconfirmed: list[str] = []  #: what the function has seen since that step
         self.ran: list[int] = []  #: the steps that have run in this process
+        self.timed_step: StepSpec | None = None  #: the step with a timeout that is running in this process
+        self._announced = self._timed_out = 0  #: numbers of steps
         self.version = spec.work.program.id
         self.values, self.is_check = model.values, bool(spec.work.checks)
         if spec.work.checks:  # it may read steps while a retry changes them, so only an effect is a violation
@@ -123,15 +125,27 @@ class Process:
         if self._greenlet:
             self.resume(Gone)
 
-    def stop(self) -> None:
+    def stop(self, reason: str = "") -> None:
         """Like SIGTERM in `exec.worker`."""
         self.stopped = True
-        self.stop_reason = self.model.stop_reason(self)
+        self.stop_reason = reason or self.model.stop_reason(self)
         if self.unwinds and self._greenlet:
             self.is_waiting = False
             self.resume(TaskStopped)
         else:
             self.kill("canceled")
+
+    def time_out(self) -> None:
+        """Stop the timed step, as the agent does."""
+        self._timed_out = self.model.timeouts[self.fence] = self._step
+        self.stop("timeout")
+
+    def announce_step(self) -> None:
+        """Like `StepClock.announcement`."""
+        if self._announced != self._step:
+            self._announced = self._step
+            request = StepRequest(is_told=True, running=RunningStep(self.timed_step, 1_000 * SHOWN_AFTER_MS))
+            self._calls.tell(self.fence, self.assignment.start, msgpack.encode(request))
 
     def pass_on_told(self) -> None:
         if self.told:
@@ -150,7 +164,7 @@ class Process:
         self._step = number
 
     def clock_step(self, spec: StepSpec | None, timeout_ms: int = 0) -> None:
-        """A simulated step takes no time."""
+        self.timed_step = spec if timeout_ms else None
 
     def end_leftovers(self, error: str = "", retry_after_ms: int = 0) -> None:
         """A simulated step starts no threads or processes."""
@@ -191,6 +205,8 @@ class Process:
 
     def _take_reply(self, reply: bytes) -> None:
         self._reply, self.is_waiting = reply, False
+        if not self.is_check:
+            self.model.counts["ended turns"] += msgpack.decode(reply, type=StepReply).is_turn_over
 
     def leave(self, error: str = "") -> Never:
         self.pause("before it leaves")
@@ -201,6 +217,8 @@ class Process:
 
     def _exit(self, kind: str, **fields: Any) -> None:
         self._calls.forget(self._call_id)
+        if self._timed_out:
+            kind, fields = "failed", {"error": "timed out", "exit_code": TIMED_OUT, "step": self._timed_out}
         start = self.assignment.start
         event = pb.TaskEvent(placement=self.fence, start=start, stop=start + 1, kind=kind, run_us=1, **fields)
         self.end = self.end or event

@@ -6,12 +6,13 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext, redirect_stderr
 from copy import deepcopy
+from functools import partial
 from hashlib import sha256
 from random import Random
 from types import SimpleNamespace
 from unittest import mock
 
-from tests.sim.durable import async_programs, disasters, inboxes, limits, programs, values
+from tests.sim.durable import async_programs, disasters, inboxes, limits, programs, timed_steps, values
 from tests.sim.durable.faults import RATES, Faults
 from tests.sim.durable.upgrades import Upgrades
 from tests.sim.durable.world import World
@@ -69,6 +70,7 @@ def run(seed, *, changes=None, steps=STEPS, trace=None, may_be_async=True) -> Co
     risks = {name: changes.get(name, most * has_disasters) for name, most in disasters.RATES.items()}
     has_guards = changes.get("guards", is_async and not changes and seed % 3 == 0)
     is_crowded = changes.get("crowded", is_async and not changes and seed % 4 < 2)
+    is_timed = changes.get("timed", not changes and seed > 16 and seed % 13 in (0, 1, 2, 3))
     with (
         simulation(rng, trace, is_crowded=is_crowded) as world,
         world.values.turned_on() if has_values else nullcontext(),
@@ -80,7 +82,9 @@ def run(seed, *, changes=None, steps=STEPS, trace=None, may_be_async=True) -> Co
         faults, world.model.failure_rate = Faults(world), changes.get("failures", rng.choice((0, 0.1, 0.3)))
         world.model.cleanups_fail = changes.get("cleanups", not changes and seed > 16 and seed % 11 < 4)
         upgrades = Upgrades(world) if has_upgrades else None
-        for number in range(rng.randint(1, 3)):
+        if is_timed:
+            world.on_boundary = partial(timed_steps.disturb, world)
+        for number in range(3 if is_timed else rng.randint(1, 3)):
             program = programs.draw(rng, rng.randint(3, 12))
             if rng.random() < changes.get("strays", 0.1) and not upgrades:
                 program.insert(rng.randint(0, len(program)), ["stray", rng.choice(programs.STRAYS)])
@@ -98,6 +102,8 @@ def run(seed, *, changes=None, steps=STEPS, trace=None, may_be_async=True) -> Co
                 if has_guards:
                     program[1:1] = async_programs.BOOKINGS
                 program[1:1] = changes.get("async_first", [])
+            if is_timed:
+                program = timed_steps.add_to(rng, program, is_async=is_async)
             if has_values:
                 program = deepcopy(program)  # it shares operations with `changes`
                 values.add_to(rng, program)
@@ -118,6 +124,7 @@ def run(seed, *, changes=None, steps=STEPS, trace=None, may_be_async=True) -> Co
             if not (world.step() or world.idle()) and all(job.phase is Phase.SUCCEEDED for job in world.jobs):
                 break
         faults.stop()
+        world.on_boundary = lambda process: None
         world.settle()
         for uid in world.roots:
             faults.retry(uid)

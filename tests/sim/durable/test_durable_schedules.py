@@ -62,6 +62,16 @@ def test_the_rule_of_cancellation_holds_while_slots_are_scarce():
         assert counts[what], counts
 
 
+@pytest.mark.tier(2)
+@pytest.mark.parametrize("is_async", [False, True])
+def test_timed_steps_time_out_and_give_way_in_the_process_of_their_workflow(is_async):
+    changes = {"timed": True, "async": is_async, "crowded": True, "cleanups": True}
+    counts = sum((run(seed, changes=changes, steps=PLANTED_STEPS) for seed in range(4)), Counter())
+
+    for what in ("timeouts", "timeouts in canceled jobs", "ended turns"):
+        assert counts[what], counts
+
+
 def test_a_step_with_a_failed_input_is_skipped_even_if_its_process_is_killed_at_that_moment():
     assert run(195840649662, may_be_async=False)["replayed"]
 

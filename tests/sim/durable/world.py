@@ -328,6 +328,12 @@ class World:
             partial(record_event, executor=seat.executor, incarnation=seat.incarnation, event=process.end)
         )
 
+    def report_start(self, process: Process) -> None:
+        """Executors report this only for a task that lasts."""
+        seat, start = process.seat, process.assignment.start
+        event = pb.TaskEvent(placement=process.fence, start=start, stop=start + 1, kind="started")
+        self.apply(record_event, executor=seat.executor, incarnation=seat.incarnation, event=event)
+
     def _send_report(self, action: Action) -> None:
         """As in the session of an executor, the steps that processes have left behind go first."""
         for name, session in self.sessions.items():
