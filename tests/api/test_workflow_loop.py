@@ -1,7 +1,6 @@
 """The event loop of async workflows: its clock, and what it refuses."""
 
 import asyncio
-import itertools
 import subprocess
 import sys
 import time
@@ -135,18 +134,20 @@ def test_anyio_starts_no_thread_if_the_workflow_itself_imports_it():
     assert "move threads and I/O into a task" in ended.stderr
 
 
-def test_a_replay_that_visits_gathers_in_another_order_names_the_remedy(tiflow_eager: EagerClient):
-    replays = itertools.count()
+def test_each_replay_visits_a_set_of_gathers_in_the_same_order(tiflow_eager: EagerClient):
+    """The arguments of the steps are equal, so no check would notice if the tickets went to other batches."""
 
     @tiflow.workflow
     async def flow():
-        batches = [asyncio.gather(same(number)) for number in range(2)]
-        await asyncio.wait(batches)
-        await same(batches[min(1, next(replays))].result())  # as other addresses would
+        done, _ = await asyncio.wait([asyncio.gather(same(number)) for number in range(12)])
+        tickets = {batch.result()[0]: tiflow.uuid() for batch in done}
+        tiflow.publish("tickets", str(tickets))
         await asyncio.sleep(3)
+        return str(tickets)
 
-    with pytest.raises(tiflow.TaskFailed, match=r"asyncio\.gather, loop over your own list"):
-        flow.start().result()
+    job = flow.start()
+
+    assert job.result() == job.get("tickets")
 
 
 def test_aclosing_closes_a_generator_right_after_a_break(tiflow_eager: EagerClient):

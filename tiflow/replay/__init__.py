@@ -13,6 +13,7 @@ an ordinary call. `tiflow.master.work.step_requests` is the leader's side of the
     awaits     runs an `async def` workflow: turns its awaits into steps, and wakes its tasks in the recorded order
     loop       the event loop of such a workflow, which has no I/O and no threads
     clock      the time of that loop, which follows the recorded steps
+    gathers    gives the futures of `asyncio.gather` the same hashes in each replay
     anyio_threads  the refusal of threads that bypass that loop
     ledger     the recorded steps, the requests to the leader, and the check that a replay takes the same steps
     check      a ledger that takes no new steps, used to try new code against a recorded run

@@ -45,7 +45,6 @@ _RULE = (
     "random ids that a library puts into arguments, sort sets, move random numbers, files and the network into "
     "tasks, and keep the values of steps in local variables, not in caches or globals"
 )
-_ASYNC_RULE = "if asyncio.wait is given the futures of asyncio.gather, loop over your own list instead of its sets"
 _NEW_RULES = (
     "tiflow 0.1 has recorded that step, so the cause may be that async workflows now cancel as asyncio does, or that "
     "loop.time() now includes the time of all steps; continue the run with `tiflow job retry --from STEP`"
@@ -236,8 +235,6 @@ class Ledger:
 
     def diverge(self, recorded: RecordedStep, instead: str) -> None:
         advice = _RULE
-        if self.loop is not None:
-            advice = f"{advice}; {_ASYNC_RULE}"
         if self.is_async and not recorded.spec.is_async:
             advice = f"{_NEW_RULES}. Otherwise, {advice}"
         self._process.leave(f"the replay differs: {difference(recorded.spec, instead)}; {advice}")

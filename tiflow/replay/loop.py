@@ -21,7 +21,7 @@ from typing import Any, Never
 from tiflow.errors import FailedPrecondition
 from tiflow.python.raised import has_context
 from tiflow.python.running import Leaving
-from tiflow.replay import anyio_threads
+from tiflow.replay import anyio_threads, gathers  # noqa: F401
 
 THROWS_MAX = 100  #: each `async with TaskGroup()` around a wait needs one more exception to unwind
 
@@ -189,6 +189,7 @@ class EventLoop(asyncio.AbstractEventLoop):
         self.read_clock: Callable[[], float] = float  #: returns the time in seconds
         self.awaits_thread: Callable[[], bool] = bool  #: see `anyio_threads.refuse`
         self.serials = itertools.count(1)
+        self.gather_serials = itertools.count(1)  #: see `gathers`; counted apart, so that runs of 0.1 still replay
         self.new_timers: list[LoopTimer] = []  #: those that have no step yet
         # The loop keeps its tasks and async generators alive, so that the garbage collector never runs their code.
         self.tasks: dict[LoopTask, None] = {}  #: those that have not ended, oldest first

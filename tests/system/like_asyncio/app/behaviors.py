@@ -403,10 +403,9 @@ async def as_completed_generator(world):
 
 @behavior("see end:z; signal go 1")
 async def wait_on_gathers(world):
-    """A loop over the set `done` would break the replay, so this follows the advice of the guide."""
     groups = [gather(world.step(name)) for name in "abcd"]
     done, _ = await asyncio.wait(groups)
-    for group in sorted(done, key=groups.index):
+    for group in done:
         await world.step("got-" + group.result()[0])
     await world.step("z")
     await world.signal("go")

@@ -1,0 +1,27 @@
+"""The futures of `asyncio.gather`. asyncio creates them without asking the loop, so the loop cannot choose their
+class."""
+
+import asyncio
+from contextlib import closing
+from typing import Any
+
+
+def _find_class() -> Any:
+    """The class has no public name."""
+    with closing(asyncio.BaseEventLoop()) as loop:
+        return type(asyncio.gather(loop.create_future()))
+
+
+def _hash(future: Any) -> int:
+    """`asyncio.wait` returns sets, whose order in a workflow must not depend on addresses. The futures of all other
+    loops keep their usual hashes."""
+    serials = getattr(future.get_loop(), "gather_serials", None)
+    if serials is None:
+        return object.__hash__(future)
+    if not hasattr(future, "tiflow_serial"):
+        future.tiflow_serial = next(serials)
+    return int(future.tiflow_serial)
+
+
+GatherFuture = _find_class()
+GatherFuture.__hash__ = _hash
