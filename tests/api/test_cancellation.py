@@ -256,6 +256,30 @@ def test_a_fallback_waits_for_the_canceled_call_while_other_branches_answer(log:
     assert names(log) == ["held", "releasing", "released", "booked"]
 
 
+def test_a_fallback_waits_for_the_work_of_a_gather_whose_other_branches_have_ended_at_once(log: Path):
+    @tiflow.workflow
+    async def hold():
+        try:
+            await tiflow.signal("never")
+        finally:
+            await asyncio.sleep(10)
+            await note(log, "released")
+
+    async def book(semaphore):
+        async with semaphore:
+            await hold.submit()
+
+    async def flow():
+        semaphore = asyncio.Semaphore(1)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.gather(book(semaphore), book(semaphore)), 1)
+        await note(log, "fallback")
+
+    start(flow).result()
+
+    assert names(log) == ["released", "fallback"]
+
+
 @only_on_a_cluster
 def test_a_retry_repeats_the_calls_that_the_cancellation_has_stopped(log: Path):
     async def flow():

@@ -77,6 +77,7 @@ class Awaits:
         )
         self._clock = Clock(self._ledger, waiter.seen)
         self._loop.read_clock = self._clock.read
+        self._loop.when_stopped = self._when_stopped
         self._main: LoopTask
         self._unawaited = UnawaitedCalls(self._loop)
         self._callbacks: dict[StepFuture, list[Callback]] = {}  #: the awaited futures
@@ -263,6 +264,14 @@ class Awaits:
                 await stopped
         if self._waiter.has_failed_cleanup(future.number):
             future.result()
+
+    def _when_stopped(self) -> asyncio.Future[None] | None:
+        """See `EventLoop.when_stopped`."""
+        if not self._canceled:
+            return None
+        stopped = asyncio.Future[None](loop=self._loop)
+        self._stopping[self._canceled[-1].number].append(stopped)
+        return stopped
 
     def cancel(self, future: StepFuture) -> bool:
         """See `futures.AsyncWaits`."""

@@ -23,5 +23,10 @@ def _hash(future: Any) -> int:
     return int(future.tiflow_serial)
 
 
+def was_canceled(future: asyncio.Future[Any]) -> bool:
+    """Whether a `gather` has ended with a cancellation, which it usually stores like any other exception."""
+    return future.done() and (future.cancelled() or isinstance(future.exception(), asyncio.CancelledError))
+
+
 GatherFuture = _find_class()
 GatherFuture.__hash__ = _hash

@@ -21,7 +21,7 @@ from typing import Any, Never
 from tiflow.errors import FailedPrecondition
 from tiflow.python.raised import has_context
 from tiflow.python.running import Leaving
-from tiflow.replay import anyio_threads, gathers  # noqa: F401
+from tiflow.replay import anyio_threads, gathers
 
 THROWS_MAX = 100  #: each `async with TaskGroup()` around a wait needs one more exception to unwind
 
@@ -188,6 +188,8 @@ class EventLoop(asyncio.AbstractEventLoop):
     ) -> None:
         self.read_clock: Callable[[], float] = float  #: returns the time in seconds
         self.awaits_thread: Callable[[], bool] = bool  #: see `anyio_threads.refuse`
+        #: returns a future for the end of the steps that have just been canceled; None if there are no such steps
+        self.when_stopped: Callable[[], asyncio.Future[None] | None] = lambda: None
         self.serials = itertools.count(1)
         self.gather_serials = itertools.count(1)  #: see `gathers`; counted apart, so that runs of 0.1 still replay
         self.new_timers: list[LoopTimer] = []  #: those that have no step yet
@@ -279,6 +281,12 @@ class EventLoop(asyncio.AbstractEventLoop):
             # A timeout of zero must be a step too, so that a signal that has already arrived is in time.
             return self.call_later(0, callback, *args, context=context)
         handle = Handle(callback, args, context)
+        if args and type(args[0]) is gathers.GatherFuture and gathers.was_canceled(args[0]):
+            # A `gather` ends with its first branch, which may have been waiting for a semaphore instead of a step.
+            stopped = self.when_stopped()
+            if stopped is not None:
+                stopped.add_done_callback(lambda _: handle.run())
+                return handle
         self._ready.append(handle)
         return handle
 
