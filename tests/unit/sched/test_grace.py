@@ -5,8 +5,10 @@ from msgspec.structs import replace
 
 from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import own
-from tiflow.sched.actions import grace
-from tiflow.sched.state.calls import Code, Phase
+from tiflow.sched.actions import grace, workflows
+from tiflow.sched.actions.spare_turns import SLOT_WAIT_MS
+from tiflow.sched.state.calls import CallRequest, Code, Phase
+from tiflow.spec.steps import CALL, StepSpec
 
 GRACE_MS = 30_000
 LONG_MS = 2 * GRACE_MS
@@ -51,6 +53,37 @@ def test_the_period_runs_while_one_step_runs_and_another_waits():
     run = cleaning_up()
     run.call(1)
     run.call(2)
+    run.suspend(2)
+
+    assert_ends_after(run, GRACE_MS)
+
+
+def canceled_beside_its_calls() -> Run:
+    """Return a canceled async workflow in a spare process. One of its calls has the only slot, and another waits."""
+    run = Run.start(cluster_with_workflow(slots=1), overrides=own(grace_ms=GRACE_MS))
+    for number in (1, 2):
+        run.ask(workflows.begin_call, StepSpec(number, CALL, str(number), is_async=True), CallRequest("f"))
+    run.suspend(1)
+    run.cancel()
+    run.cluster.advance(SLOT_WAIT_MS)
+    run.ask(workflows.release_steps)
+    return run
+
+
+def test_calls_from_before_the_cancellation_do_not_use_up_the_period_of_a_cleanup_that_needs_their_slots():
+    run = canceled_beside_its_calls()
+    run.ask(workflows.begin_call, StepSpec(3, CALL, "3", is_async=True, is_cleanup=True), CallRequest("f"))
+    run.suspend(3)
+
+    for number in (1, 2):
+        run.cluster.advance(LONG_MS)
+        run.cluster.report(run.steps[number].call)
+
+    assert_ends_after(run, GRACE_MS)
+
+
+def test_the_period_limits_shielded_calls_that_the_cleanup_awaits():
+    run = canceled_beside_its_calls()
     run.suspend(2)
 
     assert_ends_after(run, GRACE_MS)

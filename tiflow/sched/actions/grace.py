@@ -5,13 +5,18 @@ not matter why the queue stands still: slots, limits and paused apps all have th
 `Clock.measured_ms`, which leaves out the time without a leader, so outages do not count either. Sleeps, backoffs and
 waits for signals do count, because the cleanup has chosen them.
 
+An async function may leave calls from before its cancellation running, and these may hold the very slots that its
+cleanup needs. So their leases do not count while the cleanup itself waits in a queue.
+
 `WorkflowRow.grace` holds the time that is left. While the period runs, `Call.deadline_at_ms` is its timer. No action
 has to remember to pause the period, because the leader calls `follow_writes` at the end of each log entry.
 """
 
+from bisect import bisect_left
+
 from msgspec.structs import replace
 
-from tiflow.sched.actions.lookup import options_of
+from tiflow.sched.actions.lookup import newest_step, options_of
 from tiflow.sched.state.calls import IN_LINE, Call
 from tiflow.sched.state.parts import Grace
 from tiflow.sched.state.state import State
@@ -72,7 +77,7 @@ def _add_with_owners(state: State, uid: int, found: set[int]) -> None:
 
 def _review(state: State, job: Call) -> None:
     workflow, rest_ms = state.workflows[job.uid], left_ms(state, job)
-    if not rest_ms or not _is_held_up(state, job):
+    if not rest_ms or not (_is_held_up(state, job) or _is_held_up(state, job, only_cleanup=True)):
         if not job.deadline_at_ms:
             run(state, job)
     elif workflow.grace != Grace(rest_ms):
@@ -80,17 +85,43 @@ def _review(state: State, job: Call) -> None:
         state.calls.put(replace(job, deadline_at_ms=0))
 
 
-def _is_held_up(state: State, job: Call) -> bool:
-    """Whether a workflow or one of its descendants is queued or prefetched, while none of them runs."""
+def _is_held_up(state: State, job: Call, *, only_cleanup: bool = False) -> bool:
+    """Whether a workflow or one of its descendants is queued or prefetched, while none of them runs.
+
+    Args:
+        only_cleanup: Whether to leave out the work that canceled async functions have not stopped.
+    """
     if job.lease is not None and not job.is_prefetched:
         return False
     index = state.index
     is_waiting = job.phase in IN_LINE or job.is_prefetched
     family = [job.uid]
     for uid in family:  # the list grows by the children of each workflow
+        if only_cleanup and (cleanup := _async_cleanup(state, uid, FAMILY_MAX - len(family))) is not None:
+            if any(call.lease is not None and not call.is_prefetched for call in cleanup):
+                return False
+            is_waiting = is_waiting or any(call.phase in IN_LINE or call.is_prefetched for call in cleanup)
+            family += [call.uid for call in cleanup]
+            continue
         if index.owned_running[uid] > index.owned_prefetched[uid]:
             return False
         is_waiting = is_waiting or uid in index.owned_in_line or uid in index.owned_prefetched
         if uid in index.open_children:
             family += [child for _, child in index.children.with_prefix((uid,), FAMILY_MAX - len(family))]
     return is_waiting
+
+
+def _async_cleanup(state: State, uid: int, most: int) -> list[Call] | None:
+    """Return the canceled children of a canceled async workflow, and the calls that it has begun since its
+    cancellation. Return None for any other call."""
+    newest = newest_step(state, uid) if uid in state.index.cleanups else None
+    if newest is None or not newest.spec.is_async:
+        return None
+
+    def is_cleanup(number: int) -> bool:
+        return (uid, number) in state.steps and state.steps[uid, number].spec.is_cleanup
+
+    first = bisect_left(range(newest.number + 1), True, key=is_cleanup)
+    uids = [child for _, child in state.index.children.with_prefix((uid,), most) if child in state.index.cleanups]
+    uids += [call for _, _, call in state.index.owned.with_prefix((uid,), most - len(uids), (first,))]
+    return [state.calls[one] for one in uids]
