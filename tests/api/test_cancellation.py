@@ -13,6 +13,7 @@ from tests.support.calls import steps_of
 from tests.support.cluster import SLOWDOWN, eventually
 from tests.support.work.durable import note, same, wait_for
 from tiflow.python.middleware import LOGGER
+from tiflow.testing import EagerClient
 
 LONG_S = 60 * SLOWDOWN
 CLUSTER = pytest.param("cluster", marks=pytest.mark.tier(2))
@@ -312,15 +313,17 @@ def test_the_usual_idioms_of_asyncio_work():
 
 
 @in_both_modes
-def test_a_workflow_can_wait_until_it_is_canceled(log: Path):
+def test_a_workflow_can_wait_until_it_is_canceled(log: Path, client: tiflow.Client):
     async def flow():
         try:
+            await asyncio.wait_for(same(1), 3_600)  # its timer stays open
             await asyncio.Future()
         finally:
             await note(log, "ended")
 
     job = start(flow)
-    eventually(lambda: job.info().state == "waiting" and job.info().started_at_ms, within_s=LONG_S)
+    if not isinstance(client, EagerClient):
+        eventually(lambda: "awaits no step or signal" in str(job.info().waiting), within_s=LONG_S)
     job.cancel()
 
     assert (job.wait(LONG_S).state, names(log)) == ("canceled", ["ended"])

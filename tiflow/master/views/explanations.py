@@ -291,8 +291,9 @@ def _explain_step(state: State, job: Call, subject: _Subject) -> Explanation:
         others = len(open_keys) - len(newest_open) + len(awaited) - 1
 
     what, held, signal = "other steps", "for other steps", ""
-    if awaits == ANY and not open_keys:
-        what, held = "its cancellation", "until it is canceled, because it awaits no step, signal or timer"
+    if awaits == ANY and step is None and len(open_keys) == len(newest_open):
+        what = "a timeout or its cancellation" if open_keys else "its cancellation"
+        held = f"for {what}, because it awaits no step or signal; check its asyncio locks, events and queues"
     if step is not None:
         what = f"{step.spec.kind} {step.job_id or step.spec.name}".rstrip()
         if step.spec.wait_ms:
