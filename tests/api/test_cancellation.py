@@ -13,6 +13,7 @@ from tests.support.calls import steps_of
 from tests.support.cluster import SLOWDOWN, eventually
 from tests.support.work.durable import note, same, wait_for
 from tiflow.python.middleware import LOGGER
+from tiflow.testing import EagerClient
 
 LONG_S = 60 * SLOWDOWN
 CLUSTER = pytest.param("cluster", marks=pytest.mark.tier(2))
@@ -256,6 +257,30 @@ def test_a_fallback_waits_for_the_canceled_call_while_other_branches_answer(log:
     assert names(log) == ["held", "releasing", "released", "booked"]
 
 
+def test_a_fallback_waits_for_the_work_of_a_gather_whose_other_branches_have_ended_at_once(log: Path):
+    @tiflow.workflow
+    async def hold():
+        try:
+            await tiflow.signal("never")
+        finally:
+            await asyncio.sleep(10)
+            await note(log, "released")
+
+    async def book(semaphore):
+        async with semaphore:
+            await hold.submit()
+
+    async def flow():
+        semaphore = asyncio.Semaphore(1)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.gather(book(semaphore), book(semaphore)), 1)
+        await note(log, "fallback")
+
+    start(flow).result()
+
+    assert names(log) == ["released", "fallback"]
+
+
 @only_on_a_cluster
 def test_a_retry_repeats_the_calls_that_the_cancellation_has_stopped(log: Path):
     async def flow():
@@ -288,15 +313,17 @@ def test_the_usual_idioms_of_asyncio_work():
 
 
 @in_both_modes
-def test_a_workflow_can_wait_until_it_is_canceled(log: Path):
+def test_a_workflow_can_wait_until_it_is_canceled(log: Path, client: tiflow.Client):
     async def flow():
         try:
+            await asyncio.wait_for(same(1), 3_600)  # its timer stays open
             await asyncio.Future()
         finally:
             await note(log, "ended")
 
     job = start(flow)
-    eventually(lambda: job.info().state == "waiting" and job.info().started_at_ms, within_s=LONG_S)
+    if not isinstance(client, EagerClient):
+        eventually(lambda: "awaits no step or signal" in str(job.info().waiting), within_s=LONG_S)
     job.cancel()
 
     assert (job.wait(LONG_S).state, names(log)) == ("canceled", ["ended"])

@@ -57,10 +57,7 @@ class Cleanups:
 
 
 def _phases_of_family(state, owner):
-    phase = Phase.QUEUED if owner.is_prefetched else owner.phase
-    yield phase
-    if owner.cleanup_from and phase in _WAITING and state.workflows[owner.uid].holds_steps:
-        return
+    yield Phase.QUEUED if owner.is_prefetched else owner.phase
     for call in state.calls.values():
         if call.owner == owner.uid and call.outcome is None:
             yield from _phases_of_family(state, call)
