@@ -9,6 +9,7 @@ the leader can start them on other executors shortly afterwards.
        └──revoked──▶ canceled        └──drained──▶ released
 
 A task that takes longer than expected ends its batch. The tasks behind it wait again, for another slot or executor.
+Tasks begin in the order of their arrival, except that prefetched (`tentative`) tasks let a higher priority pass.
 
 Short calls of one template go to a worker process together, even if they belong to different jobs. Each is a batch of
 its own, which *follows* the batch in the slot and takes its place when the process moves on. The agent learns of that
@@ -47,6 +48,7 @@ from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain
+from operator import attrgetter
 from typing import Unpack
 
 from msgspec import Struct
@@ -103,6 +105,7 @@ TRUNCATE_AFTER_S = 0.002  #: time after which a worker process has certainly see
 #: how many worker processes of a placement may die in a row while no task runs, before the next task is failed
 DEATHS_BETWEEN_TASKS_MAX = 3
 FOLLOWERS_MAX = 64
+SEAT_WAIT_S = 0.3  #: once a task has run this long, even the medium tasks that wait for its seat are released
 #: No task starts while more workflows than this have yielded, for each slot and in all, because each has a process.
 YIELDED_PER_SLOT, YIELDED_MAX = 4, 16
 RESUME_S_MAX = 1.0  #: a workflow that has waited this long to get a slot back is released between its two steps
@@ -232,6 +235,8 @@ class Agent:
         self._spares: deque[_Placement] = deque()
         #: The devices claimed for each waiting member of a gang, by placement. `_fill` removes obsolete claims.
         self._claims: dict[int, list[tuple[str, ...]]] = {}
+        self._lowest_priority = math.inf  #: no tentative placement has a lower priority
+        self._seat_check_at: float | None = None  #: when `_release_stuck` may have something to release
         self._paces = Paces()
         self._expiries = Expiries()
         self._deaths: dict[int, int] = {}  #: placement → worker processes that died in a row while no task ran
@@ -252,6 +257,8 @@ class Agent:
         if self.lapsed:
             return actions
         reported = self.outbox.placements()
+        urgent: list[_Placement] = []
+        has_seats = False
         for assignment in assignments:
             if assignment.placement not in self._placements and assignment.placement not in reported:
                 waiting = deque(_left(assignment) if assignment.left else [(assignment.start, assignment.stop)])
@@ -261,8 +268,36 @@ class Agent:
                         self._expiries.add(assignment.placement, now + assignment.expires_in_s)
                     if assignment.is_spare:
                         self._spares.append(placement)
+                    elif assignment.priority > self._lowest_priority:
+                        urgent.append(placement)
+                    elif assignment.tentative:
+                        self._lowest_priority = assignment.priority
+                    has_seats |= bool(assignment.seat)
                     if self.draining or self.unhealthy:  # the leader did not know this yet when it placed the tasks
                         self._end_waiting(placement, "released")
+        if has_seats:
+            self._release_stuck(now)
+        if urgent:
+            return actions + self._fill_by_priority(urgent, now)
+        return actions + self._fill(now)
+
+    def _fill_by_priority(self, urgent: list[_Placement], now: float) -> list[Action]:
+        """Let new placements pass the prefetched tasks of lower priorities, even those that a worker already has."""
+        highest = max(placement.assignment.priority for placement in urgent)
+        prefetched = [one.assignment for one in self._placements.values() if one.assignment.tentative]
+        self._lowest_priority = math.inf
+        for assignment in sorted(prefetched, key=attrgetter("priority"), reverse=True):
+            self._lowest_priority = assignment.priority
+            if assignment.priority < highest:
+                self._placements[assignment.placement] = self._placements.pop(assignment.placement)
+        if self._free_slots() >= len(urgent):
+            return self._fill(now)
+        actions: list[Action] = []
+        for slot, batch in enumerate(self._batches):
+            if batch is not None and batch.placement.assignment.priority < highest:
+                self._cut(slot, batch)
+                if batch.next + 1 < batch.stop:
+                    actions.append(Skip(slot, batch.number))
         return actions + self._fill(now)
 
     def refuse(self, placement_id: int, start: int, stop: int, error: str) -> None:
@@ -361,6 +396,7 @@ class Agent:
         without_room = {(id, index) for id, indexes in self._blocked.items() if id in stalled for index in indexes}
         for process in self._shared.values():
             process.pause_time_limits(without_room, now)
+        self._release_stuck(now)
         projects = self._stalled_projects()
         if projects:
             for placement in [one for one in self._placements.values() if one.assignment.project in projects]:
@@ -851,6 +887,7 @@ class Agent:
         for slot, process in self._shared.items():
             is_loading = stages.get(slot, Stage.RUNNING) is not Stage.RUNNING
             actions += process.tick(self.outbox, now, self.read_beats, is_loading=is_loading)
+        self._release_stuck(now)
         return actions + self._fill(now)
 
     def next_tick(self) -> float | None:
@@ -860,6 +897,8 @@ class Agent:
             times = [self.lease_until, *(process.tick_at for process in self._shared.values())]
         if self._expiries.times:
             times.append(self._expiries.next_at)
+        if self._seat_check_at is not None:
+            times.append(self._seat_check_at)
         if self._answered:
             times.append(min(self._answered.values()) + RESUME_S_MAX)
         for batch in self._batches:
@@ -1008,7 +1047,7 @@ class Agent:
             actions += self._fill_spare(now)
         free: int | None = None
         oldest: _Placement | None = None  # the oldest placement that is left without a slot
-        behind_long_tasks: list[_Placement] = []
+        busy_seats: set[int] | None = None
         for placement in self._placements.values():
             if not (placement.waiting and (placement.assignment.is_ready or placement.assignment.spec.gang)):
                 continue
@@ -1039,11 +1078,13 @@ class Agent:
                     free -= needs_slot
                 continue
             while placement.waiting and free > 0:
-                ahead = self._batch_on(placement.assignment.seat) if placement.assignment.seat else None
-                if ahead is not None:
-                    if ahead.slow_index == ahead.current:
-                        behind_long_tasks.append(placement)
-                    break
+                seat = placement.assignment.seat
+                if seat:
+                    if busy_seats is None:
+                        busy_seats = set(self._batches_by_seat())
+                    if seat in busy_seats:
+                        break
+                    busy_seats.add(seat)
                 devices = self._devices_for(placement.assignment) if placement.assignment.spec.resources else ()
                 if devices is None:
                     break
@@ -1056,8 +1097,6 @@ class Agent:
                 oldest = oldest or placement
                 if not self._shared:  # otherwise later calls may join a process
                     break
-        for placement in behind_long_tasks:  # the leader can give them a seat of their own
-            self._end_waiting(placement, "released")
         if oldest is not None and not actions:
             self._release_backlog(oldest, now)
         return actions
@@ -1115,11 +1154,29 @@ class Agent:
             for devices in filter(None, claim):
                 yield DeviceHolder(Share.of(assignment, devices), assignment.devices)
 
-    def _batch_on(self, seat: int) -> _Batch | None:
+    def _batches_by_seat(self) -> dict[int, _Batch]:
+        batches = {}
         for batch in self._batches:
-            if batch is not None and batch.placement.assignment.seat == seat:
-                return batch
-        return None
+            if batch is not None and batch.placement.assignment.seat:
+                batches[batch.placement.assignment.seat] = batch
+        return batches
+
+    def _release_stuck(self, now: float) -> None:
+        """Release the tasks that wait for the seat of a long or blocked task. The leader finds them another seat."""
+        self._seat_check_at = None
+        batches = self._batches_by_seat()
+        if not batches:
+            return
+        for placement in list(self._placements.values()):
+            ahead = batches.get(placement.assignment.seat)
+            if ahead is None or not placement.waiting:
+                continue
+            due_at = ahead.since + SEAT_WAIT_S
+            is_slow = ahead.slow_index == ahead.current and not placement.assignment.is_medium
+            if is_slow or now >= due_at or (self._blocked and self._is_blocked(ahead)):
+                self._end_waiting(placement, "released")
+            elif self._seat_check_at is None or due_at < self._seat_check_at:
+                self._seat_check_at = due_at
 
     def _free_slots(self) -> int:
         batches = len(self._batches) - self._batches.count(None) - len(self._yielded)
@@ -1138,8 +1195,10 @@ class Agent:
                 if not placement.assignment.spec.gang:  # a gang is only waiting for its peers
                     self._end_waiting(placement, "released")
         elif all(map(_frees_no_slot_soon, self._batches)):
-            for placement in [one for one in self._placements.values() if one.assignment.tentative]:
-                self._end_waiting(placement, "released")
+            busy_seats = self._batches_by_seat()
+            for placement in list(self._placements.values()):
+                if placement.assignment.tentative and placement.assignment.seat not in busy_seats:
+                    self._end_waiting(placement, "released")
 
     def _is_backlog_large(self, oldest: _Placement) -> bool:
         per_slot = self.waiting_tasks / self.slots

@@ -63,6 +63,8 @@ def assignment(
         devices=tuple(message.devices),
         items=items,
         left=message.left,
+        priority=message.priority,
+        is_medium=message.is_medium,
         tentative=message.tentative,
         secrets=secrets,
         project=known.project,

@@ -12,6 +12,7 @@ from tiflow.master.work.cache import Cache
 from tiflow.master.work.locations import location_of
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions.lookup import key_of
+from tiflow.sched.plan.seats import is_medium
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
 from tiflow.spec.arguments import Arguments
@@ -74,15 +75,17 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedTaskS
         losses=len(call.lost_on),
         devices=seat.devices,
         is_spare=seat.is_spare,
+        priority=call.priority,
         is_whole_job=call is job and (call.kind is Kind.CALL or call.attempt == 1),
     )
     if seat.sharing_key and task.calls_per_worker > 1:
         message.worker = str(seat.id)
     elif seat.sharing_key:
         message.tentative = state.index.loads[seat.executor].seats[seat.id].items > 1
-        # The calls of a seat may spread over the executor's idle slots, unless they would then exceed a bound.
+        message.is_medium = is_medium(state, call)
+        # Short calls may spread over the executor's idle slots, unless they would then exceed a bound.
         project = state.projects.get(job.request.project)
-        if seat.resources or (project is not None and project.slots_max):
+        if seat.resources or (project is not None and project.slots_max) or message.is_medium:
             message.seat = seat.id
     for overrides in (job.request.overrides, call.request.overrides):
         if overrides is not None and overrides.values.headers:

@@ -38,7 +38,7 @@ FAULT_BACKOFF_MS = 1_000
 #: down.
 LOSSES_MAX, LOST_EXECUTORS_MAX = 10, 5
 #: Run times outside this range make no difference to the planner, so they are not told apart.
-RUN_US_MIN, RUN_US_MAX = 100, 200_000
+RUN_US_MIN, RUN_US_MAX = 100, 1_000_000
 
 _FAULTS = frozenset({Code.NOT_STARTED, Code.EXECUTOR_FAULT})
 _FAILURES = _FAULTS | {Code.RAISED, Code.CRASHED, Code.TIMED_OUT}

@@ -1,7 +1,7 @@
 """The planner, which decides where and when queued calls run. It sees queues, and never looks behind their heads.
 
 `planner.Planner` runs at the end of each of the leader's transactions. It asks `turns` for the next queue (and
-`shares` for the next project), and passes the queue to `placing.serve`, which is the only code that places calls:
+`shares` who holds the fewest slots), and passes the queue to `placing.serve`, the only code that places calls:
 
 1. `fit` checks the quotas and the limits of the call at the head of the queue.
 2. `seats` chooses an executor on which `fit` finds room, or a seat that short or async calls can share as long as no
@@ -15,7 +15,8 @@ Only a blocked call enters `reserving`. That module compares the `vacancies` of 
 calls of a lower priority, and makes the `reservations` that keep small calls from overtaking a large call forever.
 `claims` do the same for a call that needs several limits, or a limit and room, at the same time.
 
-Finally, `spares` gives the spare process of each executor to a woken workflow that has found no slot.
+Finally, `recalls` takes back prefetched calls whose slots other work should get, and `spares` gives the spare process
+of each executor to a woken workflow that has found no slot.
 
 After the plan, `succession` notes which prefetched call has taken over the slot of a call that has ended.
 

@@ -98,13 +98,15 @@ class Waker:
             if group in self._turns.closed:
                 self.pending[group] = len(self._turns.closed[group])
 
-    def catch_up(self, now_ms: Millis) -> None:
-        """Wake a slice of the blockers that are due."""
+    def catch_up(self, now_ms: Millis) -> set[Blocker]:
+        """Wake a slice of the blockers that are due. Return those whose time has come."""
+        timed = set()
         for _ in range(WAKES_MAX):
             if not self.alarms or self.alarms[0][0] > now_ms:
                 break
             _, _, blocker = heappop(self.alarms)
             self._alarm_times.pop(blocker, None)
+            timed.add(blocker)
             self._turns.wake(blocker)
 
         # Room comes first, because a lower priority would take the room while a large group is being woken.
@@ -112,6 +114,7 @@ class Waker:
         wakes_left = WAKES_MAX
         while self.pending and wakes_left > 0:
             wakes_left -= self._wake_oldest(next(iter(self.pending)), wakes_left)
+        return timed
 
     def _wake_oldest(self, group: BlockerGroup, most: int) -> int:
         """Wake up to `most` pending blockers of a group, and return their number."""

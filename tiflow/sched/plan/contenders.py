@@ -1,17 +1,22 @@
-"""A bounded view of the lanes that wait for a slot, for decisions that are made although no slot is free."""
+"""Answers one question about a slot that is in use: would other work get this slot if it were free now?
+
+If so, the seat takes no further calls (`seats`), its prefetched calls are taken back (`recalls`), and its workflow
+gives way before the next timed step. Changing hands has a cost, so each of these holders first has a **turn**, during
+which it gives way only to a higher priority.
+"""
 
 from itertools import islice
 from operator import attrgetter
 
 from msgspec.structs import replace
 
-from tiflow.sched.plan import fit
+from tiflow.sched.plan import fit, shares
 from tiflow.sched.plan.blockers import Awaited
 from tiflow.sched.plan.fit import Conditions, Demand
 from tiflow.sched.plan.turns import Turns
 from tiflow.sched.state.calls import Call, Seat
 from tiflow.sched.state.loads import Load
-from tiflow.sched.state.queues import Lane
+from tiflow.sched.state.queues import Lane, lane_of
 from tiflow.sched.state.state import State
 
 LANES_MAX = 32
@@ -38,24 +43,30 @@ class Contenders:
                 break
         return sorted(lanes, key=_priority, reverse=True)[:LANES_MAX]
 
-    def want_slot(self, demand: Demand, load: Load) -> bool:
-        """Whether another lane of the same or a higher priority could use a slot of this executor."""
-        state, conditions, executor = self._state, self._conditions, load.executor
-        assert executor is not None
-        if len(state.index.lanes) == 1:
+    def first_for(self, seat: Seat, holder: Lane, lanes: list[Lane], has_turn: bool) -> Lane | None:
+        """Return the first of some `lanes()` that needs a seat and goes before its holder; None if no lane does."""
+        state = self._state
+        for lane in lanes:
+            if lane.priority < holder.priority:
+                break
+            if lane.priority == holder.priority and (has_turn or not shares.is_owed_slot(state, lane, holder)):
+                continue
+            if lane not in state.index.lanes:  # the tree already has the lanes of an entry that is not committed
+                continue
+            demand = fit.demand_of(state, lane)
+            if demand is not None and self._needs_seat(demand, seat, holder.project):
+                return lane
+        return None
+
+    def want_slot(self, seat: Seat, holder: Lane, has_turn: bool) -> bool:
+        """Whether a seat must take no further calls of a lane."""
+        if len(self._state.index.lanes) == 1:
             return False
         lanes = self.lanes()
-        for lane in lanes:
-            if lane.priority < demand.lane.priority:
-                return False
-            other = fit.demand_of(state, lane)
-            if other is None or lane == demand.lane:
-                continue
-            if lane.project != demand.lane.project and fit.project_obstacle(state, conditions, other) is not None:
-                continue
-            if fit.mismatch(state, conditions, executor, other) is None:
-                return True
-        return len(lanes) == LANES_MAX  # one of the lanes that were left out may want the slot
+        if len(lanes) == LANES_MAX and lanes[-1].priority >= holder.priority and not has_turn:
+            return True  # one of the lanes that were left out may want the slot
+        others = [lane for lane in lanes if lane != holder]
+        return self.first_for(seat, holder, others, has_turn) is not None
 
     def want_turn(self, workflow: Call) -> bool:
         """Whether waiting work needs the seat of a running workflow, and has a right to it.
@@ -65,26 +76,20 @@ class Contenders:
         state, lease = self._state, workflow.lease
         if lease is None:
             return False
-        priority_min = workflow.priority + 1
-        if lease.begun and state.clock.wall_ms >= lease.begun_at_ms + WORKFLOW_TURN_MS:
-            priority_min = workflow.priority
-        for lane in self.lanes():
-            if lane.priority < priority_min:
-                return False
-            if lane not in state.index.lanes:  # the tree already has the lanes of an entry that is not committed
-                continue
-            other = fit.demand_of(state, lane)
-            if other is not None and self._needs_seat(other, lease.seat, workflow.request.project):
-                return True
-        return False
+        has_turn = not lease.begun or state.clock.wall_ms < lease.begun_at_ms + WORKFLOW_TURN_MS
+        return self.first_for(lease.seat, lane_of(workflow), self.lanes(), has_turn) is not None
 
     def _needs_seat(self, demand: Demand, seat: Seat, project: str) -> bool:
         """Whether a seat of a project is in the way of a call. Waiting for a GPU must not slow all workflows down."""
         state, conditions = self._state, self._conditions
+        if fit.lane_obstacle(state, conditions, demand) is not None:
+            return False
         if fit.project_obstacle(state, conditions, demand) is not None:
             return demand.lane.project == project
         load = state.index.loads[seat.executor]
         if load.executor is None or fit.mismatch(state, conditions, load.executor, demand) is not None:
+            return False
+        if seat.executor in fit.shunned_executors(state, conditions, demand):
             return False
         if demand.seats > 1 and demand.lane not in conditions.reservations.by_lane:
             return False  # without a reservation, other calls would take the slots as they become free

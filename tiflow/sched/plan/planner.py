@@ -4,15 +4,17 @@ from collections.abc import Collection, Iterator
 from itertools import islice
 from operator import attrgetter
 
+from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.plan import placing, seats
 from tiflow.sched.plan.blockers import Awaited, Waker, blocker_of
 from tiflow.sched.plan.contenders import Contenders
-from tiflow.sched.plan.fit import ROUNDS_MIN, Conditions, Reason
+from tiflow.sched.plan.fit import ROUNDS_MIN, UNLIMITED, Conditions, Reason
 from tiflow.sched.plan.placing import Blocked
+from tiflow.sched.plan.recalls import Recalls
 from tiflow.sched.plan.reserving import is_new_and_large, may_preempt, reserve
-from tiflow.sched.plan.shares import Shares
+from tiflow.sched.plan.shares import Shares, slots_of
 from tiflow.sched.plan.spares import Spares
-from tiflow.sched.plan.turns import Path, Turns
+from tiflow.sched.plan.turns import Blocker, Path, Turns
 from tiflow.sched.state.calls import Call, Phase
 from tiflow.sched.state.queues import Lane, lane_of
 from tiflow.sched.state.state import State
@@ -57,6 +59,7 @@ class Planner:
         self._waker = Waker(self._turns)
         self._shares = Shares(state)
         self._contenders = Contenders(state, conditions, self._turns)
+        self._recalls = Recalls(state, self._contenders)
         self._spares = Spares(state, conditions)
         self._old_queues: Iterator[Path] | None = _paths_of_queues(state)  #: None once all of them are in the tree
 
@@ -97,14 +100,17 @@ class Planner:
             self._follow_writes()
         if self._old_queues is not None:
             self._find_old_queues(self._old_queues)
+        timed: set[Blocker] = set()
         if waker.alarms or waker.pending:
-            waker.catch_up(state.clock.now_ms)
+            timed = waker.catch_up(state.clock.now_ms)
 
         while state.index.lanes and state.index.free and self._has_budget():
-            if not self._take_turn(transaction):
+            if not self._take_turn(transaction, timed):
                 break
         if state.index.lanes and not state.index.free:
             self._serve_without_slots(transaction)
+        if state.index.lanes and state.index.prefetched:
+            self._recalls.plan(transaction)
         if state.index.woken or self._spares.is_active:
             self._spares.plan(transaction)
             self._follow_writes()
@@ -139,7 +145,7 @@ class Planner:
             if reply.error is not None or reply.value is not None:
                 return
 
-    def _take_turn(self, transaction: Transaction) -> bool:
+    def _take_turn(self, transaction: Transaction, timed: set[Blocker]) -> bool:
         """Visit the queue whose turn it is. Return False if all queues are set aside."""
         priorities = self._turns.choices(())
         if not priorities:
@@ -148,11 +154,39 @@ class Planner:
         projects = self._turns.choices((priority,))
         is_contested = len(projects) > 1
         project = self._shares.choose(projects) if is_contested else projects[0]
-        path = self._turns.first((priority, project))
-        assert path is not None
+        path = self._next_queue((priority, project), timed)
         if self._visit(transaction, path) and is_contested:
             self._shares.charge(project, projects)
         return True
+
+    def _next_queue(self, project: Path, timed: set[Blocker]) -> Path:
+        """Return the queue of a project that holds the fewest slots. `timed` has the blockers that time has lifted.
+
+        Two kinds of queue can take all of something scarce with few slots, so they get only their plain turns: large
+        calls that have a reservation, and calls that have waited for a rate.
+        """
+        path = self._turns.first(project, self._slots_at)
+        assert path is not None
+        if path[-2] in self._reservations.by_lane or (timed and self._needs_any(path, timed)):
+            return self._turns.first(project) or path
+        return path
+
+    def _slots_at(self, path: Path) -> int:
+        """Return how many slots a function or a queue holds. The lanes of a function count as equal."""
+        match path[2:]:
+            case (function,):
+                return slots_of(self._state, function)
+            case (_, _, ()):  # items that are not sorted by their keys yet; each turn costs rows
+                return 0 if path == self._turns.first(path[:-1]) else UNLIMITED
+            case (function, _, keys):
+                return slots_of(self._state, (function, keys))
+        return 0
+
+    def _needs_any(self, path: Path, buckets: set[Blocker]) -> bool:
+        state = self._state
+        lane, keys = path[-2:]
+        options = options_of(state, state.calls[state.index.lanes[lane][keys].head])
+        return any((limit.name, key) in buckets for limit in options.limits for key in ("", *keys))
 
     def _serve_without_slots(self, transaction: Transaction) -> None:
         """Visit the lanes that need no free slot, because they can share a seat, preempt calls or reserve room."""

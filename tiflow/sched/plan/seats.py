@@ -10,16 +10,18 @@ from msgspec.structs import replace
 from tiflow.sched.plan import fit, gpus
 from tiflow.sched.plan.fit import Conditions, Demand
 from tiflow.sched.plan.reservations import Reservation
-from tiflow.sched.state.calls import Kind, Seat
+from tiflow.sched.state.calls import Call, Kind, Seat
 from tiflow.sched.state.loads import SUSPECT_LOSSES, Load, SeatUse
 from tiflow.sched.state.queues import Lane, sharing_key
 from tiflow.sched.state.state import State
 from tiflow.spec.steps import PARKED_STEPS_MIN
 
-#: Returns whether other work waits for a slot of an executor, so that a seat there is not refilled for this call.
-IsWanted: TypeAlias = Callable[[Demand, Load], bool]
+IsWanted: TypeAlias = Callable[[Seat, Lane, bool], bool]  #: see `Contenders.want_slot`
 AHEAD_US = 100_000  #: short calls are sent ahead until their seat has about this much work
 AHEAD_MAX = 512
+#: Behind a task that is not short, but takes at most this long, one call is prefetched, so that the slot is not idle
+#: during a commit. Longer tasks would gain only a few percent.
+MEDIUM_US_MAX = 250_000
 #: Short calls are divided among seats only in batches of this much work. A further batch costs a message and a
 #: wake-up of a process, which takes about as long.
 BATCH_US = 2_000
@@ -32,7 +34,7 @@ _items = attrgetter("items")
 def capacity(state: State, demand: Demand) -> int:
     """Return how many calls like this one share a seat.
 
-    Async calls run at the same time. Other calls run one after another, which only calls that are known to be short
+    Async calls run at the same time. Other calls run one after another, which only short and medium calls
     may do. A call with limits would hold them while it waits behind other calls. A start must know at once whether
     the job with its `unique` key has begun, and no call may fail for having been lost too often while it only waited.
     """
@@ -46,13 +48,24 @@ def capacity(state: State, demand: Demand) -> int:
     known = state.run_times.get(lane.function)
     if known is None or (options.limits and not lane.has_limits_already):
         return 1
-    return max(1, min(AHEAD_US // known.run_us, AHEAD_MAX))
+    if 2 * known.run_us <= AHEAD_US:
+        return min(AHEAD_US // known.run_us, AHEAD_MAX)
+    return 2 if is_medium(state, demand.call) else 1
+
+
+def is_medium(state: State, call: Call) -> bool:
+    """Whether a call is a task that is too long for batches, but short enough for one call to wait behind it."""
+    known = state.run_times.get(call.request.function)
+    return known is not None and AHEAD_US // 2 < known.run_us <= MEDIUM_US_MAX and call.kind is not Kind.WORKFLOW
 
 
 def batch_size(state: State, lane: Lane, waiting: int, seats: int) -> int:
     """Return how many of the waiting short calls the next of these seats should get."""
+    run_us = state.run_times[lane.function].run_us
+    if 2 * run_us > AHEAD_US:
+        return 1
     even_share = -(-waiting // seats)
-    return max(even_share, BATCH_US // state.run_times[lane.function].run_us)
+    return max(even_share, BATCH_US // run_us)
 
 
 def ranked_executors(state: State, conditions: Conditions, demand: Demand) -> list[Load]:
@@ -153,19 +166,23 @@ def shared_seat(
 ) -> SeatUse | None:
     """Return a seat that can take one more call like this one; None if there is no such seat.
 
-    A seat that is always refilled would keep its slot forever. So after its turn, a seat takes no more calls while
-    `is_wanted` says that other work waits for a slot of its executor.
+    A seat that is always refilled would keep its slot forever. So a seat takes no more calls while `is_wanted` says
+    that other work would get its slot.
     """
     seats = state.index.shared_seats.get(sharing_key(demand.lane, demand.template))
     if calls_max == 1 or seats is None:
         return None
     is_async = demand.options.calls_per_worker > 1
+    wanted: set[tuple[str, bool]] = set()  # the seats are alike, apart from their executors and their turns
     # Async calls fill the fullest process, so that spare processes become empty. Short calls take the shortest wait.
     for use in sorted(seats.values(), key=_items, reverse=is_async):
         seat, load = use.seat, state.index.loads[use.seat.executor]
         if use.items >= calls_max or use.blocked == use.items or seat.executor in shunned:
             continue
-        if not is_async and (use.begun or use.blocked):  # an executor reports the start only of a call that lasts
+        has_turn = state.clock.now_ms < seat.refill_until_ms
+        if (seat.executor, has_turn) in wanted:
+            continue
+        if not is_async and (use.blocked or (use.begun and _is_overdue(state, demand, use))):
             continue
         if load.executor is None or load.executor.incarnation != seat.incarnation:
             continue
@@ -174,6 +191,15 @@ def shared_seat(
         reservation = conditions.reservations.binding_on(state, seat.executor, demand.lane)
         if reservation is not None and seat.is_preemptible and not reservation.lends_to_preemptible:
             continue  # the calls on the seat may be stopping
-        if state.clock.now_ms < seat.refill_until_ms or (reservation is None and not is_wanted(demand, load)):
+        if (has_turn or reservation is None) and not is_wanted(seat, demand.lane, has_turn):
             return use
+        wanted.add((seat.executor, has_turn))
     return None
+
+
+def _is_overdue(state: State, demand: Demand, use: SeatUse) -> bool:
+    """Whether the call that has begun on a seat takes longer than expected."""
+    if not is_medium(state, demand.call):
+        return True  # an executor reports the start only of a call that lasts
+    run_us = state.run_times[demand.lane.function].run_us
+    return 1_000 * (state.clock.wall_ms - use.begun_at_ms) > run_us

@@ -1,5 +1,11 @@
-"""Divides the slots among the projects that wait at the same priority, in proportion to their weights."""
+"""Divides the slots among the work that waits at the same priority.
 
+A free slot goes to the project that holds the fewest slots for its weight. Within that project, it goes to the
+function and then to the limit key that hold the fewest. Equals take turns, and so do the lanes of one function.
+"""
+
+from tiflow.sched.state.index import Sharer
+from tiflow.sched.state.queues import Lane
 from tiflow.sched.state.state import State
 
 
@@ -10,6 +16,30 @@ def weight_of(state: State, project: str) -> int:
 
 def slots_per_weight(state: State, project: str) -> float:
     return state.index.usage[project].slots / weight_of(state, project)
+
+
+def slots_of(state: State, sharer: Sharer) -> int:
+    return len(state.index.seats_of.get(sharer, ()))
+
+
+def is_owed_slot(state: State, waiting: Lane, holder: Lane) -> bool:
+    """Whether a waiting lane would go before another lane of its priority, if that lane gave up one of its slots.
+
+    The holder wins a tie, or an odd slot would change hands forever, and would be idle each time. But work that has
+    no slot at all always gets its turn, and so do lanes that have their share in common.
+    """
+    if waiting.project != holder.project:
+        held = slots_per_weight(state, waiting.project)
+        kept = (state.index.usage[holder.project].slots - 1) / weight_of(state, holder.project)
+    elif waiting.function != holder.function:
+        held = slots_of(state, waiting.function)
+        kept = slots_of(state, holder.function) - 1
+    elif waiting.map and holder.map and waiting.map != holder.map:
+        held = slots_of(state, waiting.map)
+        kept = slots_of(state, holder.map) - 1
+    else:
+        return True
+    return not held or held < kept
 
 
 class Shares:

@@ -1,10 +1,11 @@
 """Decides whose turn it is, and keeps blocked queues out of the way until their blocker changes.
 
-The queues are the leaves of a tree whose levels are priority, project, function, lane and keys. The children of a
-node take turns, so a function with a million keys gets no more turns than a function with one.
+The queues are the leaves of a tree whose levels are priority, project, function, lane and keys. Of the children of
+a node, the one that holds the fewest slots goes first, and equal children take turns. So a function with a million
+keys gets no more slots than a function with one.
 
 A blocked child is set aside in a line of its parent, under whatever blocks it. Waking the blocker only opens that
-line. The planner then tries the children of the line in order, and the first child that is still blocked closes the
+line. The planner then tries the children of the line, and the first child that is still blocked closes the
 line again. A limit that frees one place therefore costs two visits, however many queues wait in the line.
 
 An only child is set aside together with its parent. So a thousand functions that each have one lane wait in one line
@@ -12,12 +13,15 @@ of their project, and so do a thousand lanes that each have one key.
 """
 
 from collections import OrderedDict
-from collections.abc import Collection, Hashable, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterator
+from itertools import chain, islice
 from typing import Any, TypeAlias
 
 Path: TypeAlias = tuple[Any, ...]  #: the names of the nodes from the root down
 BlockerGroup: TypeAlias = Hashable  #: names the blockers that one event may lift, such as all buckets of a limit
 Blocker: TypeAlias = tuple[BlockerGroup, Hashable]
+#: Only this many children are compared by their slots. A served child goes to the back, so all children move up.
+COMPARED_MAX = 64
 _READY: Blocker = ("ready", None)  #: the line of the children that are not known to be blocked; it is always open
 _WOKEN: Blocker = ("woken", None)  #: the line of the exhausted nodes in which a line has opened; it is always open
 _EXHAUSTED: Blocker = ("exhausted", None)  #: the line of the nodes that have no open line; it is never open
@@ -34,6 +38,17 @@ class _Node:
         self.line_of: dict[Any, Blocker] = {}  #: by the name of the child
         self.lines: dict[Blocker, OrderedDict[Any, None]] = {}
         self.open: OrderedDict[Blocker, None] = OrderedDict()  #: the open lines, which take turns too
+
+    def poorest_child(self, slots_at: Callable[[Path], int]) -> Path:
+        """Return the first of the children in open lines that hold the fewest slots."""
+        names = chain.from_iterable(map(self.lines.__getitem__, self.open))
+        slots: dict[Path, int] = {}
+        for name in islice(names, COMPARED_MAX):
+            path = (*self.path, name)
+            slots[path] = slots_at(path)
+            if not slots[path]:
+                return path
+        return min(slots, key=slots.__getitem__)
 
 
 class Turns:
@@ -80,14 +95,20 @@ class Turns:
         """Return the children of a node that are not set aside, in the order of their turns."""
         return list(self._nodes[prefix].lines.get(_READY, ()))
 
-    def first(self, prefix: Path) -> Path | None:
-        """Return the path of the queue below a node whose turn it is; None if all queues there are set aside."""
+    def first(self, prefix: Path, slots_at: Callable[[Path], int] | None = None) -> Path | None:
+        """Return the path of the queue below a node whose turn it is; None if all queues there are set aside.
+
+        `slots_at` returns how many slots a node or a queue holds. Without it, only the order of the turns counts.
+        """
         node, path = self._nodes.get(prefix), prefix
         if node is None or not node.open:
             return None
         while node is not None:
-            line = next(iter(node.open))
-            path += (next(iter(node.lines[line])),)
+            if slots_at is not None and len(node.line_of) > 1:
+                path = node.poorest_child(slots_at)
+            else:
+                line = next(iter(node.open))
+                path += (next(iter(node.lines[line])),)
             node = self._nodes.get(path)
         return path
 

@@ -10,7 +10,7 @@ from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from functools import lru_cache
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import Any, TypeAlias
 
 from msgspec import Struct
@@ -57,11 +57,14 @@ from tiflow.spec.published import CHECKPOINTS
 from tiflow.spec.steps import SIGNAL
 
 Bucket: TypeAlias = tuple[str, str]  #: one counter of a limit: the id of the limit, and a key or ""
+#: What has a share of a project's slots: a function, a function with the keys of its limits, or the uid of a map.
+Sharer: TypeAlias = str | tuple[str, tuple[str, ...]] | int
 ChoreKey: TypeAlias = tuple[int, Work, int, str]
 OWNER_KINDS = frozenset({Kind.MAP, Kind.SUBMISSIONS})  #: the kinds that never run
 _WAITING = HELD_BACK | {Phase.BACKING_OFF, Phase.PAUSED, Phase.QUEUED}
 #: the fields that `Index._count_identity` reads, except for the version
 _identity_of = attrgetter("request", "request_bytes", "owner", "position")
+_key_of_bucket = itemgetter(1)
 #: In a job that has only been queued so far, the fields from `Call.owner` on still have their defaults.
 _LATER_FIELDS = slice(Call.__struct_fields__.index("owner"), None)
 _LATER_DEFAULTS = astuple(Call(0, CallRequest(""), 0))[_LATER_FIELDS]
@@ -198,6 +201,9 @@ class Index:
         )  #: priority, uid of the executor and of the call
         self.shared_seats: dict[bytes, dict[int, SeatUse]] = {}  #: by `sharing_key` and id
         self.prefetched: dict[int, dict[int, int]] = {}  #: by the id of the seat and by fence, the number of items
+        #: By sharer and id of a seat, the number of leases that need the seat's slot. Nothing here is empty, so
+        #: the number of a sharer's seats is the number of its slots.
+        self.seats_of: dict[Sharer, dict[int, int]] = {}
 
         self.held = Counter[Bucket]()  #: what counts against the concurrency
         self.held_by_limit = Counter[str]()
@@ -417,7 +423,7 @@ class Index:
             load = self.loads[seat.executor] = Load()
         if lease.begun or lease.blocked:
             begun, blocked = sign * lease.begun.bit_count(), sign * lease.blocked.bit_count()
-            seats, slots = load.count_items(seat, items, begun, blocked)
+            seats, slots = load.count_items(seat, items, begun, blocked, begun * lease.begun_at_ms)
         else:
             seats, slots = load.count_items(seat, items)
         if lease.turn_ends_at_ms:
@@ -448,6 +454,22 @@ class Index:
         if seats or slots:
             self.usage[call.request.project].slots += slots
             self._list_seat(seat, load)
+
+        if seat.is_spare or lease.blocked == lease.left:
+            return
+        function = call.request.function
+        sharers: list[Sharer] = [function]
+        if call.kind is Kind.ITEMS:
+            sharers.append(call.owner)
+        if call.holds:
+            sharers.append((function, tuple(map(_key_of_bucket, call.holds))))
+        for sharer in sharers:
+            leases = self.seats_of.setdefault(sharer, {})
+            total = leases.pop(seat.id, 0) + sign
+            if total:
+                leases[seat.id] = total
+            elif not leases:
+                del self.seats_of[sharer]
 
     def _count_prefetched(self, call: Call, lease: Lease, sign: int) -> int:
         """Count the prefetched items of a lease as waiting. Return their number, multiplied by `sign`."""

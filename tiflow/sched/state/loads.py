@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from tiflow.sched.state.calls import Seat
 from tiflow.sched.state.cluster import Executor
-from tiflow.spec.model import DEVICE
+from tiflow.spec.model import DEVICE, Millis
 
 SUSPECT_LOSSES = 2  #: a call that was lost this often may be what brings its executors down
 
@@ -30,6 +30,7 @@ class SeatUse(Struct):
     items: int = 0
     begun: int = 0
     blocked: int = 0  #: if all items are blocked, the seat gives up its slot and its resources, but not its GPUs
+    begun_at_ms: Millis = 0  #: the sum over the begun items, so it is a wall clock if one item has begun
 
 
 class Load(Struct):
@@ -56,7 +57,7 @@ class Load(Struct):
             items_by_owner=self.items_by_owner.copy(),
         )
 
-    def count_items(self, seat: Seat, items: int, begun: int = 0, blocked: int = 0) -> tuple[int, int]:
+    def count_items(self, seat: Seat, items: int, begun: int = 0, blocked: int = 0, begun_at_ms: Millis = 0) -> tuple[int, int]:
         """Add items to a seat, or remove them if the numbers are negative. Return the change in seats and slots."""
         use = self.seats.get(seat.id)
         if use is None:
@@ -68,6 +69,7 @@ class Load(Struct):
         was_active = use.items > use.blocked
         use.items += items
         use.begun += begun
+        use.begun_at_ms += begun_at_ms
         use.blocked += blocked
         seats = (use.items > 0) - was_present
         slots = (use.items > use.blocked) - was_active

@@ -1,0 +1,85 @@
+"""Takes prefetched calls back when `contenders` says that other work should get their slot.
+
+The leader only asks. The executor gives back the calls that have not begun, and they return to their queue. The seat
+then ends with its running call, and the planner grants the slot as usual.
+"""
+
+from collections import Counter
+
+from tiflow.base import bitsets
+from tiflow.sched.actions import calls
+from tiflow.sched.plan.contenders import Contenders
+from tiflow.sched.state.calls import Code, Seat
+from tiflow.sched.state.queues import Lane, lane_of
+from tiflow.sched.state.state import State
+from tiflow.sched.transaction import Transaction
+from tiflow.spec.model import Millis
+
+#: How long prefetched calls keep their slot although work of their own priority should get it. They wait this long
+#: only if they are much slower than expected.
+PREFETCH_TURN_MS = 500
+#: The time between two searches, unless a higher priority arrives. No alarm is needed, because an executor that has
+#: prefetched calls soon reports that they have begun or ended, or gives them back.
+SEARCH_EVERY_MS = 100
+SEATS_MAX, WRITES_MAX = 256, 150  #: a search ends after it has checked this many seats, or written this many rows
+
+
+class Recalls:
+    """Each search clears one seat for each waiting call, so a single urgent call does not disturb a whole cluster."""
+
+    def __init__(self, state: State, contenders: Contenders) -> None:
+        self._state = state
+        self._contenders = contenders
+        self._next_search_ms: Millis = 0
+        self._priority = 0  #: the highest priority that the previous plan has left waiting
+
+    def plan(self, transaction: Transaction) -> None:
+        """Call this after the slots have been granted."""
+        lanes, now_ms = self._contenders.lanes(), self._state.clock.now_ms
+        if not lanes:
+            return
+        if lanes[0].priority > self._priority or now_ms >= self._next_search_ms:
+            self._next_search_ms = now_ms + SEARCH_EVERY_MS
+            transaction.run(self._search, lanes)
+        self._priority = lanes[0].priority
+
+    def _search(self, state: State, lanes: list[Lane]) -> None:
+        writes_max = len(state.journal) + WRITES_MAX
+        cleared = Counter[Lane]()
+        oldest_first = sorted(min(fences) for fences in state.index.prefetched.values())  # these seats move on first
+        for fence in oldest_first[:SEATS_MAX]:
+            first = state.calls[state.index.fences[fence]]
+            assert first.lease is not None
+            seat, holder = first.lease.seat, lane_of(first)
+            has_turn = state.clock.wall_ms < first.lease.granted_at_ms + PREFETCH_TURN_MS
+            others = [lane for lane in lanes if not _queues_behind(lane, holder)]
+            lane = self._contenders.first_for(seat, holder, others, has_turn)
+            if lane is None or not _take_back(state, seat):
+                continue
+            cleared[lane] += 1
+            if cleared[lane] == state.index.lane_items[lane]:
+                lanes = [other for other in lanes if other != lane]
+            if not lanes or len(state.journal) >= writes_max:
+                return
+
+
+def _queues_behind(lane: Lane, holder: Lane) -> bool:
+    """Whether a lane has only later calls of the same work. Submitted batches wait in a lane without a map."""
+    return (lane.priority, lane.function) == (holder.priority, holder.function) and lane.map in (0, holder.map)
+
+
+def _take_back(state: State, seat: Seat) -> bool:
+    """Ask for the prefetched calls and items of a seat. Return whether there were any left to ask for.
+
+    A range keeps its slot until its first item has begun, or two maps that are slow to load could displace each other
+    forever.
+    """
+    writes = len(state.journal)
+    for fence in sorted(state.index.prefetched[seat.id]):
+        call = state.calls[state.index.fences[fence]]
+        lease = call.lease
+        assert lease is not None
+        has_progress = lease.begun or lease.left != bitsets.full(call.count)
+        if has_progress or lease.prefetched == lease.left:
+            calls.interrupt(state, call, Code.GIVEN_BACK)
+    return len(state.journal) > writes
