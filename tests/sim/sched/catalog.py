@@ -33,6 +33,7 @@ def _limits(project):
         LimitSpec(f"{project}:rate-each", rate=Rate(2, RATE_WINDOW_MS), key="customer"),
         LimitSpec(f"{project}:line", concurrency=1, key="customer", ordered=True),
         LimitSpec(f"{project}:flows", concurrency=2),
+        LimitSpec(f"{project}:wide", concurrency=5, key="customer"),
     )
     return {spec.name: spec for spec in specs}
 
@@ -50,6 +51,8 @@ def _template(name, project="default", *, limits=(), **options):
 _SCRIPTS = {
     "plain": {},
     "short": {},
+    "medium": {},
+    "wide": {"limits": ("wide",)},
     "async": {"calls_per_worker": 3},
     "async-capped": {"calls_per_worker": 2, "limits": ("cap",)},
     "capped": {"limits": ("cap",)},

@@ -37,6 +37,7 @@ from tiflow.spec.model import UNLIMITED_RETRIES
 from tiflow.spec.rules import check_character
 
 TIMEOUT_MS = 400
+BACKLOG_ITEMS = 25
 
 
 class Clients:
@@ -49,11 +50,23 @@ class Clients:
 
     def step(self):
         weather = self.world.weather
+        if weather.is_busy and self.world.chance(0.1):
+            self._keep_backlog()
         if not self.world.chance(weather.activity_rate):
             return
         weights = [ACTIVITIES.get(name, 1) for name in weather.activities]
         for name in self.rng.choices(weather.activities, weights, k=self.rng.choice((1, 1, 1, 4))):
             self.spawn(getattr(self, name)())
+
+    def _keep_backlog(self):
+        lanes = self.masters.state.index.lane_items
+        waiting = sum(items for lane, items in lanes.items() if lane.function.endswith(("plain", "medium")))
+        if waiting < BACKLOG_ITEMS and self.masters.leader is not None:
+            function = self.rng.choice(("plain", "medium", "medium", "wide"))
+            if self.world.chance(0.7):
+                self.spawn(self._start_job(function, items=12))
+            else:
+                self.spawn(self._start_job(function))
 
     # ---- the network
 

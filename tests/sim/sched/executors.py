@@ -18,6 +18,7 @@ from tiflow.sched.state import cluster
 from tiflow.sched.state.calls import Code, Kind, Outcome
 
 SHORT_MS = 20  #: after this time, an attempt is reported as begun, and the calls behind it are given back
+MEDIUM_MS = 300  #: a single call behind another one is given back only after this time
 RECONNECT_MS = 150
 CROWDED_UNTIL_MS = 30_000  #: later tasks are quick again, so that the backlog ends
 _FAILURES = (Code.RAISED, Code.RAISED, Code.CRASHED, Code.TIMED_OUT, Code.NOT_STARTED, Code.EXECUTOR_FAULT)
@@ -200,6 +201,12 @@ class Executor:
     def _announce(self, attempt):
         if attempt in self.attempts:
             self._report([attempt], None)
+            if len(self._in_seat(attempt.seat)) > 2:
+                self._clear_seat(attempt)
+            self.world.after(MEDIUM_MS, self._clear_seat, attempt)
+
+    def _clear_seat(self, attempt):
+        if attempt in self.attempts:
             self._give_back([other for other in self._in_seat(attempt.seat) if other.process is None])
 
     # ---- processes
@@ -267,6 +274,8 @@ class Executor:
             return (yield from Replay(world, self.oracle, attempt).run())
         if grant.work.request.function.endswith("short") and world.chance(0.95):
             yield world.rng.randint(0, 3)
+        elif grant.work.request.function.endswith("medium") and world.chance(0.95):
+            yield world.rng.randint(150, 240)
         elif world.weather.is_crowded and world.now_ms < CROWDED_UNTIL_MS:
             yield world.rng.randint(0, 3 * catalog.GRACE_MS)
         else:

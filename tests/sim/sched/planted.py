@@ -19,7 +19,8 @@ from tiflow.sched.actions import (
 from tiflow.sched.actions.recovery import outages
 from tiflow.sched.actions.schedules import backfills, firing, runs
 from tiflow.sched.actions.workflows import history, rounds
-from tiflow.sched.plan import fit, gpus, spares
+from tiflow.sched.plan import fit, gpus, shares, spares
+from tiflow.sched.plan.contenders import Contenders
 from tiflow.sched.plan.planner import Planner
 from tiflow.sched.state.callees import Callee
 
@@ -41,6 +42,7 @@ TIGHT = {
     "faults": (),
     "has_tight_quotas": True,
 }
+BUSY = _CALLS | {"functions": ("plain", "medium", "wide"), "faults": (), "is_busy": True, "is_crowded": False}
 PLANTS = {
     # requests and reports
     "receipt-ignored": Plant(
@@ -180,6 +182,31 @@ PLANTS = {
     "child-held-back": Plant(
         (Edit(holding, "is_new_run", " or call.owner", ""),),
         changes=TIGHT,
+    ),
+    # priorities and shares
+    "lowest-priority-first": Plant(
+        (Edit(Planner, "_take_turn", "max(priorities)", "min(priorities)"),),
+        changes=BUSY,
+    ),
+    "prefetch-ignores-priorities": Plant(
+        (Edit(Contenders, "first_for", "lane.priority < holder.priority", "lane.priority != holder.priority"),),
+        changes=BUSY,
+    ),
+    "prefetch-ignores-shares": Plant(
+        (Edit(shares, "is_owed_slot", " or held < kept", ""),),
+        changes=BUSY,
+    ),
+    "projects-take-plain-turns": Plant(
+        (Edit(shares.Shares, "_rank", "slots_per_weight(self._state, project)", "0"),),
+        changes=BUSY,
+    ),
+    "functions-take-plain-turns": Plant(
+        (Edit(Planner, "_slots_at", "slots_of(self._state, function)", "0"),),
+        changes=BUSY,
+    ),
+    "keys-take-plain-turns": Plant(
+        (Edit(Planner, "_slots_at", "slots_of(self._state, (function, keys))", "0"),),
+        changes=BUSY,
     ),
     # time
     "expiry-lost-with-the-lease": Plant(

@@ -17,6 +17,7 @@ from tests.sim.sched import catalog, liveness
 from tests.sim.sched.clients import Clients, setting_project
 from tests.sim.sched.draining import BURST_AT_MS, Draining, tight
 from tests.sim.sched.executors import Executor
+from tests.sim.sched.fairness import Fairness
 from tests.sim.sched.faults import Faults
 from tests.sim.sched.masters import Masters, Message
 from tests.sim.sched.oracle import Oracle, Violation, require
@@ -60,6 +61,8 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
     weather = draw(rng)
     if (seed + 1) % CROWDED_EVERY == 0:
         weather = crowded(weather)
+    elif seed % 2:  # together with the crowded seeds, half of all seeds have more work than slots
+        weather = replace(weather, is_busy=True)
     if not changes and (seed + 1) % DEDICATED_EVERY == 0:
         weather = replace(weather, has_dedications=True)
     if seed % 4 >= 2 and "activities" not in changes:  # half of the seeds, unless a test chooses the work
@@ -71,6 +74,7 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
         world = World(weather, rng, trace)
         world.note("schedules", weather)
         masters = Masters(world, Oracle(world))
+        patches.enter_context(Fairness(world, masters).watching())
         slots_max = 1 if weather.is_crowded else 3
         executors = [Executor(world, masters, uid, slots=rng.randint(1, slots_max)) for uid in catalog.MACHINES]
         clients, faults = Clients(world, masters), Faults(world, masters, executors)
@@ -83,6 +87,7 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
             draining.step()
             clients.step()
             faults.step()
+            world.counts["steps with a backlog"] += bool(masters.state.index.lanes and not masters.state.index.free)
             world.advance(STEP_MS)
         _finish_work(world, masters, clients, draining)
         _forget_work(world, masters)

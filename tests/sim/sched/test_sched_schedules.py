@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from tests.sim.raft.runner import find_planted_bug
-from tests.sim.sched.planted import CROWDED, PLANTS, TIGHT
+from tests.sim.sched.planted import BUSY, CROWDED, PLANTS, TIGHT
 from tests.sim.sched.schedule import run
 from tests.sim.sched.world import ACTIVITIES, FAULTS
 from tiflow.sched.entries import UnreadableEntry
@@ -55,6 +55,15 @@ def test_accepted_work_ends_under_tight_quotas():
     counts = sum((run(seed, changes=TIGHT, steps=SHORT_STEPS // 2) for seed in range(3)), Counter())
 
     assert counts["held runs"], counts
+
+
+@pytest.mark.tier(2)
+def test_a_busy_cluster_keeps_priorities_and_shares():
+    counts = sum((run(seed, changes=BUSY, steps=SHORT_STEPS) for seed in range(2)), Counter())
+
+    assert counts["steps with a backlog"] > SHORT_STEPS, counts
+    for what in ("priorities", "projects", "functions", "keys"):
+        assert counts[f"compared {what}"], counts
 
 
 @pytest.mark.tier(3)

@@ -71,6 +71,7 @@ class Weather(Struct, frozen=True):
     has_dedications: bool = False
     is_crowded: bool = False  #: whether long tasks keep the slots busy for longer than a grace period
     has_tight_quotas: bool = False  #: see `draining`
+    is_busy: bool = False  #: whether clients keep a backlog of several projects, functions, keys and priorities
 
 
 def draw(rng):
