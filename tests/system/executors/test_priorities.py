@@ -1,7 +1,8 @@
-"""Reservations and preemption on a cluster of real processes."""
+"""Priorities, reservations and preemption on a cluster of real processes."""
 
 import signal
 import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -103,3 +104,30 @@ def test_what_a_preempted_step_of_a_workflow_returns_is_discarded(new_cluster: N
         eventually((tmp_path / "started").exists)
         assert submit(cluster, tmp_path / "urgent.toml", 'argv = ["true"]').wait(timeout=60).state == "succeeded"
         assert job.result(timeout=60) == "complete"
+
+
+@tiflow.task
+def note_after_pause(path: str, text: str, pause_s: float) -> None:
+    if pause_s:
+        time.sleep(pause_s)
+        with open(path, "a") as file:
+            print(text, file=file)
+
+
+def test_an_urgent_call_passes_prefetched_calls_that_are_slower_than_usual(new_cluster: NewCluster, tmp_path: Path):
+    cluster = new_cluster(masters=1, executors=1, slots=1)
+    notes = tmp_path / "notes"
+    with cluster.client():
+        for _ in range(12):
+            note_after_pause.start("", "", 0).result(timeout=60)
+        gate = submit(cluster, tmp_path / "gate.toml", 'argv = ["sleep", "600"]')
+        for _ in range(200):
+            note_after_pause.start(str(notes), "bulk", 0.02)
+        gate.cancel()
+        eventually(notes.exists)
+
+        urgent = note_after_pause.options(priority=100).start(str(notes), "urgent", 0.001)
+        before = len(notes.read_text().split())
+        urgent.result(timeout=60)
+
+    assert notes.read_text().split().index("urgent") - before < 40

@@ -306,6 +306,42 @@ def test_a_tentative_task_does_not_wait_behind_a_long_one():
     assert reports(agent) == [("started", 1, 0, 1), ("released", 2, 0, 1), ("released", 4, 0, 1)]
 
 
+@pytest.mark.parametrize("slots", [1, 2])
+def test_a_medium_task_waits_for_its_own_seat_but_not_behind_a_long_task(slots):
+    agent = leased(slots)
+    (run,) = agent.assign([assignment(number, 1, seat=7, tentative=True, is_medium=True) for number in (1, 2)], 0.0)
+    positions = {run.slot: (run.number, 0, 0.0)}
+    assert agent.tick(positions, 0.2) == []
+    assert reports(agent) == [("started", 1, 0, 1)]
+    assert agent.next_tick() == 0.3
+
+    agent.tick(positions, 0.3)
+
+    assert reports(agent) == [("released", 2, 0, 1)]
+
+
+def test_a_medium_task_does_not_wait_behind_a_blocked_task():
+    agent = leased()
+    agent.assign([assignment(number, 1, seat=7, is_medium=True) for number in (1, 2)], 0.0)
+
+    agent.block([(1, 0)], 0.01)
+
+    assert reports(agent) == [("released", 2, 0, 1)]
+
+
+def test_a_higher_priority_passes_the_prefetched_items_of_a_running_batch():
+    agent = leased()
+    (first,) = agent.assign([assignment(1, 20, tentative=True)], 0.0)
+    agent.succeeded(first.slot, first.number, [b""], 1, 0.0)
+    (run,) = agent.batch_ended(first.slot, first.number, 0.0)
+
+    assert agent.assign([assignment(2, 1, priority=1)], 0.0) == [Skip(run.slot, run.number)]
+    agent.succeeded(run.slot, run.number, [b""], 1, 0.0)
+    (urgent,) = agent.batch_ended(run.slot, run.number, 0.0)
+
+    assert urgent.assignment.placement == 2
+
+
 def test_a_command_has_a_slot_of_its_own_and_may_have_a_result():
     agent = leased(slots=2)
     runs = agent.assign([assignment(1, 2, work=COMMAND)], now=0.0)

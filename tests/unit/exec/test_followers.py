@@ -42,6 +42,19 @@ def succeed(agent, run, *, moves_on):
 # ---- the decisions of the agent
 
 
+def test_a_higher_priority_passes_the_followers():
+    agent = leased()
+    *bulk, urgent = calls(5)
+    (run,) = agent.assign(bulk, 0.0)
+    held = []
+    agent.hold_followers = lambda slot: held.append(slot) or run.number
+
+    agent.assign([replace(urgent, priority=1, tentative=False)], 0.0)
+    (following,) = succeed(agent, run, moves_on=False)
+
+    assert (held, placements(following)) == ([run.slot], [5])
+
+
 @pytest.mark.parametrize(("expires_in_s", "sent"), [(0.5, [1]), (3.0, [1, 2])])
 def test_a_waiting_call_is_given_back_when_it_expires_but_a_running_call_continues(expires_in_s, sent):
     agent = leased()

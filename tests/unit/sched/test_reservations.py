@@ -153,6 +153,23 @@ def test_a_claim_holds_nothing_back_while_the_room_of_its_call_stays_taken(site:
         assert site.is_running(other)
 
 
+def test_a_call_with_a_new_reservation_does_not_wait_in_line_with_a_call_that_it_holds_back(site: Site) -> None:
+    site.machine_with(slots=3)
+    site.project("default", slots_max=2)
+    site.project("team")
+    site.start("f")  # so the function "large" holds fewer slots, and is tried first
+    small = site.start("small")
+    reserving = site.call("f", resources=cpu(4))
+    site.start("large")
+    site.start(site.function("t", project="team"), project="team")
+
+    site.project("default")  # this opens the line of both large calls while no slot is free
+    site.advance(PATIENCE_MS)
+    site.report(small)
+
+    assert site.is_running(reserving)
+
+
 def test_large_calls_do_not_starve_small_calls_either(site: Site) -> None:
     site.machine_with(cores=5)
     site.start("small")  # it never ends, so the large calls always have a reservation

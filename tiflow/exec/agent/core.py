@@ -1556,6 +1556,8 @@ def _may_follow(call: Assignment, first: Assignment) -> bool:
     """Whether a call may run after another one in its process. The leader sends only short calls as `tentative`."""
     if not (call.tentative and call.is_ready and call.stop - call.start == 1 and call.seat == first.seat):
         return False
+    if call.priority != first.priority:
+        return False
     if call.losses or call.worker:  # after a crash without a known culprit, a call chooses its process
         return False
     work = call.spec.work
