@@ -15,11 +15,11 @@ class Entry(NamedTuple):
 
 
 COMMON = ("burst", "ids", "loop", "steady")
-TIFLOW = (*COMMON, "web", "slots", "results", "workflows", "large")
+TIFLOW = (*COMMON, "web", "slots", "flood", "results", "workflows", "large")
 CATALOG = {
     "tiflow": Entry("tiflow", "tiflow:Tiflow", (*TIFLOW, "many")),
     "previous": Entry("previous release", "tiflow:Tiflow", TIFLOW),
-    "celery": Entry("Celery", "celery:Celery", (*COMMON, "slots", "large")),
+    "celery": Entry("Celery", "celery:Celery", (*COMMON, "slots", "flood", "large")),
     "celery-fsync": Entry("Celery, fsync", "celery:Durable", ("burst", "loop", "steady", "results")),
     "restate": Entry("Restate", "restate:Restate", (*COMMON, "results", "workflows")),
 }

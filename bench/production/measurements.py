@@ -17,7 +17,8 @@ CLIENTS = 16
 LOOPING_CLIENTS = 10
 WEB_CLIENTS = 100
 ARRIVALS_PER_S = 200
-TASK_S = 0.1  #: the duration of the tasks in `steady` and `slots`; other tasks return at once
+TASK_S = 0.1  #: the duration of the tasks in `steady` and `slots`
+LONG_S, SHORT_S = 1.0, 0.02  #: the durations in `flood`; other tasks return at once
 
 
 class Bench:
@@ -68,6 +69,17 @@ class Bench:
             self._clients.send(load, [0] * count)
         return {"busy_percent": busy_percent(load.marks(count))}
 
+    def flood(self) -> Figures:
+        long, short = Load("export", duration_s=LONG_S), Load(duration_s=SHORT_S)
+        count = max(2 * SLOTS, round(5 * SLOTS * self._scale))
+        with self._blocked_slots():
+            self._clients.send(long, [0] * count)
+            self._clients.send(short, [0] * count)
+            opened_s = time.monotonic()
+        ended_s = [mark.ended_s - opened_s for mark in short.marks(count)]
+        long.marks(count)
+        return {"flood_p50_ms": percentile_ms(ended_s, 50)}
+
     def workflows(self) -> Figures:
         self._loop_rate(Load("fulfill", "call"), 0.5, STEPS)
         per_s = self._loop_rate(Load("fulfill", "call"), 2, STEPS)
@@ -115,8 +127,8 @@ class Bench:
 MEASUREMENTS = {
     method.__name__: method
     for method in (
-        Bench.burst, Bench.ids, Bench.loop, Bench.web, Bench.many, Bench.steady, Bench.slots, Bench.results,
-        Bench.workflows, Bench.large,
+        Bench.burst, Bench.ids, Bench.loop, Bench.web, Bench.many, Bench.steady, Bench.slots, Bench.flood,
+        Bench.results, Bench.workflows, Bench.large,
     )
 }  # fmt: skip
 

@@ -31,6 +31,7 @@ ROWS = {
     "web_p50_ms": f"{WEB_CLIENTS} processes: `start()`, p50 (ms)",
     "web_p99_ms": f"{WEB_CLIENTS} processes: `start()`, p99 (ms)",
     "busy_percent": "Use of the slots (%)",
+    "flood_p50_ms": "Short tasks behind a flood of long ones: finished, p50 (ms)",
     "workflows_per_s": f"Workflows of {STEPS} timed steps (runs/s)",
     "workflow_ms": f"One workflow of {STEPS} timed steps, p50 (ms)",
     "fsync_ms": "Measured fsync (ms)",
@@ -56,12 +57,14 @@ TARGETS = (
     Target("must", "steady_p50_ms", "at most", 0.75, "previous"),
     Target("must", "web_p99_ms", "at most", 0.5, "previous"),
     Target("must", "ids_per_s", "at least", 0.8, "tiflow", "burst_per_s"),
+    Target("must", "busy_percent", "at least", 90),
     Target("goal", "imports", "at most", 1),
     Target("goal", "slot_mib", "at most", 0.5, "celery"),
     Target("goal", "results_per_s", "above", 1, "celery-fsync"),
     Target("goal", "many_per_s", "at least", 5, "celery", "loop_per_s"),
     Target("goal", "steady_p50_ms", "below", 1, "celery-fsync"),
     Target("goal", "ids_per_s", "above", 1, "celery"),
+    Target("goal", "flood_p50_ms", "at most", 0.25, "celery"),
 )
 
 

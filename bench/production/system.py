@@ -11,7 +11,7 @@ WAIT_S_MAX = 120
 
 
 class Caller(Protocol):
-    """The client of a system in one process. The functions are `handle`, `render`, `block` and `fulfill`."""
+    """The client of a system in one process. The functions are those of `app/orders.py`."""
 
     def __init__(self, address: str) -> None: ...
 

@@ -67,6 +67,11 @@ def handle(order: Order) -> None:
     finish(order, began_s)
 
 
+def export(order: Order) -> None:
+    """The long tasks of a flood, which are a function of their own."""
+    handle(order)
+
+
 def render(order: Order) -> str:
     """Return 10 KB."""
     handle(order)

@@ -12,6 +12,11 @@ def handle(order: dict) -> None:
 
 
 @tiflow.task(timeout=work.TIMEOUT_S, retries=work.RETRIES)
+def export(order: dict) -> None:
+    work.export(order)
+
+
+@tiflow.task(timeout=work.TIMEOUT_S, retries=work.RETRIES)
 def render(order: dict) -> str:
     return work.render(order)
 

@@ -16,7 +16,7 @@ def create_app() -> celery.Celery:
     app = celery.Celery(broker=URL)
     app.conf.update(task_acks_late=True, worker_enable_remote_control=False)
     options = {"time_limit": work.TIMEOUT_S, "autoretry_for": (Exception,), "max_retries": work.RETRIES}
-    for body in work.handle, work.render, work.block:
+    for body in work.handle, work.export, work.render, work.block:
         app.task(body, name=body.__name__, shared=False, **options)
     return app
 
