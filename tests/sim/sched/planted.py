@@ -191,10 +191,12 @@ PLANTS = {
     "prefetch-ignores-priorities": Plant(
         (Edit(Contenders, "first_for", "lane.priority < holder.priority", "lane.priority != holder.priority"),),
         changes=BUSY,
+        seeds=(1,),
     ),
     "prefetch-ignores-shares": Plant(
         (Edit(shares, "is_owed_slot", " or held < kept", ""),),
         changes=BUSY,
+        seeds=(1,),
     ),
     "projects-take-plain-turns": Plant(
         (Edit(shares.Shares, "_rank", "slots_per_weight(self._state, project)", "0"),),

@@ -57,7 +57,9 @@ class Load(Struct):
             items_by_owner=self.items_by_owner.copy(),
         )
 
-    def count_items(self, seat: Seat, items: int, begun: int = 0, blocked: int = 0, begun_at_ms: Millis = 0) -> tuple[int, int]:
+    def count_items(
+        self, seat: Seat, items: int, begun: int = 0, blocked: int = 0, begun_at_ms: Millis = 0
+    ) -> tuple[int, int]:
         """Add items to a seat, or remove them if the numbers are negative. Return the change in seats and slots."""
         use = self.seats.get(seat.id)
         if use is None:
