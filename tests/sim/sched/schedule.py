@@ -61,7 +61,7 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
     weather = draw(rng)
     if (seed + 1) % CROWDED_EVERY == 0:
         weather = crowded(weather)
-    elif seed % 2:  # together with the crowded seeds, half of all seeds have more work than slots
+    elif seed % 2 == 0 and "activities" not in changes:  # a test that chooses the activities gets no others
         weather = replace(weather, is_busy=True)
     if not changes and (seed + 1) % DEDICATED_EVERY == 0:
         weather = replace(weather, has_dedications=True)

@@ -15,7 +15,6 @@ from tiflow.sched.plan.blockers import Awaited
 from tiflow.sched.plan.fit import Conditions, Demand
 from tiflow.sched.plan.turns import Turns
 from tiflow.sched.state.calls import Call, Seat
-from tiflow.sched.state.loads import Load
 from tiflow.sched.state.queues import Lane, lane_of
 from tiflow.sched.state.state import State
 
