@@ -40,7 +40,8 @@ class Fairness:
     def _knows_all_queues(self):
         """The planner finds and wakes queues in slices, and looks for free memory only now and then."""
         planner = self._masters.leader.planner
-        return planner._old_queues is None and not (planner._waker.pending or self._masters.oracle.has_limited_memory)
+        may_poll_memory = self._masters.oracle.has_limited_memory and planner._waker.alarms
+        return planner._old_queues is None and not (planner._waker.pending or may_poll_memory)
 
     def _check(self, state, call, seat):
         conditions, load, lane = self._masters.conditions, state.index.loads[seat.executor], lane_of(call)

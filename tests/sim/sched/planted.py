@@ -213,8 +213,8 @@ PLANTS = {
     # time
     "expiry-lost-with-the-lease": Plant(
         (Edit(attempts, "_with_expiry", "expires_at_ms=lease.expires_at_ms", "expires_at_ms=0"),),
-        changes=EXPIRING,
-        seeds=(9,),
+        changes=EXPIRING | {"faults": ("crash",), "fault_rate": 0.015},
+        seeds=(13, 30),
     ),
     "outage-counted-in-part": Plant(
         (Edit(outages, "measure_gap", "Gap(confirmed_ms)", "Gap(min(confirmed_ms, 60_000))"),),
