@@ -210,10 +210,10 @@ def test_a_late_entry_takes_only_a_few_requests_timers_and_grants_and_the_rest_f
     counts, requests = cluster.state.index.counts, deque(cluster.starting() for _ in range(40))
 
     cluster.machine.apply(cluster.leader.next_entry(cluster.clock, requests).entry)
-    assert (len(requests), counts["f", Phase.DELAYED], counts["f", Phase.RUNNING]) == (36, 36, 16)
+    assert (len(requests), counts["f", Phase.DELAYED], len(cluster.running())) == (36, 36, 16)
 
     cluster.settle()
-    assert counts == {("f", Phase.RUNNING): 84}
+    assert len(cluster.running()) == counts.total() == 84
 
 
 def test_an_entry_that_is_late_archives_one_job_at_a_time() -> None:
