@@ -38,7 +38,7 @@ async def test_a_call_is_repeated_in_the_entry_that_archives_its_job():
     context = Mock(state=cluster.state, archive=Mock(with_id=AsyncMock(return_value=None)))
     context.proposer = SimpleNamespace(propose=propose, wall_ms=lambda: cluster.clock.wall_ms)
 
-    receipt = await handlers.JobService(context).start(admitted, Token("second", 1, cluster.now_ms))
+    receipt = await handlers.JobService(context).start(admitted, Token("second", 1, cluster.now_ms), caller=Mock())
 
     assert (receipt.uid, cluster.state.calls) == (uid, {})
 

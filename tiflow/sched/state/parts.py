@@ -299,7 +299,7 @@ class Chore(Record, frozen=True):
     """
 
     uid: int  #: the call; 0 for an executor, or for the whole cluster
-    work: Annotated[Work, Since(2, (Work.COUNT_OUTAGE,))]
+    work: Annotated[Work, Since(2, (Work.COUNT_OUTAGE, Work.MARK_AWAITED))]
     position: int = WHOLE  #: for RELEASE, the item or the step
     executor: str = ""
     cursor: tuple[int, ...] = ()  #: where the next slice begins
