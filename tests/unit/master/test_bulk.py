@@ -109,6 +109,16 @@ async def test_a_waiting_job_does_not_escape_by_beginning(master: Master):
     assert await master.finish(request) == "waits begins"
 
 
+async def test_a_repeated_cancellation_of_running_jobs_spares_the_job_that_got_their_slot(master: Master):
+    first, following = master.start(id="first"), master.start(id="following")
+    request = await master.begin("cancel", JobFilter(state=("running",)))
+    assert await master.finish(request) == "first"
+    master.report(first)
+    assert master[following].has_started
+
+    assert await master.finish(request) == ""
+
+
 async def test_a_workflow_is_canceled_before_its_waiting_child(master: Master):
     parent = master.start(master.function("flow", is_workflow=True), id="parent")
     master._checks = False  # the child has no recorded step

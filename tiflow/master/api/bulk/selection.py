@@ -39,10 +39,9 @@ class Selection:
     def has_state(self, state: State, job: Call) -> bool:
         """Check the part of `includes` that can change between the search and the log entry."""
         name = job_state(state, job)
-        if name in self._named:
-            return not self._is_late(job.ended_at_ms)
-        # A job that was waiting at the cut-off must not escape by beginning before its slice.
-        return name in self.states and self._is_late(job.started_at_ms)
+        if name == "running" and self._is_late(job.started_at_ms):
+            name = "waiting"  # as at the cut-off, so that a job neither escapes nor joins the action by beginning
+        return name in self._named and not self._is_late(job.ended_at_ms)
 
     def includes_waiting(self, state: State, job: Call) -> bool:
         """Whether a cancellation takes a job in its first pass, which frees no slots for other selected jobs."""
