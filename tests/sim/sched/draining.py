@@ -68,6 +68,9 @@ class Draining:
 
     def _observe(self, state):
         self._check_held_runs(state)
+        for name, uid in list(self._extra_runs.items()):
+            if not _is_full(state, name) and state.index.listeners.with_prefix((uid,), 1):
+                del self._extra_runs[name]  # a signal may never come
         was_full = self._full
         self._full = {name for name in state.projects if _is_full(state, name)}
         for uid in sorted(set(state.index.fences.values()).intersection(state.workflows) - self._granted):

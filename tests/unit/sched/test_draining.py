@@ -154,6 +154,22 @@ def test_one_extra_run_at_a_time_begins_beside_sleeping_runs():
     assert cluster.running() == [second.job]
 
 
+def test_runs_that_wait_for_signals_begin_beside_a_sleeping_run_until_the_project_is_reported():
+    cluster, run = short_of_memory()
+    held = [start_reserved(cluster) for _ in range(4)]
+    run.sleep(2, 100_000)
+    run.suspend(2)
+
+    for one, size_bytes in zip(held, (0, 0, QUOTA // 16), strict=False):
+        assert cluster.running() == [one.job]
+        fetch(one, size_bytes)
+        one.listen(2)
+        one.suspend(2)
+
+    assert cluster.running() == []
+    assert list(full_projects(cluster.state))
+
+
 def test_a_project_that_begun_runs_outgrow_is_reported_and_still_runs_plain_jobs():
     cluster, run = short_of_memory()
     assert list(full_projects(cluster.state)) == []

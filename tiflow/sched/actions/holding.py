@@ -15,6 +15,7 @@ from tiflow.sched.state.calls import Call, Hold, Kind
 from tiflow.sched.state.parts import Chore, Work
 from tiflow.sched.state.queues import lane_of
 from tiflow.sched.state.state import State
+from tiflow.spec.steps import SIGNAL
 
 
 def is_new_run(state: State, call: Call) -> bool:
@@ -55,6 +56,19 @@ def released(state: State, run: Call) -> Call:
     if quotas.has_room_for_run(state, run.request.project):
         return replace(run, hold=Hold.NONE)
     return replace(run, hold=Hold.EXTRA)
+
+
+def suspended(state: State, run: Call) -> Call:
+    """Return the row of a run that is about to be suspended.
+
+    A signal may never come, so an extra run that waits only for signals lets the next run begin.
+    """
+    if run.hold is not Hold.EXTRA or quotas.is_crowded(state, run.request.project):
+        return run
+    specs = (state.steps[key].spec for key in state.index.open_steps.with_prefix((run.uid,)))
+    if all(spec.kind == SIGNAL and spec.wait_ms is None for spec in specs):
+        return replace(run, hold=Hold.NONE)
+    return run
 
 
 def needs_mark(state: State, uid: int) -> bool:

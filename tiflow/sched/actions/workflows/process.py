@@ -368,7 +368,7 @@ def suspend(
         calls.wait(state, workflow)
     else:
         state.workflows.put(replace(state.workflows[holder.uid], awaits=awaits, needs_slot_after=0))
-        state.calls.put(replace(workflow, phase=Phase.SUSPENDED))
+        state.calls.put(replace(holding.suspended(state, workflow), phase=Phase.SUSPENDED))
 
 
 def wait_for_slot(state: State, holder: LeaseHolder) -> None:
