@@ -12,9 +12,14 @@ from tiflow.master.views.problems import full_projects
 from tiflow.sched.actions import quotas, templates, workflows
 from tiflow.sched.actions.admin import projects
 from tiflow.sched.actions.inputs import InputSource
+from tiflow.sched.actions.jobs import Token
 from tiflow.sched.actions.quotas import Level, QuotaExceeded
+from tiflow.sched.actions.schedules import definitions, firing
 from tiflow.sched.state.calls import CallRequest, Code, Kind, Outcome, Phase
 from tiflow.sched.state.cluster import Project, Template
+from tiflow.sched.state.options import FollowUp
+from tiflow.sched.state.schedules import Schedule
+from tiflow.spec.deployed.apps import Timing
 from tiflow.spec.steps import CALL, CONTINUE, JOB, START, StepSpec
 
 QUOTA = 400_000
@@ -86,6 +91,32 @@ def test_only_new_top_level_runs_are_held_back():
     (why,) = explain_job(cluster.state, cluster.conditions, held.job, cluster.clock)
     assert "new workflows wait until begun ones end" in why.summary
     assert "tiflow project set default --memory-max" in why.summary
+
+
+def test_the_run_of_a_schedule_is_not_held_back():
+    cluster = cluster_with_workflow(slots=1)
+    set_quotas(cluster)
+    run = Run.start(cluster)
+    schedule = Schedule("s", Timing("0 0 1 1 *", "UTC", "skip", "skip"), request=CallRequest("w"), token="put")
+    cluster.run(definitions.put_schedule, schedule, replaces=True)
+    scheduled = cluster.run(firing.trigger, "s", Token("user", 1, cluster.now_ms)).uid
+    fetch(run, QUOTA * 13 // 16)
+
+    cluster.join("e2")
+
+    assert cluster[scheduled].phase is Phase.RUNNING
+
+
+def test_a_follow_up_runs_although_plain_jobs_have_to_wait():
+    cluster, run = short_of_memory()
+    cluster.run(templates.put_template, Template("alert"), Level.RUNNING)
+    failing = start_reserved(cluster, "f", overrides=own(on_failure=FollowUp("alert")))
+    fetch(run, QUOTA * 4 // 16, number=2)
+    start_reserved(cluster, "f")
+
+    cluster.report(failing.uid, Code.RAISED)
+
+    assert [call.request.function for call in cluster.running()] == ["w", "alert"]
 
 
 def test_a_run_that_was_given_back_is_held_and_gets_no_spare_process():
