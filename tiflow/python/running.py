@@ -120,7 +120,8 @@ class CurrentAttempt(NamedTuple):
     fence: int = 0
     step: int = 0  #: the number of the call among the steps of its workflow; 0 if the call is not a step
     task_index: int = 0  #: the index of the task in its job, for example of its item in a map
-    #: the scheduled time of the run, in the schedule's time zone; None if no schedule started the job
+    #: the scheduled time of the run, in the schedule's time zone; None if no schedule started the job. A function
+    #: that needs a run for every time must declare a `tiflow.SCHEDULED` parameter, or postponed runs may be skipped
     scheduled_at: datetime | None = None
     rank: int = 0  #: the rank of the task in its gang, which is its index; 0 outside a gang
     world_size: int = 1  #: the number of tasks in the gang; 1 outside a gang

@@ -23,7 +23,10 @@ class _Scheduled:
         return "tiflow.SCHEDULED"
 
     def __format__(self, spec: str) -> str:
-        raise TypeError("tiflow.SCHEDULED must be a default in a task or workflow; use tiflow.current().scheduled_at")
+        raise TypeError(
+            "tiflow.SCHEDULED must be a default in a task or workflow; declare it there, and let other functions "
+            "receive the value or read tiflow.current().scheduled_at"
+        )
 
     def __add__(self, other: object) -> NoReturn:
         raise TypeError("tiflow.SCHEDULED is only a placeholder; add or subtract inside the function instead")
