@@ -204,3 +204,16 @@ def test_after_their_turn_calls_are_taken_back_for_work_that_would_get_their_slo
     site.start()
 
     assert bool(recalled(site)) == expected
+
+
+def test_calls_that_wait_for_their_limit_key_do_not_disturb_prefetching() -> None:
+    site = site_with(3, f=MEDIUM_US)
+    site.function("sync", limits=(limit("account", 1, key="account"),))
+    site.start_many(3, "sync", limit_keys=keys(account="a"), overrides=own(priority=60))
+    site.start_many(9)
+    site.advance(SEARCH_EVERY_MS)
+
+    site.report(leased(site, "sync")[0])
+    site.report(leased(site, "f")[0])
+
+    assert (recalled(site), seat_sizes(site)) == ([], [2, 2])

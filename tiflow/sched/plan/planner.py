@@ -8,7 +8,7 @@ from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.plan import placing, seats
 from tiflow.sched.plan.blockers import Awaited, Waker, blocker_of
 from tiflow.sched.plan.contenders import Contenders
-from tiflow.sched.plan.fit import ROUNDS_MIN, UNLIMITED, Conditions, Reason
+from tiflow.sched.plan.fit import ROUNDS_MIN, UNLIMITED, Conditions, Reason, bucket_obstacle
 from tiflow.sched.plan.placing import Blocked
 from tiflow.sched.plan.recalls import Recalls
 from tiflow.sched.plan.reserving import is_new_and_large, may_preempt, reserve
@@ -189,11 +189,14 @@ class Planner:
         return any((limit.name, key) in buckets for limit in options.limits for key in ("", *keys))
 
     def _serve_without_slots(self, transaction: Transaction) -> None:
-        """Visit the lanes that need no free slot, because they can share a seat, preempt calls or reserve room."""
+        """Visit the lanes that need no free slot, because they can share a seat, preempt calls or reserve room.
+
+        Queues that wait for their keys are visited too. Until they are set aside, they would count as contenders.
+        """
         state, conditions = self._state, self._conditions
         for lane in self._contenders.lanes():
             may_start = may_preempt(state, conditions, lane) or seats.has_shared_seat(state, lane)
-            if not may_start and not is_new_and_large(state, conditions, lane):
+            if not (may_start or is_new_and_large(state, conditions, lane) or self._waits_for_key(lane)):
                 continue
             path = self._turns.first(_path_of(lane))
             while path is not None and self._has_budget():
@@ -201,6 +204,17 @@ class Planner:
                 previous, path = path, self._turns.first(_path_of(lane))
                 if not is_served and path == previous:  # the obstacle concerns the whole lane
                     break
+
+    def _waits_for_key(self, lane: Lane) -> bool:
+        """Whether a keyed limit blocks the next queue of a lane."""
+        state = self._state
+        queues = state.index.lanes.get(lane, {})
+        path = self._turns.first(_path_of(lane)) if any(queues) else None
+        if path is None:
+            return False
+        keys = path[-1]
+        limits = options_of(state, state.calls[queues[keys].head]).limits
+        return any(bucket_obstacle(state, (limit.name, key)) for limit, key in zip(limits, keys, strict=False))
 
     def _visit(self, transaction: Transaction, path: Path) -> bool:
         """Serve a queue or set it aside. Return whether it was served."""
