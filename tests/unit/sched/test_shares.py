@@ -217,3 +217,14 @@ def test_calls_that_wait_for_their_limit_key_do_not_disturb_prefetching() -> Non
     site.report(leased(site, "f")[0])
 
     assert (recalled(site), seat_sizes(site)) == ([], [2, 2])
+
+
+def test_a_search_continues_past_seats_that_are_stuck_in_long_calls() -> None:
+    site = site_with(4, f=SHORT_US)
+    site.start_many(8)
+    for call in [call for call in site.running() if not call.is_prefetched][:2]:
+        site.report(call, None)
+
+    site.call("g", priority=100)
+
+    assert len(recalled(site)) == 3

@@ -9,6 +9,7 @@ from collections import Counter
 from tiflow.base import bitsets
 from tiflow.sched.actions import calls
 from tiflow.sched.plan.contenders import Contenders
+from tiflow.sched.plan.seats import is_overdue
 from tiflow.sched.state.calls import Code, Seat
 from tiflow.sched.state.queues import Lane, lane_of
 from tiflow.sched.state.state import State
@@ -56,7 +57,9 @@ class Recalls:
             lane = self._contenders.first_for(seat, holder, others, has_turn)
             if lane is None or not _take_back(state, seat):
                 continue
-            cleared[lane] += 1
+            use = state.index.loads[seat.executor].seats[seat.id]
+            if not (use.begun and is_overdue(state, first, use)):  # otherwise this slot may stay busy for long
+                cleared[lane] += 1
             if cleared[lane] == state.index.lane_items[lane]:
                 lanes = [other for other in lanes if other != lane]
             if not lanes or len(state.journal) >= writes_max:

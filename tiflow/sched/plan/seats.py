@@ -182,7 +182,7 @@ def shared_seat(
         has_turn = state.clock.now_ms < seat.refill_until_ms
         if (seat.executor, has_turn) in wanted:
             continue
-        if not is_async and (use.blocked or (use.begun and _is_overdue(state, demand, use))):
+        if not is_async and (use.blocked or (use.begun and is_overdue(state, demand.call, use))):
             continue
         if load.executor is None or load.executor.incarnation != seat.incarnation:
             continue
@@ -197,9 +197,9 @@ def shared_seat(
     return None
 
 
-def _is_overdue(state: State, demand: Demand, use: SeatUse) -> bool:
-    """Whether the call that has begun on a seat takes longer than expected."""
-    if not is_medium(state, demand.call):
+def is_overdue(state: State, call: Call, use: SeatUse) -> bool:
+    """Whether the call that has begun on a seat takes longer than expected. `call` is any call like it."""
+    if not is_medium(state, call):
         return True  # an executor reports the start only of a call that lasts
-    run_us = state.run_times[demand.lane.function].run_us
+    run_us = state.run_times[call.request.function].run_us
     return 1_000 * (state.clock.wall_ms - use.begun_at_ms) > run_us
