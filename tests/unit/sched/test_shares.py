@@ -2,11 +2,13 @@
 
 from collections import Counter
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from tests.unit.sched.planning import Site, keys, limit
 from tests.unit.sched.support import own
+from tiflow.sched.plan import fit
 from tiflow.sched.plan.contenders import WORKFLOW_TURN_MS
 from tiflow.sched.plan.recalls import PREFETCH_TURN_MS, SEARCH_EVERY_MS
 from tiflow.sched.state.calls import Call, Code
@@ -228,3 +230,13 @@ def test_a_search_continues_past_seats_that_are_stuck_in_long_calls() -> None:
     site.call("g", priority=100)
 
     assert len(recalled(site)) == 3
+
+
+def test_a_search_does_not_compare_each_seat_with_work_that_waits_for_other_executors() -> None:
+    site = site_with(40, f=MEDIUM_US)
+    site.start(items=80)
+
+    with mock.patch.object(fit, "mismatch", wraps=fit.mismatch) as mismatch:
+        site.call("g", priority=100, selectors=(Selector("zone", "eq", ("eu",)),))
+
+    assert mismatch.call_count < 5

@@ -23,6 +23,7 @@ PREFETCH_TURN_MS = 500
 #: prefetched calls soon reports that they have begun or ended, or gives them back.
 SEARCH_EVERY_MS = 100
 SEATS_MAX, WRITES_MAX = 256, 150  #: a search ends after it has checked this many seats, or written this many rows
+MISSES_MAX = 512  #: it also ends after this many comparisons of a lane with a seat that no lane wants
 
 
 class Recalls:
@@ -47,15 +48,23 @@ class Recalls:
     def _search(self, state: State, lanes: list[Lane]) -> None:
         writes_max = len(state.journal) + WRITES_MAX
         cleared = Counter[Lane]()
+        unwanted: set[tuple[str, Lane, bool]] = set()  # seats that agree in executor, lane and turn are alike
         oldest_first = sorted(min(fences) for fences in state.index.prefetched.values())  # these seats move on first
         for fence in oldest_first[:SEATS_MAX]:
             first = state.calls[state.index.fences[fence]]
             assert first.lease is not None
             seat, holder = first.lease.seat, lane_of(first)
             has_turn = state.clock.wall_ms < first.lease.granted_at_ms + PREFETCH_TURN_MS
+            if (seat.executor, holder, has_turn) in unwanted:
+                continue
+            if len(unwanted) * len(lanes) >= MISSES_MAX:
+                return
             others = [lane for lane in lanes if not _queues_behind(lane, holder)]
             lane = self._contenders.first_for(seat, holder, others, has_turn)
-            if lane is None or not _take_back(state, seat):
+            if lane is None:
+                unwanted.add((seat.executor, holder, has_turn))
+                continue
+            if not _take_back(state, seat):
                 continue
             use = state.index.loads[seat.executor].seats[seat.id]
             if not (use.begun and is_overdue(state, first, use)):  # otherwise this slot may stay busy for long
