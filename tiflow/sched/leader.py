@@ -13,7 +13,7 @@ from tiflow.sched.actions.quotas import QuotaExceeded
 from tiflow.sched.actions.schedules import firing
 from tiflow.sched.actions.workflows import deadlocks
 from tiflow.sched.entries import UnfitForLog
-from tiflow.sched.plan import succession
+from tiflow.sched.plan import recalls, succession
 from tiflow.sched.plan.fit import ROUNDS_MIN, Conditions
 from tiflow.sched.plan.planner import Planner
 from tiflow.sched.state.index import Alarm
@@ -73,6 +73,7 @@ class SchedulerLeader:
         self._conditions = conditions
         self.planner = Planner(state, conditions)
         self._next_archive_ms: Millis = 0
+        self._next_recall_ms: Millis = 0
         self._next_deadlock_slice_ms: Millis = 0
         self._deadlock_cursor: deadlocks.Cursor = ()
         self._searched_revision = 0  #: the revision at which the newest search for deadlocks began
@@ -131,6 +132,9 @@ class SchedulerLeader:
                 self._plan(transaction)
             if state.index.prefetched:
                 transaction.run(succession.follow_writes)
+                if state.clock.now_ms >= self._next_recall_ms:
+                    has_more = transaction.run(recalls.take_back_slow).value
+                    self._next_recall_ms = 0 if has_more else state.clock.now_ms + recalls.SEARCH_EVERY_MS
             if state.index.cleanups:
                 transaction.run(grace.follow_writes)
             is_measuring = state.starts or state.index.cleanups

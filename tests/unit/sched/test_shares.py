@@ -240,3 +240,15 @@ def test_a_search_does_not_compare_each_seat_with_work_that_waits_for_other_exec
         site.call("g", priority=100, selectors=(Selector("zone", "eq", ("eu",)),))
 
     assert mismatch.call_count < 5
+
+
+@pytest.mark.parametrize(("run_us", "expected"), [(1_000, False), (30_000, True)])
+def test_calls_that_turn_out_slow_are_taken_back_although_nothing_is_queued(run_us: int, expected: bool) -> None:
+    site = site_with(1, f=1_000)
+    site.start_many(30)
+    site.finish(1, every_ms=PREFETCH_TURN_MS // 2, run_us=run_us)
+    assert not recalled(site)
+
+    site.finish(1, every_ms=PREFETCH_TURN_MS, run_us=run_us)
+
+    assert bool(recalled(site)) == expected

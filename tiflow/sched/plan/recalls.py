@@ -1,4 +1,4 @@
-"""Takes prefetched calls back when `contenders` says that other work should get their slot.
+"""Takes prefetched calls back when `contenders` says that other work should get their slot, or if they are slow.
 
 The leader only asks. The executor gives back the calls that have not begun, and they return to their queue. The seat
 then ends with its running call, and the planner grants the slot as usual.
@@ -73,6 +73,27 @@ class Recalls:
                 lanes = [other for other in lanes if other != lane]
             if not lanes or len(state.journal) >= writes_max:
                 return
+
+
+def take_back_slow(state: State) -> bool:
+    """Clear the seats whose calls have had their turn and would need another. Return whether more may be left.
+
+    Such calls delay even work that has a seat of its own, because short calls spread over all slots of their
+    executor. Besides, other executors may be idle.
+    """
+    writes_max = len(state.journal) + WRITES_MAX
+    for fence in sorted(map(min, state.index.prefetched.values()))[:SEATS_MAX]:
+        first = state.calls[state.index.fences[fence]]
+        assert first.lease is not None
+        if state.clock.wall_ms < first.lease.granted_at_ms + PREFETCH_TURN_MS:
+            break
+        seat, known = first.lease.seat, state.run_times.get(first.request.function)
+        items = sum(state.index.prefetched[seat.id].values())
+        if known is not None and items * known.run_us > 1_000 * PREFETCH_TURN_MS:
+            _take_back(state, seat)
+        if len(state.journal) >= writes_max:
+            return True
+    return False
 
 
 def _queues_behind(lane: Lane, holder: Lane) -> bool:
