@@ -129,6 +129,8 @@ def read(ask: Ask) -> None:
 
 
 def change_jobs(ask: Ask) -> None:
+    bulk = api.ChangeJobs("cancel", JobFilter(state=("waiting",)), dry_run=True)
+    assert ask(replace(bulk, cutoff=ask(bulk).cutoff)).jobs
     ask(api.CheckJob(JobSpec("new", NOWHERE)))
     ask(api.SubmitJob(JobSpec("new", NOWHERE), *token()))
     for kind in (api.PauseJob, api.ResumeJob, api.CancelJob, api.DeleteJob):
