@@ -57,6 +57,19 @@ def test_a_master_that_was_down_does_not_inherit_the_error_of_another_clock():
     assert outages.measure_gap(cluster.state, readings(60, 60, 60)) == Gap(60 * MINUTE_MS - DRIFT_MS)
 
 
+@pytest.mark.parametrize(("after", "minutes", "is_disputed"), [((60, 2, 2), 0, True), ((62, 2, 2), 2, False)])
+def test_a_master_that_has_missed_a_dispute_cannot_confirm_the_next_gap(after, minutes: int, is_disputed: bool):
+    cluster = Cluster()
+    cluster.run(outages.record_clocks, readings(0, 0, 0))
+    first = readings(60, 0, None)
+    cluster.run(outages.begin_term, outages.measure_gap(cluster.state, first), first)
+
+    gap = outages.measure_gap(cluster.state, readings(*after))
+
+    assert 0 <= minutes * MINUTE_MS - gap.confirmed_ms <= DRIFT_MS
+    assert (gap.dispute is not None) is is_disputed
+
+
 def test_a_master_that_has_kept_running_knows_that_the_clocks_were_set():
     cluster = Cluster()
     cluster.run(outages.record_clocks, readings(0, 0, 0))

@@ -68,6 +68,8 @@ def measure_gap(state: State, readings: Readings) -> Gap:
     usual_ms = median_high(recorded_ms.values() or [clock.wall_ms - clock.now_ms])
     earlier_ms = {master: recorded_ms.get(master, usual_ms) for master in readings.masters}
     confirmed_ms, is_final = _confirmed_growth(earlier_ms, readings)
+    if state.cluster_row.disputed_outage is not None:  # `usual_ms` may be the offset of the wrong clock
+        _, is_final = _confirmed_growth(recorded_ms, readings)
     most_ms = readings.elapsed_ms_max
     if most_ms is not None and 0 <= most_ms <= confirmed_ms + AGREEMENT_MS:
         return Gap(min(confirmed_ms, most_ms))
