@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -62,3 +62,21 @@ def test_a_future_can_be_canceled(cluster: Cluster, tmp_path: Path):
 
     assert (is_running, answer.result()) == (False, True)
     slow.result(60)
+
+
+@tiflow.workflow
+def change_mind(gate: str) -> bool:
+    for _ in range(10):
+        send.submit().result()
+    slow, behind = send.submit(gate), send.submit(gate)
+    is_canceled = behind.cancel()
+    slow.cancel(force=True)
+    behind.cancel(force=True)
+    return is_canceled
+
+
+def test_a_workflow_can_cancel_a_step(new_cluster: Callable[..., Cluster], tmp_path: Path):
+    cluster = new_cluster(masters=1, executors=1, slots=2)
+
+    with tiflow.connect(cluster.master_addrs):
+        assert change_mind.start(str(tmp_path / "gate")).result(60)

@@ -29,6 +29,7 @@ from tiflow.master.sessions.task_events import keep_log_ends
 from tiflow.master.work import payloads, repairs, step_requests
 from tiflow.master.work.step_requests import CheckedSteps
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.actions import workflows
 from tiflow.sched.actions.lookup import call_with_fence, key_of
 from tiflow.sched.actions.quotas import QuotaExceeded
 from tiflow.sched.state.calls import Call, Kind
@@ -37,10 +38,11 @@ from tiflow.sched.state.state import State
 from tiflow.spec.keys import id_is_taken
 from tiflow.spec.model import CheckedRun
 from tiflow.spec.names import bare, new_key
-from tiflow.spec.steps import AWAIT, EXIT, StepReply, StepRequest
+from tiflow.spec.steps import AWAIT, CANCEL, EXIT, FORCE, StepReply, StepRequest, StepSpec
 
 TOLD_MAX = 4  #: queued steps of one lease for which no process waits; a correct executor sends at most three
 RETRY_PAUSE_S = 0.2  #: before a request is repeated that may succeed in a moment
+RECALL_S_MAX = 5.0  #: a prefetched step counts as running if its executor has not given it back within this time
 
 _encode = msgpack.Encoder().encode
 
@@ -177,6 +179,8 @@ class StepRequests:
             await self._begin_child(admitted, admitted.child.request.id)
         elif request.begin is not None and request.begin.kind == AWAIT:
             await self._begin_await(admitted)
+        elif request.begin is not None and request.begin.kind == CANCEL and request.begin.name != FORCE:
+            await self._cancel_unless_begun(admitted, request.begin)
         elif request.message is not None and request.message.to and term.state.cluster_row.restored_from:
             admitted = replace(admitted, lost_job=await self._lost_receiver(call, request.message.to))
             await self._proposer.propose_internal(step_requests.take_steps, admitted)
@@ -210,6 +214,26 @@ class StepRequests:
             await self._watchers.until(admitted.holder.uid, is_over, admitted.request.linger_ms / 1_000)
         if not is_over():
             await self._proposer.propose_internal(step_requests.suspend_if_waiting, admitted)
+
+    async def _cancel_unless_begun(self, admitted: CheckedSteps, spec: StepSpec) -> None:
+        """Commit a step that cancels a waiting call. Only its executor knows whether a prefetched call has begun."""
+
+        def cancel_or_recall(state: State) -> Call | None:
+            call = workflows.recall_step(state, admitted.holder, spec)
+            if call is None:
+                step_requests.take_steps(state, admitted)
+            return call
+
+        recalled = await self._proposer.propose_internal(cancel_or_recall)
+        if recalled is None:
+            return
+
+        def is_answered() -> bool:
+            call = self._term.state.calls.get(recalled.uid)
+            return call is None or not call.is_prefetched
+
+        await self._watchers.until(recalled.uid, is_answered, RECALL_S_MAX)
+        await self._proposer.propose_internal(step_requests.take_steps, admitted)
 
     async def _begin_child(self, admitted: CheckedSteps, job_id: str) -> None:
         """Commit a step that starts a job. If an earlier attempt of the step has started that job, and the job is in

@@ -207,6 +207,8 @@ def _held_by_inputs(state: State, call: Call) -> _Held:
 
 def _held_by_backoff(state: State, call: Call, clock: Clock) -> _Held:
     newest = call.attempts[-1] if call.attempts else None
+    if newest is None and call.kind is Kind.CALL:  # see `workflows.recall_step`
+        return _Held("backoff", "their workflow has tried to cancel them a moment ago", "their workflow")
     if newest is None:
         return _memory_is_full(state, call.request.project)
     if newest.code is Code.GIVEN_BACK:  # a workflow that has met a quota

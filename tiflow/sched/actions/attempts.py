@@ -34,6 +34,7 @@ ATTEMPTS_KEPT = 10
 AVOID_MS = 10_000  #: how long a lost call waits for an executor other than those that it was lost on
 FREE_FAULTS = 2  #: attempts that an executor's fault may end, before the call itself is the likely cause
 FAULT_BACKOFF_MS = 1_000
+RECALL_MS = 5_000  #: how long a step that was given back waits for its cancellation; see `workflows.recall_step`
 #: A call that was lost this often, or on this many different executors, fails, because it may be what brings them
 #: down.
 LOSSES_MAX, LOST_EXECUTORS_MAX = 10, 5
@@ -218,7 +219,9 @@ def _end_attempt(state: State, call: Call, lease: Lease, report: Report, outcome
         call = _with_expiry(call, lease)
     if outcome.code is Code.GIVEN_BACK and not (lease.begun & report.items or has_steps):
         call = _as_if_never_granted(call, lease)
-        if lease.withdrawal is not None and call.stop is None:
+        if lease.withdrawal is not None and call.owner in state.workflows and not call.request.id:
+            call = replace(call, retry_at_ms=state.clock.now_ms + RECALL_MS)
+        elif lease.withdrawal is not None and call.stop is None:
             call = calls.with_note(state, call, Event.CANCELED, *lease.withdrawal)
             call = replace(call, stop=Outcome(Code.CANCELED))
         elif call.cleanup_from and lease.prefetched and not call.attempt:  # there is nothing to clean up

@@ -235,6 +235,7 @@ class Lease(Record, frozen=True):
     is_stalled: bool = False  #: whether blocked items wait for room for their values, which suspends their timeout
     #: Who has asked to cancel the job unless it has begun, and their reason. If the executor gives the attempt back,
     #: the job is canceled. Otherwise the request has no effect, and disappears with the lease.
+    #: For a step, see `workflows.recall_step`.
     withdrawal: tuple[str, str] | None = None
     turn_ends_at_ms: Annotated[Millis, Since(2)] = 0  #: in a spare process, the log time at which it is stopped
     #: The items that wait behind another item of the seat, as far as the leader knows. Users see them waiting. They

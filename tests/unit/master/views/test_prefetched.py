@@ -5,17 +5,19 @@ from types import SimpleNamespace
 import pytest
 
 from tests.unit.master.views.support import Viewed
+from tests.unit.sched.runs import Run
 from tests.unit.sched.support import own
 from tiflow.master.monitoring.durations import percentile
 from tiflow.master.monitoring.stats import total
 from tiflow.master.monitoring.work import WorkMetrics
 from tiflow.master.views.executors import placed_count
 from tiflow.master.views.job_index import JobIndex
-from tiflow.sched.actions import grace, jobs, maps, submissions, workflows
+from tiflow.sched.actions import attempts, grace, jobs, maps, submissions, workflows
 from tiflow.sched.plan.scaling import group_loads
 from tiflow.sched.state.calls import CallRequest, Code, Phase
 from tiflow.sched.state.cluster import Template
 from tiflow.spec.model import ExecutorGroup
+from tiflow.spec.steps import CANCEL, StepSpec
 
 
 @pytest.fixture
@@ -105,6 +107,53 @@ def test_the_executor_decides_whether_a_future_is_canceled(cluster: Viewed, answ
     cluster.report(second, answer)
 
     assert cluster[second].phase is phase
+
+
+def recall_step(cluster: Viewed) -> tuple[Run, int]:
+    """Return a workflow, and the call of its prefetched first step, which the workflow wants to cancel."""
+    cluster.start()
+    cluster.join("e1")
+    run = Run.start(cluster, cluster.function("flow", is_workflow=True))
+    cluster.begin_step(run.job, 1)
+    call = cluster.run(workflows.recall_step, run.holder, StepSpec(2, CANCEL, needs=(1,)))
+    assert cluster[call.uid].lease.stop is Code.GIVEN_BACK
+    return run, call.uid
+
+
+@pytest.mark.parametrize(
+    ("answer", "code", "canceled_by"),
+    [(Code.GIVEN_BACK, Code.FUTURE_CANCELED, 2), (Code.SUCCEEDED, Code.SUCCEEDED, 0), (None, None, 0)],
+)
+def test_the_executor_decides_whether_a_step_is_canceled(cluster: Viewed, answer, code, canceled_by: int):
+    run, uid = recall_step(cluster)
+
+    cluster.report(uid, answer)
+    run.cancel_step(2, 1, stops_running=False)
+
+    assert (run.codes()[1], run.steps[1].canceled_by) == (code, canceled_by)
+
+
+def test_a_step_that_is_given_back_too_late_for_its_cancellation_runs(cluster: Viewed):
+    run, uid = recall_step(cluster)
+    run.cancel_step(2, 1, stops_running=False)
+
+    cluster.report(uid, Code.GIVEN_BACK)
+    assert cluster.info(run.uid).tasks.failed == 0
+    assert cluster.tasks(run.uid)[-1].state == "waiting"
+    assert [reason.cause for reason in cluster.reasons(run.uid)] == ["backoff"]
+    cluster.advance(attempts.RECALL_MS)
+
+    assert (cluster[uid].phase, cluster[uid].attempt) == (Phase.RUNNING, 1)
+
+
+@pytest.mark.parametrize("items_ahead", [None, 2])
+def test_a_map_expires_behind_other_work_of_its_function(cluster: Viewed, items_ahead: int | None):
+    cluster.start(items=items_ahead)
+    uid = cluster.start(items=3, overrides=own(expires_ms=100))
+
+    cluster.advance(100)
+
+    assert cluster[uid].outcome.code is Code.EXPIRED
 
 
 def test_only_the_withdrawn_items_of_a_lease_are_canceled(cluster: Viewed):

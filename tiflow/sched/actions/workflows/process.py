@@ -286,6 +286,22 @@ def publish(state: State, holder: LeaseHolder, spec: StepSpec, value: bytes) -> 
     add_step(state, replace(new_step(state, workflow, spec), outcome=Outcome()), Level.DONE)
 
 
+def recall_step(state: State, holder: LeaseHolder, spec: StepSpec) -> Call | None:
+    """Prepare the step `spec`, which cancels a call unless it has begun. Return that call if it is prefetched.
+
+    The executor is asked to give the call back, and `cancel_step` should follow its answer. The answer itself cancels
+    nothing, because a replay and a retry rely on one entry having both the cancellation and its step.
+    """
+    step = state.steps.get((holder.uid, spec.needs[0]))
+    if step is None or _admit_step(state, holder, spec) is None:
+        return None
+    call = state.calls.get(step.call)
+    if call is None or call.request.id or not call.is_prefetched or call.has_started:
+        return None
+    calls.withdraw_prefetched(state, call)
+    return call
+
+
 def cancel_step(state: State, holder: LeaseHolder, spec: StepSpec, number: int, *, stops_running: bool) -> None:
     """Cancel the step with this number, and record that as the step `spec`.
 
