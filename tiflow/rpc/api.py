@@ -624,7 +624,11 @@ class CallsPart(Struct, frozen=True, array_like=True):
 
 
 class Cancellation(Struct, frozen=True, array_like=True):
-    """Cancels the calls [start, stop) of the part at `position`. Their outcomes or their starts follow as news."""
+    """Cancels the calls [start, stop) of the part at `position`. Their outcomes follow as news.
+
+    Without `force`, the client repeats this until each call has an outcome or is in `CallsNews.spared`. The news of a
+    start is no answer, because an executor may give that call back before the cancellation arrives.
+    """
 
     uid: Count
     position: Position
@@ -669,6 +673,8 @@ class CallsNews(Struct, frozen=True, array_like=True):
     #: Only in the reply to a message: for each part, the name of its template, or why the part was refused. The name
     #: is "" if the template is no longer stored, and if the part must be sent again because an earlier one must.
     answers: tuple[str | Refusal, ...] | None = None
+    #: Only in a reply: the calls that have started, so that the message does not cancel them, as (uid, start, stop).
+    spared: tuple[tuple[int, int, int], ...] = ()
 
 
 class SubmitCalls(Request[CallsNews], frozen=True):

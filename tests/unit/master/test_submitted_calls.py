@@ -15,6 +15,7 @@ from tiflow.client.calls.conversation import Conversation, Received
 from tiflow.client.calls.future import CallFuture
 from tiflow.client.calls.inputs import PendingCall
 from tiflow.client.calls.job import CallsJob, SubmitLane
+from tiflow.client.calls.link import _is_decided
 from tiflow.client.calls.templates import ClientTemplate
 from tiflow.client.outcomes import TaskOutcome
 from tiflow.errors import CallCanceled, NotFound, ResourceExhausted, Unavailable
@@ -109,7 +110,7 @@ class Stream:
         )
         if changed.error or added.error:
             raise changed.error or added.error  # type: ignore[misc]
-        return self.news(added.value)
+        return replace(self.news(added.value), spared=changed.value)
 
     def news(self, answers: Any = None) -> api.CallsNews:
         return api.decode_reply(
@@ -574,3 +575,49 @@ def test_no_call_is_lost_or_doubled_although_connections_break_and_leaders_chang
             assert client.value(future) == argument
     assert list(masters.state.calls) == [client.job.uid], "all parts were released"
     assert not client.job.has_calls()
+
+
+def cancel_second_call(masters: Masters, is_batch: bool) -> tuple[Client, CallFuture]:
+    """Return a prefetched call whose cancellation has not been sent yet."""
+    client = Client(masters)
+    client.submit(b"measured")
+    client.run_all()
+    client.submit(b"ahead")
+    if not is_batch:
+        client.talk()
+    future = client.submit(b"behind")
+    client.talk()
+    client.job.cancel(future, force=False)
+    return client, future
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+@pytest.mark.parametrize("code", [Code.GIVEN_BACK, Code.STOPPED])
+def test_a_start_does_not_answer_a_cancellation_that_is_on_its_way(masters: Masters, is_batch: bool, code: Code):
+    client, future = cancel_second_call(masters, is_batch)
+    masters.report(masters.running()[0], items=1, values=(encode_result(b""),))
+    client.conversation.take(client.stream.news(), 0)
+    assert future.is_started
+    assert not _is_decided(future)
+
+    masters.start(masters.function("urgent", priority=100))
+    masters.report(masters.running()[0], code)
+    client.talk()
+    masters.settle()
+    client.wait()
+
+    assert _is_decided(future)
+    assert future.is_canceled_by_leader == (code is Code.GIVEN_BACK)
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_a_cancellation_is_repeated_until_the_executor_has_answered(masters: Masters, is_batch: bool):
+    client, future = cancel_second_call(masters, is_batch)
+    client.talk()
+    assert not _is_decided(future)
+
+    masters.report(masters.running()[-1], None)
+    client.wait()
+
+    assert _is_decided(future)
+    assert not future.is_answered

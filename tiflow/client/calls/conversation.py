@@ -156,9 +156,11 @@ class Conversation:
 
     def take(self, news: api.CallsNews, now_s: float, *, is_hello: bool = False) -> Received:
         received = Received()
+        cancellations: tuple[api.Cancellation, ...] = ()
         if is_hello:
             self._renew_at_s = min(self._renew_at_s, now_s + self._renew_s)
         elif news.answers is not None and self.unanswered is not None:
+            cancellations = self.unanswered.cancel
             for uid in self.unanswered.abort:
                 self._end_if_aborted(uid, received)
             parts, self.sent_parts, self.unanswered = self.sent_parts, [], None
@@ -174,6 +176,12 @@ class Conversation:
             received.arrivals += known.take(of_job)
             if of_job.state:
                 received.ended.append(self.jobs.pop(known.uid))
+        for uid, start, stop in news.spared:
+            if uid in self.jobs:
+                self.jobs[uid].spare(start, stop)
+        for cancellation in cancellations:
+            if cancellation.uid in self.jobs and not cancellation.force:
+                self.jobs[cancellation.uid].repeat_if_undecided(cancellation)
         return received
 
     def _end_if_aborted(self, uid: int, received: Received) -> None:

@@ -65,6 +65,7 @@ class CallFuture(InputFuture):
     part: Any = None  #: the `Part` of the call; None: it was not sent
     index = 0  #: position in the job
     is_answered = False  #: whether the leader has sent the outcome, or has refused the call
+    is_canceling = False  #: whether the leader was asked to cancel the call, and has not spared it
     is_canceled_by_leader = False
     lost_attempt = 0  #: the newest attempt whose result was lost
     file: tuple[int, int, str] | None = None  #: a large result that its executor can delete once the future is done

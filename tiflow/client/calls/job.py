@@ -120,13 +120,17 @@ class CallsJob:
         return [*self.sent.values(), *(call.future for call in self.pending)]
 
     def cancel(self, future: CallFuture, *, force: bool) -> None:
-        """Ask the leader to cancel a sent call. Without `force`, the call is then either answered or started."""
+        """Ask the leader to cancel a sent call. Without `force`, the call is then either answered or spared."""
+        if future.is_canceling and not force:
+            return
+        future.is_canceling = True
         self._to_cancel.setdefault(future.part, {})[future.index] = force
         self._sender.send_soon(self)
 
     def run_again(self, future: CallFuture, attempt: int) -> None:
         """Ask the leader to run a call again, because the result of this attempt is lost."""
         future.is_answered, future.lost_attempt, future.file = False, attempt, None
+        future.is_canceling = False
         self._lost.append(api.LostResult(self.uid, future.part.position, future.index, attempt))
         self._sender.send_soon(self)
 
@@ -275,6 +279,20 @@ class CallsJob:
         del self._unaccepted[part.position]
         self._to_cancel.pop(part, None)
         part.calls, part.items = [], []
+
+    def spare(self, start: int, stop: int) -> None:
+        """Note that the leader does not cancel these calls."""
+        for index in range(start, stop):
+            future = self.sent.get(index)
+            if future is not None:
+                future.is_started, future.is_canceling = True, False
+
+    def repeat_if_undecided(self, cancellation: api.Cancellation) -> None:
+        for index in range(cancellation.start, cancellation.stop):
+            future = self.sent.get(index)
+            if future is not None and future.is_canceling and not future.is_answered:
+                self._to_cancel.setdefault(future.part, {}).setdefault(index, False)
+                self._sender.send_later(self)
 
     def take(self, news: api.CallsOfJob) -> list[Arrival]:
         """Return the outcomes that are new. A new stream repeats outcomes, and so does a call that has run twice."""

@@ -520,7 +520,7 @@ class Link:
 
 
 def _is_decided(future: CallFuture) -> bool:
-    return future.is_claimed or future.is_started or future.is_answered
+    return future.is_claimed or future.is_answered or (future.is_started and not future.is_canceling)
 
 
 def _identifier(name: str) -> str:

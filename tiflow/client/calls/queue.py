@@ -207,7 +207,7 @@ class SubmitQueue:
         """Cancel the calls that have not started, or with `force` all of them."""
         with self._lock:
             claimed = self._claim([future for future in futures if force or future.part is None])
-            sent = [future for future in futures if not (future.is_claimed or future.is_started)]
+            sent = [future for future in futures if not future.is_claimed]
             link = self.link
         for future in claimed:
             self._resolve(future, None)

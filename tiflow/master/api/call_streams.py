@@ -163,6 +163,7 @@ class SubmitStream(CallStream):
         self._feed = Feed(self._on_news)
         self._submitter: Submitter | None = None
         self._answers: tuple[str | api.Refusal, ...] | None = None
+        self._spared: tuple[tuple[int, int, int], ...] = ()
         self._is_answering = False
         self._may_repeat = True  #: a client repeats only one message, before it sends any other parts in a new stream
         self._held: tuple[Call, asyncio.TimerHandle] | None = None  #: the call for whose result the reply waits
@@ -308,7 +309,7 @@ class SubmitStream(CallStream):
         except NoSpace as error:  # the stream must stay open, so that the client can still read and cancel its calls
             answers = actions.refuse_parts(self._context.state, submitter, parts, error)
         if changing is not None:
-            await changing
+            self._spared = await changing
         return answers
 
     def _audit(self, submitter: Submitter, uids: Iterable[int], caller: Caller) -> None:
@@ -340,7 +341,8 @@ class SubmitStream(CallStream):
         jobs = feed.news(self._machine.state)
         if answers is None and not jobs and not feed.due:
             return None
-        return api.CallsNews(jobs, answers)
+        spared, self._spared = self._spared, ()
+        return api.CallsNews(jobs, answers, spared)
 
     def close(self) -> None:
         super().close()

@@ -115,7 +115,7 @@ def _outcome_of(progress: Map) -> Outcome:
 
 
 def cancel_items(state: State, uid: int, start: int, stop: int, *, stops_running: bool) -> int:
-    """Cancel the items [start, stop) of a map. Items that have a lease are stopped only if `stops_running` is set.
+    """Cancel the items [start, stop) of a map. Items that have begun are stopped only if `stops_running` is set.
 
     The items may be scattered over many rows. The result is the position from which the caller must repeat the
     action, or `stop` if nothing is left.
@@ -143,7 +143,8 @@ def cancel_items(state: State, uid: int, start: int, stop: int, *, stops_running
         if first >= last or call.outcome is not None:
             continue
         if call.lease is None:
-            calls.stop(state, _isolate(state, call, first, last), Outcome(Code.CANCELED))
+            if stops_running or not call.attempt:
+                calls.stop(state, _isolate(state, call, first, last), Outcome(Code.CANCELED))
         elif stops_running and call.count == 1:
             calls.stop(state, call, Outcome(Code.CANCELED))
         elif stops_running:

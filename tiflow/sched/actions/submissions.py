@@ -89,8 +89,8 @@ def cancel(state: State, uid: int, position: int, *, stops_running: bool) -> boo
         return False
     if call.outcome is not None:
         return call.outcome.code in CANCELLATIONS and not call.started_at_ms  # this answers a repeat
-    is_running = call.lease is not None or call.uid in state.index.owned_running
-    if stops_running or not is_running:
+    may_have_begun = call.attempt > 0 or call.uid in state.index.owned_running
+    if stops_running or not may_have_begun:
         jobs.cancel_call(state, call, Outcome(Code.CANCELED))
     else:
         calls.withdraw_prefetched(state, call)

@@ -1,11 +1,12 @@
 """The actions that carry out a client's `SubmitCalls` message."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
+from tiflow.base import bitsets
 from tiflow.errors import InvalidArgument, PermissionDenied, Rejected, ResourceExhausted, TiflowError
 from tiflow.master.leader.reserve import is_running_task
 from tiflow.master.replica.ending import ends_work
@@ -15,7 +16,7 @@ from tiflow.rpc import api
 from tiflow.rpc.status import class_name
 from tiflow.sched.actions import calls, jobs, limits, maps, results, retries, submissions
 from tiflow.sched.actions.inputs import InputSource
-from tiflow.sched.actions.lookup import options_of
+from tiflow.sched.actions.lookup import options_of, rows_of_items
 from tiflow.sched.actions.quotas import Level
 from tiflow.sched.state.calls import Call, Kind, Phase
 from tiflow.sched.state.state import State
@@ -204,11 +205,17 @@ def has_changes(message: api.SubmitCalls) -> bool:
 
 
 @ends_work
-def change_calls(state: State, submitter: Submitter, message: api.SubmitCalls) -> None:
-    """Carry out all of a message except its parts. Raises Unavailable if a call is still being processed."""
+def change_calls(state: State, submitter: Submitter, message: api.SubmitCalls) -> tuple[tuple[int, int, int], ...]:
+    """Carry out all of a message except its parts, and return `CallsNews.spared`.
+
+    Raises:
+        Unavailable: A call is still being processed.
+    """
+    spared: list[tuple[int, int, int]] = []
     for cancellation in message.cancel:
         if submitter.job(state, cancellation.uid) is not None:
             _cancel(state, cancellation)
+            spared += _spared(state, cancellation)
     if message.lost:
         _recompute(state, [lost for lost in message.lost if submitter.job(state, lost.uid) is not None])
     for read in message.read:
@@ -221,6 +228,7 @@ def change_calls(state: State, submitter: Submitter, message: api.SubmitCalls) -
         job = submitter.job(state, uid)
         if job is not None:
             jobs.cancel(state, job.request.id, uid, by=submitter.principal.name)
+    return tuple(spared)
 
 
 def _settled(state: State, read: api.ReadParts) -> list[int]:
@@ -243,6 +251,27 @@ def _cancel(state: State, wanted: api.Cancellation) -> None:
     start, stop = max(wanted.start - call.position, 0), min(wanted.stop - call.position, call.count)
     while start < stop:
         start = maps.cancel_items(state, call.uid, start, stop, stops_running=wanted.force)
+
+
+def _spared(state: State, wanted: api.Cancellation) -> Iterator[tuple[int, int, int]]:
+    """Yield the calls that a cancellation has neither ended nor asked an executor to give back."""
+    part = submissions.find_submitted(state, wanted.uid, wanted.position)
+    if wanted.force or part is None or part.stop is not None:
+        return
+    rows, first = [part], 0
+    if part.kind is Kind.MAP:
+        first = part.position
+        rows = rows_of_items(state, part.uid, wanted.start - first, wanted.stop - first, wanted.stop - wanted.start)
+    for row in rows:
+        if row.outcome is not None or row.stop is not None:
+            continue
+        lease, items = row.lease, bitsets.full(row.count)
+        if lease is not None:
+            withdrawn = lease.withdrawn if lease.withdrawal is None else lease.left
+            items = lease.begun | lease.left & ~withdrawn
+        for start, stop in bitsets.runs(items, first + row.position):
+            if start < wanted.stop and wanted.start < stop:
+                yield wanted.uid, max(start, wanted.start), min(stop, wanted.stop)
 
 
 def _recompute(state: State, lost_results: Sequence[api.LostResult]) -> None:
