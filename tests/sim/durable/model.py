@@ -16,7 +16,7 @@ from tiflow.master.work.steps import rows_of, step_of
 from tiflow.python import calls
 from tiflow.python.running import CurrentAttempt
 from tiflow.sched.actions.lookup import call_with_fence
-from tiflow.sched.actions.repairs.selection import cleanup_step, last_steps
+from tiflow.sched.actions.repairs.selection import cleanup_step
 from tiflow.sched.state.calls import Call, Code, Event, Outcome, Phase
 from tiflow.sched.state.parts import Rewind
 from tiflow.sched.state.state import State
@@ -344,7 +344,7 @@ class Model:
         self.counts["failed cleanups"] += outcome.is_failed_cleanup
         if spec.kind == JOB and outcome.error == f"job {step.child_id} was canceled":
             uid = state.steps[job.uid, spec.number].call  # a child that has undone its work cannot continue
-            has_undone = cleanup_step(last_steps(state, uid)) is not None
+            has_undone = cleanup_step(state, uid) is not None
             self.require(self.jobs[uid].was_canceled or has_undone, "a step fails that no user has canceled", step)
         unclaimed = [one for one in state.calls.values() if is_paused_by_restore(one)]
         self.require(all(one.request.id not in outcome.error for one in unclaimed), "a child is not adopted", step)

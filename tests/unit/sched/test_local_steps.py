@@ -61,6 +61,24 @@ def test_a_retry_is_refused_if_the_first_step_of_a_cleanup_was_cut_short() -> No
     run.retry(1)
 
 
+@pytest.mark.parametrize("is_cleanup", [False, True])
+def test_a_child_continues_after_a_step_was_cut_short_unless_that_step_was_its_cleanup(is_cleanup: bool) -> None:
+    run = Run.start(cluster_with_workflow())
+    child = run.child(1)
+    child.local(1)
+    if is_cleanup:
+        run.cancel()
+        run.stop_calls()
+    child.ask(workflows.show_step, StepSpec(2, CALL, is_cleanup=is_cleanup), 1)
+    run.cancel(force=True)
+    run.stop_calls()
+
+    run.retry()
+    run.child(1)
+
+    assert (child.job.outcome is not None) == is_cleanup
+
+
 @pytest.mark.parametrize(("priority", "expected"), [(1, (True, True)), (0, (False, True)), (-1, (False, False))])
 def test_the_turn_of_a_workflow_depends_on_the_priority_of_waiting_work(priority, expected) -> None:
     cluster = cluster_with_workflow(slots=1)

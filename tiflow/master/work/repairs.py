@@ -92,7 +92,7 @@ def plan_retry(state: State, job: Call, how: WorkflowRetry) -> Plan:
             if child is None or child.kind is not Kind.WORKFLOW or child.phase is Phase.SUCCEEDED:
                 continue
             move = next((move for move in on_path if move.job.uid == child.uid), None)
-            if move is None and selection.cleanup_step(selection.last_steps(state, child.uid)) is not None:
+            if move is None and selection.cleanup_step(state, child.uid) is not None:
                 continue  # it has undone its work, so it keeps its outcome
             if move is None:
                 version = retrying.version_of_child(state, child, parent.move.version)

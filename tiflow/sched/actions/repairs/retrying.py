@@ -145,15 +145,14 @@ def _check_may_continue(state: State, move: Move) -> None:
     uid, job_id, rewind = move.job.uid, move.job.request.id, move.rewind
     if uid in state.index.open_children:
         raise FailedPrecondition(f"job {job_id} has children that are still stopping; retry it after they have ended")
-    # A step that was cut short in the workflow's own process has no row, but may have had its effect.
-    cleanup = selection.cleanup_step(selection.last_steps(state, uid)) or state.workflows[uid].local_step
-    if cleanup is None or not cleanup.spec.is_cleanup:
+    cleanup = selection.cleanup_step(state, uid)
+    if cleanup is None:
         return
     first = state.steps.get((uid, rewind.from_step))
     if first is None or first.spec.is_cleanup:
         raise FailedPrecondition(
-            f"job {job_id} was canceled, and has begun to undo its work at step {cleanup.spec.number} "
-            f"({cleanup.spec.line}); start a new job, or repeat the first undone step and all later steps with "
+            f"job {job_id} was canceled, and has begun to undo its work at step {cleanup.number} "
+            f"({cleanup.line}); start a new job, or repeat the first undone step and all later steps with "
             "--from STEP"
         )
 

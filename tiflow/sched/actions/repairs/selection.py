@@ -20,7 +20,7 @@ from tiflow.sched.actions.lookup import newest_step
 from tiflow.sched.state.calls import Code
 from tiflow.sched.state.parts import Rewind, Step, WorkflowRow
 from tiflow.sched.state.state import State
-from tiflow.spec.steps import AWAIT, CALL, CANCELED, END, JOB, SEND, SLEEP, Renewal
+from tiflow.spec.steps import AWAIT, CALL, CANCELED, END, JOB, SEND, SLEEP, Renewal, StepSpec
 
 RENEWALS_MAX = 1_000  #: a replay compares each step with all renewals of its workflow
 _LAST_STEPS = 3  #: enough for END, the position of a cancellation, and the newest step that the function has taken
@@ -36,12 +36,13 @@ def last_steps(state: State, uid: int) -> list[Step]:
     return steps
 
 
-def cleanup_step(last: Sequence[Step]) -> Step | None:
+def cleanup_step(state: State, uid: int) -> StepSpec | None:
     """Return the newest step that a function began after `Canceled`. Such a step may have undone earlier steps."""
-    step = newest_taken(last)
-    if step is None or not step.spec.is_cleanup:
-        return None
-    return step
+    # A step that was cut short in the workflow's own process has no row, but may have had its effect.
+    for step in (newest_taken(last_steps(state, uid)), state.workflows[uid].local_step):
+        if step is not None and step.spec.is_cleanup:
+            return step.spec
+    return None
 
 
 def newest_taken(last: Sequence[Step]) -> Step | None:

@@ -61,7 +61,7 @@ def _may_continue(state: State, child: Call) -> bool:
         return False
     if child.kind is not Kind.WORKFLOW or state.workflows[child.uid].rewind is not None:
         return True
-    return selection.cleanup_step(selection.last_steps(state, child.uid)) is None
+    return selection.cleanup_step(state, child.uid) is None
 
 
 def _with_request(state: State, parent: Call, child: Call, request: CallRequest) -> Call:
