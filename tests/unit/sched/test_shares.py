@@ -252,3 +252,38 @@ def test_calls_that_turn_out_slow_are_taken_back_although_nothing_is_queued(run_
     site.finish(1, every_ms=PREFETCH_TURN_MS, run_us=run_us)
 
     assert bool(recalled(site)) == expected
+
+
+# ---- scarce limits
+
+
+@pytest.mark.parametrize("flood", [0, 30])
+@pytest.mark.parametrize("elsewhere", ["a", "aa", "aabb"])
+def test_functions_take_turns_at_a_key_although_they_hold_slots_elsewhere(elsewhere: str, flood: int) -> None:
+    site = site_with(8)
+    for name in "ab":
+        site.function(name, limits=(limit("account", 1, key="account"),))
+    for name in elsewhere:
+        site.start(name, limit_keys=keys(account=name))
+    for name in "ba":
+        site.start_many(9, name, limit_keys=keys(account="shared"))
+    site.start_many(flood, "f")
+
+    order = ""
+    for _ in range(8):
+        (call,) = [call for call in site.running() if call.holds and call.holds[0][1] == "shared"]
+        order += call.request.function
+        site.report(call)
+
+    assert "ababab" in order
+
+
+def test_a_turn_at_a_limit_takes_no_slot_from_a_function_that_holds_fewer() -> None:
+    site = site_with(5)
+    for name in ("rich", "poor"):
+        site.start_many(9, site.function(name, limits=(limit("api", 4),)))
+    site.start_many(9, "f")
+
+    site.report(leased(site, "rich")[0])
+
+    assert len(leased(site, "rich")) == 3

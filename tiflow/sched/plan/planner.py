@@ -1,7 +1,7 @@
 """The planner, which lets the queues take turns until no more calls can start."""
 
 from collections.abc import Collection, Iterator
-from itertools import islice
+from itertools import chain, islice
 from operator import attrgetter
 
 from tiflow.sched.actions.lookup import options_of
@@ -14,7 +14,7 @@ from tiflow.sched.plan.recalls import Recalls
 from tiflow.sched.plan.reserving import is_new_and_large, may_preempt, reserve
 from tiflow.sched.plan.shares import Shares, slots_of
 from tiflow.sched.plan.spares import Spares
-from tiflow.sched.plan.turns import Blocker, Path, Turns
+from tiflow.sched.plan.turns import COMPARED_MAX, Blocker, Path, Turns
 from tiflow.sched.state.calls import Call, Phase
 from tiflow.sched.state.queues import Lane, lane_of
 from tiflow.sched.state.state import State
@@ -63,7 +63,8 @@ class Planner:
         self._spares = Spares(state, conditions)
         self._old_queues: Iterator[Path] | None = _paths_of_queues(state)  #: None once all of them are in the tree
 
-        # These four belong to the present plan.
+        # These five belong to the present plan.
+        self._lifted: set[Blocker] = set()  #: the blockers that time or the end of a call has lifted
         self._followed_writes = 0  #: a position in the journal
         self._visits_min = 0
         self._visits_max = 0
@@ -100,12 +101,11 @@ class Planner:
             self._follow_writes()
         if self._old_queues is not None:
             self._find_old_queues(self._old_queues)
-        timed: set[Blocker] = set()
         if waker.alarms or waker.pending:
-            timed = waker.catch_up(state.clock.now_ms)
+            self._lifted |= waker.catch_up(state.clock.now_ms)
 
         while state.index.lanes and state.index.free and self._has_budget():
-            if not self._take_turn(transaction, timed):
+            if not self._take_turn(transaction):
                 break
         if state.index.lanes and not state.index.free:
             self._serve_without_slots(transaction)
@@ -115,6 +115,7 @@ class Planner:
             self._spares.plan(transaction)
             self._follow_writes()
 
+        self._lifted = set()
         is_cut_short = bool(state.index.lanes) and not self._has_budget()
         self.is_behind = is_cut_short or bool(waker.pending) or self._old_queues is not None
         self.next_alarm_ms = waker.alarms[0][0] if waker.alarms else None
@@ -145,7 +146,7 @@ class Planner:
             if reply.error is not None or reply.value is not None:
                 return
 
-    def _take_turn(self, transaction: Transaction, timed: set[Blocker]) -> bool:
+    def _take_turn(self, transaction: Transaction) -> bool:
         """Visit the queue whose turn it is. Return False if all queues are set aside."""
         priorities = self._turns.choices(())
         if not priorities:
@@ -154,22 +155,38 @@ class Planner:
         projects = self._turns.choices((priority,))
         is_contested = len(projects) > 1
         project = self._shares.choose(projects) if is_contested else projects[0]
-        path = self._next_queue((priority, project), timed)
+        path = self._next_queue((priority, project))
         if self._visit(transaction, path) and is_contested:
             self._shares.charge(project, projects)
         return True
 
-    def _next_queue(self, project: Path, timed: set[Blocker]) -> Path:
-        """Return the queue of a project that holds the fewest slots. `timed` has the blockers that time has lifted.
+    def _next_queue(self, project: Path) -> Path:
+        """Return the queue of a project that holds the fewest slots.
 
-        Two kinds of queue can take all of something scarce with few slots, so they get only their plain turns: large
-        calls that have a reservation, and calls that have waited for a rate.
+        Two kinds of queue can take all of something scarce with few slots, so they must wait for their turns: large
+        calls that have a reservation, and calls that have waited for a limit.
         """
         path = self._turns.first(project, self._slots_at)
         assert path is not None
-        if path[-2] in self._reservations.by_lane or (timed and self._needs_any(path, timed)):
+        if path[-2] in self._reservations.by_lane:
             return self._turns.first(project) or path
+        if self._lifted and self._lifted_buckets(path):
+            return self._keep_turns_at_limits(project, path)
         return path
+
+    def _keep_turns_at_limits(self, project: Path, poorest: Path) -> Path:
+        """Choose a queue again. Of the queues that need the same lifted bucket, only the first may compete."""
+        candidates = []
+        taken: set[Blocker] = set()
+        for path in chain(islice(self._turns.open_queues(project), COMPARED_MAX), [poorest]):
+            buckets = self._lifted_buckets(path)
+            if not taken.isdisjoint(buckets):
+                continue
+            if path == poorest:
+                return path
+            candidates.append(path)
+            taken |= buckets
+        return min(candidates, key=lambda path: (self._slots_at(path[:-2]), self._slots_at(path)))
 
     def _slots_at(self, path: Path) -> int:
         """Return how many slots a function or a queue holds. The lanes of a function count as equal."""
@@ -182,11 +199,11 @@ class Planner:
                 return slots_of(self._state, (function, keys))
         return 0
 
-    def _needs_any(self, path: Path, buckets: set[Blocker]) -> bool:
+    def _lifted_buckets(self, path: Path) -> set[Blocker]:
         state = self._state
         lane, keys = path[-2:]
         options = options_of(state, state.calls[state.index.lanes[lane][keys].head])
-        return any((limit.name, key) in buckets for limit in options.limits for key in ("", *keys))
+        return self._lifted & {(limit.name, key) for limit in options.limits for key in ("", *keys)}
 
     def _serve_without_slots(self, transaction: Transaction) -> None:
         """Visit the lanes that need no free slot, because they can share a seat, preempt calls or reserve room.
@@ -194,7 +211,10 @@ class Planner:
         Queues that wait for their keys are visited too. Until they are set aside, they would count as contenders.
         """
         state, conditions = self._state, self._conditions
-        for lane in self._contenders.lanes():
+        lanes = self._contenders.lanes()
+        if self._lifted:  # queues are woken in the order in which they were set aside, so a served one must be last
+            lanes.sort(key=lambda lane: (-lane.priority, not self._is_in_line(lane)))
+        for lane in lanes:
             may_start = may_preempt(state, conditions, lane) or seats.has_shared_seat(state, lane)
             if not (may_start or is_new_and_large(state, conditions, lane) or self._waits_for_key(lane)):
                 continue
@@ -204,6 +224,11 @@ class Planner:
                 previous, path = path, self._turns.first(_path_of(lane))
                 if not is_served and path == previous:  # the obstacle concerns the whole lane
                     break
+
+    def _is_in_line(self, lane: Lane) -> bool:
+        """Whether the next queue of a lane has not been served since it was set aside."""
+        path = self._turns.first(_path_of(lane))
+        return path is not None and self._turns.is_in_blocker_line(path)
 
     def _waits_for_key(self, lane: Lane) -> bool:
         """Whether a keyed limit blocks the next queue of a lane."""
@@ -307,7 +332,9 @@ class Planner:
         if Awaited.MEMORY in self._turns.closed and (old.lease is not None or new is None):
             self._waker.wake_groups(Awaited.MEMORY)
         for bucket in old.holds:
-            self._turns.wake(bucket)
+            if bucket in self._turns.closed.get(bucket[0], ()):
+                self._lifted.add(bucket)
+                self._turns.wake(bucket)
 
     def _leave_queue(self, call: Call) -> None:
         """Forget what was kept for a call that has left its queue, and the queue itself if it is empty."""

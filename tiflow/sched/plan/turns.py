@@ -127,6 +127,14 @@ class Turns:
                 else:
                     yield from self.open_names((*prefix, name), depth - 1)
 
+    def open_queues(self, prefix: Path) -> Iterator[Path]:
+        """Yield the queues below a node that are not set aside, in order. The tree must not change meanwhile."""
+        if prefix not in self._nodes:
+            yield prefix
+            return
+        for name in self.open_names(prefix, depth=1):
+            yield from self.open_queues((*prefix, name))
+
     def siblings(self, depth: int) -> Iterator[Collection[Any]]:
         """Yield the names of the children of each node at this depth. The tree must not change meanwhile."""
         paths: list[Path] = [()]
