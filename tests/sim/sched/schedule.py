@@ -62,10 +62,10 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
     if (seed + 1) % CROWDED_EVERY == 0:
         weather = crowded(weather)
     elif seed % 2 == 0 and "activities" not in changes:  # a test that chooses the activities gets no others
-        weather = replace(weather, is_busy=True)
+        weather = tight(replace(weather, is_busy=True))
     if not changes and (seed + 1) % DEDICATED_EVERY == 0:
         weather = replace(weather, has_dedications=True)
-    if seed % 4 >= 2 and "activities" not in changes:  # half of the seeds, unless a test chooses the work
+    if seed % 4 == 3 and "activities" not in changes:  # quotas must also work without a backlog
         weather = tight(weather)
     weather = replace(weather, **changes)
     with ExitStack() as patches:
