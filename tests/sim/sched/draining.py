@@ -38,7 +38,9 @@ class Draining:
             return
         masters.oracle.has_limited_memory = True
         masters.observers.append(self._observe)
-        for quotas in self._quotas.values():
+        for name, quotas in self._quotas.items():
+            if world.weather.is_busy and name == catalog.PROJECTS[1]:
+                continue  # if all projects refused new work, no backlog would keep the slots busy
             quotas["memory_bytes_max"] = world.rng.choice((30_000, 50_000, 80_000))
             quotas["jobs_max"] = world.rng.choice((0, 0, 1, 6))
             quotas["tasks_max"] = world.rng.choice((0, 0, 10))
