@@ -8,7 +8,8 @@ from typing import Any, TypeAlias
 from msgspec import Struct
 
 from tiflow.errors import Internal
-from tiflow.sched.actions import archive, duties, grace
+from tiflow.sched.actions import archive, duties
+from tiflow.sched.actions.busy import grace
 from tiflow.sched.actions.quotas import QuotaExceeded
 from tiflow.sched.actions.schedules import firing
 from tiflow.sched.actions.workflows import deadlocks

@@ -7,7 +7,7 @@ import pytest
 from tests.sim.durable.schedule import run
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.replay import Replay
-from tiflow.sched.actions import spare_turns
+from tiflow.sched.actions.busy import spare_turns
 from tiflow.sched.plan import fit, spares
 
 

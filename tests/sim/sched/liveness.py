@@ -4,8 +4,8 @@ from collections import Counter, deque
 
 from tests.sim.sched.oracle import Violation, require
 from tests.unit.sched import invariants
+from tiflow.sched.actions.busy.spare_turns import SLOT_WAIT_MS
 from tiflow.sched.actions.lookup import options_of
-from tiflow.sched.actions.spare_turns import SLOT_WAIT_MS
 from tiflow.sched.plan.explain import explain
 from tiflow.sched.plan.fit import Conditions, Obstacle, Reason
 from tiflow.sched.plan.planner import Planner

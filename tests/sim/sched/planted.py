@@ -2,20 +2,8 @@
 
 from tests.sim.raft.planted import Edit, Plant
 from tiflow.sched import entries
-from tiflow.sched.actions import (
-    attempts,
-    calls,
-    executors,
-    gangs,
-    grace,
-    holding,
-    jobs,
-    quotas,
-    results,
-    retries,
-    settling,
-    spare_turns,
-)
+from tiflow.sched.actions import attempts, calls, executors, gangs, jobs, quotas, results, retries, settling
+from tiflow.sched.actions.busy import grace, holding, spare_turns
 from tiflow.sched.actions.recovery import outages
 from tiflow.sched.actions.schedules import backfills, firing, runs
 from tiflow.sched.actions.workflows import history, rounds

@@ -8,7 +8,7 @@ from tests.unit.sched.planning import Site, cpu, limit
 from tests.unit.sched.runs import Run
 from tests.unit.sched.support import own
 from tiflow.sched.actions import executors, jobs, templates, workflows
-from tiflow.sched.actions.spare_turns import LOAD_MS_MAX, SLOT_WAIT_MS, TURN_MS
+from tiflow.sched.actions.busy.spare_turns import LOAD_MS_MAX, SLOT_WAIT_MS, TURN_MS
 from tiflow.sched.plan.contenders import LANES_MAX
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.cluster import Template

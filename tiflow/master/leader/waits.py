@@ -24,7 +24,8 @@ from tiflow.master.leader.gpu_deadlocks import GpuDeadlocks, queued_calls
 from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
 from tiflow.master.work.locations import location_of, running_call
 from tiflow.rpc.api import CallingTask
-from tiflow.sched.actions import attempts, holding, limits
+from tiflow.sched.actions import attempts, limits
+from tiflow.sched.actions.busy import holding
 from tiflow.sched.actions.lookup import call_with_fence, options_of
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State

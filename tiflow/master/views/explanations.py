@@ -17,7 +17,7 @@ from tiflow.master.views.jobs import rebuild_pause_reason, task_counts
 from tiflow.master.work.input_jobs import responsible_input
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.outcomes import limit_text
-from tiflow.sched.actions import grace
+from tiflow.sched.actions.busy import grace
 from tiflow.sched.actions.lookup import earlier_call, find_project, options_of, template_of
 from tiflow.sched.actions.quotas import memory_quota, memory_remedy
 from tiflow.sched.actions.schedules import runs

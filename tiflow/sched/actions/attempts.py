@@ -6,7 +6,8 @@ from msgspec.structs import replace
 
 from tiflow.base import bitsets
 from tiflow.errors import InvalidArgument, ResourceExhausted
-from tiflow.sched.actions import calls, faults, limits, spare_turns
+from tiflow.sched.actions import calls, faults, limits
+from tiflow.sched.actions.busy import spare_turns
 from tiflow.sched.actions.lookup import leased_call, options_of
 from tiflow.sched.actions.quotas import is_short_of_memory
 from tiflow.sched.state import sizes

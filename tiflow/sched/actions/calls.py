@@ -12,7 +12,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from tiflow.sched.actions import grace, limits, published, results, spare_turns
+from tiflow.sched.actions import limits, published, results
+from tiflow.sched.actions.busy import grace, spare_turns
 from tiflow.sched.actions.lookup import earlier_call, first_in_lines, on_failure_of, options_of, template_of
 from tiflow.sched.actions.quotas import has_much_code
 from tiflow.sched.state.calls import (

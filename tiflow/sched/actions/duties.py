@@ -11,15 +11,14 @@ from tiflow.sched.actions import (
     executors,
     faults,
     gangs,
-    holding,
     jobs,
     limits,
     maps,
     settling,
-    spare_turns,
     templates,
     workflows,
 )
+from tiflow.sched.actions.busy import holding, spare_turns
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.actions.recovery import outages
 from tiflow.sched.actions.schedules import backfills, firing, runs

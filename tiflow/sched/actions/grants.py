@@ -2,7 +2,8 @@
 
 from msgspec.structs import replace
 
-from tiflow.sched.actions import calls, holding, limits, spare_turns
+from tiflow.sched.actions import calls, limits
+from tiflow.sched.actions.busy import holding, spare_turns
 from tiflow.sched.actions.quotas import is_crowded, is_short_of_memory
 from tiflow.sched.state.calls import Call, Code, Hold, Kind, Lease, Outcome, Phase, Seat
 from tiflow.sched.state.cluster import Template

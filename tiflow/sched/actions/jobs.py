@@ -8,7 +8,8 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
-from tiflow.sched.actions import calls, grace, inputs, limits, ordering
+from tiflow.sched.actions import calls, inputs, limits, ordering
+from tiflow.sched.actions.busy import grace
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import duplicates_of, find_job, find_template, handlers_above, options_of
 from tiflow.sched.actions.quotas import Level, check_quota, is_only_call

@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec import Struct, field
 
-from tiflow.sched.actions import holding
+from tiflow.sched.actions.busy import holding
 from tiflow.sched.actions.limits import buckets_of
 from tiflow.sched.actions.lookup import options_of, template_of
 from tiflow.sched.actions.quotas import has_room_to_run

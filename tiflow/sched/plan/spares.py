@@ -2,7 +2,7 @@
 
 A workflow must run its function to notice a timeout, a signal or a cancellation, and its own steps may occupy all
 slots. In a spare process, the function only decides what happens next. It leaves at its next wait, or before a step
-that would run in its process, and `actions.spare_turns` stops it if it takes too long.
+that would run in its process, and `actions.busy.spare_turns` stops it if it takes too long.
 
 A woken workflow also stays in its ordinary queue, and takes whichever comes first. This module finds it in
 `Index.woken`, so it does not matter how many other calls and lanes are waiting.

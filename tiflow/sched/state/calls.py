@@ -303,7 +303,7 @@ class Role(IntEnum):
 
 
 class Hold(IntEnum):
-    """How a call is treated while its project is short of memory; see `actions.holding`."""
+    """How a call is treated while its project is short of memory; see `actions.busy.holding`."""
 
     NONE = 0
     HELD = 1  #: a new run that waits in a lane of held runs

@@ -141,7 +141,7 @@ class LocalStep(Record, frozen=True):
 
 
 class Grace(Record, frozen=True):
-    """The time that a canceled workflow has for its cleanup; see `actions.grace`."""
+    """The time that a canceled workflow has for its cleanup; see `actions.busy.grace`."""
 
     left_ms: Millis
     since_ms: Millis | None = None  #: the measured time from which `left_ms` counts; None while the period is paused
@@ -288,7 +288,7 @@ class Work(IntEnum):
     PROCEED = 11  #: let a call proceed, because an earlier call that it was waiting for has ended
     PASS_ON_SIGNALS = 12  #: move the signals of `start` from a run that is closing to the next run
     COUNT_OUTAGE = 13  #: shorten deadlines, because an outage was longer than log time has counted
-    MARK_AWAITED = 14  #: record that begun work waits for a call; see `actions.holding`
+    MARK_AWAITED = 14  #: record that begun work waits for a call; see `actions.busy.holding`
 
 
 class Chore(Record, frozen=True):

@@ -12,7 +12,8 @@ from tiflow.master.monitoring.stats import total
 from tiflow.master.monitoring.work import WorkMetrics
 from tiflow.master.views.executors import placed_count
 from tiflow.master.views.job_index import JobIndex
-from tiflow.sched.actions import attempts, grace, jobs, maps, submissions, workflows
+from tiflow.sched.actions import attempts, jobs, maps, submissions, workflows
+from tiflow.sched.actions.busy import grace
 from tiflow.sched.plan.scaling import group_loads
 from tiflow.sched.state.calls import CallRequest, Code, Phase
 from tiflow.sched.state.cluster import Template

@@ -10,7 +10,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument, NotFound, Rejected
-from tiflow.sched.actions import attempts, calls, holding, inputs, jobs, published, spare_turns
+from tiflow.sched.actions import attempts, calls, inputs, jobs, published
+from tiflow.sched.actions.busy import holding, spare_turns
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import handlers_above, key_of, leased_call
 from tiflow.sched.actions.quotas import Level, QuotaExceeded, level_of_start
