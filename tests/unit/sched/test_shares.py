@@ -124,6 +124,19 @@ def test_two_backlogs_settle_at_their_shares_and_both_prefetch() -> None:
     assert sorted([seat_sizes(site, "f"), seat_sizes(site, "g")]) == [[2, 2], [2, 2, 2]]
 
 
+def test_no_call_is_prefetched_while_a_poorer_function_waits_behind_a_richer_one() -> None:
+    site = site_with(3, f=MEDIUM_US)
+    site.join("idle", labels={"kind": "gpu"})  # beside a free slot, the planner sets waiting queues aside in one line
+    elsewhere = own(selectors=(Selector("kind", "neq", ("gpu",)),))
+    site.start("f", overrides=elsewhere)
+    site.start_many(3, "g", overrides=elsewhere)
+    site.start(site.function("mail"), overrides=elsewhere)
+
+    site.start("f", overrides=elsewhere)
+
+    assert seat_sizes(site) == [1]
+
+
 def test_a_higher_priority_ends_the_turn_of_an_async_process() -> None:
     site = site_with(1)
     site.start(site.function("fetch", calls_per_worker=10))

@@ -33,7 +33,22 @@ class Contenders:
         self._turns = turns
 
     def lanes(self) -> list[Lane]:
-        """Return up to LANES_MAX lanes that lack nothing but room, as far as is known, highest priority first."""
+        """Return `first_lanes`, and the lanes that wait behind them, which may hold fewer slots.
+
+        The latter never fill the list, so that many lanes that wait for a GPU do not stop all prefetching.
+        """
+        lanes = self.first_lanes()
+        behind = islice(self._turns.closed_names(Awaited.ROOM, 1 + _LEVELS_TO_LANE), LANES_MAX)
+        for lane in behind:
+            if len(lanes) < LANES_MAX - 1 and lane not in lanes:
+                lanes.append(lane)
+        return sorted(lanes, key=_priority, reverse=True)
+
+    def first_lanes(self) -> list[Lane]:
+        """Return up to LANES_MAX lanes that lack nothing but room, as far as is known, highest priority first.
+
+        Of the lanes that were set aside for the same kind of room, only the first is included.
+        """
         turns = self._turns
         lanes = [path[-2] for path in islice(turns.closed_heads(Awaited.ROOM), LANES_MAX)]
         for priority in sorted(turns.choices(()), reverse=True):

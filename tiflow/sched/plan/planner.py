@@ -211,7 +211,7 @@ class Planner:
         Queues that wait for their keys are visited too. Until they are set aside, they would count as contenders.
         """
         state, conditions = self._state, self._conditions
-        lanes = self._contenders.lanes()
+        lanes = self._contenders.first_lanes()
         if self._lifted:  # queues are woken in the order in which they were set aside, so a served one must be last
             lanes.sort(key=lambda lane: (-lane.priority, not self._is_in_line(lane)))
         for lane in lanes:

@@ -150,6 +150,17 @@ class Turns:
                 path = (*node.path, next(iter(node.lines[blocker])))
                 yield self.first(path) or path
 
+    def closed_names(self, group: BlockerGroup, depth: int) -> Iterator[Any]:
+        """Yield the names at a depth that wait in the closed lines of a group. The tree must not change meanwhile."""
+        for blocker, nodes in self.closed.get(group, {}).items():
+            for node in nodes:
+                for name in node.lines[blocker]:
+                    path = (*node.path, name)
+                    if len(path) >= depth:
+                        yield path[depth - 1]
+                    else:
+                        yield from self.open_names(path, depth - len(path))
+
     def send_back(self, path: Path) -> None:
         """End the turn of a queue, and of each node above it."""
         for depth, name in enumerate(path):
