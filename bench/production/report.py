@@ -65,6 +65,7 @@ TARGETS = (
     Target("goal", "steady_p50_ms", "below", 1, "celery-fsync"),
     Target("goal", "ids_per_s", "above", 1, "celery"),
     Target("goal", "flood_p50_ms", "at most", 0.25, "celery"),
+    Target("goal", "workflows_per_s", "above", 1, "restate"),
 )
 
 
