@@ -33,7 +33,7 @@ def explain(state: State, conditions: Conditions, call: Call) -> WaitAnalysis | 
     lane = lane_of(call)
     keys = limits.keys_of(state, call, template, options)  # a deploy may have changed them
     demand = Demand(lane, replace(call, keys=keys or ()), template, options)
-    obstacle = fit.lane_obstacle(state, conditions, demand) or fit.queue_obstacle(state, demand)
+    obstacle = fit.lane_obstacle(state, conditions, demand) or fit.queue_obstacle(state, demand.call, options)
 
     shunned = fit.shunned_executors(state, conditions, demand)
     executors, total_room = Counter[Obstacle](), 0

@@ -178,9 +178,9 @@ def _stalled_max(state: State, call: Call) -> int:
     return state.bounds.stalled_max
 
 
-def queue_obstacle(state: State, demand: Demand) -> Obstacle | None:
-    """Return the keyed limit that keeps one queue of a lane from starting."""
-    for limit, key in zip(demand.options.limits, demand.call.keys, strict=False):
+def queue_obstacle(state: State, call: Call, options: CallOptions) -> Obstacle | None:
+    """Return the keyed limit that keeps the queue of a call from starting."""
+    for limit, key in zip(options.limits, call.keys, strict=False):
         obstacle = bucket_obstacle(state, (limit.name, key))
         if obstacle is not None:
             return obstacle

@@ -49,7 +49,7 @@ def serve(
     if obstacle is not None:
         return Blocked(obstacle, demand)
     if keys:
-        obstacle = fit.queue_obstacle(state, demand)
+        obstacle = fit.queue_obstacle(state, call, options)
         if obstacle is not None:
             return Blocked(obstacle, demand, is_whole_lane=False)
     if options.limits and (conditions.reservations.by_lane or conditions.claims.by_lane):

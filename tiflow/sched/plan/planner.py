@@ -8,7 +8,7 @@ from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.plan import placing, seats
 from tiflow.sched.plan.blockers import Awaited, Waker, blocker_of
 from tiflow.sched.plan.contenders import Contenders
-from tiflow.sched.plan.fit import ROUNDS_MIN, UNLIMITED, Conditions, Reason, bucket_obstacle
+from tiflow.sched.plan.fit import ROUNDS_MIN, UNLIMITED, Conditions, Reason, queue_obstacle
 from tiflow.sched.plan.placing import Blocked
 from tiflow.sched.plan.recalls import Recalls
 from tiflow.sched.plan.reserving import is_new_and_large, may_preempt, reserve
@@ -237,9 +237,8 @@ class Planner:
         path = self._turns.first(_path_of(lane)) if any(queues) else None
         if path is None:
             return False
-        keys = path[-1]
-        limits = options_of(state, state.calls[queues[keys].head]).limits
-        return any(bucket_obstacle(state, (limit.name, key)) for limit, key in zip(limits, keys, strict=False))
+        head = state.calls[queues[path[-1]].head]
+        return queue_obstacle(state, head, options_of(state, head)) is not None
 
     def _visit(self, transaction: Transaction, path: Path) -> bool:
         """Serve a queue or set it aside. Return whether it was served."""
