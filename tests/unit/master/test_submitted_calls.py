@@ -621,3 +621,18 @@ def test_a_cancellation_is_repeated_until_the_executor_has_answered(masters: Mas
 
     assert _is_decided(future)
     assert not future.is_answered
+
+
+def test_calls_that_are_given_back_from_behind_a_slow_call_have_not_started(masters: Masters):
+    client = Client(masters)
+    client.submit(b"measured")
+    client.run_all()
+    futures = [client.submit(b"%d" % number) for number in range(40)]
+    client.talk()
+    slow = masters.running()[0]
+    assert slow.count > 1
+
+    masters.report(slow, Code.GIVEN_BACK, items=slow.lease.prefetched)
+    client.talk()
+
+    assert [future for future in futures if future.is_started] == futures[:1]

@@ -99,9 +99,9 @@ class FollowedJob:
         assert call.lease is not None
         if len(self._started) < STARTED_MAX:
             start = first + call.position
-            if not call.lease.prefetched or call.attempt > 1:
+            if call.attempt > 1 or (call.count == 1 and not call.lease.prefetched):
                 self._started.append((start, start + call.count))
-            elif call.count > 1:
+            elif call.count > 1:  # the range of the row still includes the items that were given back
                 self._started += bitsets.runs(call.lease.left & ~call.lease.prefetched, start)
         self._executors[call.lease.seat.executor] = None
         self.feed.due[self.uid], self.feed.newest_grant = self, call
