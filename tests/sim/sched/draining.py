@@ -31,7 +31,7 @@ class Draining:
     def __init__(self, world, masters):
         self.world, self.masters = world, masters
         self._quotas = {name: {} for name in catalog.PROJECTS}
-        self._full = set()  #: the projects that begun work had filled after the previous entry
+        self._full = set()  #: the names and quotas of the projects that begun work had filled after the last entry
         self._granted = set()  #: the uids of all runs that were ever granted
         self._extra_runs = {}  #: by project, the uid of the newest run that began while the project was full
         if not world.weather.has_tight_quotas:
@@ -61,8 +61,10 @@ class Draining:
 
     def raise_outgrown_quotas(self):
         state = self.masters.state
+        # Workflows that lack room keep trying, so one of them may have a lease at any moment.
+        has_running_task = any(uid not in state.workflows for uid in state.index.fences.values())
         for name, quotas in self._quotas.items():
-            if not quotas or state.index.fences:
+            if not quotas or has_running_task:
                 continue
             if _begun_bytes(state, name) + STEP_BYTES_MAX > quotas["memory_bytes_max"] * 15 // 16:
                 self.world.note("outgrown quotas", name)
@@ -74,11 +76,15 @@ class Draining:
             if not _is_full(state, name) and state.index.listeners.with_prefix((uid,), 1):
                 del self._extra_runs[name]  # a signal may never come
         was_full = self._full
-        self._full = {name for name in state.projects if _is_full(state, name)}
+        self._full = {(name, row.memory_bytes_max) for name, row in state.projects.items() if _is_full(state, name)}
+        still_full = {name for name, _ in was_full & self._full}
         for uid in sorted(set(state.index.fences.values()).intersection(state.workflows) - self._granted):
             self._granted.add(uid)
             run = state.calls[uid]
-            if run.request.project in was_full & self._full and not run.owner and run.hold is not Hold.AWAITED:
+            if run.request.project not in still_full or run.owner or run.hold is Hold.AWAITED:
+                continue
+            # The same entry may have freed the room that this run has filled again.
+            if _is_full(state, run.request.project, without_bytes=sizes.CALL_BYTES + run.request_bytes):
                 self._check_extra_run(state, run)
 
     def _check_extra_run(self, state, run):
@@ -97,8 +103,8 @@ class Draining:
             require(is_new, call.request.id, "is held back, but is not a top-level workflow that has yet to begin")
 
 
-def _is_full(state, name):
-    return 0 < state.projects[name].memory_bytes_max * 0.9 < _begun_bytes(state, name)
+def _is_full(state, name, without_bytes=0):
+    return 0 < state.projects[name].memory_bytes_max * 0.9 < _begun_bytes(state, name) - without_bytes
 
 
 def _begun_bytes(state, name):
