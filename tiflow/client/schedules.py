@@ -69,7 +69,8 @@ class Schedules:
         Args:
             name: Name of the schedule.
             spec: A job description (its id is ignored), or a deployed function as ``"APP/FUNCTION"``.
-            cron: Cron expression with five fields, or six fields if the first field is seconds.
+            cron: Cron expression with five fields, or six fields if the first field is seconds; or an interval
+                such as "@every 45m".
             args: Positional arguments for the function, as JSON values. They are converted using its type hints.
             kwargs: Keyword arguments for the function, converted in the same way.
             timezone: Name of the time zone in which `cron` is evaluated.

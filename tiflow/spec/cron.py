@@ -8,6 +8,9 @@ fires once a day at each of its times: right after the gap if the time is skippe
 twice. All other expressions follow the local clock: they do not fire in a skipped hour, and fire twice in a repeated
 hour.
 
+An interval, such as `@every 45m`, fires at the multiples of its length since the Unix epoch. So its times follow from
+the expression alone, and no deploy, election or clock change can move them.
+
 `cronsim` is only used to parse expressions and match dates, because its search can loop forever when clocks change.
 The search in this module visits each month of the next YEARS_MAX years at most once, and bisects the times of a day.
 """
@@ -16,18 +19,22 @@ import calendar
 import re
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 from typing import TYPE_CHECKING
 from zoneinfo import ZoneInfo
 
+from tiflow.base.values import parse_duration_ms, show, show_duration
 from tiflow.errors import InvalidArgument
-from tiflow.spec.model import CRON_CHARS_MAX, DAY_S, Millis
+from tiflow.spec.model import CRON_CHARS_MAX, DAY_MS, DAY_S, Millis
 
 if TYPE_CHECKING:
     from cronsim import CronSim
 
 YEARS_MAX = 50  #: how many years are searched; February 29 is a Monday at least every 40 years
 FORWARD, BACKWARD = 1, -1
+EVERY = "@every"
+INTERVAL_MS_MAX = 366 * DAY_MS
 NICKNAMES = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -42,9 +49,13 @@ NICKNAMES = {
 def normalize(cron: str) -> str:
     """Normalize the expression of a new schedule: expand nicknames, and write 7 for a Sunday that ends a range.
 
+    An interval is written in its largest unit, so that another spelling does not count as a change of the times.
+
     Raises:
         InvalidArgument: The expression is invalid, or a step is longer than its field.
     """
+    if _is_interval(cron):
+        return f"{EVERY} {show_duration(_interval_ms(cron))}"
     cron = NICKNAMES.get(cron.strip().lower(), cron)
     if len(cron) <= CRON_CHARS_MAX:
         cron = re.sub(r"(?i)(?<!SUN)(?<!0)-SUN", "-7", cron)
@@ -53,7 +64,7 @@ def normalize(cron: str) -> str:
         if (step := max(map(int, re.findall(r"/([0-9]+)", field)), default=1)) > size:
             raise InvalidArgument(
                 f'cron = "{cron}": a step of the {name} must be at most {size}, got {step}; steps do not carry over '
-                "into the next field, so list the times, or use several schedules"
+                'into the next field, so list the times, or write an interval such as "@every 90m"'
             )
     return cron
 
@@ -64,7 +75,7 @@ def fire_times(cron: str, timezone: str, after_ms: Millis) -> Iterator[Millis]:
     Raises:
         InvalidArgument: The expression is invalid or the time zone is unknown.
     """
-    times, at_s = _Times(cron, timezone), after_ms // 1_000
+    times, at_s = _times_of(cron, timezone), after_ms // 1_000
     while (found_s := times.nearest(at_s + 1, FORWARD)) is not None:
         at_s = found_s
         yield at_s * 1_000
@@ -88,7 +99,7 @@ def last_fire_ms(cron: str, timezone: str, until_ms: Millis) -> Millis | None:
     Raises:
         InvalidArgument: The expression is invalid or the time zone is unknown.
     """
-    at_s = _Times(cron, timezone).nearest(until_ms // 1_000, BACKWARD)
+    at_s = _times_of(cron, timezone).nearest(until_ms // 1_000, BACKWARD)
     if at_s is None:
         return None
     return at_s * 1_000
@@ -169,11 +180,48 @@ def parse_period(text: str, timezone: str) -> tuple[Millis, Millis]:
     return start_ms, int((start + timedelta(days=1)).timestamp() * 1_000)
 
 
-class _Times:
-    """The times of an expression in a time zone, in seconds since the Unix epoch."""
+def _times_of(cron: str, timezone: str) -> "_IntervalTimes | _CalendarTimes":
+    zone = _zone(timezone)  # an interval needs a valid zone too, because its runs receive local times
+    if _is_interval(cron):
+        return _IntervalTimes(_interval_ms(cron) // 1_000)
+    return _CalendarTimes(cron, zone)
 
-    def __init__(self, cron: str, timezone: str) -> None:
-        self._zone = _zone(timezone)
+
+def _is_interval(cron: str) -> bool:
+    return cron.lstrip().lower().startswith(EVERY)
+
+
+def _interval_ms(cron: str) -> int:
+    duration = cron.lstrip()[len(EVERY) :]
+    with suppress(InvalidArgument):
+        interval_ms = parse_duration_ms(duration, "cron", 1_000, INTERVAL_MS_MAX)
+        if interval_ms % 1_000 == 0:
+            return interval_ms
+    raise InvalidArgument(
+        f"cron = {show(cron)}: an interval must be whole seconds between 1s and {show_duration(INTERVAL_MS_MAX)}; "
+        'write one number and one of the units s, m, h and d, for example "@every 90m"'
+    )
+
+
+class _IntervalTimes:
+    """The times of an interval, in seconds since the Unix epoch."""
+
+    def __init__(self, interval_s: int) -> None:
+        self._interval_s = interval_s
+
+    def nearest(self, from_s: int, direction: int) -> int:
+        """Return the nearest firing time at or beyond `from_s` in the given direction."""
+        earlier_s = from_s - from_s % self._interval_s
+        if direction == FORWARD and earlier_s < from_s:
+            return earlier_s + self._interval_s
+        return earlier_s
+
+
+class _CalendarTimes:
+    """The times of five or six fields in a time zone, in seconds since the Unix epoch."""
+
+    def __init__(self, cron: str, zone: ZoneInfo) -> None:
+        self._zone = zone
         self._line = line = _parse(cron)
         self._is_daily = len(cron.split()) == 5 and not any(field.startswith(("*", "?")) for field in line.parts[1:3])
         self._hours, self._minutes, self._seconds = sorted(line.hours), sorted(line.minutes), sorted(line.seconds)
@@ -254,7 +302,7 @@ def _parse(cron: str) -> "CronSim":
     except (CronSimError, ValueError, AssertionError) as error:
         raise InvalidArgument(
             f'cron = "{cron}": {str(error).lower() or "cannot be read"}; write MINUTE HOUR DAY MONTH WEEKDAY, for '
-            'example "*/5 * * * *" or "30 2 * * MON-FRI", with an optional SECOND in front'
+            'example "*/5 * * * *" or "30 2 * * MON-FRI", with an optional SECOND in front, or "@every 45m"'
         ) from None
 
 

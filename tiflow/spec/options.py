@@ -247,8 +247,8 @@ class Options(TypedDict, total=False):
     #: happens.
     on_success: FollowUp | None
 
-    #: A cron expression, such as ``"30 2 * * *"``, that runs a deployed function on a schedule. By default, the
-    #: function runs only when it is called.
+    #: A cron expression, such as ``"30 2 * * *"`` or ``"@every 45m"``, that runs a deployed function on a schedule.
+    #: By default, the function runs only when it is called.
     cron: str | None
     #: The IANA time zone in which `cron` is evaluated, such as ``"Europe/Berlin"``. The default is UTC.
     timezone: str | None

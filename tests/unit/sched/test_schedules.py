@@ -587,3 +587,25 @@ def test_whatever_happens_runs_take_turns_and_no_time_runs_twice(seed: int) -> N
         end_run()
     assert regular
     assert all(call.outcome for call in cluster.state.calls.values())
+
+
+def test_deploys_and_elections_neither_shift_nor_starve_an_interval() -> None:
+    cluster = Scheduled("allow", cron="@every 45m", checks=False)
+    for spelling in ["@every 2700s", "@every 45m"] * 4:
+        cluster.jump(15 * MINUTE_MS)
+        cluster.put(spelling, "allow")
+        cluster.elect()
+
+    assert times(cluster.running()) == ["08:15", "09:00", "09:45"]
+    assert not cluster.schedule.cron_since_ms
+
+
+@pytest.mark.parametrize(("missed", "late"), [("skip", []), ("run-once", ["09:45"])])
+def test_an_interval_keeps_its_times_after_an_outage_and_can_be_backfilled(missed: str, late: list[str]) -> None:
+    cluster = Scheduled(cron="@every 45m", missed=missed, checks=False)
+    cluster.jump(2 * HOUR_MS)
+    assert cluster.one_by_one() == late
+
+    cluster.jump(30 * MINUTE_MS)
+    cluster.backfill("08:00", "09:30", only=("missing",))
+    assert cluster.one_by_one() == ["10:30", "08:15", "09:00"]

@@ -214,3 +214,26 @@ def test_runs_are_retried_by_their_times_and_the_newest_run_of_a_time_comes_firs
 
     assert runs_by_time([second, "other", *sorted(expected[:3])]) == expected
     assert runs_by_time(["x-20260101T1Z_" + "1" * 5_000]) == []  # `int` refuses so many digits
+
+
+@pytest.mark.parametrize(("zone", "day"), CHANGES[:2])
+def test_every_keeps_its_distance_when_clocks_change(zone: str, day: tuple[int, int, int]):
+    times = list(islice(fire_times("@every 45m", zone, ms(*day) - 1), 40))
+
+    assert times == [ms(*day) + count * 45 * 60_000 for count in range(40)]
+    for last_ms, at_ms in pairwise(times):
+        assert last_fire_ms("@every 45m", zone, at_ms - 1) == last_ms
+        assert last_fire_ms("@every 45m", zone, at_ms) == at_ms
+
+
+def test_every_counts_from_the_epoch_and_has_one_spelling():
+    assert shown("@every 7d", ms(2026, 1, 2), 1) == ["2026-01-08 01:00:00 CET"]
+    assert {normalize(one) for one in ("@every 1.5h", " @EVERY  5400s ")} == {"@every 90m"}
+    with pytest.raises(InvalidArgument, match="is not known"):
+        next_fire_ms("@every 1h", "Europe/Atlantis", 0)
+
+
+@pytest.mark.parametrize("duration", ["", "45", "0s", "-5m", "1500ms", "367d", "1h30m", "1M"])
+def test_an_invalid_interval_is_refused(duration: str):
+    with pytest.raises(InvalidArgument, match=f'cron = "@every {duration}": an interval must be whole seconds'):
+        normalize(f"@every {duration}")

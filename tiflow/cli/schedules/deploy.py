@@ -29,7 +29,7 @@ from tiflow.views.records import ScheduleInfo
 @click.option(
     "--cron",
     metavar="LINE",
-    help='Cron expression, such as "*/5 * * * *". An optional sixth field in front sets the seconds.',
+    help='Cron expression, such as "*/5 * * * *" or "@every 45m". An optional sixth field in front sets the seconds.',
 )
 @click.option("--timezone", metavar="ZONE", help="Time zone, such as Europe/Berlin. Default: UTC.")
 @click.option(
