@@ -13,6 +13,7 @@ import sys
 import tokenize
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
+from importlib.util import find_spec
 from itertools import chain, islice
 from types import ModuleType
 from typing import Annotated, Any, Literal
@@ -22,6 +23,7 @@ from zlib import crc32
 from msgspec import Meta, Struct, msgpack
 from msgspec.structs import replace
 
+from tiflow.base.startup import if_imported
 from tiflow.errors import InvalidArgument
 from tiflow.python import determinism, middleware, running
 from tiflow.python.identity import passing_of
@@ -77,6 +79,7 @@ def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> by
         old_names: The names of the functions in the current version, by their targets.
     """
     variables = sorted(name for name in os.environ if not name.startswith("TIFLOW_"))
+    modules = {entry: sorted({*matched, *_in_django_apps(entry)}) for entry, matched in modules.items()}
     for name in chain(*modules.values()):
         had_sentry = middleware.has_sentry()
         try:
@@ -110,6 +113,20 @@ def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> by
         middleware_modules=tuple(middleware.installing_modules),
     )
     return msgpack.encode(description)
+
+
+def _in_django_apps(entry: str) -> list[str]:
+    """Return the modules that an entry such as `*.tasks` names in Django's installed apps.
+
+    The client matches patterns only against the deployed files. Other forms of patterns stay limited to those files,
+    because they could match any part of Django itself.
+    """
+    package, _, name = entry.partition(".")
+    apps = if_imported("django.apps", "apps")
+    if package != "*" or not name.isidentifier() or apps is None or not apps.ready:
+        return []
+    candidates = [f"{app.name}.{name}" for app in apps.get_app_configs() if hasattr(app.module, "__path__")]
+    return [module for module in candidates if find_spec(module)]
 
 
 def _fork_warnings() -> list[str]:

@@ -583,3 +583,48 @@ def test_a_paused_app_finishes_its_running_calls_and_holds_the_others(cluster: C
     assert not Http.of(cluster)("POST", "apps/still/resume")["paused"]
     assert [job.result() for job in jobs] == [None] * 4
     assert len(list(notes.glob("second-*"))) == 2
+
+
+GERMAN_CALLER = """
+import asyncio, tiflow
+from django.utils import translation
+
+MONDAY = translation.gettext_lazy("Monday")
+
+@tiflow.task
+def from_task():
+    from plugin.tasks import send
+    with translation.override("de"):
+        calls = [send.start(MONDAY), send.submit(MONDAY), asyncio.run(send.astart(MONDAY))]
+        calls += send.start_many([MONDAY])
+        calls += send.map([MONDAY])
+    return [call.result() for call in calls]
+
+@tiflow.workflow
+def from_workflow():
+    from plugin.tasks import send
+    with translation.override("de"):
+        return send(MONDAY)
+"""
+
+
+def test_a_task_of_an_installed_django_app_is_found_and_receives_translated_texts(cluster: Cluster, tmp_path: Path):
+    files = {
+        "plugin/__init__.py": "",
+        "plugin/tasks.py": "import tiflow\n@tiflow.task\ndef send(subject): return str(subject)",
+        "single_file.py": "",
+        "site/shop/tasks.py": GERMAN_CALLER,
+        "site/site_settings.py": f"import sys\nsys.path.append('{tmp_path}')\n"
+        "INSTALLED_APPS = ['plugin', 'single_file', 'django.contrib.humanize']",
+        "site/pyproject.toml": '[tool.tiflow]\napp = "plugged"\nmodules = ["*.tasks"]\nsetup = "django:setup"\n'
+        'env.DJANGO_SETTINGS_MODULE = "site_settings"',
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    client = cluster.client()
+    client.apps.deploy(tmp_path / "site")
+
+    assert client.function("plugged/send").start("text").result() == "text"
+    assert client.function("plugged/from_task").start().result() == ["Montag"] * 5
+    assert client.function("plugged/from_workflow").start().result() == "Montag"

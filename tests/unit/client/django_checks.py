@@ -10,6 +10,7 @@ import pytest
 from django.conf import settings
 from django.db import transaction
 from django.test import TestCase
+from django.utils import functional, safestring, translation
 
 import tiflow
 from tiflow.django import start_on_commit
@@ -120,6 +121,23 @@ def check_that_a_task_is_enqueued_before_it_finishes():
     describe.enqueue()
     signals.task_enqueued.disconnect(on_finished)
     assert finished == [("READY", 0, None), ("SUCCESSFUL", 1, None)]
+
+
+def check_that_lazy_texts_arrive_in_the_language_of_the_caller():
+    monday = translation.gettext_lazy("Monday")
+    with transaction.atomic(), translation.override("de"):
+        note.start({"days": [monday]})
+        start_on_commit(note, safestring.mark_safe(monday))
+    assert started == [{"days": ["Montag"]}, "Montag"]
+    assert type(started[1]) is safestring.SafeString
+
+
+def check_that_lazy_values_without_a_text_are_kept():
+    note.start(functional.lazy(sorted, list)([2, 1]))
+    note.start(translation.ngettext_lazy("%(count)d egg", "%(count)d eggs", "count"))
+    numbers, plural = started
+    assert numbers == [1, 2]
+    assert plural % {"count": 2} == "2 eggs"
 
 
 def main():

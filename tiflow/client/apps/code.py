@@ -35,8 +35,8 @@ _MODULES_CHARS_MAX = 8_000  #: every task spec has this list; workers import the
 
 
 def find_modules(settings: AppSettings, sources: Sequence[SentFile]) -> dict[str, list[str]]:
-    """Return the modules for each entry of `modules`. A pattern is compared with the deployed files, so it matches no
-    installed package. Raises InvalidArgument."""
+    """Return the modules for each entry of `modules`. A pattern is compared with the deployed files, and
+    `describe_app` adds the modules of installed Django apps. Raises InvalidArgument."""
     root = "src/" if _has_src(sources) else ""
     deployed = set()
     for source in sources:

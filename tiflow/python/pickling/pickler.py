@@ -216,6 +216,10 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return self._reduce_input(obj)
         if kind.__module__ in reducers.REFUSED:
             raise pickle.PicklingError(reducers.REFUSED[kind.__module__])
+        if kind.__module__ == reducers.DJANGO_LAZY_MODULE and not self.is_outcome:
+            text = reducers.reduce_lazy_text(obj)
+            if text is not None:
+                return text
         if reducers.writes_to_file(obj):
             return reducers.reduce_read_only(obj)
         reduced = singletons.reduce(obj)

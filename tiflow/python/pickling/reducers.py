@@ -6,6 +6,7 @@ preserve details that it loses (attributes of exceptions, file names in tracebac
 
 import functools
 import io
+import operator
 import pickle
 import posixpath
 import sys
@@ -24,6 +25,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 import cloudpickle
 
 from tiflow.base.annotations import annotations_of
+from tiflow.base.startup import if_imported
 
 Reduced: TypeAlias = tuple[Any, ...]
 
@@ -41,6 +43,8 @@ REFUSED: Mapping[str, str] = {
     "partd.file": "Dask shuffles through files of one machine, and would lose the rows on other machines; pass "
     "shuffle='tasks' to groupby of a bag, and call dask.config.set({'dataframe.shuffle.method': 'tasks'})",
 }
+
+DJANGO_LAZY_MODULE = "django.utils.functional"
 
 hides_directory = ContextVar("hides_directory", default=False)
 #: in a call that shares its process: the cached functions in the call's copy of the script, by name
@@ -173,6 +177,22 @@ def _file(obj: Any) -> Any:
         if obj is getattr(sys, name):
             return getattr, (sys, name)
     return obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+
+
+def reduce_lazy_text(obj: Any) -> Reduced | None:
+    """Reduce a lazy text of Django to its value, because the worker does not know the caller's language.
+
+    Return None for any other object.
+    """
+    kind = type(obj)
+    promise = if_imported(DJANGO_LAZY_MODULE, "Promise")
+    # A lazy value has the methods of its result, which may also be a list or a number.
+    if promise is None or not issubclass(kind, promise) or not hasattr(kind, "casefold"):
+        return None
+    text = str(obj)
+    if not text and obj:  # `ngettext_lazy` has no text until it is formatted with its number
+        return None
+    return operator.getitem, ((text,), 0)
 
 
 def writes_to_file(obj: Any) -> bool:
