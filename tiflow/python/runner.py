@@ -484,7 +484,21 @@ async def start_in_thread(start: Callable[..., Any], args: tuple[Any, ...], kwar
         return start(*args, **kwargs)
 
     to_thread = eager_to_thread or asyncio.to_thread
-    return await to_thread(call)
+    return await to_thread(_in_current_language(call))
+
+
+def _in_current_language(call: Callable[[], Any]) -> Callable[[], Any]:
+    """Let a call in another thread pickle lazy texts in the active language, which Django hides from that thread."""
+    if not running.has_django():
+        return call
+    from django.conf import settings
+    from django.utils import translation
+
+    language = translation.get_language()
+    if language == settings.LANGUAGE_CODE:  # activating a language would fail before `django.setup()`
+        return call
+    translated: Callable[[], Any] = translation.override(language)(call)
+    return translated
 
 
 def replay_runner() -> Runner | None:

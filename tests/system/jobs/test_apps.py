@@ -597,7 +597,7 @@ def from_task():
     with translation.override("de"):
         calls = [send.start(MONDAY), send.submit(MONDAY), asyncio.run(send.astart(MONDAY))]
         calls += send.start_many([MONDAY])
-        calls += send.map([MONDAY])
+        calls += send.map(iter([MONDAY]))
     return [call.result() for call in calls]
 
 @tiflow.workflow
