@@ -16,9 +16,10 @@ from typing import Any
 from tiflow.base.systems import after_fork
 from tiflow.base.threads import OwnThread
 from tiflow.client import connect
-from tiflow.errors import FailedPrecondition, OutcomeUnknown, Rejected, TiflowError, Unauthenticated, Unavailable
+from tiflow.errors import FailedPrecondition, Rejected, TiflowError, Unauthenticated
 from tiflow.python import progress, running
 from tiflow.rpc import api
+from tiflow.rpc.patience import UNLIMITED
 from tiflow.spec.published import BATCH_VALUES_MAX, Author, ValueBatch, outdated
 
 PAUSE_S = 0.1  #: between two batches of an attempt
@@ -156,14 +157,7 @@ class _Outbox:
 
 
 def _ask(request: api.Request[Any], author: Author) -> Any:
-    masters = connect.client_of_worker()._masters
-    while True:
-        try:
-            return masters.call(request)
-        except Unauthenticated as error:  # the token of a task expires with its attempt
-            raise outdated(author) from error
-        except (Unavailable, OutcomeUnknown) as error:
-            if not masters.has_answered:  # this is no outage, because the executor still has its lease
-                error.add_note("tiflow: to save or publish, a task needs a network on which it reaches the masters")
-                raise
-            time.sleep(PAUSE_S)
+    try:
+        return connect.client_of_worker()._masters.call(request, wait=UNLIMITED)
+    except Unauthenticated as error:  # the token of a task expires with its attempt
+        raise outdated(author) from error

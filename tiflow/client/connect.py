@@ -78,7 +78,8 @@ def connect(
             waits for the jobs on a local cluster, and then stops that cluster.
         timeout: Time after which a request fails if no master answers: seconds, "30s" or a timedelta. With
             the default, a process that has TIFLOW_APP, such as a web server, waits only about a second if all masters
-            refuse the connection.
+            refuse the connection. After such a failure, starts fail within two seconds until the cluster answers
+            again. Waits such as `Job.result`, and the requests of tasks, only log a warning after this time.
 
     Raises:
         InvalidArgument: An address or the context is invalid, or the certificates do not match.
@@ -115,6 +116,7 @@ def connect(
     client._named = named
     if cluster is not None:
         client._local = cluster
+        client._masters.patience.is_temporary = True
         client._close_at_exit()
     client._make_current()
     _close_with_task(client)

@@ -36,6 +36,7 @@ from tiflow.python import running
 from tiflow.python.runner import serves_coroutine
 from tiflow.rpc.api import CallingTask
 from tiflow.rpc.own_task import own_task
+from tiflow.rpc.patience import Patience, Wait
 from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import TIMEOUT_S, MasterChannel
 from tiflow.security.tls import Tls
@@ -130,6 +131,9 @@ class Connection:
             context=name,
             project=chosen.project,
         )
+        if is_in_task():
+            of_executor = os.environ.get("TIFLOW_MASTER_ADDRS", "").split(",")
+            self._masters.patience = Patience(is_in_task=True, is_own_cluster=set(addresses) <= set(of_executor))
         self._executors = ExecutorChannels(self._masters)
         self._starts = StartStreams(self._masters, is_on_executor=is_in_task())
         self._rng = random.SystemRandom()
@@ -170,8 +174,8 @@ class Connection:
 
         return Upload(self._blobs, project, dry_run=dry_run)
 
-    def _new_outcome_reader(self, id: str, uid: int, *, pickles: bool, rerun_lost: bool) -> OutcomeReader:
-        fetcher = Fetcher(self._masters, self._executors, id, uid, is_retry=rerun_lost)
+    def _new_outcome_reader(self, id: str, uid: int, *, pickles: bool, rerun_lost: bool, wait: Wait) -> OutcomeReader:
+        fetcher = Fetcher(self._masters, self._executors, id, uid, is_retry=rerun_lost, wait=wait)
         return OutcomeReader(fetcher, pickles=pickles)
 
     @property

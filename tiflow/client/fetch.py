@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -20,6 +21,7 @@ from tiflow.client.threads import WAIT_S_MAX
 from tiflow.errors import MASK, FailedPrecondition, NotFound, Rejected, TiflowError, Unavailable, escape
 from tiflow.rpc import api
 from tiflow.rpc.executor_calls import STORE_READERS_MAX, alive_first
+from tiflow.rpc.patience import UNLIMITED, Wait
 from tiflow.rpc.to_executors import DamagedResult, ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.failures import COPIES_ARE_AWAY, executor_is_away, lost_for_good, with_rerun_remedy
@@ -70,7 +72,9 @@ class Fetcher:
         *,
         is_retry: bool = False,
         rerun: Callable[[StoredResult], bool] | None = None,
+        wait: Wait = UNLIMITED,
     ) -> None:
+        self._wait = wait
         self._run_again = rerun
         self._masters = masters
         self._executors = executors
@@ -113,6 +117,7 @@ class Fetcher:
         if kept.row.executor in self._gone:  # trying all routes takes seconds, and many results may be lost
             address = ""
         while not stop.is_set():
+            is_last = time.monotonic() >= give_up_s  # another attempt follows a long wait for the masters
             try:
                 found = attempt(kept, address)
             except _Missing:
@@ -135,7 +140,7 @@ class Fetcher:
                     if executor is None or executor.state == "gone":
                         return fetched
                 address = executor.address
-            if time.monotonic() >= give_up_s:
+            if is_last:
                 raise Unavailable(
                     f"the result of task {kept.task} of job {self._job_id} cannot be fetched from "
                     f"{kept.file.url or f'executor {address}'}: {found}"
@@ -150,10 +155,13 @@ class Fetcher:
             found = self._from_executor(kept, kept.row.address)
             if isinstance(found, bytes):
                 return found
-        data, give_up_s = bytearray(), time.monotonic() + COPIES_S_MAX
+        data, give_up_s = bytearray(), math.inf
         while len(data) < kept.file.size_bytes:
-            part = self._masters.call(api.ReadResult(self._job_id, self._uid, kept.row.row, len(data)))
+            part = self._masters.call(
+                api.ReadResult(self._job_id, self._uid, kept.row.row, len(data)), wait=self._wait
+            )
             data += part
+            give_up_s = min(give_up_s, time.monotonic() + COPIES_S_MAX)  # counted from the first answer
             if not part and time.monotonic() > give_up_s:
                 if self._is_retry:
                     return self._rerun(kept, COPIES_ARE_AWAY, missing=True)
@@ -189,7 +197,7 @@ class Fetcher:
     def _url(self, kept: StoredResult) -> str:
         """Return the URL that a result must have in the shared store, or "" if there is no shared store."""
         if self._store is None:
-            self._store = self._masters.call(api.GetResultStore())
+            self._store = self._masters.call(api.GetResultStore(), wait=self._wait)
         task = self._uid, kept.task, kept.row.attempt
         directory = shared_store.directory_of(self._store, kept.file.url)
         return self._store and shared_store.result_url(self._store, directory, *task)
@@ -213,7 +221,9 @@ class Fetcher:
             if isinstance(found, bytes):
                 return found
         self._store_reader = None
-        readers = alive_first(self._masters.call(api.ListExecutors()), kept.row.executor)[:STORE_READERS_MAX]
+        readers = alive_first(self._masters.call(api.ListExecutors(), wait=self._wait), kept.row.executor)[
+            :STORE_READERS_MAX
+        ]
         reason = "" if readers else "it cannot be read from here, and no executor is alive"
         for executor in readers:
             try:
@@ -240,7 +250,7 @@ class Fetcher:
         return data
 
     def _executor(self, uid: str) -> ExecutorInfo | None:
-        executors = self._masters.call(api.ListExecutors())
+        executors = self._masters.call(api.ListExecutors(), wait=self._wait)
         found = next((executor for executor in executors if executor.uid == uid), None)
         if found is None or found.state == "gone":
             self._gone.add(uid)
@@ -264,7 +274,7 @@ class Fetcher:
             self._job_id, self._uid, kept.row.row, kept.task, missing, others_from, self._is_retry
         )
         try:
-            runs_again = self._run_again(kept) if self._run_again else self._masters.call(request)
+            runs_again = self._run_again(kept) if self._run_again else self._masters.call(request, wait=self._wait)
         except Rejected as error:
             return f"{problem}; the task cannot run again: {error}"
         if not runs_again:

@@ -23,11 +23,13 @@ from tiflow.client.published import PublishedValue, ValueReader
 from tiflow.client.results import JobReader, Result, Results
 from tiflow.client.threads import WAIT_S_MAX
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
-from tiflow.python.future import ANSWER_S, HasFuture, JobFuture
+from tiflow.python.future import HasFuture, JobFuture
 from tiflow.python.runner import refuse_in_workflow, wait_ms
 from tiflow.python.running import check_may_block
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
+from tiflow.rpc.patience import UNLIMITED, Wait
+from tiflow.rpc.to_masters import TIMEOUT_S
 from tiflow.spec import names
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.steps import StepFilter, StepState, check_name
@@ -99,9 +101,11 @@ class Job(HasFuture[R_co]):
             encoded = starts.result(self.uid, wait_s)
             if encoded is not None:
                 return _decoded(encoded)  # type: ignore[no-any-return]
-        if timeout is not None:
+        wait = UNLIMITED
+        if timeout is not None:  # the result of an ended job is read however short the timeout is
+            wait = Wait(time.monotonic() + _seconds(timeout, "timeout"), least_s=TIMEOUT_S)
             self.wait(timeout)
-        value: R_co = JobReader(self._client, self.id, self.uid).result()
+        value: R_co = JobReader(self._client, self.id, self.uid, wait=wait).result()
         return value
 
     @overload
@@ -169,8 +173,7 @@ class Job(HasFuture[R_co]):
         masters = self._client._masters
 
         def call(request: api.Request[T]) -> T:
-            left_s = max(deadline_s - time.monotonic(), ANSWER_S)
-            return masters.call(request, timeout_s=min(masters.timeout_s, left_s + ANSWER_S))
+            return masters.call(request, wait=Wait(deadline_s))
 
         due_s = min(deadline_s, time.monotonic() + interval_s)
         while True:
@@ -245,7 +248,7 @@ class Job(HasFuture[R_co]):
     def follow(self, name: str, *, start: int | None = None, details: bool = False) -> Results[Any]:
         """Yield every value that the job publishes under this name, in order, with `for` or `async for`.
 
-        The iterator waits for new values, also across a change of leader. It ends when the job has ended in any way,
+        The iterator waits for new values, also across an outage. It ends when the job has ended in any way,
         so call `result` afterwards to learn whether the job has succeeded.
 
         Args:
@@ -408,7 +411,8 @@ class Job(HasFuture[R_co]):
             NotFound: The task does not exist, has not started, or its log was lost with its executor.
         """
         since_ms = round(_seconds(since, "since") * 1_000)
-        job = self.info()
+        wait = UNLIMITED if follow else None
+        job = self._client._masters.call(api.GetJob(self.id, False, own_task(), self.uid), wait=wait)
         if index < 0 or (index >= job.total and not job.is_workflow):
             raise NotFound(f"task {index} of job {self.id} not found; the job has {job.total} tasks, numbered from 0")
         request = pb.LogsRequest(
@@ -422,7 +426,7 @@ class Job(HasFuture[R_co]):
             since_ms=since_ms,
             timestamps=timestamps,
         )
-        return read_logs(self._client._masters, self._client._executors, self.id, request)
+        return read_logs(self._client._masters, self._client._executors, self.id, request, wait)
 
     def stack(self, index: int | None = None) -> TaskStack:
         """Make a running Python task write the stacks of its threads to its stderr, and return a copy of them.
@@ -635,7 +639,7 @@ def _seconds(value: Any, key: str) -> float:
 def watch(job: Job[Any]) -> Iterator[JobInfo]:
     """Yield the state of a job now and after each change, until it has ended."""
     request = api.WatchJob(job.id, job.uid, api.NO_ROWS, waiter=own_task())
-    with closing(job._client._masters.stream(lambda: request)) as updates:
+    with closing(job._client._masters.stream(lambda: request, wait=UNLIMITED)) as updates:
         for update in updates:
             yield update.job
 

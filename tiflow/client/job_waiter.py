@@ -13,6 +13,7 @@ from tiflow.python import running
 from tiflow.python.future import JobFuture
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
+from tiflow.rpc.patience import Wait
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.views.records import JobInfo
 
@@ -42,7 +43,7 @@ class JobWaiter:
 
     def add(self, uid: int, read: Callable[[bytes | None], Any]) -> JobFuture:
         """Return a future that gets the outcome of `read` when the job has ended. Canceling it ends the wait."""
-        future = JobFuture()
+        future = JobFuture(lambda: self._masters.outage is not None)
         with self._lock:
             self._waits.setdefault(uid, {})[future] = _Wait(read, own_task())
             self._added_s = time.monotonic()
@@ -56,7 +57,7 @@ class JobWaiter:
             with self._lock:
                 asked = [future for uid in request.uids for future in self._waits[uid]]
             try:
-                ended = self._masters.call(request)
+                ended = self._masters.call(request, wait=Wait(is_wanted=self._is_awaited))
                 results = self._results_of(ended)
                 for job in ended:
                     waits = self._take(job.uid)  # its result is read once, for all of its futures
@@ -68,15 +69,18 @@ class JobWaiter:
                     if future.running() or future.done() or not ended:  # a reply may list only some of the ended jobs
                         future.asked.set()
             except Exception as error:  # noqa: BLE001  otherwise the futures would never end
-                for uid in request.uids:
-                    fail(self._take(uid), error)
+                fail([future for future in asked if not future.running()], error)
+
+    def _is_awaited(self) -> bool:
+        with self._lock:
+            return any(not future.done() for waits in self._waits.values() for future in waits)
 
     def _results_of(self, ended: Sequence[JobInfo]) -> dict[int, bytes]:
         """Read small results in one request, unless the threads can read all of the jobs at once."""
         uids = tuple(job.uid for job in ended if job.state == "succeeded")
         if len(uids) <= READ_THREADS:
             return {}
-        return self._masters.call(api.GetResults(uids))
+        return self._masters.call(api.GetResults(uids), wait=Wait(is_wanted=self._is_awaited))
 
     def _next_request(self) -> api.WaitJobs | None:
         """Drop the canceled futures, and return the request for the rest, or None if the thread can exit."""

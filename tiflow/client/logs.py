@@ -21,6 +21,7 @@ from tiflow.rpc.executor_calls import (
     why_no_output,
 )
 from tiflow.rpc.own_task import own_task
+from tiflow.rpc.patience import Wait
 from tiflow.rpc.to_executors import CanceledByCaller, ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.views.records import TaskInfo
@@ -43,20 +44,20 @@ class LogChunk(Struct, frozen=True):
 
 
 def read_logs(
-    masters: MasterChannel, channels: ExecutorChannels, id: str, request: pb.LogsRequest
+    masters: MasterChannel, channels: ExecutorChannels, id: str, request: pb.LogsRequest, wait: Wait | None
 ) -> Iterator[LogChunk]:
     """Yield the output of a task of job `id`. Raises NotFound if it has not run or is lost, or Unavailable."""
     rests: dict[str, pb.LogsRequest] = {}  #: uid of an executor → request for what was not yielded yet
     while True:
-        task = _task(masters, id, request)
+        task = _task(masters, id, request, wait)
         unanswered: Unavailable | None = None
         preferred = task.executor if task is not None else ""
-        for executor in alive_first(masters.call(api.ListExecutors()), preferred):
+        for executor in alive_first(masters.call(api.ListExecutors(), wait=wait), preferred):
             rest = rests.setdefault(executor.uid, copy(request))
             if not rest.offsets:
                 rest.attempt = request.attempt or latest_attempt(task)
             try:
-                for chunk in channels.logs(executor.address, executor.uid, rest):
+                for chunk in channels.logs(executor.address, executor.uid, rest, wait):
                     yield LogChunk(chunk.stream, chunk.data, chunk.attempt, chunk.at_ms or None)
                 return
             except NotFound:
@@ -71,19 +72,22 @@ def read_logs(
         if (
             not request.follow
             or _has_ended(task, request.attempt)
-            or masters.call(api.GetJob(id, uid=request.job_uid)).ended
+            or masters.call(api.GetJob(id, uid=request.job_uid), wait=wait).ended
         ):
             rest = next((one for one in rests.values() if one.offsets), copy(request))
             rest.attempt = rest.attempt or latest_attempt(task)
-            was_kept = yield from _read_kept(masters, id, rest)
+            was_kept = yield from _read_kept(masters, id, rest, wait)
             if was_kept:
                 return
             if unanswered is not None:
                 raise unanswered
-            gone = [executor.name for executor in masters.call(api.ListExecutors()) if executor.state == "gone"]
-            task = _task(masters, id, request)
+            gone = [
+                executor.name for executor in masters.call(api.ListExecutors(), wait=wait) if executor.state == "gone"
+            ]
+            task = _task(masters, id, request, wait)
             if task is None and request.index:
-                masters.call(api.GetJobStory(id, request.index, uid=request.job_uid))  # raises if it does not exist
+                # This raises NotFound if the task does not exist.
+                masters.call(api.GetJobStory(id, request.index, uid=request.job_uid), wait=wait)
             reason = why_no_output(task, request.attempt, gone)
             if reason.is_empty:
                 return
@@ -91,10 +95,12 @@ def read_logs(
         time.sleep(POLL_S)
 
 
-def _read_kept(masters: MasterChannel, id: str, request: pb.LogsRequest) -> Generator[LogChunk, None, bool]:
+def _read_kept(
+    masters: MasterChannel, id: str, request: pb.LogsRequest, wait: Wait | None
+) -> Generator[LogChunk, None, bool]:
     """Yield what the cluster has kept of a log, and return whether it has kept anything."""
     was_kept = False
-    for reply in masters.stream(lambda: api.ReadKeptLog(id, request.SerializeToString(), request.job_uid)):
+    for reply in masters.stream(lambda: api.ReadKeptLog(id, request.SerializeToString(), request.job_uid), wait=wait):
         was_kept, chunk = True, pb.LogChunk.FromString(reply)
         if chunk.data:
             request.offsets[chunk.stream] = chunk.end  # a broken stream continues here
@@ -106,10 +112,10 @@ def _has_ended(task: TaskInfo | None, attempt: int) -> bool:
     return task is not None and (task.state in ("succeeded", "failed") or 0 < attempt < task.attempt)
 
 
-def _task(masters: MasterChannel, id: str, request: pb.LogsRequest) -> TaskInfo | None:
-    tasks = masters.call(api.ListTasks(id, request.index, 1, own_task(), uid=request.job_uid))
+def _task(masters: MasterChannel, id: str, request: pb.LogsRequest, wait: Wait | None) -> TaskInfo | None:
+    tasks = masters.call(api.ListTasks(id, request.index, 1, own_task(), uid=request.job_uid), wait=wait)
     task = next((task for task in tasks if task.index == request.index), None)
     if task is not None and 0 < request.attempt < task.attempt:
-        events = masters.call(api.GetJobStory(id, task.index, uid=request.job_uid)).events
+        events = masters.call(api.GetJobStory(id, task.index, uid=request.job_uid), wait=wait).events
         return at_attempt(task, events, request.attempt)
     return task

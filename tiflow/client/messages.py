@@ -8,9 +8,9 @@ from contextlib import closing
 from tiflow.base import ids
 from tiflow.client.connection import Connection
 from tiflow.errors import OutcomeUnknown, Unavailable
-from tiflow.python.future import ANSWER_S
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
+from tiflow.rpc.patience import Wait
 from tiflow.spec.steps import WAIT_MS_MAX, check_name, signal_token
 
 
@@ -38,9 +38,9 @@ class Message:
         self.is_abandoned = False  #: set by another thread to end the wait for the reply
         self.has_next = False  #: a request has only one reply
 
-    def send(self) -> None:
+    def send(self, wait: Wait | None = None) -> None:
         try:
-            self._masters.call(self._request, timeout_s=self._patience_s())
+            self._masters.call(self._request, wait=wait)
         except OutcomeUnknown as error:
             raise OutcomeUnknown(f"{error}, so {self._pass_key}") from None
 
@@ -54,11 +54,12 @@ class Message:
             return api.WatchReply(sent.id, sent.token, sent.uid, wait_ms, own_task())
 
         advice = f"to ask again without sending a second request, {self._pass_key}"
+        wait = Wait(self._deadline_s, lambda: not self.is_abandoned)
         is_sent = False
         try:
-            self.send()
+            self.send(wait)
             is_sent = True
-            with closing(self._masters.stream(request, deadline_s=self._deadline_s + 2 * ANSWER_S)) as messages:
+            with closing(self._masters.stream(request, wait=wait)) as messages:
                 reply = next((message for message in messages if message or self.is_abandoned), b"")
         except Unavailable as error:
             if not self._left_s():
@@ -72,7 +73,3 @@ class Message:
 
     def _left_s(self) -> float:
         return max(0.0, self._deadline_s - time.monotonic())
-
-    def _patience_s(self) -> float:
-        """Return how long a request may search for a leader."""
-        return min(self._masters.timeout_s, self._left_s() + 2 * ANSWER_S)

@@ -9,11 +9,12 @@ from typing import Any
 
 from tiflow.client.connection import Connection
 from tiflow.errors import Unavailable
-from tiflow.python.future import ANSWER_S, timed_out
+from tiflow.python.future import timed_out
 from tiflow.python.runner import refuse_in_workflow
 from tiflow.python.running import check_may_block
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
+from tiflow.rpc.patience import Wait
 from tiflow.spec.model import Millis
 from tiflow.spec.published import NEWEST, StoredValue, ValuePage, never_published
 from tiflow.spec.steps import WAIT_MS_MAX
@@ -52,8 +53,10 @@ class ValueReader:
 
         if timeout_s == math.inf:
             check_may_block()
-        patience_s = deadline_s + 2 * ANSWER_S if start == NEWEST else math.inf
-        with closing(self._masters.stream(request, deadline_s=patience_s)) as pages:
+        wait = None
+        if timeout_s or start == NEWEST:  # otherwise the caller only lists the values
+            wait = Wait(deadline_s, lambda: not self.is_abandoned)
+        with closing(self._masters.stream(request, wait=wait)) as pages:
             for page in pages:
                 if self.is_abandoned:
                     return

@@ -20,12 +20,13 @@ from tiflow.client.fetch import StoredResult
 from tiflow.client.job_list import LIST_MAX
 from tiflow.client.outcomes import FETCH_THREADS, TaskOutcome
 from tiflow.client.threads import WAIT_S_MAX, OnDemandThreads, resolve
-from tiflow.errors import CallCanceled, NotFound, TaskFailed
+from tiflow.errors import CallCanceled, NotFound, TaskFailed, Unavailable
 from tiflow.python.encoding import NoJson, decode_plain
 from tiflow.python.future import Future
 from tiflow.python.running import check_may_block
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
+from tiflow.rpc.patience import UNLIMITED, Wait
 from tiflow.spec.failures import describe_with_notes
 from tiflow.views.records import JobInfo, JobUpdate
 
@@ -86,10 +87,20 @@ class Result:
 class JobReader:
     """One pass over the results of a job. `pickles` and `rerun_lost` are as in `Job.results`."""
 
-    def __init__(self, client: Connection, id: str, uid: int, *, pickles: bool = True, rerun_lost: bool = False):
+    def __init__(
+        self,
+        client: Connection,
+        id: str,
+        uid: int,
+        *,
+        pickles: bool = True,
+        rerun_lost: bool = False,
+        wait: Wait = UNLIMITED,
+    ):
         self.is_abandoned = False  #: set by another thread to end the reading at the next update
         self._masters, self._id, self._uid = client._masters, id, uid
-        self._reader = client._new_outcome_reader(id, uid, pickles=pickles, rerun_lost=rerun_lost)
+        self._reader = client._new_outcome_reader(id, uid, pickles=pickles, rerun_lost=rerun_lost, wait=wait)
+        self._wait = wait
         self._decode = calls.decode if pickles else decode_plain
         self._job = JobInfo()  #: as of the latest update
         self._updates: Iterator[JobUpdate] | None = None
@@ -138,7 +149,12 @@ class JobReader:
 
     def result(self) -> Any:
         """Wait for the end of the job, and return its value or the list of its values."""
-        records = list(self.records(ordered=True))
+        try:
+            records = list(self.records(ordered=True))
+        except Unavailable as error:
+            if time.monotonic() < self._wait.deadline_s:
+                raise
+            raise TimeoutError(f"the result of job {self._id} could not be read in time: {error}") from None
         missing = [record for record in records if not record.ok]
         failed = [record for record in missing if record.state == "failed"]  # the cause of other missing results
         if self._job.failed_input:
@@ -260,7 +276,7 @@ class JobReader:
         have_all_run = not (self._job.canceled or self._job.skipped)
         if not have_all_run and index not in self._states:
             with suppress(NotFound):  # the job was deleted
-                tasks = self._masters.call(api.ListTasks(self._id, index, LIST_MAX, uid=self._uid))
+                tasks = self._masters.call(api.ListTasks(self._id, index, LIST_MAX, uid=self._uid), wait=self._wait)
                 self._states = {task.index: task.state for task in tasks}
         if have_all_run or self._states.get(index) == "succeeded":
             return Result(index, None, "", 0, "succeeded")
@@ -289,7 +305,8 @@ class JobReader:
         if self._updates is None:
             id, uid, reader = self._id, self._uid, self._reader
             self._updates = self._masters.stream(
-                lambda: api.WatchJob(id, uid, reader.next_row, waiter=own_task(), only_results=True)
+                lambda: api.WatchJob(id, uid, reader.next_row, waiter=own_task(), only_results=True),
+                wait=self._wait._replace(is_wanted=lambda: not self.is_abandoned),
             )
             self._watches += 1
         update = next(self._updates, None)

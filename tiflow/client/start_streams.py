@@ -7,6 +7,7 @@ The leader answers the first start of a script's function with the name of its t
 function send only that name, the arguments and the caller's options, like a call of a deployed function.
 """
 
+import math
 import threading
 import time
 from collections import deque
@@ -71,7 +72,7 @@ class _Turns:
             with suppress(IndexError):  # a turn may have been returned in the meantime
                 self.free.pop()
                 self.pass_on()
-            if not waiter.acquire(timeout=timeout_s):
+            if not waiter.acquire(timeout=-1 if timeout_s == math.inf else timeout_s):
                 raise Unavailable(
                     f"the job was not started: for {timeout_s:g}s, the masters have been too slow to answer the "
                     "earlier starts of this process; check `tiflow status`"
@@ -132,11 +133,15 @@ class StartStreams:
         """Send a batch, and return its answers. See `MasterChannel.open_duplex` for `on_repeat` and the errors."""
         refuse_in_workflow()
         masters, turns, waited_s = self._masters, self._turns, 0.0
+        if masters.outage is not None:
+            masters.refuse_in_outage()
         try:
             turns.free.pop()
         except IndexError:
-            waited_s = turns.wait(masters.timeout_s)
+            waited_s = turns.wait(masters.patience.limit_s(time.monotonic(), masters.timeout_s))
         try:
+            if waited_s:
+                masters.refuse_in_outage()
             now_s = time.monotonic()
             address, route, until_s = self._known_route
             if address != masters.preferred or now_s >= until_s:
@@ -149,6 +154,7 @@ class StartStreams:
                     reply = self._ask(stream, api.encode_request(message))
                 except CallError as error:
                     stream, failed = None, (address, error)
+                    waited_s += time.monotonic() - now_s
             if stream is None:
                 stream, address, reply = masters.open_duplex(
                     message, failed=failed, waited_s=waited_s, on_repeat=on_repeat
@@ -176,6 +182,7 @@ class StartStreams:
         while (data := stream.receive(limit_s)) is not None:
             news = _decode(data)
             if news.answers:  # otherwise it is the end of the previous job
+                masters.outage = None
                 masters.count_call()
                 return news
         stream.close()

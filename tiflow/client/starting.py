@@ -31,6 +31,7 @@ from tiflow.python.runner import Function, options_for
 from tiflow.python.specs import build_task_spec, current_directory
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
+from tiflow.rpc.patience import Wait
 from tiflow.spec import job_file
 from tiflow.spec.data import sources
 from tiflow.spec.data.items import items_count, items_encode, job_item, job_text
@@ -369,6 +370,7 @@ def _clone(client: Connection, from_job: str, options: Mapping[str, Any], *, dry
     for name in refused:
         if name != "id":
             raise InvalidArgument(f"{name}: cannot be set for a copy of a job; remove it, or pass a job file")
+    client._masters.refuse_in_outage()
     name = ""
     if not options.get("id"):
         original = client._masters.call(api.GetJob(from_job, with_spec=True)).spec
@@ -422,6 +424,7 @@ def _check_python(client: Connection, spec: JobSpec) -> None:
         selectors = task.selectors
         if spec.call is not None and spec.call.overrides is not None:
             selectors += spec.call.overrides.selectors
+        client._masters.refuse_in_outage()
         client._has_same_python = submission.usable_slots(client._masters, selectors) > 0
 
 
@@ -431,14 +434,15 @@ def submit(
     request: Callable[[str, str, int], api.Request[JobInfo]],
     name: str,
     stop: Event | None = None,
+    wait: Wait | None = None,
 ) -> Job[Any]:
-    """Create a job with a request such as `CloneJob`. See `NewJob`, and `MasterChannel.call` for `stop`."""
+    """Create a job with a request such as `CloneJob`. See `NewJob`, and `MasterChannel.call` for the rest."""
     while True:
         now_ms = client._clock.now_ms()
         job_id = id or ids.new_id(id_prefix(name), client._rng, now_ms)
         with ids.SubmissionTokens(1) as (token,):
             try:
-                job = client._masters.call(request(job_id, token, now_ms), stop=stop)
+                job = client._masters.call(request(job_id, token, now_ms), stop=stop, wait=wait)
                 return Job(client, job.id, job.uid, bool(job.is_new))
             except AlreadyExists:
                 if id:  # a generated id is simply replaced

@@ -23,6 +23,7 @@ from tiflow.python.encoding import call_item, encode_plain, plain_arguments
 from tiflow.python.pickling import culprits, pickler, versions
 from tiflow.python.specs import current_directory
 from tiflow.rpc.api import ListExecutors
+from tiflow.rpc.patience import Wait
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec import placeholders
 from tiflow.spec.failures import describe
@@ -252,9 +253,11 @@ def _root_of(module_name: str, file: str | None) -> tuple[str, ...]:
     return (str(Path(file).absolute().parents[depth]),)
 
 
-def usable_slots(masters: MasterChannel, selectors: tuple[Selector, ...], stop: Event | None = None) -> int:
+def usable_slots(
+    masters: MasterChannel, selectors: tuple[Selector, ...], stop: Event | None = None, wait: Wait | None = None
+) -> int:
     """Count the slots of matching executors. Raises FailedPrecondition if all run another minor version of Python."""
-    listed = masters.call(ListExecutors(), stop=stop)
+    listed = masters.call(ListExecutors(), stop=stop, wait=wait)
     others = tuple(selector for selector in selectors if selector.key != versions.LABEL and can_match(selector))
     matching = [each for each in listed if each.state == "alive" and matches(others, each.labels)]
     found = {each.labels[versions.LABEL] for each in matching}

@@ -1,7 +1,7 @@
 """The only future class that users see. Workers import this module, so it must not load the client or asyncio."""
 
 import threading
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from concurrent import futures as standard
 from contextlib import suppress
 from datetime import timedelta
@@ -113,6 +113,7 @@ class Future(standard.Future[T], HasResult[T]):
 class JobFuture(Future[Any]):
     """The future of a job's result. It counts as running while the result of the ended job is being read."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_in_outage: Callable[[], bool] = lambda: False) -> None:
         super().__init__()
+        self.is_in_outage = is_in_outage  #: returns whether reading the result may have to wait for the masters
         self.asked = threading.Event()  #: set once the masters have said whether the job has ended

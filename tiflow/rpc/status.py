@@ -12,6 +12,7 @@ from enum import Enum
 from typing import Any, NoReturn, TypeAlias
 from urllib.parse import unquote
 
+from tiflow import __version__
 from tiflow.errors import (
     CLASSES,
     FailedPrecondition,
@@ -26,6 +27,7 @@ ERROR_KEY = "tiflow-error"  #: key in the trailing metadata for the class of the
 DETAILS_BYTES_MAX = 2_000  #: maximum error text; gRPC drops replies that exceed 8 KiB after percent-encoding
 UNSENT = "failed to connect to all addresses"  #: prefix of the error details if a call never left this process
 LEADER_KEY = "tiflow-leader"  #: key in the trailing metadata for the leader's address in a NotLeader error
+RELEASE_KEY = "tiflow-release"  #: key in the trailing metadata for the server's release; 0.1 does not send it
 
 Metadata: TypeAlias = Sequence[tuple[str, Any]]
 #: the status codes of the gRPC protocol, in the order of their numbers
@@ -91,7 +93,7 @@ def class_name(error: TiflowError) -> str:
 
 def trailing_metadata(error: TiflowError) -> tuple[tuple[str, str], ...]:
     """Return the metadata that marks an error of a tiflow server."""
-    mark = ((ERROR_KEY, class_name(error)),)
+    mark = ((ERROR_KEY, class_name(error)), (RELEASE_KEY, __version__))
     if isinstance(error, NotLeader) and error.leader:
         return (*mark, (LEADER_KEY, error.leader))
     return mark
@@ -125,6 +127,16 @@ def from_rpc_error(error: CallError, *, write: bool) -> TiflowError:
 def is_ours(error: CallError) -> bool:
     """Whether a tiflow server returned this error, so that the request had no effect."""
     return ERROR_KEY in dict(error.trailing_metadata() or ())
+
+
+def is_of_same_release(error: CallError) -> bool:
+    """Whether a tiflow server of this release returned this error."""
+    return dict(error.trailing_metadata() or ()).get(RELEASE_KEY) == __version__
+
+
+def is_hang_up(error: CallError) -> bool:
+    """Whether the server has closed the connection. gRPC has no code for that, only this wording."""
+    return "Socket closed" in (error.details() or "")
 
 
 def is_refusal(error: CallError) -> bool:

@@ -3,9 +3,10 @@
 The masters recognize a repeated request, so a call with an unknown outcome is repeated. A master that
 is not the leader returns the leader's address (NotLeader), which is tried next. A follower can also forward calls to
 the leader. Forwarding takes time, so a client that makes many calls looks for the leader in the background.
+`patience` decides how long a call is repeated.
 """
 
-import math
+import logging
 import os
 import threading
 import time
@@ -33,7 +34,18 @@ from tiflow.rpc.channel import Channel
 from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.leader_search import Backoff, LeaderSearch
 from tiflow.rpc.metadata import AUTHORIZATION, PROJECT, RENEWS, STALE, USER, own_name
-from tiflow.rpc.status import CallError, StatusCode, from_rpc_error, is_ours, is_refusal, no_answer
+from tiflow.rpc.outage import Outage
+from tiflow.rpc.patience import Patience, Wait
+from tiflow.rpc.status import (
+    CallError,
+    StatusCode,
+    from_rpc_error,
+    is_hang_up,
+    is_of_same_release,
+    is_ours,
+    is_refusal,
+    no_answer,
+)
 from tiflow.security.tls import Tls, shown_authorities, trust_by_fingerprint
 from tiflow.security.tokens import ClientToken
 
@@ -56,11 +68,10 @@ class MasterChannel:
 
     Args:
         addresses: Addresses of some or all masters.
-        timeout_s: Time after which a call fails if no master answers.
+        timeout_s: Time after which a call fails if no master answers, unless `patience` allows more.
         refused_s: Time after which a call fails if all masters refuse the connection. Default: `timeout_s`.
         fails_fast: Whether web requests wait for the calls. A call then fails after FAST_REFUSED_S if no connection
-            can be made, and at once if another call has just failed in that way. A master that is merely slow, or
-            that has no leader, still gets `timeout_s`.
+            can be made. A master that is merely slow, or that has no leader, still gets `timeout_s`.
         tls: Certificates for TLS. Default: the CA whose fingerprint is in the token, if it has one.
         token: See `ClientToken`. A client with a certificate uses a token only if it is passed here.
         token_file: The file with the token of `context`.
@@ -95,7 +106,9 @@ class MasterChannel:
         self.fails_fast = fails_fast
         if fails_fast:
             self.refused_s = FAST_REFUSED_S
-        self.down_until_s = 0.0  #: with `fails_fast`: until then, a call tries each master only once
+        self.patience = Patience()
+        #: Set once a call has had no answer for `timeout_s` or `refused_s`, and until a leader answers any call.
+        self.outage: Outage | None = None
         self.given_tls = self._tls = tls  #: `given_tls` does not include the CA that a token names
         has_certificate = tls is not None and tls.cert_path
         self.context = context
@@ -118,9 +131,8 @@ class MasterChannel:
         self.why_unavailable: Callable[[], str] = lambda: ""  #: explains why such a call failed; "": unknown
         self._calls = 0  #: number of calls since a search for the leader was last considered
         self._searched_s = float("-inf")
-        self.has_answered = False  #: whether a call has ever succeeded
-        #: called with the error of a read that is about to fail in an outage; returns whether to try again
-        self.goes_on: Callable[[TiflowError], bool] = lambda _: False
+        #: called once in each outage that calls outlast
+        self.warn: Callable[[str], None] = logging.getLogger(__name__).warning
 
     def follow_move(self) -> None:
         """Switch to the masters that the task's executor knows now, if the given addresses came from that executor.
@@ -172,6 +184,7 @@ class MasterChannel:
         request: api.Request[Reply],
         *,
         timeout_s: float | None = None,
+        wait: Wait | None = None,
         done_if: type[TiflowError] | None = None,
         stop: threading.Event | None = None,
     ) -> Reply:
@@ -179,7 +192,8 @@ class MasterChannel:
 
         Args:
             request: The request.
-            timeout_s: Time after which the call fails. Defaults to the channel's timeout.
+            timeout_s: Time after which the call fails, even in a task.
+            wait: The wait that the call serves.
             done_if: Error that shows that an earlier attempt of the same write succeeded, for example NotFound for
                 a deletion. The reply is then None.
             stop: Once this is set, no further attempt is made.
@@ -191,7 +205,7 @@ class MasterChannel:
         """
         refuse_in_workflow()
         kind, data, write = type(request), api.encode_request(request), not request.reads
-        attempts = _Attempts(self, timeout_s or self.timeout_s, request)
+        attempts = _Attempts(self, request, wait, timeout_s=timeout_s)
         while True:
             if stop is not None and stop.is_set():
                 raise api.outcome_unknown("the client has stopped waiting", request.advice())
@@ -220,6 +234,7 @@ class MasterChannel:
         request: api.Request[Reply],
         *,
         stop: threading.Event | None = None,
+        wait: Wait | None = None,
         failed: tuple[str, CallError] | None = None,
         waited_s: float = 0.0,
         on_repeat: Callable[[], None] = lambda: None,
@@ -231,8 +246,8 @@ class MasterChannel:
         `on_repeat` is called before the request is repeated after an attempt that may have had an effect.
         """
         kind, data = type(request), api.encode_request(request)
-        shortest_s = min(self.timeout_s, FIRST_ATTEMPT_S_MAX)
-        attempts = _Attempts(self, max(self.timeout_s - int(waited_s), shortest_s), request)
+        waited_s = min(waited_s, max(0.0, self.timeout_s - FIRST_ATTEMPT_S_MAX))
+        attempts = _Attempts(self, request, wait, waited_s=waited_s)
         if failed is not None and failed[1].code() is not StatusCode.UNAUTHENTICATED:  # the token may be new
             attempts.failed(*failed, write=True)
         while stop is None or not stop.is_set():
@@ -255,6 +270,41 @@ class MasterChannel:
                 self.count_call()
                 return stream, address, api.decode_reply(kind, reply)
         raise api.outcome_unknown("the client has stopped waiting", request.advice())
+
+    def refuse_in_outage(self) -> None:
+        """Raise Unavailable if an outage is known and continues, except in a task. Starts call this method first."""
+        outage = self.outage
+        if outage is None or self.patience.is_in_task:
+            return
+        if not outage.is_over({self.preferred, *self.addresses}, self._reaches_leader):
+            raise Unavailable(f"the request was not sent, because the cluster is still unavailable: {outage.cause}")
+
+    def _reaches_leader(self, address: str, *, may_redirect: bool = True) -> bool:
+        """Send a cheap read that needs the leader, and end the outage if the read is answered."""
+        try:
+            call = self.channel(address).unary_unary(api.path(api.GetResultStore))
+            call(api.encode_request(api.GetResultStore()), timeout=ATTEMPT_S_MAX, metadata=self.metadata(address))
+        except CallError as failure:
+            error = from_rpc_error(failure, write=False)
+            leader = self.named_leader(address, error)
+            if leader and may_redirect:
+                return self._reaches_leader(leader, may_redirect=False)
+            if isinstance(error, Unavailable | OutcomeUnknown):
+                return False
+        except Unavailable:  # the CA cannot be fetched
+            return False
+        except TiflowError:  # the start will raise this error itself
+            pass
+        self.preferred, self.outage = address, None
+        return True
+
+    def named_leader(self, address: str, error: TiflowError) -> str:
+        """Return the leader that the master at `address` has named, if this client may call it; else ""."""
+        if not isinstance(error, NotLeader) or not error.leader:
+            return ""
+        if error.leader == address or not self.trusts(error.leader):
+            return ""
+        return error.leader
 
     def _has_new_token(self, error: CallError, address: str, sent: object) -> bool:
         """Whether a call was refused, and the token has changed since, for example because its file was written."""
@@ -291,27 +341,24 @@ class MasterChannel:
         request: Callable[[], api.Request[Reply]],
         *,
         limit_s: float | None = STREAM_S_MAX,
-        deadline_s: float = math.inf,
+        wait: Wait | None = None,
     ) -> Generator[Reply, None, None]:
         """Yield the messages of a stream until a master ends it.
 
         If the stream breaks or has lasted `limit_s`, it is reopened with a new `request()`.
 
         Raises the same errors as `call`. The timeout restarts with each message. A stream without `limit_s` makes no
-        progress by being reopened, so its timeout restarts only a few times. No timeout lasts beyond
-        `deadline_s`, on the monotonic clock.
+        progress by being reopened, so its timeout restarts only a few times.
         """
-
-        def new_attempts() -> _Attempts:
-            return _Attempts(self, min(self.timeout_s, deadline_s - time.monotonic()))
-
-        attempts, breaks = new_attempts(), 0
+        timeout_s = self.timeout_s if limit_s is None else None
+        attempts, breaks = None, 0
         while True:
-            address = attempts.address
             received, sent = False, request()
+            attempts = attempts or _Attempts(self, sent, wait, timeout_s=timeout_s)
+            address = attempts.address
             kind, metadata = type(sent), self.metadata(address)
             method = self.channel(address).unary_stream(api.path(kind))
-            call = method(api.encode_request(sent), timeout=limit_s, metadata=metadata)
+            call = method(api.encode_request(sent), timeout=attempts.stream_s(limit_s), metadata=metadata)
             try:
                 for message in call:
                     received = True
@@ -324,7 +371,7 @@ class MasterChannel:
                 if received and limit_s is None:
                     breaks += 1
                 if received and breaks <= BREAKS_MAX:
-                    attempts = new_attempts()
+                    attempts = _Attempts(self, sent, wait, timeout_s=timeout_s)
                 if not (received and error.code() is StatusCode.DEADLINE_EXCEEDED):
                     attempts.failed(address, error)
             finally:
@@ -350,8 +397,12 @@ class MasterChannel:
                 self._tls = trust_by_fingerprint(self.addresses, named)
                 self._fingerprint = named
             except Unavailable as error:
+                if self._tls is not None:  # the caller may have sent a request, so its attempts must decide
+                    break
                 if time.monotonic() >= deadline:
-                    raise Unavailable(f"{error}; is the cluster up? check these addresses") from None
+                    cause = f"{error}; is the cluster up? check these addresses"
+                    self.outage = self.outage or Outage(cause)
+                    raise Unavailable(cause) from None
                 time.sleep(BACKOFF_S_MAX)
         return self._tls
 
@@ -389,11 +440,24 @@ class MasterChannel:
 class _Attempts:
     """The attempts of a call: how long each may take, when to give up, and which error to raise in the end."""
 
-    def __init__(self, master: MasterChannel, timeout_s: float, request: api.Request[Any] | None = None) -> None:
+    def __init__(
+        self,
+        master: MasterChannel,
+        request: api.Request[Any],
+        wait: Wait | None,
+        *,
+        timeout_s: float | None = None,
+        waited_s: float = 0.0,
+    ) -> None:
         self._master = master
-        self._request = request  #: None for a stream, which only reads
-        self._timeout_s = timeout_s
-        self._began = time.monotonic()
+        self._request = request
+        if wait is None and request.reads:
+            wait = master.patience.wait_of_reads
+        self._wait = wait
+        self._own_timeout_s = timeout_s
+        self._began = time.monotonic() - waited_s
+        self._times_closed = master.times_closed
+        self._has_seen_outage = False
         self._answer: TiflowError | None = None  #: the last error from a master, for example that there is no leader
         self.may_have_succeeded = False  #: whether an attempt has an unknown outcome
         self._may_be_up = False  #: whether an attempt has timed out, or has lost a connection that it had made
@@ -417,11 +481,18 @@ class _Attempts:
 
     def attempt_s(self) -> float:
         limit_s = FIRST_ATTEMPT_S_MAX if len(self._untried) > 1 else ATTEMPT_S_MAX
-        return max(0.05, min(limit_s, self._left_s()))
+        return max(0.05, min(limit_s, self._left_s(self._master.timeout_s)))
+
+    def stream_s(self, limit_s: float | None) -> float | None:
+        """Shorten the time limit of a stream, so that a silent master cannot hold a wait beyond its deadline."""
+        if limit_s is None or self._wait is None:
+            return limit_s
+        return min(limit_s, self._wait.left_s(time.monotonic()))
 
     def succeeded(self, address: str) -> None:
-        self._master.has_answered = True
-        self._master.down_until_s = 0.0
+        self._master.patience.has_answered = True
+        if not self._request.anywhere:
+            self._master.outage = None
         if address != self._first:  # otherwise a search for the leader may have found a better address
             self._master.preferred = self._first = address
 
@@ -434,12 +505,14 @@ class _Attempts:
         error = from_rpc_error(failure, write=write)
         name = self._master.context
         if isinstance(error, Unauthenticated) and name:
+            problem, tls = str(error), self._master.given_tls
+            if AUTHORIZATION not in dict(self._master.metadata(address)) and not (tls and tls.cert_path):
+                problem = "not allowed without a token"  # the master's remedy does not apply to contexts
             raise Unauthenticated(
-                f"context {name}: {str(error).partition('; set TIFLOW_TOKEN')[0]}; `tiflow config set-context {name} "
-                "--token-stdin` stores another token"
+                f"context {name}: {problem}; `tiflow config set-context {name} --token-stdin` stores another token"
             ) from None
         if not isinstance(error, Unavailable | OutcomeUnknown):
-            if not is_ours(failure) or "this master runs release" in str(error):  # 0.1 does not name itself
+            if not is_of_same_release(failure):
                 error = type(error)(f"{address}: {error}")
             try:
                 raise error from None
@@ -456,30 +529,36 @@ class _Attempts:
             self._answer = error
         else:
             self._check_certificate(address, failure.details() or "")
-            if "socket closed" in str(error) and not self._master.uses_tls:
+            if is_hang_up(failure) and not self._master.uses_tls:
                 self._hung_up = address
-        if self._left_s() <= 0 or self._refused_long_enough() or self._all_are_distrusted():
+        usual_s = self._usual_s()
+        is_last = self._left_s(usual_s) <= 0 or self._is_useless()
+        if time.monotonic() >= self._began + usual_s:
+            self._note_outage(error, warns=not is_last)
+        if is_last:
             verdict = self._verdict(error)
             self._answer = None
-            if write or not (self._master.has_answered and self._master.goes_on(verdict)):
-                try:
-                    raise verdict from None
-                finally:
-                    del verdict, error  # they may be the same object
-            self._began = time.monotonic()
-            self._distrusted.clear()
+            try:
+                raise verdict from None
+            finally:
+                del verdict, error  # they may be the same object
         if self._answer and time.monotonic() - self._began >= SLOW_S:
             self._master.on_slow()
-        pause_s = self._search.failed(address, self._named_leader(address, error))
-        time.sleep(max(0.0, min(pause_s, self._left_s())))
+        pause_s = self._search.failed(address, self._master.named_leader(address, error))
+        time.sleep(max(0.0, min(pause_s, self._left_s(usual_s))))
 
-    def _named_leader(self, address: str, error: TiflowError) -> str:
-        """Return the leader that the master at `address` has named, if this client may call it; else ""."""
-        if not isinstance(error, NotLeader) or not error.leader:
-            return ""
-        if error.leader == address or not self._master.trusts(error.leader):
-            return ""
-        return error.leader
+    def _note_outage(self, error: TiflowError, *, warns: bool) -> None:
+        if self._has_seen_outage or isinstance(self._answer, NoSpace | Throttled):
+            return
+        self._has_seen_outage = True
+        master = self._master
+        cause = f"no leader answers at {', '.join(master.addresses)}: {self._answer or error}"
+        outage = master.outage = master.outage or Outage(cause)
+        if not (warns and outage.claim_warning()):
+            return
+        if not master.patience.has_answered:
+            cause += "; a task needs a network on which it reaches the masters"
+        master.warn(f"warning: trying again until the cluster is available: {cause}")
 
     def _check_certificate(self, address: str, details: str) -> None:
         tls = self._master.tls
@@ -488,31 +567,40 @@ class _Attempts:
         if why := tls.explain(address, details):
             self._distrusted[address] = why
 
-    def _refused_long_enough(self) -> bool:
-        if self._answer or self.may_have_succeeded or self._untried:
-            return False
-        master, now_s = self._master, time.monotonic()
-        if master.fails_fast and self._may_be_up:
-            return False
-        if now_s - self._began < master.refused_s and now_s >= master.down_until_s:
-            return False
-        if master.fails_fast:
-            master.down_until_s = now_s + FAST_REFUSED_S
-        return True
+    def _usual_s(self) -> float:
+        """Return the time after which the failures so far count as an outage."""
+        master = self._master
+        if self._answer or self.may_have_succeeded or self._untried or (master.fails_fast and self._may_be_up):
+            return master.timeout_s
+        return min(master.refused_s, master.timeout_s)
 
-    def _all_are_distrusted(self) -> bool:
-        """Whether no master has an acceptable certificate, so that another attempt is useless."""
-        return not self._answer and self._distrusted.keys() >= set(self._master.addresses)
+    def _left_s(self, usual_s: float) -> float:
+        master = self._master
+        if self._own_timeout_s:
+            limit_s = self._own_timeout_s
+            if usual_s < master.timeout_s:  # all masters refuse the connection
+                limit_s = min(limit_s, usual_s)
+        elif master.times_closed != self._times_closed or (self._wait is None and isinstance(self._answer, NoSpace)):
+            limit_s = usual_s  # a full disk is no outage, and workflows report it as the reason for their wait
+        else:
+            limit_s = master.patience.limit_s(self._began, usual_s, self._wait)
+        return self._began + limit_s - time.monotonic()
 
-    def _left_s(self) -> float:
-        return self._began + self._timeout_s - time.monotonic()
+    def _is_useless(self) -> bool:
+        """Whether no master has an acceptable certificate, or another call has seen an outage during this start."""
+        master = self._master
+        if master.outage and isinstance(self._request, api.StartJobs) and not master.patience.is_in_task:
+            return True
+        if self._answer or (self._wait and master.patience.has_answered):  # an operator may repair the certificates
+            return False
+        return self._distrusted.keys() >= set(master.addresses)
 
     def _verdict(self, error: TiflowError) -> TiflowError:
         context = self._master.context
         listed = ", ".join(self._master.addresses) + (f" (context {context})" if context else "")
         if self.may_have_succeeded:
-            cause = f"no answer from {listed} in {self._timeout_s:g} s ({error})"
-            if self._request is None:
+            cause = f"no answer from {listed} in {time.monotonic() - self._began:.0f} s ({error})"
+            if self._request.reads:
                 return Unavailable(cause)
             return api.outcome_unknown(cause, self._request.advice())
         if isinstance(self._answer, NoSpace | Throttled):

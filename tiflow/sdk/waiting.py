@@ -146,7 +146,11 @@ def _in_time(left: dict[Any, Any], timeout_s: float | None) -> Iterator[standard
         until_s = time.monotonic() + ANSWER_S
         for future in jobs:
             future.asked.wait(until_s - time.monotonic())
-        yield from standard.as_completed([future for future in jobs if future.running() or future.done()])
+        ended = [future for future in jobs if future.running() or future.done()]
+        while ended:
+            with suppress(TimeoutError):
+                yield from standard.as_completed(ended, ANSWER_S)
+            ended = [future for future in ended if future in left and not future.is_in_outage()]
         if left:
             raise timed_out(timeout_s or 0, list(map(_label_of, left.values()))) from None
 

@@ -1,6 +1,7 @@
 """The connection of a command to the masters."""
 
 import time
+from functools import partial
 from typing import TYPE_CHECKING
 
 import click
@@ -14,7 +15,6 @@ if TYPE_CHECKING:
     from tiflow.client.client import Client
 
 REFUSED_S = 3.0  #: how long to retry while every master refuses the connection; a person is waiting
-WARN_EVERY_S = 60.0
 WATCH_S = 4.0  #: after this time, --watch reports an outage instead of showing its last view
 
 
@@ -36,19 +36,11 @@ def outlast_outages(timeout_s: float | None = None) -> None:
 
     Reads still fail if no master has ever answered.
     """
-    began_s, warned_s = time.monotonic(), float("-inf")
+    from tiflow.rpc.patience import UNLIMITED, Wait
 
-    def goes_on(error: Exception) -> bool:
-        nonlocal warned_s
-        now_s = time.monotonic()
-        if timeout_s is not None and now_s - began_s >= timeout_s:
-            return False
-        if now_s - warned_s >= WARN_EVERY_S:
-            warned_s = now_s
-            echo(f"warning: trying again until Ctrl-C: {error}", err=True)
-        return True
-
-    connect()._masters.goes_on = goes_on
+    masters = connect()._masters
+    masters.patience.wait_of_reads = UNLIMITED if timeout_s is None else Wait(time.monotonic() + timeout_s)
+    masters.warn = partial(echo, err=True)
 
 
 def _new_client(timeout_s: float | None) -> "Client":

@@ -42,6 +42,7 @@ from tiflow.errors import CallCanceled, OutcomeUnknown, ResourceExhausted, Tiflo
 from tiflow.rpc import api
 from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.own_task import own_task
+from tiflow.rpc.patience import Wait
 from tiflow.rpc.status import CallError, from_rpc_error, is_ours, no_answer
 from tiflow.rpc.to_masters import ATTEMPT_S_MAX
 from tiflow.spec.model import Python
@@ -77,6 +78,7 @@ class Link:
         self.large_results = LargeResults(client, queue, lock, self.receivers, self._end_if_read)
         self._client, self._masters = client, client._masters
         self._queue, self._lock, self._ttl_s = queue, lock, ttl_s
+        self._for_calls = Wait(is_wanted=lambda: not queue.is_drained())
         self._news = threading.Condition(lock)  #: notified for the threads that wait for a cancellation
         self._cancellers = 0
         self._received: standard_queue.SimpleQueue[Callable[[], None] | None] = standard_queue.SimpleQueue()
@@ -278,7 +280,7 @@ class Link:
         self._received.put(None)
 
     def _recover(self, error: Exception, *, may_pass: bool) -> None:
-        """Prepare for a new stream. All jobs fail if that cannot help, or if the masters were silent for too long."""
+        """Prepare for a new stream. All jobs fail if that cannot help, or if new streams keep failing."""
         has_worked = self._has_reply
         self._disconnect()
         if not may_pass or time.monotonic() - self._answered_s > self._ttl_s + self._masters.timeout_s:
@@ -367,7 +369,11 @@ class Link:
         with self._lock:
             hello = self.conversation.hello()
         failed, self._failed = self._failed, None
-        stream, self._address, news = self._masters.open_duplex(hello, stop=self.stopped, failed=failed)
+        began_s = time.monotonic()
+        stream, self._address, news = self._masters.open_duplex(
+            hello, stop=self.stopped, wait=self._for_calls, failed=failed
+        )
+        self._answered_s += time.monotonic() - began_s  # `_recover` must not count an outage
         self._stream = stream
         self._selector.register(stream.socket, selectors.EVENT_READ)
         self._take(news, time.monotonic(), is_hello=True)
@@ -464,7 +470,7 @@ class Link:
         own = msgpack.decode(call.options) if call.options else {}
         selectors = task.selectors + (parsed(own, "selectors") if "selectors" in own else ())
         if isinstance(task.work, Python):
-            usable_slots(self._masters, selectors, self.stopped)  # refuses other versions of Python
+            usable_slots(self._masters, selectors, self.stopped, self._for_calls)  # refuses other versions of Python
         task = replace(task, secrets={}, limits=())  # a missing secret or limit fails only the calls that need it
         spec = replace(job.lane.spec, task=task, open=False)
         spec = replace(spec, labels=spec.labels | own.get("labels", {}))  # lists can find only jobs, and not calls
@@ -473,7 +479,9 @@ class Link:
             ttl_ms = round(self._ttl_s * 1_000)
             return api.OpenCalls(replace(spec, id=id), conversation.client, ttl_ms, token, at_ms, own_task())
 
-        opened = starting.submit(self._client, job.id, request, _identifier(job.lane.name), self.stopped)
+        opened = starting.submit(
+            self._client, job.id, request, _identifier(job.lane.name), self.stopped, self._for_calls
+        )
         self._answered_s = time.monotonic()
         with self._lock:
             job.id, job.uid, job.first_call, job.refused_s = opened.id, opened.uid, None, math.inf

@@ -19,6 +19,7 @@ from tiflow.errors import (
     InvalidArgument,
     NoSpace,
     NotFound,
+    OutcomeUnknown,
     ResourceExhausted,
     TiflowError,
     Unavailable,
@@ -59,6 +60,7 @@ class ClientBlobs:
     def resolve(self, project: str) -> str:
         """Return the project that the masters actually use, because a token may replace the default project."""
         if project == DEFAULT_PROJECT and not self._default_project:
+            self._masters.refuse_in_outage()
             self._default_project = self._masters.call(api.GetCaller()).default_project or project
         return self._default_project if project == DEFAULT_PROJECT else project
 
@@ -73,6 +75,7 @@ class ClientBlobs:
             ResourceExhausted: The quota of the project is reached, or disks are full.
             TiflowError: As for other requests.
         """
+        self._masters.refuse_in_outage()
         lease, size_bytes = HeldLease(), sum(blob.size_bytes for blob in blobs)
         try:
             with ExitStack() as stack:
@@ -81,6 +84,8 @@ class ClientBlobs:
                 self._store(lease, api.KeepBlobs(lease.id, project, tuple(blobs)), blobs, bar, name)
         except BaseException as error:
             self.leases.end(lease.id)
+            if isinstance(error, OutcomeUnknown):  # the job that needs the blobs was certainly not sent
+                raise Unavailable(f"{name} cannot be sent: the masters do not answer; see `tiflow status`") from None
             if type(error) in (ResourceExhausted, InvalidArgument, Unavailable, FailedPrecondition):
                 raise type(error)(f"{name} ({terminal.size(size_bytes)}) cannot be sent: {error}") from None
             raise
@@ -122,6 +127,7 @@ class ClientBlobs:
             return "its client was closed, or the value was put before this process was forked"
         until_s = time.monotonic() + REPORTED_S
         while self.leases.may_have_expired(lease):
+            self._masters.refuse_in_outage()
             self._masters.call(request)
             if all(self._masters.call(api.FindBlobs(request.project, request.blobs)).holders):
                 lease.was_interrupted = False
