@@ -57,7 +57,7 @@ def read_logs(
             if not rest.offsets:
                 rest.attempt = request.attempt or latest_attempt(task)
             try:
-                for chunk in channels.logs(executor.address, executor.uid, rest, wait):
+                for chunk in channels.logs(executor.address, executor.uid, rest):
                     yield LogChunk(chunk.stream, chunk.data, chunk.attempt, chunk.at_ms or None)
                 return
             except NotFound:

@@ -95,7 +95,8 @@ class Options(TypedDict, total=False):
     timeout: Duration | None
     #: How long an attempt of a function may go without calling ``save`` or ``report`` of `tiflow.current`, or
     #: `tiflow.publish`. An attempt that stays silent for longer is stopped, and counts as a timeout. This finds a
-    #: hanging attempt of a task that is too long for `timeout`. By default, there is no limit.
+    #: hanging attempt of a task that is too long for `timeout`. After an outage of the masters, the time begins
+    #: again. By default, there is no limit.
     heartbeat: Duration | None
     #: How long a stopped attempt may take to clean up between SIGTERM and SIGKILL, as a duration. The default is 5
     #: seconds. For a workflow, this is the time allowed for cleanup after a cancellation, and the default is 5

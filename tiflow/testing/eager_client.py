@@ -33,6 +33,7 @@ from tiflow.python.runner import Arguments, Function, callable_of, options_for
 from tiflow.python.signatures import check_arguments
 from tiflow.python.specs import build_task_spec, current_directory
 from tiflow.replay.digests import exact_digest
+from tiflow.rpc.patience import Wait
 from tiflow.spec.data.items import items_encode, job_text
 from tiflow.spec.failures import CannotRun, describe
 from tiflow.spec.job_file import job_spec
@@ -157,7 +158,7 @@ class EagerClient(Client):
     def _calls(self) -> "_Runner":
         return self._runner
 
-    def _new_outcome_reader(self, id: str, uid: int, *, pickles: bool, rerun_lost: bool) -> OutcomeReader:
+    def _new_outcome_reader(self, id: str, uid: int, *, pickles: bool, rerun_lost: bool, wait: Wait) -> OutcomeReader:
         return OutcomeReader(cast("Any", _Fetcher(self._eager.executor.store)), pickles=pickles)
 
 

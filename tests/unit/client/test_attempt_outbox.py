@@ -8,12 +8,12 @@ from types import SimpleNamespace
 import pytest
 
 from tiflow.client import attempt_outbox, connect
-from tiflow.errors import OutcomeUnknown, Unavailable
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.data import layout
 from tiflow.exec.reports.progress import ProgressReader
 from tiflow.python import progress, running
 from tiflow.rpc import api
+from tiflow.rpc.patience import UNLIMITED, Wait
 from tiflow.spec.model import Python, TaskSpec
 from tiflow.spec.published import Author, ValueBatch
 
@@ -22,15 +22,13 @@ AUTHOR = Author("job", 1, "key", 1)
 
 def test_values_and_checkpoints_outlast_an_outage(monkeypatch: pytest.MonkeyPatch):
     """The attempt does nothing after `publish`, as if it waited for a reaction to its value."""
-    tried, taken = list[ValueBatch](), Queue[ValueBatch]()
+    taken = Queue[ValueBatch]()
 
-    def call(request: api.Publish) -> None:
-        tried.append(request.batch)
-        if len(tried) % 3:
-            raise (Unavailable if len(tried) % 2 else OutcomeUnknown)("no leader")
+    def call(request: api.Publish, wait: Wait) -> None:
+        assert wait is UNLIMITED
         taken.put(request.batch)
 
-    masters = SimpleNamespace(call=call, has_answered=True)
+    masters = SimpleNamespace(call=call)
     monkeypatch.setattr(connect, "client_of_worker", lambda: SimpleNamespace(_masters=masters))
     monkeypatch.setattr(attempt_outbox, "PAUSE_S", 0)
     monkeypatch.setattr(running, "attempt_pid", os.getpid())
@@ -42,11 +40,6 @@ def test_values_and_checkpoints_outlast_an_outage(monkeypatch: pytest.MonkeyPatc
         saved = taken.get_nowait()
 
     assert (published.values, saved.checkpoint) == ((("link", b"value"),), b"checkpoint")
-    assert tried == [published] * 3 + [saved] * 3
-
-    masters.has_answered = False
-    with pytest.raises(Unavailable, match="needs a network"):
-        attempt_outbox.save(AUTHOR, b"checkpoint")
 
 
 @pytest.mark.parametrize("is_child", [False, True])
@@ -56,7 +49,7 @@ def test_an_attempt_counts_as_alive_only_while_it_waits_for_the_masters(monkeypa
     spec = TaskSpec(Python("m:f"), heartbeat_ms=1)
     assignments = {AUTHOR.fence: Assignment(AUTHOR.fence, "job", 1, spec, 0, 1, 1)}
 
-    def note_age(_: object = None) -> None:
+    def note_age(_: object = None, **_options: object) -> None:
         (beat_at,) = reader.beats(box, assignments, now=0.0).values()
         ages.append(-beat_at)
 

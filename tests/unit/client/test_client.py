@@ -425,7 +425,7 @@ def test_wait_returns_when_the_job_has_ended(client: Client, master: Any, after:
 
 
 def test_the_error_of_a_wait_that_times_out_contains_the_state_of_the_job(client: Client, master: Any, monkeypatch):
-    monkeypatch.setattr("tiflow.client.job.ANSWER_S", 60)
+    monkeypatch.setattr("tiflow.rpc.patience.ANSWER_S", 60)
     master.add_job("a", 3)
 
     with pytest.raises(TimeoutError, match=r"job a is still running after 0\.2 s \(0 of 3 tasks have ended\)"):

@@ -200,6 +200,20 @@ def test_a_task_with_a_timeout_cannot_hang_before_its_function(stage, limit_s, e
 
 
 @pytest.mark.parametrize("worker", ["", "shared"])
+def test_an_outage_of_the_masters_does_not_count_against_the_heartbeat(worker: str):
+    agent = leased(until=1e6)
+    (run,) = agent.assign([assignment(1, 1, heartbeat_ms=3_000, worker=worker)], 0.0)
+
+    for now in range(100):
+        if not 0 < now < 60:
+            agent.contact.note_grant(now, interval_s=1)
+        if agent.tick({} if worker else {run.slot: (run.number, 0, 0.0)}, now):
+            break
+
+    assert now == 63
+
+
+@pytest.mark.parametrize("worker", ["", "shared"])
 @pytest.mark.parametrize(
     ("last_beat", "stopped_at", "error"),
     [(0, 7, "2 s without a heartbeat"), (9, 11, "2 s without a heartbeat"), (99, 25, "after 20 s$")],

@@ -132,7 +132,7 @@ def test_an_error_of_a_master_keeps_no_variable_of_the_caller_alive(
     firewall: Firewall, monkeypatch: pytest.MonkeyPatch, kind: type[TiflowError]
 ):
     """Such a variable may be the lease of a value, which would then use up the quota until a garbage collection."""
-    monkeypatch.setattr(channel._Attempts, "_refused_long_enough", lambda self: True)  # give up after one attempt
+    monkeypatch.setattr(channel._Attempts, "_is_useless", lambda self: True)  # give up after one attempt
     monkeypatch.setattr(channel, "ATTEMPT_S_MAX", 600.0)
 
     def call(masters: channel.MasterChannel) -> weakref.ref[threading.Event]:

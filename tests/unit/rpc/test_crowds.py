@@ -20,6 +20,7 @@ from tiflow.master.server.grpc_server import ClientServer, ServerCounts
 from tiflow.rpc import api
 from tiflow.rpc.channel import Channel
 from tiflow.rpc.duplex import Duplex
+from tiflow.rpc.patience import Patience
 from tiflow.rpc.server import SpareStreams, Uploads
 
 
@@ -29,7 +30,7 @@ class Crowd:
     def __init__(self, threads: ThreadPoolExecutor) -> None:
         self.sent: list[str] = []
         self.answers = Semaphore(0)
-        self.masters = mock.Mock(timeout_s=60, open_duplex=self._answer)
+        self.masters = mock.Mock(timeout_s=60, patience=Patience(), open_duplex=self._answer)
         self.streams = StartStreams(self.masters, is_on_executor=False)
         self._threads = threads
 
@@ -83,6 +84,15 @@ def test_a_start_whose_turn_does_not_come_is_known_not_to_have_happened(crowd: C
         crowd.start("late")
 
     assert "late" not in crowd.sent
+
+
+def test_a_start_in_a_task_waits_for_its_turn_beyond_the_timeout(crowd: Crowd):
+    crowd.masters.timeout_s, crowd.masters.patience = 0, Patience(is_in_task=True, has_answered=True)
+
+    crowd.join("late")
+    crowd.answers.release()
+
+    eventually(lambda: "late" in crowd.sent)
 
 
 def test_a_greenlet_does_not_wait_for_a_lock_that_would_block_the_other_greenlets(crowd: Crowd):

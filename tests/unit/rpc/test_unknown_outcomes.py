@@ -65,6 +65,7 @@ def test_each_write_has_its_own_advice(client: Client):
 
 def test_the_error_of_a_start_names_its_id(client: Client):
     for start in (client.function("shop/send").start, lambda: start_command(client, ["true"])):
+        client._masters.outage = None  # otherwise the second start would not be sent
         with pytest.raises(OutcomeUnknown) as caught:
             start()
 

@@ -283,7 +283,8 @@ class Link:
         """Prepare for a new stream. All jobs fail if that cannot help, or if new streams keep failing."""
         has_worked = self._has_reply
         self._disconnect()
-        if not may_pass or time.monotonic() - self._answered_s > self._ttl_s + self._masters.timeout_s:
+        is_overdue = time.monotonic() - self._answered_s > self._ttl_s + self._masters.timeout_s
+        if not may_pass or (is_overdue and not has_worked):
             if isinstance(error, Unavailable):  # it would promise that none of the calls has run
                 error = api.outcome_unknown(error, api.SubmitCalls.if_unanswered)
             with self._lock:

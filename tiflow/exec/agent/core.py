@@ -70,6 +70,7 @@ from tiflow.exec.agent.actions import (
     is_only_here,
 )
 from tiflow.exec.agent.batch_size import Key, Paces
+from tiflow.exec.agent.contact import Contact
 from tiflow.exec.agent.devices import DeviceHolder, Share, Warm, choose
 from tiflow.exec.agent.expiries import Expiries
 from tiflow.exec.agent.local_steps import STEP_CHECK_S, STEP_GRACE_S, TimedStep
@@ -217,6 +218,7 @@ class Agent:
         self.hold_followers: Callable[[int], int] = lambda _slot: 0
         #: Asks when the tasks in a slot have last shown that they are alive. It is used once a task seems silent.
         self.read_beats: Callable[[int], Beats] = lambda _slot: {}
+        self.contact = Contact()
         #: Asks which step with a timeout the workflow in a slot is running.
         self.read_step: Callable[[int], TimedStep | None] = lambda _slot: None
         #: Asks for the end of the log of a task that has failed or was canceled. There is none without output.
@@ -886,7 +888,7 @@ class Agent:
                 actions += self._check_times(slot, batch, now)
         for slot, process in self._shared.items():
             is_loading = stages.get(slot, Stage.RUNNING) is not Stage.RUNNING
-            actions += process.tick(self.outbox, now, self.read_beats, is_loading=is_loading)
+            actions += process.tick(self.outbox, now, self.read_beats, self.contact, is_loading=is_loading)
         self._release_stuck(now)
         return actions + self._fill(now)
 
@@ -1431,6 +1433,7 @@ class Agent:
     def _is_silent(self, slot: int, batch: _Batch, now: float) -> bool:
         if now >= batch.silent_at:
             batch.beat_at = self.read_beats(slot).get((batch.placement.assignment.placement, batch.current), 0.0)
+            batch.beat_at = max(batch.beat_at, self.contact.missed_at(now))
         return now >= batch.silent_at
 
     def _check_start(self, batch: _Batch, now: float, yielded_at: float | None) -> None:

@@ -15,6 +15,7 @@ from typing import NamedTuple, TypeAlias
 from msgspec import Struct
 
 from tiflow.exec.agent.actions import Action, Assignment, CallEnd, Cancel, Kill, Run, call_id
+from tiflow.exec.agent.contact import Contact
 from tiflow.exec.agent.outbox import Outbox
 from tiflow.spec.failures import cut
 from tiflow.spec.model import RUN_ALONE, TIMED_OUT, TaskSpec
@@ -151,7 +152,13 @@ class SharedProcess:
                 self.tick_at = min(self.tick_at, call.due_at)
 
     def tick(
-        self, outbox: Outbox, now: float, read_beats: Callable[[int], Beats], *, is_loading: bool = False
+        self,
+        outbox: Outbox,
+        now: float,
+        read_beats: Callable[[int], Beats],
+        contact: Contact,
+        *,
+        is_loading: bool = False,
     ) -> list[Action]:
         """Report the calls that have run for a moment as started, and handle timeouts.
 
@@ -169,18 +176,18 @@ class SharedProcess:
             outbox.started(placement, start, stop)
         for call in due:
             call.is_reported = True
-        self._note_beats([call for call in due if call.silent_at <= now], read_beats)
+        self._note_beats([call for call in due if call.silent_at <= now], read_beats, contact.missed_at(now))
         overdue = [call for call in due if min(call.timeout_at, call.silent_at) <= now]
         actions = self.stop(overdue, "timeout", "timeout", now)
         self.tick_at = max(now + TICK_S, min(call.due_at for call in self.calls.values()))
         return actions
 
-    def _note_beats(self, silent: list[SentCall], read_beats: Callable[[int], Beats]) -> None:
+    def _note_beats(self, silent: list[SentCall], read_beats: Callable[[int], Beats], outage_at: float) -> None:
         if not silent:
             return
         beats = read_beats(self.slot)
         for call in silent:
-            beat_at = beats.get((call.assignment.placement, call.index), -math.inf)
+            beat_at = max(outage_at, beats.get((call.assignment.placement, call.index), -math.inf))
             call.silent_at = max(call.silent_at, beat_at + call.assignment.spec.heartbeat_ms / 1_000)
 
     def _postpone_calls(self, now: float) -> None:

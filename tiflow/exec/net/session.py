@@ -550,6 +550,7 @@ class LeaderSession:
                     self._wake.set()  # the interval may have become shorter
                     self._compare_clock(message.lease_grant.wall_ms, sent)
                     self._gate.take_time(message.lease_grant.wall_ms)
+                    self._agent.contact.note_grant(now(), self._pace.interval_s)
             case "access":
                 self._take_access(message.access)
             case "assignments":

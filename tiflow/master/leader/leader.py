@@ -151,8 +151,14 @@ class Leader:
 
     async def _review(self) -> NoReturn:
         key_ids = set(self._secrets.key_ids)
+        now_s = asyncio.get_running_loop().time
+        reviewed_s = now_s()
         while True:
             await next_round(REVIEW_S)
+            late_s = now_s() - reviewed_s - REVIEW_S
+            reviewed_s = now_s()
+            if late_s > REVIEW_S:  # the only master remains the leader however long it is frozen
+                self.clients.extend(late_s)
             self.dispatcher.send_access()
             self.refusals.update()
             for client in self.clients.expired():  # after a failure, the next round proposes it again

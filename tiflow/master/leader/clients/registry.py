@@ -58,6 +58,13 @@ class Clients:
             raise Unavailable("a newer stream of the same client has replaced this stream")
         client.until_s = self._clock() + client.ttl_s
 
+    def extend(self, pause_s: float) -> None:
+        """Extend all leases by a time in which this leader did not run, so that no client could renew its lease."""
+        for client in self._clients.values():
+            client.until_s += pause_s
+        for uid in self._unfollowed:
+            self._unfollowed[uid] += pause_s
+
     def expired(self) -> list[str]:
         """Return the clients that have open jobs but no lease, and forget the clients that have neither."""
         now_s, found = self._clock(), []

@@ -1,0 +1,213 @@
+"""How long requests wait for masters that refuse connections, are silent, or have no leader."""
+
+import asyncio
+import math
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any
+
+import pytest
+
+import tiflow
+from tests.support.calls import start_command
+from tests.support.cluster import eventually
+from tiflow.client.client import Client
+from tiflow.errors import NotLeader, OutcomeUnknown, Unavailable
+from tiflow.python.future import JobFuture
+from tiflow.rpc import api, outage
+from tiflow.rpc.channel import Channel, ReplyStream
+from tiflow.rpc.patience import UNREACHED_S_MAX
+from tiflow.rpc.status import UNSENT, CallError, StatusCode, no_answer, trailing_metadata
+from tiflow.sched.state.cluster import Bounds
+
+HOUR_S = 3_600
+FAILURES = {
+    "refused": partial(CallError, StatusCode.UNAVAILABLE, f"{UNSENT}: Connection refused"),
+    "silent": no_answer,
+    "no quorum": partial(CallError, StatusCode.UNAVAILABLE, "", trailing_metadata(NotLeader())),
+}
+
+
+class Network:
+    """Fails the requests to one master for a while. It replaces the module `time`, and each failure takes 10 s."""
+
+    def __init__(self, address: str, failure: Callable[[], CallError]) -> None:
+        self.passed_s = self.down_s = 0.0
+        self.starts = 0
+        self._address, self._failure = address, failure
+        self._began_s = time.monotonic()
+        self._own = threading.local()  # the clients of earlier tests may still be retrying, and must really sleep
+
+    def monotonic(self) -> float:
+        return self._began_s + self.passed_s
+
+    def sleep(self, seconds: float) -> None:
+        if not hasattr(self._own, "has_failed"):
+            time.sleep(seconds)
+
+    def check(self, channel: Channel) -> None:
+        if channel.address == self._address and self.passed_s < self.down_s:
+            self._own.has_failed = True
+            self.passed_s += 10
+            raise self._failure()
+
+
+@pytest.fixture(params=FAILURES)
+def network(request: pytest.FixtureRequest, master: Any, monkeypatch: pytest.MonkeyPatch) -> Network:
+    network, real_send, real_duplex = (
+        Network(master.address, FAILURES[request.param]),
+        ReplyStream._send,
+        Channel.duplex,
+    )
+
+    def send(call: ReplyStream) -> None:
+        network.check(call._channel)
+        real_send(call)
+
+    def duplex(channel: Channel, *args: Any) -> Any:
+        network.starts += channel.address == master.address
+        network.check(channel)
+        return real_duplex(channel, *args)
+
+    monkeypatch.setattr(ReplyStream, "_send", send)
+    monkeypatch.setattr(Channel, "duplex", duplex)
+    monkeypatch.setattr(outage, "PROBE_WAIT_S", 60)
+    for module in ("rpc.to_masters", "client.job"):
+        monkeypatch.setattr(f"tiflow.{module}.time", network)
+    master.get_result_store = lambda *_: ""
+    master.add_job("a", 1)
+    master.end("a", succeeded=1)
+    return network
+
+
+async def awaited(job: Any) -> None:
+    await job
+
+
+def test_waits_outlast_an_outage_with_one_warning(client: Client, network: Network):
+    job, warnings = client.job("a"), []
+    client._masters.warn = warnings.append
+    waits = [job.result, job.wait, lambda: job.result("2h"), lambda: asyncio.run(awaited(job))]
+
+    for count, wait in enumerate(waits, start=1):
+        network.down_s += 600
+        wait()
+        assert len(warnings) == count
+
+
+def test_a_wait_ends_at_its_own_timeout(client: Client, network: Network):
+    job = client.job("a")
+    network.down_s = HOUR_S
+
+    with pytest.raises(TimeoutError):
+        job.result(100)
+
+    assert network.passed_s == 110
+
+
+def test_a_wait_fails_if_the_client_has_never_connected_or_is_closed(client: Client, network: Network):
+    job = tiflow.Job(client, "a", 7)
+    network.down_s = HOUR_S
+    with pytest.raises(Unavailable):
+        job.result()
+
+    client._masters.patience.has_answered = True
+    client._masters.warn = lambda _: client.close()
+    with pytest.raises(Unavailable):
+        job.result()
+
+
+def test_a_timeout_ends_the_wait_for_a_result_that_cannot_be_read(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(f"{tiflow.as_completed.__module__}.ANSWER_S", 0)
+    future = JobFuture(is_in_outage=lambda: True)
+    future.set_running_or_notify_cancel()
+
+    with pytest.raises(TimeoutError):
+        list(tiflow.as_completed([future], timeout=0))
+
+
+def test_a_task_waits_only_for_its_own_cluster(master: Any, network: Network, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("TIFLOW_CLUSTER_ID", "own")
+    monkeypatch.setenv("TIFLOW_MASTER_ADDRS", "127.0.0.1:1")
+    network.down_s = HOUR_S
+    with Client(master.address) as other, pytest.raises(Unavailable):
+        other.jobs()
+
+    monkeypatch.setenv("TIFLOW_MASTER_ADDRS", master.address)
+    with Client() as own:
+        assert [start_command(own, ["true"]).id] == list(master.specs)
+
+    network.down_s += 2 * HOUR_S
+    with Client() as without_network, pytest.raises(Unavailable):
+        without_network.jobs()
+
+
+def test_the_masters_remember_a_start_for_longer_than_a_task_outlasts_them():
+    assert api.HOLD_MS_MAX < 1_000 * UNREACHED_S_MAX < Bounds().repeat_window_ms
+
+
+def test_no_start_is_sent_during_a_known_outage(client: Client, master: Any, network: Network):
+    start = partial(start_command, client, ["true"])
+    network.down_s = math.inf
+    with pytest.raises((Unavailable, OutcomeUnknown)):
+        start()
+    network.starts = 0
+
+    by_name = client.function("shop/send")
+    starts = [start, by_name.start, partial(by_name.start_many, range(99)), partial(tiflow.task(abs).start, 1)]
+    for later in (*starts, partial(client.put, bytes(1 << 20)), partial(client.start, from_job="a")):
+        with pytest.raises(Unavailable, match="was not sent"):
+            later()
+    assert network.starts == 0
+
+    network.down_s = network.passed_s
+    assert [start().id] == list(master.specs)
+    client._starts.close()
+    network.down_s += 10  # an election
+    start()
+
+
+@pytest.fixture
+def silence(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
+    monkeypatch.setattr(outage, "PROBE_WAIT_S", 0.01)
+    ended = threading.Event()
+    yield ended
+    ended.set()
+
+
+def test_threads_share_a_probe_whose_late_answer_ends_the_outage(silence: threading.Event):
+    known, probed = outage.Outage(""), []
+
+    def probe(address: str) -> bool:
+        probed.append(address)
+        return silence.wait()
+
+    with ThreadPoolExecutor(16) as threads:
+        assert not any(threads.map(lambda _: known.is_over(["m1"], probe), range(100)))
+    silence.set()
+
+    eventually(lambda: known.is_over([], probe))
+    assert probed == ["m1"]
+
+
+def test_a_silent_master_does_not_hide_the_recovery(silence: threading.Event):
+    known = outage.Outage("")
+
+    eventually(lambda: known.is_over(["m1", "m2"], lambda address: address == "m2" or silence.wait()))
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_does_not_rely_on_the_probe_of_its_parent(silence: threading.Event):
+    known = outage.Outage("")
+    assert not known.is_over(["m1"], lambda _: silence.wait())
+
+    pid = os.fork()
+    if not pid:
+        outage.PROBE_WAIT_S = 30
+        os._exit(not known.is_over(["m1"], lambda _: True))
+
+    assert os.waitpid(pid, 0)[1] == 0

@@ -1,0 +1,23 @@
+"""Tracks when the executor has last missed the leader, because an outage does not count against `heartbeat`.
+
+A task may be waiting for the masters in any thread, coroutine or child process, and cannot report meanwhile.
+"""
+
+import math
+
+LATE_S = 0.5  #: a grant that is overdue by this time indicates an outage
+
+
+class Contact:
+    def __init__(self) -> None:
+        self._due_at = math.inf
+        self._missed_at = -math.inf
+
+    def note_grant(self, now: float, interval_s: float) -> None:
+        """Note that the leader has answered, and should answer again after `interval_s`."""
+        self._missed_at = self.missed_at(now)
+        self._due_at = now + interval_s + LATE_S
+
+    def missed_at(self, now: float) -> float:
+        """Return `now` during an outage, and otherwise the end of the last outage."""
+        return now if now > self._due_at else self._missed_at
