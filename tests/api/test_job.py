@@ -38,7 +38,7 @@ OPERATIONS: list[Callable[[tiflow.Job[Any]], object]] = [
 
 @pytest.fixture
 def client(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[tiflow.Client]:
-    monkeypatch.setattr("tiflow.client.job.ANSWER_S", 60)  # even a short wait must get the answer of a busy master
+    monkeypatch.setattr("tiflow.rpc.patience.ANSWER_S", 60)  # even a short wait must get a busy master's answer
     with cluster.client() as client:
         yield client
 

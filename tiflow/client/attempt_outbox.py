@@ -16,7 +16,7 @@ from typing import Any
 from tiflow.base.systems import after_fork
 from tiflow.base.threads import OwnThread
 from tiflow.client import connect
-from tiflow.errors import FailedPrecondition, Rejected, TiflowError, Unauthenticated
+from tiflow.errors import FailedPrecondition, Rejected, TiflowError, Unauthenticated, Unavailable
 from tiflow.python import progress, running
 from tiflow.rpc import api
 from tiflow.rpc.patience import UNLIMITED
@@ -161,3 +161,6 @@ def _ask(request: api.Request[Any], author: Author) -> Any:
         return connect.client_of_worker()._masters.call(request, wait=UNLIMITED)
     except Unauthenticated as error:  # the token of a task expires with its attempt
         raise outdated(author) from error
+    except Unavailable as error:  # the request would have outlasted an outage
+        error.add_note("tiflow: to save or publish, a task needs a network on which it reaches the masters")
+        raise

@@ -23,7 +23,7 @@ from tiflow.base.arguments import check_type
 from tiflow.base.clock import SystemClock
 from tiflow.base.startup import if_imported
 from tiflow.base.systems import after_fork
-from tiflow.base.task_variables import MASTERS_FILE
+from tiflow.base.task_variables import MASTERS_FILE, NO_NETWORK
 from tiflow.base.values import parse_addresses, parse_duration_ms
 from tiflow.client.contexts import ClientContext
 from tiflow.client.fetch import Fetcher
@@ -131,7 +131,7 @@ class Connection:
             context=name,
             project=chosen.project,
         )
-        if is_in_task():
+        if is_in_task() and NO_NETWORK not in os.environ:
             of_executor = os.environ.get("TIFLOW_MASTER_ADDRS", "").split(",")
             self._masters.patience = Patience(is_in_task=True, is_own_cluster=set(addresses) <= set(of_executor))
         self._executors = ExecutorChannels(self._masters)

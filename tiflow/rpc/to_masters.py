@@ -557,7 +557,7 @@ class _Attempts:
         if not (warns and outage.claim_warning()):
             return
         if not master.patience.has_answered:
-            cause += "; a task needs a network on which it reaches the masters"
+            cause += "; if the masters are up, check that tasks can reach these addresses"
         master.warn(f"warning: trying again until the cluster is available: {cause}")
 
     def _check_certificate(self, address: str, details: str) -> None:

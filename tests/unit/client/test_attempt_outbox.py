@@ -4,10 +4,12 @@ import os
 from contextlib import ExitStack
 from queue import Queue
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from tiflow.client import attempt_outbox, connect
+from tiflow.errors import Unavailable
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.data import layout
 from tiflow.exec.reports.progress import ProgressReader
@@ -40,6 +42,10 @@ def test_values_and_checkpoints_outlast_an_outage(monkeypatch: pytest.MonkeyPatc
         saved = taken.get_nowait()
 
     assert (published.values, saved.checkpoint) == ((("link", b"value"),), b"checkpoint")
+
+    masters.call = Mock(side_effect=Unavailable("no master answered"))
+    with pytest.raises(Unavailable, match="needs a network"):
+        attempt_outbox.save(AUTHOR, b"checkpoint")
 
 
 @pytest.mark.parametrize("is_child", [False, True])

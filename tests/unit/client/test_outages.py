@@ -142,8 +142,13 @@ def test_a_task_waits_only_for_its_own_cluster(master: Any, network: Network, mo
         assert [start_command(own, ["true"]).id] == list(master.specs)
 
     network.down_s += 2 * HOUR_S
-    with Client() as without_network, pytest.raises(Unavailable):
-        without_network.jobs()
+    with Client() as behind_firewall, pytest.raises(Unavailable):
+        behind_firewall.jobs()
+
+    monkeypatch.setenv("TIFLOW_NO_NETWORK", "1")
+    network.down_s = network.passed_s + 60
+    with Client() as isolated, pytest.raises(Unavailable):
+        isolated.jobs()
 
 
 def test_the_masters_remember_a_start_for_longer_than_a_task_outlasts_them():

@@ -15,7 +15,7 @@ from pathlib import Path
 from random import SystemRandom
 from typing import TYPE_CHECKING
 
-from tiflow.base.task_variables import MASTERS_FILE
+from tiflow.base.task_variables import MASTERS_FILE, NO_NETWORK
 from tiflow.daemon.eventloop import next_round
 from tiflow.exec.agent.actions import Run
 from tiflow.exec.data import layout
@@ -233,6 +233,8 @@ class Boxes:
             pass  # it could not be removed at the start, and may have the files of another task
         variables = self._temporary(path) | self._publish_ca() | {"TIFLOW_TOKEN_FILE": layout.token_path(path)}
         variables[MASTERS_FILE] = layout.masters_path(self._data_dir)
+        if self.policy.no_network:
+            variables[NO_NETWORK] = "1"
         variables[progress.FILE_VARIABLE] = layout.progress_path(path)
         with suppress(OSError):
             os.makedirs(os.path.dirname(path), 0o711, exist_ok=True)
