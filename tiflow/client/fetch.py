@@ -221,9 +221,8 @@ class Fetcher:
             if isinstance(found, bytes):
                 return found
         self._store_reader = None
-        readers = alive_first(self._masters.call(api.ListExecutors(), wait=self._wait), kept.row.executor)[
-            :STORE_READERS_MAX
-        ]
+        executors = self._masters.call(api.ListExecutors(), wait=self._wait)
+        readers = alive_first(executors, kept.row.executor)[:STORE_READERS_MAX]
         reason = "" if readers else "it cannot be read from here, and no executor is alive"
         for executor in readers:
             try:

@@ -81,9 +81,8 @@ def read_logs(
                 return
             if unanswered is not None:
                 raise unanswered
-            gone = [
-                executor.name for executor in masters.call(api.ListExecutors(), wait=wait) if executor.state == "gone"
-            ]
+            executors = masters.call(api.ListExecutors(), wait=wait)
+            gone = [executor.name for executor in executors if executor.state == "gone"]
             task = _task(masters, id, request, wait)
             if task is None and request.index:
                 # This raises NotFound if the task does not exist.
