@@ -74,6 +74,7 @@ UNIQUE_CHARS_MAX = 256
 KEEP_WARM_MS = 600_000
 RECYCLE_AFTER_MAX = 1_000_000_000
 GRACE_MS = 5_000
+LEASE_MS_MAX = 3_600_000
 GRACE_MS_MAX = 3_600_000
 LABELS_MAX = 64  #: labels per job
 HEADERS_MAX, HEADERS_CHARS_MAX = 32, 8 << 10  #: headers of a call, and the length of their names and values together
@@ -445,6 +446,8 @@ class TaskSpec(Record, frozen=True):
     is_replayed: bool = False
     #: how long an attempt may go without a report, a checkpoint or a published value; 0 means unlimited
     heartbeat_ms: Annotated[Millis, Between(0, TIMEOUT_MS_MAX)] = 0
+    #: how long an attempt may continue without the masters; 0 means that the option is not set
+    lease_ms: Annotated[Millis, Between(0, LEASE_MS_MAX), Since(2)] = 0
 
     @property
     def threads(self) -> int:
@@ -509,6 +512,7 @@ TASK_FIELDS = {
     "timeout": "timeout_ms",
     "heartbeat": "heartbeat_ms",
     "grace": "grace_ms",
+    "lease": "lease_ms",
     "selectors": "selectors",
     "placement": "placement",
     "ulimits": "ulimits",

@@ -31,6 +31,7 @@ from tiflow.spec.model import (
     HEADERS_CHARS_MAX,
     HEADERS_MAX,
     KEEP_MS_MAX,
+    LEASE_MS_MAX,
     RECYCLE_AFTER_MAX,
     RETRY_FUNCTION,
     START_AT_MS_MAX,
@@ -102,6 +103,10 @@ class Options(TypedDict, total=False):
     #: seconds. For a workflow, this is the time allowed for cleanup after a cancellation, and the default is 5
     #: minutes. The time in which the cleanup only waits in a queue does not count.
     grace: Duration | None
+    #: How long a running attempt continues while its executor cannot reach the masters, as a duration of at most one
+    #: hour. Two attempts never overlap, so the task also restarts this late if its machine dies. By default, an
+    #: attempt has the cluster's lease, and at least two minutes once it has run for a minute.
+    lease: Duration | None
     #: The number of CPU cores to reserve for each call, such as ``2``, ``0.5`` or ``"500m"`` (thousandths of a core).
     #: By default, a call takes one slot of an executor and reserves no cores.
     cpu: float | str | None
@@ -423,6 +428,7 @@ CALL_KINDS = {
     "timeout": _duration(1),
     "heartbeat": _duration(1),
     "grace": _duration(0, GRACE_MS_MAX),
+    "lease": _duration(1, LEASE_MS_MAX),
     "cpu": OptionKind(float | str, partial(parse_amount, "cpu")),
     "memory": OptionKind(float | str, partial(parse_amount, "memory")),
     "gpu": OptionKind(float, _gpu),
@@ -494,7 +500,7 @@ _CALL, _JOB = frozenset(CALL_KINDS), frozenset(JOB_KINDS) - {"signal"}
 _PROCESS = frozenset({"setup", "keep_warm", "recycle_after"})
 NEED_RETRIES = ("retry_on", "backoff", "backoff_max")  #: options that have no effect without `retries`
 RETRY_OPTIONS = frozenset({"retries", *NEED_RETRIES})
-_NEEDS = frozenset({"cpu", "memory", "gpu", "resources", "selectors", "placement", "grace"})
+_NEEDS = frozenset({"cpu", "memory", "gpu", "resources", "selectors", "placement", "grace", "lease"})
 _FILES = frozenset({"ulimits", "secrets", "working_dir", "inputs"})
 _OF_WORKFLOWS = frozenset({"packages", "image", "env", "limit", "concurrency", "show_values", "signal"})
 

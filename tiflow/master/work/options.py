@@ -38,6 +38,7 @@ JOB_OPTIONS = {
 _NAMES_OF_PATH = {
     "timeout_ms": ("timeout_ms",),
     "grace_ms": ("grace_ms",),
+    "lease_ms": ("lease_ms",),
     "selectors": ("selectors",),
     "placement": ("strategy", "spread_over", "max_per_executor"),
     "limits": ("limits",),
@@ -101,6 +102,7 @@ def task_options(task: TaskSpec, project: str, job_id: str = "") -> CallOptions:
         backoff_max_ms=round(1_000 * retry.backoff_max_s),
         timeout_ms=task.timeout_ms,
         grace_ms=task.grace_ms,
+        lease_ms=task.lease_ms,
         fixed_selectors=tuple(selector for selector in task.selectors if _belongs_to_code(selector, task)),
         fixed_limits=tuple(limit for name, limit in limits.items() if name in own_names),
     )
@@ -191,6 +193,7 @@ def with_overrides(task: TaskSpec, options: CallOptions, overrides: Overrides) -
         retry=replace(task.retry, attempts=options.retries + 1, backoff_s=backoff_s, backoff_max_s=backoff_max_s),
         timeout_ms=options.timeout_ms,
         grace_ms=options.grace_ms,
+        lease_ms=options.lease_ms,
     )
     if "limits" in overrides.names:
         uses = (LimitUse(replace(limit, name=bare(limit.name))) for limit in options.limits)

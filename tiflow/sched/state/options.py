@@ -1,12 +1,12 @@
 """The options that the scheduler acts on, and the rule by which a caller's options override those of a template."""
 
-from typing import Any, Literal, TypeAlias
+from typing import Annotated, Any, Literal, TypeAlias
 
 from msgspec.structs import replace
 
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.model import GRACE_MS, Blob, IfExists, Millis, Selector
-from tiflow.spec.record import Record
+from tiflow.spec.record import Record, Since
 
 #: Pairs of a resource and an amount, sorted by name: cpu and gpu in thousandths, memory in bytes, others in units.
 Resources: TypeAlias = tuple[tuple[str, int], ...]
@@ -62,6 +62,8 @@ class CallOptions(Record, frozen=True):
     fixed_selectors: tuple[Selector, ...] = ()
     fixed_limits: tuple[LimitSpec, ...] = ()
 
+    lease_ms: Annotated[Millis, Since(2)] = 0  #: 0 if the option is not set
+
 
 class Overrides(Record, frozen=True):
     """The options that a caller has set. They apply to every version of the function."""
@@ -87,6 +89,7 @@ PLACEMENT_OPTIONS = frozenset(
         "gang",
         "preemptible",
         "secrets",
+        "lease_ms",
     }
 )
 

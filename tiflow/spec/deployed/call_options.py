@@ -53,7 +53,7 @@ KEYS_MAX = 50_000  #: different keys of one argument of a map; they are stored w
 #: values, each of which would otherwise make a template. The other options describe the code, or have few values.
 TRAVELING = frozenset(
     {"priority", "labels", "timeout", "grace", "retries", *NEED_RETRIES, "cpu", "memory", "gpu", "selectors"}
-    | {"headers", "heartbeat", "ulimits", "keep_warm", *_MERGED}
+    | {"headers", "heartbeat", "lease", "ulimits", "keep_warm", *_MERGED}
 )
 TRAVELING_BYTES_MAX = 1 << 10  #: larger options go into a template
 _NEVER_LARGE = frozenset({int, float, str, bool, type(None)})
