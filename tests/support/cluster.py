@@ -250,7 +250,8 @@ class Cluster:
         self.http_addresses = {
             name: f"{self._host(name)}:{port}" for name, port in zip(names, ports[masters:], strict=True)
         }
-        config = dict(master_config or {})
+        # Most tests have one master only to save time, and must not wait two minutes for an executor that they kill.
+        config = {"keepalive-ttl": "5s", **(master_config or {})}
         if metadata_url is not None:
             config["metadata"] = {**config.get("metadata", {}), "url": metadata_url}
         for name in names:

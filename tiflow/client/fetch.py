@@ -140,6 +140,8 @@ class Fetcher:
                     if executor is None or executor.state == "gone":
                         return fetched
                 address = executor.address
+                if not executor.connected and not self.job_has_ended:  # it is gone only when its leases have ended
+                    is_last, give_up_s = False, time.monotonic() + FETCH_S_MAX
             if is_last:
                 raise Unavailable(
                     f"the result of task {kept.task} of job {self._job_id} cannot be fetched from "

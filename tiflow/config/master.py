@@ -31,6 +31,8 @@ from tiflow.config.units import Duration, SettingRange, Size
 from tiflow.errors import InvalidArgument
 from tiflow.spec import rules
 
+SHORT_LEASE, SINGLE_MASTER_LEASE = Duration("5s"), Duration("2m")  #: the defaults of keepalive-ttl
+SILENT_HEARTBEATS = 10  #: see `MasterConfig.silence_ms`
 VOTE_RETRY_MS = 300  #: time that a second round of votes adds to an election
 MASTERS_MAX = 7
 _OVERRIDES = SHARED_OVERRIDES | {
@@ -121,7 +123,7 @@ class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     advertise_addr: str = ""  #: address at which others reach this master; "": addr
     http_addr: str = "127.0.0.1:10250"  #: address of the HTTP server; "": no HTTP server
     data_dir: str = "./data/master"
-    keepalive_ttl: Annotated[Duration, SettingRange("500ms", "1h")] = Duration("5s")
+    keepalive_ttl: Annotated[Duration | None, SettingRange("500ms", "1h", off="auto")] = None  #: see `lease`
     keepalive_interval: Annotated[Duration, SettingRange("10ms", "10m")] = Duration("500ms")
     keepalive_stretch_max: Annotated[Duration, SettingRange("0s", "30s")] = Duration("6s")
     restore_ignores_clock: bool = False  #: see `check_clock_for_restore`
@@ -135,6 +137,18 @@ class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     executor_groups: dict[str, Any] = {}  #: see `parse_executor_groups`
     security: MasterSecurity = MasterSecurity()
     log: LogConfig = LogConfig()
+
+    @property
+    def lease(self) -> Duration:
+        """The cluster's lease. A single master has no successor, so its default lease outlasts a restart."""
+        if self.keepalive_ttl is not None:
+            return self.keepalive_ttl
+        return SHORT_LEASE if len(self.raft.peers) > 1 else SINGLE_MASTER_LEASE
+
+    @property
+    def silence_ms(self) -> int:
+        """The time without an acknowledged heartbeat after which an executor receives and begins no calls."""
+        return min(self.lease.ms, max(SHORT_LEASE.ms, SILENT_HEARTBEATS * self.keepalive_interval.ms))
 
     def roster_entries(self) -> tuple[str, tuple[str, ...]]:
         """Return this master's entry and the entries of all masters, in the form of `tiflow.raft.storage.roster`."""
@@ -280,15 +294,15 @@ def _check_timings(config: MasterConfig, where: Where) -> None:
             f"{where('raft.leader-fallback')} = {raft.leader_fallback}: must be at least three times "
             f"raft.heartbeat = {raft.heartbeat}; otherwise one lost answer deposes the leader"
         )
-    if 4 * config.keepalive_interval.ms > config.keepalive_ttl.ms:
+    if 4 * config.keepalive_interval.ms > config.lease.ms:
         raise InvalidArgument(
             f"{where('keepalive-interval')} = {config.keepalive_interval}: must be at most a quarter of "
-            f"keepalive-ttl = {config.keepalive_ttl}; otherwise a few lost messages end the executor's lease"
+            f"keepalive-ttl = {config.lease}; otherwise a few lost messages end the executor's lease"
         )
     worst_election_ms = raft.election_timeout_max.ms + VOTE_RETRY_MS
-    if config.keepalive_ttl.ms <= 2 * worst_election_ms:
+    if config.lease.ms <= 2 * worst_election_ms:
         raise InvalidArgument(
-            f"{where('keepalive-ttl')} = {config.keepalive_ttl}: must be more than "
+            f"{where('keepalive-ttl')} = {config.lease}: must be more than "
             f"{show_duration(2 * worst_election_ms)}, which is twice the slowest election "
             f"(raft.election-timeout-max = {raft.election_timeout_max}, plus {VOTE_RETRY_MS}ms); otherwise "
             "an election restarts tasks; increase keepalive-ttl or decrease raft.election-timeout-max"

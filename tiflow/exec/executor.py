@@ -27,7 +27,7 @@ from tiflow.exec.boxes.pool import Boxes
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data.attempts import AttemptStore
 from tiflow.exec.data.disk import DiskMonitor
-from tiflow.exec.data.location import location
+from tiflow.exec.data.location import installation, location
 from tiflow.exec.data.stored_logs import COPIERS
 from tiflow.exec.data.task_logs import KEPT_BYTES_MAX, TaskLogs
 from tiflow.exec.linux import procs
@@ -330,6 +330,7 @@ def _identity(startup: Startup) -> pb.Hello:
         capacity=startup.resources,
         version=__version__,
         location=location(startup.settings.data_dir),
+        installation=installation(startup.settings.data_dir),
         machine=machine(),
     )
 

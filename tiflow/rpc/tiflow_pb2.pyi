@@ -52,7 +52,7 @@ class ExecutorMessage(_message.Message):
     def __init__(self, outdated_hello: _Optional[bytes] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., draining: _Optional[_Union[Draining, _Mapping]] = ..., kept: _Optional[_Union[Kept, _Mapping]] = ..., held: _Optional[_Union[Held, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., step_calls: _Optional[_Iterable[_Union[StepCall, _Mapping]]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("uid", "boot_id", "incarnation", "name", "address", "slots", "labels", "version", "held", "cluster_id", "gone", "draining", "capacity", "location", "unreachable", "key", "machine", "dedicated_projects", "dedicated_label")
+    __slots__ = ("uid", "boot_id", "incarnation", "name", "address", "slots", "labels", "version", "held", "cluster_id", "gone", "draining", "capacity", "location", "unreachable", "key", "machine", "dedicated_projects", "dedicated_label", "installation")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -86,6 +86,7 @@ class Hello(_message.Message):
     MACHINE_FIELD_NUMBER: _ClassVar[int]
     DEDICATED_PROJECTS_FIELD_NUMBER: _ClassVar[int]
     DEDICATED_LABEL_FIELD_NUMBER: _ClassVar[int]
+    INSTALLATION_FIELD_NUMBER: _ClassVar[int]
     uid: str
     boot_id: str
     incarnation: int
@@ -105,7 +106,8 @@ class Hello(_message.Message):
     machine: str
     dedicated_projects: _containers.RepeatedScalarFieldContainer[str]
     dedicated_label: str
-    def __init__(self, uid: _Optional[str] = ..., boot_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., slots: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., held: _Optional[_Iterable[int]] = ..., cluster_id: _Optional[str] = ..., gone: bool = ..., draining: bool = ..., capacity: _Optional[_Mapping[str, int]] = ..., location: _Optional[str] = ..., unreachable: _Optional[_Iterable[str]] = ..., key: _Optional[bytes] = ..., machine: _Optional[str] = ..., dedicated_projects: _Optional[_Iterable[str]] = ..., dedicated_label: _Optional[str] = ...) -> None: ...
+    installation: str
+    def __init__(self, uid: _Optional[str] = ..., boot_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., slots: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., held: _Optional[_Iterable[int]] = ..., cluster_id: _Optional[str] = ..., gone: bool = ..., draining: bool = ..., capacity: _Optional[_Mapping[str, int]] = ..., location: _Optional[str] = ..., unreachable: _Optional[_Iterable[str]] = ..., key: _Optional[bytes] = ..., machine: _Optional[str] = ..., dedicated_projects: _Optional[_Iterable[str]] = ..., dedicated_label: _Optional[str] = ..., installation: _Optional[str] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
     __slots__ = ("seq", "unhealthy", "stuck", "clock_offset_ms", "hold", "lease_left_ms", "preparing", "full_projects", "usage")
@@ -289,7 +291,7 @@ class StepAnswer(_message.Message):
     def __init__(self, id: _Optional[int] = ..., reply: _Optional[bytes] = ...) -> None: ...
 
 class LeaderMessage(_message.Message):
-    __slots__ = ("welcome", "assignments", "revoke", "events_ack", "lease_grant", "expired", "redirect", "refused", "deleted", "ended", "warm_up", "blocked", "step_answer", "access", "more")
+    __slots__ = ("welcome", "assignments", "revoke", "events_ack", "lease_grant", "expired", "redirect", "refused", "long_leases", "deleted", "ended", "warm_up", "blocked", "step_answer", "access", "more")
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     ASSIGNMENTS_FIELD_NUMBER: _ClassVar[int]
     REVOKE_FIELD_NUMBER: _ClassVar[int]
@@ -298,6 +300,7 @@ class LeaderMessage(_message.Message):
     EXPIRED_FIELD_NUMBER: _ClassVar[int]
     REDIRECT_FIELD_NUMBER: _ClassVar[int]
     REFUSED_FIELD_NUMBER: _ClassVar[int]
+    LONG_LEASES_FIELD_NUMBER: _ClassVar[int]
     DELETED_FIELD_NUMBER: _ClassVar[int]
     ENDED_FIELD_NUMBER: _ClassVar[int]
     WARM_UP_FIELD_NUMBER: _ClassVar[int]
@@ -313,6 +316,7 @@ class LeaderMessage(_message.Message):
     expired: Expired
     redirect: Redirect
     refused: Refused
+    long_leases: LongLeases
     deleted: Deleted
     ended: Ended
     warm_up: WarmUp
@@ -320,7 +324,7 @@ class LeaderMessage(_message.Message):
     step_answer: StepAnswer
     access: Access
     more: _containers.RepeatedCompositeFieldContainer[LeaderMessage]
-    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignments: _Optional[_Union[Assignments, _Mapping]] = ..., revoke: _Optional[_Union[Revoke, _Mapping]] = ..., events_ack: _Optional[_Union[EventsAck, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrant, _Mapping]] = ..., expired: _Optional[_Union[Expired, _Mapping]] = ..., redirect: _Optional[_Union[Redirect, _Mapping]] = ..., refused: _Optional[_Union[Refused, _Mapping]] = ..., deleted: _Optional[_Union[Deleted, _Mapping]] = ..., ended: _Optional[_Union[Ended, _Mapping]] = ..., warm_up: _Optional[_Union[WarmUp, _Mapping]] = ..., blocked: _Optional[_Union[Blocked, _Mapping]] = ..., step_answer: _Optional[_Union[StepAnswer, _Mapping]] = ..., access: _Optional[_Union[Access, _Mapping]] = ..., more: _Optional[_Iterable[_Union[LeaderMessage, _Mapping]]] = ...) -> None: ...
+    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignments: _Optional[_Union[Assignments, _Mapping]] = ..., revoke: _Optional[_Union[Revoke, _Mapping]] = ..., events_ack: _Optional[_Union[EventsAck, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrant, _Mapping]] = ..., expired: _Optional[_Union[Expired, _Mapping]] = ..., redirect: _Optional[_Union[Redirect, _Mapping]] = ..., refused: _Optional[_Union[Refused, _Mapping]] = ..., long_leases: _Optional[_Union[LongLeases, _Mapping]] = ..., deleted: _Optional[_Union[Deleted, _Mapping]] = ..., ended: _Optional[_Union[Ended, _Mapping]] = ..., warm_up: _Optional[_Union[WarmUp, _Mapping]] = ..., blocked: _Optional[_Union[Blocked, _Mapping]] = ..., step_answer: _Optional[_Union[StepAnswer, _Mapping]] = ..., access: _Optional[_Union[Access, _Mapping]] = ..., more: _Optional[_Iterable[_Union[LeaderMessage, _Mapping]]] = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("cluster_id", "incarnation", "term", "ttl_ms", "keepalive_ms", "masters", "unknown", "replaces", "relayed_from", "stretch_ms", "access", "histories", "store_dir")
@@ -482,28 +486,41 @@ class EventsAck(_message.Message):
     def __init__(self, seq: _Optional[int] = ...) -> None: ...
 
 class LeaseGrant(_message.Message):
-    __slots__ = ("seq", "term", "wall_ms", "hold", "stretch_ms")
+    __slots__ = ("seq", "term", "wall_ms", "hold", "stretch_ms", "long_ttl_ms")
     SEQ_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     WALL_MS_FIELD_NUMBER: _ClassVar[int]
     HOLD_FIELD_NUMBER: _ClassVar[int]
     STRETCH_MS_FIELD_NUMBER: _ClassVar[int]
+    LONG_TTL_MS_FIELD_NUMBER: _ClassVar[int]
     seq: int
     term: int
     wall_ms: int
     hold: Hold
     stretch_ms: int
-    def __init__(self, seq: _Optional[int] = ..., term: _Optional[int] = ..., wall_ms: _Optional[int] = ..., hold: _Optional[_Union[Hold, _Mapping]] = ..., stretch_ms: _Optional[int] = ...) -> None: ...
+    long_ttl_ms: int
+    def __init__(self, seq: _Optional[int] = ..., term: _Optional[int] = ..., wall_ms: _Optional[int] = ..., hold: _Optional[_Union[Hold, _Mapping]] = ..., stretch_ms: _Optional[int] = ..., long_ttl_ms: _Optional[int] = ...) -> None: ...
+
+class LongLeases(_message.Message):
+    __slots__ = ("ttls_ms",)
+    class TtlsMsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    TTLS_MS_FIELD_NUMBER: _ClassVar[int]
+    ttls_ms: _containers.ScalarMap[int, int]
+    def __init__(self, ttls_ms: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class Hold(_message.Message):
-    __slots__ = ("revision", "ttl_ms", "masters")
+    __slots__ = ("revision", "masters")
     REVISION_FIELD_NUMBER: _ClassVar[int]
-    TTL_MS_FIELD_NUMBER: _ClassVar[int]
     MASTERS_FIELD_NUMBER: _ClassVar[int]
     revision: int
-    ttl_ms: int
     masters: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, revision: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., masters: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, revision: _Optional[int] = ..., masters: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Deleted(_message.Message):
     __slots__ = ("job_uids", "secrets", "results", "lists_store")

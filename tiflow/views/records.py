@@ -100,7 +100,7 @@ class Explanation(Struct, frozen=True):
     filters: tuple[Filter, ...]  #: conditions that an executor must meet, in the order in which they are applied
     candidates: int  #: number of executors that could run a task now
     summary: str  #: the reasons in one sentence
-    #: category of the reason. If `held` is set, this is "paused", "delay", "inputs", "quota" (of slots),
+    #: category of the reason. If `held` is set, this is "paused", "delay", "inputs", "quota" (of slots), "lease",
     #: "limit", "room" (the project has no space for more values), "backoff", "secret" or "step" (of a workflow).
     #: Otherwise it is "executors" if no executor can run a task now, or "placement" if tasks are about to be placed
     cause: str = ""

@@ -167,6 +167,8 @@ class Clients:
             "on_failure": follow_up,
             "on_success": follow_up,
         }
+        if self.world.weather.has_long_leases:
+            options["lease_ms"] = self.rng.choice((500, 1_800, 4_000))
         if is_task and self.world.chance(0.5):
             options["limits"] = (catalog.LIMITS[f"{project}:{self.rng.choice(('cap', 'each', 'rate-each'))}"],)
             options["resources"] = (("gpu", 600),)

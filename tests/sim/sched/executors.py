@@ -10,8 +10,10 @@ from functools import partial
 from msgspec.structs import replace
 
 from tests.sim.sched import catalog
-from tests.sim.sched.masters import LEASE_MS, Message
+from tests.sim.sched.leases import LEASE_MS
+from tests.sim.sched.masters import Message
 from tests.sim.sched.workflows import Replay
+from tiflow.exec.agent.leases import LongLeases
 from tiflow.sched.actions import attempts, executors, gangs
 from tiflow.sched.actions.attempts import Report
 from tiflow.sched.state import cluster
@@ -20,6 +22,7 @@ from tiflow.sched.state.calls import Code, Kind, Outcome
 SHORT_MS = 20  #: after this time, an attempt is reported as begun, and the calls behind it are given back
 MEDIUM_MS = 300  #: a single call behind another one is given back only after this time
 RECONNECT_MS = 150
+LEASE_CHECK_MS = 50
 CROWDED_UNTIL_MS = 30_000  #: later tasks are quick again, so that the backlog ends
 _FAILURES = (Code.RAISED, Code.RAISED, Code.CRASHED, Code.TIMED_OUT, Code.NOT_STARTED, Code.EXECUTOR_FAULT)
 
@@ -70,6 +73,7 @@ class Executor:
             self.oracle.finish(attempt, has_succeeded=False)
         self.attempts = []
         self._fences = set()
+        self._long_leases = LongLeases()
         self._outbox = {}  #: by number, the messages without a reply, and the receivers of the replies
         self._sent = 0
         self._successes = {}  #: by fence, the attempts and the values that will share a report
@@ -87,6 +91,7 @@ class Executor:
             self.session = None
             self.masters.close_session(self.uid)
         self._outages += 1
+        self._long_leases.renew(self.world.now_ms / 1_000)
         self.world.after(LEASE_MS, self._lose_lease, self._outages)
         self.world.after(self.world.delay_ms(), self._connect, self._outages)
 
@@ -94,9 +99,24 @@ class Executor:
         return self.session is None and outage == self._outages
 
     def _lose_lease(self, outage):
-        if self._is_in_outage(outage):
+        if not self._is_in_outage(outage):
+            return
+        begun = [attempt for attempt in self.attempts if attempt.began_at_ms is not None]
+        kept = [attempt for attempt in begun if self._has_long_lease(attempt.seat)]
+        if not kept:
             self.world.note("lost leases", self.uid)
             self.restart()
+            return
+        self._give_back([attempt for attempt in self.attempts if attempt not in begun])
+        for attempt in begun:
+            if attempt not in kept:
+                self.world.note("lost beside a long lease", attempt)
+                self._end(attempt, Outcome(Code.STOPPED))
+        self.world.after(LEASE_CHECK_MS, self._lose_lease, outage)
+
+    def _has_long_lease(self, seat):
+        fences = [attempt.fence for attempt in self._in_seat(seat) if attempt.began_at_ms is not None]
+        return self._long_leases.end_of(fences) > self.world.now_ms / 1_000
 
     def _connect(self, outage):
         if not self._is_in_outage(outage):
@@ -115,11 +135,11 @@ class Executor:
             self.capacity,
             dedication=self.dedication,
         )
-        message = Message(partial(executors.register, executor=row), lambda _: self.masters.expect(self.uid))
+        message = Message(partial(executors.register, executor=row), lambda _: self.masters.silences.expect(self.uid))
         self.masters.receive(message, lambda _: self._resume(outage))
 
     def _resume(self, outage):
-        if not self._is_in_outage(outage):
+        if not self._is_in_outage(outage) or not self.masters.silences.renew(self.uid):
             return
         self.session = self.masters.open_session(self)
         for number in self._outbox:
@@ -161,6 +181,8 @@ class Executor:
             self._fences.add(lease.fence)
             grant = self.oracle.grants[lease.fence]
             self.attempts += [Attempt(self, dispatch, grant, offset) for offset in range(dispatch.call.count)]
+        if lease.ttl_ms:
+            self._long_leases.add({lease.fence: lease.ttl_ms})
         given_back = []
         for attempt in [attempt for attempt in self.attempts if attempt.fence == lease.fence]:
             attempt.dispatch = dispatch
@@ -276,6 +298,8 @@ class Executor:
             yield world.rng.randint(0, 3)
         elif grant.work.request.function.endswith("medium") and world.chance(0.95):
             yield world.rng.randint(150, 240)
+        elif world.weather.has_long_leases and world.now_ms < CROWDED_UNTIL_MS and world.chance(0.5):
+            yield world.rng.randint(0, 6_000)
         elif world.weather.is_crowded and world.now_ms < CROWDED_UNTIL_MS:
             yield world.rng.randint(0, 3 * catalog.GRACE_MS)
         else:

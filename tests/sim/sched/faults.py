@@ -55,6 +55,8 @@ class Faults:
     def partition(self):
         executor = self.rng.choice(self.executors)
         executor.unreachable_until_ms = self.world.now_ms + self.rng.choice((500, 1_100, 3_000))
+        if self.world.weather.has_long_leases:
+            executor.unreachable_until_ms += self.rng.choice((0, 3_000))
         executor.disconnect()
 
     def disconnect(self):

@@ -11,6 +11,7 @@ from msgspec import Struct
 from tests.sim.sched import liveness
 from tests.sim.sched.cleanups import Cleanups
 from tests.sim.sched.expiries import Expiries
+from tests.sim.sched.leases import Silences
 from tests.sim.sched.oracle import Violation, require
 from tests.sim.sched.timing import Timing
 from tests.sim.sched.world import Stream
@@ -18,7 +19,7 @@ from tests.unit.sched import invariants
 from tests.unit.sched.support import WALL_MS
 from tiflow.master.replica.proposer import LogTime
 from tiflow.sched import leader
-from tiflow.sched.actions import executors, inputs
+from tiflow.sched.actions import inputs
 from tiflow.sched.actions.lookup import key_of
 from tiflow.sched.actions.recovery import outages
 from tiflow.sched.leader import SchedulerLeader
@@ -27,8 +28,6 @@ from tiflow.sched.plan.fit import Conditions
 from tiflow.sched.state.calls import Call, CallRequest, Kind, Outcome
 
 NAMES = ("m1", "m2", "m3")
-LEASE_MS = 1_000  #: an executor without a session kills its processes after this time
-EXPIRY_MS = LEASE_MS + 200
 EMPTY_TURNS_MAX = 200
 TURNS_MAX = 30_000  #: about ten times what a busy schedule needs
 
@@ -97,7 +96,6 @@ class Masters:
         self._in_flight = None  #: a proposal, and the senders of its actions
         self._alarm = 0  #: only the newest alarm wakes the leader
         self._empty_turns = 0  #: since the leader last slept or made an entry
-        self._seen_at_ms = {}  #: by executor
         self._lead(self._term)
 
     @property
@@ -142,6 +140,9 @@ class Masters:
         self._actions.append(message.action)
         self._senders.append((message, on_reply))
         self.wake()
+
+    def propose(self, action, on_reply):
+        self.receive(Message(action), on_reply)
 
     def wake(self, delay_ms=0):
         self._alarm += 1
@@ -282,8 +283,7 @@ class Masters:
         self.timing.begin_term(is_second_dispute=bool(gap.dispute and self.state.cluster_row.disputed_outage))
         self.leader = SchedulerLeader(self.state, self.conditions)
         self.receive(Message(partial(outages.begin_term, gap=gap, readings=self._readings(self.clock.now_ms))))
-        for uid in sorted(self.state.executors):
-            self.expect(uid)
+        self.silences = Silences(self.world, self)
         self.wake()
 
     # ---- executors
@@ -299,24 +299,13 @@ class Masters:
     def close_session(self, uid):
         session = self.sessions.pop(uid)
         session.up.is_open = session.down.is_open = False
-        self.expect(uid)
+        self.silences.expect(uid)
         self._wake_planner()
 
     def _wake_planner(self):
         if self.leader is not None:
             self.leader.planner.wake_all()
             self.wake()
-
-    def expect(self, uid):
-        """Expire an executor unless it connects in time."""
-        self._seen_at_ms[uid] = self.world.now_ms
-        self.world.after(EXPIRY_MS, self._expire, uid, self.world.now_ms)
-
-    def _expire(self, uid, seen_at_ms):
-        if uid in self.sessions or self._seen_at_ms[uid] != seen_at_ms or uid not in self.state.executors:
-            return
-        incarnation = self.state.executors[uid].incarnation
-        self.receive(Message(lambda state: executors.expire(state, uid, incarnation)))
 
     def _dispatch_changes(self, changes):
         state = self.state

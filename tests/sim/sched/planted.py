@@ -1,10 +1,11 @@
 """Planted bugs in the scheduler; see tests.sim.raft.planted."""
 
 from tests.sim.raft.planted import Edit, Plant
+from tiflow.master.sessions.leases import Leases
 from tiflow.sched import entries
 from tiflow.sched.actions import attempts, calls, executors, gangs, jobs, quotas, results, retries, settling
 from tiflow.sched.actions.busy import grace, holding, spare_turns
-from tiflow.sched.actions.recovery import outages
+from tiflow.sched.actions.recovery import leases, outages
 from tiflow.sched.actions.schedules import backfills, firing, runs
 from tiflow.sched.actions.workflows import history, rounds
 from tiflow.sched.plan import fit, gpus, shares, spares
@@ -31,6 +32,7 @@ TIGHT = {
     "has_tight_quotas": True,
 }
 BUSY = _CALLS | {"functions": ("plain", "medium", "wide"), "faults": (), "is_busy": True, "is_crowded": False}
+LONG_LEASES = _CALLS | {"faults": (), "fault_rate": 0.01, "activity_rate": 0.05, "has_long_leases": True}
 PLANTS = {
     # requests and reports
     "receipt-ignored": Plant(
@@ -197,6 +199,19 @@ PLANTS = {
     "keys-take-plain-turns": Plant(
         (Edit(Planner, "_slots_at", "slots_of(self._state, (function, keys))", "0"),),
         changes=BUSY,
+    ),
+    # leases
+    "new-leader-forgets-long-leases": Plant(
+        (Edit(Leases, "begin_term", "self.grant(uid, incarnation, now_s)", "self.grant(uid, incarnation, -1e3)"),),
+        changes=LONG_LEASES,
+    ),
+    "shortest-lease-ends-the-executor": Plant(
+        (Edit(leases, "end_expired", "if max(durations", "if min(durations"),),
+        changes=LONG_LEASES,
+    ),
+    "shared-process-has-several-leases": Plant(
+        (Edit(leases, "durations_ms", "uid: by_seat[seat]", "uid: state.calls[uid].lease.ttl_ms"),),
+        changes=LONG_LEASES,
     ),
     # time
     "expiry-lost-with-the-lease": Plant(

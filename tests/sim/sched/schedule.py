@@ -19,10 +19,12 @@ from tests.sim.sched.draining import BURST_AT_MS, Draining, tight
 from tests.sim.sched.executors import Executor
 from tests.sim.sched.fairness import Fairness
 from tests.sim.sched.faults import Faults
+from tests.sim.sched.leases import KILL_S
 from tests.sim.sched.masters import Masters, Message
 from tests.sim.sched.oracle import Oracle, Violation, require
 from tests.sim.sched.workflows import SIGNAL_NAME
-from tests.sim.sched.world import Weather, World, crowded, draw
+from tests.sim.sched.world import Weather, World, crowded, draw, with_long_leases
+from tiflow.master.sessions import leases
 from tiflow.sched import entries, leader
 from tiflow.sched.actions import archive, maps, quotas, results, templates
 from tiflow.sched.actions.recovery import unarchiving
@@ -37,12 +39,14 @@ STEP_MS = 10
 SETTLE_ROUNDS = 150
 CROWDED_EVERY = 6  #: one of this many seeds has hardly any free slots
 DEDICATED_EVERY = 5  #: one of this many seeds has dedicated executors
+LONG_LEASES_EVERY = 3  #: one of this many seeds has long leases
 #: by module, the sizes that a schedule would otherwise never reach
 SMALL_SIZES = {
     entries: {"SLICE_BYTES": 500, "_SLICE_ROWS": 3},
     sorted_set: {"CHUNK_VALUES_MAX": 4},
     results: {"PAGE_BYTES": 200, "CHUNK_ITEMS": 16},
     unarchiving: {"BATCH_ROWS": 3},
+    leases: {"KILL_S": KILL_S},
     quotas: {"RESERVE_MIN": 2},
     maps: {"CHUNK_ITEMS": 16},
 }
@@ -68,6 +72,8 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
     if seed % 4 == 3 and "activities" not in changes:  # quotas must also work without a backlog
         weather = tight(weather)
     weather = replace(weather, **changes)
+    if weather.has_long_leases or (not changes and seed % LONG_LEASES_EVERY == 1):
+        weather = with_long_leases(weather)
     with ExitStack() as patches:
         for module, values in (SMALL_SIZES | (TINY_ENTRIES if weather.has_tiny_entries else {})).items():
             patches.enter_context(mock.patch.multiple(module, **values))

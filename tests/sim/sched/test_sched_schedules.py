@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from tests.sim.raft.runner import find_planted_bug
-from tests.sim.sched.planted import BUSY, CROWDED, PLANTS, TIGHT
+from tests.sim.sched.planted import BUSY, CROWDED, LONG_LEASES, PLANTS, TIGHT
 from tests.sim.sched.schedule import run
 from tests.sim.sched.world import ACTIVITIES, FAULTS
 from tiflow.sched.entries import UnreadableEntry
@@ -64,6 +64,14 @@ def test_a_busy_cluster_keeps_priorities_and_shares():
     assert counts["steps with a backlog"] > SHORT_STEPS, counts
     for what in ("priorities", "projects", "functions", "keys"):
         assert counts[f"compared {what}"], counts
+
+
+@pytest.mark.tier(2)
+def test_attempts_with_different_leases_never_overlap():
+    counts = sum((run(seed, changes=LONG_LEASES, steps=SHORT_STEPS) for seed in range(3)), Counter())
+
+    for what in ("elect", "postponed expiries", "lost beside a long lease"):
+        assert counts[what], counts
 
 
 @pytest.mark.tier(3)

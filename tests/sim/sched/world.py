@@ -69,6 +69,7 @@ class Weather(Struct, frozen=True):
     has_tiny_entries: bool
     bounds: Bounds
     has_dedications: bool = False
+    has_long_leases: bool = False
     is_crowded: bool = False  #: whether long tasks keep the slots busy for longer than a grace period
     has_tight_quotas: bool = False  #: see `draining`
     is_busy: bool = False  #: whether clients keep a backlog of several projects, functions, keys and priorities
@@ -107,6 +108,12 @@ def crowded(weather):
     """Return a weather in which workflows are woken and canceled while no slot is free."""
     activities = (*weather.activities, "start_call", "start_workflow", "signal", "cancel", "cancel")
     return replace(weather, activities=activities, is_crowded=True)
+
+
+def with_long_leases(weather):
+    """Return a weather in which attempts with different leases outlast partitions and elections."""
+    bounds = replace(weather.bounds, long_lease_after_ms=700, long_lease_ms=2_500)
+    return replace(weather, faults=(*weather.faults, "partition", "elect"), bounds=bounds, has_long_leases=True)
 
 
 class World:

@@ -38,9 +38,16 @@ def test_a_master_needs_no_settings():
 
     assert (config.addr, config.advertise_addr, config.name) == ("127.0.0.1:10240",) * 3
     assert config.raft.peers == ()
-    assert (config.keepalive_ttl.ms, config.keepalive_interval.ms) == (5_000, 500)
+    assert (config.lease.ms, config.silence_ms, config.keepalive_interval.ms) == (120_000, 5_000, 500)
     assert (config.raft.heartbeat.ms, config.raft.leader_fallback.ms) == (100, 1_000)
     assert (config.raft.election_timeout_min.ms, config.raft.election_timeout_max.ms) == (500, 1_000)
+
+
+@pytest.mark.parametrize("path", [None, str(Path(__file__).parents[3] / "conf/master.toml")])
+def test_the_default_lease_depends_on_the_number_of_masters(path: str | None):
+    three = load_master(path, peers="127.0.0.1:10240,127.0.0.1:2,127.0.0.1:3", insecure=True)
+
+    assert (load_master(path).lease.ms, three.lease.ms) == (120_000, 5_000)
 
 
 def test_an_executor_needs_a_master():
@@ -129,7 +136,7 @@ def test_peers_can_be_one_list_or_repeated_options():
         ("[raft]\nheartbeat = '200ms'", ["raft.heartbeat = 200ms", "a third of raft.election-timeout-min = 500ms"]),
         ("[raft]\nelection-timeout-min = '1s'", ["raft.election-timeout-min = 1s", "raft.election-timeout-max = 1s"]),
         ("[raft]\nleader-fallback = '100ms'", ["raft.leader-fallback = 100ms", "raft.heartbeat = 100ms"]),
-        ("keepalive-interval = '2s'", ["keepalive-interval = 2s", "a quarter of keepalive-ttl = 5s"]),
+        ("keepalive-interval = '31s'", ["keepalive-interval = 31s", "a quarter of keepalive-ttl = 2m"]),
         (
             "keepalive-ttl = '2600ms'",
             ["keepalive-ttl = 2600ms", "more than 2600ms", "raft.election-timeout-max = 1s"],

@@ -5,6 +5,7 @@ from random import Random
 from tests.unit.sched.support import Cluster
 from tiflow.master.sessions.hold import HoldTimer
 from tiflow.master.sessions.leases import Leases, margin_s
+from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions.admin.cluster import extend_hold
 
 
@@ -23,7 +24,9 @@ def test_long_leases_end_before_any_leader_expires_them_and_holds_end_despite_el
                 assert leases.next_s() - offset_s >= safe_s - 1e-6
                 if term < 10 and random.random() < 0.2:  # overtakes the countdown
                     cluster.run(extend_hold, random.choice((2_000, 30_000)))
-                if (hold := timer.grant(cluster.state, now_s + offset_s)) and (ttl_s := hold.ttl_ms / 1_000):
+                grant = pb.LeaseGrant()
+                timer.extend(grant, cluster.state, now_s + offset_s)
+                if ttl_s := grant.long_ttl_ms / 1_000:
                     safe_s = max(safe_s, now_s + ttl_s + margin_s(ttl_s))
                 if progress:
                     cluster.run(progress)

@@ -12,7 +12,7 @@ from tiflow.base.terminal import size
 from tiflow.cli.common.command import command, only_on_linux
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.options import given
-from tiflow.cli.common.output import echo, print_data, print_fields
+from tiflow.cli.common.output import echo, note, print_data, print_fields
 from tiflow.cli.common.paths import OutputPath
 from tiflow.errors import FailedPrecondition, InvalidArgument, redact
 
@@ -231,8 +231,9 @@ def restore(
     If the backup was made with --offline, the cluster keeps its id, its executors and its metadata database. Never
     start the old masters again.
 
-    With any other backup, the cluster gets a new id and must not use the old cluster's metadata database. Restart the
-    executors that should join the new cluster.
+    With any other backup, the cluster gets a new id and must not use the old cluster's metadata database. Stop all
+    executors before you start the new masters, because their tasks can otherwise continue for up to an hour, while
+    the new cluster runs the same tasks again.
 
     \b
     Example, from one master to three (repeat on ip1 and ip2 with their own --advertise-addr):
@@ -266,6 +267,10 @@ def restore(
             raise
     own = {"data_dir": str(data_dir), "members": ", ".join(members)}
     show_facts(own | facts(made.backup, made.state) | {"cluster_id": made.identity.cluster_id}, made.findings)
+    if made.identity.cluster_id != made.backup.cluster_id:
+        note(
+            "Stop all executors of the old cluster before you start this master, or their tasks may run twice at once."
+        )
 
 
 def facts(made: "Backup", state: "State") -> dict[str, Any]:

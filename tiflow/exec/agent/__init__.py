@@ -10,6 +10,7 @@ can drive it through any order of events.
     actions      its input (`Assignment`) and its output (`Run`, `Skip`, `Terminate`, `Cancel`, `Kill`, `KillAll`)
     shared       async calls that share a process: their time limits, and which call caused a failure
     local_steps  the time limits of the steps that run in the process of their workflow
+    leases       the long leases of single attempts
     expiries     when waiting calls with the option `expires` are given back
     devices      which GPUs a process gets
     outbox       reports about tasks, kept until the leader has committed them

@@ -2,7 +2,7 @@
 
 The leader assigns placements (ranges of tasks of one job); the agent splits them into batches for its slots and
 reports how the tasks end. An agent that gets no lease grant from the leader for one TTL kills its tasks, so that
-the leader can start them on other executors shortly afterwards.
+the leader can start them on other executors shortly afterwards. Attempts with long leases continue; see `leases`.
 
     waiting ──fill──▶ in a slot ──succeeded, failed──▶ reported ──acknowledged──▶ forgotten
        │                  └──skipped, worker died──▶ waiting again (not started)
@@ -33,7 +33,7 @@ A task whose result must be durable leaves its slot, but is reported only when t
 A task that the agent has decided to stop has the outcome of that stop, whatever it returns or raises afterwards. Only
 the tasks that had ended before the decision keep their own outcomes; see `_Batch.stopped_from`.
 
-Invariants: all slots are empty once the lease has expired; at most `slots` batches run, plus one for each batch whose
+Invariants: all slots are empty once all leases have ended; at most `slots` batches run, plus one for each batch whose
 task is blocked, waiting for other jobs, or has yielded, plus the spare batch; each task of a placement is reported as
 ended once.
 
@@ -73,6 +73,7 @@ from tiflow.exec.agent.batch_size import Key, Paces
 from tiflow.exec.agent.contact import Contact
 from tiflow.exec.agent.devices import DeviceHolder, Share, Warm, choose
 from tiflow.exec.agent.expiries import Expiries
+from tiflow.exec.agent.leases import LEASE_ENDED, LongLeases
 from tiflow.exec.agent.local_steps import STEP_CHECK_S, STEP_GRACE_S, TimedStep
 from tiflow.exec.agent.outbox import Outbox, Used
 from tiflow.exec.agent.shared import (
@@ -161,7 +162,7 @@ class _Batch(Struct):
     stage: Stage = Stage.RUNNING  #: of `current`, if it was seen
     slow_index: int = -1  #: last task that has occupied the slot for STARTED_AFTER_S; -1: none
     reported_index: int = -1  #: last task that was reported as started; -1: none
-    reason: str = ""  #: why it is being stopped: timeout, or the `ending` of its placement; "": not being stopped
+    reason: str = ""  #: why it is being stopped: timeout, lost, or the `ending` of its placement; "" if it is not
     timed_out: int = -1  #: the task that has exceeded its time limit
     timeout_error: str = ""
     timed_out_step: int = 0  #: the step of its workflow that has exceeded its time limit
@@ -207,7 +208,9 @@ class Agent:
     def __init__(self, slots: int, devices: tuple[str, ...] = ()) -> None:
         self.outbox = Outbox()
         self.ended: list[EndedAttempt] = []  #: for `exec.data.attempts`; the caller empties it
-        self.lease_until = float("-inf")  #: end of the lease; no task runs after it
+        self.lease_until = float("-inf")  #: end of the lease; only the tasks in `long_leases` run after it
+        self.begins_until = float("-inf")  #: no task begins after this time, which is at most `lease_until`
+        self.long_leases = LongLeases()
         self.lapsed = False  #: whether the incarnation is over, so that the executor must register again
         self.draining = False
         self.unhealthy = ""  #: why no task may start now, for example a full disk; "": healthy
@@ -246,11 +249,13 @@ class Agent:
 
     # ---- messages from the leader
 
-    def grant(self, until: float, now: float) -> list[Action]:
-        """Extend the lease to `until`: one TTL after the acknowledged heartbeat was sent."""
+    def grant(self, until: float, now: float, long_until: float = -math.inf) -> list[Action]:
+        """Extend the lease to `until`: one TTL after the acknowledged heartbeat was sent. The tasks that have begun
+        by then may continue to `long_until`."""
         actions = self._check_lease(now)
         if not (self._killing or self.lapsed):  # else the grant is for an incarnation that is over
-            self.lease_until = max(self.lease_until, until)
+            self.begins_until = max(self.begins_until, until)
+            self.lease_until = max(self.lease_until, until, long_until)
         return actions + self._fill(now)
 
     def assign(self, assignments: Iterable[Assignment], now: float) -> list[Action]:
@@ -423,7 +428,8 @@ class Agent:
     def expire(self) -> list[Action]:
         """End the incarnation: kill and forget all tasks."""
         self.lapsed = True
-        self.lease_until = float("-inf")
+        self.lease_until = self.begins_until = float("-inf")
+        self.long_leases.renew(float("-inf"))
         self._placements.clear()
         self._spares.clear()
         self._claims.clear()
@@ -439,6 +445,16 @@ class Agent:
             return []
         self._killing = True
         return [KillAll()]
+
+    def lose(self, slot: int, now: float) -> list[Action]:
+        """Note that the process in a slot is being killed because its lease has ended, while other tasks continue."""
+        if slot in self._shared:
+            process = self._shared[slot]
+            return process.stop(process.calls.values(), "lost", "", now, at_once=True)
+        batch = self._batches[slot] if slot >= 0 else None
+        if batch is None:
+            return []
+        return self._stop_slot(slot, self._cut(slot, batch), "lost", 0.0, now, "")
 
     def set_health(self, problem: str, now: float) -> list[Action]:
         """While there is a `problem`, start no tasks and release the waiting ones. An empty string means healthy."""
@@ -895,8 +911,9 @@ class Agent:
     def next_tick(self) -> float | None:
         """Return when `tick` must be called next, if no other event comes first; None: never."""
         times = []
+        leases_until = max(self.lease_until, self.long_leases.until)
         if self._shared:
-            times = [self.lease_until, *(process.tick_at for process in self._shared.values())]
+            times = [leases_until, *(process.tick_at for process in self._shared.values())]
         if self._expiries.times:
             times.append(self._expiries.next_at)
         if self._seat_check_at is not None:
@@ -905,7 +922,7 @@ class Agent:
             times.append(min(self._answered.values()) + RESUME_S_MAX)
         for batch in self._batches:
             if batch is not None:
-                times.append(self.lease_until)
+                times.append(leases_until)
                 if batch.reported_index != batch.current and not batch.reason:
                     times.append(batch.check_at)
                 if batch.seen and batch.timeout_s and not batch.reason:
@@ -981,6 +998,15 @@ class Agent:
         shared = [next(iter(process.calls.values())).assignment for process in self._shared.values()]
         return [batch.placement.assignment for batch in self._batches if batch is not None] + shared
 
+    def placements_in(self, slot: int) -> list[int]:
+        """Return the placements that the process in a slot runs; none if the process may move on to a follower."""
+        if slot in self._shared:
+            return [call.assignment.placement for call in self._shared[slot].calls.values()]
+        batch = self._batches[slot] if slot >= 0 else None
+        if batch is None or batch.followers:
+            return []
+        return [batch.placement.assignment.placement]
+
     def holders(self) -> dict[int, DeviceHolder]:
         """Return the tasks that hold GPUs, by slot. A shared process is represented by one of its calls."""
         holders = {}
@@ -1032,16 +1058,17 @@ class Agent:
         return [Skip(slot, batch.number) for slot, batch in enumerate(self._batches) if batch is not None]
 
     def _check_lease(self, now: float) -> list[Action]:
-        """Expire the incarnation when its lease is over: the leader may run its tasks on other executors."""
-        return self.expire() if now >= self.lease_until and self.busy_slots else []
+        """Expire the incarnation when all leases are over: the leader may run its tasks on other executors."""
+        is_over = now >= self.lease_until and now >= self.long_leases.until
+        return self.expire() if is_over and self.busy_slots else []
 
     def _fill(self, now: float) -> list[Action]:
         if now >= self._expiries.next_at:
             self._release_slotless(self._expiries.take_due(now))
-        if self._killing or now >= self.lease_until:
+        if self._killing:
             return []
         actions = self._resume(now) if self._answered else []
-        if self.draining or self.unhealthy:
+        if self.draining or self.unhealthy or now >= self.begins_until:
             return actions
         if self._claims:
             actions += self._start_members(now)
@@ -1573,6 +1600,8 @@ def _outcome(batch: _Batch, error: str) -> tuple[str, str]:
     match batch.reason:
         case "canceled" | "released" | "forgotten":
             return batch.reason, ""
+        case "lost":
+            return "released", LEASE_ENDED
         case "timeout" if batch.next != batch.timed_out:  # that task ended just before it was stopped
             return "released", ""
         case "timeout":

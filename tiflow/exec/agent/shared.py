@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from tiflow.exec.agent.actions import Action, Assignment, CallEnd, Cancel, Kill, Run, call_id
 from tiflow.exec.agent.contact import Contact
+from tiflow.exec.agent.leases import LEASE_ENDED
 from tiflow.exec.agent.outbox import Outbox
 from tiflow.spec.failures import cut
 from tiflow.spec.model import RUN_ALONE, TIMED_OUT, TaskSpec
@@ -44,7 +45,7 @@ class SentCall(Struct):
     silent_at: float = math.inf  #: when it exceeds its `heartbeat`, unless it has sent a newer one
     is_stalled: bool = False  #: whether it waits for storage space, and so has no time limits
     is_reported: bool = False  #: whether the leader was told that it has started
-    reason: str = ""  #: why it is being stopped: timeout, or the `ending` of its placement; "": not being stopped
+    reason: str = ""  #: why it is being stopped: timeout, lost, or the `ending` of its placement; "" if it is not
     kill_at: float = math.inf
     #: The outcome of a function that failed before any stop, while the call waits for its threads. It is reported
     #: however the wait ends, or the call would run more often than its retries allow.
@@ -232,6 +233,8 @@ class SharedProcess:
 
 
 def _stopped(call: SentCall) -> ForcedOutcome:
+    if call.reason == "lost":
+        return ForcedOutcome("released", LEASE_ENDED)
     if call.reason != "timeout":
         return ForcedOutcome(call.reason)
     if call.silent_at < call.timeout_at:

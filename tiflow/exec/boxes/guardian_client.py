@@ -90,7 +90,7 @@ class GuardianClient:
 
     def renew(self, until: float) -> None:
         """Extend the lease to `until` (s, CLOCK_BOOTTIME; -inf: no lease yet)."""
-        until_ns = int(max(until, 0.0) * 1e9)
+        until_ns = _to_ns(until)
         if until_ns > self.until_ns:
             self.until_ns = until_ns
             now_s = time.monotonic()
@@ -104,6 +104,20 @@ class GuardianClient:
                 self._kill()
                 return
             self._send(protocol.RenewLease(until_ns))
+
+    def set_long_leases(self, ends: Mapping[str, float], last_end: float) -> None:
+        """Let the children with these tokens run until the given times, and helpers until `last_end`."""
+        until_ns = {token: _to_ns(end) for token, end in ends.items()}
+        self._send(protocol.SetLongLeases(until_ns, _to_ns(last_end)))
+
+    async def kill_if_hung(self) -> None:
+        """Kill the guardian and its children unless it answers in time. It checks the leases before it answers."""
+        try:
+            async with asyncio.timeout(KILL_S_MAX):
+                await self.pids()
+        except TimeoutError:
+            log.error("guardian_unresponsive")
+            self._kill()
 
     def set_up_workers(self, settings: Settings) -> None:
         """Send the settings of worker processes. Must be called before the first one starts."""
@@ -129,7 +143,7 @@ class GuardianClient:
         """Run `helpers.run` in a new process, which is killed if this method is canceled. Raises InvalidArgument,
         OSError."""
         await self.wait_for_lease()
-        token = f"h{next(self._helper_numbers)}"
+        token = f"{protocol.HELPER_PREFIX}{next(self._helper_numbers)}"
         with open(memory_file("tiflow-reply"), "rb") as reply:  # noqa: ASYNC230  in memory
             unread, output = os.pipe2(os.O_CLOEXEC)  # see `TaskUser.switch`
             self._send(protocol.StartHelper(token, box.spec, call), [reply.fileno(), output, output])
@@ -143,7 +157,7 @@ class GuardianClient:
     ) -> int:
         """Run a program like a command, in `box.work_dir`, and return its exit code. It is killed if this call is
         canceled. `output`: a pipe for stdout and stderr. Raises OSError."""
-        token = f"h{next(self._helper_numbers)}"
+        token = f"{protocol.HELPER_PREFIX}{next(self._helper_numbers)}"
         command = protocol.StartCommand(token, box.spec, list(argv), dict(env), box.work_dir)
         self.start_command(command, [output, output], secrets)
         exited = await self._end_of(token)
@@ -271,3 +285,7 @@ class GuardianClient:
             pass  # the next read detects that the guardian is gone
         finally:
             self._sock.setblocking(False)  # or `_read`, which may be the caller, would wait for the timeout
+
+
+def _to_ns(time_s: float) -> int:
+    return int(max(time_s, 0.0) * 1e9)

@@ -5,7 +5,8 @@ from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 
-MACHINE_FILES = ("/etc/machine-id", "/proc/sys/kernel/random/boot_id")
+MACHINE_ID = "/etc/machine-id"
+MACHINE_FILES = (MACHINE_ID, "/proc/sys/kernel/random/boot_id")
 
 
 def location(data_dir: str) -> str:
@@ -20,3 +21,13 @@ def location(data_dir: str) -> str:
         with suppress(OSError):  # many containers have no machine id
             digest.update(Path(file).read_bytes())
     return digest.hexdigest()[:16]
+
+
+def installation(data_dir: str) -> str:
+    """Return a digest of the machine and the lock file that survives a reboot; "" if the machine has no id."""
+    machine_id = b""
+    with suppress(OSError):
+        machine_id = Path(MACHINE_ID).read_bytes().strip()
+    if not machine_id:
+        return ""
+    return sha256(b"%d:%s" % (os.stat(f"{data_dir}/lock").st_ino, machine_id)).hexdigest()[:16]

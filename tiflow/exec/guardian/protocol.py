@@ -22,6 +22,8 @@ from tiflow.exec.sandbox.entry import BoxSpec
 from tiflow.exec.worker.main import Settings
 from tiflow.spec.model import Ulimits
 
+HELPER_PREFIX = "h"  #: of the tokens of the children that prepare tasks or collect their files
+
 
 class GuardianMessage(Struct, frozen=True, tag=True):
     """A `token` in a message is the name that the agent has given to a child."""
@@ -34,6 +36,14 @@ class RenewLease(GuardianMessage, frozen=True):
     """Let children run until this time (CLOCK_BOOTTIME). The guardian replies with `Alive`."""
 
     until_ns: int
+
+
+class SetLongLeases(GuardianMessage, frozen=True):
+    """Let some children outlive the lease. This message replaces the previous one, so it can also end a long lease."""
+
+    until_ns: dict[str, int]  #: by token
+    #: For helpers and fork servers, which run no attempts themselves, but may work for the attempts that continue.
+    helpers_until_ns: int
 
 
 class SetUpWorkers(GuardianMessage, frozen=True):
@@ -167,7 +177,15 @@ class SetFinalReport(GuardianMessage, frozen=True):
 
 Start: TypeAlias = StartWorker | StartForkServer | StartFork | StartCommand | StartHelper
 Request: TypeAlias = (
-    RenewLease | SetUpWorkers | Start | SignalChild | ReleaseChild | KillChildren | ListPids | SetFinalReport
+    RenewLease
+    | SetLongLeases
+    | SetUpWorkers
+    | Start
+    | SignalChild
+    | ReleaseChild
+    | KillChildren
+    | ListPids
+    | SetFinalReport
 )
 
 # ---- replies and events of the guardian
@@ -233,6 +251,8 @@ class Stuck(GuardianMessage, frozen=True):
 class LeaseExpired(GuardianMessage, frozen=True):
     """The guardian kills its children, because it has received SIGTERM or the lease has expired. It starts no
     children without a lease."""
+
+    tokens: tuple[str, ...] = ()  #: the children whose leases have ended; empty after SIGTERM
 
 
 ChildEnded: TypeAlias = Exited | StartFailed

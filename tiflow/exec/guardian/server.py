@@ -1,7 +1,8 @@
 """The guardian's loop, which starts all tasks and kills them in time.
 
 The guardian knows when the lease expires, and never extends the lease itself. When the lease expires or the agent
-exits, the guardian kills all its descendants; no task starts after that.
+exits, the guardian kills all its descendants; no task starts after that. A child with a long lease is killed when
+that lease ends instead, or when the agent exits.
 
 The guardian never waits for a child. Steps that may hang when a command starts, for example entering a directory on a
 network file system, run in the new process (`program.py`). Each child is a subreaper: processes that its program
@@ -64,6 +65,7 @@ class Guardian:
         self._settings: worker.Settings | None = None  #: shared by all worker processes
         self._final_report = ""  #: report to send when the agent has died; "": none
         self._until_ns = 0  #: end of the lease, CLOCK_BOOTTIME
+        self._long_leases = protocol.SetLongLeases({}, 0)
         self._timer = procs.BootTimer()
         self._tokens: dict[int, str] = {}  #: token of each running child, by pid
         self._pids: dict[str, int] = {}  #: the same, by token
@@ -162,6 +164,8 @@ class Guardian:
                 self._timer.arm(self._until_ns)
                 self._send(protocol.Alive())
                 self._sandbox.expire()
+            case protocol.SetLongLeases():
+                self._long_leases = request
             case protocol.SetUpWorkers(settings):
                 self._settings = settings
                 os.environ.clear()  # worker processes inherit it
@@ -206,7 +210,7 @@ class Guardian:
         """Start a child. `is_repeat` means that a launcher has failed to start it."""
         token = request.token
         if procs.boot_ns() >= self._until_ns:
-            self._send(protocol.LeaseExpired())
+            self._send(protocol.LeaseExpired((token,)))
             self._refuse(token, "the lease expired")
             return
         self._sandbox.prepare(request.box)
@@ -478,10 +482,26 @@ class Guardian:
         self._launchers.stop()
 
     def _expire(self) -> None:
-        self._timer.arm(0)
-        if self._tokens.keys() - self._killed.keys():
+        """Kill the children that have no long lease, or whose long lease has ended too."""
+        now_ns = procs.boot_ns()
+        ends_ns = {pid: self._long_lease_end_ns(pid) for pid in self._tokens if pid not in self._killed}
+        next_ns = min((end_ns for end_ns in ends_ns.values() if end_ns > now_ns), default=0)
+        self._timer.arm(next_ns)
+        expired = [pid for pid, end_ns in ends_ns.items() if end_ns <= now_ns]
+        if not expired:
+            return
+        if not next_ns:
             self._kill_all()
-            self._send(protocol.LeaseExpired())
+        for pid in expired:
+            self._started.pop(self._tokens[pid], None)  # its exit code is not its outcome
+            self._kill(pid)
+        self._send(protocol.LeaseExpired(tuple(self._tokens[pid] for pid in expired)))
+
+    def _long_lease_end_ns(self, pid: int) -> int:
+        token = self._tokens[pid]
+        if pid in self._forks.servers or token.startswith(protocol.HELPER_PREFIX):
+            return self._long_leases.helpers_until_ns
+        return self._long_leases.until_ns.get(token, 0)
 
     def _abandon_tasks(self) -> None:
         """Treat SIGTERM like the end of the lease. The agent never sends it, so a supervisor has signaled all

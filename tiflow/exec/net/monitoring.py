@@ -58,7 +58,7 @@ class ExecutorMonitoring:
 
     @property
     def _connected(self) -> bool:
-        return self._session.is_open and now() < self._agent.lease_until
+        return self._session.is_open and now() < self._agent.begins_until
 
     def _readiness(self) -> dict[str, Any]:
         problem = "shutting down" if self._agent.draining else self._agent.unhealthy

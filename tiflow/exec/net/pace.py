@@ -26,9 +26,9 @@ class Pace(Struct):
         return cls(welcome.ttl_ms / 1_000, welcome.keepalive_ms / 1_000, welcome.stretch_ms / 1_000, from_leader=True)
 
     def take_grant(self, grant: pb.LeaseGrant) -> float:
-        """Adopt the stretch factor of a grant, and return the TTL of its lease."""
+        """Adopt the stretch factor of a grant, and return for how long the grant lets calls begin."""
         self.stretch_s = grant.stretch_ms / 1_000
-        return max(self.ttl_s + TTL_PER_STRETCH * self.stretch_s, grant.hold.ttl_ms / 1_000)
+        return self.ttl_s + TTL_PER_STRETCH * self.stretch_s
 
     def take_timeout(self) -> None:
         """Guess a larger stretch factor while it is unknown. The masters may be busy with many joining executors."""

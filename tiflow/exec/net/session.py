@@ -546,11 +546,14 @@ class LeaderSession:
                 if sent is not None:
                     self._sent = {seq: at for seq, at in self._sent.items() if seq > message.lease_grant.seq}
                     self._hold.CopyFrom(message.lease_grant.hold)
-                    self._runner.perform(self._agent.grant(sent + self._pace.take_grant(message.lease_grant), now()))
+                    self._renew_leases(message.lease_grant, sent)
                     self._wake.set()  # the interval may have become shorter
                     self._compare_clock(message.lease_grant.wall_ms, sent)
                     self._gate.take_time(message.lease_grant.wall_ms)
                     self._agent.contact.note_grant(now(), self._pace.interval_s)
+            case "long_leases":
+                self._agent.long_leases.add(message.long_leases.ttls_ms)
+                self._runner.perform(())
             case "access":
                 self._take_access(message.access)
             case "assignments":
@@ -601,6 +604,12 @@ class LeaderSession:
                 self._refused(message.refused)
             case "welcome" | None:
                 raise _Disconnect("unexpected message")
+
+    def _renew_leases(self, grant: pb.LeaseGrant, sent: float) -> None:
+        until, long_until = sent + self._pace.take_grant(grant), sent + grant.long_ttl_ms / 1_000
+        actions = self._agent.grant(until, now(), long_until)
+        self._agent.long_leases.renew(sent)
+        self._runner.perform(actions)
 
     def _compare_clock(self, leader_ms: int, sent: float) -> None:
         """Compare this machine's clock with `leader_ms`, which the leader read at some time after `sent`."""

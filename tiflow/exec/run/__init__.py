@@ -13,6 +13,7 @@ routes the guardian's events to the driver that owns the child. Drivers tell the
     fork_servers        starts and ends the processes that import a program once for all its workers
     worker_process      the agent's end of one worker process: its socket, shared memory and output
     gpus                frees the devices of a batch before it starts, and reports tasks that find no device
+    process_leases      tells the guardian which processes have long leases
     warm_ups            starts the fork server of an app's new version before its first call
     pipes               reads the stdout and stderr of a process of any kind
     step_calls          passes the requests of workflows to the leader

@@ -38,6 +38,7 @@ from tiflow.exec.prepare.pipeline import Preparer
 from tiflow.exec.run.commands import CommandDriver
 from tiflow.exec.run.driver import Driver, Position, Process, RunningTasks
 from tiflow.exec.run.gpus import DeviceGate
+from tiflow.exec.run.process_leases import ProcessLeases
 from tiflow.exec.run.python import PythonDriver
 from tiflow.exec.run.result_copies import ResultCopies
 from tiflow.exec.run.shared import SharedDriver
@@ -68,6 +69,7 @@ class AgentRunner:
             self._python_driver,
         ]
         self._slot_drivers: dict[int, Driver[Any]] = {}  #: the driver of the current or last batch, by slot
+        self._process_leases = ProcessLeases(context, self._drivers)
         self.workers = self._python_driver.workers
         self._agent.warm_for = self.workers.warm_for
         self._agent.count_ended = self._count_ended
@@ -110,6 +112,8 @@ class AgentRunner:
         if self._lease_until != agent.lease_until:  # before any task starts
             self._lease_until = agent.lease_until
             self._guardian.renew(agent.lease_until)
+        if agent.long_leases.ttls_s:  # before a process is reused
+            self._process_leases.update()
         if not self._is_warm and now() < agent.lease_until:
             self._is_warm = True
             for driver in self._drivers:
@@ -148,6 +152,8 @@ class AgentRunner:
                 case Replicate(assignment, result):
                     self._with_background_work.add(assignment.placement)
                     self._result_copies.begin(assignment, result)
+        if agent.long_leases.ttls_s:  # for the processes that have just started
+            self._process_leases.update()
         if self._with_background_work:
             self._with_background_work = set(filter(agent.has, self._with_background_work))
             self.preparer.cancel_unless(agent.has)
@@ -232,9 +238,8 @@ class AgentRunner:
                 self._child_ended(event)
             case Stuck(token, processes):
                 self._child_is_stuck(token, ", ".join(processes))
-            case LeaseExpired():
-                if self._agent.busy_slots:  # the guardian noticed it first
-                    self.perform(self._agent.expire())
+            case LeaseExpired(tokens):
+                self.perform(self._process_leases.take_expiry(tokens))
 
     def _child_ended(self, end: ChildEnded) -> None:
         token = end.token

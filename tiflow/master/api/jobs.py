@@ -25,7 +25,7 @@ from tiflow.master.monitoring.wait_reasons import WaitReason, WaitReasons, expla
 from tiflow.master.sessions.session import preparations
 from tiflow.master.views import history, usage
 from tiflow.master.views import jobs as views
-from tiflow.master.views.explanations import explain_job
+from tiflow.master.views.explanations import explain_job, explain_silence
 from tiflow.master.views.jobs import job_info
 from tiflow.master.views.problems import failure_of, with_acknowledgement
 from tiflow.master.views.published import with_previews
@@ -142,7 +142,8 @@ class JobService:
         leader = self._context.reading_leader
         if leader is not None:
             preparing = tuple(preparations(leader.sessions.values(), job.uid))
-            found = tuple(explanations(leader, job))
+            silence = explain_silence(leader.term.state, leader.leases.table, job, asyncio.get_running_loop().time())
+            found = (*silence, *explanations(leader, job))
             waiting = (*preparing, *(explanation.summary for explanation in found))
             info = replace(info, preparing=preparing, explanations=found, waiting=waiting)
         if leader is not None and info.running:

@@ -88,8 +88,9 @@ class Takeover:
             return
         raise FailedPrecondition(
             f"data-dir = {self._config.data_dir}: has no jobs, but the metadata database has unfinished jobs of "
-            f"another cluster ({jobs}); use the data directories of that cluster; or, if they are lost, start "
-            "all masters with --restore-from-metadata; or give this cluster its own database ([metadata] url)"
+            f"another cluster ({jobs}); use the data directories of that cluster; or, if they are lost, stop all "
+            "executors and start all masters with --restore-from-metadata; or give this cluster its own database "
+            "([metadata] url)"
         )
 
     async def _take_over(self, *, required: bool) -> None:

@@ -72,6 +72,7 @@ class Dispatcher:
         granted: dict[Session, list[Call]] = {}
         stopped: list[tuple[Session, Call, Lease | None]] = []
         with_blocked: set[Session] = set()
+        extended: dict[Session, list[Call]] = {}
         for uid, old, new in applied.changes.get("calls", ()):
             if new is None or new.lease is None:
                 if new is not None and new.outcome is None:
@@ -91,11 +92,15 @@ class Dispatcher:
                 granted.setdefault(session, []).append(new)
             elif lease.blocked != known.blocked or lease.is_stalled != known.is_stalled:
                 with_blocked.add(session)
+            if lease.ttl_ms and (known is None or known.ttl_ms != lease.ttl_ms):
+                extended.setdefault(session, []).append(new)
             if lease.stop is not None or lease.canceled:
                 stopped.append((session, new, known))
 
         for session, calls in granted.items():
             self._assign(session, calls)
+        for session, calls in extended.items():
+            _send_long_leases(session, calls)
         for session, call, known in stopped:  # executors ignore the revocation of a task that they do not know yet
             self._revoke(session, call, known)
         for session in with_blocked:
@@ -119,6 +124,7 @@ class Dispatcher:
     def send_all(self, session: Session, leased: list[Call], held: set[int]) -> None:
         """Bring a new session up to date. `held` has the fences of the leases that the executor knows already."""
         self._assign(session, [call for call in leased if call.lease is not None and call.lease.fence not in held])
+        _send_long_leases(session, leased)
         self._send_blocked(session)
         for call in leased:
             self._revoke(session, call, None)
@@ -291,6 +297,13 @@ class Dispatcher:
     async def _send_access(self) -> None:
         async for session in in_slices([one for one in self._sessions.values() if one.key]):
             session.send(pb.LeaderMessage(access=self.access()))
+
+
+def _send_long_leases(session: Session, calls: list[Call]) -> None:
+    """The assignments must be sent first, because an executor drops the leases of calls that it does not know."""
+    ttls_ms = {call.lease.fence: call.lease.ttl_ms for call in calls if call.lease and call.lease.ttl_ms}
+    if ttls_ms:
+        session.send(pb.LeaderMessage(long_leases=pb.LongLeases(ttls_ms=ttls_ms)))
 
 
 def leased_calls(state: State, session: Session) -> list[Call]:

@@ -182,8 +182,8 @@ class Leader:
         return is_usable(self._machine.state, self._secrets.key_ids, name)
 
     def _grants_from_ms(self) -> int:
-        """Return the measured time of the first grant after the jobs of a lost cluster were taken over. An unknown
-        number of its executors may still run these jobs, until their leases have ended."""
+        """Return the measured time of the first grant after the jobs of a lost cluster were taken over. The operator
+        must have stopped its executors. As a precaution, the leader still waits for the shortest lease."""
         cluster = self._machine.state.cluster_row
         if not cluster.restored_from or not cluster.histories:
             return 0

@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 from tiflow.sched.actions import archive, executors, jobs, maps, submissions, templates
 from tiflow.sched.actions.admin import cluster, joining, projects, secrets, tokens
-from tiflow.sched.actions.recovery import outages
+from tiflow.sched.actions.recovery import leases, outages
 from tiflow.sched.actions.schedules import backfills, definitions
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -24,6 +24,7 @@ _ACTIONS_OF_SCHEDULER = frozenset[Callable[..., Any]](
         jobs.cancel,
         jobs.withdraw,
         joining.close_joining,
+        leases.end_expired,
         maps.cancel_items,
         outages.begin_term,  # timers end work too, and need the right time
         outages.record_clocks,

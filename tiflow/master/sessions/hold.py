@@ -30,13 +30,14 @@ class HoldTimer:
         self._revision = 0
         self._until_s = float("-inf")
 
-    def grant(self, state: State, now_s: float) -> pb.Hold | None:
-        """Return the long lease for a heartbeat that has just renewed its lease; None: there is no hold."""
+    def extend(self, grant: pb.LeaseGrant, state: State, now_s: float) -> None:
+        """Add the hold, if there is one, to the grant for a heartbeat that has just renewed its lease."""
         hold = state.cluster_row.hold
         if hold is None:
-            return None
+            return
         ttl_ms = int(ttl_within_s(self._left_s(state, now_s)) * 1_000)
-        return pb.Hold(revision=hold.revision, ttl_ms=ttl_ms, masters=hold.masters)
+        grant.long_ttl_ms = max(grant.long_ttl_ms, ttl_ms)
+        grant.hold.CopyFrom(pb.Hold(revision=hold.revision, masters=hold.masters))
 
     def progress(self, state: State, now_s: float) -> Action | None:
         """Return the action that counts the hold down, if one is due. Must be called before leases are expired."""

@@ -2,7 +2,8 @@
 
 The leader's lease lasts longer than the executor's: the executor counts its TTL from sending a heartbeat that was
 acknowledged, the leader counts the TTL plus a margin from receiving it. So when the leader expires a lease, the
-executor has already stopped its tasks.
+executor has already stopped its tasks. The exceptions are the attempts with long leases, whose durations are in the
+replicated state (`sched.actions.recovery.leases`). While such attempts remain, the executor's end is *postponed*.
 
 In a large cluster, a *stretch* is added to the heartbeat interval, so that the total heartbeat rate stays constant.
 A multiple of the stretch is added to the TTL. The stretch is computed from the replicated state, so a new leader
@@ -41,11 +42,12 @@ class _Lease(Struct):
     until_s: float
     renewed_s: float
     inherited_until_s: float = -inf  #: latest end of a stretched lease from an earlier leader
+    postponed_until_s: float = -inf
     expiring: bool = False
 
     @property
     def end_s(self) -> float:
-        return max(self.until_s, self.inherited_until_s)
+        return max(self.until_s, self.inherited_until_s, self.postponed_until_s)
 
 
 class Leases:
@@ -54,6 +56,7 @@ class Leases:
         self._stretch_ms_max = round(stretch_s_max * 1_000)
         self.duration_s_max = self._duration_s(self._stretch_ms_max)
         self._leases: dict[str, _Lease] = {}
+        self.postponed: set[str] = set()  #: the uids of the silent executors whose attempts may still be running
         self._held_until_s = -inf
         self._next_s = inf  #: no lease ends earlier, so they need not be checked before
 
@@ -96,17 +99,39 @@ class Leases:
         self._next_s = min((lease.end_s for lease in self._leases.values()), default=inf)
 
     def grant(self, uid: str, incarnation: int, now_s: float, stretch_ms: int = 0) -> bool:
-        """Grant or renew a lease. Return False if the lease is being expired, which cannot be undone, or if the
-        incarnation is outdated."""
+        """Grant or renew a lease. Return False if the lease is being expired or the incarnation is outdated."""
         lease, until_s = self._leases.get(uid), now_s + self._duration_s(stretch_ms)
         if lease is None or lease.incarnation < incarnation:
             self._leases[uid] = _Lease(incarnation, max(until_s, self._held_until_s), now_s)
             self._next_s = min(self._next_s, self._leases[uid].end_s)
+            self.postponed.discard(uid)
             return True
         if lease.expiring or lease.incarnation != incarnation:
             return False
         lease.until_s, lease.renewed_s = max(lease.until_s, until_s), now_s
+        if uid in self.postponed:
+            self.postponed.remove(uid)
+            lease.postponed_until_s = -inf
+            self._next_s = min(self._next_s, lease.end_s)
         return True
+
+    def silent_ms(self, uid: str, now_s: float) -> int:
+        """Return the duration of the longest lease that has certainly ended on an executor."""
+        return int(ttl_within_s(now_s - self._leases[uid].renewed_s) * 1_000)
+
+    def end_s(self, uid: str, ttl_ms: int) -> float:
+        """Return when a long lease will certainly have ended, unless its executor comes back."""
+        ttl_s = (ttl_ms + 1) / 1_000  # `silent_ms` rounds down
+        return max(self._leases[uid].renewed_s + ttl_s + margin_s(ttl_s), self._held_until_s)
+
+    def postpone(self, uid: str, incarnation: int, ttl_ms: int) -> None:
+        """Let an expired executor come back, and expire it again when a lease of `ttl_ms` has ended."""
+        lease = self._leases.get(uid)
+        if lease is not None and lease.incarnation == incarnation:
+            lease.expiring, lease.postponed_until_s = False, self.end_s(uid, ttl_ms)
+            lease.until_s = max(lease.until_s, self._held_until_s)
+            self.postponed.add(uid)
+            self._next_s = min(self._next_s, lease.end_s)
 
     def age_s(self, now_s: float) -> float:
         """Return the longest time since a lease was renewed; 0 if there is none."""
@@ -117,7 +142,7 @@ class Leases:
         return {uid: round((now_s - lease.renewed_s) * 1_000) for uid, lease in self._leases.items()}
 
     def expired(self, now_s: float) -> list[tuple[str, int]]:
-        """Return (uid, incarnation) of the leases that have expired. They can no longer be renewed."""
+        """Return (uid, incarnation) of the leases that have expired. Only `postpone` allows their renewal."""
         if now_s < self._next_s:
             return []
         self._find_next()
@@ -130,6 +155,7 @@ class Leases:
         lease = self._leases.get(uid)
         if lease is not None and lease.incarnation == incarnation:
             del self._leases[uid]
+            self.postponed.discard(uid)
 
     def next_s(self) -> float | None:
         """Return when to call `expired` again; None if there are no leases."""

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from tiflow.base.terminal import size, span
 from tiflow.base.values import show_duration
+from tiflow.master.sessions.leases import Leases
 from tiflow.master.views.jobs import rebuild_pause_reason, task_counts
 from tiflow.master.work.input_jobs import responsible_input
 from tiflow.master.work.locations import location_of
@@ -20,6 +21,7 @@ from tiflow.master.work.outcomes import limit_text
 from tiflow.sched.actions.busy import grace
 from tiflow.sched.actions.lookup import earlier_call, find_project, options_of, template_of
 from tiflow.sched.actions.quotas import memory_quota, memory_remedy
+from tiflow.sched.actions.recovery.leases import durations_ms
 from tiflow.sched.actions.schedules import runs
 from tiflow.sched.plan import explain, fit, gpus, spares
 from tiflow.sched.plan.fit import Conditions, Demand, Obstacle, Reason
@@ -98,6 +100,22 @@ def explain_job(state: State, conditions: Conditions, job: Call, clock: Clock) -
 def explain_no_room(job: Call, reason: str) -> Explanation:
     """Explain that a job or a running task is waiting for room in its project's quota."""
     return _held_explanation(_Subject("", 0, job.count, "no room: "), _Held("room", reason, "room"))
+
+
+def explain_silence(state: State, leases: Leases, job: Call, now_s: float) -> list[Explanation]:
+    """Explain that a task of a job is on a silent executor, if there is such a task. `now_s` is monotonic."""
+    for uid in sorted(leases.postponed):
+        executor = state.executors[uid]
+        for call_uid, ttl_ms in durations_ms(state, executor).items():
+            if location_of(state, state.calls[call_uid]).job.uid != job.uid:
+                continue
+            left_s = max(1, round(leases.end_s(uid, ttl_ms) - now_s))
+            text = (
+                f"executor {executor.name} does not answer, but may still be running a task of this job; unless the "
+                f"executor comes back, the attempt counts as lost when its lease ends in {span(left_s)}"
+            )
+            return [_held_explanation(_Subject("", 0, job.count, ""), _Held("lease", text, "the end of a lease"))]
+    return []
 
 
 def _held_explanation(subject: _Subject, held: _Held) -> Explanation:

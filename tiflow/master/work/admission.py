@@ -336,7 +336,7 @@ def _process_key(task: TaskSpec, project: str) -> str:
         task.recycle_after,
         serial,
     )
-    seat = task.resources, task.selectors, task.calls_per_worker, task.preemptible
+    seat = task.resources, task.selectors, task.calls_per_worker, task.preemptible, task.lease_ms
     return blake2b(_encode((code, settings, seat)), digest_size=16).hexdigest()
 
 

@@ -99,11 +99,21 @@ def _record_beginning(state: State, call: Call, lease: Lease, items: int) -> Non
         limits.count_start(state, call)
     if lease.turn_ends_at_ms:
         lease = replace(lease, turn_ends_at_ms=state.clock.now_ms + spare_turns.TURN_MS)
+    if not lease.ttl_ms and not lease.extends_at_ms:
+        lease = _with_long_lease(state, call, lease)
     begun_at_ms = lease.begun_at_ms or state.clock.wall_ms
     call = replace(call, lease=replace(lease, begun=lease.begun | items, begun_at_ms=begun_at_ms, expires_at_ms=0))
     if items & lease.prefetched:
         call = with_slot(call, items, state.clock.wall_ms)
     state.calls.put(call)
+
+
+def _with_long_lease(state: State, call: Call, lease: Lease) -> Lease:
+    """Give an attempt that has begun the lease of its options, or else the timer for the automatic long lease."""
+    ttl_ms = options_of(state, call).lease_ms
+    if ttl_ms:
+        return replace(lease, ttl_ms=ttl_ms)
+    return replace(lease, extends_at_ms=state.clock.now_ms + state.bounds.long_lease_after_ms)
 
 
 def with_slot(call: Call, items: int, wall_ms: Millis) -> Call:

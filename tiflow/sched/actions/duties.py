@@ -20,7 +20,7 @@ from tiflow.sched.actions import (
 )
 from tiflow.sched.actions.busy import holding, spare_turns
 from tiflow.sched.actions.lookup import options_of
-from tiflow.sched.actions.recovery import outages
+from tiflow.sched.actions.recovery import leases, outages
 from tiflow.sched.actions.schedules import backfills, firing, runs
 from tiflow.sched.state.index import ChoreKey, Timer
 from tiflow.sched.state.parts import Work
@@ -89,6 +89,7 @@ TIMER_HANDLERS: dict[Timer, Callable[[State, Any], object]] = {
     Timer.EXPIRY: calls.stop_if_overdue,
     Timer.SLEEP: workflows.end_sleep,
     Timer.SPARE_TURN: spare_turns.end_turn,
+    Timer.LONG_LEASE: leases.extend,
     Timer.TEMPLATE: templates.delete_template_if_unused,
     Timer.RELEASE: templates.delete_release_if_unused,
     Timer.LIMIT: limits.delete_if_unused,

@@ -142,6 +142,14 @@ def review_slice(state: State, chore: Chore) -> None:
         _review_lease(state, state.calls[uid], state.executors.get(chore.executor))
 
 
+def lose(state: State, call: Call, ending: Ending) -> None:
+    """End an attempt without a report from its executor. Its processes must be certain to be dead."""
+    lease = call.lease
+    assert lease is not None
+    outcome = Outcome(Code.LOST, exit_code=ending.value)
+    attempts.end_items(state, call, Report(call.uid, lease.fence, outcome, lease.left))
+
+
 def _review_lease(state: State, call: Call, executor: Executor | None) -> None:
     lease = call.lease
     assert lease is not None
@@ -149,8 +157,7 @@ def _review_lease(state: State, call: Call, executor: Executor | None) -> None:
         ending = Ending.REPLACED
         if executor is not None and executor.ending is not None:
             ending = executor.ending
-        outcome = Outcome(Code.LOST, exit_code=ending.value)
-        attempts.end_items(state, call, Report(call.uid, lease.fence, outcome, lease.left))
+        lose(state, call, ending)
         return
     row = state.drains.get(executor.name)
     if row is not None and row.is_overdue:

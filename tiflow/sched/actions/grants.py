@@ -143,6 +143,8 @@ def grant(state: State, call: Call, count: int, seat: Seat, template: Template, 
         prefetched=prefetched,
         expires_at_ms=call.expires_at_ms,
     )
+    if options.lease_ms and prefetched != left:  # a prefetched call gets its long lease when it begins
+        lease = replace(lease, ttl_ms=options.lease_ms)
     if seat.is_spare:
         lease = replace(lease, turn_ends_at_ms=state.clock.now_ms + spare_turns.LOAD_MS_MAX)
     granted = replace(

@@ -246,6 +246,10 @@ class Lease(Record, frozen=True):
     #: Takes over from `Call.expires_at_ms` until the call is known to have begun. It has no timer, because the
     #: executor gives the call back at that time.
     expires_at_ms: Annotated[Millis, Since(2)] = 0
+    #: How long the attempt may run after the last heartbeat of its executor; 0 if it has only the executor's lease.
+    #: The executor relies on this duration, so it never decreases. See `actions.recovery.leases`.
+    ttl_ms: Annotated[Millis, Since(2)] = 0
+    extends_at_ms: Annotated[Millis, Since(2)] = 0  #: log time at which the attempt gets the automatic long lease
 
 
 class PastAttempt(Record, frozen=True):

@@ -269,6 +269,10 @@ class Executor(Record, frozen=True):
     ending: Ending | None = None  #: None while it is alive
     ended_revision: int = 0  #: see `Acknowledgement`
     dedication: Annotated[Dedication | None, Since(2)] = None  #: None if it takes all work
+    #: The cluster's lease, if it is longer than the silence after which the executor begins no calls; otherwise 0.
+    #: It is stored because the next leader may have other settings.
+    lease_ms: Annotated[Millis, Since(2)] = 0
+    installation: Annotated[str, Since(2)] = ""  #: like `location`, but it survives a reboot; "" if unknown
 
 
 class Drain(Record, frozen=True):
@@ -368,6 +372,8 @@ class Bounds(Struct, frozen=True):
     dependents_max: int = 100_000  #: inputs that wait for one source
     inputs_max: int = 20_000  #: of one call
     executors_max: int = 10_000  #: that are alive, and that are drained
+    long_lease_after_ms: Millis = 60_000  #: the run time after which an attempt gets `long_lease_ms`
+    long_lease_ms: Millis = 120_000
     blocked_max: int = 100  #: blocked seats of an executor, beyond one for each slot
     stalled_max: int = 16  #: stalled tasks of a project at which it starts no more jobs; see `fit.lane_obstacle`
     apps_max: int = 100  #: per project

@@ -96,6 +96,7 @@ class Timer(IntEnum):
     DELETED_SCHEDULE = 18
     UNARCHIVING = 19
     SPARE_TURN = 20
+    LONG_LEASE = 21
 
 
 Alarm: TypeAlias = tuple[Millis, Timer, Any]  #: a time, what is due then, and the key of the row
@@ -426,6 +427,8 @@ class Index:
             seats, slots = load.count_items(seat, items, begun, blocked, begun * lease.begun_at_ms)
         else:
             seats, slots = load.count_items(seat, items)
+        if lease.extends_at_ms:
+            self.timers.update((lease.extends_at_ms, Timer.LONG_LEASE, call.uid), sign)
         if lease.turn_ends_at_ms:
             self.timers.update((lease.turn_ends_at_ms, Timer.SPARE_TURN, call.uid), sign)
         if call.kind is Kind.WORKFLOW:

@@ -1,10 +1,13 @@
 """Renews the leases of executors when their heartbeats arrive, and ends the executors whose leases have expired."""
 
 import asyncio
+from functools import partial
+from itertools import starmap
 from typing import NoReturn
 
 import structlog
 
+from tiflow.config.settings import TTL_PER_STRETCH
 from tiflow.daemon.eventloop import until_round_s
 from tiflow.errors import TiflowError
 from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
@@ -14,6 +17,7 @@ from tiflow.master.sessions.session import Session
 from tiflow.master.work.outcomes import ENDINGS
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions import executors
+from tiflow.sched.actions.recovery.leases import end_expired, set_cluster_lease
 from tiflow.sched.state.cluster import Ending
 
 GRANT_GATHER_S = 0.02  #: heartbeats that arrive within this time share a majority round, in seconds
@@ -30,7 +34,8 @@ class ExecutorLeases:
 
     def __init__(self, term: Term) -> None:
         config = term.config
-        self.ttl_s = config.keepalive_ttl.seconds
+        self.ttl_s = config.silence_ms / 1_000
+        self.lease_ms = config.lease.ms if config.lease.ms > config.silence_ms else 0  #: see `Executor.lease_ms`
         self.keepalive_s = config.keepalive_interval.seconds
         self.table = Leases(self.ttl_s, config.keepalive_stretch_max.seconds)
         self.hold = HoldTimer(self.table)
@@ -63,10 +68,23 @@ class ExecutorLeases:
         if not self.renew(session.executor_uid, session.incarnation):
             return
         self.table.confirm(session.executor_uid, beat.lease_left_ms / 1_000, now_s)
-        hold = self.hold.grant(self._machine.state, now_s)
-        grant = pb.LeaseGrant(seq=beat.seq, term=self._term.number, hold=hold, stretch_ms=self.stretch_ms)
+        grant = pb.LeaseGrant(seq=beat.seq, term=self._term.number, stretch_ms=self.stretch_ms)
+        grant.long_ttl_ms = self._committed_lease_ms(session, beat)
+        self.hold.extend(grant, self._machine.state, now_s)
         self._grants.append((session, grant))
         self._has_grants.set()
+
+    def _committed_lease_ms(self, session: Session, beat: pb.Heartbeat) -> int:
+        """Return how much of the cluster's lease an executor may rely on, and commit a setting that has changed."""
+        uid = session.executor_uid
+        committed_ms = self._machine.state.executors[uid].lease_ms
+        if committed_ms != self.lease_ms:
+            granted_ms = max(self.lease_ms, self.ttl_s * 1_000 + TTL_PER_STRETCH * self.stretch_ms)
+            if committed_ms < self.lease_ms or beat.lease_left_ms <= granted_ms:
+                self._proposer.enqueue(
+                    partial(set_cluster_lease, uid=uid, incarnation=session.incarnation, lease_ms=self.lease_ms)
+                )
+        return min(committed_ms, self.lease_ms)
 
     async def grant(self) -> NoReturn:
         """Acknowledge each heartbeat after a majority round that began after the heartbeat arrived. Otherwise a
@@ -104,9 +122,26 @@ class ExecutorLeases:
     async def _expire_due(self) -> None:
         count_down = self.hold.progress(self._machine.state, self._now_s())
         lost = self.table.expired(self._now_s())[:EXPIRED_AT_ONCE]
-        await asyncio.gather(*(self.expire(uid, incarnation, Ending.LEASE_EXPIRED) for uid, incarnation in lost))
+        silences = [(uid, incarnation, self.table.silent_ms(uid, self._now_s())) for uid, incarnation in lost]
+        await asyncio.gather(*starmap(self._end_expired, silences))
         if count_down is not None:
             await self._proposer.enqueue(count_down)
+
+    async def _end_expired(self, uid: str, incarnation: int, silent_ms: int) -> None:
+        """End the attempts of a silent executor whose leases are over, and the executor itself if none remains.
+
+        The executor cannot open a session meanwhile, so its next welcome lists all attempts that it has lost.
+        """
+        session = self._term.sessions.get(uid)
+        if session is not None and session.incarnation == incarnation:
+            self._term.remove_session(session)
+            session.close()
+        next_ms = await self._proposer.propose_internal(end_expired, uid, incarnation, silent_ms)
+        if next_ms is None:
+            await self.expire(uid, incarnation, Ending.LEASE_EXPIRED)
+        elif next_ms > silent_ms:  # otherwise the next search continues with another slice
+            self.table.postpone(uid, incarnation, next_ms)
+            log.warning("executor_silent", executor=self._machine.state.executors[uid].name, lease_ms=next_ms)
 
     async def expire(self, uid: str, incarnation: int, ending: Ending) -> None:
         """End an incarnation of an executor, which makes its tasks wait for another executor."""

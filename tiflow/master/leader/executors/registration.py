@@ -16,7 +16,7 @@ from tiflow.master.leader.term import Term
 from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions import executors
-from tiflow.sched.state.cluster import Executor
+from tiflow.sched.state.cluster import Ending, Executor
 from tiflow.security.principal import Caller
 from tiflow.security.signed import KEY_BYTES
 from tiflow.spec.model import IMAGES_LABEL, IMAGES_LABEL_CHARS_MAX, LABEL_CHARS_MAX, LABELS_MAX, TOKEN_CHARS_MAX
@@ -67,10 +67,12 @@ class Registration:
         executor = self._machine.state.executors.get(hello.uid)
         if hello.incarnation:
             known = executor is not None and executor.is_alive and executor.incarnation == hello.incarnation
-            if not known or not self._leases.renew(hello.uid, hello.incarnation):
+            if not known:
                 session = Session(hello.uid, hello.incarnation)
                 session.close(pb.LeaderMessage(expired=pb.Expired()))
                 return session
+            if not self._leases.renew(hello.uid, hello.incarnation):
+                raise Unavailable("the leader is ending the expired leases of this executor")
             assert executor is not None
         else:
             executor = await self._register(hello, caller)
@@ -130,9 +132,14 @@ class Registration:
             location=hello.location,
             key_id=caller.principal.key_id,
             dedication=parse_dedication(dedicated, hello.labels),
+            lease_ms=self._leases.lease_ms,
+            installation=hello.installation,
         )
         _check_executor(executor)
         old = state.executors.get(hello.uid)
+        if old is not None and old.uid in self._leases.table.postponed and _is_restart_of(old, executor):
+            await self._leases.expire(old.uid, old.incarnation, Ending.LEASE_EXPIRED)
+            old = state.executors.get(hello.uid)
         try:
             # reject it here, so that the repeated attempts of a cloned executor stay out of the log
             if old is not None and old.is_alive and old.address != hello.address:
@@ -169,11 +176,18 @@ class Registration:
         self._dispatcher.send_all(session, leased, held)
 
 
+def _is_restart_of(silent: Executor, new: Executor) -> bool:
+    """Whether a silent executor has come back at another address or after a reboot, so that its attempts are dead."""
+    if silent.address != new.address:
+        return bool(new.location) and new.location == silent.location
+    return bool(new.installation) and new.installation == silent.installation and new.location != silent.location
+
+
 def _check_executor(executor: Executor) -> None:
     """Raise InvalidArgument unless the fields that an executor has sent about itself are valid."""
     for name in ("uid", "boot_id"):
         Length(1, TOKEN_CHARS_MAX).check(name, getattr(executor, name))
-    for name in ("version", "location"):
+    for name in ("version", "location", "installation"):
         Length(0, TOKEN_CHARS_MAX).check(name, getattr(executor, name))
     check_id("name", executor.name)
     Length(1, ADDRESS_CHARS_MAX).check("address", executor.address)

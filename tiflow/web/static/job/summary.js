@@ -69,7 +69,8 @@ function TaskSummary({ job, query }) {
   const why = job.waiting
     ? html`<${Explanation} job=${job} />`
     : html`<${Note}>The reason is unavailable while there is no leader.<//>`;
-  const waits = counts.waiting > 0 && html`<${Section} key="waits" title="Why tasks are waiting">${why}<//>`;
+  const isWaiting = counts.waiting > 0 || job.explanations?.[0]?.cause === "lease";
+  const waits = isWaiting && html`<${Section} key="waits" title="Why tasks are waiting">${why}<//>`;
   return html`
     ${showsError && html`<div class="banner bad"><${Icon} name="bad" />${error}</div>`}
     ${isCall && html`<${Call} job=${job} />`}
