@@ -3,7 +3,9 @@
 import asyncio
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from typing import Any
 from pathlib import Path
 
 import pytest
@@ -15,6 +17,19 @@ pytestmark = pytest.mark.tier(3)
 
 DEFAULTS = {"keepalive-ttl": "auto"}  #: undoes the setting of the test clusters
 SHORT = {"keepalive-ttl": "3s", "keepalive-interval": "300ms"}
+
+
+@pytest.fixture
+def connected(new_cluster: Callable[..., Cluster]) -> Iterator[Callable[..., Cluster]]:
+    """Like `new_cluster`, but tasks start in the newest cluster."""
+    with ExitStack() as clients:
+
+        def connect(**options: Any) -> Cluster:
+            cluster = new_cluster(**options)
+            clients.enter_context(tiflow.connect(cluster.master_addrs))
+            return cluster
+
+        yield connect
 
 
 def beat(path: str) -> bool:
@@ -67,15 +82,15 @@ def end(*paths: Path) -> None:
 
 @pytest.mark.timeout(400)
 def test_with_default_settings_long_tasks_survive_a_minute_without_masters(
-    new_cluster: Callable[..., Cluster], tmp_path: Path
+    connected: Callable[..., Cluster], tmp_path: Path
 ):
     """The two clusters share one test, because it waits for three minutes."""
-    clusters = [new_cluster(masters=masters, executors=1, slots=6, master_config=DEFAULTS) for masters in (1, 3)]
+    clusters = []
     jobs = {}
-    for cluster in clusters:
-        cluster.client()
+    for masters in (1, 3):
+        clusters.append(connected(masters=masters, executors=1, slots=6, master_config=DEFAULTS))
         for function in (work, shared_work, with_local_step, with_remote_step):
-            path = tmp_path / f"{function.__name__}-{len(cluster.masters)}"
+            path = tmp_path / f"{function.__name__}-{masters}"
             jobs[path] = function.start(str(path))
     eventually(lambda: all(map(processes, jobs)), 60)
     time.sleep(120)
@@ -98,9 +113,8 @@ def test_with_default_settings_long_tasks_survive_a_minute_without_masters(
         assert (job.result(60), len(processes(path))) == (bytes(1), 1), path.name
 
 
-def test_a_stall_of_the_only_master_kills_no_task(new_cluster: Callable[..., Cluster], tmp_path: Path):
-    cluster = new_cluster(masters=1, executors=1, master_config=DEFAULTS)
-    cluster.client()
+def test_a_stall_of_the_only_master_kills_no_task(connected: Callable[..., Cluster], tmp_path: Path):
+    cluster = connected(masters=1, executors=1, master_config=DEFAULTS)
     job = work.start(str(tmp_path / "task"))
     eventually(lambda: processes(tmp_path / "task"))
 
@@ -113,9 +127,8 @@ def test_a_stall_of_the_only_master_kills_no_task(new_cluster: Callable[..., Clu
     assert len(processes(tmp_path / "task")) == 1
 
 
-def test_results_and_timeouts_count_during_an_outage(new_cluster: Callable[..., Cluster], tmp_path: Path):
-    cluster = new_cluster(masters=1, executors=1, slots=6, master_config=SHORT)
-    cluster.client()
+def test_results_and_timeouts_count_during_an_outage(connected: Callable[..., Cluster], tmp_path: Path):
+    cluster = connected(masters=1, executors=1, slots=6, master_config=SHORT)
     paths = small, large, timed, short, shared = [tmp_path / name for name in "abcde"]
     leased = work.options(lease="10m")
     jobs = [leased.start(str(small)), leased.start(str(large), 1 << 20), work.start(str(short))]
@@ -135,10 +148,9 @@ def test_results_and_timeouts_count_during_an_outage(new_cluster: Callable[..., 
 
 
 def test_each_task_of_a_frozen_agent_moves_when_its_own_lease_ends(
-    new_cluster: Callable[..., Cluster], tmp_path: Path
+    connected: Callable[..., Cluster], tmp_path: Path
 ):
-    cluster = new_cluster(masters=3, executors=1, slots=3, master_config=SHORT)
-    cluster.client()
+    cluster = connected(masters=3, executors=1, slots=3, master_config=SHORT)
     paths = short, medium, long = [tmp_path / name for name in "abc"]
     work.start(str(short))
     work.options(lease="10s").start(str(medium))
@@ -162,12 +174,11 @@ def test_each_task_of_a_frozen_agent_moves_when_its_own_lease_ends(
 
 @pytest.mark.parametrize("has_rebooted", [False, True])
 def test_an_executor_that_comes_back_without_the_attempt_ends_the_wait(
-    new_cluster: Callable[..., Cluster], tmp_path: Path, has_rebooted: bool
+    connected: Callable[..., Cluster], tmp_path: Path, has_rebooted: bool
 ):
     (tmp_path / "machine-id").write_text("1")
     patch = f"from tiflow.exec.data import location; location.MACHINE_ID = '{tmp_path}/machine-id'"
-    cluster = new_cluster(masters=1, executors=1, master_config=SHORT, patches={"e1": patch})
-    cluster.client()
+    cluster = connected(masters=1, executors=1, master_config=SHORT, patches={"e1": patch})
     job = work.options(lease="1h").start(str(tmp_path / "task"))
     eventually(lambda: processes(tmp_path / "task"))
     cluster.kill_host("e1")

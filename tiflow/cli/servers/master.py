@@ -61,8 +61,8 @@ from tiflow.cli.common.command import command, only_on_linux
 @click.option(
     "--restore-from-metadata",
     is_flag=True,
-    help="Restore jobs from the metadata database, after the disks of all masters were lost. Stop all executors first, "
-    "or their tasks may run twice at once.",
+    help="Restore jobs from the metadata database, after the disks of all masters were lost. Stop all executors "
+    "first, or their tasks may run twice at once.",
 )
 def master(config: str | None, *, restore_from_metadata: bool, **overrides: object) -> int:
     """Run a master until SIGTERM or Ctrl-C.

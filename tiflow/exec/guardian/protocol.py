@@ -39,7 +39,7 @@ class RenewLease(GuardianMessage, frozen=True):
 
 
 class SetLongLeases(GuardianMessage, frozen=True):
-    """Let some children outlive the lease. This message replaces the previous one, so it can also end a long lease."""
+    """Let some children outlive the lease. This message replaces the previous one, so it also ends long leases."""
 
     until_ns: dict[str, int]  #: by token
     #: For helpers and fork servers, which run no attempts themselves, but may work for the attempts that continue.

@@ -61,7 +61,7 @@ const LimitReason = ({ reason, name, project }) =>
 
 export function Explanation({ job }) {
   // the steps that a workflow awaits are shown elsewhere
-  const waiting = job.explanations.filter((each) => each.waiting);
+  const waiting = job.explanations.filter((each) => each.waiting || each.cause === "lease");
   const [one] = waiting;
   if (!one) return null;
   // the steps of a workflow may wait for different limits
