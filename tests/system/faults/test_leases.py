@@ -80,7 +80,6 @@ def end(*paths: Path) -> None:
         path.with_suffix(".end").touch()
 
 
-@pytest.mark.timeout(400)
 def test_with_default_settings_long_tasks_survive_a_minute_without_masters(
     connected: Callable[..., Cluster], tmp_path: Path
 ):

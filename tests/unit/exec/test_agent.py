@@ -1023,3 +1023,15 @@ def check_events(events, slots):
         agent.outbox.acknowledge(1 << 60)
     assert agent.held() == []
     assert agent.busy_slots == 0
+
+
+def test_a_long_lease_lets_tasks_continue_but_not_begin():
+    agent = Agent(1)
+    agent.grant(5.0, now=0.0, long_until=120.0)
+    (run,) = agent.assign([assignment(1, 1), assignment(2, 1)], 4.0)
+
+    agent.succeeded(run.slot, run.number, [b"1"], 1, 6.0)
+
+    assert agent.batch_ended(run.slot, run.number, 6.0) == []
+    assert reports(agent) == [("succeeded", 1, 0, 1)]
+    assert [run.assignment.placement for run in agent.grant(12.0, now=7.0)] == [2]

@@ -74,6 +74,43 @@ async def test_the_guardian_kills_tasks_at_the_ttl_when_the_agent_is_stopped(
     await leader.until(lambda: leader.ends(2))
 
 
+async def start_with_long_lease(leader: FakeLeader, task: pb.Assignment) -> None:
+    leader.assign(task)
+    leader.send(long_leases=pb.LongLeases(ttls_ms={task.placement: 600_000}))
+    await leader.until(lambda: leader.started(task.placement) or leader.ends(task.placement))
+
+
+async def test_only_the_attempt_with_the_long_lease_outlasts_a_stopped_agent(start, lead, tasks, tmp_path):
+    leader = await lead(ttl_ms=TTL_MS)
+    executor = await start(leader, slots=2)
+    go = tmp_path / "go"
+    await start_with_long_lease(leader, command(2, "sh", "-c", 'until [ -e "$0" ]; do sleep 0.05; done', str(go)))
+    # the next task inherits the worker process of this one, but not its lease
+    await start_with_long_lease(leader, python(3, "tasks:same", path=[tasks], job_uid=1))
+    await leader.until(lambda: leader.ends(3))
+    pids = await start_sleeping_task(leader, tasks, tmp_path)
+
+    executor.signal(signal.SIGSTOP)
+    await eventually(lambda: not any(map(alive, pids)))
+    go.touch()
+    executor.signal(signal.SIGCONT)
+
+    await leader.until(lambda: leader.ends(1) and leader.ends(2))
+    assert [leader.ends()[placement, 0].kind for placement in (1, 2)] == ["released", "succeeded"]
+
+
+async def test_a_long_lease_does_not_let_other_tasks_outlast_a_stopped_guardian(start, lead, tasks, tmp_path):
+    leader = await lead(ttl_ms=TTL_MS)
+    executor = await start(leader, slots=2)
+    await start_with_long_lease(leader, command(2, "sleep", "600"))
+    pids = await start_sleeping_task(leader, tasks, tmp_path)
+
+    executor.hang_guardian()
+    leader.granting = False
+
+    await eventually(lambda: not any(map(alive, pids)))
+
+
 async def test_tasks_die_with_the_agent_and_a_restarted_executor_waits_for_that(start, leader, tasks, tmp_path):
     executor = await start(leader)
     pids = await start_sleeping_task(leader, tasks, tmp_path)

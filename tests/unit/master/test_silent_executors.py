@@ -1,0 +1,58 @@
+"""How a leader grants the cluster's lease, and how it treats an executor that has fallen silent."""
+
+from collections.abc import AsyncIterator
+
+import pytest
+
+from tests.support.leader import Stage
+from tiflow.errors import Unavailable
+from tiflow.rpc import tiflow_pb2 as pb
+
+
+@pytest.fixture
+async def stage() -> AsyncIterator[Stage]:
+    stage = await Stage().begin(2)
+    yield stage
+    await stage.end()
+
+
+async def granted_ms(stage: Stage, lease_left_ms: int) -> int:
+    seq = len(stage.leases()) + 1
+    stage.heartbeat(seq, lease_left_ms=lease_left_ms)
+    await stage.until(lambda: seq in stage.leases())
+    await stage.proposer.propose(lambda _: None)
+    return next(one.lease_grant.long_ttl_ms for one in stage.received if one.lease_grant.seq == seq)
+
+
+async def test_the_state_always_covers_the_lease_that_an_executor_relies_on(stage: Stage):
+    stage.leader.leases.lease_ms = 120_000
+    assert [await granted_ms(stage, 0), await granted_ms(stage, 0)] == [0, 120_000]
+
+    stage.leader.leases.lease_ms = 0  # one master has become three
+    assert await granted_ms(stage, 119_000) == 0
+    assert stage.state.executors["u1"].lease_ms == 120_000
+    await granted_ms(stage, 4_000)
+    assert stage.state.executors["u1"].lease_ms == 0
+
+
+async def test_a_silent_executor_comes_back_only_after_its_lost_attempts_are_committed(stage: Stage):
+    await stage.report(stage.event(0))
+    await stage.start("long", lease_ms=600_000)
+    await stage.until(lambda: stage.assignments("long"))
+    short, long = stage.event(1).placement, stage.event(0, job_id="long").placement
+    hello = pb.Hello(uid="u1", incarnation=stage.session.incarnation, held=[short, long])
+    leases = stage.leader.leases
+    later_s = leases._now_s() + 100
+    leases._now_s = lambda: later_s
+
+    leases.table.expired(later_s)
+    with pytest.raises(Unavailable):
+        await stage.connect(hello)
+    await leases._expire_due()
+    assert not stage.leader.term.available
+
+    stage.received.clear()
+    await stage.connect(hello)
+    await stage.until(lambda: any(one.long_leases.ttls_ms == {long: 600_000} for one in stage.received))
+    assert stage.received[0].welcome.unknown == [short]
+    assert leases.table.expired(later_s + 100), "its next silence must not wait for the long lease"
