@@ -448,6 +448,7 @@ class TaskSpec(Record, frozen=True):
     heartbeat_ms: Annotated[Millis, Between(0, TIMEOUT_MS_MAX)] = 0
     #: how long an attempt may continue without the masters; 0 means that the option is not set
     lease_ms: Annotated[Millis, Between(0, LEASE_MS_MAX), Since(2)] = 0
+    at_most_once: Annotated[bool, Since(2)] = False  #: whether an interrupted attempt fails instead of running again
 
     @property
     def threads(self) -> int:
@@ -526,6 +527,7 @@ TASK_FIELDS = {
     "recycle_after": "recycle_after",
     "gang": "gang",
     "preemptible": "preemptible",
+    "at_most_once": "at_most_once",
     "show_values": "show_values",
 }
 

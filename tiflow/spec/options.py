@@ -192,6 +192,11 @@ class Options(TypedDict, total=False):
     #: If True, a task with a higher priority may stop a running attempt and take its place. The stopped task runs
     #: again later, and this does not count as a failure. The default is False.
     preemptible: bool | None
+    #: If True, a call fails instead of running again when its attempt is lost with its executor, or is stopped by a
+    #: drain or a shutdown. The call may then have run completely, in part, or not at all. `retries` still covers the
+    #: task's own failures, and `lease` defaults to two minutes. The option conflicts with `gang`, `preemptible` and
+    #: `calls_per_worker`. The default is False.
+    at_most_once: bool | None
     #: If True (the default), the dashboard, the command line and the REST API show short previews of the arguments
     #: and the result, with secrets masked. The steps and child workflows of a workflow inherit this option.
     show_values: bool | None
@@ -452,6 +457,7 @@ CALL_KINDS = {
     "recycle_after": _number(1, RECYCLE_AFTER_MAX),
     "gang": OptionKind(bool),
     "preemptible": OptionKind(bool),
+    "at_most_once": OptionKind(bool),
     "show_values": OptionKind(bool),
 }
 JOB_KINDS = {
@@ -595,7 +601,7 @@ def without_retry_functions(retry_on: Any) -> Any:
 
 
 _CELERY_OPTIONS = {
-    "acks_late": "remove it, because a call always runs again if its executor is lost",
+    "acks_late": "remove it, because a call runs again if its executor is lost, unless it has at_most_once=True",
     "autoretry_for": "use retry_on together with retries",
     "bind": "remove it and the parameter self; tiflow.current() describes the running attempt",
     "countdown": "use delay",
@@ -612,6 +618,7 @@ GANG_IN_WORKFLOW = (
     "submit an ordinary task that starts the gang with start_map, and waits for it (docs/guides/gpu-batch.md)"
 )
 _REMEDIES = {
+    "at_most_once": "a workflow continues by running its function again, so set it on the tasks of the workflow",
     "calls_per_worker": "only the calls of an async def task can share a process",
     "gang": "the tasks of a gang are one job, so use start_map or a job file",
     "heartbeat": "only a Python task can send heartbeats, so set it on such a task, or remove it",

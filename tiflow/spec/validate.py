@@ -209,6 +209,8 @@ def check_task_spec(task: TaskSpec) -> None:
         _check_shared_process(task)
     if task.preemptible and task.is_workflow:
         raise InvalidField("preemptible", "applies only to tasks and commands; remove it", True)
+    if task.at_most_once:
+        _check_at_most_once(task)
     if task.files is not None:
         check_files(task)
     if task.secrets:
@@ -230,6 +232,16 @@ def check_tasks(task: TaskSpec) -> None:
         check_gang(task)
     if task.limits:
         _check_limits(task)
+
+
+def _check_at_most_once(task: TaskSpec) -> None:
+    if task.is_workflow:
+        raise InvalidField("at_most_once", "applies only to tasks and commands; remove it", True)
+    conflicts = {"gang": task.gang, "preemptible": task.preemptible, "calls_per_worker": task.calls_per_worker > 1}
+    for name, is_set in conflicts.items():
+        if is_set:
+            reason = f"conflicts with {name}, which lets other tasks interrupt this task; remove one of them"
+            raise InvalidField("at_most_once", reason, True)
 
 
 def _check_limits(task: TaskSpec) -> None:

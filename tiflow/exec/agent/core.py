@@ -748,6 +748,8 @@ class Agent:
             end("failed", error=task.error, final=task.final, retry_after_ms=task.retry_after_ms, exception=result)
         elif result is not None:
             self.outbox.succeeded(placement_id, index, [result], task.run_us, **task.used)
+        elif error and placement.assignment.spec.at_most_once:  # the task has succeeded, so `retries` must not apply
+            end("failed", error=error, exit_code=EXECUTOR_FAULT)
         else:
             end("failed" if error else "released", error=error)
         self._drop_if_done(placement_id)

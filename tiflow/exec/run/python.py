@@ -215,6 +215,8 @@ class PythonDriver(Driver[WorkerProcess]):
         running = None
         if position is not None and position[0] is run and isinstance(end, Exited) and not worker.has_failed_to_fork:
             running = position[1]
+        elif worker.is_damaged and run.assignment.spec.at_most_once:  # the agent would start the task again
+            running = worker.next_index
         # a task can exit with the same code, but only in a process that has started
         is_unusable = isinstance(end, Exited) and end.exit_code == UNUSABLE_EXIT_CODE and not worker.has_started
         error = kill_reason or self._describe_death(end)

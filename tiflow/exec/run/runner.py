@@ -267,7 +267,8 @@ class AgentRunner:
         for driver in self._drivers:
             driver.poll(blocks=True)
         self._agent.drain(now())
-        if error and self._agent.busy_slots == 1:
+        may_be_retried = not any(assignment.spec.at_most_once for _, assignment in self.boxes())
+        if error and self._agent.busy_slots == 1 and may_be_retried:
             for driver in self._drivers:
                 driver.fail_running(error)
         self._context.journal.keep(self._agent.outbox)

@@ -130,7 +130,7 @@ class WorkerProcess:
         self._read = 0  #: value of FILLED up to which the Ends were read
         self._unreported: list[End] = []  #: those of them that `ends` has not returned yet
         self._ends = 0  #: number of the Ends of `run` that it has returned
-        self._damaged = False  #: whether a task has overwritten the shared memory
+        self.is_damaged = False  #: whether a task has overwritten the shared memory
         self._logs: dict[tuple[int, int], AttemptOutput] = {}  #: by batch and task
         self._logged: tuple[Run, int] | None = None  #: the task whose logs are open
         self._stack_readers: dict[object, bytearray] = {}  #: stderr since each call of `dump_stack` began
@@ -282,7 +282,7 @@ class WorkerProcess:
     @property
     def done(self) -> bool:
         """Whether the process has ended the batch and all followers that it will run."""
-        return self.run is not None and self._words[worker.DONE] == self._first_number and not self._damaged
+        return self.run is not None and self._words[worker.DONE] == self._first_number and not self.is_damaged
 
     def ends_written(self, number: int) -> int:
         """Return how many tasks of a batch have Ends in the shared memory, whether or not they were read."""
@@ -345,7 +345,7 @@ class WorkerProcess:
             position, started_ns = self._words[worker.POSITION], self._words[worker.STARTED_NS]
             if position == self._words[worker.POSITION]:
                 break
-        if self.run is None or self._damaged:
+        if self.run is None or self.is_damaged:
             return None
         for run in (self.run, *self._followers):
             if run.number == position >> 32:
@@ -372,7 +372,7 @@ class WorkerProcess:
         The last End waits for the final read, when the process is done or gone. Otherwise its retry, or the next call
         of its client, could arrive before this process is idle, and would have to start in a new process."""
         assert self.run is not None
-        if self._damaged:
+        if self.is_damaged:
             return
         filled = self._words[worker.FILLED]
         if self._words[worker.TOLD]:  # after FILLED, so that a step is never sent later than the end of its task
@@ -384,7 +384,7 @@ class WorkerProcess:
         try:
             self._unreported += worker.ends(self._memory, self._read, filled, most, is_durable=self._is_durable)
         except worker.DamagedMemory:
-            self._damaged = True
+            self.is_damaged = True
             raise
         self._read = filled
 

@@ -145,7 +145,8 @@ class Dispatcher:
                 self._end_lease(call, bug_outcome(bug))
                 continue
             if assignment is None:
-                self._end_lease(call, Outcome(Code.GIVEN_BACK))
+                may_have_run = predates_restore(state, call) and options_of(state, call).at_most_once
+                self._end_lease(call, Outcome(Code.STOPPED if may_have_run else Code.GIVEN_BACK))
                 continue
             more_bytes = assignment.ByteSize()
             if size_bytes and size_bytes + more_bytes > ASSIGNMENTS_BYTES:

@@ -28,6 +28,7 @@ TASK_FAILURES = frozenset(
         Code.NOT_STARTED,
         Code.EXECUTOR_FAULT,
         Code.LOST,
+        Code.NOT_REPEATED,
         Code.INPUT_FAILED,
         Code.CANNOT_RUN,
         Code.NO_LIMIT_KEY,
@@ -163,6 +164,8 @@ def code_text(outcome: Outcome | PastAttempt) -> str:
         return ""
     if code is Code.DEADLOCK:
         return _deadlock_text(None, outcome)
+    if code is Code.NOT_REPEATED and isinstance(outcome, Outcome):
+        return _not_repeated_text(outcome)
     if code is Code.TOO_MANY_FAILURES and outcome.message:
         return f"{_SENTENCES[code]}: {outcome.message}"
     if outcome.message:
@@ -241,6 +244,15 @@ def _losses_text(state: State, executors: Sequence[str]) -> str:
     if last is not None:
         text += f"; the last one was {last.name}"
     return text
+
+
+def _not_repeated_text(outcome: Outcome) -> str:
+    if outcome.caused_by is Code.SUCCEEDED:
+        return "its result was lost with its executor, and the task does not run again (at_most_once)"
+    cause = "the cluster was rebuilt"
+    if outcome.caused_by is not None:
+        cause = outcome.message or _SENTENCES[outcome.caused_by]
+    return f"{cause}; the task may have run, so it does not run again (at_most_once)"
 
 
 def _deadlock_text(limit: LimitRow | None, outcome: Outcome | PastAttempt) -> str:

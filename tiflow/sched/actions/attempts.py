@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from tiflow.base import bitsets
 from tiflow.errors import InvalidArgument, ResourceExhausted
-from tiflow.sched.actions import calls, faults, limits
+from tiflow.sched.actions import at_most_once, calls, faults, limits
 from tiflow.sched.actions.busy import spare_turns
 from tiflow.sched.actions.lookup import leased_call, options_of
 from tiflow.sched.actions.quotas import is_short_of_memory
@@ -238,6 +238,8 @@ def _end_attempt(state: State, call: Call, lease: Lease, report: Report, outcome
         elif call.cleanup_from and lease.prefetched and not call.attempt:  # there is nothing to clean up
             call = replace(call, stop=call.stop or Outcome(Code.CANCELED))
     else:
+        if outcome.code is Code.GIVEN_BACK and options_of(state, call).at_most_once:
+            outcome = Outcome(Code.STOPPED)  # its start was reported
         if lease.prefetched and call.attempt == 1:
             began_at_ms = state.clock.wall_ms - report.run_us // 1_000
             call = replace(call, started_at_ms=max(lease.granted_at_ms, began_at_ms))
@@ -340,6 +342,11 @@ def retry_or_close(state: State, call: Call, outcome: Outcome) -> None:
         calls.close(state, call, call.stop)
         return
     options = options_of(state, call)
+    if options.at_most_once:
+        failure = at_most_once.after_attempt(outcome)
+        if failure is not None:
+            calls.close(state, call, failure)
+            return
     is_limited = options.retries != UNLIMITED_RETRIES
     if code is Code.LOST:
         _retry_lost(state, call, outcome, options)

@@ -23,6 +23,7 @@ _REASONS = {
     Code.CRASHED: "crash",
     Code.EXECUTOR_FAULT: "crash",
     Code.LOST: "crash",
+    Code.NOT_REPEATED: "crash",
 }
 
 
@@ -74,7 +75,7 @@ def _cause_of(job: Call) -> Cause:
     assert outcome is not None
     return Cause(
         request.id,
-        Outcome(outcome.code, message=outcome.message, exit_code=outcome.exit_code),
+        Outcome(outcome.code, message=outcome.message, exit_code=outcome.exit_code, caused_by=outcome.caused_by),
         request.schedule,
         job.submitted_at_ms,
         job.started_at_ms,

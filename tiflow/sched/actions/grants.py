@@ -96,7 +96,9 @@ def _update_map(state: State, uid: int) -> None:
 def _can_be_gang(state: State, call: Call, options: CallOptions) -> bool:
     if call.kind is not Kind.ITEMS:
         return True  # a single call runs as usual
-    return call.count == state.maps[call.owner].count <= GANG_TASKS_MAX and not options.limits
+    if options.limits or options.at_most_once:
+        return False
+    return call.count == state.maps[call.owner].count <= GANG_TASKS_MAX
 
 
 def _has_mixed_keys(call: Call, options: CallOptions) -> bool:

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from tiflow.base import bitsets
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
-from tiflow.sched.actions import calls, inputs, jobs, ordering, results
+from tiflow.sched.actions import at_most_once, calls, inputs, jobs, ordering, results
 from tiflow.sched.actions.lookup import find_job, jobs_with_key, options_of, template_of
 from tiflow.sched.actions.quotas import Level, check_quota
 from tiflow.sched.actions.repairs import retrying
@@ -75,9 +75,10 @@ def recompute(state: State, uid: int, ranges: Ranges, token: str = "", by: str =
 
     A job that has ended runs again only if a user or a dependent call asks for that, with a `token`. Merely reading
     its results never changes its outcome. For a submitted call or map, the job is the client's submissions, which
-    cannot be reopened.
+    cannot be reopened. A submitted call with `at_most_once` fails instead, so that its client receives an error.
 
     Raises:
+        FailedPrecondition: The map is running, and has `at_most_once`.
         Unavailable: The call has only just ended, or an earlier request is still being processed.
     """
     call = state.calls.get(uid)
@@ -95,6 +96,8 @@ def recompute(state: State, uid: int, ranges: Ranges, token: str = "", by: str =
     if call.kind is not Kind.MAP or not call.request.id or (call.phase in ENDED and not token):
         return
     if call.phase not in ENDED:
+        if options_of(state, call).at_most_once:
+            raise FailedPrecondition(f"job {call.request.id} has the option at_most_once")
         _forget_successes(state, call, ranges)
         state.calls.put(replace(call, retry_token=token or call.retry_token))
         return
@@ -118,6 +121,8 @@ def _recompute_submitted(state: State, owner: Call, call: Call, ranges: Ranges) 
         return
     progress = state.maps[owner.uid]
     state.maps.put(replace(progress, succeeded=progress.succeeded - count))
+    if call.kind is Kind.CALL and options_of(state, call).at_most_once:
+        call = replace(call, stop=at_most_once.LOST_RESULT)
     calls.wait(state, replace(call, outcome=None, ended_at_ms=0))
 
 
@@ -216,5 +221,6 @@ def _note_of_end(job: Call) -> Note:
     """Return what the history keeps of an end that a retry removes."""
     outcome, failure = job.outcome, None
     if outcome is not None and job.phase in (Phase.FAILED, Phase.SKIPPED):
-        failure = Outcome(outcome.code, message=outcome.message[: calls.NOTE_CHARS_MAX], exit_code=outcome.exit_code)
+        message = outcome.message[: calls.NOTE_CHARS_MAX]
+        failure = Outcome(outcome.code, message=message, exit_code=outcome.exit_code, caused_by=outcome.caused_by)
     return Note(Event.ENDED, job.ended_at_ms, text=job.phase.name, failure=failure)

@@ -41,6 +41,8 @@ def capacity(state: State, demand: Demand) -> int:
     options, lane = demand.options, demand.lane
     if lane.is_alone or len(lane.avoided) >= SUSPECT_LOSSES or options.gang or options.max_per_executor:
         return 1
+    if options.at_most_once:  # a lost executor would also fail all the calls that were only waiting there
+        return 1
     if options.calls_per_worker > 1:
         return options.calls_per_worker
     if demand.call.request.unique or len(demand.call.lost_on) >= SUSPECT_LOSSES:

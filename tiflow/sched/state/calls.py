@@ -89,6 +89,9 @@ class Code(IntEnum):
     NO_LIMIT_KEY = 47  #: the current version needs a key for a limit, and the arguments do not provide one
     TOO_MANY_STEPS = 48
     DEADLOCK = 49  #: the message is the id of the limit that the workflow has waited for
+    #: The call has `at_most_once`, and would have had to run again. `Outcome.caused_by` is the code of its attempt,
+    #: which is SUCCEEDED if the result was lost, and None after a rebuild.
+    NOT_REPEATED = 60
 
     # A schedule has not started a run. CANNOT_RUN is the code for any other refusal.
     MISSED = 50  #: the cluster had no leader at that time
@@ -100,13 +103,14 @@ class Code(IntEnum):
     UNKNOWN_ZONE = 56  #: the leader's database of time zones lacks the zone of the schedule
 
 
+_NEW_CODES = Since(2, (Code.NOT_REPEATED,))
 CANCELLATIONS = frozenset({Code.CANCELED, Code.KILLED, Code.OWNER_ENDED, Code.OWNER_CANCELED, Code.FUTURE_CANCELED})
 
 
 class Outcome(Record, frozen=True):
     """The end of a call, a step or an attempt."""
 
-    code: Code = Code.SUCCEEDED
+    code: Annotated[Code, _NEW_CODES] = Code.SUCCEEDED
     #: After a success, the encoded result of each item, or its location. After a failure, at most one exception.
     values: tuple[bytes, ...] = ()
     blobs: tuple[Blob, ...] = ()  #: the data that `values` refer to
@@ -115,7 +119,7 @@ class Outcome(Record, frozen=True):
     is_final: bool = False  #: whether the executor knows that a retry cannot help, or that `retry_on` excludes it
     #: The code of the underlying failure: of the input for INPUT_FAILED, or DEADLINE_PASSED for a canceled workflow
     #: whose grace period has ended. In a failure, CANCELED means that the call has failed in its cleanup.
-    caused_by: Code | None = None
+    caused_by: Annotated[Code | None, _NEW_CODES] = None
     rank: int | None = None  #: in a gang, the member whose attempt ended in this way
     retry_after_ms: Millis = 0  #: the delay that a failed attempt has asked for; 0 if the backoff applies
 
@@ -227,7 +231,7 @@ class Lease(Record, frozen=True):
     canceled: int = 0  #: the items that must stop while the other items continue
     begun_at_ms: Millis = 0  #: wall clock
     #: Why the executor must stop the attempt. GIVEN_BACK asks only for the items that have not begun.
-    stop: Code | None = None
+    stop: Annotated[Code | None, _NEW_CODES] = None
     #: With PREEMPTED, the id and the priority of the job that needs the room. The id is "" in another project.
     preemptor: tuple[str, int] | None = None
     is_first_holder: bool = False  #: whether this lease has acquired `Call.holds`, and so counts against their rates
@@ -256,7 +260,7 @@ class PastAttempt(Record, frozen=True):
     """An attempt that has ended. Times are wall clock."""
 
     number: int
-    code: Code
+    code: Annotated[Code, _NEW_CODES]
     executor: str  #: the uid of the executor
     incarnation: int
     granted_at_ms: Millis

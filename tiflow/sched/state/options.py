@@ -63,6 +63,7 @@ class CallOptions(Record, frozen=True):
     fixed_limits: tuple[LimitSpec, ...] = ()
 
     lease_ms: Annotated[Millis, Since(2)] = 0  #: 0 if the option is not set
+    at_most_once: Annotated[bool, Since(2)] = False
 
 
 class Overrides(Record, frozen=True):
@@ -88,6 +89,7 @@ PLACEMENT_OPTIONS = frozenset(
         "calls_per_worker",
         "gang",
         "preemptible",
+        "at_most_once",
         "secrets",
         "lease_ms",
     }

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition
-from tiflow.sched.actions import calls, inputs, jobs, limits, ordering
+from tiflow.sched.actions import at_most_once, calls, inputs, jobs, limits, ordering
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.actions.recovery.code import Rows, restore_code
 from tiflow.sched.actions.recovery.sources import restore_input
@@ -93,6 +93,9 @@ def restore_job(state: State, rows: Rows) -> Call:
         state.projects.put(Project(project))
 
     job = restore_code(state, _at_beginning(state, lost), rows.get("templates", ()), ())
+    saved = next((template for template in rows.get("templates", ()) if template.name == job.request.function), None)
+    if job.stop is None and saved is not None:
+        job = replace(job, stop=at_most_once.after_rebuild(lost, saved.options))
     if job.kind is Kind.WORKFLOW:
         job = replace(job, is_paused=True)
     if jobs.end_of_delay(job) > state.clock.wall_ms:
@@ -108,8 +111,7 @@ def restore_job(state: State, rows: Rows) -> Call:
     job = store(state, job)
     for workflow in rows.get("workflows", ()):  # a service would ignore a deliberate repeat that had its old key
         state.workflows.put(replace(state.workflows[job.uid], renewals=workflow.renewals))
-    saved = (template for template in rows.get("templates", ()) if template.name == job.request.function)
-    return ordering.line_up(state, job, next(saved, None))
+    return ordering.line_up(state, job, saved)
 
 
 def _at_beginning(state: State, lost: Call) -> Call:

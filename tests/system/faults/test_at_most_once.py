@@ -1,0 +1,74 @@
+"""The option `at_most_once` with executors that die or shut down."""
+
+import signal
+import time
+from pathlib import Path
+
+import pytest
+
+import tiflow
+from tests.support.cluster import Cluster, eventually
+from tests.system.faults.test_pool_faults import LONG_S, DelayedClient, NewCluster
+from tiflow.errors import TiflowError
+
+
+def lines_of(path: Path) -> list[str]:
+    return sorted(path.read_text().splitlines()) if path.exists() else []
+
+
+@pytest.mark.parametrize("sig", [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.tier(3))])
+def test_no_kind_of_call_runs_again(new_cluster: NewCluster, tmp_path: Path, sig: signal.Signals):
+    cluster: Cluster = new_cluster(masters=1, executors=1, slots=6, executor_config={"drain-timeout": "100ms"})
+    ledger, release, reported = tmp_path / "ledger", tmp_path / "release", tmp_path / "reported"
+
+    @tiflow.task(at_most_once=True, retries=3)
+    def send(name):
+        with ledger.open("a") as file:
+            file.write(f"{name}\n")
+        while not release.exists():
+            time.sleep(0.05)
+
+    @tiflow.task
+    def report(event):
+        reported.write_text(f"{event.reason}: {event.error}")
+
+    @tiflow.workflow
+    def flow():
+        send("step")
+
+    with cluster.client():
+        job = send.options(on_failure=report).start("job")
+        command = tiflow.command(["sh", "-c", f"echo command >> {ledger}; sleep 600"], at_most_once=True, retries=3)
+        calls = [job, flow.start(), command.start(), send.submit("submitted")]
+        eventually(lambda: len(lines_of(ledger)) == 4, within_s=LONG_S)
+
+        cluster.kill("e1", sig)
+        cluster.restart("e1")
+
+        for call in calls:
+            with pytest.raises(TiflowError, match=r"may have run, so it does not run again \(at_most_once\)"):
+                call.result(LONG_S)
+        (event,) = eventually(lambda: lines_of(reported), within_s=LONG_S)
+        assert event.startswith("crash: ")
+        assert "at_most_once" in event
+        release.touch()
+        job.retry()
+        job.result(LONG_S)
+    assert lines_of(ledger) == ["command", "job", "job", "step", "submitted"]
+
+
+def test_a_lost_result_raises_an_error(new_cluster: NewCluster):
+    cluster = new_cluster(masters=1, executors=1)
+    delayed = DelayedClient(cluster)
+    with delayed.client.executor(at_most_once=True) as pool:
+        single = pool.submit(bytes, 1_000)
+        eventually(lambda: single.is_answered, within_s=LONG_S)
+        futures = [single, *(pool.submit(bytes, 1_000) for _ in range(20))]  # these calls travel as maps
+        eventually(lambda: all(future.is_answered for future in futures), within_s=LONG_S)
+
+        cluster.kill("e1")
+        delayed.may_fetch.set()
+
+        for future in futures:
+            with pytest.raises(TiflowError, match=r"its result was lost .* \(at_most_once\)"):
+                future.result(LONG_S)

@@ -1,0 +1,104 @@
+"""A call with `at_most_once` fails wherever another call would run again."""
+
+import pytest
+
+from tests.unit.sched.support import Cluster, own
+from tests.unit.sched.test_recovery import take_over
+from tiflow.errors import FailedPrecondition
+from tiflow.master.views.jobs import full_error
+from tiflow.master.work.outcomes import cause_text
+from tiflow.sched.actions import executors, retries
+from tiflow.sched.state.calls import Code, Phase
+from tiflow.sched.state.cluster import Template
+from tiflow.sched.state.options import CallOptions, FollowUp
+from tiflow.spec.model import UNLIMITED_RETRIES
+
+NOT_AGAIN = "; the task may have run, so it does not run again (at_most_once)"
+
+
+@pytest.fixture
+def cluster() -> Cluster:
+    cluster = Cluster()
+    cluster.function("plain")
+    cluster.function(at_most_once=True, retries=UNLIMITED_RETRIES)
+    cluster.join()
+    return cluster
+
+
+def test_a_lost_call_fails_tells_its_handler_why_and_can_be_retried(cluster: Cluster) -> None:
+    uid = cluster.start(overrides=own(on_failure=FollowUp("plain")))
+
+    cluster.lose()
+    cluster.join()
+
+    (handler,) = cluster.drain_work()
+    assert cluster[uid].phase is Phase.FAILED
+    assert handler.request.cause.reason == "crash"
+    assert cause_text(handler.request.cause) == f"lost with its executor{NOT_AGAIN}"
+    cluster.run(retries.retry, cluster.id_of(uid), uid, "token")
+    assert [call.uid for call in cluster.running()] == [uid]
+
+
+@pytest.mark.parametrize("code", [Code.STOPPED, Code.RUN_ALONE, Code.EXECUTOR_FAULT, Code.GIVEN_BACK])
+def test_an_interrupted_attempt_is_the_last(cluster: Cluster, code: Code) -> None:
+    uid = cluster.start()
+    cluster.report(uid, None)
+
+    cluster.report(uid, code)
+
+    assert full_error(cluster.state, cluster[uid]).endswith(NOT_AGAIN)
+
+
+@pytest.mark.parametrize("code", [Code.RAISED, Code.CRASHED, Code.TIMED_OUT, Code.GIVEN_BACK, Code.NOT_STARTED])
+def test_own_failures_and_attempts_that_never_began_are_retried(cluster: Cluster, code: Code) -> None:
+    uid = cluster.start()
+
+    cluster.report(uid, code)
+    cluster.advance(2_000)
+
+    assert cluster[uid].phase is Phase.RUNNING
+
+
+def test_a_drain_fails_the_call_even_if_a_deploy_has_removed_the_option(cluster: Cluster) -> None:
+    cluster.deploy("v1", Template("app/f", options=CallOptions(at_most_once=True)))
+    uid = cluster.start("app/f")
+    cluster.deploy("v2", Template("app/f"))
+    cluster.run(executors.drain, "e0", 0)
+
+    cluster.report(uid, Code.STOPPED)
+
+    assert full_error(cluster.state, cluster[uid]) == f"its executor was drained{NOT_AGAIN}"
+
+
+def test_short_calls_are_not_prefetched(cluster: Cluster) -> None:
+    cluster.report(cluster.start("plain"), run_us=100)
+    cluster.commit(cluster.starting("plain"), *(cluster.starting("plain", overrides=own(at_most_once=True)) for _ in "ab"))
+
+    for _ in range(3):
+        (running,) = cluster.running()
+        cluster.report(running, run_us=100)
+
+
+def test_a_map_loses_only_its_running_item_and_recomputes_no_result(cluster: Cluster) -> None:
+    uid = cluster.start(items=4)
+    cluster.report(cluster.running()[0], run_us=100)
+
+    cluster.lose()
+    with pytest.raises(FailedPrecondition, match="at_most_once"):
+        cluster.run(retries.recompute, uid, [(0, 1)])
+    cluster.join()
+
+    assert [call.position for call in cluster.drain_work()] == [2, 3]
+    assert full_error(cluster.state, cluster[uid]) == f"lost with its executor{NOT_AGAIN}"
+    cluster.run(retries.retry, cluster.id_of(uid), uid, "token")
+    assert [call.position for call in cluster.drain_work()] == [1]
+
+
+@pytest.mark.parametrize("items", [None, 2])
+def test_a_rebuild_fails_the_jobs_that_had_started(cluster: Cluster, items: int | None) -> None:
+    started, waiting = cluster.start(items=items), cluster.start()
+
+    rebuilt = take_over(cluster)
+
+    assert [call.uid for call in rebuilt.running()] == [waiting]
+    assert full_error(rebuilt.state, rebuilt[started]) == f"the cluster was rebuilt{NOT_AGAIN}"

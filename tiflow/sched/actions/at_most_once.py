@@ -1,0 +1,37 @@
+"""The rules of the option `at_most_once`: when a call fails, although any other call would run again.
+
+The masters cannot know how far an attempt has come, so a call counts as begun from its grant. There are three ways in
+which the cluster repeats a call without being asked, and each has a rule here: after an attempt, after the loss of a
+result, and after a rebuild. A user's retry is always allowed.
+"""
+
+from tiflow.sched.state.calls import Call, Code, Outcome
+from tiflow.sched.state.options import CallOptions, overridden
+
+#: The codes after which another attempt may follow. Any other code, including a future one, ends the call.
+_REPEATABLE = frozenset(
+    {
+        *(Code.RAISED, Code.CRASHED, Code.TIMED_OUT),  # the task's own failures, which `retries` covers
+        *(Code.GIVEN_BACK, Code.NOT_STARTED),  # the executor has confirmed that the task has not begun
+    }
+)
+#: replaces the success of a submitted call whose result is lost
+LOST_RESULT = Outcome(Code.NOT_REPEATED, caused_by=Code.SUCCEEDED)
+
+
+def after_attempt(outcome: Outcome) -> Outcome | None:
+    """Return the failure of a call whose attempt has not succeeded; None if the usual rules apply."""
+    if outcome.code in _REPEATABLE:
+        return None
+    message = outcome.message if outcome.code is Code.EXECUTOR_FAULT else ""
+    return Outcome(Code.NOT_REPEATED, message=message, caused_by=outcome.code)
+
+
+def after_rebuild(lost: Call, declared: CallOptions) -> Outcome | None:
+    """Return the failure of a job that a rebuild has found in the database; None if the job may start again."""
+    options = declared
+    if lost.request.overrides is not None:
+        options = overridden(declared, lost.request.overrides)
+    if options.at_most_once and lost.started_at_ms:
+        return Outcome(Code.NOT_REPEATED)
+    return None
