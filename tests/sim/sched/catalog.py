@@ -9,6 +9,7 @@ PROJECTS = ("default", "team")
 APP = "app"  #: belongs to the first project
 CUSTOMERS = ("ann", "bob", "eve")
 GANG_MAX = 3
+ONCE = "once-short"  #: is not one of TASKS, because only some schedules use it
 GRACE_MS = 2_000
 RATE_WINDOW_MS = 400
 #: by name, the labels and the capacity. The first machine suits every call.
@@ -52,6 +53,7 @@ _SCRIPTS = {
     "plain": {},
     "short": {},
     "medium": {},
+    ONCE: {"at_most_once": True},
     "wide": {"limits": ("wide",)},
     "async": {"calls_per_worker": 3},
     "async-capped": {"calls_per_worker": 2, "limits": ("cap",)},
@@ -82,7 +84,7 @@ VERSIONS = {
     "v2": (_template("app/short", limits=("each",)), _template("app/gang", gang=True), _template("app/flow")),
     "v3": (_template("app/gang", calls_per_worker=2), _template("app/flow")),
 }
-TASKS = (*(name for name in _SCRIPTS if not name.endswith(("gang", "flow"))), "app/short")
+TASKS = (*(name for name in _SCRIPTS if not name.endswith(("gang", "flow", ONCE))), "app/short")
 _TEMPLATES = {(name, ""): template for name, template in SCRIPTS.items()} | {
     (template.name, version): template for version, templates in VERSIONS.items() for template in templates
 }

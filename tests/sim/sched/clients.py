@@ -368,13 +368,14 @@ class Clients:
             token = f"retry-{next(self._numbers)}" if job.request.id and self.world.chance(0.5) else ""
             recompute = partial(retries.recompute, uid=job.uid, ranges=[(start, stop)], token=token)
             lost = job.items if job.request.function.endswith("gang") else job.items[start:stop]
-            yield Message(recompute, partial(self._count_retry, job, lost))
+            yield Message(recompute, partial(self._count_retry, job, lost, is_by_user=bool(token)))
 
-    def _count_retry(self, job, lost, _):
+    def _count_retry(self, job, lost, _, *, is_by_user=True):
         self.world.note("retries", job)
         job.is_halted, job.was_retried = False, True
         for item in job.items:
             item.failures, item.is_canceled = 0, False
+            item.is_spent &= not is_by_user
         for item in lost:
             item.is_done = False
 

@@ -43,6 +43,8 @@ class Item(Struct):
     has_failed_finally: bool = False
     is_canceled: bool = False
     grants: int = 0
+    #: Whether an attempt with `at_most_once` has begun, and neither its own failure nor a user allows another one.
+    is_spent: bool = False
 
 
 class Work(Struct, eq=False):
@@ -150,6 +152,8 @@ class Oracle:
         require(item.running is None, attempt, f"overlaps with {item.running}")
         require(attempt.fence > item.fence, attempt, "an earlier attempt had a higher fence")
         require(not item.is_done, attempt, "runs again after it has succeeded")
+        require(not item.is_spent, attempt, "runs again although it has at_most_once")
+        item.is_spent = options.at_most_once
         item.running, item.fence = attempt, attempt.fence
         if not work.request.id:
             require(work.name not in self._recorded, attempt, "runs although its step is recorded")
@@ -295,6 +299,8 @@ class Oracle:
             if outcome.code is Code.SUCCEEDED:
                 item.accepted.append(outcome.values[number])
                 item.is_done = attempt.grant.gang is None
+            if outcome.code in (*_OWN_FAILURES, Code.NOT_STARTED):
+                item.is_spent = False
             item.failures += outcome.code in _OWN_FAILURES and attempt.grant.gang is None
             for affected in [item] if attempt.grant.gang is None else attempt.grant.work.items:
                 affected.setbacks += outcome.code in _FAILURES
@@ -365,6 +371,7 @@ class Oracle:
         work = self._by_uid[call.owner if is_items else call.uid]
         first = call.position if is_items else 0
         options = catalog.options_of(work.request, call.version)
+        require(not (options.at_most_once and call.lease.prefetched), work, "is prefetched despite at_most_once")
         require(not work.is_halted, work, "is granted while it is paused or canceled")
         if work.owner is not None and not work.request.id:
             require(not work.owner.is_halted, work, "is granted while its owner is paused or canceled")
@@ -426,6 +433,7 @@ class Oracle:
             return self._has_used_retries(work, work.items[0])
         reasons = {
             Code.LOST: work.items and work.items[0].grants >= attempts.LOST_EXECUTORS_MAX,
+            Code.NOT_REPEATED: work.request.function.endswith(catalog.ONCE) and work.items and work.items[0].grants,
             Code.DEADLINE_PASSED: options.deadline_ms,
             Code.EXPIRED: options.expires_ms,
             Code.ITEMS_FAILED: call.kind in (Kind.MAP, Kind.SUBMISSIONS),
@@ -513,6 +521,7 @@ class Oracle:
         work = self.works.get(name)
         if work is not None and not work.request.id:
             work.uid = work.items[0].failures = 0
+            work.items[0].is_spent = False
 
     def _observe_departure(self, update):
         work = self._by_uid[update.change.uid]

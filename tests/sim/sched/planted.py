@@ -1,6 +1,7 @@
 """Planted bugs in the scheduler; see tests.sim.raft.planted."""
 
 from tests.sim.raft.planted import Edit, Plant
+from tests.sim.sched import catalog
 from tiflow.master.sessions.leases import Leases
 from tiflow.sched import entries
 from tiflow.sched.actions import attempts, calls, executors, gangs, jobs, quotas, results, retries, settling
@@ -8,7 +9,7 @@ from tiflow.sched.actions.busy import grace, holding, spare_turns
 from tiflow.sched.actions.recovery import leases, outages
 from tiflow.sched.actions.schedules import backfills, firing, runs
 from tiflow.sched.actions.workflows import history, rounds
-from tiflow.sched.plan import fit, gpus, shares, spares
+from tiflow.sched.plan import fit, gpus, seats, shares, spares
 from tiflow.sched.plan.contenders import Contenders
 from tiflow.sched.plan.planner import Planner
 from tiflow.sched.state.callees import Callee
@@ -33,6 +34,12 @@ TIGHT = {
 }
 BUSY = _CALLS | {"functions": ("plain", "medium", "wide"), "faults": (), "is_busy": True, "is_crowded": False}
 LONG_LEASES = _CALLS | {"faults": (), "fault_rate": 0.01, "activity_rate": 0.05, "has_long_leases": True}
+ONCE = {
+    "activities": ("start_call", "start_map", "start_workflow", "submit", "retry", "recompute"),
+    "functions": (catalog.ONCE,),
+    "faults": ("crash", "elect"),
+    "fault_rate": 0.03,
+}
 PLANTS = {
     # requests and reports
     "receipt-ignored": Plant(
@@ -49,6 +56,11 @@ PLANTS = {
         changes=_CALLS | {"failure_rate": 0.3},
         seeds=(1,),
     ),
+    "lost-call-runs-twice": Plant(
+        (Edit(attempts, "retry_or_close", "options.at_most_once", "options.at_most_once and code is not Code.LOST"),),
+        changes=ONCE,
+    ),
+    "at-most-once-is-prefetched": Plant((Edit(seats, "capacity", "options.at_most_once", "False"),), changes=ONCE),
     "items-share-a-result": Plant(
         (Edit(results, "outcome_of_item", "position - result.position", "0"),),
         changes={"activities": ("start_map",), "functions": ("short",)},

@@ -38,6 +38,7 @@ from tiflow.spec.model import DAY_MS
 STEP_MS = 10
 SETTLE_ROUNDS = 150
 CROWDED_EVERY = 6  #: one of this many seeds has hardly any free slots
+ONCE_EVERY = 7  #: one of this many seeds has calls with `at_most_once`
 DEDICATED_EVERY = 5  #: one of this many seeds has dedicated executors
 LONG_LEASES_EVERY = 3  #: one of this many seeds has long leases
 #: by module, the sizes that a schedule would otherwise never reach
@@ -69,6 +70,8 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
         weather = tight(replace(weather, is_busy=True))
     if not changes and (seed + 1) % DEDICATED_EVERY == 0:
         weather = replace(weather, has_dedications=True)
+    if not changes and seed % ONCE_EVERY == 1:
+        weather = replace(weather, functions=(*weather.functions[:3], catalog.ONCE))
     if seed % 4 == 3 and "activities" not in changes:  # quotas must also work without a backlog
         weather = tight(weather)
     weather = replace(weather, **changes)

@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from tests.sim.raft.runner import find_planted_bug
-from tests.sim.sched.planted import BUSY, CROWDED, LONG_LEASES, PLANTS, TIGHT
+from tests.sim.sched.planted import BUSY, CROWDED, LONG_LEASES, ONCE, PLANTS, TIGHT
 from tests.sim.sched.schedule import run
 from tests.sim.sched.world import ACTIVITIES, FAULTS
 from tiflow.sched.entries import UnreadableEntry
@@ -72,6 +72,13 @@ def test_attempts_with_different_leases_never_overlap():
 
     for what in ("elect", "postponed expiries", "lost beside a long lease"):
         assert counts[what], counts
+
+
+@pytest.mark.tier(2)
+def test_calls_with_at_most_once_are_never_repeated():
+    counts = sum((run(seed, changes=ONCE, steps=SHORT_STEPS) for seed in range(3)), Counter())
+
+    assert counts["ended: NOT_REPEATED"], counts
 
 
 @pytest.mark.tier(3)

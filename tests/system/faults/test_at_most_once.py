@@ -9,7 +9,7 @@ import pytest
 import tiflow
 from tests.support.cluster import Cluster, eventually
 from tests.system.faults.test_pool_faults import LONG_S, DelayedClient, NewCluster
-from tiflow.errors import TiflowError
+from tiflow.errors import TaskFailed
 
 
 def lines_of(path: Path) -> list[str]:
@@ -46,7 +46,7 @@ def test_no_kind_of_call_runs_again(new_cluster: NewCluster, tmp_path: Path, sig
         cluster.restart("e1")
 
         for call in calls:
-            with pytest.raises(TiflowError, match=r"may have run, so it does not run again \(at_most_once\)"):
+            with pytest.raises(TaskFailed, match=r"may have run, so it does not run again \(at_most_once\)"):
                 call.result(LONG_S)
         (event,) = eventually(lambda: lines_of(reported), within_s=LONG_S)
         assert event.startswith("crash: ")
@@ -70,5 +70,5 @@ def test_a_lost_result_raises_an_error(new_cluster: NewCluster):
         delayed.may_fetch.set()
 
         for future in futures:
-            with pytest.raises(TiflowError, match=r"its result was lost .* \(at_most_once\)"):
+            with pytest.raises(TaskFailed, match=r"its result was lost .* \(at_most_once\)"):
                 future.result(LONG_S)
