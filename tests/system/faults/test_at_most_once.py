@@ -40,7 +40,7 @@ def test_no_kind_of_call_runs_again(new_cluster: NewCluster, tmp_path: Path, sig
         job = send.options(on_failure=report).start("job")
         command = tiflow.command(["sh", "-c", f"echo command >> {ledger}; sleep 600"], at_most_once=True, retries=3)
         calls = [job, flow.start(), command.start(), send.submit("submitted")]
-        eventually(lambda: len(lines_of(ledger)) == 4, within_s=LONG_S)
+        eventually(lambda: len(lines_of(ledger)) == 4)
 
         cluster.kill("e1", sig)
         cluster.restart("e1")
@@ -48,7 +48,7 @@ def test_no_kind_of_call_runs_again(new_cluster: NewCluster, tmp_path: Path, sig
         for call in calls:
             with pytest.raises(TaskFailed, match=r"may have run, so it does not run again \(at_most_once\)"):
                 call.result(LONG_S)
-        (event,) = eventually(lambda: lines_of(reported), within_s=LONG_S)
+        (event,) = eventually(lambda: lines_of(reported))
         assert event.startswith("crash: ")
         assert "at_most_once" in event
         release.touch()
@@ -62,9 +62,9 @@ def test_a_lost_result_raises_an_error(new_cluster: NewCluster):
     delayed = DelayedClient(cluster)
     with delayed.client.executor(at_most_once=True) as pool:
         single = pool.submit(bytes, 1_000)
-        eventually(lambda: single.is_answered, within_s=LONG_S)
+        eventually(lambda: single.is_answered)
         futures = [single, *(pool.submit(bytes, 1_000) for _ in range(20))]  # these calls travel as maps
-        eventually(lambda: all(future.is_answered for future in futures), within_s=LONG_S)
+        eventually(lambda: all(future.is_answered for future in futures))
 
         cluster.kill("e1")
         delayed.may_fetch.set()

@@ -252,6 +252,8 @@ class LeaderSession:
         hello, batches = self._old_journal
         if hello is not None and batches:
             await self._send_old_journal(address, stream, hello, batches)
+        if self._agent.lapsed:  # its hello would list no tasks, so the leader would think that they had never begun
+            raise _Disconnect("the lease is lost")
         self._sent.clear()
         stream.send(pb.ExecutorMessage(hello=self._hello()))
         needed_lease_s = self._lease_left_s() if self._agent.busy_slots else 0.0

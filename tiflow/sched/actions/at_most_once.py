@@ -23,8 +23,9 @@ def after_attempt(outcome: Outcome) -> Outcome | None:
     """Return the failure of a call whose attempt has not succeeded; None if the usual rules apply."""
     if outcome.code in _REPEATABLE:
         return None
-    message = outcome.message if outcome.code is Code.EXECUTOR_FAULT else ""
-    return Outcome(Code.NOT_REPEATED, message=message, caused_by=outcome.code)
+    if outcome.code is Code.PREEMPTED:  # its message is only the id of a job
+        outcome = Outcome(Code.PREEMPTED)
+    return Outcome(Code.NOT_REPEATED, message=outcome.message, caused_by=outcome.code)
 
 
 def after_rebuild(lost: Call, declared: CallOptions) -> Outcome | None:

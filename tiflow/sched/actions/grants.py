@@ -147,6 +147,8 @@ def grant(state: State, call: Call, count: int, seat: Seat, template: Template, 
     )
     if options.lease_ms and prefetched != left:  # a prefetched call gets its long lease when it begins
         lease = replace(lease, ttl_ms=options.lease_ms)
+    elif options.at_most_once:  # a short outage of the masters must not fail the call
+        lease = replace(lease, ttl_ms=state.bounds.long_lease_ms)
     if seat.is_spare:
         lease = replace(lease, turn_ends_at_ms=state.clock.now_ms + spare_turns.LOAD_MS_MAX)
     granted = replace(
