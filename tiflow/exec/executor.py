@@ -195,7 +195,7 @@ class ExecutorProcess:
         context.tasks.spawn(self._runner.shares.run(context.agent.assignments))
         context.tasks.spawn(LimitEnforcer(context, self._runner).run())
         context.tasks.spawn(Sampler(context, self._runner).run())
-        context.tasks.spawn(expiry.warn(self._startup.tls))
+        context.tasks.spawn(expiry.warn(self._startup.tls, self._session.note_certificate))
         context.tasks.spawn(self._blobs.holder.run())
         context.tasks.spawn(context.boxes.keep_published())
         for _ in range(COPIERS):
@@ -270,7 +270,7 @@ class ExecutorProcess:
         for signum in (signal.SIGTERM, signal.SIGINT):
             signal.signal(signum, signal.SIG_DFL)
         error = "the guardian of its executor was killed while only this task ran"
-        if self._startup.sandbox.protects_guardian:
+        if self._startup.sandbox.protects_guardian or guardian.was_killed:
             error = ""  # no task can have killed the guardian
         self._runner.record_guardian_crash(error)
         guardian.clean_up_after_crash()

@@ -26,6 +26,8 @@ ID_CHARS_MAX = 128  #: maximum length of a job id or a project name
 #: whether the current request is answered from this master's own copy, with or without a leader
 reads_stale: ContextVar[bool] = ContextVar("reads_stale", default=False)
 
+CERTIFICATES_SHOWN_MAX = 10
+
 
 class Context:
     """Reads the replicated state and the archive. On a follower, the methods that need a leader raise `NotLeader`
@@ -88,6 +90,12 @@ class Context:
         """Return how far the clocks of the connected executors are ahead, by name; nothing on a follower."""
         sessions = self._leader.sessions if self._leader is not None else {}
         return {session.name: session.clock_offset_ms for session in sessions.values()}
+
+    def executor_certificates_due_ms(self) -> dict[str, int]:
+        """See `MasterInfo.executor_certificates_due_ms`."""
+        sessions = self._leader.sessions if self._leader is not None else {}
+        overdue = sorted((one.certificate_due_ms, one.name) for one in sessions.values() if one.certificate_due_ms)
+        return {name: due_ms for due_ms, name in overdue[:CERTIFICATES_SHOWN_MAX]}
 
     def own_call(self, fence: int, caller: Caller) -> Call | None:
         """Return the call that has the lease with this fencing token; None if the lease has ended.

@@ -110,7 +110,7 @@ class Hello(_message.Message):
     def __init__(self, uid: _Optional[str] = ..., boot_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., slots: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., held: _Optional[_Iterable[int]] = ..., cluster_id: _Optional[str] = ..., gone: bool = ..., draining: bool = ..., capacity: _Optional[_Mapping[str, int]] = ..., location: _Optional[str] = ..., unreachable: _Optional[_Iterable[str]] = ..., key: _Optional[bytes] = ..., machine: _Optional[str] = ..., dedicated_projects: _Optional[_Iterable[str]] = ..., dedicated_label: _Optional[str] = ..., installation: _Optional[str] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("seq", "unhealthy", "stuck", "clock_offset_ms", "hold", "lease_left_ms", "preparing", "full_projects", "usage")
+    __slots__ = ("seq", "unhealthy", "stuck", "clock_offset_ms", "hold", "lease_left_ms", "preparing", "full_projects", "usage", "certificate_due_ms")
     class PreparingEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -127,6 +127,7 @@ class Heartbeat(_message.Message):
     PREPARING_FIELD_NUMBER: _ClassVar[int]
     FULL_PROJECTS_FIELD_NUMBER: _ClassVar[int]
     USAGE_FIELD_NUMBER: _ClassVar[int]
+    CERTIFICATE_DUE_MS_FIELD_NUMBER: _ClassVar[int]
     seq: int
     unhealthy: str
     stuck: str
@@ -136,7 +137,8 @@ class Heartbeat(_message.Message):
     preparing: _containers.ScalarMap[int, str]
     full_projects: _containers.RepeatedScalarFieldContainer[str]
     usage: Usage
-    def __init__(self, seq: _Optional[int] = ..., unhealthy: _Optional[str] = ..., stuck: _Optional[str] = ..., clock_offset_ms: _Optional[int] = ..., hold: _Optional[int] = ..., lease_left_ms: _Optional[int] = ..., preparing: _Optional[_Mapping[int, str]] = ..., full_projects: _Optional[_Iterable[str]] = ..., usage: _Optional[_Union[Usage, _Mapping]] = ...) -> None: ...
+    certificate_due_ms: int
+    def __init__(self, seq: _Optional[int] = ..., unhealthy: _Optional[str] = ..., stuck: _Optional[str] = ..., clock_offset_ms: _Optional[int] = ..., hold: _Optional[int] = ..., lease_left_ms: _Optional[int] = ..., preparing: _Optional[_Mapping[int, str]] = ..., full_projects: _Optional[_Iterable[str]] = ..., usage: _Optional[_Union[Usage, _Mapping]] = ..., certificate_due_ms: _Optional[int] = ...) -> None: ...
 
 class Usage(_message.Message):
     __slots__ = ("cpu_cores", "memory_bytes", "attempts", "gpus")

@@ -205,12 +205,12 @@ def check_task_spec(task: TaskSpec) -> None:
     check_resources(task.resources, "resources")
     _check_gpu(task)
     _check_outputs(task)
+    if task.at_most_once:
+        _check_at_most_once(task)
     if task.calls_per_worker > 1:
         _check_shared_process(task)
     if task.preemptible and task.is_workflow:
         raise InvalidField("preemptible", "applies only to tasks and commands; remove it", True)
-    if task.at_most_once:
-        _check_at_most_once(task)
     if task.files is not None:
         check_files(task)
     if task.secrets:

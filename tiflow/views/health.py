@@ -133,6 +133,8 @@ def master_warnings(masters: Sequence[MasterInfo]) -> Iterator[str]:
             yield f"the disk of master {one.name} is {disk_shortage(one)}; free space"
         if one.certificate_due_ms is not None:
             yield describe_expiry(f"master {one.name}", one.certificate_due_ms)
+    for name, due_ms in leader.executor_certificates_due_ms.items():
+        yield describe_expiry(f"executor {name}", due_ms)
     offsets = {f"master {one.name}": leader.master_clocks_ms.get(one.address, 0) for one in masters if one.reachable}
     offsets |= {f"executor {name}": offset_ms for name, offset_ms in leader.executor_clocks_ms.items()}
     for name, offset_ms in offsets.items():

@@ -578,6 +578,8 @@ class MasterInfo(Struct, frozen=True):
     leader_contact_ms: Millis | None = None  #: time since the master heard from a leader; None if unknown
     #: when the master's certificate or its CA expires, if the renewal is overdue; otherwise None
     certificate_due_ms: Millis | None = None
+    #: on the leader, the same time for the ten connected executors whose renewals are most overdue, by name
+    executor_certificates_due_ms: dict[str, Millis] = {}
 
     @property
     def reachable(self) -> bool:

@@ -263,6 +263,27 @@ def test_the_end_of_a_command_is_kept_until_the_agent_has_read_it(sandbox, order
             assert report is None
 
 
+@pytest.mark.parametrize("has_lease_ended", [False, True])
+def test_the_guardians_own_kill_is_not_the_outcome_of_a_command(sandbox, has_lease_ended, monkeypatch):
+    monkeypatch.setattr(procs, "children", list)
+    agent_end, guardian_end = socket.socketpair()
+    with agent_end, guardian_end:
+        guard = guardian.Guardian(guardian_end, sandbox=sandbox)
+        guard._handle(protocol.RenewLease(procs.boot_ns() + 60 * 10**9), [])
+        fds = [os.open(os.devnull, os.O_RDWR) for _ in range(2)]
+        guard._handle(command(argv=["sleep", "600"], task=(7, 5)), fds)
+        (pid,) = guard._pids.values()
+
+        if has_lease_ended:
+            guard._expire()
+        else:
+            guard._handle(protocol.KillChildren(), [])
+        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+        guard._reap()
+
+        assert guard.ended() == []
+
+
 def test_background_processes_are_spared_before_their_command_is_reaped(sandbox, monkeypatch):
     agent_end, guardian_end = socket.socketpair()
     read_end, write_end = os.pipe()

@@ -71,7 +71,9 @@ def test_a_drain_fails_the_call_even_if_a_deploy_has_removed_the_option(cluster:
 
 
 @pytest.mark.parametrize(("lease_ms", "expected_ms"), [(0, 120_000), (10_000, 10_000)])
-def test_the_default_lease_lasts_two_minutes_from_the_grant(cluster: Cluster, lease_ms: int, expected_ms: int) -> None:
+def test_the_default_lease_lasts_two_minutes_from_the_grant(
+    cluster: Cluster, lease_ms: int, expected_ms: int
+) -> None:
     uid = cluster.start("plain", overrides=own(at_most_once=True, lease_ms=lease_ms))
 
     assert cluster[uid].lease.ttl_ms == expected_ms
@@ -79,7 +81,9 @@ def test_the_default_lease_lasts_two_minutes_from_the_grant(cluster: Cluster, le
 
 def test_short_calls_are_not_prefetched(cluster: Cluster) -> None:
     cluster.report(cluster.start("plain"), run_us=100)
-    cluster.commit(cluster.starting("plain"), *(cluster.starting("plain", overrides=own(at_most_once=True)) for _ in "ab"))
+    cluster.commit(
+        cluster.starting("plain"), *(cluster.starting("plain", overrides=own(at_most_once=True)) for _ in "ab")
+    )
 
     for _ in range(3):
         (running,) = cluster.running()

@@ -45,6 +45,7 @@ class GuardianClient:
         self._on_death: Callable[[], None] = lambda: None
         self._final_report = ""
         self.started_s = time.monotonic()
+        self.was_killed = False  #: whether this process has killed the guardian for not answering
         self._unanswered = 0  #: number of leases sent since the last reply
         self._unanswered_since_s = 0.0  #: when the first of these was sent
         self.until_ns = 0  #: end of the lease as sent to the guardian, CLOCK_BOOTTIME
@@ -237,6 +238,7 @@ class GuardianClient:
 
     def _kill(self) -> None:
         """Kill the guardian and its reaper. The children die with the guardian; their orphans become our children."""
+        self.was_killed = True
         procs.kill_group(self._process.pid, signal.SIGKILL)
 
     def detach(self) -> None:

@@ -462,11 +462,12 @@ class Guardian:
 
     def _kill(self, pid: int) -> None:
         """Kill a child. Its descendants become children of this process when it is gone."""
+        if pid in self._tokens:
+            self._started.pop(self._tokens[pid], None)  # its exit code is not its outcome
         self._graces.pop(pid, None)
         self._launchers.forget(pid)
         if pid in self._draining:
             self._draining[pid] = (0, *self._draining[pid][1:])
-            self._started.pop(self._tokens[pid], None)  # its exit code is not its outcome
             self._check_at_s = 0.0
             return
         if pid not in self._killed:
@@ -493,7 +494,6 @@ class Guardian:
         if not next_ns:
             self._kill_all()
         for pid in expired:
-            self._started.pop(self._tokens[pid], None)  # its exit code is not its outcome
             self._kill(pid)
         self._send(protocol.LeaseExpired(tuple(self._tokens[pid] for pid in expired)))
 
@@ -507,7 +507,6 @@ class Guardian:
         """Treat SIGTERM like the end of the lease. The agent never sends it, so a supervisor has signaled all
         processes of the executor, and a task that exits with 0 now may not have done its work."""
         self._kill_all()
-        self._started.clear()
         self._ended.clear()
         self._send(protocol.LeaseExpired())
 

@@ -112,6 +112,7 @@ class LeaderSession:
         self._search = LeaderSearch(self._masters, BACKOFF, rng)
         self._unreachable: dict[str, float] = {}  #: master → time of the last failed connection
         self._clock_offset_ms = 0
+        self._certificate_due_ms = 0  #: see `pb.Heartbeat`
         self._boot_id = new_uid(self._rng)
         self._incarnation = 0
         self._cluster_id = ""
@@ -164,6 +165,10 @@ class LeaderSession:
         if is_new:
             self._logged[address] = reason
         (log.warning if is_new else log.debug)("executor_session_failed", address=address, reason=reason)
+
+    def note_certificate(self, due_ms: int | None) -> None:
+        """Let the heartbeats say when the executor's certificate expires; None if no renewal is overdue."""
+        self._certificate_due_ms = due_ms or 0
 
     async def close(self) -> None:
         """Send a goodbye and end `run`. The caller must call `drained` before, or unsent reports are lost."""
@@ -491,6 +496,7 @@ class LeaderSession:
         beat = pb.Heartbeat(seq=self._seq, unhealthy=self._agent.unhealthy, stuck=self._runner.stuck)
         beat.clock_offset_ms, beat.hold = self._clock_offset_ms, self._hold.revision
         beat.lease_left_ms = math.ceil(self._lease_left_s() * 1_000)
+        beat.certificate_due_ms = self._certificate_due_ms
         beat.full_projects.extend(self._runner.shares.full_projects)
         preparing = self._runner.preparer.activities() | self._runner.gpu_gate.activities()
         if preparing:

@@ -119,7 +119,7 @@ class OverviewService:
             expiring_tokens=expiring_tokens(state.tokens.values(), principal, now_ms),
             acknowledged=tuple(seen[:EACH_MAX]),
             paused=cluster.is_paused,
-            unhealthy_executors=count_unhealthy(state, sessions, leader.term.proposer.now_ms()) if leader else 0,
+            unhealthy_executors=count_unhealthy(state, sessions) if leader else 0,
         )
 
     async def acknowledge(self, request: api.Acknowledge, caller: Caller) -> tuple[Problem, ...]:

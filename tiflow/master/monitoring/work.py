@@ -38,6 +38,7 @@ TALLY_ENTRIES_MAX = 500  #: different attempts in a tally, which bounds the time
 _LOSS_REASONS = {
     Ending.LEASE_EXPIRED: "expired",
     Ending.AGENT_DIED: "expired",
+    Ending.MASTERS_ABSENT: "expired",
     Ending.REPLACED: "restarted",
     Ending.SHUT_DOWN: "shutdown",
 }

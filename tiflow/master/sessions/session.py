@@ -12,7 +12,7 @@ from tiflow.master.sessions.templates import SentTemplates
 from tiflow.master.sessions.usage import Sample
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.security.principal import STRANGER, Caller
-from tiflow.spec.model import ERROR_CHARS_MAX
+from tiflow.spec.model import ERROR_CHARS_MAX, START_AT_MS_MAX
 
 OUTBOX_MAX = 10_000  #: maximum number of queued messages; the session of a slow executor is closed above it
 UNSENT_BYTES_MAX = 16 << 20  #: maximum size of queued messages; a slow executor gets no new tasks above it
@@ -48,6 +48,7 @@ class Session:
         self.machine = ""  #: see `store.holder.machine`
         self.beat_at_s = float("-inf")  #: time of the event loop at the newest heartbeat
         self.clock_offset_ms = 0  #: how far the executor's clock is ahead of the leader's
+        self.certificate_due_ms = 0  #: see `pb.Heartbeat`
         self.hold = 0  #: revision of the hold that the executor has confirmed
         self.final_report = False  #: whether the session only delivers the final report of a dead executor
         self.templates = SentTemplates()
@@ -73,6 +74,7 @@ class Session:
         self.unhealthy, self.stuck = beat.unhealthy[:ERROR_CHARS_MAX], beat.stuck[:ERROR_CHARS_MAX]
         self.beat_at_s, self.clock_offset_ms = now_s, beat.clock_offset_ms
         self.hold = beat.hold
+        self.certificate_due_ms = min(beat.certificate_due_ms, START_AT_MS_MAX)  # it must be a valid date
         self.full_projects = beat.full_projects[:FULL_PROJECTS_MAX]
         if beat.HasField("usage"):
             self.usage = Sample(beat.usage)

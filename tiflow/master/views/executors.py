@@ -98,18 +98,19 @@ def trouble_of(state: State, executor: Executor, session: Session | None, now_ms
         return "is not connected to the leader"
     left_ms = _excluded_ms(state, executor, now_ms)
     if left_ms:
-        return f"gets no tasks for {left_ms // 1_000} s: {_fault_text(state.faults[executor.name])}"
+        fault = _fault_text(state.faults[executor.name])
+        return f"gets only the tasks that no other executor can run, for {left_ms // 1_000} s: {fault}"
     return session.unhealthy or session.stuck
 
 
-def count_unhealthy(state: State, sessions: Mapping[str, Session], now_ms: Millis) -> int:
-    """See `Overview.unhealthy_executors`. `now_ms` is log time."""
+def count_unhealthy(state: State, sessions: Mapping[str, Session]) -> int:
+    """See `Overview.unhealthy_executors`. An excluded executor does not count, because it still accepts tasks."""
     count = 0
     for uid in state.index.executors.values():
         executor, session = state.executors[uid], sessions.get(uid)
         if executor_state(state, executor, session) != "alive":
             continue
-        if session is None or session.unhealthy or _excluded_ms(state, executor, now_ms):
+        if session is None or session.unhealthy:
             count += 1
     return count
 

@@ -79,6 +79,7 @@ ENDINGS = {
     Ending.AGENT_DIED: "its agent died and its tasks were killed",
     Ending.SHUT_DOWN: "it was shut down",
     Ending.REPLACED: "its process was replaced by another one",
+    Ending.MASTERS_ABSENT: "its lease expired during an outage of the masters",
 }
 
 encode_result = msgpack.Encoder().encode

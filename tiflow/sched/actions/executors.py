@@ -60,17 +60,12 @@ def copy_error(alive: Executor, address: str) -> AlreadyExists:
     )
 
 
-def expire(
-    state: State, uid: str, incarnation: int, *, has_shut_down: bool = False, has_agent_died: bool = False
-) -> None:
+def expire(state: State, uid: str, incarnation: int, ending: Ending = Ending.LEASE_EXPIRED) -> None:
     """End an incarnation, so that its calls run elsewhere. Its processes must be certain to be dead."""
     executor = state.executors.get(uid)
     if executor is None or not executor.is_alive or executor.incarnation != incarnation:
         return
-    ending = Ending.AGENT_DIED if has_agent_died else Ending.LEASE_EXPIRED
-    if has_shut_down:
-        ending = Ending.SHUT_DOWN
-    else:
+    if ending not in (Ending.SHUT_DOWN, Ending.MASTERS_ABSENT):
         faults.count_crash(state, executor, ending)
     executor = replace(executor, ending=ending, ended_revision=state.revision + 1)
     clock = state.clock

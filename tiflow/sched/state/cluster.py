@@ -245,6 +245,10 @@ class Ending(IntEnum):
     AGENT_DIED = 1
     SHUT_DOWN = 2
     REPLACED = 3  #: a new process has registered with its data directory
+    MASTERS_ABSENT = 4  #: it has ended during an outage of the masters, so it is not to blame
+
+
+_NEW_ENDINGS = Since(2, (Ending.MASTERS_ABSENT,))
 
 
 class Executor(Record, frozen=True):
@@ -266,7 +270,7 @@ class Executor(Record, frozen=True):
     ended_at_ms: Millis = 0  #: wall clock
     check_at_ms: Millis = 0
     ended_before: int = 0  #: once it has ended, the lowest number that a later incarnation of any executor can have
-    ending: Ending | None = None  #: None while it is alive
+    ending: Annotated[Ending | None, _NEW_ENDINGS] = None  #: None while it is alive
     ended_revision: int = 0  #: see `Acknowledgement`
     dedication: Annotated[Dedication | None, Since(2)] = None  #: None if it takes all work
     #: The cluster's lease, if it is longer than the silence after which the executor begins no calls; otherwise 0.
@@ -290,7 +294,7 @@ class Faults(Record, frozen=True):
     count: int = 0
     unstarted: tuple[str, ...] = ()  #: functions that work elsewhere, but could not start here since the last success
     message: str = ""  #: the executor's error for the newest of these functions
-    ending: Ending | None = None  #: of the newest crash
+    ending: Annotated[Ending | None, _NEW_ENDINGS] = None  #: of the newest crash
     excluded_until_ms: Millis = 0  #: log time; 0 once it has passed
     check_at_ms: Millis = 0
 

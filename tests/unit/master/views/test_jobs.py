@@ -13,6 +13,7 @@ from tiflow.master.work import outcomes
 from tiflow.sched.actions import jobs, retries, workflows
 from tiflow.sched.actions.executors import expire
 from tiflow.sched.state.calls import CANCELLATIONS, CallRequest, Code, Outcome
+from tiflow.sched.state.cluster import Ending
 from tiflow.sched.state.options import FollowUp
 from tiflow.spec.model import KeptResult, decode_results
 from tiflow.spec.steps import StepSpec
@@ -167,7 +168,7 @@ def test_a_lost_result_is_computed_again_only_once(cluster: Viewed):
 def test_the_history_says_why_an_attempt_was_lost_or_preempted(cluster: Viewed):
     executor = cluster.join("sick")
     uid = cluster.start(cluster.function("batch", preemptible=True, priority=10))
-    cluster.run(expire, "sick", executor.incarnation, has_agent_died=True)
+    cluster.run(expire, "sick", executor.incarnation, Ending.AGENT_DIED)
     cluster.join()
     cluster.start(id="urgent")
     cluster.report(uid, Code.STOPPED)

@@ -15,6 +15,7 @@ from tiflow.rpc import api
 from tiflow.sched.actions.admin.cluster import extend_hold
 from tiflow.sched.actions.recovery import takeover
 from tiflow.sched.state.cluster import FORMAT
+from tiflow.security import expiry
 from tiflow.security.principal import Caller
 from tiflow.store.holder import Holder
 from tiflow.views.health import mark_silent
@@ -64,7 +65,8 @@ class MasterService:
             restoring=self._context.restoring,
             format=FORMAT,
             auth=self._context.identity.auth,
-            certificate_due_ms=self._certificate_due_ms(),
+            certificate_due_ms=expiry.due_ms(self._context.identity.tls),
+            executor_certificates_due_ms=self._context.executor_certificates_due_ms(),
             data_bytes=self._holder.store.size_bytes(),
             leaders=tuple(self._raft.leaders),
             finalize_in_ms=self.upgrade.timer.left_ms(),
@@ -73,12 +75,6 @@ class MasterService:
             master_clocks_ms=self._context.clocks.offsets_ms(),
             executor_clocks_ms=dict(executors[:CLOCKS_SHOWN_MAX]),
         )
-
-    def _certificate_due_ms(self) -> int | None:
-        tls = self._context.identity.tls
-        if tls is None or not tls.expires_soon():
-            return None
-        return int(tls.valid_until_s() * 1_000)
 
     async def raft_transfer(self, request: api.RaftTransfer, caller: Caller) -> MasterInfo:
         leader = await self._raft.transfer(self._member_name(request.to))

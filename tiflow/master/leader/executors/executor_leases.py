@@ -3,6 +3,7 @@
 import asyncio
 from functools import partial
 from itertools import starmap
+from math import inf
 from typing import NoReturn
 
 import structlog
@@ -11,6 +12,7 @@ from tiflow.config.settings import TTL_PER_STRETCH
 from tiflow.daemon.eventloop import until_round_s
 from tiflow.errors import TiflowError
 from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
+from tiflow.master.sessions.absence import Absence
 from tiflow.master.sessions.hold import HoldTimer
 from tiflow.master.sessions.leases import Leases
 from tiflow.master.sessions.session import Session
@@ -39,6 +41,7 @@ class ExecutorLeases:
         self.keepalive_s = config.keepalive_interval.seconds
         self.table = Leases(self.ttl_s, config.keepalive_stretch_max.seconds)
         self.hold = HoldTimer(self.table)
+        self._absence = Absence()
         self._term = term
         self._machine = term.machine
         self._proposer = term.proposer
@@ -62,11 +65,16 @@ class ExecutorLeases:
         """Renew a lease. Return False if it has already expired."""
         return self.table.grant(uid, incarnation, self._now_s(), self.stretch_ms)
 
+    def is_excused(self, incarnation: int) -> bool:
+        """See `Absence.excuses`."""
+        return self._absence.excuses(self._machine.state, incarnation, self._now_s())
+
     def take_heartbeat(self, session: Session, beat: pb.Heartbeat) -> None:
         """Renew the lease of the session's executor. `grant` tells the executor later."""
         now_s = self._now_s()
         if not self.renew(session.executor_uid, session.incarnation):
             return
+        self._absence.note_heartbeat(session.incarnation, now_s)
         self.table.confirm(session.executor_uid, beat.lease_left_ms / 1_000, now_s)
         grant = pb.LeaseGrant(seq=beat.seq, term=self._term.number, stretch_ms=self.stretch_ms)
         grant.long_ttl_ms = self._committed_lease_ms(session, beat)
@@ -97,6 +105,7 @@ class ExecutorLeases:
             self._has_grants.clear()
             grants, self._grants = self._grants, []
             self._proposer.leases_renewed.clear()
+            self._absence.round_began_s = self._now_s()
             try:
                 await self._term.raft.barrier()
                 wall_ms = self._proposer.wall_ms()
@@ -104,6 +113,7 @@ class ExecutorLeases:
                     grant.wall_ms = wall_ms
                     session.send(pb.LeaderMessage(lease_grant=grant))
             finally:
+                self._absence.round_began_s = inf
                 self._proposer.leases_renewed.set()
 
     async def expire_lost(self) -> NoReturn:
@@ -120,6 +130,7 @@ class ExecutorLeases:
             await asyncio.sleep(max(wait_s, CHECK_S_MIN))
 
     async def _expire_due(self) -> None:
+        self._absence.note_progress(self._machine.state, self._now_s())
         count_down = self.hold.progress(self._machine.state, self._now_s())
         lost = self.table.expired(self._now_s())[:EXPIRED_AT_ONCE]
         silences = [(uid, incarnation, self.table.silent_ms(uid, self._now_s())) for uid, incarnation in lost]
@@ -151,11 +162,10 @@ class ExecutorLeases:
             self._term.review_session(session)
         executor = self._machine.state.executors.get(uid)
         if executor is not None and executor.is_alive and executor.incarnation == incarnation:
-            has_shut_down, has_agent_died = ending is Ending.SHUT_DOWN, ending is Ending.AGENT_DIED
-            await self._proposer.propose_internal(
-                executors.expire, uid, incarnation, has_shut_down=has_shut_down, has_agent_died=has_agent_died
-            )
-            write_log = log.info if has_shut_down else log.warning
+            if ending is not Ending.SHUT_DOWN and self.is_excused(incarnation):
+                ending = Ending.MASTERS_ABSENT
+            await self._proposer.propose_internal(executors.expire, uid, incarnation, ending)
+            write_log = log.info if ending is Ending.SHUT_DOWN else log.warning
             write_log("executor_expired", executor=executor.name, reason=ENDINGS[ending])
         self.table.forget(uid, incarnation)
 

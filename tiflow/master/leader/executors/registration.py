@@ -144,6 +144,8 @@ class Registration:
             # reject it here, so that the repeated attempts of a cloned executor stay out of the log
             if old is not None and old.is_alive and old.address != hello.address:
                 raise executors.copy_error(old, hello.address)
+            if old is not None and _is_replaced_by(old, executor) and self._leases.is_excused(old.incarnation):
+                await self._leases.expire(old.uid, old.incarnation, Ending.MASTERS_ABSENT)
             return await self._proposer.propose_internal(executors.register, executor)
         except AlreadyExists as error:
             holder = self._sessions.get(state.index.executors.get(hello.name, hello.uid))
@@ -181,6 +183,11 @@ def _is_restart_of(silent: Executor, new: Executor) -> bool:
     if silent.address != new.address:
         return bool(new.location) and new.location == silent.location
     return bool(new.installation) and new.installation == silent.installation and new.location != silent.location
+
+
+def _is_replaced_by(old: Executor, new: Executor) -> bool:
+    """Whether registering an executor would end a live incarnation with the same data directory."""
+    return old.is_alive and old.boot_id != new.boot_id and old.location == new.location
 
 
 def _check_executor(executor: Executor) -> None:

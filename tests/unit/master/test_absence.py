@@ -1,0 +1,26 @@
+"""An executor is excused from an absence of the masters until its first new heartbeat."""
+
+import math
+
+import pytest
+
+from tests.unit.sched.support import Cluster
+from tiflow.master.sessions.absence import Absence
+
+
+@pytest.mark.parametrize("cause", ["election", "stall", "no majority"])
+def test_an_absence_excuses_an_executor_until_it_is_heard_again(cause: str) -> None:
+    cluster, absence = Cluster(), Absence()
+    if cause != "election":
+        absence.note_progress(cluster.state, 0)
+    state, incarnation = cluster.state, cluster.join().incarnation
+    if cause == "no majority":
+        absence.round_began_s = 0
+        assert not absence.excuses(state, incarnation, 1.5)
+
+    assert absence.excuses(state, incarnation, 3)
+    absence.round_began_s = math.inf
+    absence.note_heartbeat(incarnation, 3.1)  # it has waited in a socket
+    assert absence.excuses(state, incarnation, 4)
+    absence.note_heartbeat(incarnation, 4.5)
+    assert not absence.excuses(state, incarnation, 5)
