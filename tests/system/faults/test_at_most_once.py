@@ -30,7 +30,7 @@ def test_no_kind_of_call_runs_again(new_cluster: NewCluster, tmp_path: Path, sig
 
     @tiflow.task
     def report(event):
-        reported.write_text(f"{event.reason}: {event.error}")
+        reported.write_text(f"{event['reason']}: {event['error']}")
 
     @tiflow.workflow
     def flow():
