@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from tests.sim.sched import catalog
 from tests.sim.sched.leases import LEASE_MS
 from tests.sim.sched.masters import Message
+from tests.sim.sched.oracle import require
 from tests.sim.sched.workflows import Replay
 from tiflow.exec.agent.leases import LongLeases
 from tiflow.sched.actions import attempts, executors, gangs
@@ -63,6 +64,7 @@ class Executor:
         self.attempts = []  #: in the order of their arrival
         self._boot = 0
         self._outages = 0
+        masters.observers.append(self._check_leases)
         self.restart()
 
     # ---- the session
@@ -113,6 +115,12 @@ class Executor:
                 self.world.note("lost beside a long lease", attempt)
                 self._end(attempt, Outcome(Code.STOPPED))
         self.world.after(LEASE_CHECK_MS, self._lose_lease, outage)
+
+    def _check_leases(self, state):
+        """An overlap also needs a free slot elsewhere, so this stricter check finds its cause much more often."""
+        for attempt in self.attempts:
+            if attempt.began_at_ms is not None and attempt.grant.work.program is None:
+                require(attempt.fence in state.index.fences, attempt, "still runs after the leader has given it up")
 
     def _has_long_lease(self, seat):
         fences = [attempt.fence for attempt in self._in_seat(seat) if attempt.began_at_ms is not None]
@@ -299,7 +307,7 @@ class Executor:
         elif grant.work.request.function.endswith("medium") and world.chance(0.95):
             yield world.rng.randint(150, 240)
         elif world.weather.has_long_leases and world.now_ms < CROWDED_UNTIL_MS and world.chance(0.5):
-            yield world.rng.randint(0, 6_000)
+            yield world.rng.randint(0, 10_000)
         elif world.weather.is_crowded and world.now_ms < CROWDED_UNTIL_MS:
             yield world.rng.randint(0, 3 * catalog.GRACE_MS)
         else:

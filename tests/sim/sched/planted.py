@@ -223,7 +223,7 @@ PLANTS = {
     ),
     "shared-process-has-several-leases": Plant(
         (Edit(leases, "durations_ms", "uid: by_seat[seat]", "uid: state.calls[uid].lease.ttl_ms"),),
-        changes=LONG_LEASES,
+        changes=LONG_LEASES | {"functions": ("async",)},
     ),
     # time
     "expiry-lost-with-the-lease": Plant(

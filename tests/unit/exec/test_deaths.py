@@ -99,6 +99,21 @@ async def test_only_the_attempt_with_the_long_lease_outlasts_a_stopped_agent(sta
     assert [leader.ends()[placement, 0].kind for placement in (1, 2)] == ["released", "succeeded"]
 
 
+async def test_the_files_of_a_command_with_a_long_lease_are_collected_in_an_outage(start, lead, tasks, tmp_path):
+    leader = await lead(ttl_ms=TTL_MS)
+    await start(leader, slots=2)
+    script = 'until [ -e "$0" ]; do sleep 0.05; done; touch out'
+    await start_with_long_lease(leader, command(2, "sh", "-c", script, str(tmp_path / "go"), outputs=("out",)))
+    await start_sleeping_task(leader, tasks, tmp_path)
+
+    leader.granting = False
+    await leader.until(lambda: leader.ends(1))
+    (tmp_path / "go").touch()
+
+    await leader.until(lambda: leader.ends(2))
+    assert leader.ends()[2, 0].kind == "succeeded"
+
+
 async def test_a_long_lease_does_not_let_other_tasks_outlast_a_stopped_guardian(start, lead, tasks, tmp_path):
     leader = await lead(ttl_ms=TTL_MS)
     executor = await start(leader, slots=2)

@@ -1000,14 +1000,17 @@ class Agent:
         shared = [next(iter(process.calls.values())).assignment for process in self._shared.values()]
         return [batch.placement.assignment for batch in self._batches if batch is not None] + shared
 
-    def placements_in(self, slot: int) -> list[int]:
-        """Return the placements that the process in a slot runs; none if the process may move on to a follower."""
-        if slot in self._shared:
-            return [call.assignment.placement for call in self._shared[slot].calls.values()]
-        batch = self._batches[slot] if slot >= 0 else None
-        if batch is None or batch.followers:
-            return []
-        return [batch.placement.assignment.placement]
+    def by_slot(self, placement_ids: Container[int]) -> dict[int, list[int]]:
+        """Return which of these placements run in each slot, except where the process may move on to a follower."""
+        found: dict[int, list[int]] = {}
+        for slot, batch in enumerate(self._batches):
+            if batch is not None and not batch.followers and batch.placement.assignment.placement in placement_ids:
+                found[slot] = [batch.placement.assignment.placement]
+        for slot, process in self._shared.items():
+            for call in process.calls.values():
+                if call.assignment.placement in placement_ids:
+                    found.setdefault(slot, []).append(call.assignment.placement)
+        return found
 
     def holders(self) -> dict[int, DeviceHolder]:
         """Return the tasks that hold GPUs, by slot. A shared process is represented by one of its calls."""

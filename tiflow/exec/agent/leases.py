@@ -30,6 +30,8 @@ class LongLeases:
         self.until = self.end_of(self.ttls_s)
 
     def drop_unless(self, is_needed: Callable[[int], bool]) -> None:
+        if all(map(is_needed, self.ttls_s)):
+            return
         self.ttls_s = {placement: ttl_s for placement, ttl_s in self.ttls_s.items() if is_needed(placement)}
         self.until = self.end_of(self.ttls_s)
 

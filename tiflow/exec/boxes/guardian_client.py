@@ -49,6 +49,7 @@ class GuardianClient:
         self._unanswered = 0  #: number of leases sent since the last reply
         self._unanswered_since_s = 0.0  #: when the first of these was sent
         self.until_ns = 0  #: end of the lease as sent to the guardian, CLOCK_BOOTTIME
+        self._helpers_until_ns = 0  #: see `SetLongLeases`
 
     @classmethod
     def start(
@@ -109,7 +110,8 @@ class GuardianClient:
     def set_long_leases(self, ends: Mapping[str, float], last_end: float) -> None:
         """Let the children with these tokens run until the given times, and helpers until `last_end`."""
         until_ns = {token: _to_ns(end) for token, end in ends.items()}
-        self._send(protocol.SetLongLeases(until_ns, _to_ns(last_end)))
+        self._helpers_until_ns = _to_ns(last_end)
+        self._send(protocol.SetLongLeases(until_ns, self._helpers_until_ns))
 
     async def kill_if_hung(self) -> None:
         """Kill the guardian and its children unless it answers in time. It checks the leases before it answers."""
@@ -165,8 +167,8 @@ class GuardianClient:
         return exited.exit_code
 
     async def wait_for_lease(self) -> None:
-        """Wait until processes can be started. The first assignments of a session arrive before its lease."""
-        while procs.boot_ns() >= self.until_ns:  # noqa: ASYNC110  rare and short
+        """Wait until helpers can be started. The first assignments of a session arrive before its lease."""
+        while procs.boot_ns() >= max(self.until_ns, self._helpers_until_ns):  # noqa: ASYNC110  rare and short
             await asyncio.sleep(0.01)
 
     async def _end_of(self, token: str) -> protocol.Exited:

@@ -209,7 +209,10 @@ class Guardian:
     def _start(self, request: protocol.Start, fds: list[int], *, is_repeat: bool = False) -> None:
         """Start a child. `is_repeat` means that a launcher has failed to start it."""
         token = request.token
-        if procs.boot_ns() >= self._until_ns:
+        until_ns = self._until_ns
+        if token.startswith(protocol.HELPER_PREFIX):
+            until_ns = max(until_ns, self._long_leases.helpers_until_ns)
+        if procs.boot_ns() >= until_ns:
             self._send(protocol.LeaseExpired((token,)))
             self._refuse(token, "the lease expired")
             return

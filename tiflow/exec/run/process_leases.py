@@ -37,10 +37,10 @@ class ProcessLeases:
         agent, leases = self._agent, self._agent.long_leases
         leases.drop_unless(agent.has)
         ends = {}
-        for slot, token in self._busy():
-            end = leases.end_of(agent.placements_in(slot))
-            if end > agent.lease_until:
-                ends[token] = end
+        for slot, placements in agent.by_slot(leases.ttls_s).items():
+            for driver in self._drivers:
+                if slot in driver.busy:
+                    ends[driver.busy[slot].token] = leases.end_of(placements)
         if (ends, leases.until) == (self._ends, self._last_end):
             return
         self._ends, self._last_end = ends, leases.until
