@@ -27,7 +27,7 @@ from tiflow.exec.agent.actions import (
 from tiflow.exec.agent.core import RESUME_S_MAX, YIELDED_PER_SLOT, Agent
 from tiflow.exec.agent.local_steps import STEP_CHECK_S, STEP_GRACE_S, TimedStep
 from tiflow.exec.agent.outbox import PendingReport
-from tiflow.spec.model import NOT_STARTED, TIMED_OUT, Command, KeptResult, Python, TaskSpec
+from tiflow.spec.model import EXECUTOR_FAULT, NOT_STARTED, TIMED_OUT, Command, KeptResult, Python, TaskSpec
 
 PYTHON = Python("m:f")
 COMMAND = Command(("true",))
@@ -82,6 +82,16 @@ def test_a_single_task_is_reported_only_when_its_large_result_is_replicated(work
     agent.replicated(1, forged)
 
     assert (reports(agent), agent.has(1)) == ([("succeeded", 1, 0, 1)], False)
+
+
+def test_with_at_most_once_a_failed_replication_is_not_the_tasks_own_failure():
+    agent = leased()
+    (run,) = agent.assign([Assignment(1, "j", 1, TaskSpec(PYTHON, 1, at_most_once=True), 0, 1, 1)], 0.0)
+    agent.succeeded(run.slot, run.number, [KeptResult(9_999, "sha", is_blob=True)], 1, 0.0)
+
+    agent.replicated(1, None, "no room")
+
+    assert [report.exit_code for report in agent.outbox.take().reports] == [EXECUTOR_FAULT]
 
 
 @pytest.mark.parametrize(

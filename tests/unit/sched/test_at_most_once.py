@@ -1,15 +1,19 @@
 """A call with `at_most_once` fails wherever another call would run again."""
 
+from unittest.mock import Mock
+
 import pytest
+from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster, own
 from tests.unit.sched.test_recovery import take_over
 from tiflow.errors import FailedPrecondition
+from tiflow.master.leader.dispatch import Dispatcher
 from tiflow.master.views.jobs import full_error
 from tiflow.master.work.outcomes import cause_text
 from tiflow.sched.actions import executors, retries
 from tiflow.sched.state.calls import Code, Phase
-from tiflow.sched.state.cluster import Template
+from tiflow.sched.state.cluster import History, Template
 from tiflow.sched.state.options import CallOptions, FollowUp
 from tiflow.spec.model import UNLIMITED_RETRIES
 
@@ -113,3 +117,15 @@ def test_a_rebuild_fails_the_jobs_that_had_started(cluster: Cluster, items: int 
 
     assert [call.uid for call in rebuilt.running()] == [waiting]
     assert full_error(rebuilt.state, rebuilt[started]) == f"the cluster was rebuilt{NOT_AGAIN}"
+
+
+def test_a_lease_from_a_backup_is_not_granted_again(cluster: Cluster) -> None:
+    uid = cluster.start()
+    histories = (History("restored", first_fence=cluster.state.next_uid),)
+    cluster.run(lambda state: state.cluster.put(replace(state.cluster_row, histories=histories)))
+    term = Mock(machine=cluster.machine, number=1, proposer=Mock(enqueue=cluster.run))
+    dispatcher = Dispatcher(term, Mock(signing_digest=None), Mock())
+
+    dispatcher.send_all(Mock(executor_uid="e0"), [cluster[uid]], held=set())
+
+    assert full_error(cluster.state, cluster[uid]).endswith(NOT_AGAIN)
