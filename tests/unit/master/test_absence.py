@@ -6,6 +6,9 @@ import pytest
 
 from tests.unit.sched.support import Cluster
 from tiflow.master.sessions.absence import Absence
+from tiflow.master.views.jobs import full_error
+from tiflow.sched.actions import attempts, executors
+from tiflow.sched.state.cluster import Ending
 
 
 @pytest.mark.parametrize("cause", ["election", "stall", "no majority"])
@@ -24,3 +27,14 @@ def test_an_absence_excuses_an_executor_until_it_is_heard_again(cause: str) -> N
     assert absence.excuses(state, incarnation, 4)
     absence.note_heartbeat(incarnation, 4.5)
     assert not absence.excuses(state, incarnation, 5)
+
+
+def test_losses_in_outages_are_limited_too_because_a_task_can_bring_down_a_single_server() -> None:
+    cluster = Cluster()
+    uid = cluster.start(cluster.function())
+
+    for _ in range(attempts.LOSSES_MAX):
+        cluster.run(executors.expire, "e0", cluster.join().incarnation, Ending.MASTERS_ABSENT)
+
+    assert not cluster.state.faults
+    assert full_error(cluster.state, cluster[uid]).endswith("during an outage of the masters")

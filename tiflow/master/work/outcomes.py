@@ -141,6 +141,8 @@ def error_text(state: State, call: Call, outcome: Outcome, attempts: Sequence[Pa
         attempts: The attempts of that item or step.
     """
     match outcome.code:
+        case Code.LOST if outcome.exit_code == Ending.MASTERS_ABSENT:
+            return "lost too many times, most recently during an outage of the masters"
         case Code.LOST if attempts is None:
             return _losses_text(state, call.lost_on)
         case Code.LOST if attempts:
