@@ -1,5 +1,7 @@
 """The faults of machines, clocks and the network."""
 
+CALM_MS = 2_500  #: without a calm beginning, few attempts would run for long enough to get a long lease
+
 
 class Faults:
     def __init__(self, world, masters, executors):
@@ -8,6 +10,8 @@ class Faults:
 
     def step(self):
         weather = self.world.weather
+        if weather.has_long_leases and self.world.now_ms < CALM_MS:
+            return
         if weather.faults and self.world.chance(weather.fault_rate):
             fault = self.rng.choice(weather.faults)
             self.world.note(fault)

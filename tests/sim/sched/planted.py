@@ -33,7 +33,13 @@ TIGHT = {
     "has_tight_quotas": True,
 }
 BUSY = _CALLS | {"functions": ("plain", "medium", "wide"), "faults": (), "is_busy": True, "is_crowded": False}
-LONG_LEASES = _CALLS | {"faults": (), "fault_rate": 0.01, "activity_rate": 0.05, "has_long_leases": True}
+LONG_LEASES = _CALLS | {
+    "functions": ("plain", "async"),
+    "faults": (),
+    "fault_rate": 0.02,
+    "activity_rate": 0.05,
+    "has_long_leases": True,
+}
 ONCE = {
     "activities": ("start_call", "start_map", "start_workflow", "submit", "retry", "recompute"),
     "functions": (catalog.ONCE,),

@@ -112,7 +112,7 @@ def crowded(weather):
 
 def with_long_leases(weather):
     """Return a weather in which attempts with different leases outlast partitions and elections."""
-    bounds = replace(weather.bounds, long_lease_after_ms=2_000, long_lease_ms=3_000)
+    bounds = replace(weather.bounds, long_lease_after_ms=1_500, long_lease_ms=3_000)
     return replace(weather, faults=(*weather.faults, "partition", "elect"), bounds=bounds, has_long_leases=True)
 
 

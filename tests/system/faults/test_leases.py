@@ -5,8 +5,8 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from typing import Any
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -146,9 +146,7 @@ def test_results_and_timeouts_count_during_an_outage(connected: Callable[..., Cl
     assert [len(processes(path)) for path in paths] == [1, 1, 1, 2, 2]
 
 
-def test_each_task_of_a_frozen_agent_moves_when_its_own_lease_ends(
-    connected: Callable[..., Cluster], tmp_path: Path
-):
+def test_each_task_of_a_frozen_agent_moves_when_its_own_lease_ends(connected: Callable[..., Cluster], tmp_path: Path):
     cluster = connected(masters=3, executors=1, slots=3, master_config=SHORT)
     paths = short, medium, long = [tmp_path / name for name in "abc"]
     work.start(str(short))

@@ -268,9 +268,7 @@ def restore(
     own = {"data_dir": str(data_dir), "members": ", ".join(members)}
     show_facts(own | facts(made.backup, made.state) | {"cluster_id": made.identity.cluster_id}, made.findings)
     if allow_loss or made.identity.cluster_id != made.backup.cluster_id:
-        note(
-            "Stop all executors of the old cluster before you start this master, or their tasks may run twice at once."
-        )
+        note("Stop all old executors before you start this master, or their tasks may run twice at once.")
 
 
 def facts(made: "Backup", state: "State") -> dict[str, Any]:
