@@ -222,14 +222,17 @@ PLANTS = {
     "new-leader-forgets-long-leases": Plant(
         (Edit(Leases, "begin_term", "self.grant(uid, incarnation, now_s)", "self.grant(uid, incarnation, -1e3)"),),
         changes=LONG_LEASES,
+        seeds=(1,),
     ),
     "shortest-lease-ends-the-executor": Plant(
         (Edit(leases, "end_expired", "if max(durations", "if min(durations"),),
         changes=LONG_LEASES,
+        seeds=(20,),
     ),
     "shared-process-has-several-leases": Plant(
         (Edit(leases, "durations_ms", "uid: by_seat[seat]", "uid: state.calls[uid].lease.ttl_ms"),),
         changes=LONG_LEASES | {"functions": ("async",)},
+        seeds=(96,),
     ),
     # time
     "expiry-lost-with-the-lease": Plant(
