@@ -92,10 +92,11 @@ async def test_only_the_attempt_with_the_long_lease_outlasts_a_stopped_agent(sta
 
     executor.signal(signal.SIGSTOP)
     await eventually(lambda: not any(map(alive, pids)))
-    go.touch()
     executor.signal(signal.SIGCONT)
+    await leader.until(lambda: leader.ends(1))
+    go.touch()
 
-    await leader.until(lambda: leader.ends(1) and leader.ends(2))
+    await leader.until(lambda: leader.ends(2))
     assert [leader.ends()[placement, 0].kind for placement in (1, 2)] == ["released", "succeeded"]
 
 
