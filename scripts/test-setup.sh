@@ -47,6 +47,7 @@ if [ "$tier" -ge 2 ]; then
     need chromium chromium fonts-dejavu-core # the dashboard
     need podman podman runc uidmap           # containers
     need busybox busybox-static              # their images
+    need redis-server redis-server           # a result backend of Celery
     need npx npm                             # `make web-check`
     [ -e $cpython ] && [ -x .tools/promtool ] || has_files=false
 fi

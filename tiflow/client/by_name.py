@@ -32,7 +32,7 @@ from tiflow.python.runner import (
     options_for,
     start_in_thread,
 )
-from tiflow.python.texts import describe_arguments
+from tiflow.python.texts import Described, describe_arguments
 from tiflow.rpc import api
 from tiflow.spec import names
 from tiflow.spec.data.items import items_count
@@ -66,6 +66,10 @@ class NamedFunction:
     _target: str = field(default="", repr=False)  #: see `StartCall.target`
     _local: Function | None = field(default=None, repr=False, compare=False)  #: the caller's copy, if it has one
     _is_prepared: bool = field(default=False, repr=False)  #: whether middleware has seen the call
+    #: the preview of the arguments, from an integration whose real argument is an encoded message
+    _texts: Described | None = field(default=None, repr=False, compare=False)
+    #: whether the job inherits the priority and the failure handlers of a task that starts it
+    _inherits: bool = field(default=True, repr=False)
 
     def options(self, **options: Unpack[Options]) -> "NamedFunction":
         """Return the same function with options that override the deployed options.
@@ -209,11 +213,12 @@ class NamedFunction:
             upload.flush()
         (name, options), client = self._request, self._client
         own_id = self._options.get("id") or ""
+        if self._texts is not None:
+            arguments = replace(arguments, texts=self._texts)
+        starter = client._waiter() if self._inherits else None
 
         def request(id: str, token: str, at_ms: int) -> api.StartCall:
-            return api.StartCall(
-                name, arguments, id, token, at_ms, options, not own_id, self._target, client._waiter()
-            )
+            return api.StartCall(name, arguments, id, token, at_ms, options, not own_id, self._target, starter)
 
         batch.waiting.append(NewJob(own_id, names.function_name(self.name), request))
 

@@ -28,9 +28,21 @@ _CHANGES_SESSION = re.compile(
 def install() -> None:
     """Manage the database connections, and send final failures to the admins like the errors of views."""
     installed.insert(0, DatabaseConnections())  # the outermost, because other middleware may query the database
-    for handler in logging.getLogger("django").handlers:
-        if isinstance(handler, AdminEmailHandler) and handler not in logging.root.handlers:
-            logging.getLogger(LOGGER).addHandler(handler)
+    mail_errors_of(logging.getLogger(LOGGER))
+
+
+def mail_errors_of(logger: logging.Logger) -> None:
+    """Send the errors of a logger to the admins like the errors of views, unless they reach the admins already."""
+    if not _reaches_admins(logger):
+        for handler in logging.getLogger("django").handlers:
+            if isinstance(handler, AdminEmailHandler):
+                logger.addHandler(handler)
+
+
+def _reaches_admins(logger: logging.Logger) -> bool:
+    if any(isinstance(handler, AdminEmailHandler) for handler in logger.handlers):
+        return True
+    return logger.propagate and logger.parent is not None and _reaches_admins(logger.parent)
 
 
 class _Permits:

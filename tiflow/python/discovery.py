@@ -12,7 +12,7 @@ import pkgutil
 import sys
 import tokenize
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from importlib.util import find_spec
 from itertools import chain, islice
 from types import ModuleType
@@ -57,6 +57,17 @@ class Found(Struct, frozen=True):
     on_abort: str = ""  #: see `AppFunction`
     checksum: int = 0  #: see `AppFunction`
     passing: int = DIRECT  #: see `AppFunction.passing`
+    cancel_is_abort: bool = False  #: see `AppFunction`
+
+
+class Integration(Struct, frozen=True):
+    """What a module that adapts another framework returns from its function `tiflow_describe`.
+
+    That function raises InvalidArgument to refuse the deploy.
+    """
+
+    catalog: bytes = b""  #: see `AppVersion.catalog`
+    warnings: tuple[str, ...] = ()
 
 
 class Description(Struct, frozen=True):
@@ -69,6 +80,7 @@ class Description(Struct, frozen=True):
     variables: Annotated[tuple[_Line, ...], Meta(max_length=_VARIABLES_MAX)] = ()  #: see `Deployment.variables`
     warnings: Annotated[tuple[_Line, ...], Meta(max_length=_WARNINGS_MAX)] = ()
     middleware_modules: Annotated[tuple[_Line, ...], Meta(max_length=_VARIABLES_MAX)] = ()  #: in the order of import
+    catalog: bytes = b""  #: see `AppVersion.catalog`
 
 
 def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> bytes:
@@ -96,7 +108,8 @@ def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> by
         found = find_functions(modules)
         names = _names_of(found, old_names)
         functions = {name: _describe(found[target], names) for target, name in names.items()}
-        warnings = _fork_warnings() + _determinism_warnings(found.values())
+        integration = _describe_integration(chain(*modules.values()))
+        warnings = [*integration.warnings, *_fork_warnings(), *_determinism_warnings(found.values())]
     except (InvalidArgument, TypeError, RuntimeWarning) as error:  # a filter may turn warnings into errors
         return msgpack.encode(Description(error=str(error)))
     warnings += (
@@ -111,6 +124,7 @@ def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> by
         variables=_lines(variables, _VARIABLES_MAX),
         warnings=_lines(warnings, _WARNINGS_MAX),
         middleware_modules=tuple(middleware.installing_modules),
+        catalog=integration.catalog,
     )
     return msgpack.encode(description)
 
@@ -127,6 +141,14 @@ def _in_django_apps(entry: str) -> list[str]:
         return []
     candidates = [f"{app.name}.{name}" for app in apps.get_app_configs() if hasattr(app.module, "__path__")]
     return [module for module in candidates if find_spec(module)]
+
+
+def _describe_integration(modules: Iterable[str]) -> Integration:
+    for name in modules:
+        describe: Callable[[], Integration] | None = vars(sys.modules[name]).get("tiflow_describe")
+        if describe is not None:
+            return describe()
+    return Integration()
 
 
 def _fork_warnings() -> list[str]:
@@ -312,7 +334,8 @@ def _describe(function: Function, names: Mapping[str, str]) -> Found:
     found = replace(found, checksum=source_checksum(signed), passing=passing_of(signed))
     on_abort = _on_abort_of(function)
     if on_abort is not None:
-        return replace(found, on_abort=names[_target(on_abort)])
+        cancel_is_abort = getattr(function, "tiflow_cancel_is_abort", False)
+        return replace(found, on_abort=names[_target(on_abort)], cancel_is_abort=cancel_is_abort)
     return found
 
 

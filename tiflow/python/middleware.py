@@ -43,6 +43,7 @@ FLUSH_S_MAX = 2.0  #: as long as Sentry itself waits when a process exits
 #: The attribute in which an exception takes the context variables of its task to `log_failure`. Middleware has
 #: usually reset them by then, but the log record needs values such as a request id.
 _CONTEXT = "_tiflow_context"
+_REPORTED = "_tiflow_reported"  #: see `skip_report`
 
 
 @dataclass
@@ -346,12 +347,18 @@ def judge_failure(name: str, function: object, error: BaseException, retry: Retr
     return will_retry
 
 
+def skip_report(error: BaseException) -> None:
+    """Make the next `log_failure` of an exception do nothing, because an integration takes care of the report."""
+    vars(error)[_REPORTED] = True
+
+
 def log_failure(
     name: str, error: BaseException, *, will_retry: bool = False, verb: str = "failed", job_id: str = ""
 ) -> None:
     """Pass an exception to `logging` and Sentry. Only a final failure is an error, which alerts people."""
     context = vars(error).pop(_CONTEXT, None) or copy_context()
-    context.run(_log_failure, name, error, will_retry, verb, job_id)
+    if not vars(error).pop(_REPORTED, False):
+        context.run(_log_failure, name, error, will_retry, verb, job_id)
 
 
 def _log_failure(name: str, error: BaseException, will_retry: bool, verb: str, job_id: str) -> None:

@@ -30,6 +30,7 @@ LEADING_FRAMES = (
     "tiflow.replay.",
     "tiflow.testing.eager",
     "tiflow.django.",
+    "tiflow.celery.",
     "asyncio.",
     "contextlib",
     "contextvars",

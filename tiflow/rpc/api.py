@@ -861,6 +861,14 @@ class GetFunction(Request[FunctionDetails], frozen=True):
     errors: bool = True  #: whether to group the failed jobs, which is the slow part
 
 
+class GetCatalog(Request[bytes], frozen=True):
+    """Return `AppVersion.catalog` of the current version."""
+
+    right = Right(VIEWER, app="name")
+    reads = True
+    name: Text  #: name of the app
+
+
 class ListApps(Request[tuple[AppInfo, ...]], frozen=True):
     right = Right(VIEWER, is_filtered=True)
     reads = True

@@ -10,6 +10,7 @@ from itertools import chain
 from msgspec import json
 from msgspec.structs import replace
 
+from tiflow.client.apps.celery_settings import CELERY_VARIABLE
 from tiflow.client.apps.files import explaining_errors
 from tiflow.client.apps.settings import MODULES_MAX, AppSettings
 from tiflow.client.shipping import ship
@@ -64,8 +65,10 @@ def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload
     """Add the files of an app to an upload. Return its version, still without functions. Raises TiflowError."""
     options = {key: value for key, value in settings.options.items() if key != "inputs"}
     env = {**options.get("env", {}), APP_VARIABLE: settings.name}
-    if settings.defaults:  # executors would expand a dollar sign
-        env[DEFAULTS_VARIABLE] = json.encode(settings.defaults).decode().replace("$", r"\u0024")
+    if settings.defaults:
+        env[DEFAULTS_VARIABLE] = _as_variable(settings.defaults)
+    if settings.celery is not None:
+        env[CELERY_VARIABLE] = _as_variable(settings.celery)
     if settings.fork != "never":
         modules = " ".join(chain(*find_modules(settings, sources).values()))
         env[MODULES_VARIABLE] = textwrap.shorten(modules, _MODULES_CHARS_MAX, placeholder="")
@@ -85,12 +88,16 @@ def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload
     return AppVersion(hashlib.sha256(content).hexdigest()[:VERSION_ID_CHARS], task)
 
 
+def _as_variable(value: object) -> str:
+    return json.encode(value).decode().replace("$", r"\u0024")  # executors would expand a dollar sign
+
+
 def with_findings(version: AppVersion, found: Description) -> AppVersion:
     """Return a version whose tasks know which functions are named after their modules, and where middleware is."""
     qualified = [name for name, function in found.functions.items() if "." in name and "name" not in function.options]
     lists = {QUALIFIED_VARIABLE: qualified, MIDDLEWARE_VARIABLE: found.middleware_modules}
     env = version.code.env | {variable: " ".join(words) for variable, words in lists.items() if words}
-    return replace(version, code=replace(version.code, env=env))
+    return replace(version, code=replace(version.code, env=env), catalog=found.catalog)
 
 
 def with_packages(task: TaskSpec, settings: AppSettings, upload: Upload) -> TaskSpec:

@@ -67,6 +67,7 @@ def _function(settings: AppSettings, found: Mapping[str, Found], name: str, uplo
         function.on_abort,
         function.checksum,
         function.passing,
+        function.cancel_is_abort,
     )
 
 

@@ -8,6 +8,7 @@ from typing import Any
 from tiflow.base.arguments import check_type
 from tiflow.base.toml import read_toml
 from tiflow.base.values import show, suggest
+from tiflow.client.apps.celery_settings import CELERY_KEYS, CELERY_MODULE, CelerySettings, parse_celery
 from tiflow.errors import InvalidArgument
 from tiflow.spec.deployed.apps import check_app_name
 from tiflow.spec.model import ForkMode
@@ -16,7 +17,7 @@ from tiflow.spec.options import DEPLOY_KINDS, SCHEDULE_KINDS, START, TASK, check
 FILE_NAME = "pyproject.toml"
 MODULES_MAX = 1_000
 _OPTIONS = ("project", "setup", "env", "secrets", "packages", "image", "selectors", "inputs")
-_KEYS = ("app", "modules", "defaults", "fork", *_OPTIONS)
+_KEYS = ("app", "modules", "defaults", "fork", *CELERY_KEYS, *_OPTIONS)
 #: the options that describe a single function or a single call, and so cannot be in `defaults`
 _NO_DEFAULTS = {
     *("id", "unique", "delay", "limit", "concurrency", "calls_per_worker", "gang", "outputs", "working_dir"),
@@ -36,6 +37,7 @@ class AppSettings:
     options: dict[str, Any]  #: as `check_options` returns them
     defaults: dict[str, Any]  #: the options for all tasks, likewise
     fork: ForkMode = "auto"  #: whether workers may be forked after the imports
+    celery: CelerySettings | None = None
 
 
 def find_root(directory: str | os.PathLike[str]) -> Path | None:
@@ -79,9 +81,12 @@ def _parse(root: Path, table: Any) -> AppSettings:
     for key, value in table.items():
         if key not in _KEYS:
             raise InvalidArgument(f"unknown key {key} = {show(value)}; {suggest(key, _KEYS)}")
-    for key in ("app", "modules"):
-        if not table.get(key):
-            raise InvalidArgument(f"{key}: is required; {_EXAMPLE}")
+    if not table.get("app"):
+        raise InvalidArgument(f"app: is required; {_EXAMPLE}")
+    celery = parse_celery(table)
+    if celery is None and not table.get("modules"):
+        raise InvalidArgument(f"modules: is required; {_EXAMPLE}")
+    table.setdefault("modules", [])
     check_type("app", table["app"], str)
     check_app_name("app", table["app"])
     check_type("modules", table["modules"], list[str])
@@ -98,7 +103,10 @@ def _parse(root: Path, table: Any) -> AppSettings:
     if "fork" in table:
         check_type("fork", table["fork"], bool)
         fork = "shared" if table["fork"] else "never"
-    return AppSettings(root, table["app"], tuple(sorted(set(table["modules"]))), options, _defaults(table), fork)
+    modules = sorted(set(table["modules"]))
+    if celery is not None:
+        modules.insert(0, CELERY_MODULE)  # Celery sets Django up, which the other modules may need
+    return AppSettings(root, table["app"], tuple(modules), options, _defaults(table), fork, celery)
 
 
 def _defaults(table: dict[str, Any]) -> dict[str, Any]:

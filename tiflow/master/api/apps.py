@@ -138,6 +138,11 @@ class AppService:
             functions.append(self._with_stats(app, function, deploys, request.last, now_ms))
         return replace(info, functions=tuple(functions))
 
+    async def get_catalog(self, request: api.GetCatalog, caller: Caller) -> bytes:
+        state = await self._context.read()
+        app = find_app(state, request.name)
+        return payloads.code_of(state.releases[app.name, app.versions[0]]).catalog
+
     async def get_function(self, request: api.GetFunction, caller: Caller) -> FunctionDetails:
         state = await self._context.read()
         app = find_app(state, request.name)

@@ -118,6 +118,7 @@ class Services:
             api.DeployApp: self.apps.deploy_app,
             api.RollbackApp: self.apps.rollback_app,
             api.GetApp: self.apps.get_app,
+            api.GetCatalog: self.apps.get_catalog,
             api.GetFunction: self.apps.get_function,
             api.ListApps: self.apps.list_apps,
             api.PauseApp: self.apps.pause_app,

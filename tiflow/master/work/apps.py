@@ -136,7 +136,8 @@ def _template_of(app: str, version: AppVersion, name: str, follow_ups: list[Temp
     job = function.job
     values = options.job_options(job) | admission.follow_up_options(job, key, follow_ups)
     if function.on_abort:
-        values["on_abort"] = FollowUp(f"{app}/{function.on_abort}", takes_event=True)
+        handler = f"{app}/{function.on_abort}"
+        values["on_abort"] = FollowUp(handler, takes_event=True, follows_cancel=function.cancel_is_abort)
     task = apps.with_code(job.task, version)
     task_options = options.task_options(task, job.project, key)
     parameters = []

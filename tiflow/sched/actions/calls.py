@@ -208,6 +208,8 @@ def end(state: State, call: Call, outcome: Outcome) -> Call:
         has_follow_up = options.on_failure is not None or options.on_success is not None
         if not has_follow_up and phase in (Phase.FAILED, Phase.SKIPPED):
             has_follow_up = options.on_abort is not None or on_failure_of(state, call) is not None
+        elif not has_follow_up and phase is Phase.CANCELED:
+            has_follow_up = options.on_abort is not None and options.on_abort.follows_cancel
         archive_at_ms = wall_ms + state.bounds.ended_kept_ms
         if options.keep_ms is not None:
             archive_at_ms = min(archive_at_ms, wall_ms + options.keep_ms)

@@ -32,7 +32,8 @@ def follow(state: State, job: Call) -> None:
     options = options_of(state, job)
     if job.phase is Phase.SUCCEEDED and options.on_success and not job.has_reported_success:
         _start_after(state, replace(job, has_reported_success=True), options.on_success, "success", job.repeats + 1)
-    if job.phase not in (Phase.FAILED, Phase.SKIPPED):
+    is_canceled = job.phase is Phase.CANCELED and options.on_abort is not None and options.on_abort.follows_cancel
+    if job.phase not in (Phase.FAILED, Phase.SKIPPED) and not is_canceled:
         return
 
     count = job.reported_failures + 1
@@ -40,7 +41,7 @@ def follow(state: State, job: Call) -> None:
     if options.on_abort and job.kind is Kind.CALL and _reason_of(job) != "exception":
         job = _start_after(state, job, options.on_abort, "abort", count)
     on_failure = on_failure_of(state, job)
-    if on_failure:
+    if on_failure and not is_canceled:
         _start_after(state, job, on_failure, "failure", count)
 
 
@@ -89,6 +90,8 @@ def _reason_of(job: Call) -> str:
     """Return `FollowUpEvent.reason`."""
     outcome = job.outcome
     assert outcome is not None
+    if job.phase is Phase.CANCELED:
+        return "canceled"
     if outcome.code is Code.RAISED and outcome.values:  # a command has only an exit code
         return "exception"
     if outcome.code is Code.CRASHED and outcome.is_final and not outcome.exit_code:

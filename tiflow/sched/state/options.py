@@ -23,6 +23,7 @@ class FollowUp(Record, frozen=True):
     delay_ms: Millis = 0
     start_at_ms: Millis = 0
     takes_event: bool = False  #: whether it is a Python function, which receives the event instead of `arguments`
+    follows_cancel: Annotated[bool, Since(2)] = False  #: see `AppFunction.cancel_is_abort`
 
 
 class CallOptions(Record, frozen=True):

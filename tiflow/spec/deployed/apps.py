@@ -86,6 +86,8 @@ class AppFunction(Record, frozen=True):
     on_abort: Annotated[str, Length(0, FUNCTION_NAME_CHARS_MAX)] = ""
     checksum: int = 0  #: of its own source, so that a deploy can name the functions that it changes; 0 if unknown
     passing: Annotated[int, Since(2)] = DIRECT  #: how positional arguments reach `parameters`
+    #: whether `on_abort` also follows a call that was canceled; its event then has the reason "canceled"
+    cancel_is_abort: Annotated[bool, Since(2)] = False
 
     @property
     def is_workflow(self) -> bool:
@@ -129,6 +131,8 @@ class AppVersion(Record, frozen=True):
     #: By the `class_key` of each class in the app's modules, a checksum of its fields. The names would be too large.
     #: The key of module:QualName:checksum says that the class can also use objects with those earlier fields.
     classes: Annotated[dict[str, int], Length(0, CLASSES_MAX)] = {}
+    #: What the callers of an integration must know about this version. The masters only store it and hand it out.
+    catalog: Annotated[bytes, Since(2)] = b""
 
     @property
     def program(self) -> Program:

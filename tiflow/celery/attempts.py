@@ -1,0 +1,100 @@
+"""Runs a message. Celery's own `Request` decides what is stored, which signals are sent, and what is requeued."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Never
+
+import kombu
+from celery import signals
+from celery.exceptions import Ignore, Retry, TaskRevokedError
+from celery.utils.imports import symbol_by_name
+from celery.worker import state
+from kombu.serialization import prepare_accept_content
+
+from tiflow.celery import control, sending
+from tiflow.celery.messages import Message
+from tiflow.celery.pool import InlinePool
+from tiflow.celery.previews import result_preview
+from tiflow.celery.worker import CeleryWorker
+from tiflow.errors import TaskStopped
+from tiflow.python import middleware
+from tiflow.sdk.current import current
+
+
+def run(worker: CeleryWorker, data: bytes) -> str:
+    """Return a preview of the task's result, or raise the task's exception."""
+    try:
+        return _run(worker, Message.decode(data))
+    except TaskStopped as stop:
+        _fail_quietly(stop)  # `aborts` reports it, as it does if the process must be killed
+
+
+def _run(worker: CeleryWorker, message: Message) -> str:
+    attempt = current()
+    is_repeat = attempt.attempt > 1
+    if is_repeat:
+        _check_not_continued(worker, message, attempt.job_id)
+    pool = InlinePool(worker.app.conf.task_soft_time_limit)
+    with delivered(worker, message, attempt.job_id, is_repeat=is_repeat) as request:
+        may_be_revoked = message.may_be_revoked or is_repeat
+        if may_be_revoked and worker.broker.has_job(control.revocation_id(worker.broker, message.id)):
+            state.revoked.add(request.id)
+        if request.revoked():
+            _fail_quietly(TaskRevokedError("expired" if request.maybe_expire() else "revoked"))
+        signals.task_received.send(sender=worker, request=request)
+        request.execute_using_pool(pool)
+
+    if pool.error is None:
+        return result_preview(pool.result_text)
+    if isinstance(pool.error, Ignore):  # as after `Task.replace`
+        return "ignored"
+    if pool.is_traced:
+        _fail_quietly(pool.error)
+    raise pool.error
+
+
+def _check_not_continued(worker: CeleryWorker, message: Message, job_id: str) -> None:
+    """A job that has ended in `Task.retry` counts as failed. Retrying all failed jobs must not run its task twice."""
+    for successor in (message.as_retry(), message.as_requeued()):
+        successor_id = successor.job_id(job_id)
+        if worker.broker.has_job(successor_id):
+            _fail_quietly(Retry(f"the task has already continued as job {successor_id}"))
+
+
+def _fail_quietly(error: BaseException) -> Never:
+    middleware.skip_report(error)
+    raise error
+
+
+@contextmanager
+def delivered(worker: CeleryWorker, message: Message, job_id: str, *, is_repeat: bool = False) -> Iterator[Any]:
+    """Provide Celery's `Request` for the message of a job. Meanwhile, messages are sent on behalf of that job."""
+
+    def reject(logger: object, errors: object, requeue: bool = False) -> None:
+        if requeue:
+            again = message.as_requeued()
+            sending.start(worker.broker, again, again.job_id(job_id))
+
+    app, task = worker.app, worker.task(message.task)
+    try:
+        received = kombu.Message(
+            message.body,
+            content_type=message.content_type,
+            content_encoding=message.content_encoding,
+            headers=message.headers,
+            properties=message.properties,
+            delivery_info={**message.properties["delivery_info"], "redelivered": is_repeat or message.is_requeued},
+            accept=prepare_accept_content(app.conf.accept_content),
+        )
+        request = symbol_by_name(task.Request)(
+            received, on_reject=reject, app=app, task=task, hostname=worker.hostname, utc=app.uses_utc_timezone()
+        )
+    except Exception as error:  # for example, `accept_content` forbids the serializer
+        task.backend.mark_as_failure(message.id, error, store_result=not task.ignore_result)
+        raise
+    _, _, canvas = received.payload
+    try:
+        with sending.sending_for(sending.Origin(job_id, message.id, any((canvas or {}).values()))):
+            yield request
+    finally:
+        state.revoked.discard(request.id)  # the cluster remembers it, so that all processes decide alike

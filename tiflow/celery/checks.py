@@ -1,0 +1,111 @@
+"""What a deploy says about a Celery application: what cannot work at all, and what works differently."""
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import celery
+from celery import signals
+from celery.backends.rpc import RPCBackend
+
+from tiflow.celery.catalog import Catalog
+from tiflow.client.apps.celery_settings import CelerySettings
+from tiflow.errors import InvalidArgument
+
+VERSIONS = ((5, 5), (5, 7))  #: the oldest and the newest supported series, as in the extra `celery`
+_NAMES_MAX = 5
+_ORDERS = {"redis": "Redis's order, in which 0 runs first", "rabbitmq": "RabbitMQ's order, in which 0 runs last"}
+_UNSENT_SIGNALS = (
+    *("worker_before_create_process", "worker_shutting_down", "worker_shutdown"),
+    *("heartbeat_sent", "task_unknown", "task_rejected"),
+)
+_IGNORED_SETTINGS = {
+    "worker_concurrency": "executors have slots, and a queue in [tool.tiflow.queues] can have a concurrency",
+    "worker_max_memory_per_child": "give the queues a memory in [tool.tiflow.queues]",
+    "worker_direct": "give a queue selectors in [tool.tiflow.queues]",
+    "worker_send_task_events": "use the dashboard in place of Flower",
+}
+_IGNORED_CLASSES = {
+    "worker_pool": "prefork",
+    "worker_consumer": "celery.worker.consumer:Consumer",
+    "worker_autoscaler": "celery.worker.autoscale:Autoscaler",
+}
+
+
+def check_version() -> None:
+    if not VERSIONS[0] <= tuple(celery.VERSION[:2]) <= VERSIONS[1]:
+        supported = " to ".join(f"{major}.{minor}" for major, minor in VERSIONS)
+        raise InvalidArgument(f"Celery {celery.__version__} is not supported; install Celery {supported}")
+
+
+def refusals(app: Any, settings: CelerySettings) -> Iterator[str]:
+    """Yield the reasons for which tasks or results would be lost."""
+    conf = app.conf
+    if isinstance(app.backend, RPCBackend):
+        yield "result_backend = rpc:// needs a broker's queues; use Redis, a database or no result backend"
+    if conf.task_protocol != 2:
+        yield f"task_protocol = {conf.task_protocol} is not supported; remove this setting"
+    if conf.broker_transport or not str(conf.broker_write_url).startswith("tiflow://"):
+        yield "broker_transport or broker_write_url would send retries to another broker; set only broker_url"
+    custom = [name for name, task in app.tasks.items() if task.Strategy != celery.Task.Strategy]
+    if custom:
+        yield f"a custom Strategy needs Celery's consumer; use an ordinary base class for {_listed(custom)}"
+    if settings.beat and conf.beat_scheduler != "celery.beat:PersistentScheduler":
+        yield (
+            f"beat = true would miss the entries of beat_scheduler = {conf.beat_scheduler}; remove beat = true, and "
+            "keep running `celery beat`"
+        )
+
+
+def warnings(app: Any, settings: CelerySettings, catalog: Catalog) -> Iterator[str]:
+    if settings.beat:
+        yield "beat = true: stop `celery beat`, or each periodic task is sent twice"
+    elif app.conf.beat_schedule:
+        yield "beat_schedule is not deployed; keep running `celery beat`, or set beat = true in [tool.tiflow]"
+    limited = [name for name, entry in catalog.tasks.items() if entry.limit]
+    if limited:
+        yield f"rate_limit now counts the whole cluster, and no longer each worker: {_listed(limited)}"
+    if settings.priorities is None:
+        yield (
+            f'priorities follow {_ORDERS[catalog.priorities]}; to choose, set priorities = "redis" or "rabbitmq" in '
+            "[tool.tiflow]"
+        )
+    if app.conf.task_always_eager:
+        yield "task_always_eager is set on the executors, so the tasks that a task sends run in its own process"
+    yield from _queue_warnings(app, catalog)
+    yield from _worker_warnings(app)
+
+
+def _queue_warnings(app: Any, catalog: Catalog) -> Iterator[str]:
+    broadcast = {one.exchange for one in catalog.bindings if one.exchange_type not in ("direct", "topic")}
+    if broadcast:
+        yield f"tiflow cannot broadcast, so sending a task to these exchanges raises an error: {_listed(broadcast)}"
+    for queue in app.amqp.queues.values():
+        ignored = set(queue.queue_arguments or ()) - {"x-max-priority", "x-queue-type"}
+        ignored.update(name for name in ("message_ttl", "max_length", "max_length_bytes") if getattr(queue, name))
+        if ignored:
+            yield f"these arguments of the queue {queue.name} have no effect: {_listed(ignored)}"
+
+
+def _worker_warnings(app: Any) -> Iterator[str]:
+    steps = [getattr(step, "__name__", str(step)) for kind in ("worker", "consumer") for step in app.steps[kind]]
+    if steps:
+        yield f"bootsteps and custom consumers do not run: {_listed(steps)}; use the signal worker_process_init"
+    for name, default in _IGNORED_CLASSES.items():
+        if app.conf[name] != default:
+            yield f"{name} = {app.conf[name]} has no effect; each worker process runs one task at a time"
+    for name, remedy in _IGNORED_SETTINGS.items():
+        if app.conf[name]:
+            yield f"{name} = {app.conf[name]} has no effect; {remedy}"
+    unsent = [name for name in _UNSENT_SIGNALS if getattr(signals, name).receivers]
+    if unsent:
+        yield f"these signals have receivers, but are never sent: {', '.join(unsent)}"
+    if signals.worker_ready.receivers:
+        yield "the signal worker_ready is now sent in each worker process, before its first task"
+
+
+def _listed(names: Iterable[str]) -> str:
+    ordered = sorted(names)
+    text = ", ".join(ordered[:_NAMES_MAX])
+    if len(ordered) > _NAMES_MAX:
+        text += f" and {len(ordered) - _NAMES_MAX} more"
+    return text

@@ -1,0 +1,96 @@
+"""The module that a deploy adds to an app with the key `celery`. Importing it defines the app's functions."""
+
+import os
+import re
+from collections.abc import Callable
+from typing import Any
+
+from msgspec import json, msgpack
+
+from tiflow.celery import aborts, attempts, beat, checks, control
+from tiflow.celery.catalog import build_catalog, function_name, rate_limit_of
+from tiflow.celery.messages import digest
+from tiflow.celery.worker import CeleryWorker
+from tiflow.client.apps.celery_settings import CELERY_VARIABLE, CelerySettings
+from tiflow.errors import InvalidArgument
+from tiflow.python import middleware
+from tiflow.python.discovery import Integration
+from tiflow.sdk.task import task
+from tiflow.spec.deployed.apps import APP_VARIABLE, DEFAULTS_VARIABLE
+
+#: These short jobs must not wait behind a backlog, and must outlast an outage of the result backend.
+_BOOKKEEPING = {"priority": 100, "retries": 20}
+_REVOCATIONS_KEPT = "7d"
+
+
+def tiflow_describe() -> Integration:
+    """See `Integration`."""
+    refusals = list(checks.refusals(_worker.app, _settings))
+    if refusals:
+        raise InvalidArgument(". ".join(refusals))
+    catalog = build_catalog(_worker.app_name, _worker.app, _settings)
+    return Integration(msgpack.encode(catalog), tuple(checks.warnings(_worker.app, _settings, catalog)))
+
+
+def _define_all() -> None:
+    def record_abort(event: dict[str, Any]) -> None:
+        """Tell Celery about a task that was lost, timed out or canceled."""
+        aborts.record_abort(_worker, event)
+
+    def revoke(celery_id: str) -> None:
+        """Remember that a Celery id is revoked."""
+        aborts.record_revocation(_worker, celery_id)
+
+    on_abort = _define("tiflow_celery_abort", record_abort, **_BOOKKEEPING)
+    _define(control.REVOKE, revoke, keep=_REVOCATIONS_KEPT, **_BOOKKEEPING)
+    for celery_task in _worker.app.tasks.values():
+        _define_task(celery_task, on_abort)
+    if _settings.beat:
+        for name, entry in beat.entries_of(_worker.app).items():
+            _define_entry(name, entry)
+
+
+def _define_task(celery_task: Any, on_abort: object) -> None:
+    def run(message: bytes) -> str:
+        return attempts.run(_worker, message)
+
+    conf = _worker.app.conf
+    run.__doc__ = celery_task.__doc__
+    vars(run).update(tiflow_on_abort=on_abort, tiflow_cancel_is_abort=True)
+    _define(
+        celery_task.name,
+        run,
+        at_most_once=not celery_task.acks_late,
+        timeout=celery_task.time_limit or conf.task_time_limit or None,
+        limit=rate_limit_of(_worker.app_name, celery_task),
+        recycle_after=conf.worker_max_tasks_per_child or None,
+    )
+
+
+def _define_entry(name: str, entry: dict[str, Any]) -> None:
+    def send() -> str:
+        return beat.send(_worker, entry)
+
+    options = beat.schedule_options(_worker.app, name, entry)
+    send.__doc__ = f"Send the Celery task {entry['task']}."
+    _define(f"beat.{name}", send, **options, **_BOOKKEEPING)
+
+
+def _define(name: str, function: Callable[..., Any], **options: Any) -> object:
+    """Make a function a task of this module, so that a deploy finds it and worker processes can import it."""
+    attribute = re.sub(r"\W", "_", f"task_{function_name(name)}_{digest(name)[:6]}")
+    if attribute in globals():
+        raise InvalidArgument(f"{name}: is the name of both a Celery task and a schedule; rename one of them")
+    function.__name__ = function.__qualname__ = attribute
+    # The app's defaults are for native tasks. With `retries`, for example, each Celery retry would run twice.
+    options = dict.fromkeys(json.decode(os.environ.get(DEFAULTS_VARIABLE, "{}"))) | options
+    globals()[attribute] = defined = task(function, name=function_name(name), **options)
+    return defined
+
+
+if CELERY_VARIABLE in os.environ:
+    checks.check_version()
+    middleware.installing_modules[__name__] = None  # native tasks need the application too, to send Celery tasks
+    _settings = json.decode(os.environ[CELERY_VARIABLE], type=CelerySettings)
+    _worker = CeleryWorker(os.environ[APP_VARIABLE], _settings.target)
+    _define_all()

@@ -1,0 +1,85 @@
+"""A Celery message as the argument of a job, and the ids of jobs."""
+
+import re
+from hashlib import blake2b
+from typing import Any, Self
+
+from kombu.utils import json
+from msgspec import Struct, msgpack
+from msgspec.structs import replace
+
+from tiflow.errors import InvalidArgument
+
+ID_LABEL, QUEUE_LABEL = "celery-id", "celery-queue"
+
+
+class Message(Struct, frozen=True):
+    """Jobs store this record across upgrades, so a new field needs a default."""
+
+    body: bytes  #: as the application's serializer has written it
+    content_type: str
+    content_encoding: str
+    headers: dict[str, Any]
+    properties: dict[str, Any]
+    queue: str
+    #: Whether its Celery id was known before it was sent, so that a `revoke` may have found no job to cancel.
+    may_be_revoked: bool = False
+    is_requeued: bool = False
+
+    @property
+    def id(self) -> str:
+        return str(self.headers["id"])
+
+    @property
+    def task(self) -> str:
+        return str(self.headers["task"])
+
+    @property
+    def retries(self) -> int:
+        return int(self.headers.get("retries") or 0)
+
+    def encode(self) -> bytes:
+        # As with Redis, kombu's JSON preserves the dates, UUIDs and registered types among the headers.
+        return msgpack.encode([replace(self, headers={}, properties={}), json.dumps([self.headers, self.properties])])
+
+    @staticmethod
+    def decode(data: bytes) -> "Message":
+        """Raises InvalidArgument if somebody has called the function of a Celery task with other arguments."""
+        try:
+            message, text = _decode(data)
+        except (TypeError, ValueError):
+            raise InvalidArgument("message: is not a Celery message; use `delay`, or `celery call`") from None
+        headers, properties = json.loads(text)
+        return replace(message, headers=headers, properties=properties)
+
+    def as_requeued(self) -> Self:
+        return replace(self, is_requeued=True, may_be_revoked=True)
+
+    def as_retry(self) -> Self:
+        """Return a message with the `job_id` of the message that `Task.retry` sends."""
+        return replace(self, headers={**self.headers, "retries": self.retries + 1}, is_requeued=False)
+
+    def job_id(self, origin: str, repeats: int = 0) -> str:
+        """Return the id of the job. A second start with the same id has no effect.
+
+        Args:
+            origin: The id of the job that sends the message, or else a random text.
+            repeats: How often the same attempt has sent this task with this id before, on purpose.
+        """
+        identity = repr((origin, repeats, self.id, self.task, self.is_requeued))
+        return f"{safe_name(self.id, 80)}.{self.retries}.{digest(identity)}"
+
+
+_decode = msgpack.Decoder(tuple[Message, str]).decode
+
+
+def safe_name(text: str, chars_max: int) -> str:
+    """Return the text if it is valid as an id or as the name of a function, and otherwise a similar, unique name."""
+    safe = re.sub(r"[^A-Za-z0-9._-]", "_", text).lstrip("._-")
+    if safe == text and 0 < len(text) <= chars_max:
+        return text
+    return f"{safe}-{digest(text)[:10]}"[-chars_max:].lstrip("._-")
+
+
+def digest(text: str) -> str:
+    return blake2b(text.encode(), digest_size=7).hexdigest()

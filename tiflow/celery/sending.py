@@ -1,0 +1,89 @@
+"""Starts the job for a message, exactly once."""
+
+import os
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+from celery.utils.time import maybe_iso8601, maybe_make_aware
+from msgspec.structs import replace
+
+from tiflow.base.values import suggest
+from tiflow.celery.broker import Broker
+from tiflow.celery.catalog import Catalog, function_name
+from tiflow.celery.messages import ID_LABEL, QUEUE_LABEL, Message
+from tiflow.celery.previews import arguments_preview
+from tiflow.errors import NotFound
+
+#: When kombu or Celery publish a message again, only the dictionary of its headers is still the same object. So the
+#: id of the job is noted there. It is not sent, because `Task.retry` would copy it into another message.
+_JOB_HEADER = "tiflow_job"
+
+
+@dataclass
+class Origin:
+    """The job on whose behalf this process sends messages. All its attempts give a successor the same job id."""
+
+    job_id: str
+    celery_id: str = ""
+    has_canvas: bool = False  #: whether its message contains successors
+    sent: Counter[str] = field(default_factory=Counter)
+
+
+_origin: Origin | None = None  #: not a context variable, because the threads of a task send on its behalf too
+
+
+@contextmanager
+def sending_for(origin: Origin) -> Iterator[None]:
+    global _origin
+    _origin = origin
+    try:
+        yield
+    finally:
+        _origin = None
+
+
+def publish(broker: Broker, message: Message) -> None:
+    """Send a message that Celery has built. Raises NotFound for an unknown task, and the errors of `start`."""
+    origin = _origin
+    if _JOB_HEADER not in message.headers:
+        message.headers[_JOB_HEADER] = _new_job_id(message, origin)
+    headers = dict(message.headers)
+    job_id = headers.pop(_JOB_HEADER)
+    may_be_revoked = origin is not None and (origin.has_canvas or origin.celery_id == message.id)
+    start(broker, replace(message, headers=headers, may_be_revoked=may_be_revoked), job_id)
+
+
+def _new_job_id(message: Message, origin: Origin | None) -> str:
+    """An application may send one Celery id twice on purpose, and Celery then runs the task twice."""
+    if origin is None:
+        return message.job_id(os.urandom(16).hex())
+    first_id = message.job_id(origin.job_id)
+    repeats = origin.sent[first_id]
+    origin.sent[first_id] += 1
+    return message.job_id(origin.job_id, repeats)
+
+
+def start(broker: Broker, message: Message, job_id: str) -> None:
+    try:
+        _start(broker, broker.catalog(), message, job_id)
+    except NotFound:  # a deploy may just have added the task, or removed its limit
+        _start(broker, broker.catalog(refresh=True), message, job_id)
+
+
+def _start(broker: Broker, catalog: Catalog, message: Message, job_id: str) -> None:
+    entry = catalog.tasks.get(message.task)
+    if entry is None:
+        remedy = suggest(message.task, list(catalog.tasks), "its tasks are:")
+        raise NotFound(f"app {broker.app} has no Celery task {message.task} (if it is new, deploy it); {remedy}")
+    options: dict[str, Any] = {"id": job_id, "labels": {ID_LABEL: message.id, QUEUE_LABEL: message.queue}}
+    options |= catalog.options_for(message.task, message.queue, int(message.properties.get("priority") or 0))
+    if message.headers.get("eta"):
+        options["delay"] = maybe_make_aware(maybe_iso8601(message.headers["eta"]))
+    time_limit, _ = message.headers.get("timelimit") or (None, None)
+    if time_limit:
+        options["timeout"] = time_limit
+    texts = arguments_preview(message.headers, entry.parameters)
+    broker.start(function_name(message.task), message.encode(), options, texts)

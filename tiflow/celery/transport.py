@@ -1,0 +1,124 @@
+"""The kombu transport. Tasks become jobs, and only the replies of remote control pass through queues in memory."""
+
+from collections.abc import Callable
+from itertools import islice
+from types import SimpleNamespace
+from typing import Any
+
+from kombu import Producer, serialization
+from kombu.transport import memory, virtual
+from kombu.utils.encoding import str_to_bytes
+
+import tiflow
+from tiflow.celery import control, sending
+from tiflow.celery.broker import Broker, broker_for
+from tiflow.celery.messages import QUEUE_LABEL, Message
+from tiflow.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, Unavailable
+
+COUNTED_JOBS_MAX = 10_000  #: the length of a longer queue is reported as this number
+_MAILBOX = ".pidbox"  #: the suffix of the exchanges and queues of remote control
+
+
+class Channel(memory.Channel):  # type: ignore[misc]
+    queues: dict[str, Any] = {}  # not shared with memory://
+
+    @property
+    def broker(self) -> Broker:
+        return broker_for(self.connection.client.hostname)
+
+    @property
+    def client(self) -> SimpleNamespace:
+        """Applications commonly ask the client of their Redis channel for the length of a queue."""
+        return SimpleNamespace(llen=self._count_waiting)
+
+    def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **kwargs: Any) -> None:
+        if "task" in message["headers"]:
+            self._publish_task(message, exchange, routing_key)
+        elif exchange.endswith(_MAILBOX) and "ticket" in message["headers"]:
+            super().basic_publish(message, exchange, routing_key, **kwargs)
+        elif exchange.endswith(_MAILBOX):
+            self._publish_command(message)
+        elif exchange != self.broker.catalog().event_exchange:  # a broker also drops events that nobody consumes
+            raise NotImplementedError(
+                f"the message for {exchange or routing_key!r} is not a Celery task with task_protocol = 2, and "
+                "tiflow carries no other messages; send it through a connection to your old broker"
+            )
+
+    def basic_consume(self, queue: str, no_ack: bool, callback: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if not queue.endswith(_MAILBOX):
+            raise _no_consumers(queue)
+        return super().basic_consume(queue, no_ack, callback, *args, **kwargs)
+
+    def basic_get(self, queue: str, *args: Any, **kwargs: Any) -> None:
+        raise _no_consumers(queue)
+
+    def queue_declare(self, queue: str = "", passive: bool = False, **kwargs: Any) -> Any:
+        declared = super().queue_declare(queue, **kwargs)
+        if passive:
+            return declared._replace(message_count=self._count_waiting(queue))
+        return declared
+
+    def queue_purge(self, queue: str, **kwargs: Any) -> None:
+        raise NotImplementedError(
+            f"tiflow does not purge queues; run `tiflow job cancel --state waiting --label {QUEUE_LABEL}={queue}`"
+        )
+
+    def _count_waiting(self, queue: str) -> int:
+        jobs = self.broker.jobs({QUEUE_LABEL: queue}, ("waiting",))
+        return sum(1 for _ in islice(jobs, COUNTED_JOBS_MAX))
+
+    def _publish_task(self, raw: dict[str, Any], exchange: str, routing_key: str) -> None:
+        properties = {**raw["properties"], "delivery_info": {"exchange": exchange, "routing_key": routing_key}}
+        queue = self._route(exchange, routing_key)
+        body = str_to_bytes(raw["body"])
+        message = Message(body, raw["content-type"], raw["content-encoding"], raw["headers"], properties, queue)
+        sending.publish(self.broker, message)
+
+    def _route(self, exchange: str, routing_key: str) -> str:
+        """Return the queue of a message, from the bindings that the sender or the deployed application declare."""
+        if not exchange:
+            return routing_key
+        for binding in self.broker.catalog().bindings:
+            if binding.exchange == exchange:
+                if exchange not in self.state.exchanges:
+                    self.exchange_declare(exchange, binding.exchange_type)
+                self.queue_bind(binding.queue, exchange, binding.routing_key)
+        queues: list[str] = []
+        if self.state.exchanges.get(exchange, {}).get("type") in ("direct", "topic"):
+            queues = sorted(self.typeof(exchange).lookup(self.get_table(exchange), exchange, routing_key, None))
+        if len(queues) != 1:
+            raise InvalidArgument(
+                f"exchange = {exchange!r}, routing_key = {routing_key!r}: must lead through a direct or topic exchange "
+                f"to exactly one queue, got {queues}; tiflow cannot broadcast a task, so send it with queue=NAME"
+            )
+        return queues[0]
+
+    def _publish_command(self, raw: dict[str, Any]) -> None:
+        content_type = raw["content-type"]
+        command = serialization.loads(raw["body"], content_type, raw["content-encoding"], accept={content_type})
+        producer = Producer(self, serializer=serialization.registry.type_to_name[content_type])
+        for reply in control.perform(self.broker, command):
+            producer.publish(reply, headers={"ticket": command["ticket"]}, **command["reply_to"])
+
+
+def _no_consumers(queue: str) -> NotImplementedError:
+    return NotImplementedError(
+        f"queue {queue} cannot be consumed, because tiflow's executors run the tasks; `celery worker`, Flower, custom "
+        "consumers and rpc:// results need your old broker"
+    )
+
+
+class Transport(memory.Transport):  # type: ignore[misc]
+    Channel = Channel
+    global_state = virtual.BrokerState()
+    driver_type = driver_name = "tiflow"
+    can_parse_url = True
+    #: kombu publishes again after these errors, and finally raises its OperationalError
+    connection_errors = (Unavailable, OutcomeUnknown, ResourceExhausted)
+
+    def driver_version(self) -> str:
+        return tiflow.__version__
+
+    def establish_connection(self) -> Any:
+        broker_for(self.client.hostname).catalog()  # health checks expect that connecting can fail
+        return super().establish_connection()

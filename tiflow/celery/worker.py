@@ -1,0 +1,82 @@
+"""Loads the application as `celery worker` does, and sends the signals of its start-up."""
+
+import atexit
+import logging
+import os
+import socket
+from typing import Any
+
+from celery import signals
+from celery.app import trace
+from celery.app.utils import find_app
+
+from tiflow.celery.broker import Broker, broker_for
+from tiflow.python import running
+
+
+class CeleryWorker:
+    """The application in a worker process. Signals receive this object in place of Celery's worker and consumer."""
+
+    pool_cls = "prefork"  #: Celery's support for Django reads this
+
+    def __init__(self, app_name: str, target: str) -> None:
+        """Do what the main process of a Celery worker does. Worker processes are usually forked afterwards."""
+        self.app_name = app_name
+        self.url = f"tiflow://{app_name}"
+        self.hostname = f"celery@{socket.gethostname()}"
+        self.app = app = find_app(target)
+        self._ready_pid = 0
+        self._traced: set[str] = set()
+
+        # Retries and successors stay in this app, even while the deployed settings name the old broker.
+        app.conf.update(broker_read_url=self.url, broker_write_url=self.url)
+        app.loader.init_worker()
+        trace.setup_worker_optimizations(app, self.hostname)
+        signals.celeryd_init.send(sender=self.hostname, instance=self, conf=app.conf, options={})
+        signals.worker_init.send(sender=self)
+        self._set_up_logging()
+        signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=app.conf)
+
+    @property
+    def broker(self) -> Broker:
+        return broker_for(self.url)
+
+    def _set_up_logging(self) -> None:
+        level = os.environ.get("CELERY_LOG_LEVEL") or "WARNING"
+        self.app.log.setup(int(level) if level.isdigit() else level, colorize=False, hostname=self.hostname)
+        logging.getLogger("celery.worker.request").addFilter(_as_warning)
+        if running.has_django():
+            from tiflow.django.workers import mail_errors_of
+
+            mail_errors_of(trace.logger)
+
+    def prepare_process(self) -> None:
+        """Do what a process of Celery's pool does before its first task."""
+        pid = os.getpid()
+        if self._ready_pid == pid:
+            return
+        if running.has_django():
+            from django.db import connections
+
+            connections.close_all()  # Celery would take those of a native task for inherited, and break them
+        self.app.loader.init_worker_process()
+        signals.worker_process_init.send(sender=self.hostname)
+        signals.worker_ready.send(sender=self)
+        atexit.register(signals.worker_process_shutdown.send, sender=self.hostname, pid=pid, exitcode=0)
+        self._ready_pid = pid
+
+    def task(self, name: str) -> Any:
+        """Return a task that is ready to run."""
+        self.prepare_process()
+        task = self.app.tasks[name]
+        if name not in self._traced:
+            task.__trace__ = trace.build_tracer(name, task, self.app.loader, self.hostname, app=self.app)
+            self._traced.add(name)
+        return task
+
+
+def _as_warning(record: logging.LogRecord) -> bool:
+    """tiflow reports lost tasks and hard time limits itself, so Celery's record must not alert anybody again."""
+    if record.levelno > logging.WARNING:
+        record.levelno, record.levelname = logging.WARNING, "WARNING"
+    return True

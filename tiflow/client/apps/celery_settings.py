@@ -1,0 +1,56 @@
+"""The keys of `[tool.tiflow]` for a Celery application. The machine that deploys does not need Celery itself."""
+
+from typing import Any, Literal
+
+from msgspec import Struct
+
+from tiflow.base.arguments import check_type
+from tiflow.base.values import show, suggest
+from tiflow.errors import InvalidArgument
+from tiflow.spec.limit_option import parse_limits
+from tiflow.spec.options import START, check_options
+
+CELERY_KEYS = ("celery", "queues", "priorities", "beat")
+CELERY_MODULE = "tiflow.celery.functions"  #: its import defines a function for each Celery task
+CELERY_VARIABLE = "TIFLOW_APP_CELERY"  #: takes `CelerySettings` to that module, as JSON
+#: The other options would contradict Celery's own, such as `retries`, or belong to the code, such as `packages`.
+_QUEUE_OPTIONS = (
+    *("selectors", "limit", "concurrency", "priority", "cpu", "memory", "gpu", "resources", "placement", "ulimits"),
+    *("grace", "lease", "keep", "keep_warm", "show_values"),
+)
+
+
+class CelerySettings(Struct, frozen=True):
+    target: str  #: the application, as `celery --app` takes it
+    queues: dict[str, dict[str, Any]] = {}  #: the options for the messages of each queue
+    priorities: Literal["redis", "rabbitmq"] | None = None  #: None: Celery's settings decide
+    beat: bool = False
+
+
+def parse_celery(table: dict[str, Any]) -> CelerySettings | None:
+    """Return None if the app has no Celery application. Raises InvalidArgument."""
+    if "celery" not in table:
+        for key in CELERY_KEYS:
+            if key in table:
+                raise InvalidArgument(f'{key}: applies only to Celery; add celery = "shop.celery:app", or remove it')
+        return None
+    target = table["celery"]
+    check_type("celery", target, str)
+    if not all(map(str.isidentifier, target.replace(":", ".", 1).split("."))):
+        raise InvalidArgument(f'celery = {show(target)}: must name the application, such as "shop.celery:app"')
+    check_type("beat", table.get("beat", False), bool)
+    check_type("priorities", table.get("priorities", "redis"), Literal["redis", "rabbitmq"])
+    check_type("queues", table.get("queues", {}), dict[str, dict[str, Any]])
+    queues = {name: _queue_options(f"queues.{name}", written) for name, written in table.get("queues", {}).items()}
+    return CelerySettings(target, queues, table.get("priorities"), table.get("beat", False))
+
+
+def _queue_options(prefix: str, written: dict[str, Any]) -> dict[str, Any]:
+    options = {key.replace("-", "_"): value for key, value in written.items()}
+    for key in options:
+        if key not in _QUEUE_OPTIONS:
+            raise InvalidArgument(f"{prefix}.{key}: is not an option of a queue; {suggest(key, _QUEUE_OPTIONS)}")
+    options = check_options(options, START, lambda key: f"{prefix}.{key}")
+    if any(limit.key for limit in parse_limits(options.get("limit", []), f"{prefix}.limit")):
+        raise InvalidArgument(f"{prefix}.limit: the masters cannot read the arguments of a Celery task; remove key")
+    return options
