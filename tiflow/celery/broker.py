@@ -40,7 +40,8 @@ class Broker:
                 raise InvalidArgument(f"broker URL: unknown parameter {key}; {suggest(key, _PARAMETERS)}")
         self._project = given.pop("project", "")
         self.app = names.qualified(app, self._project)
-        self.client = Client(given.pop("masters", None), token=unquote(parts.password or ""), **given)
+        token = unquote(parts.password or "")
+        self.client = Client(given.pop("masters", None), token=token, _is_of_app=True, **given)
         self._catalog: Catalog | None = None
         self._fetched_s = -math.inf
 

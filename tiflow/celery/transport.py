@@ -88,8 +88,8 @@ class Channel(memory.Channel):  # type: ignore[misc]
             queues = sorted(self.typeof(exchange).lookup(self.get_table(exchange), exchange, routing_key, None))
         if len(queues) != 1:
             raise InvalidArgument(
-                f"exchange = {exchange!r}, routing_key = {routing_key!r}: must lead through a direct or topic exchange "
-                f"to exactly one queue, got {queues}; tiflow cannot broadcast a task, so send it with queue=NAME"
+                f"exchange = {exchange!r}, routing_key = {routing_key!r}: must lead through a direct or topic "
+                f"exchange to exactly one queue, got {queues}; tiflow cannot broadcast a task, so use queue=NAME"
             )
         return queues[0]
 
@@ -103,8 +103,8 @@ class Channel(memory.Channel):  # type: ignore[misc]
 
 def _no_consumers(queue: str) -> NotImplementedError:
     return NotImplementedError(
-        f"queue {queue} cannot be consumed, because tiflow's executors run the tasks; `celery worker`, Flower, custom "
-        "consumers and rpc:// results need your old broker"
+        f"queue {queue} cannot be consumed, because tiflow's executors run the tasks; `celery worker`, Flower, "
+        "custom consumers and rpc:// results need your old broker"
     )
 
 

@@ -92,6 +92,7 @@ class Connection:
         key_path: str = "",
         timeout: float | str | timedelta = TIMEOUT_S,
         _refused_s: float | None = None,
+        _is_of_app: bool = False,
     ) -> None:
         check_type("address", address, str | Sequence[str] | None)
         check_type("context", context, str | None)
@@ -118,7 +119,7 @@ class Connection:
             tls = Tls.given(**paths)
         except InvalidArgument as error:
             raise InvalidArgument(f"context {name}: {error}") if name else error from None
-        is_of_web_server = bool(os.environ.get(APP_VARIABLE)) and not is_in_task()
+        is_of_web_server = (_is_of_app or bool(os.environ.get(APP_VARIABLE))) and not is_in_task()
         self._masters = MasterChannel(
             addresses,
             _seconds(timeout),

@@ -1,0 +1,145 @@
+"""An ordinary Celery application, which knows nothing about tiflow."""
+
+import json
+import os
+import signal
+import sys
+import time
+
+import redis
+from celery import Celery, Task, signals
+from celery.exceptions import Reject, SoftTimeLimitExceeded
+from celery.schedules import crontab
+from kombu import Exchange, Queue
+from kombu.common import Broadcast
+
+store = redis.from_url(os.environ["REDIS_URL"])
+app = Celery("shop", broker="amqp://the-old-broker.invalid", backend=os.environ["REDIS_URL"])
+app.conf.accept_content = ["json", "pickle"]
+app.conf.imports = ["native"]
+app.conf.task_queues = [Queue("celery"), Queue("video", Exchange("media", "topic"), "video.#"), Broadcast("all")]
+app.conf.beat_schedule = {
+    "every year": {"task": "shop.record", "schedule": 365 * 86_400, "args": ("tick", "beat")},
+    "new-year": {"task": "shop.add", "schedule": crontab(0, 0, day_of_month=1, month_of_year=1), "args": (1, 2)},
+}
+start_up = []
+
+
+def note(key, value):
+    return store.rpush(key, json.dumps(value))
+
+
+def wait_for(gate):
+    while not store.exists(gate):
+        time.sleep(0.02)
+
+
+@signals.celeryd_init.connect
+@signals.worker_init.connect
+@signals.celeryd_after_setup.connect
+@signals.worker_process_init.connect
+@signals.worker_ready.connect
+def note_start_up(signal, **_):
+    start_up.append(signal.name)
+
+
+@signals.task_received.connect
+@signals.task_prerun.connect
+@signals.task_success.connect
+@signals.task_retry.connect
+@signals.task_failure.connect
+@signals.task_revoked.connect
+def note_signal(signal, sender, task_id=None, request=None, **_):
+    note(task_id or (request or sender.request).id, signal.name)
+
+
+class Doubling(Task):
+    def __call__(self, *args, **kwargs):
+        return 2 * super().__call__(*args, **kwargs)
+
+
+@app.task
+def add(x, y):
+    """Add two numbers."""
+    return x + y
+
+
+@app.task
+def describe(value, password=""):
+    return repr(value)[:40]
+
+
+@app.task
+def record(value, key):
+    note(key, value)
+    return value
+
+
+@app.task
+def record_error(request, error, traceback):
+    note(f"errors-{request.id}", type(error).__name__)
+
+
+@app.task(base=Doubling, rate_limit="600/m")
+def doubled(x):
+    return x
+
+
+@app.task
+def signals_of_start_up():
+    return start_up
+
+
+@app.task(bind=True, autoretry_for=[ConnectionError], default_retry_delay=0)
+def flaky(self, key):
+    if note(key, self.request.retries) < 3:
+        raise ConnectionError("try again")
+    return "done"
+
+
+@app.task(bind=True)
+def replaced(self):
+    return self.replace(add.s(20, 22))
+
+
+@app.task
+def send_twice(key):
+    for _ in range(2):
+        record.apply_async((1, key), task_id=f"order:{key}")
+
+
+@app.task
+def blocked(gate):
+    note(f"{gate}-begun", 1)
+    try:
+        wait_for(gate)
+    except SoftTimeLimitExceeded:
+        return "soft"
+    return gate
+
+
+def fail_once(self, how):
+    if note(f"runs-{self.request.id}", self.request.delivery_info["redelivered"]) > 1:
+        return "recovered"
+    if how == "reject":
+        raise Reject("not now", requeue=True)
+    if how == "exit":
+        sys.exit(0)
+    return os.kill(os.getpid(), signal.SIGKILL)
+
+
+app.task(fail_once, name="shop.early", bind=True)
+app.task(fail_once, name="shop.late", bind=True, acks_late=True)
+app.task(fail_once, name="shop.requeued", bind=True, acks_late=True, reject_on_worker_lost=True)
+
+
+class SlowToEnd(Task):
+    def on_success(self, *_):
+        """By now, Celery has sent the successor."""
+        note("parts", self.request.delivery_info["redelivered"])
+        wait_for("faults-are-over")
+
+
+@app.task(base=SlowToEnd, acks_late=True)
+def part(x):
+    return x

@@ -1,0 +1,30 @@
+"""A Django project with autodiscovery, django-celery-results, Sentry and admins."""
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.support.cluster import eventually
+
+
+def test_only_the_broker_url_changes_and_each_error_is_reported_once(new_cluster, tmp_path):
+    cluster = new_cluster(masters=1, executors=1)
+    client = cluster.client()
+    root = shutil.copytree(Path(__file__).parent / "django_site", tmp_path / "site")
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as data:
+        settings = f'[tool.tiflow]\napp = "site"\ncelery = "celery_app"\nbeat = true\nenv.DATA = "{data}"\n'
+        (root / "pyproject.toml").write_text(settings)
+        client.apps.deploy(root)
+        assert client.apps.function("site/beat.celery.backend_cleanup").cron == "0 4 * * *"
+
+        env = os.environ | {"DATA": data, "CELERY_BROKER_URL": f"tiflow://site?masters={cluster.master_addrs}"}
+        output = subprocess.check_output([sys.executable, "web.py"], cwd=root, env=env, text=True, timeout=180)
+        assert output.split() == ["6", "ValueError", "KeyError", "WorkerLostError", "TimeLimitExceeded"]
+
+        eventually(lambda: not client.jobs(state=["waiting", "running"]))
+        assert Path(data, "sentry").read_text().split() == ["ValueError", "WorkerLostError", "TimeLimitExceeded"]
+        mails = "".join(file.read_text() for file in Path(data, "mail").iterdir())
+        assert mails.count("\nSubject: ") == 3

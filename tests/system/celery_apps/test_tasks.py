@@ -1,0 +1,244 @@
+"""A Celery application with Redis as its result backend, on a healthy cluster."""
+
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+from fractions import Fraction
+
+import pytest
+from celery import chord, group
+from celery.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded, WorkerLostError
+from kombu.exceptions import ContentDisallowed, OperationalError
+
+from tests.support.cluster import Cluster, eventually
+from tests.system.celery_apps.deployed import Shop
+from tiflow.errors import InvalidArgument, NotFound, OutcomeUnknown
+
+WAIT_S = 60
+SETTINGS = """
+beat = true
+priorities = "rabbitmq"
+defaults = { retries = 3, backoff = 0 }
+queues.video = { selectors = ["gpu"] }
+queues.serial = { concurrency = 1 }
+"""
+
+
+@pytest.fixture(scope="module")
+def shop(redis_url, tmp_path_factory) -> Iterator[Shop]:
+    with (
+        Cluster(masters=1, executors=1, slots=2) as cluster,
+        closing(Shop(cluster, redis_url, tmp_path_factory.mktemp("shop"), SETTINGS)) as shop,
+    ):
+        yield shop
+
+
+def begin_blocked(shop, gate, **options):
+    result = shop.s("blocked", gate).apply_async(**options)
+    eventually(lambda: shop.notes(f"{gate}-begun"), WAIT_S)
+    return result
+
+
+def test_a_task_is_a_function_with_readable_arguments(shop):
+    result = shop.s("describe", [1, "a"], "hunter2").delay()
+    assert result.get(WAIT_S) == "[1, 'a']"
+    shop.settle()
+    (job,) = shop.jobs(result)
+    assert (job.function, job.state) == ("shop/shop.describe", "succeeded")
+    assert job.arguments == "value=[1, 'a'], password=******"
+    assert job.id.startswith(result.id)
+    assert shop.notes(result.id) == ["task_received", "task_prerun", "task_success"]
+    assert shop.client.apps.function("shop/shop.add").summary == "Add two numbers."
+
+
+def test_the_deploy_names_the_differences(shop):
+    text = "\n".join(shop.deployment.warnings)
+    assert "stop `celery beat`" in text
+    assert "rate_limit now counts the whole cluster, and no longer each worker: shop.doubled" in text
+    assert "have left" not in text, "the integration must not prevent forks"
+
+
+def test_signals_of_start_up(shop):
+    expected = ["celeryd_init", "worker_init", "celeryd_after_setup", "worker_process_init", "worker_ready"]
+    assert shop.s("signals_of_start_up").delay().get(WAIT_S) == expected
+
+
+def test_serializers_and_large_messages(shop):
+    pickled = shop.s("describe", Fraction(1, 3)).apply_async(serializer="pickle", compression="gzip")
+    assert pickled.get(WAIT_S) == "Fraction(1, 3)"
+    assert shop.s("describe", "x" * 2_000_000).delay().get(WAIT_S).startswith("'xxx")
+    with pytest.raises(ContentDisallowed):
+        shop.s("describe", 1).apply_async(serializer="yaml").get(WAIT_S)
+
+
+def test_canvas_and_base_class(shop):
+    header = group([shop.s("add", 1, 2) | shop.s("doubled"), shop.s("replaced")], app=shop.app)
+    assert chord(header, shop.s("record", "canvas"), app=shop.app).delay().get(WAIT_S) == [6, 42]
+
+
+def test_a_failure_runs_once_and_reaches_its_errback(shop):
+    result = shop.s("add", 1, "a").apply_async(link_error=shop.s("record_error"))
+    with pytest.raises(TypeError):
+        result.get(WAIT_S)
+    shop.settle()
+    (job,) = shop.jobs(result)
+    assert job.state == "failed"
+    assert "return x + y" in job.traceback
+    assert shop.notes(f"errors-{result.id}") == ["TypeError"]
+
+
+def test_a_retry_is_no_success_and_is_not_run_again(shop):
+    result = shop.s("flaky", "flaky").delay()
+    assert result.get(WAIT_S) == "done"
+    shop.settle()
+    jobs = shop.jobs(result)
+    assert [job.state for job in jobs] == ["failed", "failed", "succeeded"]
+    assert "try again" in jobs[0].error
+
+    shop.client.job(jobs[0].id).retry()
+    shop.settle()
+    assert f"already continued as job {jobs[1].id}" in shop.jobs(result)[0].error
+    assert shop.notes("flaky") == [0, 1, 2]
+
+
+def test_expires(shop):
+    result = shop.s("add", 1, 2).apply_async(countdown=0.2, expires=0.1)
+    with pytest.raises(TaskRevokedError, match="expired"):
+        result.get(WAIT_S)
+
+
+def test_time_limits(shop):
+    assert shop.s("blocked", "never").apply_async(soft_time_limit=0.5).get(WAIT_S) == "soft"
+    result = shop.s("blocked", "never").apply_async(time_limit=0.2, link_error=shop.s("record_error"))
+    with pytest.raises(TimeLimitExceeded):
+        result.get(WAIT_S)
+    shop.settle()
+    assert shop.notes(f"errors-{result.id}") == ["TimeLimitExceeded"]
+    assert shop.notes(result.id).count("task_failure") == 1
+
+
+@pytest.mark.parametrize(("task", "how"), [("early", "kill"), ("early", "exit"), ("late", "kill")])
+def test_a_lost_process_is_a_failure_that_can_be_retried(shop, task, how):
+    result = shop.s(task, how).delay()
+    with pytest.raises(WorkerLostError):
+        result.get(WAIT_S)
+    shop.settle()
+    (job,) = shop.jobs(result)
+    shop.client.job(job.id).retry()
+    shop.settle()
+    assert shop.app.AsyncResult(result.id).result == "recovered"
+
+
+@pytest.mark.parametrize("how", ["kill", "reject"])
+def test_requeue(shop, how):
+    result = shop.s("requeued", how).delay()
+    assert result.get(WAIT_S) == "recovered"
+    assert shop.notes(f"runs-{result.id}") == [False, True]
+
+
+def test_revoke_a_waiting_part_of_a_chord(shop):
+    eta = datetime.now(UTC).replace(microsecond=0) + timedelta(days=1)
+    parts = [shop.s("add", 1, 1).set(eta=eta), shop.s("add", 2, 2)]
+    whole = chord(parts, shop.s("describe"), app=shop.app).delay()
+    result = whole.parent[0]
+    assert shop.jobs(result)[0].start_at_ms == eta.timestamp() * 1_000
+    result.revoke()
+    assert isinstance(whole.get(WAIT_S, propagate=False), ChordError)
+    shop.settle()
+    assert (result.state, shop.notes(result.id)) == ("REVOKED", ["task_revoked"])
+
+
+def test_revoke_spares_a_running_task_but_not_its_successor(shop):
+    last = (shop.s("blocked", "chain") | shop.s("record", "successor")).delay()
+    eventually(lambda: shop.notes("chain-begun"), WAIT_S)
+    shop.app.control.revoke([last.parent.id, last.id])
+    eventually(lambda: last.state == "REVOKED", WAIT_S)
+    shop.redis.set("chain", 1)
+    assert last.parent.get(WAIT_S) == "chain"
+    shop.settle()
+    assert (shop.notes("successor"), shop.notes(last.id)) == ([], ["task_revoked"])
+
+
+def test_terminate(shop):
+    result = begin_blocked(shop, "terminated")
+    result.revoke(terminate=True)
+    with pytest.raises(TaskRevokedError, match="terminated"):
+        result.get(WAIT_S)
+
+
+def test_priorities_in_a_queue_with_a_limit(shop):
+    begin_blocked(shop, "serial", queue="serial")
+    for priority in (1, 9, 5):
+        shop.s("record", priority, "order").apply_async(queue="serial", priority=priority)
+    limited = shop.s("doubled", 1).apply_async(queue="serial")
+    with shop.app.connection() as connection:
+        assert connection.default_channel.queue_declare("serial", passive=True).message_count == 4
+    shop.redis.set("serial", 1)
+    shop.settle()
+    assert shop.notes("order") == [9, 5, 1]
+    spec = shop.client.job(shop.jobs(limited)[0].id).info(spec=True).spec
+    assert len(spec.task.limits) == 2
+
+
+def test_a_route_leads_to_selectors_and_a_cancellation_reaches_celery(shop):
+    result = shop.s("add", 1, 2).apply_async(exchange="media", routing_key="video.encode")
+    eventually(lambda: "gpu" in " ".join(shop.jobs(result)[0].waiting))
+    shop.client.job(shop.jobs(result)[0].id).cancel()
+    with pytest.raises(TaskRevokedError):
+        result.get(WAIT_S)
+
+
+def test_publishing_again_creates_no_second_job(shop, monkeypatch):
+    start, tries = shop.broker.start, []
+
+    def lose_the_answer(*args):
+        tries.append(start(*args))
+        raise OutcomeUnknown("no answer")
+
+    monkeypatch.setattr(shop.broker, "start", lose_the_answer)
+    with pytest.raises(OperationalError):
+        shop.s("record", 1, "republished").delay()
+    shop.settle()
+    assert len(tries) > 1
+    assert shop.notes("republished") == [1]
+
+
+def test_an_id_can_be_reused_on_purpose_and_priority_is_not_inherited(shop):
+    for _ in range(2):
+        shop.s("send_twice", "reused").apply_async(task_id="fixed", priority=9)
+    eventually(lambda: shop.notes("reused") == [1] * 4, WAIT_S)
+    job = shop.jobs(shop.app.AsyncResult("order:reused"))[0]
+    assert shop.client.job(job.id).info(spec=True).spec.priority == 50
+
+
+def test_celery_tasks_and_workflows_start_each_other(shop):
+    shop.s("start_flow", "mixed").delay().get(WAIT_S)
+    eventually(lambda: shop.notes("mixed") == ["from a step"], WAIT_S)
+
+
+def test_beat(shop):
+    scheduled = {one.cron: one.name for one in shop.client.apps.get("shop").functions if one.cron}
+    assert scheduled.keys() == {"@every 365d", "0 0 1 1 *"}
+    celery_id = shop.client.function(f"shop/{scheduled['@every 365d']}").start().result(WAIT_S)
+    assert shop.app.AsyncResult(celery_id).get(WAIT_S) == "tick"
+
+
+def test_ping(shop):
+    assert shop.app.control.ping(limit=1) == [{"celery@e1": {"ok": "pong"}}]
+    assert shop.app.control.ping(["celery@other"], timeout=0.01) == []
+    queues = shop.app.control.inspect(["celery@e1"]).active_queues()["celery@e1"]
+    assert {"name": "celery"} in queues
+    assert {"name": "video"} not in queues
+
+
+def test_what_cannot_work_raises(shop):
+    with pytest.raises(NotFound, match=r"no Celery task shop\.ad .*shop\.add"):
+        shop.app.send_task("shop.ad")
+    with pytest.raises(InvalidArgument, match="cannot broadcast"):
+        shop.s("add", 1, 2).apply_async(exchange="all", routing_key="any")
+    with pytest.raises(NotImplementedError, match="not pool_grow"):
+        shop.app.control.pool_grow()
+    with pytest.raises(NotImplementedError, match="tiflow job cancel"):
+        shop.app.control.purge()
+    with shop.app.connection() as connection, pytest.raises(NotImplementedError, match="cannot be consumed"):
+        shop.app.amqp.TaskConsumer(connection).consume()
