@@ -9,7 +9,7 @@ from celery.backends.base import DisabledBackend
 from celery.exceptions import TimeLimitExceeded, WorkerLostError
 from celery.worker import state
 
-from tiflow.celery.attempts import delivered
+from tiflow.celery.attempts import continuation_of, delivered
 from tiflow.celery.messages import ID_LABEL, Message
 from tiflow.celery.pool import InlinePool, info_of
 from tiflow.celery.worker import CeleryWorker
@@ -25,6 +25,8 @@ def record_abort(worker: CeleryWorker, event: dict[str, Any]) -> None:
     if _was_retried(worker, event):
         return
     message = Message.decode(*event["args"], **event["kwargs"])
+    if continuation_of(worker, message, job_id):
+        return
     with delivered(worker, message, job_id) as request:
         if event["reason"] == "canceled":
             _record_revoked(request, has_begun=event["started_at_ms"] is not None)
@@ -32,6 +34,8 @@ def record_abort(worker: CeleryWorker, event: dict[str, Any]) -> None:
         request.on_accepted(os.getpid(), time.monotonic())  # only a task with `acks_late` can still be requeued
         if event["reason"] == "timeout":
             error = _record_timeout(request)
+        elif request.acknowledged and _state_of(request.task.backend, request.id) == states.SUCCESS:
+            return  # only the executor's report was lost
         else:
             error = WorkerLostError(event["error"])
             request.on_failure(info_of(error))
@@ -45,6 +49,12 @@ def _was_retried(worker: CeleryWorker, event: dict[str, Any]) -> bool:
     except NotFound:
         return False
     return bool(job.ended_at_ms != event["ended_at_ms"])
+
+
+def _state_of(backend: Any, celery_id: str) -> str | None:
+    if isinstance(backend, DisabledBackend):
+        return None
+    return str(backend.get_state(celery_id))
 
 
 def _record_revoked(request: Any, *, has_begun: bool) -> None:
@@ -86,7 +96,7 @@ def record_revocation(worker: CeleryWorker, celery_id: str) -> None:
     """Mark a task as revoked if it was not sent yet. If the task has a job, the end of that job decides."""
     worker.prepare_process()
     backend = worker.app.backend
-    if isinstance(backend, DisabledBackend) or backend.get_state(celery_id) != states.PENDING:
+    if _state_of(backend, celery_id) != states.PENDING:
         return
     has_job = any(worker.broker.jobs({ID_LABEL: celery_id}))
     if not has_job:

@@ -33,7 +33,10 @@ def _run(worker: CeleryWorker, message: Message) -> str:
     attempt = current()
     is_repeat = attempt.attempt > 1
     if is_repeat:
-        _check_not_continued(worker, message, attempt.job_id)
+        # A job that has ended in `Task.retry` counts as failed. Retrying all failed jobs must not run a task twice.
+        successor_id = continuation_of(worker, message, attempt.job_id)
+        if successor_id:
+            _fail_quietly(Retry(f"the task has already continued as job {successor_id}"))
     pool = InlinePool(worker.app.conf.task_soft_time_limit)
     with delivered(worker, message, attempt.job_id, is_repeat=is_repeat) as request:
         may_be_revoked = message.may_be_revoked or is_repeat
@@ -53,12 +56,13 @@ def _run(worker: CeleryWorker, message: Message) -> str:
     raise pool.error
 
 
-def _check_not_continued(worker: CeleryWorker, message: Message, job_id: str) -> None:
-    """A job that has ended in `Task.retry` counts as failed. Retrying all failed jobs must not run its task twice."""
+def continuation_of(worker: CeleryWorker, message: Message, job_id: str) -> str:
+    """Return the id of the job in which the task was retried or requeued; "" if there is no such job."""
     for successor in (message.as_retry(), message.as_requeued()):
         successor_id = successor.job_id(job_id)
         if worker.broker.has_job(successor_id):
-            _fail_quietly(Retry(f"the task has already continued as job {successor_id}"))
+            return successor_id
+    return ""
 
 
 def _fail_quietly(error: BaseException) -> Never:

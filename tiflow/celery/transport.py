@@ -60,7 +60,7 @@ class Channel(memory.Channel):  # type: ignore[misc]
 
     def queue_purge(self, queue: str, **kwargs: Any) -> None:
         raise NotImplementedError(
-            f"tiflow does not purge queues; run `tiflow job cancel --state waiting --label {QUEUE_LABEL}={queue}`"
+            f"purge is not supported; run `tiflow job cancel --all --no-running --label {QUEUE_LABEL}={queue}`"
         )
 
     def _count_waiting(self, queue: str) -> int:

@@ -30,6 +30,8 @@ class Shop:
         self.broker = broker_for(url)
 
     def close(self) -> None:
+        # A result unsubscribes when it is collected, which may happen after Redis has stopped.
+        self.app.backend.remove_pending_result = lambda result: result
         self.app.backend.result_consumer.stop()
         self.app.backend.client.connection_pool.disconnect()
         self.app.close()

@@ -129,6 +129,13 @@ def test_a_lost_process_is_a_failure_that_can_be_retried(shop, task, how):
     assert shop.app.AsyncResult(result.id).result == "recovered"
 
 
+def test_a_process_that_is_lost_after_a_retry_or_a_success_changes_nothing(shop):
+    result = shop.s("unreported").apply_async(link_error=shop.s("record_error"))
+    assert result.get(WAIT_S) == "stored"
+    shop.settle()
+    assert shop.notes(f"errors-{result.id}") == []
+
+
 @pytest.mark.parametrize("how", ["kill", "reject"])
 def test_requeue(shop, how):
     result = shop.s("requeued", how).delay()

@@ -133,6 +133,20 @@ app.task(fail_once, name="shop.late", bind=True, acks_late=True)
 app.task(fail_once, name="shop.requeued", bind=True, acks_late=True, reject_on_worker_lost=True)
 
 
+class DiesAtTheEnd(Task):
+    def on_success(self, *_):
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    on_retry = on_success
+
+
+@app.task(base=DiesAtTheEnd, bind=True)
+def unreported(self):
+    if not self.request.retries:
+        raise self.retry(countdown=0)
+    return "stored"
+
+
 class SlowToEnd(Task):
     def on_success(self, *_):
         """By now, Celery has sent the successor."""

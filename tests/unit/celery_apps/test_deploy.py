@@ -1,0 +1,135 @@
+"""The settings of a Celery application, what a deploy says about it, and what senders derive from its catalog."""
+
+import tomllib
+
+import pytest
+from celery import Celery, bootsteps
+from kombu import Queue
+from kombu.common import Broadcast
+
+from tests.support.cluster import REPOSITORY
+from tiflow.celery import beat, checks
+from tiflow.celery.catalog import build_catalog, function_name, rate_limit_of
+from tiflow.celery.previews import arguments_preview
+from tiflow.client.apps.celery_settings import CelerySettings, parse_celery
+from tiflow.errors import InvalidArgument
+from tiflow.python.texts import join_arguments
+from tiflow.spec.deployed.apps import check_function_name
+
+SETTINGS = CelerySettings("shop", priorities="redis")
+
+
+def new_app(**conf):
+    app = Celery(broker="tiflow://shop", set_as_current=False, fixups=[])
+    app.conf.update(conf)
+
+    @app.task(name="f", shared=False)
+    def f(x):
+        return x
+
+    return app
+
+
+def warnings_of(app):
+    return list(checks.warnings(app, SETTINGS, build_catalog("shop", app, SETTINGS)))
+
+
+@pytest.mark.parametrize(
+    ("table", "error"),
+    [
+        ({"beat": True}, "beat: applies only to Celery"),
+        ({"celery": "shop/celery.py"}, "must name the application"),
+        ({"celery": "shop", "priorities": "sqs"}, "priorities"),
+        ({"celery": "shop", "queues": {"a": {"retries": 1}}}, "queues.a.retries: is not an option of a queue"),
+        ({"celery": "shop", "queues": {"a": {"concurrency": 0}}}, "queues.a.concurrency"),
+        ({"celery": "shop", "queues": {"a": {"limit": {"name": "n", "rate": "1/s", "key": "x"}}}}, "remove key"),
+    ],
+)
+def test_invalid_settings(table, error):
+    with pytest.raises(InvalidArgument, match=error):
+        parse_celery(table)
+
+
+@pytest.mark.parametrize(
+    ("conf", "named"),
+    [
+        ({"result_backend": "rpc://"}, "rpc://"),
+        ({"task_protocol": 1}, "task_protocol"),
+        ({"broker_transport": "redis"}, "another broker"),
+        ({"task_annotations": {"f": {"Strategy": "batches:strategy"}}}, "base class for f"),
+        ({"beat_scheduler": "django"}, "beat_scheduler"),
+    ],
+)
+def test_refusals(conf, named):
+    (refusal,) = checks.refusals(new_app(**conf), CelerySettings("shop", beat=True))
+    assert named in refusal
+
+
+@pytest.mark.parametrize(
+    ("conf", "named"),
+    [
+        ({"worker_pool": "gevent"}, "worker_pool = gevent"),
+        ({"worker_consumer": "own:Consumer"}, "own:Consumer"),
+        ({"task_queues": [Broadcast("caches")]}, "caches"),
+        ({"task_queues": [Queue("a", queue_arguments={"x-dead-letter-exchange": "b"})]}, "x-dead-letter-exchange"),
+        ({"beat_schedule": {"a": {}}}, "keep running `celery beat`"),
+    ],
+)
+def test_warnings(conf, named):
+    (warning,) = warnings_of(new_app(**conf))
+    assert named in warning
+
+
+def test_a_bootstep_is_named():
+    class Probe(bootsteps.Step):
+        pass
+
+    app = new_app()
+    app.steps["worker"].add(Probe)
+    assert "do not run: Probe" in warnings_of(app)[0]
+
+
+def test_an_entry_of_beat_needs_a_known_task():
+    with pytest.raises(InvalidArgument, match=r"nightly.*no task g"):
+        beat.schedule_options(new_app(), "nightly", {"task": "g", "schedule": 60})
+
+
+def test_the_extra_has_the_supported_versions():
+    (major, oldest), (_, newest) = checks.VERSIONS
+    extras = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    assert extras["celery"] == [f"celery>={major}.{oldest},<{major}.{newest + 1}"]
+
+
+@pytest.mark.parametrize(
+    ("chosen", "maximum", "expected"), [(None, None, 47), (None, 10, 53), ("redis", 10, 47), ("rabbitmq", None, 53)]
+)
+def test_the_order_of_priorities(chosen, maximum, expected):
+    app = new_app(task_queue_max_priority=maximum)
+    catalog = build_catalog("shop", app, CelerySettings("shop", priorities=chosen))
+    assert catalog.options_for("f", "celery", 3) == {"priority": expected}
+
+
+@pytest.mark.parametrize(("written", "rate"), [("100/m", "1/600ms"), (0.5, "1/2000ms"), ("1000/s", "100/100ms")])
+def test_a_rate_limit_allows_no_long_burst(written, rate):
+    task = new_app(task_default_rate_limit=written).tasks["f"]
+    assert rate_limit_of("shop", task) == {"name": "shop.f", "rate": rate}
+
+
+def test_all_tasks_have_valid_and_different_names():
+    tasks = ["a b", "a_b", "a:b", "_a", "a", "задача", "x" + "long." * 20, "y" + "long." * 20]
+    names = set(map(function_name, tasks))
+    assert len(names) == len(tasks)
+    for name in names:
+        check_function_name(name)
+
+
+@pytest.mark.parametrize(
+    ("args", "kwargs", "preview"),
+    [
+        ("(-1, 2)", "{'on': datetime.date(2030, 1, 2)}", "x=-1, *args=[2], on=datetime.date(2030, 1, 2)"),
+        ("({'token': 'abc'},)", "{'user': User(password='abc')}", "x={'token': ******}, user=…"),
+        ("(<hidden>,)", "{}", "args=…"),
+    ],
+)
+def test_previews(args, kwargs, preview):
+    assert join_arguments((), arguments_preview({"argsrepr": args, "kwargsrepr": kwargs}, ["x"])) == preview
