@@ -22,11 +22,13 @@ def test_a_chord_outlasts_the_leader_and_an_executor(new_cluster, redis_url, tmp
         shop.client.apps.resume("shop")
         eventually(lambda: len(shop.notes("parts")) == 2, 60)
 
-        cluster.kill(cluster.wait_leader())
+        leader = cluster.wait_leader()
+        cluster.kill(leader)
         cluster.kill_host("e1")
         shop.redis.set("faults-are-over", 1)
         cluster.add_executor("e2")
         during_election = shop.s("add", 1, 2).delay()
+        cluster.restart(leader)  # the two killed processes may have had the only copies of the app's code
 
         assert whole.get(120) == [0, 1, 2, 3]
         assert during_election.get(120) == 3

@@ -7,6 +7,7 @@ from fractions import Fraction
 
 import pytest
 from celery import chord, group
+from celery.beat import ScheduleEntry, Scheduler
 from celery.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from kombu.exceptions import ContentDisallowed, OperationalError
 
@@ -228,6 +229,13 @@ def test_beat(shop):
     assert scheduled.keys() == {"@every 365d", "0 0 1 1 *"}
     celery_id = shop.client.function(f"shop/{scheduled['@every 365d']}").start().result(WAIT_S)
     assert shop.app.AsyncResult(celery_id).get(WAIT_S) == "tick"
+
+
+def test_celery_s_own_beat_keeps_sending(shop):
+    entry = ScheduleEntry("own", "shop.add", schedule=60, args=(1, 2), app=shop.app)
+    scheduler = Scheduler(shop.app)
+    with scheduler.connection:
+        assert scheduler.apply_async(entry, scheduler.producer).get(WAIT_S) == 3
 
 
 def test_ping(shop):
