@@ -200,6 +200,17 @@ def test_a_function_that_follows_a_job_keeps_its_arguments_and_their_blobs() -> 
     assert (command.cause.call, command.blobs) == (None, ())
 
 
+@pytest.mark.parametrize(("follows_cancel", "reasons"), [(False, []), (True, ["canceled"])])
+def test_only_an_on_abort_that_asks_for_it_follows_a_cancellation(follows_cancel: bool, reasons: list[str]) -> None:
+    cluster = Cluster()
+    cluster.function("notify")
+    cluster.function(on_failure=FollowUp("notify"), on_abort=FollowUp("notify", follows_cancel=follows_cancel))
+    cluster.run(jobs.cancel, cluster.id_of(cluster.start()))
+    cluster.join()
+
+    assert [call.request.cause.reason for call in cluster.drain_work()] == reasons
+
+
 def test_a_chain_of_follow_ups_ends() -> None:
     cluster = Cluster()
     cluster.join()
